@@ -26,7 +26,7 @@ class QueueLocator:
         owner = self._registry.get(record.owner)
         return owner.node if owner is not None else None
 
-    def group_by_place(self, targets: Iterable[Target]) -> dict[plans.Place, tuple[int, ...]]:
+    def group_by_place(self, targets: Iterable[Target]) -> dict[plans.Place, list[int]]:
         """Group queues by location, omitting memory queues whose session is closed."""
         found: dict[plans.Place, list[int]] = {}
         for shard, queue in targets:
@@ -37,7 +37,7 @@ class QueueLocator:
             place = self.locate(record) if record is not None else None
             if place is not None:
                 found.setdefault(place, []).append(queue)
-        return {place: tuple(queues) for place, queues in found.items()}
+        return found
 
     def led_shard_of(self, record: QueueRecord) -> Shard | MemoryShard | None:
         """Return a queue's shard if this node leads it or has the queue in memory, else None."""

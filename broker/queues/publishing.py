@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import msgspec
 
 from broker import protocol as p
@@ -71,10 +69,20 @@ class PublishPlanner:
             options = with_unique_call(self._cluster, options, payload)
         if self._paused and (paused := self._paused.get(caller.vhost)):
             options = with_paused_task(paused, options, payload)
-        sends = [
-            plans.Send(place, self._enqueue(caller, operation, queues, options))
-            for place, queues in self._places.group_by_place(targets).items()
-        ]
+        sends, priority = [], operation.priority
+        for place, queues in self._places.group_by_place(targets).items():
+            enqueue = c.Enqueue(
+                caller.session,
+                seq,
+                caller.floor,
+                tuple(queues),
+                exchange,
+                key,
+                priority,
+                options,
+                payload,
+            )
+            sends.append(plans.Send(place, encode(enqueue)))
         if sends and len(sends[0].command) - len(operation.payload) > limits.header_bytes_max:
             most = limits.header_bytes_max
             plans.reject_if(f"message options exceed {most} bytes (header_bytes_max)")
@@ -95,27 +103,6 @@ class PublishPlanner:
             text = f"a message option is invalid: {error}"
             raise plans.OperationRefused(Code.INVALID_ARGUMENT, text) from None
         return msgspec.structs.replace(operation, options=logged)
-
-    @staticmethod
-    def _enqueue(
-        caller: plans.Caller,
-        operation: p.Publish,
-        queues: tuple[int, ...],
-        options: dict[str, Any] | None,
-    ) -> bytes:
-        return encode(
-            c.Enqueue(
-                caller.session,
-                operation.seq,
-                caller.floor,
-                queues,
-                operation.exchange,
-                operation.routing_key,
-                operation.priority,
-                options,
-                operation.payload,
-            )
-        )
 
     def _unroutable(
         self, caller: plans.Caller, operation: p.Publish, exchange: bool, fresh: bool

@@ -71,7 +71,7 @@ class TransferRoutes:
                 session,
                 seq,
                 floor,
-                queues,
+                tuple(queues),
                 transfer.exchange,
                 key,
                 transfer.priority,

@@ -46,6 +46,7 @@ from broker.results.records import (
     PROTECTED,
     RECORD_BYTES,
     Record,
+    expiry_of,
     pack,
     split,
     unpack,
@@ -400,7 +401,7 @@ class ResultMachine(Machine):
 
     def _seal(self, command: c.ResultsSeal) -> None:
         keys, records = split(command.keys, KEY_BYTES), split(command.records, RECORD_BYTES)
-        times = {int.from_bytes(packed[FLAGS_AT + 1 :], "little") for packed in records}
+        times = set(map(expiry_of, records))
         size = sum(map(len, (command.keys, command.records, command.value, command.fingerprints)))
         block = Block(self._context.id, len(keys), size, 0 if 0 in times else max(times, default=0))
         self.blocks.add(block)
@@ -630,9 +631,7 @@ class ResultMachine(Machine):
         assert self.blocks.count == sum(block.count for block in self.blocks.by_id.values())
         assert list(self.blocks.ids) == list(self.blocks.by_id)
         assert self._parts == sum(chord.weight for chord in self._chords.values())
-        times: dict[bytes, int] = {
-            key: unpack(packed).expires_ms for key, packed in self._all_records()
-        }
+        times: dict[bytes, int] = {key: expiry_of(packed) for key, packed in self._all_records()}
         times.update({group: chord.expires_ms for group, chord in self._chords.items()})
         assert len(times) == len(self) - self._parts
         listed = {key: at for at, bucket in self._buckets.items() for key in bucket}

@@ -53,7 +53,12 @@ def pack(place: int, flags: int, expires_ms: int) -> bytes:
 def unpack(packed: bytes) -> Record:
     flags = packed[FLAGS_AT]
     place = int.from_bytes(packed[:8], "little", signed=bool(flags & COUNTER))
-    return Record(place, flags, int.from_bytes(packed[9:], "little"))
+    return Record(place, flags, expiry_of(packed))
+
+
+def expiry_of(packed: bytes) -> int:
+    """Return a record's `expires_ms` without unpacking the other fields."""
+    return int.from_bytes(packed[FLAGS_AT + 1 :], "little")
 
 
 def split(joined: bytes, size: int) -> list[bytes]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from hashlib import blake2b
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, get_args
 
 import msgspec
 
@@ -49,6 +49,14 @@ BOUNDS: Final = (
     ("start", 0, INDEX_MAX),
     ("by", -NUMBER_MAX, NUMBER_MAX),
 )
+_FIELDS: Final = {
+    kind: (
+        tuple(field for field in ("key", "group", "part") if field in kind.__struct_fields__),
+        tuple(bound for bound in BOUNDS if bound[0] in kind.__struct_fields__),
+    )
+    for kind in get_args(ResultOperation)
+}
+"""The name fields and the bounded numeric fields of each operation."""
 
 
 class ChordQuestion(msgspec.Struct, frozen=True, array_like=True):
@@ -122,11 +130,10 @@ def _check_key(field: str, key: str, config: Config) -> None:
 
 def _check_fields(operation: ResultOperation, config: Config) -> None:
     """Reject an operation whose fields exceed a limit."""
-    for field in ("key", "group", "part"):
-        name = getattr(operation, field, None)
-        if name is not None:
-            _check_key(field, name, config)
-    plans.reject_if(plans.range_error(operation, BOUNDS))
+    names, bounds = _FIELDS[type(operation)]
+    for field in names:
+        _check_key(field, getattr(operation, field), config)
+    plans.reject_if(plans.range_error(operation, bounds))
     value = getattr(operation, "value", b"")
     if len(value) > config.body_bytes_max:
         text = f"the value is {len(value)} bytes; the limit is {config.body_bytes_max}"
@@ -140,12 +147,15 @@ def result_plan(
 
     `epoch` is the current epoch of the caller's session.
     """
-    if isinstance(operation, Lookup):
+    if not isinstance(operation, p.OnResult):
         return _lookup_plan(caller, epoch, operation, config)
     _check_fields(operation, config)
     vhost = caller.vhost
     fields: dict[str, Any]
     match operation:
+        case p.PutResult():  # first, because nearly every task sends one
+            name = operation.key
+            fields = {"key": key_digest(vhost, name), "is_of_task": _is_task_key(name)}
         case p.GetChordValues(group=name, start=start, progress=progress):
             question = ChordQuestion(group_digest(vhost, name), start, progress)
             return plans.make_query(result_shard(vhost, name, config), CHORD_VALUES, question)
@@ -159,8 +169,6 @@ def result_plan(
         case _:
             name = operation.key
             fields = {"key": key_digest(vhost, name)}
-    if isinstance(operation, p.PutResult):
-        fields["is_of_task"] = _is_task_key(name)
     command = c.command_for(operation, caller, **fields)
     return [plans.Send(result_shard(vhost, name, config), c.encode(command))]
 

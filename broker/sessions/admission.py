@@ -117,9 +117,9 @@ class Admission:
         that nothing was stored.
         """
         pressure, size = self._pressure, 0
-        for place, command in sends:
-            if type(place) is int:  # memory queues have a separate limit
-                size += len(command)
+        for send in sends:
+            if type(send.place) is int:  # memory queues have a separate limit
+                size += len(send.command)
         if size and pressure.admitted + size > pressure.unchecked_until:
             pressure.unchecked_until = self._safe_until()
             if pressure.admitted + size > pressure.unchecked_until:
@@ -138,7 +138,7 @@ class Admission:
         self, purpose: AdmissionClass, size: int, sends: list[Send], what: str, vhost: str
     ) -> str:
         cluster, wanted = self._cluster, self._pressure.admitted + size
-        shards = [place for place, _ in sends if type(place) is int]
+        shards = [send.place for send in sends if type(send.place) is int]
         nodes = sorted({node for shard in shards for node in cluster.live_voters(shard)})
         short = [
             (node, known, gauge)

@@ -88,13 +88,14 @@ class Clients:
         link = self.sessions.by_identity.get(identity)
         if link is not None:
             link.unread = 0
-        by_session, operate, least = self.sessions.by_session, self.operations.operate, MINIMUM_ROLE
+        operation: Any
         for operation in opened.operations:
-            if isinstance(operation, p.Hello):
+            kind = type(operation)  # `isinstance` is slow for structs of another type
+            if kind is p.Hello:
                 self.handshake.on_hello(identity, operation)
                 link = self.sessions.by_identity.get(identity)
                 continue
-            local = by_session.get(link.session) if link is not None else None
+            local = self.sessions.by_session.get(link.session) if link is not None else None
             if link is None or local is None or local.link is not link:
                 if link is None or link.hello is None:
                     text = "a new connection must begin with Hello"
@@ -104,23 +105,22 @@ class Clients:
                 caller = local.caller
                 local.caller = Caller(caller.session, caller.vhost, opened.floor, caller.node)
                 local.discard_below(opened.floor)
-            if not isinstance(operation, p.Goodbye):
+            if kind is not p.Goodbye:
                 seq = operation.seq
                 if seq > local.highest_seq:
                     local.highest_seq = seq
                 else:
                     local.repeated.add(seq)
-            kind = type(operation)
             if (
                 kind in AUDITED
-                or (type(operation) is p.PutCached and operation.purpose)
-                or (type(operation) is p.PutResult and operation.key.startswith(INBOX_KEY))
+                or (kind is p.PutCached and operation.purpose)
+                or (kind is p.PutResult and operation.key.startswith(INBOX_KEY))
             ):
                 self.audit.track_operation(local, operation)
-            if local.role < least[kind]:
+            if local.role < MINIMUM_ROLE[kind]:
                 self._refuse(local, operation)
                 continue
-            operate(local, operation)
+            self.operations.operate(local, operation)
 
     def _refuse(self, local: LocalSession, operation: Any) -> None:
         """Reject an operation that the role of the session's user does not permit."""

@@ -42,6 +42,8 @@ class EffectExecutor:
         for effect in entry.effects:
             if type(effect) is fx.Confirm:
                 self._confirm(shard, index, effect.session, effect.seq)
+            elif type(effect) is fx.Reply:
+                self._respond(ReplyRecord(shard, index, effect.session, effect.seq, effect.value))
             elif (act := carry_out.get(type(effect))) is not None:
                 act(entry, effect)
             else:
@@ -52,12 +54,8 @@ class EffectExecutor:
 
     def _answer(self, shard: int, index: int, effect: fx.Effect) -> None:
         match effect:
-            case fx.Reply(session=session, seq=seq, value=value):
-                self._answer_session(session, seq, ReplyRecord(shard, index, session, seq, value))
             case fx.Refuse(session=session, seq=seq, code=code, text=text):
-                self._answer_session(
-                    session, seq, RefuseRecord(shard, index, session, seq, code, text)
-                )
+                self._respond(RefuseRecord(shard, index, session, seq, code, text))
             case fx.Misrouted(session=session, seq=seq) if session < 0:
                 self._answer_shard(shard, session, seq, misrouted=True)
             case fx.Misrouted(session=session, seq=seq):
@@ -88,13 +86,14 @@ class EffectExecutor:
             elif seq <= local.highest_seq:
                 local.confirm((seq,))
 
-    def _answer_session(self, session: int, seq: int, result: ReplyRecord | RefuseRecord) -> None:
+    def _respond(self, result: ReplyRecord | RefuseRecord) -> None:
+        session = result.session
         peer = self._peer_of(session)
         if peer is not None:
             peer.records.append(result)
         elif (local := self._sessions.by_session.get(session)) is not None:
             place = place_of(result.shard, self._node)
-            self._operations.on_response(local, place, result, seq)
+            self._operations.on_response(local, place, result, result.seq)
 
     def _answer_shard(self, shard: int, session: int, seq: int, *, misrouted: bool) -> None:
         """Send a response to the leader of the shard that sent the command."""

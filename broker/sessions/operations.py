@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -61,7 +61,7 @@ FULL = (
 )
 
 
-_ANSWERED_HERE = (p.Goodbye, p.Describe, p.Inspect, p.Hello)
+_ANSWERED_HERE = frozenset({p.Goodbye, p.Describe, p.Inspect, p.Hello})
 
 
 class Operations:
@@ -86,9 +86,9 @@ class Operations:
         self._misrouted: dict[tuple[int, int], Place] = {}
         """The target that lacked the queue, for each (session, seq) that must be routed again."""
 
-    def operate(self, local: LocalSession, operation: p.AnyOperation) -> None:
+    def operate(self, local: LocalSession, operation: Any) -> None:
         """Start an operation, or resend its current step if it is already in progress."""
-        if isinstance(operation, _ANSWERED_HERE):
+        if type(operation) in _ANSWERED_HERE:
             self._handle_locally(local, operation)
         elif (running := local.sagas.get(operation.seq)) is not None:
             self._send(local, operation.seq, [running.step])
@@ -162,7 +162,7 @@ class Operations:
         if running is not None:
             self._advance_saga(local, running, place, result, seq)
             return
-        if isinstance(result, RefuseRecord) and not result.index:  # the leader is at capacity
+        if type(result) is RefuseRecord and not result.index:  # the leader is at capacity
             self._reject_for_capacity(local, seq)
             return
         missing = local.missing.get(seq)
@@ -176,13 +176,12 @@ class Operations:
             if missing:
                 return
             del local.missing[seq]
-        match result:
-            case ReplyRecord(value=value):
-                local.respond(p.Replied(seq, value))
-            case RefuseRecord(code=code, text=text):
-                self._respond(local, p.RefusedAnswer(seq, code, text))
-            case _:
-                local.confirm((seq,))
+        if type(result) is ReplyRecord:
+            local.respond(p.Replied(seq, result.value))
+        elif type(result) is RefuseRecord:
+            self._respond(local, p.RefusedAnswer(seq, result.code, result.text))
+        else:
+            local.confirm((seq,))
 
     def _advance_saga(
         self,
@@ -213,18 +212,7 @@ class Operations:
             operation = prioritize_workflow_step(operation)
         plan = self._router.plan(local.caller, operation, fresh=fresh)
         if isinstance(plan, list):
-            if operation.carries and self._is_full(local, plan):
-                self._reject_for_capacity(local, operation.seq)
-                return
-            if type(operation) in ADDS_DATA:
-                seq, vhost = operation.seq, local.caller.vhost
-                # Older clients do not indicate which operations are retries.
-                is_repeated = local.others != SEQ_MAX and local.may_be_applied(seq)
-                if why := self._rejection(operation, plan, vhost, is_repeated=is_repeated):
-                    self._reject_for_capacity(local, seq, why)
-                    return
-            self._track_targets(local, operation, plan)
-            self._send(local, operation.seq, plan)
+            self._admit(local, operation, plan)
         elif isinstance(plan, SkippableSend) and local.may_be_applied(operation.seq):
             # Write the redundant command anyway, so that an earlier copy cannot be applied later.
             self._send(local, operation.seq, [plan.send])
@@ -245,6 +233,27 @@ class Operations:
             self._start_saga(local, operation.seq, plan)
         else:
             self._respond(local, plan)
+
+    def _admit(self, local: LocalSession, operation: ClientOperation, sends: list[Send]) -> None:
+        """Send an operation's commands, unless a target lacks the capacity for them."""
+        seq, caller, carries = operation.seq, local.caller, operation.carries
+        if carries:
+            for send in sends:
+                if type(send.place) is int and self._cluster.is_full(send.place, caller.session):
+                    self._reject_for_capacity(local, seq)
+                    return
+        may_be_applied = local.may_be_applied(seq)
+        if type(operation) in ADDS_DATA:
+            # Older clients do not indicate which operations are retries.
+            is_repeated = may_be_applied and local.others != SEQ_MAX
+            if why := self._rejection(operation, sends, caller.vhost, is_repeated=is_repeated):
+                self._reject_for_capacity(local, seq, why)
+                return
+        # A retry is routed using the current queues and bindings, so its targets may differ from
+        # those of an earlier attempt. Late responses from the old targets must not count.
+        if len(sends) > 1 or (carries and may_be_applied):
+            local.missing[seq] = {send.place for send in sends}
+        self._send(local, seq, sends)
 
     def _start_saga(self, local: LocalSession, seq: int, saga: Saga) -> None:
         local.sagas[seq] = running = RunningSaga(saga, next(saga))
@@ -310,25 +319,10 @@ class Operations:
             if part not in answers:
                 self._questions.send_query(session, seq, query, partial(on_response, part), part)
 
-    def _is_full(self, local: LocalSession, sends: list[Send]) -> bool:
-        is_full, session = self._cluster.is_full, local.caller.session
-        return any(isinstance(send.place, int) and is_full(send.place, session) for send in sends)
-
     def _respond(self, local: LocalSession, answer: p.AnyAnswer) -> None:
         if isinstance(answer, p.RefusedAnswer):
             self._cluster.counters.refused += 1
         local.respond(answer)
-
-    @staticmethod
-    def _track_targets(local: LocalSession, operation: ClientOperation, sends: list[Send]) -> None:
-        """Record the targets that must confirm an operation.
-
-        A retry is routed using the current queues and bindings, so its targets may differ from
-        those of an earlier attempt. Late responses from the old targets must not count.
-        """
-        seq = operation.seq
-        if len(sends) > 1 or (operation.carries and local.may_be_applied(seq)):
-            local.missing[seq] = {send.place for send in sends}
 
     def _reject_for_capacity(self, local: LocalSession, seq: int, why: str = FULL) -> None:
         """Reject an operation for lack of capacity.
@@ -346,7 +340,8 @@ class Operations:
             (earlier, send), local.unwritten = local.unwritten, None
             if earlier != seq:
                 sends = [send, *sends]
-        for place, command in sends:
+        for send in sends:
+            place, command = send.place, send.command
             if isinstance(place, int):
                 uses[place] = uses.get(place, 0) + 1
                 if (shard := cluster.led_shard(place)) is not None:

@@ -136,7 +136,7 @@ class LocalSession:
 
     def respond(self, answer: AnyAnswer) -> None:
         """Queue a response for the next frame. Confirms are sent after all other responses."""
-        if isinstance(answer, Confirmed):
+        if type(answer) is Confirmed:
             self.confirm(answer.seqs)
         else:
             self.respond_encoded((encode_answer(answer),))
@@ -171,8 +171,8 @@ class LocalSession:
 
         The client has already received their responses.
         """
-        for table in (self.missing, self.sagas, self.gathered):
-            if table:
+        if self.missing or self.sagas or self.gathered:
+            for table in (self.missing, self.sagas, self.gathered):
                 for seq in [seq for seq in table if seq < floor]:
                     del table[seq]
         if self.unwritten is not None and self.unwritten[0] < floor:

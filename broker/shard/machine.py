@@ -420,12 +420,12 @@ def _record_response(
     if answer is MISROUTED:
         effects.insert(at, Misrouted(session.id, seq))
         return
-    if isinstance(answer, ReplyAfterEffects):
+    if type(answer) is ReplyAfterEffects:
         at, answer = len(effects), answer.answer
     said: Remembered | None
-    if answer is None or isinstance(answer, Reply | MessageFetched):
+    if answer is None or type(answer) is Reply or type(answer) is MessageFetched:
         said = answer
-    elif isinstance(answer, Refusal):
+    elif type(answer) is Refusal:
         said = Refuse(session.id, seq, answer.code, answer.text)
     else:
         said = Reply(session.id, seq, answer)

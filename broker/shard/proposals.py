@@ -18,7 +18,9 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Final
+
+import msgspec
 
 SHARE_BYTES: Final = 64 << 10
 """Bytes that a session may add to a log entry before the next session is served."""
@@ -30,7 +32,7 @@ Without it, a session with many small commands would get more than its share of 
 _INTERNAL: Final = -1
 
 
-class WaitingCommand(NamedTuple):
+class WaitingCommand(msgspec.Struct, frozen=True, gc=False):
     """An encoded command that is waiting to be proposed."""
 
     topology: int  #: metadata shard index that this node must have applied first
@@ -38,11 +40,10 @@ class WaitingCommand(NamedTuple):
     command: bytes
 
 
-@dataclass(slots=True)
-class _SessionCommands:
+class _SessionCommands(msgspec.Struct):
     """The pending commands of one session."""
 
-    waiting: deque[WaitingCommand] = field(default_factory=deque)
+    waiting: deque[WaitingCommand] = msgspec.field(default_factory=deque)
     size: int = 0  #: total size in bytes
 
 
@@ -155,7 +156,7 @@ class Inbox:
                 taken.append(waiting.popleft())
                 weight += length
                 total += length
-                share -= max(length, COMMAND_BYTES)
+                share -= length if length > COMMAND_BYTES else COMMAND_BYTES
             own.size -= weight
             size += weight
             if not waiting:

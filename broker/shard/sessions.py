@@ -95,7 +95,7 @@ def session_from(state: SessionState) -> AppliedOperations:
 
 def _pack(seq: int, answer: CachedResponse) -> tuple[Any, ...]:
     """Encode a response as (seq, kind, remaining fields), omitting the session ID."""
-    return seq, 1 + _KINDS.index(type(answer)), *answer[2:]
+    return seq, 1 + _KINDS.index(type(answer)), *msgspec.structs.astuple(answer)[2:]
 
 
 def _unpack(session: int, packed: tuple[Any, ...]) -> CachedResponse:

@@ -142,7 +142,8 @@ class TaskService(Service):
         This lets a running task detect its revocation even while its worker is blocked.
         """
         replies = (each for each in entry.effects if type(each) is Reply)
-        own = (each.value for each in replies if each[:2] == (command.session, command.seq))
+        sender = command.session, command.seq
+        own = (each.value for each in replies if (each.session, each.seq) == sender)
         _, held = next(own, (0, 0))
         for worker in shard.machine[TaskMachine].workers.present.values() if held else ():
             if command.vhost in (None, worker.vhost):

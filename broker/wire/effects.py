@@ -4,26 +4,31 @@ Every replica computes the same effects, but only the shard leader carries out t
 session. Every node handles the topology effects (`SessionMoved`, `SessionGone`, `QueueGone`,
 `TopologyChanged`) to keep its local state current.
 
-Effects are named tuples because nearly every command creates an effect, and tuples are the cheapest
-objects to create.
+Effects are structs because nearly every command creates one, and a struct is several times cheaper
+to create and to read than a named tuple.
 """
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, TypeAlias
+
+import msgspec
 
 from broker.wire.locks import Cycle
 
 
-class Deliver(NamedTuple):
+class _Effect(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    pass
+
+
+class Deliver(_Effect, frozen=True):
     """Send an in-flight message to its consumer. The body is read from the log by `id`."""
 
     session: int
     consumer: int
     queue: int
     id: int  #: message id: (index, offset) of the command that contains the message
-    #: number of deliveries, including this delivery; > 1 is a redelivery
-    count: int  # type: ignore[assignment]  # shadows tuple.count, which is unused
+    count: int  #: number of deliveries, including this delivery; > 1 is a redelivery
     #: fencing token, which increases with every delivery in the shard; a resource that checks it
     #: can reject a consumer whose message has since been redelivered
     token: int = 0
@@ -31,26 +36,26 @@ class Deliver(NamedTuple):
     detail: str = ""  #: additional detail for `ending`; see `removal_reason`
 
 
-class MessageFetched(NamedTuple):
+class MessageFetched(_Effect, frozen=True):
     """Respond to a `Fetch` that found a message."""
 
     session: int
     seq: int
     queue: int
     id: int
-    count: int  # type: ignore[assignment]  # see `Deliver.count`
+    count: int  #: see `Deliver.count`
     ready: int  #: number of messages still ready
     token: int = 0  #: see `Deliver.token`
 
 
-class Confirm(NamedTuple):
+class Confirm(_Effect, frozen=True):
     """Confirm an operation that has no result."""
 
     session: int
     seq: int
 
 
-class Reply(NamedTuple):
+class Reply(_Effect, frozen=True):
     """Return an operation's result as plain data (None, numbers, strings, tuples)."""
 
     session: int
@@ -58,7 +63,7 @@ class Reply(NamedTuple):
     value: Any
 
 
-class Refuse(NamedTuple):
+class Refuse(_Effect, frozen=True):
     """Reject an operation with an AMQP error code. The state is unchanged."""
 
     session: int
@@ -67,45 +72,45 @@ class Refuse(NamedTuple):
     text: str
 
 
-class Misrouted(NamedTuple):
+class Misrouted(_Effect, frozen=True):
     """Reroute a command whose queue does not exist on this shard."""
 
     session: int
     seq: int
 
 
-class ConsumerEnded(NamedTuple):
+class ConsumerEnded(_Effect, frozen=True):
     """A consumer was canceled because its queue was deleted."""
 
     session: int
     consumer: int
 
 
-class QueueUnused(NamedTuple):
+class QueueUnused(_Effect, frozen=True):
     """Delete an auto-delete queue, because its last consumer is gone."""
 
     queue: int
 
 
-class TransferStarted(NamedTuple):
+class TransferStarted(_Effect, frozen=True):
     """A message must be published to other queues; see `QueueMachine.pending_transfers`."""
 
     number: int
 
 
-class QueueExpired(NamedTuple):
+class QueueExpired(_Effect, frozen=True):
     """Delete a queue that has been idle for its expiry time, provided that it is still idle."""
 
     queue: int
 
 
-class Retired(NamedTuple):
+class Retired(_Effect, frozen=True):
     """Delete a queue that has been retired and can no longer be used."""
 
     queue: int
 
 
-class ValueStored(NamedTuple):
+class ValueStored(_Effect, frozen=True):
     """Notify the sessions that watch a key of its new value."""
 
     key: bytes
@@ -113,7 +118,7 @@ class ValueStored(NamedTuple):
     number: int | None  #: a counter's value; None: a regular value, read from the log by `id`
 
 
-class LockNotification(NamedTuple):
+class LockNotification(_Effect, frozen=True):
     """Notify a client that its wait for a lock ended or that it lost a lock."""
 
     session: int
@@ -123,7 +128,7 @@ class LockNotification(NamedTuple):
     cycle: Cycle | None  #: set for DEADLOCK
 
 
-class SessionMoved(NamedTuple):
+class SessionMoved(_Effect, frozen=True):
     """A session was opened (epoch 1) or resumed at a node, by the client on `link`."""
 
     session: int
@@ -134,7 +139,7 @@ class SessionMoved(NamedTuple):
     token: bytes
 
 
-class SessionRefused(NamedTuple):
+class SessionRefused(_Effect, frozen=True):
     """A session could not be resumed because it is closed or the token is invalid."""
 
     session: int
@@ -145,25 +150,25 @@ class SessionRefused(NamedTuple):
     text: str
 
 
-class SessionGone(NamedTuple):
+class SessionGone(_Effect, frozen=True):
     """A session was closed or expired."""
 
     session: int
     reason: str
 
 
-class QueueGone(NamedTuple):
+class QueueGone(_Effect, frozen=True):
     """A queue was removed from the topology."""
 
     queue: int
     shard: int
 
 
-class TopologyChanged(NamedTuple):
+class TopologyChanged(_Effect, frozen=True):
     """The topology changed, so routes may have changed."""
 
 
-class AccessChanged(NamedTuple):
+class AccessChanged(_Effect, frozen=True):
     """The users or the authentication requirement changed."""
 
 

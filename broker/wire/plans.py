@@ -8,7 +8,6 @@ hosts a memory queue.
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable
-from dataclasses import dataclass
 from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
@@ -28,7 +27,7 @@ def place_of(shard: int, node: str) -> Place:
     return node if shard == MEMORY_SHARD else shard
 
 
-class Send(NamedTuple):
+class Send(msgspec.Struct, frozen=True, gc=False):
     """An encoded command and its destination."""
 
     place: Place
@@ -169,8 +168,7 @@ def reused_seq_error(seq: int) -> OperationRefused:
 Plan: TypeAlias = list[Send] | Saga | Query | Attempt | Gather | AnyAnswer | Stale | SkippableSend
 
 
-@dataclass(frozen=True, slots=True)
-class Caller:
+class Caller(msgspec.Struct, frozen=True, gc=False):
     """The session that sent an operation."""
 
     session: int

@@ -9,7 +9,7 @@ from typing import Final
 from broker.results.archive.index import cell_of, table_of
 from broker.results.archive.pages import PageWriter
 from broker.results.machine import ResultMachine
-from broker.results.records import IS_EXPENDABLE, IS_NUMBER, unpack
+from broker.results.records import IS_EXPENDABLE, IS_NUMBER, expiry_of, unpack
 from broker.shard.shard import Shard
 from broker.wire.results import ResultsSeal
 
@@ -36,7 +36,7 @@ def _lifetime_class(packed: bytes, now_ms: int) -> int:
 
     A block is kept until its last result expires, so it should hold results with similar lifetimes.
     """
-    expires_ms = unpack(packed).expires_ms
+    expires_ms = expiry_of(packed)
     return max(0, expires_ms - now_ms).bit_length() // 2 if expires_ms else -1
 
 
@@ -61,13 +61,14 @@ class BlockBuilder:
             if not self._left or pages.size >= BLOCK_BYTES:
                 return True
             key, packed = self._left.pop()
-            if self._machine.packed_record(key) != packed or cell_of(key) in self._cells:
+            cell = cell_of(key)
+            if cell in self._cells or self._machine.packed_record(key) != packed:
                 continue
             place, flags, _ = unpack(packed)
             value = b"" if flags & IS_NUMBER else shard.read_value_command(place).value
             if flags & IS_EXPENDABLE and len(value) <= LARGE_BYTES:
                 self.keys.append(key)
-                self._cells.add(cell_of(key))
+                self._cells.add(cell)
                 self._records.append(packed)
                 pages.add(value)
             else:
