@@ -40,12 +40,12 @@ SLICE ?=
 JOBS ?= 1
 CHAOS_RUNS := tasks locks cache
 BENCHMARKS := report memory failover depth catch-up backup schedule results locks cache history \
-	stored-schedules outbox paused-tasks slow-disk crowd store overload
+	stored-schedules outbox paused-tasks slow-disk crowd churn fleet deep-queue store overload
 # Only from the command line, because some systems set NAME in the environment.
 CHOSEN := $(if $(findstring command line,$(origin NAME)),$(NAME))
 
 .DEFAULT_GOAL := help
-.PHONY: help help-all chaos venv docs demo test test-lowest test-long matrix check lint types imports fast-tests sim walks mutants bench bench-report bench-memory bench-failover bench-depth bench-catch-up bench-backup bench-schedule bench-stored-schedules bench-outbox bench-paused-tasks bench-results bench-locks bench-cache bench-history bench-task-list bench-slow-disk bench-crowd bench-store bench-overload chaos-locks chaos-cache chaos-tasks evidence peer-suites peer-slice application-suites test-containers test-page release image vendor format clean
+.PHONY: help help-all chaos venv docs demo test test-lowest test-long matrix check lint types imports fast-tests sim walks mutants bench bench-report bench-memory bench-failover bench-depth bench-catch-up bench-backup bench-schedule bench-stored-schedules bench-outbox bench-paused-tasks bench-results bench-locks bench-cache bench-history bench-task-list bench-slow-disk bench-crowd bench-churn bench-fleet bench-deep-queue bench-store bench-overload chaos-locks chaos-cache chaos-tasks evidence peer-suites peer-slice application-suites test-containers test-page release image vendor format clean
 
 help:
 	@echo "make demo             run three nodes and a Celery worker, and kill a node"
@@ -195,8 +195,8 @@ bench: $(STAMP)
 	$(if $(CHOSEN),$(MAKE) bench-$(CHOSEN),$(BIN)/python -m tests.bench)
 
 # Redis needs redis-server and the package redis, RabbitMQ rabbitmq-server. BESIDE=NAME=URL adds a
-# running broker. ONLY=PART,... and SKIP=PART,... choose among comparison, curves, slow-disk, crowd
-# and memory, which takes an hour.
+# running broker. ONLY=PART,... and SKIP=PART,... choose among steady, comparison, curves, slow-disk,
+# crowd and memory, which takes an hour.
 bench-report: $(STAMP)
 	$(BIN)/python -m tests.bench.comparison $(if $(BESIDE),--beside "$(BESIDE)") \
 		$(if $(ONLY),--only "$(ONLY)") $(if $(SKIP),--skip "$(SKIP)")
@@ -247,6 +247,15 @@ bench-slow-disk: $(STAMP)
 
 bench-crowd: $(STAMP)
 	$(BIN)/python -m tests.bench.crowd $(CROWD)
+
+bench-churn: $(STAMP)
+	$(BIN)/python -m tests.bench.churn $(CROWD)
+
+bench-fleet: $(STAMP)
+	$(BIN)/python -m tests.bench.fleet $(CROWD)
+
+bench-deep-queue: $(STAMP)
+	$(BIN)/python -m tests.bench.depth --nodes 1 --messages 10000000 --bytes 16 --no-drain
 
 bench-store: $(STAMP)
 	$(BIN)/python -m tests.bench.store

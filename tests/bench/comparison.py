@@ -4,15 +4,19 @@
     python -m tests.bench.comparison --skip memory        skip the hour-long memory test
     python -m tests.bench.comparison --only slow-disk     update only this block
     python -m tests.bench.comparison --beside NAME=URL    include an already running broker
-    python -m tests.bench.comparison --again              re-render the last comparison and curves
+    python -m tests.bench.comparison --again              re-render the last run of the first three
 
-    comparison   RaftMQ against Redis and RabbitMQ; also updates the README and prints the goals
+    steady       Celery under steady load with RaftMQ, Redis and RabbitMQ
+    comparison   the same brokers at full speed
     curves       the same brokers with increasing numbers of publishers, messages and queues
     slow-disk    one of three disks takes 300 ms per fsync
     crowd        1,000 clients reconnect after their node is killed
-    memory       an hour of steady load
+    memory       memory usage over an hour
 
-The first two parts start RaftMQ (with three nodes and with one), Redis and a three-node RabbitMQ
+The first two parts also update the README and print the goals. To measure steady load without
+writing a page, see `python -m tests.bench.production_load --help`.
+
+The first three parts start RaftMQ (with three nodes and with one), Redis and a three-node RabbitMQ
 cluster on this machine. Every broker runs the same workloads in each round. Redis needs
 `redis-server` on the PATH and the `redis` package; RabbitMQ needs `rabbitmq-server` and `epmd`.
 Brokers that are not installed are skipped.
@@ -35,14 +39,26 @@ from pathlib import Path
 import msgspec
 
 from broker.client import Client
-from tests.bench import blocks, crowd, crowd_report, goals, memory, page, peers, slow_disk
+from tests.bench import (
+    blocks,
+    crowd,
+    crowd_report,
+    goals,
+    memory,
+    page,
+    peers,
+    production_load,
+    production_report,
+    slow_disk,
+)
 from tests.bench.alternation import redis_client, timed
 from tests.bench.curves import CURVES, LATENCY
-from tests.bench.figures import Comparison
+from tests.bench.figures import RATES, Comparison, Figures
 from tests.bench.locks import raftmq_pair, redis_pair
 from tests.bench.meter import machine_cpu_s, process_cpu_s
 from tests.bench.optimized_python import run_optimized
 from tests.bench.peers import Peer
+from tests.bench.production_load import count
 from tests.bench.results_app import application
 from tests.bench.workers import APPLICATION, worker
 from tests.bench.workloads import WORKLOADS
@@ -62,6 +78,7 @@ def main() -> None:
         _write(msgspec.json.decode(given.figures.read_bytes(), type=Comparison), parts, given.page)
         return
     run_optimized()
+    peers.clean_up_on_sigterm()
     command, machine = command_of(sys.argv[1:]), blocks.machine()
     print(f"{', '.join(parts)}: on {machine}; nodes and workers run the same Python", flush=True)
     if beside_peers := [part for part in parts if part not in ALONE]:
@@ -81,15 +98,19 @@ def arguments(words: list[str]) -> tuple[argparse.Namespace, list[str]]:
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--only", type=_parts, default=PARTS, metavar="PART,...")
     parser.add_argument("--skip", type=_parts, default=(), metavar="PART,...")
-    parser.add_argument("--rounds", type=_count, default=3)
-    parser.add_argument("--seconds", type=float, default=1.0, help="duration of each workload")
-    parser.add_argument("--messages", type=_count, default=1500, help="scale of each workload")
-    parser.add_argument("--tasks", type=_count, default=1000, help="Celery tasks per round")
+    parser.add_argument("--steady-rounds", type=count, default=5, help="rounds of steady load")
     parser.add_argument(
-        "--clients", type=_count, default=crowd_report.CLIENTS, help="clients that reconnect"
+        "--steady-seconds", type=count, default=10, help="duration per broker, rate and round"
+    )
+    parser.add_argument("--rounds", type=count, default=3)
+    parser.add_argument("--seconds", type=float, default=1.0, help="duration of each workload")
+    parser.add_argument("--messages", type=count, default=1500, help="scale of each workload")
+    parser.add_argument("--tasks", type=count, default=1000, help="Celery tasks per round")
+    parser.add_argument(
+        "--clients", type=count, default=crowd_report.CLIENTS, help="clients that reconnect"
     )
     parser.add_argument(
-        "--minutes", type=_count, default=memory.MINUTES, help="duration of the memory test"
+        "--minutes", type=count, default=memory.MINUTES, help="duration of the memory test"
     )
     parser.add_argument("--beside", action="append", default=[], metavar="NAME=URL")
     parser.add_argument("--again", action="store_true", help="re-render the last results")
@@ -118,12 +139,6 @@ def _parts(text: str) -> list[str]:
     if unknown := [name for name in named if name not in PARTS]:
         raise argparse.ArgumentTypeError(f"{unknown[0]!r} is not one of {', '.join(PARTS)}")
     return named
-
-
-def _count(text: str) -> int:
-    if not text.isdecimal() or not int(text):
-        raise argparse.ArgumentTypeError(f"{text!r} is not a whole number of 1 or more")
-    return int(text)
 
 
 def command_of(words: list[str]) -> str:
@@ -161,7 +176,7 @@ def _memory(given: argparse.Namespace, command: str, machine: str) -> str:
 
 ALONE = {"slow-disk": _slow_disk, "crowd": _crowd, "memory": _memory}
 """Parts that need no other broker. Each returns its block, or "" to leave it unchanged."""
-PARTS = (page.BLOCK, page.CURVES_BLOCK, *ALONE)
+PARTS = (page.STEADY_BLOCK, page.BLOCK, page.CURVES_BLOCK, *ALONE)
 
 
 def _compare(seen: Comparison, parts: list[str], given: argparse.Namespace) -> Comparison:
@@ -176,27 +191,40 @@ def _compare(seen: Comparison, parts: list[str], given: argparse.Namespace) -> C
 
 
 def _write(seen: Comparison, parts: list[str], to: Path) -> None:
+    if page.STEADY_BLOCK in parts and seen.steady.rounds:
+        page.write_steady(seen, to)
+        print(f"\n{production_report.summary(seen.steady)}")
+        _write_readme(to, page.STEADY_BLOCK, seen.steady.figures(), busy=seen.steady.busy)
     if page.CURVES_BLOCK in parts and seen.curves:
         page.write_curves(seen, to)
     if page.BLOCK in parts and seen.rows:
         page.write(seen, to)
-        print(page.table(seen, ratios=False))
+        print("\n" + page.table(seen, ratios=False))
         print("\nPerformance relative to the first broker:\n" + page.table(seen, ratios=True))
+        _write_readme(to, page.BLOCK, seen.medians(), busy=seen.busy)
+    if seen.others:
+        print(f"\nOther programs used {statistics.median(seen.others):.1f} cores.")
+    if seen.steady.rounds or seen.rows:
         print("\nGoals:\n" + goals.table(seen))
-        if to == blocks.PAGE:
-            why = page.write_readme(seen, README)
-            print(f"\nThe README's table was not updated: {why}." if why else f"\nSee {README}.")
-    print(f"\nOther programs used {statistics.median(seen.others):.1f} cores.")
+
+
+def _write_readme(to: Path, block: str, rows: Figures, *, busy: bool) -> None:
+    if to == blocks.PAGE:
+        why = page.write_readme(README, block, rows, busy=busy)
+        print(f"\nThe README's table was not updated: {why}." if why else f"\nSee {README}.")
 
 
 def _measure(
     seen: Comparison, parts: list[str], brokers: list[Peer], given: argparse.Namespace, folder: Path
 ) -> Iterator[None]:
     """Record the measurements in `seen`, yielding after each round."""
+    if page.STEADY_BLOCK in parts:  # first, while no broker has a backlog to clean up
+        seen.steady.seconds = given.steady_seconds
+        yield from production_load.measure(seen.steady, brokers, folder, RATES, given.steady_rounds)
     if page.BLOCK in parts:
         yield from _rounds(seen, brokers, given.rounds)
         yield from _celery(seen, brokers, given.rounds, given.tasks, folder)
-    else:
+    elif page.CURVES_BLOCK in parts:
         _idle(seen, brokers)
     if page.CURVES_BLOCK in parts:
         yield from _curves(seen, brokers)

@@ -14,8 +14,11 @@ Rounds = list[float]
 Figures = dict[str, dict[str, float]]
 """Values by row and broker."""
 
+RATES = (20, 100)
+"""The published rates of steady load, in tasks per second."""
 DELAY_P50, DELAY_P99 = "`delay()` p50, ms", "`delay()` p99, ms"
 START_P50, START_P99 = "time to start p50, ms", "time to start p99, ms"
+LATENCIES = (DELAY_P50, DELAY_P99, START_P50, START_P99)
 SERVER_CPU = "server CPU per task, ms"
 WORKER_CPU, PRODUCER_CPU = "worker CPU per task, ms", "producer CPU per task, ms"
 ITERATIONS, FSYNCS = "loop iterations per task", "fsyncs per task"
@@ -102,6 +105,13 @@ class Comparison:
         """Names of the measured brokers. The first is the baseline for ratios."""
         measured = (*self.rows.values(), *self.curves.values())
         return list(dict.fromkeys(name for seen in measured for name in seen))
+
+    def medians(self) -> Figures:
+        """Return the median over the rounds of each row and broker."""
+        return {
+            row: {broker: statistics.median(rounds) for broker, rounds in seen.items()}
+            for row, seen in self.rows.items()
+        }
 
 
 def less_is_better(row: str) -> bool:

@@ -1,68 +1,100 @@
-"""Performance goals for a three-node cluster, and their evaluation against a comparison."""
+"""Performance goals, and their evaluation against a comparison."""
 
 from __future__ import annotations
 
 import re
 import statistics
+from collections.abc import Iterable
 from dataclasses import dataclass
 
+from tests.bench import figures
 from tests.bench.blocks import markdown
-from tests.bench.figures import Comparison, less_is_better, times_as_good
+from tests.bench.figures import Comparison, Figures, Rounds, SteadyLoad, at_rate, times_as_good
 
 RABBITMQ = "RabbitMQ"
 SYNCING_REDIS = "Redis, fsync always"
 OURS = "RaftMQ, 3 nodes"
+OUR_SINGLE_NODE = "RaftMQ, 1 node"
 
 
 @dataclass(frozen=True, slots=True)
 class Goal:
-    """Target for one comparison row: a ratio to `peer` if given, or else an absolute value."""
+    """Target for one row: a minimum ratio to `peer` if given, or else a maximum value."""
 
     row: str
     figure: float
     peer: str = ""  #: broker name without the version
+    broker: str = OURS
 
 
-GOALS = (
-    Goal("confirmed publish, 1 thread", 1.3, RABBITMQ),
-    Goal("confirmed publish, 8 threads", 1.6, RABBITMQ),
-    Goal("Celery: delay().get(), ms", 1.1, RABBITMQ),
-    Goal("acquire and release a lock, ms", 0.7, SYNCING_REDIS),
-    Goal("declare queue, exchange, binding", 300),
-    Goal("idle CPU, % of a core", 2),
+STEADY_GOALS = (
+    *(
+        Goal(at_rate(rate, latency), 1.2, RABBITMQ)
+        for rate in figures.RATES
+        for latency in figures.LATENCIES
+    ),
+    *(Goal(at_rate(rate, figures.SERVER_CPU), 1.0, RABBITMQ) for rate in figures.RATES),
+    Goal(at_rate(20, figures.ITERATIONS), 10),
+    Goal(at_rate(20, figures.FSYNCS), 5),
+    *(
+        Goal(at_rate(rate, figures.DELAY_P50), 0.8, SYNCING_REDIS, OUR_SINGLE_NODE)
+        for rate in figures.RATES
+    ),
+)
+COMPARISON_GOALS = (
+    Goal("Celery: delay().get(), ms", 1.0, RABBITMQ),
+    # Batched work must not get slower. These are the ratios from before tuning for steady load.
+    Goal("publish in batches of 100", 9.4, RABBITMQ),
+    Goal("consume, prefetch 100, ack each", 2.0, RABBITMQ),
+    Goal("Celery: tasks per second, results ignored", 1.7, RABBITMQ),
+    Goal("Celery: tasks per second", 1.0, RABBITMQ),
 )
 
 
-def named(comparison: Comparison, kind: str) -> str | None:
-    """Return the first broker whose name starts with `kind`, ignoring its version."""
-    plain = {name: re.sub(r" \d+\.[\d.]+", "", name) for name in comparison.brokers}
-    return next((name for name in plain if plain[name].startswith(kind)), None)
+def named(brokers: Iterable[str], kind: str) -> str:
+    """Return the first broker whose name starts with `kind`, ignoring its version, or `kind`."""
+    return next((n for n in brokers if re.sub(r" \d+\.[\d.]+", "", n).startswith(kind)), kind)
 
 
 def table(comparison: Comparison) -> str:
-    """Return a Markdown table with one row per goal."""
+    """Return a Markdown table with a row for each goal of the parts that were measured."""
     lines = [["", "goal", "this run", "worst and best round", "reached"]]
-    return markdown([*lines, *(_line(comparison, goal) for goal in GOALS)])
+    if comparison.steady.rounds:
+        lines += _steady_lines(comparison.steady)
+    for goal in COMPARISON_GOALS if comparison.rows else ():
+        seen = comparison.rows.get(goal.row, {})
+        ours, theirs = seen.get(goal.broker, []), seen.get(named(seen, goal.peer), [])
+        rounds = times_as_good(goal.row, ours, theirs)
+        lines.append(_line(goal, statistics.median(rounds) if rounds else None, rounds))
+    return markdown(lines)
 
 
-def _line(comparison: Comparison, goal: Goal) -> list[str]:
-    seen = comparison.rows.get(goal.row, {})
-    rounds, below = seen.get(OURS, []), less_is_better(goal.row) and not goal.peer
-    if goal.peer:
-        theirs = seen.get(named(comparison, goal.peer) or "", [])
-        rounds = times_as_good(goal.row, rounds, theirs)
-        what, form = goal.row.removesuffix(", ms"), "{:.2f}x"
-        wanted = f"{goal.figure:g}x as fast as {goal.peer}"
-    elif below:
-        what, form, wanted = goal.row, "{:.2f}", f"below {goal.figure:g}"
-    else:
-        what, form, wanted = goal.row, "{:,.0f}", f"{goal.figure:g} per second"
-    if not rounds:
-        return [what, wanted, "not measured", "", ""]
-    middle, ordered = statistics.median(rounds), sorted(rounds, reverse=below)
-    is_reached = middle < goal.figure if below else middle >= goal.figure
-    said = form.format(middle)
+def _steady_lines(steady: SteadyLoad) -> list[list[str]]:
+    """Judge each goal by the pooled figures, which are the published ones."""
+    pooled = steady.figures()
+    rounds = [steady.figures(slice(number, number + 1)) for number in range(steady.rounds)]
+    lines = []
+    for goal in STEADY_GOALS:
+        values = [_value(goal, each) for each in rounds]
+        lines.append(_line(goal, _value(goal, pooled), [v for v in values if v is not None]))
+    return lines
+
+
+def _value(goal: Goal, rows: Figures) -> float | None:
+    seen = rows.get(goal.row, {})
+    ours = seen.get(goal.broker)
     if not goal.peer:
-        said += f", {middle / goal.figure:.2f}x the {'limit' if below else 'goal'}"
+        return ours
+    theirs = seen.get(named(seen, goal.peer))
+    return theirs / ours if ours and theirs else None
+
+
+def _line(goal: Goal, value: float | None, rounds: Rounds) -> list[str]:
+    what = goal.row.removesuffix(", ms") + ("" if goal.broker == OURS else f" ({goal.broker})")
+    wanted = f"{goal.figure:g}x as good as {goal.peer}" if goal.peer else f"at most {goal.figure:g}"
+    if value is None:
+        return [what, wanted, "not measured", "", ""]
+    form, ordered = "{:.2f}x" if goal.peer else "{:.1f}", sorted(rounds, reverse=not goal.peer)
+    is_reached = value >= goal.figure if goal.peer else value <= goal.figure
     spread = f"{form.format(ordered[0])}, {form.format(ordered[-1])}"
-    return [what, wanted, said, spread, "yes" if is_reached else "no"]
+    return [what, wanted, form.format(value), spread, "yes" if is_reached else "no"]

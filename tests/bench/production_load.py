@@ -32,7 +32,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.bench import blocks, figures, peers, production_app, production_report
-from tests.bench.figures import SteadyLoad, Window
+from tests.bench.figures import RATES, SteadyLoad, Window
 from tests.bench.meter import machine_cpu_s, process_cpu_s
 from tests.bench.optimized_python import run_optimized
 from tests.bench.peers import Peer
@@ -41,7 +41,6 @@ from tests.support.cluster import ROOT, die_with_parent, eventually, python_envi
 
 PROGRAM = "python -m tests.bench.production_load"
 APPLICATION = Path(production_app.__file__)
-RATES = (20, 100)
 WORKERS = 2
 PROCESSES = 4
 WARM_UP = (40, 2.0)
@@ -282,7 +281,7 @@ def arguments(words: list[str]) -> argparse.Namespace:
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     installed = peers.installed()
     parser.add_argument("--brokers", type=_kinds, default=installed, help=",".join(peers.KINDS))
-    parser.add_argument("--rates", type=_rates, default=RATES, help="tasks per second: 20,100")
+    parser.add_argument("--rates", type=_rates, default=RATES, help="tasks per second, as 20,100")
     parser.add_argument("--seconds", type=count, default=5, help="per broker, rate and round")
     parser.add_argument("--rounds", type=count, default=2)
     parser.add_argument("--other", type=_checkout, help="another checkout to compare with")

@@ -1,4 +1,4 @@
-"""Renders the steady-load benchmark for the terminal, the benchmarks page and the README."""
+"""Renders the steady-load benchmark as tables."""
 
 from __future__ import annotations
 
@@ -7,16 +7,19 @@ import statistics
 from tests.bench import blocks, plots
 from tests.bench.figures import Figures, SteadyLoad
 
+CORNER = "Lower is better"
 
-def table(figures: Figures, brokers: list[str], heads: list[str] | None = None) -> str:
-    """Format a row per figure and a column per broker, which `heads` can rename."""
-    lines = [["Lower is better", *(heads or brokers)]]
+
+def table(figures: Figures, brokers: list[str]) -> str:
+    """Format a row per figure and a column per broker."""
+    lines = [[CORNER, *brokers]]
     for row, seen in figures.items():
-        lines.append([row, *(_number(seen[name]) if name in seen else "" for name in brokers)])
+        lines.append([row, *(number(seen[name]) if name in seen else "" for name in brokers)])
     return blocks.markdown(lines)
 
 
-def _number(value: float) -> str:
+def number(value: float) -> str:
+    """Format a figure, keeping a decimal up to 100 so that close brokers can be told apart."""
     return f"{value:.1f}" if 1 <= value < 100 else plots.number(value)
 
 
@@ -39,6 +42,17 @@ def summary(seen: SteadyLoad) -> str:
         parts.append(ratios(seen))
     others = f"Other programs used {statistics.median(seen.others):.1f} cores."
     return "\n\n".join([*parts, f"{_samples(seen)} {others}"])
+
+
+def block(seen: SteadyLoad, command: str, machine: str) -> str:
+    """Return the block for the benchmarks page."""
+    method = (
+        f"{blocks.measured_with(command, machine)} {_samples(seen)} When idle, all brokers and "
+        f"their clients together used {statistics.fmean(seen.background):.0%} of a core."
+    )
+    if seen.busy:
+        method += " **The machine was busy**, which inflates the latencies."
+    return f"{method}\n\n{table(seen.figures(), seen.brokers)}"
 
 
 def _samples(seen: SteadyLoad) -> str:

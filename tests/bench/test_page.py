@@ -6,17 +6,27 @@ import shutil
 from pathlib import Path
 from xml.etree import ElementTree
 
+import msgspec
 import pytest
 
-from tests.bench import blocks, goals, memory, slow_disk
-from tests.bench.comparison import LOCK, PARTS, README, arguments, command_of
+from tests.bench import blocks, goals, memory, production_report, slow_disk
+from tests.bench.comparison import PARTS, README, arguments, command_of
 from tests.bench.curves import CURVES
-from tests.bench.figures import Comparison
-from tests.bench.page import BLOCK, CURVES_BLOCK, README_ROWS, write, write_curves, write_readme
+from tests.bench.figures import FSYNCS, ITERATIONS, SERVER_CPU, Comparison, SteadyLoad, Window
+from tests.bench.page import (
+    BLOCK,
+    CURVES_BLOCK,
+    README_TABLES,
+    STEADY_BLOCK,
+    write,
+    write_curves,
+    write_readme,
+    write_steady,
+)
 from tests.bench.probed_node import Reading
 
 SVG = "{http://www.w3.org/2000/svg}"
-OURS, RABBITMQ = "RaftMQ, 3 nodes", "RabbitMQ 3.10.8, 3 nodes"
+OURS, SINGLE, RABBITMQ = "RaftMQ, 3 nodes", "RaftMQ, 1 node", "RabbitMQ 3.10.8, 3 nodes"
 REDIS, QUICK_REDIS = "Redis 7.0.15, fsync always", "Redis 7.0.15, no fsync"
 
 
@@ -83,54 +93,124 @@ def test_writing_block_leaves_other_blocks_unchanged(tmp_path: Path) -> None:
     assert page.read_text() == before
 
 
-def test_goals_table_compares_each_figure_with_its_own_baseline() -> None:
-    rows = {
-        "confirmed publish, 1 thread": {OURS: [140.0, 10.0, 300.0], RABBITMQ: [100.0, 10.0, 200.0]},
-        "confirmed publish, 8 threads": {OURS: [150.0], REDIS: [1.0]},
-        "Celery: delay().get(), ms": {OURS: [5.0], RABBITMQ: [4.0]},
-        LOCK: {OURS: [1.0], QUICK_REDIS: [0.1], REDIS: [0.8]},
-        "declare queue, exchange, binding": {OURS: [150.0]},
-        "idle CPU, % of a core": {OURS: [1.0, 1.5, 3.0]},
-    }
-    lines = goals.table(Comparison("", "", rows=rows)).splitlines()[2:]
-    assert [line.split("| ", 3)[3] for line in lines] == [
-        "1.40x | 1.00x, 1.50x | yes |",
-        "not measured | | |",
-        "0.80x | 0.80x, 0.80x | no |",
-        "0.80x | 0.80x, 0.80x | yes |",
-        "150, 0.50x the goal | 150, 150 | no |",
-        "1.50, 0.75x the limit | 3.00, 1.00 | yes |",
+def window(ms: float, tasks: int = 100, **totals: float) -> Window:
+    """Return a window in which `delay()` always takes `ms`, and tasks start 1 ms later."""
+    names = {"cpu": SERVER_CPU, "iterations": ITERATIONS, "fsyncs": FSYNCS}
+    spent = {names[name]: total for name, total in totals.items()}
+    return Window([ms / 1e3] * tasks, [(ms + 1) / 1e3] * tasks, spent)
+
+
+def steady_load() -> SteadyLoad:
+    """Return three rounds. The last one of RaftMQ is slow, but has only 2% of its tasks."""
+    ours = [window(4, 49, cpu=147, iterations=441, fsyncs=294)] * 2
+    ours.append(window(40, 2, cpu=106, iterations=118, fsyncs=12))
+    windows = {OURS: ours, RABBITMQ: [window(5, cpu=200)] * 3, "external": [window(2)] * 3}
+    idle = {OURS: [0.01, 0.02, 0.06], RABBITMQ: [0.015] * 3}
+    return SteadyLoad(5, list(windows), {20: windows}, idle, [0.1] * 3, [0.0] * 3)
+
+
+def test_steady_block_pools_all_tasks_of_all_rounds(tmp_path: Path) -> None:
+    page = page_with(tmp_path, STEADY_BLOCK)
+    seen = Comparison("a command", "a machine", steady=steady_load())
+    # `--again` renders what the run has saved.
+    write_steady(msgspec.json.decode(msgspec.json.encode(seen), type=Comparison), page)
+    text = page.read_text()
+    assert text.splitlines()[4:-2] == [
+        f"| Lower is better | {OURS} | {RABBITMQ} | external |",
+        "|---|---|---|---|",
+        "| 20 tasks/s: `delay()` p50, ms | 4.0 | 5.0 | 2.0 |",
+        "| 20 tasks/s: `delay()` p99, ms | 40.0 | 5.0 | 2.0 |",
+        "| 20 tasks/s: time to start p50, ms | 5.0 | 6.0 | 3.0 |",
+        "| 20 tasks/s: time to start p99, ms | 41.0 | 6.0 | 3.0 |",
+        "| 20 tasks/s: server CPU per task, ms | 4.0 | 2.0 | |",
+        "| 20 tasks/s: loop iterations per task | 10.0 | | |",
+        "| 20 tasks/s: fsyncs per task | 6.0 | | |",
+        "| idle server CPU, % of a core | 3.0 | 1.5 | |",
     ]
+    assert "100 tasks per broker, from 3 alternating rounds of 5 s" in text and "busy" not in text
+    seen.steady.others = [1.5] * 3
+    write_steady(seen, page)
+    assert "machine was busy" in page.read_text()
 
 
-def test_readme_update_requires_complete_results_from_idle_machine(tmp_path: Path) -> None:
+def test_steady_ratios_are_above_one_where_first_broker_is_better() -> None:
+    text = production_report.ratios(steady_load())
+    assert "`delay()` p50, ms | 1.25x | 0.50x |" in text
+    assert "server CPU per task, ms | 0.50x | |" in text and "fsyncs" not in text
+
+
+def judged(seen: Comparison) -> dict[str, str]:
+    """Return the outcome of each goal, by its name."""
+    cells = (line.split("| ", 3) for line in goals.table(seen).splitlines()[2:])
+    return {name.strip(): outcome for _, name, _, outcome in cells}
+
+
+def test_steady_goals_are_judged_by_pooled_figures() -> None:
+    steady = steady_load()
+    for name, ms in ((SINGLE, 4), (QUICK_REDIS, 1), (REDIS, 3)):
+        steady.brokers.append(name)
+        steady.windows[20][name] = [window(ms)] * 3
+    outcomes = judged(Comparison("", "", steady=steady))
+    assert len(outcomes) == len(goals.STEADY_GOALS)
+    assert outcomes["20 tasks/s: `delay()` p50"] == "1.25x | 0.12x, 1.25x | yes |"
+    assert outcomes["20 tasks/s: `delay()` p99"] == "0.12x | 0.12x, 1.25x | no |"
+    assert outcomes["20 tasks/s: server CPU per task"] == "0.50x | 0.04x, 0.67x | no |"
+    assert outcomes["20 tasks/s: loop iterations per task"] == "10.0 | 59.0, 9.0 | yes |"
+    assert outcomes["20 tasks/s: fsyncs per task"] == "6.0 | 6.0, 6.0 | no |"
+    assert outcomes[f"20 tasks/s: `delay()` p50 ({SINGLE})"] == "0.75x | 0.75x, 0.75x | no |"
+    assert outcomes["100 tasks/s: `delay()` p50"] == "not measured | | |"
+
+
+def test_comparison_goals_are_judged_by_median_ratio() -> None:
+    rows = {
+        "Celery: tasks per second": {OURS: [140.0, 10.0, 300.0], RABBITMQ: [100.0, 10.0, 200.0]},
+        "Celery: delay().get(), ms": {OURS: [5.0], RABBITMQ: [4.0]},
+        "publish in batches of 100": {OURS: [150.0], REDIS: [1.0]},
+    }
+    outcomes = judged(Comparison("", "", rows=rows))
+    assert len(outcomes) == len(goals.COMPARISON_GOALS)
+    assert outcomes["Celery: tasks per second"] == "1.40x | 1.00x, 1.50x | yes |"
+    assert outcomes["Celery: delay().get()"] == "0.80x | 0.80x, 0.80x | no |"
+    assert outcomes["publish in batches of 100"] == "not measured | | |"
+
+
+@pytest.mark.parametrize(
+    ("block", "line"),
+    [
+        (STEADY_BLOCK, "| 100 tasks/s: time to start p99, ms | 1,000 | 2.5 | 5.5 | 3.5 | 4.5 |"),
+        (BLOCK, "| publish in batches of 100 (messages/s) | 1,000 | 2.5 | 5.5 | 3.5 | 4.5 |"),
+    ],
+)
+def test_readme_update_requires_complete_results_from_idle_machine(
+    tmp_path: Path, block: str, line: str
+) -> None:
     readme = Path(shutil.copy(README, tmp_path))
-    figures = {OURS: [1000.0], QUICK_REDIS: [4.0], REDIS: [3.0], RABBITMQ: [2.0]}
-    seen = Comparison("", "", [1.5], {row: dict(figures) for row in README_ROWS})
-    assert "busy" in write_readme(seen, readme)
-    seen.others = [0.0]
-    del seen.rows["confirmed publish, 1 thread"][RABBITMQ]
-    assert "not measured" in write_readme(seen, readme)
+    figures = {OURS: 1000.0, SINGLE: 5.5, QUICK_REDIS: 4.5, REDIS: 3.5, RABBITMQ: 2.5}
+    rows = dict.fromkeys(README_TABLES[block][1], figures)
+    assert "busy" in write_readme(readme, block, rows, busy=True)
+    incomplete = rows | {list(rows)[-1]: {OURS: 1.0}}
+    assert "not measured" in write_readme(readme, block, incomplete, busy=False)
     assert readme.read_text() == README.read_text()
-    seen.rows["confirmed publish, 1 thread"] = figures
-    assert write_readme(seen, readme) == ""
-    assert "| publish one by one (messages/s) | 1,000 | 2 | 3 | 4 |" in readme.read_text()
+    assert write_readme(readme, block, rows, busy=False) == ""
+    assert line in readme.read_text()
 
 
-def test_readme_repeats_the_figures_of_the_benchmarks_page(tmp_path: Path) -> None:
-    block = blocks.PAGE.read_text().partition(blocks.markers(BLOCK)[0])[2]
-    table = block[block.index("\n|") + 1 :].partition("\n\n")[0]
-    (_, *brokers), _, *rows = [line.strip("| ").split(" | ") for line in table.splitlines()]
+@pytest.mark.parametrize("block", README_TABLES)
+def test_readme_repeats_the_figures_of_the_benchmarks_page(tmp_path: Path, block: str) -> None:
+    begin, end = blocks.markers(block)
+    text = blocks.PAGE.read_text().partition(begin)[2].partition(end)[0]
+    table = [line.split("|")[1:-1] for line in text.splitlines() if line.startswith("| ")]
+    (_, *brokers), *rows = [[cell.strip() for cell in line] for line in table]
     figures = {
         name: {
-            broker: [float(cell.replace(",", ""))]
+            broker: float(cell.replace(",", ""))
             for broker, cell in zip(brokers, cells, strict=True)
+            if cell
         }
         for name, *cells in rows
-        if name in README_ROWS
     }
     readme = Path(shutil.copy(README, tmp_path))
-    assert write_readme(Comparison("", "", [0.0], figures), readme) == ""
+    assert write_readme(readme, block, figures, busy=False) == ""
     assert readme.read_text() == README.read_text()
 
 
@@ -158,7 +238,7 @@ def test_memory_report_shows_largest_node_and_growth_in_second_half_of_run() -> 
     ("words", "parts"),
     [
         ([], list(PARTS)),
-        (["--skip", "memory"], ["comparison", "curves", "slow-disk", "crowd"]),
+        (["--skip", "memory"], ["steady", "comparison", "curves", "slow-disk", "crowd"]),
         (["--only", "Crowd, slow_disk"], ["slow-disk", "crowd"]),
     ],
 )
@@ -169,9 +249,10 @@ def test_only_and_skip_options_select_benchmark_parts(words: list[str], parts: l
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (["--skip", "hour"], "'hour' is not one of comparison,"),
+        (["--skip", "hour"], "'hour' is not one of steady,"),
         (["--only", "crowd", "--skip", "crowd"], "leave no part"),
         (["--minutes", "0"], "1 or more"),
+        (["--steady-seconds", "0.5"], "1 or more"),
         (["--page", str(README)], "lacks the lines <!-- curves"),
         (["--again", "--figures", "nowhere.json"], "no figures"),
     ],
