@@ -45,6 +45,8 @@ from raftlog.ready import ReadState
 
 IDLE_AFTER: Final = 3
 """Number of heartbeats to send before going idle, so that followers get the last commit index."""
+RANKING_HEARTBEATS: Final = 10
+"""Number of heartbeats after which the followers are ranked again, to find a faster one."""
 
 
 @dataclass(slots=True)
@@ -91,6 +93,7 @@ class Leader:
         "election_elapsed",
         "heartbeat_elapsed",
         "heartbeat_wanted",
+        "heartbeats",
         "idle_heartbeats",
         "low_priority_followers",
         "may_be_idle",
@@ -109,6 +112,7 @@ class Leader:
         self.election_elapsed = 0
         self.heartbeat_elapsed = 0
         self.heartbeat_wanted = False
+        self.heartbeats = 0
         self.send_wanted = False
         self.may_be_idle = False  #: see `RawNode.allow_idle`
         self.idle_heartbeats = 0  #: consecutive heartbeats with all members caught up
@@ -203,7 +207,11 @@ class Leader:
             self.heartbeat_elapsed = 0
             self.heartbeat_wanted = self.send_wanted = True
             self.idle_heartbeats = self.idle_heartbeats + 1 if self._all_caught_up() else 0
-            self._restart_follower_ranking()
+            self.heartbeats += 1
+            if not self.heartbeats % RANKING_HEARTBEATS:
+                self._restart_follower_ranking()
+            elif self.low_priority_followers.has_deferred_entries:
+                self.flush()
             self._check_snapshot_timeouts()
 
     def idle_ticks(self) -> int:
@@ -511,12 +519,22 @@ class Leader:
         raft, read_round = self._raft, self.reads.round
         committed = raft.log.committed
         for member, progress in self.progress.items():
-            if member != raft.id:
+            if member != raft.id and not self._append_replaces_heartbeat(member, progress):
                 commit = min(progress.match, committed)
                 progress.sent_commit = max(progress.sent_commit, commit)
                 raft.messages.append(
                     HeartbeatRequest(raft.id, member, raft.term, commit, read_round)
                 )
+
+    def _append_replaces_heartbeat(self, member: int, progress: Progress) -> bool:
+        """Return whether a member that has acknowledged everything is about to get new entries.
+
+        It would answer a heartbeat before writing them, which would look as if they were lost.
+        """
+        is_next = progress.match + 1 == progress.next <= self._raft.log.last
+        is_deferred = member in self.low_priority_followers.members and self._can_defer(progress)
+        is_sent = is_next and progress.state is ProgressState.REPLICATE and not is_deferred
+        return is_sent and not self.reads.waiting
 
     def _send_append(self, member: int, progress: Progress) -> bool:
         """Send one append to a member if needed. Return True if more entries remain to send."""

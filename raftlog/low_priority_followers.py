@@ -5,8 +5,8 @@ work. The leader first replicates to all followers. Once a quorum has acknowledg
 appends to the remaining followers. Because the fastest followers keep priority, a slow or distant
 follower does not delay commits.
 
-`restart_ranking` repeats this selection on each flush and heartbeat, and when a member becomes
-unreachable.
+`restart_ranking` repeats this selection on each flush, every few heartbeats, and when a member
+becomes unreachable.
 """
 
 from __future__ import annotations

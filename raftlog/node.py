@@ -64,6 +64,7 @@ class RawNode:
         "_commit",
         "_durable",
         "_emitted",
+        "_last_change",
         "_leader",
         "_outstanding",
         "_raft",
@@ -86,6 +87,7 @@ class RawNode:
         self._leader, self._role = raft.leader, raft.role
         self._outstanding: Ready | None = None
         self._applies_later = False  #: committed entries are deferred until `flush`
+        self._last_change = 0  #: index of the last membership change received since startup
         #: True if no event has occurred since `has_ready` returned False. An application with many
         #: groups uses this to avoid polling each group in every loop iteration. While it is True,
         #: the term and role equal those of the last Ready.
@@ -110,6 +112,20 @@ class RawNode:
     def handed_over(self) -> bool:
         """Whether this node's last campaign was triggered by a leadership transfer."""
         return self._raft.handed_over
+
+    @property
+    def has_heard_leader(self) -> bool:
+        """Whether this node is a follower and has heard from its leader since the last tick."""
+        raft = self._raft
+        return not raft.election_elapsed and raft.leader not in (NO_NODE, self.id)
+
+    @property
+    def has_pending_change(self) -> bool:
+        """Whether a membership change has arrived and has not been applied.
+
+        Apply it without delay, because the node cannot take over the leadership before that.
+        """
+        return self._last_change > self._raft.log.applied
 
     def leads_in(self, term: int) -> bool:
         """Return whether this node is currently the leader in `term`."""
@@ -301,6 +317,15 @@ class RawNode:
         leading = self._raft.leading
         return leading is not None and leading.low_priority_followers.has_deferred_entries
 
+    @property
+    def awaits_fastest(self) -> bool:
+        """Whether uncommitted entries have been sent only to the fastest followers.
+
+        If this lasts longer than a commit usually takes, call `flush` to involve the others.
+        """
+        log = self._raft.log
+        return log.committed < log.last and self.low_priority
+
     def flush(self) -> None:
         """Release the replication and apply work that was deferred for batching.
 
@@ -439,15 +464,19 @@ class RawNode:
         """Return the pending work. The caller must call `advance` before calling this again.
 
         With `applies_later`, committed entries are withheld until `flush` is called. Followers can
-        use this to apply entries in batches.
+        use this to apply entries in batches. While `has_pending_change` is true, they are withheld
+        only from this Ready.
         """
-        self._applies_later = applies_later
         assert self._outstanding is None, "advance() was not called for the previous Ready"
         raft = self._raft
         leading, log = raft.leading, raft.log
         if leading is not None and leading.send_wanted:
             leading.send()
         entries = log.unstable() if log.stable != log.last else []
+        for entry in entries:
+            if entry.kind == EntryKind.CHANGE:
+                self._last_change = entry.index
+        self._applies_later = applies_later and not self.has_pending_change
         snapshot = log.snapshot
         committed = [] if applies_later else self._committed(log.committed)
         durable = self._durable

@@ -79,7 +79,11 @@ class Cluster:
         self.now_ms = now_ms  #: monotonic, for measuring durations
         self.ticks = 0  #: number of ticks since startup
         self.passed = 1  #: number of ticks covered by the last `Engine.tick`
-        self.low_priority = False  #: a shard has work waiting for `Engine.flush`
+        self.busy_until_ms = 0  #: see `need_ticks`
+        self.sleeps_until_ms = 0  #: Unix time of the next tick if it is postponed, otherwise 0
+        self.low_priority = False  #: a shard has commands that wait for `batch_delay_ms`
+        #: shards whose latest entries have been sent only to their fastest followers
+        self.partly_sent: dict[int, Shard] = {}
         self.deferred: dict[Callable[[], None], None] = {}  #: work queued by `defer`, in order
         self.idle = False
         """Whether the node had no work and has received only new log entries since then."""
@@ -184,6 +188,10 @@ class Cluster:
     def listed_nodes(self) -> tuple[NodeRecord, ...]:
         """Return the current node list, or the founding nodes if shard 0 has no list yet."""
         return tuple(self.members.present) or self._founding
+
+    def need_ticks(self) -> None:
+        """Keep the next ticks from being postponed, because some work advances only on ticks."""
+        self.busy_until_ms = self.now_ms + 2 * self.config.tick_ms
 
     def is_tick_due(self, every: int) -> bool:
         """Return whether work with a period of `every` ticks is due, allowing for skipped ticks."""

@@ -65,6 +65,7 @@ class DeliveryPacer:
         if entry.shard == MEMORY_SHARD:  # these bodies are already in memory
             self._send(entry, effect, math.inf)
             return
+        self._cluster.need_ticks()
         target, key = (entry.shard, effect.session), (effect.queue, effect.id)
         waiting = self._waiting.get(target, {})
         is_repeated = effect.token < entry.index and key not in waiting
@@ -101,6 +102,8 @@ class DeliveryPacer:
         left = min(TICK_BYTES_MAX, buffers / 4, buffers - sum(unsent.values()))
         self._left = self._budget = int(left)
         self._beyond.clear()
+        if self._waiting or self._to_resync or self._congested:
+            cluster.need_ticks()
         if not self._waiting:
             self._too_large.clear()
         if self._to_resync and cluster.now_ms >= self._resync_ms:

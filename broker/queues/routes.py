@@ -54,8 +54,9 @@ class QueueRoutes:
         seq, floor = operation.seq, caller.floor
         if type(operation) is p.SettleMessages:  # hot path: faster than `convert_struct`
             ends = self._valid_run_records(operation) if operation.ends else ()
+            queue, outcome, ids = operation.queue, operation.outcome, operation.ids
             settle = c.Settle(
-                caller.session, seq, floor, operation.queue, operation.outcome, operation.ids, ends
+                caller.session, seq, floor, queue, outcome, ids, ends, operation.may_wait
             )
             return self._send_to_shard(caller, operation, settle)
         check_fields(operation, self._limits)

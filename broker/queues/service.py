@@ -119,7 +119,7 @@ class QueueService(Service):
         )
 
     def before_log(self, shard: Shard, session: int, command: bytes, topology: int) -> None:
-        """Delay an acknowledgement by a few milliseconds to batch it with other commands.
+        """Delay an acknowledgement to batch it with other commands.
 
         It is not delayed if messages are waiting for the prefetch slot that it frees.
         """
@@ -130,7 +130,8 @@ class QueueService(Service):
                 # A started task has already freed its prefetch slot, so no message waits for it.
                 queue = 0 if settle.outcome == _ENDED else settle.queue
                 shard.inbox.add(session, command, topology, low_priority_queue=queue)
-                self._cluster.low_priority = True
+                if not settle.may_wait:  # otherwise the next tick is soon enough
+                    self._cluster.low_priority = True
                 return
         shard.inbox.add(session, command, topology)
 

@@ -49,6 +49,8 @@ from broker.server.peer_frames import PeerDispatcher
 from broker.server.periodic import PeriodicWork
 from broker.server.pressure_updates import PressureUpdater
 from broker.server.services import MACHINES, OBSERVERS, SERVICES
+from broker.server.tick_schedule import IDLE_TICKS_MAX as IDLE_TICKS_MAX
+from broker.server.tick_schedule import TickSchedule
 from broker.sessions.audit_log import AuditLog
 from broker.sessions.clients import Clients
 from broker.sessions.combined_status import GatheredStatus
@@ -74,8 +76,6 @@ from raftlog.storage import GroupStore
 
 IDLE_HEARTBEAT_TICKS = 16
 """Heartbeat interval of idle shards, in ticks."""
-IDLE_TICKS_MAX = 4
-"""Maximum number of ticks that an idle node may process in one call."""
 
 STOPPED_CHARACTERS_MAX = 300
 LARGE_BYTES = 1 << 20
@@ -166,6 +166,7 @@ class Engine:
         self.note_resources = PressureUpdater(cluster, self._maintenance, self._leadership).update
         self._clock = Clock(cluster)
         self._short_turns = FollowerFastPath(cluster)
+        self._schedule = TickSchedule(cluster)
         self._turns = turns = IterationRunner(
             cluster,
             store,
@@ -199,6 +200,7 @@ class Engine:
     def client_frame(self, identity: bytes, frame: bytes) -> None:
         """Process a frame from a client."""
         self._cluster.idle = False
+        self._schedule.count_frame(frame)
         self._clients.handle_frame(identity, frame)
 
     def password_checks(self) -> list[Check]:
@@ -243,11 +245,13 @@ class Engine:
     def peer_frame(self, data: bytes) -> None:
         """Process a frame from a peer."""
         self.counters.peer_frames += 1
+        self._schedule.count_frame(data)
         self._peers.take(data)
 
     def peer_reset(self, node: str) -> None:
         """Handle a reset of the link to a peer, which may mean that its process has died."""
         self._cluster.idle = False
+        self._cluster.need_ticks()
         peer = self._cluster.peers.get(node)
         if peer is not None:
             peer.leaving = True  # until the peer reports otherwise
@@ -270,17 +274,17 @@ class Engine:
         return True
 
     def tick(self, now_ms: int, unix_ms: int | None = None, ticks: int = 1) -> None:
-        """Run the periodic work. Called every `tick_ms`.
+        """Run the periodic work. Call it every `tick_ms`, or as `idle_ticks` allows.
 
         Args:
             now_ms: Monotonic time, used to measure durations.
             unix_ms: Wall-clock time. If None, the previous value plus the elapsed time.
-            ticks: Number of ticks since the last call; more than 1 if the node was idle.
+            ticks: Number of ticks since the last call.
         """
         if unix_ms is None:
             unix_ms = self._cluster.clock_ms + now_ms - self._cluster.now_ms
         self._cluster.now_ms = now_ms
-        self.flush()
+        self._schedule.on_tick()
         self._clock.update(unix_ms)
         self.disk.tick(ticks * self._config.tick_ms)
         is_writing = self._turns.maintenance_deferred = self.disk.is_writing
@@ -292,7 +296,8 @@ class Engine:
             raft = shard.raft
             raft.allow_idle(may_be_idle)
             if raft.leader or not election_order.waits_for_disks(self._cluster, raft):
-                for _ in range(ticks):
+                # The leader's last message may have arrived during the last of these ticks.
+                for _ in range(1 if raft.has_heard_leader else ticks):
                     raft.tick()
             shard.full = False
         if not is_writing and not (ticks > 1 and self._maintenance.can_wait(now_ms)):
@@ -304,6 +309,15 @@ class Engine:
         self._sender.tick()
         if not is_writing:
             self._receiver.tick()
+        if self._maintenance.due or any(shard.inbox.urgent for shard in self.shards.values()):
+            self._cluster.need_ticks()
+        self._short_turns.flush()
+        self.flush()
+
+    def set_time(self, now_ms: int) -> None:
+        """Update the monotonic time before passing input to a node whose tick is postponed."""
+        self._cluster.now_ms = now_ms
+        self._clients.awake_clock.tick()
 
     def due_in_ms(self) -> int | None:
         """Return the delay before `pass_time` should be called, or None if the next tick suffices.
@@ -331,33 +345,46 @@ class Engine:
         return not heartbeat_due and not cluster.lacks(Feature.FEWER_HEARTBEATS)
 
     def idle_ticks(self) -> int:
-        """Return how many ticks the node may sleep, provided that no frame arrives."""
-        cluster = self._cluster
-        if cluster.low_priority or cluster.leaving or cluster.isolated:
-            return 1
-        if self.disk.is_writing or self.has_work():
-            return 1
-        shards = [shard.machine for shard in self.shards.values() if shard.in_service]
-        due_ms = [due for machine in (*shards, cluster.memory.machine) if (due := machine.due_ms())]
-        left_ms = min(due_ms, default=cluster.unix_ms + 1_000_000) - cluster.unix_ms
-        return max(1, min(IDLE_TICKS_MAX, left_ms // self._config.tick_ms))
+        """Return how many ticks may pass before `tick` is called again; see also `needs_tick`."""
+        return 1 if self.disk.is_writing or self.has_work() else self._schedule.idle_ticks()
+
+    @property
+    def needs_tick(self) -> bool:
+        """Whether a tick that `idle_ticks` has postponed must run on time after all."""
+        return self._schedule.is_interrupted
 
     @property
     def low_priority(self) -> bool:
-        """Whether low-priority work is pending. If so, call `flush` within `batch_delay_ms`."""
-        return self._cluster.low_priority
+        """Whether `flush_delayed` must be called within `batch_delay_ms`."""
+        cluster = self._cluster
+        if cluster.low_priority:
+            return True
+        return any(shard.raft.awaits_fastest for shard in cluster.partly_sent.values())
+
+    def flush_delayed(self) -> None:
+        """Release the low-priority work that cannot wait for the next tick.
+
+        If the fastest followers have not acknowledged an entry yet, the others now get it too.
+        """
+        cluster = self._cluster
+        cluster.idle = cluster.low_priority = False
+        for shard in self.shards.values():
+            shard.inbox.flush()
+            if shard.raft.awaits_fastest:
+                shard.raft.flush()
 
     def flush(self) -> None:
-        """Schedule all shards' low-priority work for the next iteration; see `Shard.flush`."""
-        self._short_turns.flush()
-        if self._cluster.low_priority:
-            self._cluster.low_priority = False
-            for shard in self.shards.values():
-                shard.flush()
+        """Release all low-priority work of this node's leaders; see `Shard.flush`."""
+        cluster = self._cluster
+        cluster.idle = cluster.low_priority = False
+        cluster.partly_sent.clear()
+        for shard in self.shards.values():
+            shard.flush()
 
     def leave(self) -> None:
         """Start a graceful shutdown by transferring leadership. Keep ticking until `has_left`."""
         self._cluster.idle = False
+        self._cluster.need_ticks()
         self._leaving.begin()
 
     def has_left(self) -> bool:

@@ -12,6 +12,7 @@ from broker.server.fast_path import FollowerFastPath
 from broker.server.peer_frames import PeerDispatcher
 from broker.sessions.clients import Clients
 from broker.sessions.metadata_changes import MetadataChanges
+from broker.shard.machine import ShardMachine
 from broker.shard.maintenance import Maintenance
 from broker.shard.shard import Shard
 from broker.wire.peers import RaftRecord
@@ -97,9 +98,9 @@ class IterationRunner:
                 continue  # the common case
             write, needed, ready = GroupWrite(number), False, None
             if news:
-                ready = raft.ready()
+                ready = self._short_turns.take_ready(shard)
                 if raft.low_priority:
-                    self._cluster.low_priority = True
+                    self._cluster.partly_sent[number] = shard
                 self._readies.append((shard, ready))
                 self._queue_early_messages(shard, ready)
                 write, needed = GroupWrite(number, ready.hard_state, ready.entries), ready.must_sync
@@ -114,6 +115,7 @@ class IterationRunner:
                 writes.append(write)
             elif write.hard_state is not None:
                 lazy.append(write)
+        self._short_turns.resume_deferring()
         housekeeping.defer_remaining()
         self._receiver.pull()
         if self._readies:
@@ -203,7 +205,7 @@ class IterationRunner:
                 continue
             ready = raft.ready_without_write()
             if raft.low_priority:
-                cluster.low_priority = True
+                cluster.partly_sent[shard.number] = shard
             self._queue_early_messages(shard, ready)
             self._grant_reads(ready)
             for entry in ready.committed:
@@ -339,6 +341,7 @@ class IterationRunner:
             self._metadata.on_entry_applied(applied)
         if applied.in_service:
             self._clients.effects.execute(applied)
+            self._check_timers(shard.machine)
         elif not entry.data and entry.term == raft.term and raft.role is Role.LEADER:
             self._leadership.enter_service(shard)  # this is the new leader's own no-op entry
         if shard.machine.audited == entry.index:
@@ -349,6 +352,13 @@ class IterationRunner:
         cluster, memory = self._cluster, self._cluster.memory
         while memory.waiting:
             self._clients.effects.execute(memory.apply_next(cluster.unix_ms, cluster.boot))
+        self._check_timers(memory.machine)
+
+    def _check_timers(self, machine: ShardMachine) -> None:
+        """Keep a postponed tick from delaying a timer that an entry has just set."""
+        until_ms = self._cluster.sleeps_until_ms
+        if until_ms and (machine.due_ms() or until_ms) < until_ms:
+            self._cluster.need_ticks()
 
     def _install(self, shard: Shard, snapshot: Snapshot, write: GroupWrite) -> GroupWrite:
         """Return a write that replaces a replica's data with a snapshot from the shard's leader.

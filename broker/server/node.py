@@ -181,9 +181,10 @@ class Node:
         self._resources = ResourceMonitor(config, self.engine, self._store)
         self._is_of_turn = False  #: the background write belongs to the engine, not the store
         self._scheduled = False
-        self._flush_waits = False  #: `_flush` is scheduled
+        self._flush_timer: asyncio.TimerHandle | None = None
         self._ticks = self._commits = self._quiet_ticks = 0
-        self._idle_ticks = 1  #: ticks until the next `_tick`, unless a frame arrives first
+        self._idle_ticks = 1  #: ticks until the next `_tick`, unless the engine needs it sooner
+        self._is_tick_postponed = False
         self._leave_by: float | None = None  #: shutdown deadline, once signaled to stop
         self._endpoints: dict[str, tuple[str, int]] = {}
         self._exit: asyncio.Future[int] | None = None
@@ -373,7 +374,7 @@ class Node:
             return
         now, tick_s = self._loop.time(), self.config.tick_ms / 1000
         passed = min(self._idle_ticks, max(1, round((now - self._ticked) / tick_s)))
-        self._ticked, self._idle_ticks = now, 1
+        self._ticked, self._idle_ticks, self._is_tick_postponed = now, 1, False
         with self._guard:
             self.engine.tick(_boot_ms(), _unix_ms(), passed)
             if (due_ms := self.engine.due_in_ms()) is not None:
@@ -386,18 +387,21 @@ class Node:
             )
         self._update_peers()
         self._ticks += 1
-        if self._ticks % RESIDENCE_TICKS == 0:
+        if passed > 1 or self._ticks % RESIDENCE_TICKS == 0:
             self._resident_memory.limit()
         self._run_iteration()
         with self._guard:
             self._passwords.run(self._loop)
             self._scrub()
-            self._maintain_store()
+            has_written = self._maintain_store(passed)
             self._audit.flush_due()
-            if self._quiet_ticks > ABSORB_TICKS:
+            if not has_written:
                 self._idle_ticks = self.engine.idle_ticks()
-        due = min(self._next_tick, now)  # a frame may have ended the idle period early
-        self._next_tick = max(due + self._idle_ticks * tick_s, self._loop.time())
+        self._is_tick_postponed = self._idle_ticks > 1
+        self._schedule_tick(self._next_tick + self._idle_ticks * tick_s)
+
+    def _schedule_tick(self, at: float) -> None:
+        self._next_tick = max(at, self._loop.time())
         self._timer = self._loop.call_at(self._next_tick, self._tick)
 
     def _pass_time(self) -> None:
@@ -406,27 +410,29 @@ class Node:
                 self.engine.pass_time(_unix_ms())
             self._wake()
 
-    def _maintain_store(self) -> None:
+    def _maintain_store(self, ticks: int) -> bool:
         """Run the store's garbage collection or merge its journal while the node is not writing.
 
-        A busy store doesn't need this, because every write also collects garbage.
+        Return whether it did either. A busy store doesn't need this, because every write also
+        collects garbage.
         """
         if self._exit is None or self._exit.done():
-            return
+            return False
         if self.engine.disk.is_writing:
             self._quiet_ticks = 0
-            return
+            return False
         self._exposure.persist_state()
-        commits, store = self.engine.counters.commits, self._store
-        self._quiet_ticks = self._quiet_ticks + 1 if commits == self._commits else 0
+        commits, store, before = self.engine.counters.commits, self._store, self._quiet_ticks
+        self._quiet_ticks = before + ticks if commits == self._commits else 0
         self._commits = commits
         write = store.start_collecting() if self._quiet_ticks else None
-        if write is None and self._quiet_ticks == ABSORB_TICKS:
+        if write is None and before < ABSORB_TICKS <= self._quiet_ticks:
             write = store.start_journal_merge()
         if write is not None and self.engine.disk.wants_thread:
             self._start_background_write(write, is_of_turn=False)
         elif write is not None:
             write.run()
+        return write is not None
 
     def _scrub(self) -> None:
         """Verify stored records in the background. Log corruption without stopping the node."""
@@ -471,11 +477,9 @@ class Node:
         """Run one loop iteration. Frames that arrive during it are handled by the next one."""
         if self._exit is None or self._exit.done():
             return
-        if self._idle_ticks > 1 and self._loop.time() - self._ticked >= self.config.tick_ms / 1000:
-            self._timer.cancel()  # a frame ends the idle period; update the engine's time first
-            self._tick()
-            return
         with self._guard:
+            if self._idle_ticks > 1:
+                self.engine.set_time(_boot_ms())
             end = time.monotonic() + TURN_S
             self._receive()
             if self._exit.done():
@@ -491,17 +495,28 @@ class Node:
                 self.engine.has_left() or self._loop.time() > self._leave_by
             ):
                 self._stop(0)
-            if self.engine.low_priority and not self._flush_waits:
-                self._flush_waits = True
-                self._loop.call_later(self.config.batch_delay_ms / 1000, self._flush)
+            self._update_timers()
             if has_work or self._transport.clients or self._transport.peers:
                 self._wake()
 
+    def _update_timers(self) -> None:
+        if self._is_tick_postponed and self.engine.needs_tick:
+            self._is_tick_postponed = False
+            self._timer.cancel()
+            self._schedule_tick(self._ticked + self.config.tick_ms / 1000)
+        timer = self._flush_timer
+        if not self.engine.low_priority:
+            if timer is not None:
+                timer.cancel()
+                self._flush_timer = None
+        elif timer is None:
+            delay_s = self.config.batch_delay_ms / 1000
+            self._flush_timer = self._loop.call_later(delay_s, self._flush)
+
     def _flush(self) -> None:
-        self._flush_waits = False
-        if self.engine.low_priority:
-            self.engine.flush()
-            self._wake()
+        self._flush_timer = None
+        self.engine.flush_delayed()
+        self._run_iteration()
 
     def _stop_on_error(self, error: Exception) -> None:
         if isinstance(error, StateDiffers):

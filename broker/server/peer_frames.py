@@ -49,7 +49,8 @@ TOPOLOGY_ONLY: Final = frozenset(
 """Commands that only the metadata shard can apply."""
 
 
-LEADER_MESSAGES: Final = (AppendRequest, HeartbeatRequest, SnapshotRequest)
+_REPLICATION: Final = (AppendRequest, HeartbeatRequest)
+LEADER_MESSAGES: Final = (*_REPLICATION, SnapshotRequest)
 """Messages that only a leader sends."""
 RAFT_REQUESTS: Final = (*LEADER_MESSAGES, PreVoteRequest, VoteRequest)
 """The Raft messages that are accepted even from a peer that is not trusted.
@@ -256,7 +257,7 @@ class PeerDispatcher:
             self.receiver.handle_offer(peer, shard, opened)
         else:
             shard.raft.step(opened)
-            if type(opened) is AppendRequest and FollowerFastPath.is_eligible(shard):
+            if type(opened) in _REPLICATION and FollowerFastPath.is_eligible(shard):
                 cluster.appended[group] = shard
             else:
                 cluster.idle = False

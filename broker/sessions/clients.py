@@ -49,8 +49,8 @@ class Clients:
         """Create the components. `services` are the service classes to instantiate."""
         self.sessions, self._cluster = sessions, cluster
         relay, self.reads = SessionNotifier(cluster, sessions), TopologyReads(cluster.shard_zero)
-        self._awake_clock = AwakeClock(cluster)
-        host = Host(cluster, sessions, relay, self.reads, self._awake_clock, self._ask_nodes)
+        self.awake_clock = AwakeClock(cluster)
+        host = Host(cluster, sessions, relay, self.reads, self.awake_clock, self._ask_nodes)
         self.services = used = Services(service(host) for service in services)
         self.questions = QueryDispatcher(cluster, sessions)
         for service in used.all:
@@ -177,7 +177,7 @@ class Clients:
         self.handshake.logins.tick()
         self._grace_clock.tick()
         self.heartbeats.tick()
-        self._awake_clock.tick()  # leases and cache ownership expire by this clock
+        self.awake_clock.tick()  # leases and cache ownership expire by this clock
         for tick in self.services.tick:
             tick()
 

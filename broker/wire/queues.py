@@ -302,6 +302,7 @@ class SettleMessages(ClientOperation, frozen=True, tag=7):
     outcome: int
     ids: Ids
     ends: tuple[bytes, ...] = ()  #: an encoded `TaskEnd` or b"" for each id
+    may_wait: bool = False  #: nothing in the client waits for the confirmation
 
 
 class Settle(ClientCommand, frozen=True, tag=14):
@@ -311,6 +312,7 @@ class Settle(ClientCommand, frozen=True, tag=14):
     outcome: int
     ids: tuple[int, ...]
     ends: tuple[bytes, ...] = ()  #: as in `SettleMessages`
+    may_wait: bool = False  #: as in `SettleMessages`; it has no effect on the state
 
 
 class AttachSession(ClientOperation, frozen=True, tag=8):

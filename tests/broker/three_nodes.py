@@ -165,7 +165,7 @@ class ThreeNodes:
             sent, self._sent = self._sent, False
             if sent or any(busy) or any(map(self._has_work, self.engines)):
                 continue
-            low_priority = [e for e in self.engines.values() if e.low_priority]
+            low_priority = [e for e in self.engines.values() if _has_low_priority_work(e)]
             if not low_priority or not self.flushes_at_once:
                 return
             for engine in low_priority:
@@ -238,6 +238,10 @@ class ThreeNodes:
             del self.engines[name]
             return False
         return True
+
+
+def _has_low_priority_work(engine: Engine) -> bool:
+    return engine.low_priority or any(each.raft.low_priority for each in engine.shards.values())
 
 
 def service_of(engine: Engine, kind: type[S]) -> S:

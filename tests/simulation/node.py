@@ -90,11 +90,13 @@ class SimNode:
         self._writing: list[GroupWrite] = []  #: writes in progress
         self._tick_waits = False
         self._awake = False
-        self._flush_waits = False  #: a call of `_flush` is scheduled
+        self._flush_at: float | None = None  #: when `_flush` is due
+        self._idle_ticks, self._passed = 1, 0  #: ticks that may pass, and have passed, unprocessed
+        self._has_ticked = False  #: the current loop iteration began with a tick
         self._ended_in_pause = False
         self._touched: list[Shard] = []  #: shards changed by the current loop iteration
         self.dies_installing_ms = 0.0  #: downtime of a crash at the next snapshot installation
-        self.died_installing = 0
+        self.died_installing = self.writes = self.ticks = 0
         self.installed = 0  #: number of snapshots installed
 
     def _disk_id(self, number: int) -> bytes:
@@ -117,7 +119,8 @@ class SimNode:
             log=lambda text: self._world.note(f"{self.name}: {text}"),
         )
         self._inbox, self._busy, self._tick_waits, self.paused = [], False, False, False
-        self._awake = self._ended_in_pause = self._flush_waits = False
+        self._awake = self._ended_in_pause = False
+        self._flush_at, self._idle_ticks, self._passed = None, 1, 0
         self.on_turn(self, list(self.engine.shards.values()))
         self._tick(self.boots)
 
@@ -223,14 +226,18 @@ class SimNode:
     def _tick(self, boot: int) -> None:
         if self.engine is None or self.boots != boot:
             return
-        if not self.paused and not self._tick_waits:
+        self._passed = min(self._passed + 1, self._idle_ticks)
+        is_due = self._passed == self._idle_ticks or self.engine.needs_tick
+        if is_due and not self.paused and not self._tick_waits:
             self._tick_waits = True  # a blocked loop coalesces its missed ticks into one
             self.take(self._tick_engine)
         self._world.after(self.config.tick_ms, lambda: self._tick(boot))
 
     def _tick_engine(self, engine: Engine) -> None:
         self._tick_waits = False
-        engine.tick(int(self.clock.now), self._unix_ms())
+        self.ticks += 1
+        engine.tick(int(self.clock.now), self._unix_ms(), self._passed)
+        self._idle_ticks, self._passed, self._has_ticked = 1, 0, True
         if self._capacity:
             free = self._capacity - stored_bytes(self.disk)
             gauge = Gauge(resource=DISK, capacity=self._capacity, free=free, reserve=RESERVE)
@@ -265,6 +272,8 @@ class SimNode:
         """Run loop iterations until there is no work or the loop blocks on a write."""
         while (engine := self.engine) is not None and not self._busy and not self.paused:
             inbox, self._inbox = self._inbox, []
+            if self._idle_ticks > 1:
+                engine.set_time(int(self.clock.now))
             for act in inbox:
                 act(engine)
             if engine.dismissed is not None:
@@ -281,6 +290,8 @@ class SimNode:
                 return
             if not engine.has_work():
                 self._send(engine)
+                if self._has_ticked:
+                    self._has_ticked, self._idle_ticks = False, engine.idle_ticks()
                 return
             writes = engine.begin(self._unix_ms())
             # An iteration changes only the shards that produced a Ready.
@@ -301,14 +312,16 @@ class SimNode:
             self._world.after(self._writing_ms, partial(self._end, self.boots))
 
     def _flush_soon(self, engine: Engine) -> None:
-        if engine.low_priority and not self._flush_waits:
-            self._flush_waits = True
-            self._world.after(self.config.batch_delay_ms, partial(self._flush, self.boots))
+        if not engine.low_priority:
+            self._flush_at = None
+        elif self._flush_at is None:
+            at = self._flush_at = self._world.now + self.config.batch_delay_ms
+            self._world.after(self.config.batch_delay_ms, partial(self._flush, at))
 
-    def _flush(self, boot: int) -> None:
-        if self.boots == boot:
-            self._flush_waits = False
-            self.take(Engine.flush)
+    def _flush(self, at: float) -> None:
+        if self._flush_at == at:
+            self._flush_at = None
+            self.take(Engine.flush_delayed)
 
     def _crash_if_installing(self, writes: list[GroupWrite]) -> bool:
         """Crash and return True if a crash is armed and these writes install a snapshot."""
@@ -321,6 +334,7 @@ class SimNode:
 
     def _write(self, writes: list[GroupWrite]) -> None:
         self.disk.write(writes)
+        self.writes += 1
         self.installed += sum(
             write.install is not None and write.install.index > 0 for write in writes
         )

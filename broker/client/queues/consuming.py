@@ -497,8 +497,11 @@ class ConsumerManager(SessionComponent):
     ) -> None:
         # Treat a rejection as success: it means that the queue or the messages no longer exist.
         answered = self._settlement_callback(consumer, checkouts, outcome, ids)
+        # With several consumers, another one may need the slot that the confirmation frees.
+        may_wait = bool(ends) and (consumer is None or len(consumer.window.credits) == 1)
+        shard, queue = checkouts.shard, checkouts.queue
         self._sender.send(
-            lambda seq: p.SettleMessages(seq, checkouts.shard, checkouts.queue, outcome, ids, ends),
+            lambda seq: p.SettleMessages(seq, shard, queue, outcome, ids, ends, may_wait),
             answered,
             answered,
         )

@@ -1,0 +1,186 @@
+"""Pins the work that three nodes do per Celery task, and checks that saving it delays no one."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+
+import msgspec
+import pytest
+
+from broker import protocol as p
+from broker.client.queues.deliveries import Delivery
+from broker.client.session.calls import Call
+from broker.config import Config, Peer
+from broker.server.tick_schedule import BUSY_BYTES
+from broker.wire.commands import Outcome
+from broker.wire.task_ends import RESULT_KEY, EndState, TaskEnd
+from tests.simulation.checks import Checker
+from tests.simulation.client import History, SimClient
+from tests.simulation.network import Network
+from tests.simulation.node import EPOCH_MS, SimNode
+from tests.simulation.world import World
+
+QUEUE = "celery"
+TASK_MS, WARM_UP_MS = 10.0, 12_000
+TASKS = 300
+
+
+class Producer(SimClient):
+    """Publishes one task at a time."""
+
+    def _publish_some(self) -> None:
+        if self.may_publish:
+            self.publish(QUEUE)
+            self._transmit()
+        self._publish_later()
+
+
+class Worker(SimClient):
+    """Stores each task's result, and acknowledges the task once that is confirmed."""
+
+    def _maybe_begin(self, delivery: Delivery) -> None:
+        pass
+
+    def _process(self, core, delivery: Delivery) -> None:
+        call, key = Call(), RESULT_KEY + delivery.payload.decode()
+        call.waiters.append(Callback(partial(self._acknowledge, delivery)))
+        core.request(call, lambda seq: p.PutResult(seq, key, b"1"))
+        self._transmit()
+
+    def _acknowledge(self, delivery: Delivery) -> None:
+        delivery.end = msgspec.msgpack.encode(
+            TaskEnd("work", delivery.payload.decode(), EndState.SUCCESS)
+        )
+        self.core.consuming.settle((delivery,), Outcome.ACK)
+        self._acking.append((delivery.checkouts.settling, delivery.message.id, delivery.payload))
+
+
+@dataclass
+class Callback:
+    set: object
+
+
+class SteadyLoad:
+    def __init__(self, rate: float, warm_up_ms: float = WARM_UP_MS, queues=(QUEUE,)) -> None:
+        self.world = World(seed=1)
+        self.network, self.history = Network(self.world), History()
+        self.nodes: dict[str, SimNode] = {}
+        peers = tuple(Peer(f"n{number}", "here", number) for number in (1, 2, 3))
+        for port, id in enumerate((peer.id for peer in peers), 1):
+            config = Config(node_id=id, cluster_nodes=peers, peer_port=port, advertise_host=id)
+            self.nodes[id] = SimNode(self.world, self.network, config, self.nodes)
+        checker = Checker(self.nodes, self.history)
+        for node in self.nodes.values():
+            node.on_turn = checker.check_iteration
+            node.start()
+        place = self.world, self.network, self.nodes, self.history
+        self.producer = Producer("p", *place, queues=[QUEUE], publishes_per_s=rate, consumes=False)
+        for name in ("w1", "w2"):
+            worker = Worker(name, *place, queues=list(queues), publishes_per_s=0, consumes=True)
+            worker.hold_ms = TASK_MS
+        self.world.run_until(warm_up_ms)
+
+    def time_until(self, condition) -> float:
+        began = self.world.now
+        while not condition():
+            assert self.world.now < began + 1000
+            self.world.run_until(self.world.now + 0.5)
+        return self.world.now - began
+
+    def run(self, duration_ms: float) -> None:
+        self.world.run_until(self.world.now + duration_ms)
+
+    def publish(self, payload: bytes, options=None) -> Call:
+        call, self.history.published[payload] = Call(), QUEUE
+        self.producer.core.publish(call, "", QUEUE, False, 0, options, payload)
+        self.producer._transmit()
+        return call
+
+    def queue_leader(self) -> SimNode:
+        shard = self.nodes["n1"].engine._cluster.topology.queue_named("/", QUEUE).shard
+        (leader,) = (node for node in self.nodes.values() if node.engine.shards[shard].in_service)
+        return leader
+
+    def totals(self) -> list[int]:
+        """Return the numbers of finished tasks, loop iterations, fsyncs, frames and ticks."""
+        nodes = self.nodes.values()
+        return [
+            len(self.history.acked),
+            sum(node.engine.counters.turns for node in nodes),
+            sum(node.writes for node in nodes),
+            self.network.carried,
+            sum(node.ticks for node in nodes),
+        ]
+
+
+@pytest.mark.parametrize(
+    ("rate", "expected"),
+    [(20, [8.5, 5.1, 16.5, 0.8]), (100, [6.2, 4.15, 12.7, 0.16])],
+)
+def test_iterations_fsyncs_frames_and_ticks_per_task(rate: int, expected: list[float]) -> None:
+    load = SteadyLoad(rate)
+    before = load.totals()
+    load.run(1000 * TASKS / rate)
+    tasks, *counts = (now - then for now, then in zip(load.totals(), before, strict=True))
+    assert tasks == pytest.approx(TASKS, rel=0.15) and not load.history.faults
+    assert [round(count / tasks, 2) for count in counts] == pytest.approx(expected, rel=0.07)
+
+
+@pytest.fixture
+def quiet() -> SteadyLoad:
+    return SteadyLoad(rate=0, warm_up_ms=7000)
+
+
+def test_frozen_follower_delays_a_confirm_by_the_batch_delay_at_most(quiet: SteadyLoad) -> None:
+    leader, latencies = quiet.queue_leader(), []
+    quiet.producer.core.nearer = f"{leader.name}:7650"
+    quiet.run(500)
+    for follower in (node for node in quiet.nodes.values() if node is not leader):
+        for number in range(3):
+            quiet.publish(f"{follower.name} {number}".encode())
+            quiet.run(70)
+        follower.pause()
+        call = quiet.publish(follower.name.encode())
+        latencies.append(quiet.time_until(lambda call=call: call.done))
+        follower.resume()
+    assert 10 < max(latencies) < 16
+
+
+def test_postponed_tick_does_not_delay_a_countdown(quiet: SteadyLoad) -> None:
+    for number in range(8):
+        payload = b"%d" % number
+        quiet.publish(payload, {"not_before_ms": EPOCH_MS + int(quiet.world.now) + 20})
+        assert 19 <= quiet.time_until(lambda sent=payload: sent in quiet.history.delivered) < 80
+        quiet.run(430)
+
+
+def test_heavy_input_is_followed_by_a_tick(quiet: SteadyLoad) -> None:
+    node = quiet.producer._node
+    for number in range(4):
+        before = node.ticks
+        quiet.publish(b"%d" % number + bytes(BUSY_BYTES))
+        assert quiet.time_until(lambda before=before: node.ticks > before) < 53
+        quiet.run(830)
+
+
+def test_third_copy_is_written_within_a_heartbeat_interval(quiet: SteadyLoad) -> None:
+    shards = quiet.queue_leader().engine.shards
+    for number in range(4):
+        call = quiet.publish(b"%d" % number, {"not_before_ms": 2 * EPOCH_MS})
+        quiet.time_until(lambda call=call: call.done)
+        led = {key: shard.raft.stable for key, shard in shards.items() if shard.in_service}
+        quiet.run(205)
+        for node in quiet.nodes.values():
+            assert all(node.engine.shards[key].raft.stable >= last for key, last in led.items())
+
+
+@pytest.mark.parametrize(("queues", "is_prompt"), [([QUEUE], False), ([QUEUE, "other"], True)])
+def test_only_a_worker_with_one_queue_lets_its_acknowledgement_wait(queues, is_prompt) -> None:
+    load, waits = SteadyLoad(rate=0, warm_up_ms=7000, queues=queues), []
+    for number in range(4):
+        payload = b"%d" % number
+        load.publish(payload)
+        waits.append(load.time_until(lambda sent=payload: sent in load.history.acked))
+        load.run(70)
+    assert (max(waits) < 45) is is_prompt and max(waits) < 240
