@@ -357,9 +357,10 @@ class Engine:
     def low_priority(self) -> bool:
         """Whether `flush_delayed` must be called within `batch_delay_ms`."""
         cluster = self._cluster
-        if cluster.low_priority:
-            return True
-        return any(shard.raft.awaits_fastest for shard in cluster.partly_sent.values())
+        for shard in cluster.partly_sent.values():
+            if shard.raft.awaits_fastest:
+                return True
+        return cluster.low_priority
 
     def flush_delayed(self) -> None:
         """Release the low-priority work that cannot wait for the next tick.

@@ -465,7 +465,7 @@ class Node:
     def _wake(self) -> None:
         if not self._scheduled:
             self._scheduled = True
-            self._loop.call_soon(self._run_scheduled)
+            self._transport.call_soon(self._run_scheduled)
 
     def _run_scheduled(self) -> None:
         # Only this callback clears the flag. If ticks cleared it too, each tick would schedule an

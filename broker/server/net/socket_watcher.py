@@ -18,6 +18,7 @@ class SocketWatcher:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
         self._selector = selector = selectors.DefaultSelector()
+        self._afterward: list[Callable[[], None]] | None = None  #: a list during `_ready`
         loop.add_reader(selector.fileno(), self._ready)
 
     def set(self, sock: socket.socket, events: int, on_event: Callable[[int], None]) -> None:
@@ -34,10 +35,24 @@ class SocketWatcher:
         if sock in self._selector.get_map():
             self._selector.unregister(sock)
 
+    def call_soon(self, callback: Callable[[], None]) -> None:
+        """Like the loop's `call_soon`, but from a socket's callback it saves a pass of the loop."""
+        if self._afterward is None:
+            self.loop.call_soon(callback)
+        else:
+            self._afterward.append(callback)
+
     def close(self) -> None:
         self.loop.remove_reader(self._selector.fileno())
         self._selector.close()
 
     def _ready(self) -> None:
-        for key, events in self._selector.select(0):
-            key.data(events)
+        callbacks: list[Callable[[], None]] = []
+        self._afterward = callbacks
+        try:
+            for key, events in self._selector.select(0):
+                key.data(events)
+        finally:
+            self._afterward = None
+            for callback in callbacks:
+                callback()

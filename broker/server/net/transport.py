@@ -126,6 +126,11 @@ class Transport:
         self.peers.listen(watch, on_frames, lambda _, beginning: cluster in beginning)
         self._beating = loop.call_later(BEAT_MS / 1000, self._heartbeat, loop)
 
+    def call_soon(self, callback: Callable[[], None]) -> None:
+        """Call `callback` once the sockets that are ready have been read."""
+        assert self._watch is not None
+        self._watch.call_soon(callback)
+
     def update_peers(self, endpoints: dict[str, tuple[str, int]]) -> None:
         """Connect to the given nodes and disconnect from all others."""
         for node in [node for node in self._links if endpoints.get(node) != self._places[node]]:
