@@ -238,7 +238,7 @@ class Config:
     exchanges_max: int = founding_limit(10_000, "exchanges")
     bindings_max: int = founding_limit(100_000, "bindings")
     sessions_max: int = founding_limit(
-        10_000,
+        50_000,
         "sessions",
         " With security enabled, a single user can open at most 90% of the sessions, even if all "
         "clients share that user.",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from broker.findings.rules import (
     CLOCK_SKEW_MS,
+    FILES_CLIENTS_MIN,
     FILES_SPARE,
     MEMBERS_LEAST,
     ROUND_TRIP_MS,
@@ -79,11 +80,13 @@ def _check_member_count(seen: CheckInput) -> CheckResults:
 )
 def _check_file_limit(seen: CheckInput) -> CheckResults:
     for node, status in sorted(seen.measured.nodes.items()):
-        clients = status.limits.get("sessions_max", 0)
+        # After a failure, one node may have to serve all of the cluster's sessions.
+        expected = max(FILES_CLIENTS_MIN, len(status.sessions))
+        clients = min(status.limits.get("sessions_max", 0), expected)
         if clients and 0 < status.signs.files_max < clients + FILES_SPARE:
             text = (
                 f"Node {node} is limited to {status.signs.files_max:,} file descriptors but needs "
-                f"{clients + FILES_SPARE:,} for the {clients:,} clients that sessions_max allows."
+                f"{clients + FILES_SPARE:,} for {clients:,} clients."
             )
             yield WARNING, text, "/cluster/members"
 

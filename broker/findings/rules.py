@@ -71,6 +71,8 @@ FULL_SOON_S: Final = 12 * 3600
 FILES: Final = 0.8
 """Fraction of the file descriptor limit above which a warning is reported."""
 FILES_SPARE: Final = 200
+FILES_CLIENTS_MIN: Final = 10_000
+"""Number of clients that a node's file limit should allow, even while the cluster has fewer."""
 """Number of file descriptors that a node needs in addition to client connections."""
 LIMIT_WARNING_RATIO: Final = 0.9
 """Fraction of a cluster limit at which a warning is reported."""

@@ -9,6 +9,8 @@ from __future__ import annotations
 import resource
 from contextlib import suppress
 
+FILES_CLIENTS_MIN = 10_000
+"""Number of clients that the limit should allow. `raftmq doctor` uses the same number."""
 SPARE = 200
 """File descriptors reserved for the store, peers and HTTP clients."""
 MAC_FILES_MAX = 10_240
@@ -26,8 +28,11 @@ def raise_limit() -> int:
 
 
 def file_limit_warning(limit: int, sessions_max: int) -> str:
-    """Return a warning if the open file limit is too low for `sessions_max`, otherwise ""."""
-    if limit == resource.RLIM_INFINITY or limit >= sessions_max + SPARE:
+    """Return a warning if the open file limit is low, otherwise "".
+
+    Few clusters reach `sessions_max`, so a limit that allows `FILES_CLIENTS_MIN` clients suffices.
+    """
+    if limit == resource.RLIM_INFINITY or limit >= min(sessions_max, FILES_CLIENTS_MIN) + SPARE:
         return ""
     return (
         f"the open file limit is {limit}, but sessions_max is {sessions_max}: the node will "

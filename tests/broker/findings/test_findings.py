@@ -308,12 +308,13 @@ def test_file_limit_below_session_limit_causes_warning() -> None:
     (text,) = warnings_for(1024, sessions_max=10_000)
     assert "is limited to 1,024" in text and "needs 10,200" in text
     assert (
-        warnings_for(10_200, sessions_max=10_000)
+        warnings_for(10_200, sessions_max=50_000)
+        == warnings_for(1024, sessions_max=800)
         == warnings_for(0, sessions_max=10_000)
         == warnings_for(1024)
         == []
     )
-    assert file_limit_warning(10_199, 10_000) and not file_limit_warning(10_200, 10_000), (
+    assert file_limit_warning(10_199, 50_000) and not file_limit_warning(10_200, 50_000), (
         "the node's own warning uses the same threshold"
     )
 
