@@ -47,6 +47,8 @@ class MemoryShard:
     waiting: deque[c.AnyCommand] = field(default_factory=deque)
     """Commands to apply in the current loop iteration, in arrival order."""
     _bodies: dict[int, c.Enqueue] = field(default_factory=dict)
+    _holders: dict[int, list[int]] = field(default_factory=dict)
+    """The queues that may still hold each body. A queue is removed once it no longer does."""
     _sweep_at: int = _SWEEP_BODIES
     _changed: bool = False  #: whether commands were applied since the last sweep
 
@@ -71,7 +73,8 @@ class MemoryShard:
             command = self._drop_unavailable_queues(command)
             if not command.queues:
                 return [Confirm(command.session, command.seq)]
-            self._bodies[command_id(self.index, 0)] = command
+            id = command_id(self.index, 0)
+            self._bodies[id], self._holders[id] = command, list(command.queues)
         effects = self.machine.apply(self.index, now_ms, [command])
         self._changed = True
         if isinstance(command, c.Enqueue):
@@ -114,6 +117,8 @@ class MemoryShard:
     def _release_bodies(self, ids: tuple[int, ...]) -> None:
         holds = self.queues.holds
         for id in ids:
-            command = self._bodies.get(id)
-            if command is not None and not any(holds(queue, id) for queue in command.queues):
-                del self._bodies[id]
+            holders = self._holders.get(id)
+            while holders and not holds(holders[-1], id):
+                holders.pop()
+                if not holders:
+                    del self._bodies[id], self._holders[id]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import msgspec
+import pytest
 
 from broker import protocol as p
 from broker.protocol import MEMORY_SHARD
@@ -57,6 +58,24 @@ def test_body_is_kept_until_message_is_settled() -> None:
     assert shard.message(fetched.id).payload == b"body"
     shard.apply(0, Settle(SESSION, 3, 1, QUEUE, 0, (fetched.id,)))
     assert bodies(shard) == 0
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_settling_broadcast_checks_each_queue_about_twice(
+    order: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Every worker has a queue for gossip, so checking all of them per settlement is quadratic."""
+    shard, queues, checks = memory_shard(), tuple(range(100, 300)), list[int]()
+    for queue in queues:
+        shard.apply(0, QueueCreate(queue, 0, None))
+    shard.apply(0, Enqueue(SESSION, 1, 1, queues, "", "q", 0, None, b"body"))
+    holds = QueueMachine.holds
+    monkeypatch.setattr(QueueMachine, "holds", lambda *given: checks.append(1) or holds(*given))
+    for queue in queues[::order]:
+        (fetched,) = shard.apply(0, Fetch(SESSION, queue, 1, queue))
+        assert isinstance(fetched, MessageFetched) and bodies(shard) == 1
+        shard.apply(0, Settle(SESSION, 1000 + queue, 1, queue, 0, (fetched.id,)))
+    assert bodies(shard) == 0 and len(checks) <= 2 * len(queues)
 
 
 def limited(**settings: int | str) -> MemoryShard:
