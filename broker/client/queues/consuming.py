@@ -33,6 +33,7 @@ from broker import protocol as p
 from broker.client.queues.deliveries import (
     ACK_DELAY_MS,
     AHEAD_BYTES_MAX,
+    AUTO_ACK_DELAY_MS,
     COMPLETION_DELAY_MS,
     FETCH_CONSUMER_ID,
     NO_ACK_WINDOW,
@@ -43,7 +44,7 @@ from broker.client.queues.deliveries import (
     ShardView,
     ShardViews,
 )
-from broker.client.queues.events import Events
+from broker.client.queues.events import AUTO_ACK_BATCH, Events
 from broker.client.queues.prefetch import ChannelWindow, ConsumerCredit
 from broker.client.queues.read_ahead import ReadAhead
 from broker.client.session.calls import Barrier, Call
@@ -75,7 +76,7 @@ class ConsumerManager(SessionComponent):
         self._settling: dict[tuple[Consumer | None, QueueCheckouts, int], list[int]] = {}
         #: `TaskEnd` records for `_settling`
         self._ends: dict[tuple[QueueCheckouts, int], bytes] = {}
-        self._ends_due_ms: int | None = None  #: deadline for sending batched task completions
+        self._flush_at_ms: int | None = None  #: deadline for sending delayed settlements
         #: prefetch windows of the channels that have consumers
         self._windows: dict[ChannelWindow, None] = {}
 
@@ -270,7 +271,7 @@ class ConsumerManager(SessionComponent):
         for window in self._windows:
             if in_service and window.ahead.kept:
                 return self._sender.lease_clock() + ACK_DELAY_MS
-        return self._ends_due_ms
+        return self._flush_at_ms
 
     def announce(self) -> None:
         if self.events.has_new_events:
@@ -464,22 +465,33 @@ class ConsumerManager(SessionComponent):
     def _can_delay_settlements(self) -> bool:
         """Return whether the queued settlements can be delayed for batching.
 
-        This is true only if they are all recent task completions. Nothing waits for a completion,
-        and sending it together with the start of the next task saves the nodes a loop iteration.
+        Nothing waits for a task completion, or for a few automatic acknowledgements in an exclusive
+        queue, such as those of other workers' heartbeats. Sending them together with a later
+        settlement saves the nodes a loop iteration.
         """
-        if any(outcome != _ENDED for _, _, outcome in self._settling):
-            return False
+        delay_ms = AUTO_ACK_DELAY_MS
+        for (consumer, checkouts, outcome), ids in self._settling.items():
+            if outcome == _ENDED:
+                delay_ms = COMPLETION_DELAY_MS
+            elif not (
+                outcome == _ACK
+                and checkouts.shard == MEMORY_SHARD
+                and consumer is not None
+                and consumer.no_ack
+                and len(ids) < AUTO_ACK_BATCH
+            ):
+                return False
         now_ms = self._sender.lease_clock()
-        if self._ends_due_ms is None:
-            self._ends_due_ms = now_ms + COMPLETION_DELAY_MS
-        return now_ms < self._ends_due_ms
+        if self._flush_at_ms is None or self._flush_at_ms > now_ms + delay_ms:
+            self._flush_at_ms = now_ms + delay_ms
+        return now_ms < self._flush_at_ms
 
     def _flush_settlements(self) -> None:
         """Send the queued settlements, batched by queue and outcome."""
         if not self._settling:
             return
         settling, self._settling = self._settling, {}
-        known, self._ends, self._ends_due_ms = self._ends, {}, None
+        known, self._ends, self._flush_at_ms = self._ends, {}, None
         for (consumer, checkouts, outcome), ids in settling.items():
             ends = [known.get((checkouts, id), b"") for id in ids] if known else []
             if outcome == _BEGUN or not any(ends):

@@ -21,6 +21,8 @@ ACK_DELAY_MS = 5
 """Maximum time for which a fast consumer's acknowledgement is delayed for batching."""
 COMPLETION_DELAY_MS = 10
 """Maximum delay, for batching, in reporting that an early-acknowledged task has finished."""
+AUTO_ACK_DELAY_MS = 1_000
+"""Maximum delay, for batching, in acknowledging a `no_ack` message from an exclusive queue."""
 AHEAD_BYTES_MAX = 16 << 10
 """Maximum size of a message that the client may buffer beyond the prefetch limit."""
 

@@ -5,7 +5,14 @@ from __future__ import annotations
 import pytest
 
 from broker.client.core import ClientCore
-from broker.client.queues.deliveries import Consumer, ConsumerCancelled, Delivery
+from broker.client.queues.deliveries import (
+    AUTO_ACK_DELAY_MS,
+    COMPLETION_DELAY_MS,
+    Consumer,
+    ConsumerCancelled,
+    Delivery,
+)
+from broker.client.queues.events import AUTO_ACK_BATCH
 from broker.client.queues.prefetch import ChannelWindow
 from broker.client.session.calls import Call, PublishGroup
 from broker.errors import AccessRefused, NotFound, PreconditionFailed, SessionExpired
@@ -36,9 +43,9 @@ class CoreHarness:
     """A harness for a `ClientCore` that is connected to node a."""
 
     def __init__(self) -> None:
-        self.core = ClientCore(token=b"t")
-        self.window = ChannelWindow()
         self.now_ms = 0
+        self.core = ClientCore(token=b"t", lease_clock=lambda: self.now_ms)
+        self.window = ChannelWindow()
         self.core.hello()
         self.welcome()
 
@@ -55,8 +62,8 @@ class CoreHarness:
         self.core.publish(call, "", "q", False, 0, None, payload)
         return call
 
-    def consumer(self, id: int = 1, shard: int = 3) -> Consumer:
-        consumer = Consumer(id, "q", None, "", self.window)
+    def consumer(self, id: int = 1, shard: int = 3, no_ack: bool = False) -> Consumer:
+        consumer = Consumer(id, "q", None, "", self.window, no_ack)
         self.core.consuming.consume(Call(), consumer)
         (consume,) = self.exchange()
         assert isinstance(consume, Consume)
@@ -417,3 +424,43 @@ def test_operation_fails_after_move_to_node_that_cannot_decode_it() -> None:
     assert list(map(type, scene.exchange())) == [RecordRun, Publish]
     assert list(map(type, scene.exchange(welcome("old", Feature.KEYS)))) == [Publish]
     assert isinstance(call.error, PreconditionFailed) and scene.core.error is None
+
+
+def acknowledge(harness: CoreHarness, ids: range, shard: int) -> list[AnyOperation]:
+    """Deliver and acknowledge messages, and return the operations that are sent immediately."""
+    harness.exchange(*(harness.deliver(id, shard=shard) for id in ids))
+    harness.core.consuming.settle(harness.take_deliveries(), int(Outcome.ACK))
+    return harness.exchange()
+
+
+def test_automatic_acks_in_exclusive_queue_share_one_delayed_operation() -> None:
+    harness = CoreHarness()
+    harness.consumer(shard=MEMORY_SHARD, no_ack=True)
+    for id in (1, 2):
+        assert acknowledge(harness, range(id, id + 1), MEMORY_SHARD) == []
+        assert harness.core.due_ms() == AUTO_ACK_DELAY_MS
+        harness.now_ms += AUTO_ACK_DELAY_MS // 2
+    (settle,) = harness.exchange()
+    assert isinstance(settle, SettleMessages) and settle.ids == (1, 2)
+
+
+@pytest.mark.parametrize(
+    ("shard", "no_ack", "count"),
+    [(3, True, 1), (MEMORY_SHARD, False, 1), (MEMORY_SHARD, True, AUTO_ACK_BATCH)],
+    ids=["replicated queue", "manual ack", "full batch"],
+)
+def test_other_acks_are_not_delayed(shard: int, no_ack: bool, count: int) -> None:
+    harness = CoreHarness()
+    harness.consumer(shard=shard, no_ack=no_ack)
+    assert len(acknowledge(harness, range(1, count + 1), shard)) == 1
+
+
+def test_delayed_automatic_ack_does_not_hold_back_task_completion() -> None:
+    harness = CoreHarness()
+    harness.consumer(shard=MEMORY_SHARD, no_ack=True)
+    acknowledge(harness, range(1, 2), MEMORY_SHARD)
+    harness.exchange(harness.deliver(2, shard=MEMORY_SHARD))
+    harness.core.consuming.end(*harness.take_deliveries())
+    assert harness.exchange() == []
+    harness.now_ms += COMPLETION_DELAY_MS
+    assert len(harness.exchange()) == 2
