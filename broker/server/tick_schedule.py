@@ -56,8 +56,7 @@ class TickSchedule:
     @property
     def is_interrupted(self) -> bool:
         """Whether the next tick must not be postponed, whatever `idle_ticks` returned earlier."""
-        cluster = self._cluster
-        return cluster.now_ms < cluster.busy_until_ms or cluster.disk_speed.is_writing
+        return self._cluster.now_ms < self._cluster.busy_until_ms
 
 
 def _idle_ticks(shard: Shard) -> int:
