@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from broker import protocol as p
-from broker.wire.placement import replicas_of, zoned_placement
+from broker.wire.placement import zoned_placement
 from tests.bench.celery_load import CeleryLoad
 from tests.bench.light_client import LightClients, LoadError
 from tests.bench.meter import process_cpu_s, resident_mb
@@ -100,19 +100,20 @@ def measure(
 
 
 def wait_balanced(cluster: Cluster) -> None:
-    """Wait until each shard has its preferred leader, because the load does not retry."""
-    names, shards = [node.id for node in cluster.nodes], range(cluster.shards)
-    placed = [replicas_of(shard, names, REPLICAS) for shard in shards]
-    if cluster.zones:
-        zoned = tuple(sorted((node.id, cluster.zone_of(node)) for node in cluster.nodes))
-        placed = list(zoned_placement(zoned, REPLICAS, cluster.shards))
+    """Wait until each shard has its final replicas and leader, because the load does not retry."""
+    zones = tuple(sorted((node.id, cluster.zone_of(node)) for node in cluster.nodes))
+    placed = zoned_placement(zones, REPLICAS, cluster.shards)
 
     def is_balanced() -> bool:
-        views = [view for node in cluster.nodes for view in cluster.status(node).shards]
-        leaders = {view.shard: view.leader for view in views if view.in_service}
-        return all(leaders.get(shard) == placed[shard][0] for shard in shards)
+        views = [(node.id, view) for node in cluster.nodes for view in cluster.status(node).shards]
+        leaders = {view.shard: node for node, view in views if view.in_service}
+        return all(
+            leaders.get(shard) == nodes[0]
+            and {node for node, view in views if view.shard == shard} == set(nodes)
+            for shard, nodes in enumerate(placed)
+        )
 
-    eventually(is_balanced, 60.0, "the preferred leaders")
+    eventually(is_balanced, 60.0, "the final placement")
 
 
 def _numbers(text: str) -> list[int]:

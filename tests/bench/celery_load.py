@@ -93,7 +93,7 @@ class CeleryLoad:
     ) -> None:
         self.published = self.confirmed = self.completed = 0
         self.longest_s = 0.0  #: the longest time from a publish to its task's acknowledgement
-        self._clients, self._random = clients, random.Random(1)
+        self._clients, self._random = clients, random.Random()
         self._undelivered: dict[bytes, tuple[str, float]] = {}  #: name and publish time, by ID
         self._samples: dict[str, bytes] = {}
         self._unfinished_max = 2 * workers * POOL_PROCESSES
@@ -129,9 +129,9 @@ class CeleryLoad:
     def verify(self) -> None:
         """Raise `LoadError` unless each task was delivered once, stored and acknowledged."""
         clients = self._clients
-        clients.run_until(
-            lambda: self.published == self.confirmed == self.completed, "the remaining tasks"
-        )
+        resyncs = max(each.resyncs for each in clients.connections.values())
+        what = f"the remaining tasks, after {resyncs} leader changes or lost frames"
+        clients.run_until(lambda: self.published == self.confirmed == self.completed, what)
         reader, keys = self._idle[0][0], list(self._samples)
         while keys:
             part, keys = keys[:100], keys[100:]
