@@ -20,6 +20,7 @@ from kombu_transport.install import InstallPhase, install, missing_names
 from kombu_transport.worker import shared_memory
 from kombu_transport.worker.beat_thread import BeatThread
 from kombu_transport.worker.cancellation import add_is_cancelled_method
+from kombu_transport.worker.gossip_pacing import pace_heartbeats
 from kombu_transport.worker.outbox_thread import OutboxThread
 from kombu_transport.worker.pending_results import wait_for_pending
 from kombu_transport.worker.report import Report, connection_of, uses_raftmq
@@ -92,6 +93,7 @@ class ExtendWorker(bootsteps.StartStopStep):
         "celery.worker.consumer.tasks:Tasks",
         "celery.worker.consumer.control:Control",
         "celery.worker.consumer.gossip:Gossip",
+        "celery.worker.consumer.heart:Heart",  # so that `start` can pace it
     )
 
     def __init__(self, consumer: Any, **options: Any) -> None:
@@ -127,6 +129,7 @@ class ExtendWorker(bootsteps.StartStopStep):
 
         connection = connection_of(consumer)
         connection.is_worker = True
+        pace_heartbeats(consumer)
         try:
             revocations = connection.broker.io_thread().part(Revocations)
             revocations.on_revoked = lambda keys: note_revocations(consumer, keys)
