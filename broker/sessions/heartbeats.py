@@ -34,6 +34,7 @@ class Heartbeats:
         #: stack of the sessions that still need a heartbeat in this round
         self._left: list[LocalSession] = []
         self._each_tick = BEATS_PER_TICK
+        self._sent_ms = 0  #: when the last batch was sent
 
     def send(self) -> None:
         """Start a round of heartbeats.
@@ -53,14 +54,21 @@ class Heartbeats:
         self._send_next(self._each_tick)
 
     def tick(self) -> None:
-        """Send the next batch of the current heartbeat round."""
-        self._send_next(self._each_tick * self._cluster.passed)
+        """Send the next batch of the current heartbeat round.
+
+        A late tick sends more. Otherwise a busy node, which has fewer ticks, would have to send
+        most of the round at its end, in one long loop iteration.
+        """
+        cluster = self._cluster
+        late = self._each_tick * (cluster.now_ms - self._sent_ms) // cluster.config.tick_ms
+        self._send_next(max(late, self._each_tick * cluster.passed))
 
     def _beat(self) -> p.Beat:
         serving = self._cluster.serving()
         return p.Beat(serving, why="" if serving else self._cluster.why_not_serving())
 
     def _send_next(self, count: int) -> None:
+        self._sent_ms = self._cluster.now_ms
         if not self._left:
             return
         beat, addresses = self._beat(), self._handshake.addresses

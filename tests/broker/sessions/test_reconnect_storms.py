@@ -298,6 +298,18 @@ def test_client_heartbeats_are_sent_each_second_and_spread_over_ticks() -> None:
     assert max(after - before for before, after in itertools.pairwise(so_far)) == BEATS_PER_TICK
 
 
+def test_late_ticks_keep_heartbeats_spread() -> None:
+    cluster = Workers()
+    for _ in range(20 * BEATS_PER_TICK - 1):
+        cluster.hello(cluster.near)
+    cluster.run(40)
+    engine, sent = cluster.engines[cluster.near], list[int]()
+    for _ in range(10):
+        engine.tick(engine.now_ms + 200)  # four ticks' time
+        sent.append(len(engine.client_frames()))
+    assert sum(sent) >= 30 * BEATS_PER_TICK and max(sent) <= 4 * BEATS_PER_TICK
+
+
 def lines_run(work: Callable[[], object]) -> int:
     """Return the number of Python line, call and return events that `work` causes."""
     return events_of(work).total()
