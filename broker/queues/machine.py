@@ -230,6 +230,11 @@ class QueueMachine(Machine):
         found = self._state.queues.get(queue)
         return QueueTally() if found is None else tally(found)
 
+    def length(self, queue: int) -> int:
+        """Return the number of messages in an existing queue, excluding those in flight."""
+        found = self._state.queues[queue]
+        return found.ready + found.scheduled + found.parked + found.transfers.count(queue)
+
     def backlogs(self, also: Container[int]) -> list[tuple[int, int, int]]:
         """Return (queue, ready, ID of the oldest ready message or 0) for the non-empty queues.
 

@@ -20,7 +20,6 @@ from broker.wire import commands as c
 from broker.wire.base import MEMORY_SHARD
 from broker.wire.commands import command_id
 from broker.wire.effects import Confirm, Effect
-from broker.wire.queues import QueueTally
 
 _SWEEP_BODIES = 1000
 
@@ -30,7 +29,7 @@ class QueueLookup(Protocol):
 
     def has_queue(self, queue: int) -> bool: ...
     def is_retired(self, queue: int) -> bool: ...
-    def tally(self, queue: int) -> QueueTally: ...
+    def length(self, queue: int) -> int: ...
     def holds(self, queue: int, id: int) -> bool: ...
 
 
@@ -105,14 +104,10 @@ class MemoryShard:
     def _drop_unavailable_queues(self, command: c.Enqueue) -> c.Enqueue:
         has_queue, is_retired = self.queues.has_queue, self.queues.is_retired
         known = [queue for queue in command.queues if has_queue(queue) and not is_retired(queue)]
-        queues = tuple(queue for queue in known if self._queue_length(queue) < self.messages_max)
+        queues = tuple(queue for queue in known if self.queues.length(queue) < self.messages_max)
         self.dropped += len(known) - len(queues)
         same = queues == command.queues
         return command if same else msgspec.structs.replace(command, queues=queues)
-
-    def _queue_length(self, queue: int) -> int:
-        tally = self.queues.tally(queue)
-        return tally.ready + tally.scheduled + tally.parked + tally.departing
 
     def _release_bodies(self, ids: tuple[int, ...]) -> None:
         holds = self.queues.holds
