@@ -1,9 +1,12 @@
-"""`make bench-depth`: measures a queue of a million messages on three real nodes.
+"""`make bench-depth`: measures a queue of a million tasks on three real nodes.
 
     empty --publish--> deep --kill and restart the leader--> deep --drain--> empty --publish--> ...
 
-Each step prints the rate, the nodes' CPU time per message, and their memory and disk usage. On a
-busy machine, CPU time is more reliable than the rate. RssAnon is a process's private memory.
+`make bench-deep-queue` queues ten million small tasks on one node, and stops after the restart.
+
+Each step prints the rate, the nodes' CPU time per message, their longest loop iteration, and their
+memory and disk usage. On a busy machine, CPU time is more reliable than the rate. RssAnon is a
+process's private memory.
 RssFile consists almost entirely of the store's mapped pages, which the kernel reclaims under memory
 pressure and the node releases beyond `mapped_bytes_max`.
 """
@@ -11,19 +14,27 @@ pressure and the node releases beyond `mapped_bytes_max`.
 from __future__ import annotations
 
 import argparse
+import random
 import tempfile
 import time
-from dataclasses import dataclass
+from contextlib import closing
+from dataclasses import dataclass, field
 from pathlib import Path
 
+from broker import protocol as p
 from broker.client import Client, Delivery
+from tests.bench.light_client import LightClients
 from tests.bench.meter import process_cpu_s
+from tests.bench.optimized_python import run_optimized
+from tests.bench.timed_cluster import TimedCluster
 from tests.support.cluster import Cluster, ClusterNode, eventually
 
 QUEUE = "deep"
 STEPS = 20
 PREFETCH = 500
 SETTLE_S = 120.0
+BATCH = 250
+UNCONFIRMED_MAX = 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,10 +53,10 @@ def memory(nodes: list[ClusterNode]) -> Memory:
     )
 
 
-def _status_mb(node: ClusterNode, field: str) -> float:
+def _status_mb(node: ClusterNode, name: str) -> float:
     assert node.process is not None
     for line in Path(f"/proc/{node.process.pid}/status").read_text().splitlines():
-        if line.startswith(f"{field}:"):
+        if line.startswith(f"{name}:"):
             return int(line.split()[1]) / 1024
     return 0.0
 
@@ -60,27 +71,32 @@ def disk_mb(cluster: Cluster) -> float:
 class Steps:
     """Prints and records the progress of a long workload."""
 
-    cluster: Cluster
+    cluster: TimedCluster
     what: str
-    rates: list[float]
-    cpu_us: list[float]
+    rates: list[float] = field(default_factory=list)
+    cpu_us: list[float] = field(default_factory=list)
+    longest_ms: list[float] = field(default_factory=list)
+    anonymous_mb: list[float] = field(default_factory=list)
     _at: float = 0.0
     _cpu: float = 0.0
 
     def begin(self) -> None:
         """Start timing."""
-        self._at, self._cpu = time.monotonic(), self._cpu_s()
+        self._at, self._cpu = time.time(), self._cpu_s()
 
     def step(self, done: int, total: int) -> None:
         """Record and print a step of `done` messages, with `total` completed so far."""
-        now, cpu = time.monotonic(), self._cpu_s()
+        now, cpu = time.time(), self._cpu_s()
         self.rates.append(done / (now - self._at))
         self.cpu_us.append(1e6 * (cpu - self._cpu) / done)
+        self.longest_ms.append(max(self.cluster.long_turns(self._at), default=0.0))
         self._at, self._cpu = now, cpu
         used = memory(self.cluster.running)
+        self.anonymous_mb.append(used.anonymous)
         print(
-            f"{self.what} {total:>9,}: {self.rates[-1]:7,.0f}/s, {self.cpu_us[-1]:5.0f} us of the "
-            f"nodes' CPU each; RssAnon {used.anonymous:4.0f}, RssFile {used.file:5.0f}, "
+            f"{self.what} {total:>10,}: {self.rates[-1]:7,.0f}/s, {self.cpu_us[-1]:5.0f} us of the "
+            f"nodes' CPU each, longest iteration {self.longest_ms[-1]:4.0f} ms; "
+            f"RssAnon {used.anonymous:4.0f}, RssFile {used.file:5.0f}, "
             f"disk {disk_mb(self.cluster):6.0f} MiB",
             flush=True,
         )
@@ -97,25 +113,43 @@ def main() -> None:
     parser.add_argument("--messages", type=int, default=1_000_000)
     parser.add_argument("--bytes", type=int, default=1024, help="size of each body")
     parser.add_argument("--shards", type=int, default=8)
+    parser.add_argument("--nodes", type=int, default=3)
+    parser.add_argument("--no-drain", action="store_true", help="stop after the restart")
     given = parser.parse_args()
+    if given.messages < STEPS or given.messages % STEPS:
+        parser.error(f"--messages is {given.messages}; it must be a multiple of {STEPS}")
+    run_optimized()
     with tempfile.TemporaryDirectory(prefix="raftmq-depth-") as folder:
-        cluster = Cluster(Path(folder), nodes=3, shards=given.shards)
+        cluster = TimedCluster(Path(folder), nodes=given.nodes, shards=given.shards)
         cluster.start()
         try:
             cluster.wait_ready()
-            _measure(cluster, given.messages, bytes(given.bytes))
+            _measure(cluster, given.messages, bytes(given.bytes), drain=not given.no_drain)
         finally:
             for node in cluster.running:
                 cluster.terminate(node)
 
 
-def _measure(cluster: Cluster, messages: int, body: bytes) -> None:
+def _measure(cluster: TimedCluster, messages: int, body: bytes, *, drain: bool) -> None:
     with Client(cluster.url, timeout=60.0) as client:
         client.declare_queue(QUEUE)
     filled = _fill(cluster, messages, body)
-    restarted_s = _restart(cluster)
-    deep = memory(cluster.running)
-    disk_deep = disk_mb(cluster)
+    restarted_s = _restart(cluster, messages)
+    deep, disk_deep, part = memory(cluster.running), disk_mb(cluster), STEPS // 5
+    peak_mb = max(_status_mb(node, "VmHWM") for node in cluster.running)
+    print(
+        f"\n{messages:,} messages of {len(body):,} bytes\n"
+        f"publish: first fifth {_mean(filled.rates[:part]):,.0f}/s and "
+        f"{sum(filled.cpu_us[:part]) / part:.1f} us, last fifth {_mean(filled.rates[-part:]):,.0f}"
+        f"/s and {sum(filled.cpu_us[-part:]) / part:.1f} us; the longest loop iteration used "
+        f"{max(filled.longest_ms):.0f} ms of CPU\n"
+        f"memory of a node: RssAnon up to {max(filled.anonymous_mb):.0f} MiB; after the restart "
+        f"{deep.anonymous:.0f} MiB, RssFile {deep.file:.0f} MiB, peak of both {peak_mb:.0f} MiB\n"
+        f"the leader, killed and started, is ready after {restarted_s:.1f} s\n"
+        f"disk of a node: {disk_deep:,.0f} MiB\n"
+    )
+    if not drain:
+        return
     drained = _drain(cluster, messages)
     _wait_swept(cluster)
     disk_empty = disk_mb(cluster)
@@ -123,14 +157,9 @@ def _measure(cluster: Cluster, messages: int, body: bytes) -> None:
     disk_again = disk_mb(cluster)
     used = memory(cluster.running)
     print(
-        f"\n{messages:,} messages of {len(body):,} bytes\n"
-        f"publish: empty {filled.rates[0]:,.0f}/s and {filled.cpu_us[0]:.0f} us, "
-        f"deep {filled.rates[-1]:,.0f}/s and {filled.cpu_us[-1]:.0f} us\n"
-        f"drain: {_mean(drained.rates):,.0f}/s, first {drained.rates[0]:,.0f}/s, "
+        f"\ndrain: {_mean(drained.rates):,.0f}/s, first {drained.rates[0]:,.0f}/s, "
         f"last {drained.rates[-1]:,.0f}/s\n"
-        f"memory of a node: deep RssAnon {deep.anonymous:.0f} MiB, RssFile {deep.file:.0f} MiB; "
-        f"at the end RssAnon {used.anonymous:.0f} MiB\n"
-        f"the leader, killed and started, is ready after {restarted_s:.1f} s\n"
+        f"memory of a node at the end: RssAnon {used.anonymous:.0f} MiB\n"
         f"disk of a node: deep {disk_deep:,.0f} MiB, drained {disk_empty:,.0f} MiB, "
         f"half as many published again {disk_again:,.0f} MiB ({again.rates[-1]:,.0f}/s)"
     )
@@ -140,20 +169,28 @@ def _mean(rates: list[float]) -> float:
     return len(rates) / sum(1 / rate for rate in rates)
 
 
-def _fill(cluster: Cluster, messages: int, body: bytes) -> Steps:
-    steps, each = Steps(cluster, "published", [], []), max(1, messages // STEPS)
-    with Client(cluster.url, timeout=60.0) as client:
+def _fill(cluster: TimedCluster, messages: int, body: bytes) -> Steps:
+    """Publish in batches. Each message has a task key, like those that Celery publishes."""
+    steps, each = Steps(cluster, "published"), max(1, messages // STEPS)
+    payload, key = p.encode_content(p.Content({}, {}, body)), random.Random(messages).getrandbits
+    with closing(LightClients()) as clients:
+        producer = clients.connect(cluster.leader_of_queue(QUEUE).address)
+        clients.wait_idle()
         steps.begin()
         for done in range(each, messages + 1, each):
-            for _ in range(each):
-                client.publish_nowait(body, routing_key=QUEUE)
-            client.flush()
+            for left in range(each, 0, -BATCH):
+                seqs = range(producer.seq, producer.seq + min(left, BATCH))
+                producer.send_batch(
+                    [p.Publish(seq, "", QUEUE, True, 0, {"key": key(63)}, payload) for seq in seqs]
+                )
+                clients.run_until(lambda: len(producer.pending) < UNCONFIRMED_MAX, "confirms")
+            clients.wait_idle()
             steps.step(each, done)
     return steps
 
 
-def _drain(cluster: Cluster, messages: int) -> Steps:
-    steps, each = Steps(cluster, "taken", [], []), max(1, messages // STEPS)
+def _drain(cluster: TimedCluster, messages: int) -> Steps:
+    steps, each = Steps(cluster, "taken"), max(1, messages // STEPS)
     with Client(cluster.url, timeout=60.0) as client:
         channel = client.channel()
         channel.set_prefetch(PREFETCH)
@@ -168,18 +205,19 @@ def _drain(cluster: Cluster, messages: int) -> Steps:
     return steps
 
 
-def _restart(cluster: Cluster) -> float:
+def _restart(cluster: Cluster, messages: int) -> float:
     """Kill and restart the queue's leader. Return the seconds from restart to readiness."""
     leader = cluster.leader_of_queue(QUEUE)
     cluster.kill(leader)
-    cluster.leader_of_queue(QUEUE)  # wait for a new leader
+    if cluster.running:
+        cluster.leader_of_queue(QUEUE)  # wait for a new leader
     began = time.monotonic()
     cluster.restart(leader)
     cluster.wait_ready(60.0, [leader])
     ready_s = time.monotonic() - began
     with Client(cluster.url_of(leader), timeout=60.0) as client:
         info = client.declare_queue(QUEUE)
-    print(f"{leader.id} was killed and is ready after {ready_s:.1f} s; {info}", flush=True)
+    assert info.messages == messages, info
     cluster.wait_caught_up(60.0)
     return ready_s
 

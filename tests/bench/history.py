@@ -23,7 +23,8 @@ from broker.client import Client, Delivery, EndState, Outcome, TaskFilter, erase
 from broker.wire.task_ends import KeptMessage, TaskEnd, encode_end
 from tests.bench.depth import disk_mb, memory
 from tests.bench.optimized_python import describe_python, run_optimized
-from tests.support.cluster import Cluster, ClusterNode
+from tests.bench.timed_cluster import TimedCluster
+from tests.support.cluster import Cluster
 
 QUEUE = "celery"
 BATCH = 500
@@ -32,20 +33,6 @@ REPEATS = 7
 TRACEBACK = "".join(
     f'  File "/app/shop/part{n}.py", line {n}, in step\n    go()\n' for n in range(12)
 )
-
-
-class TimedCluster(Cluster):
-    """Cluster whose nodes record their slow loop iterations."""
-
-    def arguments(self, node: ClusterNode) -> list[str]:
-        words = super().arguments(node)
-        return ["tests.bench.timed_node" if word == "broker.cli" else word for word in words]
-
-    def long_turns(self, since: float) -> list[float]:
-        """Return the CPU times in ms of all slow loop iterations after `since`, longest first."""
-        files = [node.directory / "turns" for node in self.nodes]
-        lines = [line for file in files if file.exists() for line in file.read_text().splitlines()]
-        return sorted((float(b) for a, b in map(str.split, lines) if float(a) >= since))[::-1]
 
 
 def id_of(number: int) -> str:

@@ -56,6 +56,15 @@ class LightConnection:
         if self.socket.send(frame) != len(frame):
             raise LoadError("the socket's send buffer is full")
 
+    def send_batch(self, operations: list[Any]) -> None:
+        """Send operations with consecutive seqs in one frame, and block until it is written."""
+        self.pending.update(dict.fromkeys(range(self.seq, self.seq + len(operations))))
+        self.seq += len(operations)
+        self.socket.settimeout(WAIT_S)
+        floor = next(iter(self.pending))
+        self.socket.sendall(zmtp.encode_frame(p.encode_operations(floor, operations)))
+        self.socket.setblocking(False)
+
     def receive(self) -> None:
         """Read from the socket once, and handle the responses that have arrived."""
         data = self.socket.recv(RECEIVE_BYTES)
@@ -106,10 +115,10 @@ class LightClients:
         del self.connections[connection.socket.fileno()]
         connection.socket.close()
 
-    def poll(self, timeout_s: float) -> None:
+    def poll(self, timeout_s: float, events_max: int = -1) -> None:
         """Wait for data on any connection, and handle it."""
         connections = self.connections
-        for descriptor, _ in self._poller.poll(timeout_s):
+        for descriptor, _ in self._poller.poll(timeout_s, events_max):
             if connection := connections.get(descriptor):
                 connection.receive()
 

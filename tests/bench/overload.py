@@ -26,7 +26,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from broker.client import Client
-from tests.bench.history import TimedCluster
+from tests.bench.timed_cluster import TimedCluster
 from tests.support.cluster import Cluster, ClusterNode, eventually, python_environment
 
 DAY_S = 86_400.0

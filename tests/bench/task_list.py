@@ -21,8 +21,9 @@ from urllib.parse import urlencode
 
 from broker.client import Client, Content
 from broker.protocol import task_key
-from tests.bench.history import TimedCluster, running, timed_ms, turns, work
+from tests.bench.history import running, timed_ms, turns, work
 from tests.bench.optimized_python import describe_python, run_optimized
+from tests.bench.timed_cluster import TimedCluster
 
 QUEUES = ("mail", "reports", "imports")
 IN_FLIGHT = 1000
