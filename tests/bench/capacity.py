@@ -60,6 +60,7 @@ def declare_queues(cluster: Cluster, clients: LightClients, count: int) -> dict[
     clients.wait_idle()
     for name in names:
         clients.call(admin, p.DeclareQueue(admin.seq, name, False, True, False, False, None))
+    clients.disconnect(admin)  # it would not answer heartbeats while the leaders are looked up
     return {name: cluster.leader_of_queue(name).address for name in names}
 
 
@@ -130,7 +131,7 @@ def main() -> None:
     parser.add_argument("--producers", type=int, default=192)
     parser.add_argument("--workers", type=int, default=64, help="each has 4 pool processes")
     parser.add_argument("--rate", type=float, default=0.0, help="tasks per second; 0: saturate")
-    parser.add_argument("--seconds", type=float, default=120.0)
+    parser.add_argument("--seconds", type=float, default=90.0)
     options = parser.parse_args()
     if max(options.queues) > min(options.producers, options.workers):
         parser.error("each queue needs a producer and a worker")
