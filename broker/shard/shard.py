@@ -12,6 +12,7 @@ responses they are missing.
 
 from __future__ import annotations
 
+import io
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -225,7 +226,9 @@ class Shard:
         """Restore the state machine from the complete checkpoint, which must be at `index`."""
         mark = self.storage.checkpoint
         assert mark is not None and mark.index == index, (self.number, index, mark)
-        self.machine.restore(b"".join(map(self.storage.chunk, range(mark.chunks))))
+        state = io.BytesIO()  # unlike `join`, this does not hold all chunks beside their copy
+        state.writelines(map(self.storage.chunk, range(mark.chunks)))
+        self.machine.restore(state.getvalue())
         assert self.machine.applied <= index, (self.number, self.machine.applied, index)
         self.applied = index
         self.replay.clear()
