@@ -6,7 +6,8 @@ budget is exhausted or while too much data is unsent on the session's connection
 session still gets `SESSION_BYTES` per tick, until it reaches a message that exceeds this allowance.
 
 A resent delivery cannot be queued, because the client recognizes it only until its `AttachSession`
-is confirmed. It is skipped instead, and the client is asked to attach again.
+is answered. It is skipped instead, and the client is asked to attach again. Until then, the client
+keeps holding back the later deliveries that it has.
 """
 
 from __future__ import annotations
@@ -16,11 +17,12 @@ from collections.abc import Callable
 from typing import Final
 
 from broker.cluster.cluster import Cluster
-from broker.protocol import MEMORY_SHARD, Resync
+from broker.protocol import MEMORY_SHARD, Replied, Resync
 from broker.queues.machine import QueueMachine
 from broker.sessions.notices import SessionNotifier
 from broker.shard.applied_entry import AppliedEntry
 from broker.wire.effects import Deliver
+from broker.wire.queues import ATTACH_INCOMPLETE, Attach
 
 TICK_BYTES_MAX: Final = 32 << 20
 """Maximum number of message bytes that a node delivers per tick.
@@ -72,11 +74,19 @@ class DeliveryPacer:
         if is_repeated and self._behind.get(target, entry.index) < entry.index:
             del self._behind[target]  # the client has attached again
         if target in self._behind or (is_repeated and not self._try_send(entry, effect)):
-            self._behind.setdefault(target, entry.index)
+            if target not in self._behind:
+                self._behind[target] = entry.index
+                self._report_incomplete(entry, effect.session)
             self._waiting.pop(target, None)  # queued deliveries must not overtake the skipped one
             self._to_resync.add(target)
         elif not is_repeated and (waiting or not self._try_send(entry, effect)):
             self._waiting.setdefault(target, waiting)[key] = effect
+
+    def _report_incomplete(self, entry: AppliedEntry, session: int) -> None:
+        """Answer a session's `AttachSession` ahead of its confirmation, which is then ignored."""
+        for command in entry.commands:
+            if type(command) is Attach and command.session == session:
+                self._relay.notify(session, Replied(command.seq, ATTACH_INCOMPLETE))
 
     def _try_send(self, entry: AppliedEntry, effect: Deliver) -> bool:
         beyond = self._beyond.get(effect.session, 0)

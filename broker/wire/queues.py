@@ -315,6 +315,10 @@ class Settle(ClientCommand, frozen=True, tag=14):
     may_wait: bool = False  #: as in `SettleMessages`; it has no effect on the state
 
 
+ATTACH_INCOMPLETE: Final = "incomplete"
+"""Reply to an `AttachSession` if only some messages were resent. A `Resync` follows."""
+
+
 class AttachSession(ClientOperation, frozen=True, tag=8):
     """Report the client's in-flight deliveries to a shard after a `Resync` or resume. Confirmed.
 

@@ -53,6 +53,7 @@ from broker.client.session.sender import Sender
 from broker.errors import RaftMQError
 from broker.protocol import MEMORY_SHARD
 from broker.wire.commands import Outcome
+from broker.wire.queues import ATTACH_INCOMPLETE
 
 IDS_MAX = 4_096
 """Maximum number of message ids in one `SettleMessages`."""
@@ -415,8 +416,8 @@ class ConsumerManager(SessionComponent):
             and not consumer.cancel
         )
 
-        def on_response(_: object) -> None:
-            if view.held_seq == seq:
+        def on_response(value: object) -> None:
+            if view.held_seq == seq and value != ATTACH_INCOMPLETE:
                 view.held_seq = 0
                 if shard not in self._resync and not view.doubtful:
                     self._close_gap(view)

@@ -76,5 +76,7 @@ def test_new_leader_requests_resync_until_client_has_all_deliveries(cluster):
         client.heard[:] = client.deliveries()
         held = tuple((each.queue, each.id) for each in client.heard)
         client.call(lambda seq, held=held: p.AttachSession(seq, 1, held))
+        replies = [each.value for each in client.heard if isinstance(each, p.Replied)]
+        assert replies == (["incomplete"] if count < 8 else [])
         assert numbers(client) == list(range(count))
     client.settle(client.deliveries(), Outcome.ACK)

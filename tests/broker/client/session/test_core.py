@@ -183,6 +183,17 @@ def test_second_gap_in_deliveries_triggers_another_query(scene: CoreHarness) -> 
     assert scene.got() == [51, 52]
 
 
+def test_gap_stays_open_while_the_leader_resends_in_parts(scene: CoreHarness) -> None:
+    scene.consumer()
+    assert scene.exchange(Resync(3, 2)) == [Held(2, 3, (), (1,))]
+    first = (scene.deliver(53, term=2), scene.deliver(51, term=2))
+    assert scene.exchange(*first, Replied(2, "incomplete"), Confirmed((2,))) == []
+    assert scene.got() == []
+    assert scene.exchange(Resync(3, 2)) == [Held(3, 3, ((9, 53), (9, 51)), (1,))]
+    scene.exchange(scene.deliver(52, term=2), Confirmed((3,)))
+    assert scene.got() == [51, 52, 53]
+
+
 def test_delivery_in_new_term_reveals_gap_before_resync(scene: CoreHarness) -> None:
     scene.consumer()
     scene.exchange(scene.deliver(50))
