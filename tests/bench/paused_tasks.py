@@ -10,14 +10,16 @@ import argparse
 import tempfile
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from statistics import median
 
 from broker.client import Client, Delivery
 from broker.protocol import Content, encode_content
 from broker.wire.queues import ENDS_TASKS
-from tests.bench.history import TimedCluster
+from tests.bench.history import timed_ms
 from tests.bench.meter import process_cpu_s
+from tests.bench.timed_cluster import TimedCluster
 from tests.support.cluster import eventually
 
 EMPTY, DEEP = "empty", "deep"
@@ -25,6 +27,11 @@ PAUSED, OTHER = "shop.send_mail", "shop.resize_image"
 PREFETCH = 200
 BATCH = 1000
 WAIT_S = 600.0
+DASHBOARD_PATHS = (
+    "/overview",
+    "/tasks?counts=true&state=scheduled",
+    "/tasks?counts=true&state=queued",
+)
 
 Cost = tuple[float, float]
 """Tasks per second, and the node's CPU time per task in microseconds."""
@@ -71,6 +78,14 @@ class Bench:
             flush=True,
         )
 
+    def report_dashboard(self) -> None:
+        """Print the median response time of the routes that show the paused backlog."""
+        node = self.cluster.nodes[0]
+        for path in DASHBOARD_PATHS:
+            assert node.http(path)[0] == 200
+            times_ms = [timed_ms(partial(node.http, path)) for _ in range(5)]
+            print(f"GET {path}: {median(times_ms):.0f} ms", flush=True)
+
     def measure(self, plain: Bench, paused: int, rounds: int) -> None:
         client = self.client
         channels = {queue: client.channel() for queue in (EMPTY, DEEP)}
@@ -94,6 +109,7 @@ class Bench:
         )
         cases = ((plain, EMPTY), (self, EMPTY), (self, DEEP))
         rows = [[bench.run_other_tasks(queue) for bench, queue in cases] for _ in range(rounds)]
+        self.report_dashboard()
         channels[DEEP].close()
         self.report_duration("resuming them", lambda: client.resume_task(PAUSED), 0)
 
