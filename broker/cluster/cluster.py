@@ -79,7 +79,7 @@ class Cluster:
         self.now_ms = now_ms  #: monotonic, for measuring durations
         self.ticks = 0  #: number of ticks since startup
         self.passed = 1  #: number of ticks covered by the last `Engine.tick`
-        self.busy_until_ms = 0  #: see `need_ticks`
+        self.single_ticks = 0  #: number of ticks that must not be postponed; see `need_ticks`
         self.sleeps_until_ms = 0  #: Unix time of the next tick if it is postponed, otherwise 0
         self.low_priority = False  #: a shard has commands that wait for `batch_delay_ms`
         #: shards whose latest entries have been sent only to their fastest followers
@@ -191,7 +191,7 @@ class Cluster:
 
     def need_ticks(self) -> None:
         """Keep the next ticks from being postponed, because some work advances only on ticks."""
-        self.busy_until_ms = self.now_ms + 2 * self.config.tick_ms
+        self.single_ticks = 2
 
     def is_tick_due(self, every: int) -> bool:
         """Return whether work with a period of `every` ticks is due, allowing for skipped ticks."""

@@ -127,10 +127,11 @@ class QueueService(Service):
             settle = decode(command)
             assert isinstance(settle, c.Settle)
             if settle.outcome in _NOT_URGENT:
-                # A started task has already freed its prefetch slot, so no message waits for it.
+                # A started task has already freed its prefetch slot.
                 queue = 0 if settle.outcome == _ENDED else settle.queue
                 shard.inbox.add(session, command, topology, low_priority_queue=queue)
-                if not settle.may_wait:  # otherwise the next tick is soon enough
+                # The next tick is soon enough, unless a `running` limit may be blocking a task.
+                if not settle.may_wait or shard.machine.has_ready(settle.queue):
                     self._cluster.low_priority = True
                 return
         shard.inbox.add(session, command, topology)

@@ -46,7 +46,7 @@ from broker.queues.service import QueueService
 from broker.server.fast_path import FollowerFastPath
 from broker.server.iteration import IterationRunner
 from broker.server.peer_frames import PeerDispatcher
-from broker.server.periodic import PeriodicWork
+from broker.server.periodic import ANNOUNCE_MS, PeriodicWork
 from broker.server.pressure_updates import PressureUpdater
 from broker.server.services import MACHINES, OBSERVERS, SERVICES
 from broker.server.tick_schedule import IDLE_TICKS_MAX as IDLE_TICKS_MAX
@@ -337,10 +337,13 @@ class Engine:
         """Advance the tick count. Return whether leaders of idle shards may skip heartbeats.
 
         While heartbeats are skipped, peers can tell from `Leads` records that the leaders are
-        alive. All idle shards send their heartbeats in the same tick.
+        alive, unless the election timeout is too short for that. All idle shards send their
+        heartbeats in the same tick.
         """
-        cluster = self._cluster
+        cluster, config = self._cluster, self._config
         cluster.ticks, cluster.passed = cluster.ticks + ticks, ticks
+        if cluster.peers and config.election_ticks * config.tick_ms < 2 * ANNOUNCE_MS:
+            return False
         heartbeat_due = cluster.is_tick_due(IDLE_HEARTBEAT_TICKS)
         return not heartbeat_due and not cluster.lacks(Feature.FEWER_HEARTBEATS)
 

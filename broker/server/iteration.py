@@ -344,6 +344,7 @@ class IterationRunner:
             self._check_timers(shard.machine)
         elif not entry.data and entry.term == raft.term and raft.role is Role.LEADER:
             self._leadership.enter_service(shard)  # this is the new leader's own no-op entry
+            self._cluster.need_ticks()  # the shard's timers are now this node's
         if shard.machine.audited == entry.index:
             self._peers.auditor.start_hashing(shard)
 

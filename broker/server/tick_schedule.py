@@ -15,6 +15,8 @@ from raftlog.ready import Role
 
 IDLE_TICKS_MAX: Final = 4
 """Maximum number of ticks that a node runs at once."""
+SLEEP_MS_MAX: Final = 200
+"""Maximum duration of the ticks that run at once. A much longer gap would look like a pause."""
 BUSY_BYTES: Final = 128 << 10
 """Input since the last tick at which the node needs single ticks.
 
@@ -38,14 +40,19 @@ class TickSchedule:
             self._cluster.need_ticks()
 
     def on_tick(self) -> None:
-        self._bytes = self._cluster.sleeps_until_ms = 0
+        cluster = self._cluster
+        self._bytes = cluster.sleeps_until_ms = 0
+        cluster.single_ticks = max(0, cluster.single_ticks - 1)
 
     def idle_ticks(self) -> int:
         """Return the number of ticks until the next one must run."""
         cluster = self._cluster
         if self.is_interrupted or cluster.leaving or cluster.isolated or cluster.pressure.level:
             return 1
-        tick_ms, ticks = cluster.config.tick_ms, min(map(_idle_ticks, cluster.shards.values()))
+        tick_ms = cluster.config.tick_ms
+        ticks = min(max(1, SLEEP_MS_MAX // tick_ms), *map(_idle_ticks, cluster.shards.values()))
+        if cluster.peers:
+            ticks = min(ticks, cluster.config.heartbeat_ticks)
         machines = [shard.machine for shard in cluster.shards.values() if shard.in_service]
         for machine in (*machines, cluster.memory.machine):
             if due_ms := machine.due_ms():
@@ -56,7 +63,7 @@ class TickSchedule:
     @property
     def is_interrupted(self) -> bool:
         """Whether the next tick must not be postponed, whatever `idle_ticks` returned earlier."""
-        return self._cluster.now_ms < self._cluster.busy_until_ms
+        return self._cluster.single_ticks > 0
 
 
 def _idle_ticks(shard: Shard) -> int:

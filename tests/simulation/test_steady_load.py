@@ -62,13 +62,17 @@ class Callback:
 
 
 class SteadyLoad:
-    def __init__(self, rate: float, warm_up_ms: float = WARM_UP_MS, queues=(QUEUE,)) -> None:
+    def __init__(
+        self, rate: float, warm_up_ms: float = WARM_UP_MS, queues=(QUEUE,), **settings: int
+    ) -> None:
         self.world = World(seed=1)
         self.network, self.history = Network(self.world), History()
         self.nodes: dict[str, SimNode] = {}
         peers = tuple(Peer(f"n{number}", "here", number) for number in (1, 2, 3))
         for port, id in enumerate((peer.id for peer in peers), 1):
-            config = Config(node_id=id, cluster_nodes=peers, peer_port=port, advertise_host=id)
+            config = Config(
+                node_id=id, cluster_nodes=peers, peer_port=port, advertise_host=id, **settings
+            )
             self.nodes[id] = SimNode(self.world, self.network, config, self.nodes)
         checker = Checker(self.nodes, self.history)
         for node in self.nodes.values():
@@ -184,3 +188,21 @@ def test_only_a_worker_with_one_queue_lets_its_acknowledgement_wait(queues, is_p
         waits.append(load.time_until(lambda sent=payload: sent in load.history.acked))
         load.run(70)
     assert (max(waits) < 45) is is_prompt and max(waits) < 240
+
+
+@pytest.mark.parametrize(("heartbeat_ticks", "election_ticks"), [(1, 3), (2, 5)])
+def test_leaders_survive_a_short_election_timeout(heartbeat_ticks, election_ticks) -> None:
+    load = SteadyLoad(5, 2000, heartbeat_ticks=heartbeat_ticks, election_ticks=election_ticks)
+    shards = load.nodes["n1"].engine.shards.values()
+    terms = [shard.raft.term for shard in shards]
+    load.run(2500)
+    assert [shard.raft.term for shard in shards] == terms
+
+
+def test_long_ticks_are_not_mistaken_for_pauses() -> None:
+    load = SteadyLoad(rate=0, tick_ms=200)
+    clients = load.nodes["n1"].engine._clients
+    paused_ms, awake_ms = clients._grace_clock.paused_ms, clients.awake_clock.awake_ms
+    load.run(4000)
+    assert clients._grace_clock.paused_ms == paused_ms
+    assert clients.awake_clock.awake_ms - awake_ms == pytest.approx(4000, abs=200)

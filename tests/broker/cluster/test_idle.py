@@ -7,6 +7,7 @@ import pytest
 
 from broker import protocol as p
 from broker.server.engine import IDLE_HEARTBEAT_TICKS, IDLE_TICKS_MAX
+from broker.wire.commands import Outcome
 from broker.wire.features import Feature
 from broker.wire.peers import RaftRecord, decode_peer_frame, encode_peer_frame
 from raftlog.messages import HeartbeatRequest, decode_message
@@ -122,3 +123,40 @@ def test_periodic_work_is_not_skipped_by_batched_ticks(first: int) -> None:
         three_nodes.engines["n1"].tick(three_nodes.now_ms, three_nodes.now_ms, IDLE_TICKS_MAX)
         due += cluster.is_tick_due(10)
     assert due == (first + 2 * IDLE_HEARTBEAT_TICKS * IDLE_TICKS_MAX) // 10
+
+
+def test_peer_reset_late_in_a_sleep_ends_the_sleep() -> None:
+    three_nodes = ThreeNodes()
+    three_nodes.run(IDLE_HEARTBEAT_TICKS)
+    engine = three_nodes.engines["n1"]
+    assert engine.idle_ticks() == IDLE_TICKS_MAX
+    engine.peer_reset("n2")  # the node updates the time only in the iteration that follows
+    engine.set_time(three_nodes.now_ms + 120)
+    assert engine.needs_tick
+
+
+def test_new_leader_does_not_sleep_past_a_timer() -> None:
+    three_nodes = ThreeNodes()
+    three_nodes.send(hello())
+    three_nodes.send(p.DeclareQueue(1, "q"))
+    soon = {"not_before_ms": three_nodes.now_ms + 1060}
+    three_nodes.send(p.Publish(2, "", "q", False, 0, soon, b"x"))
+    three_nodes.run(1000 // three_nodes.configs["n1"].tick_ms)
+    heir = next(each for each in three_nodes.engines.values() if not each.shards[1].in_service)
+    assert heir.idle_ticks() == IDLE_TICKS_MAX
+    three_nodes.leader_replica(1).raft.transfer_leader(heir.shards[1].raft.id)
+    three_nodes._run_until_idle()
+    assert heir.shards[1].in_service and heir.needs_tick
+
+
+@pytest.mark.parametrize("waiting", [0, 1])
+def test_task_end_waits_for_a_tick_only_if_no_task_needs_its_running_slot(waiting: int) -> None:
+    three_nodes = ThreeNodes()
+    three_nodes.send(hello())
+    three_nodes.send(p.DeclareQueue(1, "q", arguments={"x-running": 1}), p.Consume(2, 1, "q", 5))
+    tasks = [p.Publish(3 + each, "", "q", False, 0, None, b"x") for each in range(1 + waiting)]
+    (task,) = [each for each in three_nodes.send(*tasks) if isinstance(each, p.MessageDelivery)]
+    three_nodes.send(p.SettleMessages(5, 1, task.queue, Outcome.BEGUN, (task.id,)))
+    three_nodes.flushes_at_once = False
+    three_nodes.send(p.SettleMessages(6, 1, task.queue, Outcome.ENDED, (task.id,), may_wait=True))
+    assert three_nodes.engines[three_nodes.leader_of(1)].low_priority is bool(waiting)
