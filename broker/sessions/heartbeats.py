@@ -64,8 +64,10 @@ class Heartbeats:
         self._send_next(max(late, self._each_tick * cluster.passed))
 
     def _beat(self) -> p.Beat:
-        serving = self._cluster.serving()
-        return p.Beat(serving, why="" if serving else self._cluster.why_not_serving())
+        cluster = self._cluster
+        serving = cluster.serving()
+        why = "" if serving else cluster.why_not_serving()
+        return p.Beat(serving, why=why, draining=cluster.should_offload(cluster.node))
 
     def _send_next(self, count: int) -> None:
         self._sent_ms = self._cluster.now_ms
@@ -80,6 +82,6 @@ class Heartbeats:
             nearer = "" if local.link.is_own else self._affinity.find_better_node(local)
             news = addresses.take_update(local.link, known)
             if nearer or news:
-                local.respond(p.Beat(beat.serving, nearer, beat.why, tuple(news)))
+                local.respond(p.Beat(beat.serving, nearer, beat.why, tuple(news), beat.draining))
             else:
                 local.respond_encoded((common,))

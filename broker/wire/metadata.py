@@ -127,12 +127,15 @@ class Beat(Answer, frozen=True, tag=10):
             whose session is not open yet also receive a `Beat` in these cases.
         nodes: host:port of every node, if the list has changed since the client last received
             it in a `Welcome` or `Beat`.
+        draining: Whether the node is moving its clients to other nodes. It cannot move a client
+            whose exclusive queues have unacknowledged messages.
     """
 
     serving: bool
     nearer: str = ""
     why: str = ""
     nodes: tuple[str, ...] = ()
+    draining: bool = False
 
 
 class Describe(ClientOperation, frozen=True, tag=28):

@@ -480,6 +480,7 @@ class ConsumerManager(SessionComponent):
                 and consumer is not None
                 and consumer.no_ack
                 and len(ids) < AUTO_ACK_BATCH
+                and not self._sender.is_node_draining
             ):
                 return False
         now_ms = self._sender.lease_clock()

@@ -341,6 +341,7 @@ class SessionCore:
 
     def _on_heartbeat(self, answer: Beat) -> None:
         self.serving, self.nearer, self.why = answer.serving, answer.nearer, answer.why
+        self.sender.is_node_draining = answer.draining
         if answer.nodes:
             self.nodes = list(answer.nodes)
 

@@ -56,6 +56,7 @@ class Sender:
         """
         self.seq = 1  #: sequence number of the next operation
         self.lease_clock = lease_clock
+        self.is_node_draining = False  #: see `Beat.draining`
         self._repeat_ms = repeat_ms
         self._unanswered: dict[int, Entry] = {}
         self._unsent: list[AnyOperation] = []

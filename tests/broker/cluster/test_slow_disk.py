@@ -37,7 +37,8 @@ def test_node_sheds_leadership_and_clients_while_its_disk_is_slow() -> None:
     three_nodes.send(hello())
     write(three_nodes, 3, n1=300)
     assert spread(three_nodes) == [0, 3, 3]
-    assert [each for each in three_nodes.told if isinstance(each, p.Beat)][-1].nearer
+    beat = [each for each in three_nodes.told if isinstance(each, p.Beat)][-1]
+    assert beat.nearer and beat.draining
     (finding,) = run_health_checks(three_nodes.engines["n1"].status())
     assert finding.text.startswith("Disk writes on node n1 take 300 ms, so other nodes")
     before = elections(three_nodes)

@@ -20,6 +20,7 @@ from broker.protocol import (
     MEMORY_SHARD,
     AnyAnswer,
     AnyOperation,
+    Beat,
     Cancel,
     Confirmed,
     Consume,
@@ -464,6 +465,16 @@ def test_other_acks_are_not_delayed(shard: int, no_ack: bool, count: int) -> Non
     harness = CoreHarness()
     harness.consumer(shard=shard, no_ack=no_ack)
     assert len(acknowledge(harness, range(1, count + 1), shard)) == 1
+
+
+def test_automatic_acks_are_not_delayed_while_the_node_is_draining() -> None:
+    harness = CoreHarness()
+    harness.consumer(shard=MEMORY_SHARD, no_ack=True)
+    acknowledge(harness, range(1, 2), MEMORY_SHARD)
+    assert len(harness.exchange(Beat(True, draining=True))) == 1
+    assert len(acknowledge(harness, range(2, 3), MEMORY_SHARD)) == 1
+    harness.exchange(Beat(True))
+    assert acknowledge(harness, range(3, 4), MEMORY_SHARD) == []
 
 
 def test_delayed_automatic_ack_does_not_hold_back_task_completion() -> None:
