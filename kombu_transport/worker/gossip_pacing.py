@@ -52,7 +52,9 @@ class PacedDispatcher:
 
 
 def pace_heartbeats(consumer: Any, clock: Callable[[], float] = time.monotonic) -> None:
-    """Pace a started worker's heartbeats, unless it has no gossip or a custom interval."""
+    """Pace a started worker's heartbeats, unless it has no gossip or an explicit interval."""
     heart, gossip = getattr(consumer, "heart", None), getattr(consumer, "gossip", None)
-    if heart is not None and gossip and gossip.enabled and heart.interval == CELERY_INTERVAL_S:
+    # `heart.interval` cannot tell an explicit interval of 2 s from the default.
+    is_custom = any(getattr(step, "heartbeat_interval", None) for step in consumer.steps)
+    if heart is not None and gossip and gossip.enabled and not is_custom:
         heart.eventer = PacedDispatcher(heart.eventer, lambda: len(gossip.state.workers) + 1, clock)

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 from celery.events.state import heartbeat_expires
 from celery.signals import heartbeat_sent
+from celery.worker.consumer.heart import Heart as HeartStep
 from celery.worker.heartbeat import Heart
 from kombu.asynchronous.timer import Timer
 
@@ -35,7 +36,9 @@ def run_heart(workers, interval=None, gossips=True):
         heart = Heart(timer, dispatcher, interval)
         heart.start()
         gossip = SimpleNamespace(enabled=gossips, state=SimpleNamespace(workers=range(workers - 1)))
-        pace_heartbeats(SimpleNamespace(heart=heart, gossip=gossip), lambda: dispatcher.now_s)
+        steps = [HeartStep(SimpleNamespace(), heartbeat_interval=interval)]
+        consumer = SimpleNamespace(heart=heart, gossip=gossip, steps=steps)
+        pace_heartbeats(consumer, lambda: dispatcher.now_s)
         for _ in range(TICKS):
             dispatcher.now_s += heart.interval + 0.001
             heart._send("worker-heartbeat")
@@ -60,6 +63,7 @@ def test_large_fleet_stays_within_delivery_budget_and_alive(workers):
     ("fleet", "freq"),
     [
         ({"workers": 70}, 2),
+        ({"workers": 500, "interval": 2}, 2),
         ({"workers": 500, "interval": 3}, 3),
         ({"workers": 500, "gossips": False}, 2),
     ],
