@@ -7,9 +7,11 @@ import pytest
 
 from broker import protocol as p
 from broker.server.engine import IDLE_HEARTBEAT_TICKS, IDLE_TICKS_MAX
-from broker.wire.commands import Outcome
+from broker.wire.commands import Outcome, Tick
 from broker.wire.features import Feature
 from broker.wire.peers import RaftRecord, decode_peer_frame, encode_peer_frame
+from broker.wire.pressure import DISK, Gauge
+from raftlog.leader import RANKING_HEARTBEATS
 from raftlog.messages import HeartbeatRequest, decode_message
 from tests.broker.three_nodes import NODES, ThreeNodes, hello
 
@@ -160,3 +162,55 @@ def test_task_end_waits_for_a_tick_only_if_no_task_needs_its_running_slot(waitin
     three_nodes.flushes_at_once = False
     three_nodes.send(p.SettleMessages(6, 1, task.queue, Outcome.ENDED, (task.id,), may_wait=True))
     assert three_nodes.engines[three_nodes.leader_of(1)].low_priority is bool(waiting)
+
+
+def test_ticks_before_the_leaders_message_do_not_count_toward_an_election() -> None:
+    three_nodes = ThreeNodes()
+    three_nodes.leader_replica(0).submit(Tick())
+    three_nodes._run_until_idle()
+    engine = next(each for each in three_nodes.engines.values() if not each.shards[0].in_service)
+    raft = engine.shards[0].raft
+    raft.set_election_timeout(IDLE_TICKS_MAX)
+    engine.tick(three_nodes.now_ms, three_nodes.now_ms, IDLE_TICKS_MAX)
+    assert raft.leader
+
+
+def test_node_that_is_short_of_space_does_not_sleep() -> None:
+    three_nodes = ThreeNodes()
+    engine = three_nodes.engines["n1"]
+    engine.note_resources([Gauge(resource=DISK, capacity=10 << 30, free=1 << 20, reserve=1 << 30)])
+    three_nodes.run(IDLE_HEARTBEAT_TICKS)
+    assert engine.pressure.level and engine.idle_ticks() == 1
+
+
+def test_append_does_not_replace_the_heartbeat_of_a_read() -> None:
+    three_nodes = ThreeNodes()
+    three_nodes.run(IDLE_HEARTBEAT_TICKS)
+    shard = three_nodes.leader_replica(0)
+    shard.raft.read_index(b"read")
+    shard.submit(Tick())
+    shard.propose(three_nodes.now_ms, shard.applied, lambda session: True)
+    three_nodes._run_until_idle()
+    assert not shard.raft.status().pending_reads
+
+
+def test_follower_that_has_become_faster_takes_priority() -> None:
+    three_nodes = ThreeNodes()
+    three_nodes.flushes_at_once = False
+    shard, engines = three_nodes.leader_replica(1), three_nodes.engines
+
+    def write(ticks: int) -> list[str]:
+        """Write an entry after each tick, and return the nodes that lack the last one."""
+        for _ in range(ticks):
+            three_nodes.run(1)
+            for _ in range(2):
+                shard.submit(Tick())
+                three_nodes._run_until_idle()
+        last = shard.raft.last_index
+        return [name for name, each in engines.items() if each.shards[1].raft.last_index < last]
+
+    (deferred,) = write(3)
+    three_nodes.engines = dict(reversed(engines.items()))  # they now respond in the other order
+    ticks = RANKING_HEARTBEATS * three_nodes.configs["n1"].heartbeat_ticks
+    (now_deferred,) = write(ticks)
+    assert now_deferred != deferred
