@@ -37,7 +37,7 @@ class ReadyIdsState(msgspec.Struct, frozen=True, array_like=True):
     """The ready messages of one priority."""
 
     priority: int
-    packed: memoryview  #: ids of all ready messages, ascending
+    packed: bytes  #: ids of all ready messages, ascending
     counts: list[tuple[int, int]]  #: (id, deliveries) of requeued messages, sorted by id
 
 

@@ -188,6 +188,6 @@ def _merge_slices(slices: Iterator[array[int]], others: array[int]) -> Iterator[
     yield from (pack_numbers([each]) for each in slice_numbers(others, start, len(others)))
 
 
-def restore_ready_ids(packed: bytes | memoryview) -> ReadyIds:
+def restore_ready_ids(packed: bytes) -> ReadyIds:
     """Restore a set from the output of `ReadyIds.packed`."""
     return ReadyIds(unpack_numbers(packed))

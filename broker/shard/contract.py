@@ -184,7 +184,7 @@ class MachineState(msgspec.Struct, frozen=True, array_like=True):
     results: msgspec.Raw = _NOTHING
     transfers: list[Transfer] = []
     next_transfer: int = 1
-    keys: memoryview = memoryview(b"")
+    keys: bytes = b""  # not a memoryview, which msgspec 0.19 decodes with a wrong length
     entry_times: bytes = b""
     locks: msgspec.Raw = _NOTHING
     cache: msgspec.Raw = _NOTHING
