@@ -183,7 +183,9 @@ class QueueMachine(Machine):
         if found is None:
             return False
         is_routing = found.aside is not None and bool(found.aside.groups.restricted)
-        if (found.filled or is_routing) and not found.settings.paused:
+        # A unique task's next call is not ready until the running one is acknowledged.
+        may_be_held = isinstance(found, UniqueQueue) and len(found.calls.anchors) > 0
+        if (found.filled or is_routing or may_be_held) and not found.settings.paused:
             return True
         unended = found.pending_finalizations if found.ends.by_name else None
         return unended is not None and bool(unended.waiting or unended.marked)

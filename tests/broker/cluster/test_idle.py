@@ -11,6 +11,7 @@ from broker.wire.commands import Outcome, Tick
 from broker.wire.features import Feature
 from broker.wire.peers import RaftRecord, decode_peer_frame, encode_peer_frame
 from broker.wire.pressure import DISK, Gauge
+from broker.wire.unique import UNIQUE
 from raftlog.leader import RANKING_HEARTBEATS
 from raftlog.messages import HeartbeatRequest, decode_message
 from tests.broker.three_nodes import NODES, ThreeNodes, hello
@@ -161,6 +162,21 @@ def test_task_end_waits_for_a_tick_only_if_no_task_needs_its_running_slot(waitin
     three_nodes.send(p.SettleMessages(5, 1, task.queue, Outcome.BEGUN, (task.id,)))
     three_nodes.flushes_at_once = False
     three_nodes.send(p.SettleMessages(6, 1, task.queue, Outcome.ENDED, (task.id,), may_wait=True))
+    assert three_nodes.engines[three_nodes.leader_of(1)].low_priority is bool(waiting)
+
+
+@pytest.mark.parametrize("waiting", [0, 1])
+def test_task_end_waits_for_a_tick_only_if_no_unique_call_waits_for_it(waiting: int) -> None:
+    three_nodes = ThreeNodes()
+    three_nodes.send(hello())
+    three_nodes.send(p.DeclareQueue(1, "q"), p.Consume(2, 1, "q", 5))
+    payload = p.encode_content(p.Content({}, {UNIQUE: "page"}, b"x"))
+    frames = three_nodes.send(p.Publish(3, "", "q", False, 0, None, payload))
+    (task,) = [each for each in frames if isinstance(each, p.MessageDelivery)]
+    if waiting:
+        three_nodes.send(p.Publish(4, "", "q", False, 0, None, payload))
+    three_nodes.flushes_at_once = False
+    three_nodes.send(p.SettleMessages(5, 1, task.queue, Outcome.ACK, (task.id,), may_wait=True))
     assert three_nodes.engines[three_nodes.leader_of(1)].low_priority is bool(waiting)
 
 
