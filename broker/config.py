@@ -202,8 +202,8 @@ class Config:
     )
     move_client_uses_min: int = setting(
         20,
-        "Minimum number of operations that a client must perform within five heartbeat intervals "
-        "to be moved to the node that leads its queues; 0 disables moves.",
+        "Minimum number of operations per heartbeat interval that a client must perform to be "
+        "moved to the node that leads its queues; 0 disables moves.",
     )
     move_client_uses_max: int = setting(
         2000, "Clients with more operations per heartbeat interval than this are not moved."

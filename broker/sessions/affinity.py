@@ -10,8 +10,6 @@ from broker.sessions.sessions import LocalSession
 
 REDIRECT_FRACTION = (2, 3)
 """Fraction of a client's operations that must go to one other node to trigger a redirect."""
-COUNTED_BEATS = 5
-"""Number of heartbeat intervals within which a client must reach `move_client_uses_min`."""
 
 
 class Affinity:
@@ -23,15 +21,13 @@ class Affinity:
     def find_better_node(self, local: LocalSession) -> str:
         """Return the host:port of a better node for a client, or "" if it should stay here.
 
-        Call this once per heartbeat, because it also resets the client's operation counts.
+        This also resets the client's per-shard operation counts.
         """
-        cluster, uses = self._cluster, local.uses
-        config, total = cluster.config, sum(uses.values())
-        local.uses_beats += 1
-        if total >= config.move_client_uses_min or local.uses_beats >= COUNTED_BEATS:
-            local.uses, local.uses_beats = {}, 0
+        uses, local.uses = local.uses, {}
+        cluster = self._cluster
         if cluster.should_offload(cluster.node):
             return self._pick_other_node(local.caller.session)
+        config, total = cluster.config, sum(uses.values())
         if not 0 < config.move_client_uses_min <= total <= config.move_client_uses_max:
             return ""
         by_node: dict[str, int] = {}

@@ -116,8 +116,7 @@ class LocalSession:
     """The information that the client has reported with `Describe`."""
     gathered: dict[int, PendingGather] = field(default_factory=dict)
     uses: dict[int, int] = field(default_factory=dict)
-    """Number of operations per shard in the last `uses_beats` heartbeats; see `Affinity`."""
-    uses_beats: int = 0
+    """Number of operations per shard since the last heartbeat; see `Affinity`."""
     attach_times_ms: dict[int, deque[int]] = field(default_factory=dict)
     """Times of the most recent `AttachSession` operations, by shard."""
     due: list[LocalSession] = field(default_factory=list, repr=False, compare=False)

@@ -87,15 +87,11 @@ def test_client_of_several_queues_is_redirected_to_most_used_leader(client: Publ
     assert client.nearer() == f"{client.leader(one)}:7650"
 
 
-@pytest.mark.parametrize(("per_beat", "moves"), [(3, False), (5, True)])
-def test_client_is_redirected_after_twenty_operations_within_five_heartbeats(
-    client: Publisher, per_beat: int, moves: bool
-) -> None:
-    queue, suggested = client.declare(leads=False), []
-    for _ in range(12):
-        client.publish(queue, per_beat)
-        suggested.append(client.nearer())
-    assert any(suggested) is moves
+def test_low_traffic_client_is_not_redirected(client: Publisher) -> None:
+    queue = client.declare(leads=False)
+    client.nearer()
+    client.publish(queue, 19)
+    assert client.nearer() == ""
 
 
 def test_high_throughput_client_is_not_redirected() -> None:
