@@ -345,7 +345,11 @@ class Cluster:
         return self.leader_of(self.queue(name, vhost).shard)
 
     def wait_caught_up(self, timeout_s: float = 20.0) -> None:
-        """Wait until all responsive nodes have the same applied index for every shard."""
+        """Wait until all responsive nodes have applied every entry that one of them has applied.
+
+        Under load they are never level, so later entries do not count.
+        """
+        wanted: dict[int, int] = {}
 
         def level() -> bool:
             views = []
@@ -355,9 +359,12 @@ class Cluster:
                 except ClusterError:
                     return False
                 views.append({view.shard: view.applied for view in shards})
-            return all(view == views[0] for view in views)
+            if not wanted:
+                for number in set().union(*views):
+                    wanted[number] = max(view.get(number, 0) for view in views)
+            return all(view.get(at, -1) >= index for view in views for at, index in wanted.items())
 
-        eventually(level, timeout_s, "all nodes at the same applied index")
+        eventually(level, timeout_s, "all nodes to catch up")
 
     # --- processes ------------------------------------------------------------------------
 

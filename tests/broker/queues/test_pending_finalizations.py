@@ -80,7 +80,7 @@ class RemovalCluster:
 
     def bodies(self) -> int:
         """Check that replicas and checkpoints agree; return the number of retained messages."""
-        self.cluster.run(6)
+        self.cluster.run(10)  # followers apply entries on the tick after a heartbeat
         machines = [engine.shards[1].machine for engine in self.cluster.engines.values()]
         (state,) = {each.snapshot() for each in machines}
         for each in machines[:1]:
