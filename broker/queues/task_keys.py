@@ -149,7 +149,7 @@ class TaskKeyLog:
 
 def restore_task_key_log(packed: bytes) -> TaskKeyLog:
     """Restore a log from the output of `TaskKeyLog.capture`."""
-    assert len(packed) % 16 == 8, f"{len(packed)} bytes are not a valid key log"
+    assert len(packed) % 16 == 8, f"{len(packed)} bytes are no log of keys"
     view = memoryview(packed)
     going, kept, room = unpack_numbers(view[:24])
     half = 24 + (len(packed) - 24) // 2
