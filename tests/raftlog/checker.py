@@ -59,6 +59,7 @@ class Checker:
         self.stood: set[int] = set()  # terms that had a candidate
         self.entries: dict[tuple[int, int], tuple[Entry, int]] = {}  # with the previous term
         self.committed: list[tuple[int, bytes]] = [(0, b"")]  # by index
+        self._commit_terms = [0]  # by index: the term in which it was committed, or a later one
         self.memberships = [founders]  # by index, according to the reference model
         self.votes: dict[tuple[int, int], int] = {}  # durable vote by (term, voter)
         self.durable: dict[int, HardState] = {}
@@ -128,6 +129,9 @@ class Checker:
             mark = (entry.term, entry.data)
             if entry.index == len(self.committed):
                 self.committed.append(mark)
+                nodes = [host.node for host in self.hosts.values()]
+                terms = (node.term for node in nodes if node.commit >= entry.index)
+                self._commit_terms.append(min(terms, default=entry.term))
                 self.memberships.append(self._after(entry))
             known = self.committed[entry.index]
             if not (known == mark):
@@ -203,7 +207,7 @@ class Checker:
                 term = log.term(index)
             except StorageError:
                 term = -1
-            later = host.node.term < its  # committed in a later term
+            later = host.node.term < self._commit_terms[index]  # a deposed leader may lack it
             if not (later or term == its):
                 raise _violation("leader completeness", host.node.id, index, its, term)
 
