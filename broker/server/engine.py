@@ -314,9 +314,10 @@ class Engine:
         self._short_turns.flush()
         self.flush()
 
-    def set_time(self, now_ms: int) -> None:
-        """Update the monotonic time before passing input to a node whose tick is postponed."""
+    def set_time(self, now_ms: int, unix_ms: int) -> None:
+        """Update the clocks before passing input to a node whose tick is postponed."""
         self._cluster.now_ms = now_ms
+        self._clock.update(unix_ms)
         self._clients.awake_clock.tick()
 
     def due_in_ms(self) -> int | None:

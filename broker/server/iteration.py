@@ -358,7 +358,7 @@ class IterationRunner:
     def _check_timers(self, machine: ShardMachine) -> None:
         """Keep a postponed tick from delaying a timer that an entry has just set."""
         until_ms = self._cluster.sleeps_until_ms
-        if until_ms and (machine.due_ms() or until_ms) < until_ms:
+        if until_ms and (machine.wake_ms() or until_ms) < until_ms:
             self._cluster.need_ticks()
 
     def _install(self, shard: Shard, snapshot: Snapshot, write: GroupWrite) -> GroupWrite:

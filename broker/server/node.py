@@ -479,7 +479,7 @@ class Node:
             return
         with self._guard:
             if self._idle_ticks > 1:
-                self.engine.set_time(_boot_ms())
+                self.engine.set_time(_boot_ms(), _unix_ms())
             end = time.monotonic() + TURN_S
             self._receive()
             if self._exit.done():

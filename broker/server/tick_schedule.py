@@ -55,8 +55,8 @@ class TickSchedule:
             ticks = min(ticks, cluster.config.heartbeat_ticks)
         machines = [shard.machine for shard in cluster.shards.values() if shard.in_service]
         for machine in (*machines, cluster.memory.machine):
-            if due_ms := machine.due_ms():
-                ticks = min(ticks, max(1, (due_ms - cluster.unix_ms) // tick_ms))
+            if wake_ms := machine.wake_ms():
+                ticks = min(ticks, max(1, (wake_ms - cluster.unix_ms) // tick_ms))
         cluster.sleeps_until_ms = cluster.unix_ms + ticks * tick_ms if ticks > 1 else 0
         return ticks
 

@@ -238,6 +238,10 @@ class Machine(Protocol):
         """Return the Unix time in milliseconds of the next timer, or None if there is none."""
         return None
 
+    def expiry_ms(self) -> int | None:
+        """Return the Unix time of the next deadline that the service handles on ticks, or None."""
+        return None
+
     def end_session(self, session: int) -> None:
         """Release the resources of a session that has ended."""
         return

@@ -199,6 +199,11 @@ class ShardMachine:
         due = (machine.due_ms() for machine in self._machines)
         return min((at for at in due if at is not None), default=None)
 
+    def wake_ms(self) -> int | None:
+        """Return the Unix time in milliseconds at which the leader next needs a tick, or None."""
+        times = (at for each in self._machines for at in (each.due_ms(), each.expiry_ms()))
+        return min((at for at in times if at is not None), default=None)
+
     def ids_between(self, low: int, high: int) -> array[int]:
         """Return the sorted, unique IDs in [low, high] whose bodies are still needed."""
         parts = [ids for machine in self._machines if (ids := machine.ids_between(low, high))]

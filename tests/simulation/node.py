@@ -273,7 +273,7 @@ class SimNode:
         while (engine := self.engine) is not None and not self._busy and not self.paused:
             inbox, self._inbox = self._inbox, []
             if self._idle_ticks > 1:
-                engine.set_time(int(self.clock.now))
+                engine.set_time(int(self.clock.now), self._unix_ms())
             for act in inbox:
                 act(engine)
             if engine.dismissed is not None:

@@ -134,8 +134,25 @@ def test_peer_reset_late_in_a_sleep_ends_the_sleep() -> None:
     engine = three_nodes.engines["n1"]
     assert engine.idle_ticks() == IDLE_TICKS_MAX
     engine.peer_reset("n2")  # the node updates the time only in the iteration that follows
-    engine.set_time(three_nodes.now_ms + 120)
+    engine.set_time(three_nodes.now_ms + 120, three_nodes.now_ms + 120)
     assert engine.needs_tick
+
+
+def test_input_during_a_sleep_sees_the_current_wall_clock() -> None:
+    three_nodes = ThreeNodes()
+    engine, later_ms = three_nodes.engines["n1"], three_nodes.now_ms + 120
+    engine.set_time(later_ms, later_ms)
+    assert engine._cluster.unix_ms == later_ms
+
+
+def test_node_does_not_sleep_past_the_expiry_of_a_cached_key() -> None:
+    three_nodes = ThreeNodes()
+    three_nodes.send(hello())
+    three_nodes.run(IDLE_HEARTBEAT_TICKS)
+    leader = three_nodes.engines[three_nodes.leader_of(1)]
+    assert leader.idle_ticks() == IDLE_TICKS_MAX
+    three_nodes.send(p.PutCached(1, "prices", "tea", b"4", ttl_ms=120))
+    assert leader.needs_tick
 
 
 def test_new_leader_does_not_sleep_past_a_timer() -> None:
