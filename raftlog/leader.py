@@ -503,7 +503,7 @@ class Leader:
         for member, progress in self.progress.items():
             if member == own:
                 continue
-            if member in followers.members and self._can_defer(progress):
+            if self._is_deferred(member, progress):
                 if progress.next <= self._raft.log.last:
                     followers.has_deferred_entries = True
                 continue
@@ -511,9 +511,12 @@ class Leader:
                 pass
         self._shared = (0, 0, (), 0)
 
-    @staticmethod
-    def _can_defer(progress: Progress) -> bool:
-        return progress.state is ProgressState.REPLICATE and not progress.wants_empty
+    def _is_deferred(self, member: int, progress: Progress) -> bool:
+        return (
+            member in self.low_priority_followers.members
+            and progress.state is ProgressState.REPLICATE
+            and not progress.wants_empty
+        )
 
     def _send_heartbeats(self) -> None:
         raft, read_round = self._raft, self.reads.round
@@ -531,10 +534,12 @@ class Leader:
 
         It would answer a heartbeat before writing them, which would look as if they were lost.
         """
-        is_next = progress.match + 1 == progress.next <= self._raft.log.last
-        is_deferred = member in self.low_priority_followers.members and self._can_defer(progress)
-        is_sent = is_next and progress.state is ProgressState.REPLICATE and not is_deferred
-        return is_sent and not self.reads.waiting
+        return (
+            progress.match + 1 == progress.next <= self._raft.log.last
+            and progress.state is ProgressState.REPLICATE
+            and not self._is_deferred(member, progress)
+            and not self.reads.waiting
+        )
 
     def _send_append(self, member: int, progress: Progress) -> bool:
         """Send one append to a member if needed. Return True if more entries remain to send."""
