@@ -41,6 +41,11 @@ MAY_BE_ZERO = (
 WILDCARDS = ("0.0.0.0", "::", "*", "")
 T = TypeVar("T")
 
+FILES_SPARE = 200
+"""Number of file descriptors that a node needs in addition to client connections."""
+FILES_CLIENTS_MIN = 10_000
+"""Number of clients that a node's file limit should allow, even while the cluster has fewer."""
+
 
 def setting(default: T, help: str, *, is_common: bool = False) -> T:
     """Define a `Config` field with its help text for `raftmq node --help-all`."""

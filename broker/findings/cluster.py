@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
+from broker.config import FILES_CLIENTS_MIN, FILES_SPARE
 from broker.findings.rules import (
     CLOCK_SKEW_MS,
-    FILES_CLIENTS_MIN,
-    FILES_SPARE,
     MEMBERS_LEAST,
     ROUND_TRIP_MS,
     WARNING,

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from broker.config import FILES_SPARE as FILES_SPARE
 from broker.config import is_local_host, split_address
 from broker.wire.status import NodeStatus, ShardTasks, Signs
 
@@ -70,10 +71,6 @@ THROTTLED: Final = 0.1
 FULL_SOON_S: Final = 12 * 3600
 FILES: Final = 0.8
 """Fraction of the file descriptor limit above which a warning is reported."""
-FILES_SPARE: Final = 200
-FILES_CLIENTS_MIN: Final = 10_000
-"""Number of clients that a node's file limit should allow, even while the cluster has fewer."""
-"""Number of file descriptors that a node needs in addition to client connections."""
 LIMIT_WARNING_RATIO: Final = 0.9
 """Fraction of a cluster limit at which a warning is reported."""
 UNCONSUMED_S: Final = 30.0

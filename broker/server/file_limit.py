@@ -9,10 +9,9 @@ from __future__ import annotations
 import resource
 from contextlib import suppress
 
-FILES_CLIENTS_MIN = 10_000
-"""Number of clients that the limit should allow. `raftmq doctor` uses the same number."""
-SPARE = 200
-"""File descriptors reserved for the store, peers and HTTP clients."""
+from broker.config import FILES_CLIENTS_MIN, FILES_SPARE
+
+SPARE = FILES_SPARE
 MAC_FILES_MAX = 10_240
 """Highest limit that macOS accepts, although it reports the hard limit as unlimited."""
 
