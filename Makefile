@@ -252,10 +252,10 @@ bench-crowd: $(STAMP)
 	$(BIN)/python -m tests.bench.crowd $(CROWD)
 
 bench-churn: $(STAMP)
-	$(BIN)/python -m tests.bench.churn $(CROWD)
+	$(BIN)/python -m tests.bench.churn $(CHURN)
 
 bench-fleet: $(STAMP)
-	$(BIN)/python -m tests.bench.fleet $(CROWD)
+	$(BIN)/python -m tests.bench.fleet $(FLEET)
 
 bench-deep-queue: $(STAMP)
 	$(BIN)/python -m tests.bench.depth --nodes 1 --messages 10000000 --bytes 16 --no-drain

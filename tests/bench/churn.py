@@ -46,7 +46,7 @@ OPEN_S_MAX = 10.0
 STEP_S = 0.02
 
 
-class Crowd:
+class ClientGroup:
     """The connections of one process. To save CPU time, an open one is read once per second."""
 
     def __init__(self, addresses: list[str]) -> None:
@@ -105,20 +105,20 @@ def _receive(connection: LightConnection) -> None:
         connection.receive()
 
 
-def _run_crowd(addresses: list[str], pipe: Connection) -> None:
-    """Serve one process's connections, and call the `Crowd` methods that the pipe names."""
+def _run_group(addresses: list[str], pipe: Connection) -> None:
+    """Serve one process's connections, and call the `ClientGroup` methods that the pipe names."""
     die_with_parent()
     raise_limit()
-    crowd = Crowd(addresses)
+    group = ClientGroup(addresses)
     while True:
-        crowd.serve()
+        group.serve()
         if pipe.poll():
             method, *arguments = pipe.recv()
-            pipe.send(method(crowd, *arguments))
+            pipe.send(method(group, *arguments))
 
 
 @contextlib.contextmanager
-def _crowds(addresses: list[str]) -> Iterator[Callable[..., int]]:
+def _groups(addresses: list[str]) -> Iterator[Callable[..., int]]:
     """Start the processes, and yield a function that sums a method's results from each."""
     context, pipes = multiprocessing.get_context("spawn"), []
 
@@ -130,13 +130,13 @@ def _crowds(addresses: list[str]) -> Iterator[Callable[..., int]]:
     with contextlib.ExitStack() as stack:
         for _ in range(PROCESSES):
             near, far = context.Pipe()
-            process = context.Process(target=_run_crowd, args=(addresses, far))
+            process = context.Process(target=_run_group, args=(addresses, far))
             process.start()
             stack.callback(process.join)
             stack.callback(process.kill)
             far.close()
             pipes.append(near)
-        call(Crowd.grow, 0)  # wait for startup, so that imports are not timed
+        call(ClientGroup.grow, 0)  # wait for startup, so that imports are not timed
         yield call
 
 
@@ -149,13 +149,13 @@ def measure(cluster: TimedCluster, connections: int, rate: float, seconds: float
     with Client(cluster.url) as client:
         client.declare_queue(QUEUE)
     empty_mb = memory(cluster.running).anonymous
-    with _crowds([node.address for node in cluster.nodes]) as call:
+    with _groups([node.address for node in cluster.nodes]) as call:
         with probed(cluster, f"opening {connections:,} connections"):
-            call(Crowd.grow, connections // PROCESSES)
+            call(ClientGroup.grow, connections // PROCESSES)
         with probed(cluster, "idle"):
-            call(Crowd.churn, 0, IDLE_S)
+            call(ClientGroup.churn, 0, IDLE_S)
         with probed(cluster, f"killing and replacing {rate:g} per second"):
-            killed = call(Crowd.churn, rate / PROCESSES, seconds)
+            killed = call(ClientGroup.churn, rate / PROCESSES, seconds)
         used_mb = memory(cluster.running).anonymous
         print(f"private memory of a node: {used_mb:.0f} MiB, up from {empty_mb:.0f} MiB")
         with probed(cluster, f"expiring the last of {killed:,} killed sessions"):
@@ -163,7 +163,7 @@ def measure(cluster: TimedCluster, connections: int, rate: float, seconds: float
             eventually(lambda: total("raftmq_sessions_expired_total") == killed, EXPIRY_S, "expiry")
         with probed(cluster, "HTTP requests"):
             time_pages(cluster, "/metrics", "/overview", "/status")
-        call(Crowd.churn, 0, 0.0)  # fails if a process has lost a connection
+        call(ClientGroup.churn, 0, 0.0)  # fails if a process has lost a connection
 
 
 def main() -> None:
