@@ -138,7 +138,7 @@ class CacheMachine(Machine):
         return self._table.expired_keys(now_ms, limit)
 
     def expiry_ms(self) -> int | None:
-        """Return the Unix time in ms at which the next key expires, or None."""
+        """Return a Unix time in ms before which no key expires, or None."""
         return self._table.next_expiry_ms()
 
     def ids_between(self, low: int, high: int) -> array[int]:

@@ -75,7 +75,7 @@ class _Chunk:
 class KeyTable:
     """A sorted map from keys to entries."""
 
-    __slots__ = ("_chunks", "_firsts", "_length", "_soonest")
+    __slots__ = ("_chunks", "_earliest", "_firsts", "_length", "_soonest")
 
     def __init__(self, packed: Packed = ([], b"", b"", b"")) -> None:
         """Restore a table from the output of `packed()`, or start empty."""
@@ -88,6 +88,7 @@ class KeyTable:
         self._chunks = [_Chunk(keys[p], versions[p], numbers[p], expires[p]) for p in places]
         self._firsts = [chunk.keys[0] for chunk in self._chunks]
         self._soonest = array("Q", [min(chunk.expires) for chunk in self._chunks])
+        self._earliest = min(self._soonest, default=_NEVER)  #: a lower bound on `_soonest`
 
     def packed(self) -> Packed:
         """Serialize the table. The result does not depend on the order of insertion."""
@@ -160,6 +161,8 @@ class KeyTable:
         chunk = self._chunks[at]
         if expires < self._soonest[at]:
             self._soonest[at] = expires
+        if expires < self._earliest:
+            self._earliest = expires
         place = bisect_left(chunk.keys, key)
         if place < len(chunk.keys) and chunk.keys[place] == key:
             chunk.versions[place], chunk.numbers[place] = version, number
@@ -202,18 +205,16 @@ class KeyTable:
     # --- time -----------------------------------------------------------------------------
 
     def next_expiry_ms(self) -> int | None:
-        """Return the earliest expiry time, or None if no entry expires."""
-        while self._soonest and (soonest := min(self._soonest)) != _NEVER:
-            at = self._soonest.index(soonest)
-            self._soonest[at] = min(self._chunks[at].expires)
-            if self._soonest[at] == soonest:
-                return soonest
-        return None
+        """Return a time before which no entry expires, or None if none ever does.
+
+        This takes constant time, and `expired_keys` corrects a time that has become too early.
+        """
+        return None if self._earliest == _NEVER else self._earliest
 
     def expired_keys(self, now_ms: int, limit: int) -> list[bytes]:
         """Return up to `limit` keys that have expired by `now_ms`."""
         found: list[bytes] = []
-        if not self._soonest or min(self._soonest) > now_ms:
+        if self._earliest > now_ms:
             return found
         for at, soonest in enumerate(self._soonest):
             if soonest > now_ms:
@@ -224,6 +225,7 @@ class KeyTable:
             found += [key for key, expires in times if expires <= now_ms]
             if len(found) >= limit:
                 return found[:limit]
+        self._earliest = min(self._soonest, default=_NEVER)
         return found
 
     # --- chunks ---------------------------------------------------------------------------
@@ -239,6 +241,7 @@ class KeyTable:
         self._chunks.insert(at, chunk)
         self._firsts.insert(at, chunk.keys[0])
         self._soonest.insert(at, min(chunk.expires))
+        self._earliest = min(self._earliest, self._soonest[at])
         self._length += len(chunk.keys)
 
     def _take(self, at: int, low: int, high: int) -> _Chunk:
@@ -263,7 +266,7 @@ class KeyTable:
             columns = (chunk.keys, chunk.versions, chunk.numbers, chunk.expires)
             assert {len(column) for column in columns} == {len(chunk.keys)}
             assert 0 < len(chunk.keys) <= CHUNK_MAX
-            assert soonest <= min(chunk.expires)
+            assert self._earliest <= soonest <= min(chunk.expires)
 
 
 def _signed(packed: bytes) -> array[int]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -50,11 +52,13 @@ def test_key_table_behaves_like_sorted_map(
                     assert list(cut) == sorted(gone.items())
                 case "due", int(now_ms), int(limit):
                     times = [entry.expires_ms for entry in model.values() if entry.expires_ms]
-                    assert table.next_expiry_ms() == min(times, default=None)
                     over = [key for key in model if 0 < model[key].expires_ms <= now_ms]
                     found = table.expired_keys(now_ms, limit)
                     assert len(found) == min(len(over), limit)
                     assert set(found) <= set(over) and len(set(found)) == len(found)
+                    wake_ms = table.next_expiry_ms() or math.inf
+                    assert wake_ms <= min(times, default=math.inf)
+                    assert over or wake_ms > now_ms
                 case _:
                     packed = table.packed()
                     table = KeyTable(packed)
