@@ -388,6 +388,7 @@ class KeyDirectory:
         if not sharer.fresh:
             sharer.fresh = True
             self._fresh.append(sharer)
+            self._cluster.need_ticks()
         unseen = sharer.unacknowledged()
         return Renewed(CacheLease.LIVE, self.term, unseen.number, as_of, *unseen[1:])
 
@@ -591,6 +592,8 @@ class KeyDirectory:
         """Update leases, resend unacknowledged invalidations and start removing expired keys."""
         self._start_lease_timers()
         self._check_sessions()
+        if self._behind:
+            self._cluster.need_ticks()
         self._expire()
         if self._cluster.is_tick_due(ORPHAN_CHECK_TICKS):
             self._abandon_orphaned_writes()
@@ -661,6 +664,7 @@ class KeyDirectory:
 
     def _schedule_notification(self, sharer: Sharer) -> None:
         self._behind[sharer.session] = self.pending_notifications[sharer.session] = None
+        self._cluster.need_ticks()
         self._cluster.defer(self._send_notifications)
 
     def take_invalidations(self) -> Iterator[tuple[int, Invalidated]]:

@@ -29,6 +29,8 @@ from raftlog.ready import Role
 
 NOT_FINALIZED = "the upgrade is not finalized: run `raftmq cluster finalize` first"
 REACH_AGAIN_MS = 1000
+SLEEP_MS_MAX = 200
+"""Maximum duration of the ticks that run at once. A much longer gap would look like a pause."""
 STALLED_BYTES_MAX = 1 << 20
 """Maximum size of the internal commands that a leader queues while its disk is stalled.
 

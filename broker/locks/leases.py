@@ -7,12 +7,13 @@ from heapq import heapify, heappop, heappush
 from typing import Final, TypeAlias
 
 from broker.cluster.clock import AwakeClock
-from broker.cluster.cluster import Cluster
+from broker.cluster.cluster import SLEEP_MS_MAX, Cluster
 from broker.locks import routes
 from broker.locks.lock import SessionLease
 from broker.locks.machine import LockMachine
 from broker.sessions.queries import QueryDispatcher, View
 from broker.shard.shard import Shard
+from broker.structures.due_times import NEVER
 from broker.wire.commands import LeaseExpire
 from broker.wire.locks import Cycle
 from broker.wire.plans import TOPOLOGY, bulk_kind
@@ -115,6 +116,7 @@ class LeaseRenewals:
     def mark_changed(self, number: int, session: int, lease: int) -> None:
         """Record that an applied log entry may have opened, renewed or closed a lease."""
         self._leases_of(self._cluster.shards[number]).fresh.setdefault((session, lease), False)
+        self._cluster.need_ticks()
 
     def tick(self) -> None:
         """Propose the expiry of all leases whose TTL has elapsed."""
@@ -129,6 +131,9 @@ class LeaseRenewals:
                 if led.fresh or led.waiting or led.due:
                     self._restart_timers(shard, led)
                     self._expire(shard, led)
+                    next_ms = led.due[0][0] if led.due else NEVER
+                    if led.waiting or next_ms < self._clock.awake_ms + SLEEP_MS_MAX:
+                        self._cluster.need_ticks()
 
     def _leases_of(self, shard: Shard) -> _ShardLeases:
         """Return the lease timers of a shard that this node leads. Each Raft term resets them."""
@@ -156,6 +161,7 @@ class LeaseRenewals:
         if known is not None and known.expiring:
             return None
         led.fresh[key] = True
+        self._cluster.need_ticks()
         return True
 
     # --- timers ---------------------------------------------------------------------------

@@ -9,14 +9,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.cluster.cluster import Cluster
+from broker.cluster.cluster import SLEEP_MS_MAX, Cluster
 from broker.shard.shard import Shard
 from raftlog.ready import Role
 
 IDLE_TICKS_MAX: Final = 4
 """Maximum number of ticks that a node runs at once."""
-SLEEP_MS_MAX: Final = 200
-"""Maximum duration of the ticks that run at once. A much longer gap would look like a pause."""
 BUSY_BYTES: Final = 128 << 10
 """Input since the last tick at which the node needs single ticks.
 
