@@ -209,7 +209,7 @@ class KeyTable:
 
         This takes constant time, and `expired_keys` corrects a time that has become too early.
         """
-        return None if self._earliest == _NEVER else self._earliest
+        return self._earliest if self._length and self._earliest != _NEVER else None
 
     def expired_keys(self, now_ms: int, limit: int) -> list[bytes]:
         """Return up to `limit` keys that have expired by `now_ms`."""

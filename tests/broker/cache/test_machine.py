@@ -6,6 +6,7 @@ A second machine is repeatedly restored from snapshots.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
 
 from hypothesis import settings
@@ -379,7 +380,8 @@ class CacheAgainstModel(RuleBasedStateMachine):
                 cache.keys(cache_key("/", "c", ""), cache_key("/", "c", "ab"), 1)
                 == [key for key in sorted(self.values) if b"/\0c\0ab" < key < b"/\0d"][:1]
             )
-            assert cache.expiry_ms() == min(times, default=None)
+            assert (cache.expiry_ms() or math.inf) <= min(times, default=math.inf)
+            assert cache.is_used or cache.expiry_ms() is None, "no tick would correct the time"
             assert sum(cache.counts("/").values()) == len(cache) == len(places)
             assert each.due_ms() is None, "a tick would do nothing"
             assert list(each.ids_between(0, FAR)) == alive
