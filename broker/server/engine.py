@@ -5,8 +5,8 @@ send and data to write. The caller runs each loop iteration in these steps:
 
 1. Call `begin`, which proposes pending commands and returns the data to write. Send
    `peer_frames` and `part_frames`, which need not wait for the write.
-2. If there is data to write, call `apply_durable` and send `peer_frames` and `client_frames`.
-3. Write all the data in one transaction. If a background thread does this, call `wait_for_disk`,
+2. Call `apply_durable` and send `peer_frames` and `client_frames`.
+3. Write any data in one transaction. If a background thread does this, call `wait_for_disk`,
    then keep passing input and calling `run_during_write`, and send the resulting frames.
 4. Call `acknowledge_writes` and send `peer_frames` immediately, because peers are waiting for them.
 5. Call `end`, which applies the committed entries, and send all remaining frames.

@@ -156,10 +156,8 @@ class IterationRunner:
     def apply_durable(self) -> bool:
         """In shards that this node leads, apply committed entries that are already on its disk.
 
-        Return whether any were applied. This runs before the write, so that responses to earlier
-        commands don't wait for later commands to be written. Follower shards are skipped because no
-        client is waiting for them, while their leaders are waiting for the write to be
-        acknowledged.
+        Return whether any were applied. This runs first, so that responses wait neither for later
+        commands to be written nor for background work, such as applying the followed shards.
         """
         applied = False
         for shard, ready in self._readies:

@@ -587,10 +587,10 @@ class Node:
         engine = self.engine
         writes = engine.begin(_unix_ms())
         self._send_to_peers()
+        if engine.apply_durable():
+            self._send_to_peers()
+        self._send_to_clients()
         if writes:
-            if engine.apply_durable():
-                self._send_to_peers()
-            self._send_to_clients()
             if engine.disk.wants_thread:
                 self._start_background_write(self._store.start(writes), is_of_turn=True)
                 return True

@@ -196,7 +196,7 @@ class ThreeNodes:
         def act(engine: Engine) -> None:
             writes = engine.begin(self._unix_ms(name))
             self._send(name)
-            if writes and name in self.engines and engine.apply_durable():
+            if name in self.engines and engine.apply_durable():
                 self._send(name)
             if writes and name in self.write_ms:
                 self.writing[name] = self.now_ms, writes

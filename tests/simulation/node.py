@@ -297,12 +297,12 @@ class SimNode:
             # An iteration changes only the shards that produced a Ready.
             self._touched = [shard for shard, _ in engine._turns._readies]
             self._send(engine)
+            if engine.apply_durable() or writes:
+                self.on_turn(self, self._touched)  # update the checkers before any response is sent
+                self._send(engine)
             if not writes:
                 self._finish_turn(engine)
                 continue
-            engine.apply_durable()
-            self.on_turn(self, self._touched)  # update the checkers before any response is sent
-            self._send(engine)
             self._busy, self._writing = not engine.disk.wants_thread, writes
             if self._crash_if_installing(writes):
                 return
