@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field, fields
+from functools import lru_cache
 from hashlib import blake2b
 from ipaddress import ip_address
 from itertools import combinations
@@ -678,6 +679,7 @@ def join_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host and host[0] != "[" else f"{host}:{port}"
 
 
+@lru_cache(maxsize=1024)  # every tick resolves the peers' addresses
 def split_address(text: str) -> tuple[str, int]:
     """Split `host:port` into host and port. Return ("", 0) if it is invalid."""
     host, _, port = text.rpartition(":")

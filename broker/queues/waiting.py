@@ -64,7 +64,7 @@ class WaitingMessages:
         """The number of messages that are ready."""
         if not self.filled:
             return 0
-        return sum(len(ready_ids) for ready_ids in self.by_priority if ready_ids is not None)
+        return sum([len(ready_ids) for ready_ids in self.by_priority if ready_ids is not None])
 
     @property
     def scheduled(self) -> int:

@@ -144,8 +144,10 @@ class Clients:
 
     def frames(self) -> list[tuple[bytes, bytes]]:
         """Return an (identity, frame) pair for each client that has pending responses."""
-        cluster, is_audited = self._cluster, bool(self.audit.waiting)
         frames, self.handshake.denied = self.handshake.denied, []
+        if not self.sessions.due:
+            return frames
+        cluster, is_audited = self._cluster, bool(self.audit.waiting)
         for local in self.sessions.take_due():
             link, frame = local.link, local.frame()
             if frame is None or link is None:

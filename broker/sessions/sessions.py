@@ -223,8 +223,6 @@ class LocalSessions:
 
     def take_due(self) -> list[LocalSession]:
         """Return the sessions for which responses have been queued since the last call."""
-        if not self.due:
-            return []
         due = [each for each in self.due if self.by_session.get(each.caller.session) is each]
         self.due.clear()
         return due

@@ -19,7 +19,7 @@ Session 0 is the broker itself. Its operations are not deduplicated and get no r
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterable, Iterator, KeysView
+from collections.abc import Callable, Iterable, Iterator, KeysView
 from hashlib import blake2b
 from itertools import chain
 from typing import Any, Final, TypeVar
@@ -116,10 +116,15 @@ class ShardMachine:
         """Handlers for the broker's internal commands, which get no response."""
         self._for_clients = frozenset(kind for each in machines for kind in each.for_clients)
         # Most state machines do not override these hooks, so skip the per-entry call overhead.
-        self._timed = [
-            each for each in machines if type(each).process_timers is not Machine.process_timers
-        ]
-        self._ended = [each for each in machines if type(each).end_entry is not Machine.end_entry]
+        self._timed = self._overriding(Machine.process_timers)
+        self._ended = self._overriding(Machine.end_entry)
+        self._queuing = self._overriding(Machine.has_ready)
+        self._due_times = [each.due_ms for each in self._overriding(Machine.due_ms)]
+        expiry_times = [each.expiry_ms for each in self._overriding(Machine.expiry_ms)]
+        self._wake_times = self._due_times + expiry_times
+
+    def _overriding(self, hook: Callable[..., object]) -> list[Machine]:
+        return [each for each in self._machines if getattr(type(each), hook.__name__) is not hook]
 
     @property
     def features(self) -> int:
@@ -185,7 +190,7 @@ class ShardMachine:
 
     def has_ready(self, queue: int) -> bool:
         """Return whether a queue has ready messages that are waiting for consumer capacity."""
-        return any(machine.has_ready(queue) for machine in self._machines)
+        return any(machine.has_ready(queue) for machine in self._queuing)
 
     def time_of(self, id: int) -> int:
         """Return a command's Unix timestamp in milliseconds, accurate to about a second."""
@@ -196,13 +201,11 @@ class ShardMachine:
 
         The time is in the past if more timers expired than one entry could process.
         """
-        due = (machine.due_ms() for machine in self._machines)
-        return min((at for at in due if at is not None), default=None)
+        return _earliest(self._due_times)
 
     def wake_ms(self) -> int | None:
         """Return the Unix time in milliseconds at which the leader next needs a tick, or None."""
-        times = (at for each in self._machines for at in (each.due_ms(), each.expiry_ms()))
-        return min((at for at in times if at is not None), default=None)
+        return _earliest(self._wake_times)
 
     def ids_between(self, low: int, high: int) -> array[int]:
         """Return the sorted, unique IDs in [low, high] whose bodies are still needed."""
@@ -416,6 +419,14 @@ class ShardMachine:
         limits = self.limits if self.limits_index else Limits()
         self._context.limits = with_changes(limits, command.changes)
         self.limits_index = command.topology or self.applied
+
+
+def _earliest(timers: list[Callable[[], int | None]]) -> int | None:
+    first = None
+    for timer in timers:
+        if (at := timer()) is not None and (first is None or at < first):
+            first = at
+    return first
 
 
 def _record_response(

@@ -108,7 +108,7 @@ class Inbox:
 
     def flush(self) -> None:
         """End the batching delay by marking all pending commands as urgent."""
-        self.urgent = bool(self)
+        self.urgent = self.size > 0
         self.low_priority_queues.clear()
 
     def is_due(self, topology: int) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 import msgspec
 
@@ -56,7 +56,7 @@ class StoreReader(Protocol):
         """Open an LMDB read transaction that excludes unmerged journal writes."""
 
 
-class WritePlan(NamedTuple):
+class WritePlan(msgspec.Struct, frozen=True):
     """A validated and encoded `GroupWrite` that is ready to be stored."""
 
     group: LmdbGroup
@@ -424,7 +424,8 @@ class LmdbGroup:
             sizes = [len(entry.data) for entry in entries]
             self._sizes.extend(sizes)
             self.log_bytes += sum(sizes)
-        self._forget_sizes(0, plan.state.before_index - before)
+        if compacted := plan.state.before_index - before:
+            self._forget_sizes(0, compacted)
         for entry in entries:
             tail.add(number, entry)
         for index in write.drop_entries:

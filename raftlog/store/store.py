@@ -107,6 +107,7 @@ class LmdbStore:
         "_dropped",
         "_env",
         "_failure",
+        "_file_usage",
         "_format",
         "_garbage",
         "_is_writing",
@@ -139,6 +140,7 @@ class LmdbStore:
         self._journal: Journal | None = None  # None only while the store is being opened
         self._is_writing = False  # a `PendingWrite` is in progress
         self._before: Txn | None = None  # read view of LMDB from before the pending commit
+        self._file_usage: FileUsage | None = None  # cached until the next commit
         self._journal_fits = False  # whether LMDB has space to merge a full journal
         self.journaled = 0  #: number of batches written to the journal
 
@@ -298,8 +300,10 @@ class LmdbStore:
 
     def file_usage(self) -> FileUsage:
         """Return LMDB file usage statistics. May raise `StoreCorrupt` or `StoreFailed`."""
-        with translating_errors(self.path):
-            return file_usage(self._env, self.records)
+        if self._file_usage is None:
+            with translating_errors(self.path):
+                self._file_usage = file_usage(self._env, self.records)
+        return self._file_usage
 
     def free_space_bytes(self) -> int:
         """Return the remaining capacity in bytes, limited by disk space and the maximum size."""
@@ -511,7 +515,7 @@ class LmdbStore:
                 raise StoreFailed(self._failure) from error
 
         def end() -> None:
-            self._is_writing, self._before = False, None
+            self._is_writing, self._before, self._file_usage = False, None, None
             before.abort()
             if journal is not None:
                 for group in journal.unmerged_groups:
