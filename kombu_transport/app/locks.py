@@ -32,7 +32,7 @@ def get_app_link(app: Any, name: str) -> SharedClient:
     if link is None:
         options = parse_struct(app.conf.broker_transport_options, LinkOptions)
         options = msgspec.structs.replace(options, connection_name=name)
-        link = links[name] = get_shared_client(address_of_app(app), options)
+        link = links[name] = get_shared_client(address_of_app(app), options, is_direct=False)
     return link
 
 

@@ -57,11 +57,16 @@ class LinkOptions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SharedClient:
-    """A wrapper that creates a process-wide client on demand and replaces it after a failure."""
+    """A wrapper that creates a process-wide client on demand and replaces it after a failure.
 
-    def __init__(self, address: Address, options: LinkOptions) -> None:
+    A direct client bypasses libzmq, so a result that it has sent survives a kill of the process.
+    However, only libzmq keeps a session and its locks alive while a task holds the GIL.
+    """
+
+    def __init__(self, address: Address, options: LinkOptions, *, is_direct: bool = True) -> None:
         self.address = address
         self.options = options
+        self._is_direct = is_direct
         self._client: Client | None = None
         self._renewing = threading.Lock()
 
@@ -83,9 +88,7 @@ class SharedClient:
                 reconnect=options.reconnect_timeout,
                 name=options.connection_name,
             )
-            # A task counts as finished once its result has left the process, so send immediately in
-            # case the process is killed.
-            client.leaves_at_once = True
+            client.leaves_at_once = self._is_direct
             self._client = client
             return client
 
@@ -95,13 +98,16 @@ class SharedClient:
         self._client = None
 
 
-_links: dict[tuple[Address, LinkOptions], SharedClient] = {}
+_links: dict[tuple[Address, LinkOptions, bool], SharedClient] = {}
 _parents: list[Client] = []  # the parent's clients after a fork; never used or freed
 
 
-def get_shared_client(address: Address, options: LinkOptions) -> SharedClient:
+def get_shared_client(
+    address: Address, options: LinkOptions, *, is_direct: bool = True
+) -> SharedClient:
     """Return the `SharedClient` for an address and options. Equal arguments return the same one."""
-    return _links.setdefault((address, options), SharedClient(address, options))
+    link = SharedClient(address, options, is_direct=is_direct)
+    return _links.setdefault((address, options, is_direct), link)
 
 
 def address_of(url: str | None) -> Address:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import json
 import os
 import signal
@@ -106,3 +107,11 @@ def total(numbers: list[int]) -> int:
 @app.task
 def times(x: int, y: int) -> int:
     return x * y
+
+
+@singleton(app.task, ttl=LONG_TTL_S, bind=True)
+def hold_gil(self: Any, path: str, seconds: int) -> int:
+    append(path, 0, "begins", self.lock_token)
+    ctypes.PyDLL(None).sleep(seconds)
+    time.sleep(1)  # the client's thread would now find that its session has expired
+    return self.check_lock()

@@ -126,6 +126,14 @@ def test_concurrent_runs_per_key_stay_within_limit(
 
 
 @slow
+def test_lock_survives_c_code_that_holds_the_gil_beyond_the_grace_period(
+    app: Celery, worker: Worker, tmp_path: Path
+) -> None:
+    token = tasks.hold_gil.delay(str(tmp_path / "runs"), 12).get(timeout=60)
+    assert tokens(tmp_path / "runs") == [token]
+
+
+@slow
 def test_skip_mode_revokes_task_while_lock_is_held(
     app: Celery, worker: Worker, tmp_path: Path
 ) -> None:
