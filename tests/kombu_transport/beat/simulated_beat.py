@@ -11,6 +11,9 @@ from celery import Celery
 from broker.client import Client
 from kombu_transport.beat import RaftMQScheduler
 
+LEASE_S = 600.0
+"""The lease runs in real time. If it were overdue, hours of simulated time would pass unserved."""
+
 
 class SimulatedBeat:
     """An application in its own virtual host. Each entry's task is named after the entry."""
@@ -19,6 +22,7 @@ class SimulatedBeat:
         self.now, self.url = now, f"{url.rstrip('/')}/beat-{uuid.uuid4().hex}"
         self.app = Celery("simulated", broker=self.url, set_as_current=False)
         entries = {name: {"task": name, "schedule": each} for name, each in schedules.items()}
+        settings["raftmq_beat"] = {"ttl": LEASE_S, **settings.get("raftmq_beat", {})}
         self.app.conf.update(beat_schedule=entries, result_expires=None, **settings)
         self.app.now = lambda: self.now.astimezone(self.app.timezone)
         self.sent: dict[str, list[datetime]] = {name: [] for name in schedules}
@@ -45,6 +49,7 @@ class SimulatedBeat:
         """Advance the clock to `end`, sending every task due up to and including that time."""
         for _ in range(100_000):
             wait = timedelta(seconds=self._schedulers[0].tick())
+            assert self._schedulers[0].duties.is_active(), "the scheduler has lost its lease"
             if wait and self.now >= end:
                 return
             self.now = min(self.now + wait, end)
