@@ -17,15 +17,18 @@ import argparse
 import random
 import tempfile
 import time
+import uuid
 from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from broker import protocol as p
 from broker.client import Client, Delivery
+from tests.bench.celery_load import celery_payload
 from tests.bench.light_client import LightClients
-from tests.bench.meter import process_cpu_s
+from tests.bench.meter import Latencies, process_cpu_s
 from tests.bench.optimized_python import run_optimized
+from tests.bench.quiet_cluster import quietly_running
 from tests.bench.timed_cluster import TimedCluster
 from tests.support.cluster import Cluster, ClusterNode, eventually
 
@@ -35,6 +38,7 @@ PREFETCH = 500
 SETTLE_S = 120.0
 BATCH = 250
 UNCONFIRMED_MAX = 1000
+SINGLE_PUBLISHES = 3000
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,21 +124,25 @@ def main() -> None:
         parser.error(f"--messages is {given.messages}; it must be a multiple of {STEPS}")
     run_optimized()
     with tempfile.TemporaryDirectory(prefix="raftmq-depth-") as folder:
-        cluster = TimedCluster(Path(folder), nodes=given.nodes, shards=given.shards)
-        cluster.start()
-        try:
-            cluster.wait_ready()
-            _measure(cluster, given.messages, bytes(given.bytes), drain=not given.no_drain)
-        finally:
-            for node in cluster.running:
-                cluster.terminate(node)
+        cluster, empty = (
+            TimedCluster(Path(folder, name), nodes=given.nodes, shards=given.shards)
+            for name in ("deep", "empty")
+        )
+        with quietly_running(cluster), quietly_running(empty):
+            _measure(cluster, empty, given.messages, bytes(given.bytes), drain=not given.no_drain)
 
 
-def _measure(cluster: TimedCluster, messages: int, body: bytes, *, drain: bool) -> None:
-    with Client(cluster.url, timeout=60.0) as client:
-        client.declare_queue(QUEUE)
+def _measure(
+    cluster: TimedCluster, empty: Cluster, messages: int, body: bytes, *, drain: bool
+) -> None:
+    for each in (cluster, empty):
+        with Client(each.url, timeout=60.0) as client:
+            client.declare_queue(QUEUE)
     filled = _fill(cluster, messages, body)
-    restarted_s = _restart(cluster, messages)
+    compared = _compare_single_publishes(cluster, empty, "directly after the fill")
+    _wait_swept(cluster)
+    compared += _compare_single_publishes(cluster, empty, "between checkpoints")
+    restarted_s = _restart(cluster, messages + compared)
     deep, disk_deep, part = memory(cluster.running), disk_mb(cluster), STEPS // 5
     peak_mb = max(_status_mb(node, "VmHWM") for node in cluster.running)
     print(
@@ -150,7 +158,7 @@ def _measure(cluster: TimedCluster, messages: int, body: bytes, *, drain: bool) 
     )
     if not drain:
         return
-    drained = _drain(cluster, messages)
+    drained = _drain(cluster, messages + compared)
     _wait_swept(cluster)
     disk_empty = disk_mb(cluster)
     again = _fill(cluster, messages // 2, body)
@@ -187,6 +195,25 @@ def _fill(cluster: TimedCluster, messages: int, body: bytes) -> Steps:
             clients.wait_idle()
             steps.step(each, done)
     return steps
+
+
+def _compare_single_publishes(deep: Cluster, empty: Cluster, when: str) -> int:
+    """Publish one task at a time to each cluster in turn, and return the number per cluster."""
+    payload, times = celery_payload("work", str(uuid.uuid4())), (Latencies(), Latencies())
+    with closing(LightClients()) as clients:
+        addresses = [each.leader_of_queue(QUEUE).address for each in (deep, empty)]
+        producers = [clients.connect(address) for address in addresses]
+        clients.wait_idle()
+        for key in range(SINGLE_PUBLISHES):
+            for producer, latencies in zip(producers, times, strict=True):
+                publish = p.Publish(producer.seq, "", QUEUE, True, 0, {"key": key}, payload)
+                began = time.monotonic()
+                clients.call(producer, publish)
+                latencies.seconds.append(time.monotonic() - began)
+    for rank in (50, 99):
+        deep_ms, empty_ms = (each.percentile_ms(rank) for each in times)
+        print(f"one publish {when}: p{rank} {deep_ms:.2f} ms, without a backlog {empty_ms:.2f} ms")
+    return SINGLE_PUBLISHES
 
 
 def _drain(cluster: TimedCluster, messages: int) -> Steps:
