@@ -151,7 +151,8 @@ class Connection:
     def _handle_one(self, timeout: float | None) -> bool:
         if self._closed:
             self.check()
-        if self.in_cold_shutdown:
+        # Celery may drain events once more while it closes its loop, too late to acknowledge them.
+        if self.in_cold_shutdown or self.is_stopping:
             return False
         try:
             event = self.broker.next_event(timeout)
@@ -177,8 +178,6 @@ class Connection:
             # Only the worker's own connection stops dispatching. A task in another thread may be
             # using this one.
             self.in_cold_shutdown = self.is_worker
-            return
-        if self.is_stopping:
             return
         for _ in range(self.broker.events_waiting):
             if not self._handle_one(0):

@@ -12,7 +12,7 @@ from celery import Celery
 from celery.contrib.testing.worker import start_worker
 
 from tests.support.celery_app import hold, record
-from tests.support.celery_worker import Worker, lines_of
+from tests.support.celery_worker import Worker, lines_of, send
 from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.slow
@@ -128,6 +128,22 @@ def test_warm_shutdown_of_solo_pool_requeues_prefetched_task(
         assert running.wait() == 0
         assert lines_of(tmp_path / "lines") == [["1", "begins"], ["1", "ends"]]
         assert running.messages == (1, 0)
+
+
+def test_warm_shutdown_during_startup_runs_no_task(triple: Cluster, tmp_path: Path) -> None:
+    """Without an event loop, the task would not be acknowledged and would run again."""
+    queue, path = f"shutdown-{uuid.uuid4().hex}", tmp_path / "lines"
+    send(triple.url, record, str(path), 1, queue=queue)
+    with Worker(
+        triple.url,
+        tmp_path,
+        pool="solo",
+        queue=queue,
+        arguments=("--include", "tests.kombu_transport.stop_when_ready"),
+    ) as worker:
+        assert worker.process.wait(60) == 0
+    assert lines_of(path) == []
+    eventually(lambda: triple.queue(queue).ready == 1, AT_ONCE_S, "the requeued task")
 
 
 def test_cold_shutdown_of_solo_pool_requeues_prefetched_task(
