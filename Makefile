@@ -38,14 +38,14 @@ CHAOS_S ?= 600
 MUTANTS ?=
 SLICE ?=
 JOBS ?= 1
-CHAOS_RUNS := tasks locks cache
+CHAOS_RUNS := tasks combined locks cache
 BENCHMARKS := report memory failover depth catch-up backup schedule results locks cache history \
 	stored-schedules outbox paused-tasks slow-disk capacity crowd churn fleet deep-queue store overload
 # Only from the command line, because some systems set NAME in the environment.
 CHOSEN := $(if $(findstring command line,$(origin NAME)),$(NAME))
 
 .DEFAULT_GOAL := help
-.PHONY: help help-all chaos venv docs demo test test-lowest test-long matrix check lint types imports fast-tests sim walks mutants bench bench-report bench-memory bench-failover bench-depth bench-catch-up bench-backup bench-schedule bench-stored-schedules bench-outbox bench-paused-tasks bench-results bench-locks bench-cache bench-history bench-task-list bench-slow-disk bench-capacity bench-crowd bench-churn bench-fleet bench-deep-queue bench-store bench-overload chaos-locks chaos-cache chaos-tasks evidence peer-suites peer-slice application-suites test-containers test-page release image vendor format clean
+.PHONY: help help-all chaos venv docs demo test test-lowest test-long matrix check lint types imports fast-tests sim walks mutants bench bench-report bench-memory bench-failover bench-depth bench-catch-up bench-backup bench-schedule bench-stored-schedules bench-outbox bench-paused-tasks bench-results bench-locks bench-cache bench-history bench-task-list bench-slow-disk bench-capacity bench-crowd bench-churn bench-fleet bench-deep-queue bench-store bench-overload chaos-locks chaos-cache chaos-tasks chaos-combined evidence peer-suites peer-slice application-suites test-containers test-page release image vendor format clean
 
 help:
 	@echo "make demo             run three nodes and a Celery worker, and kill a node"
@@ -169,6 +169,9 @@ chaos-cache: $(STAMP)
 
 chaos-tasks: $(STAMP)
 	$(BIN)/python -m tests.chaos tasks --seconds $(CHAOS_S)
+
+chaos-combined: $(STAMP)
+	$(BIN)/python -m tests.chaos combined --seconds $(CHAOS_S)
 
 # HISTORIES=FOLDER saves the cache's operation histories for external checkers.
 evidence: $(STAMP)

@@ -9,6 +9,8 @@ from pathlib import Path
 
 from tests.chaos.cache.report import CacheReport
 from tests.chaos.cache.run import run as run_cache
+from tests.chaos.combined.run import CombinedReport
+from tests.chaos.combined.run import run as run_combined
 from tests.chaos.report import Report
 from tests.chaos.run import run as run_locks
 from tests.chaos.tasks.run import TaskReport
@@ -21,7 +23,7 @@ THREADS = 2
 def main() -> int:
     """Run the selected chaos test and print its report."""
     parser = argparse.ArgumentParser(prog="python -m tests.chaos", description=__doc__)
-    parser.add_argument("what", choices=["locks", "cache", "tasks"])
+    parser.add_argument("what", choices=["locks", "cache", "tasks", "combined"])
     parser.add_argument("--seconds", type=float, default=600.0, help="duration of the run")
     parser.add_argument("--processes", type=int, default=10, help="number of lock client processes")
     parser.add_argument(
@@ -39,10 +41,14 @@ def main() -> int:
     return 1 if report.violations else 0
 
 
-def _run(given: argparse.Namespace, directory: Path) -> Report | CacheReport | TaskReport:
+def _run(
+    given: argparse.Namespace, directory: Path
+) -> Report | CacheReport | TaskReport | CombinedReport:
     seconds, seed = given.seconds, given.seed
     if given.what == "tasks":
         return run_tasks(directory, seconds=seconds, per_s=given.rate, seed=seed)
+    if given.what == "combined":
+        return run_combined(directory, seconds=seconds, per_s=given.rate, seed=seed)
     if given.what == "cache":
         processes = given.clients or 20
         return run_cache(

@@ -10,7 +10,9 @@ from itertools import product
 from pathlib import Path
 
 from tests.chaos.cache.run import run as run_cache
+from tests.chaos.combined.run import run as run_combined
 from tests.chaos.run import run as run_locks
+from tests.chaos.tasks.run import REMARKS
 from tests.chaos.tasks.run import run as run_results
 from tests.evidence.tasks import run as run_tasks
 from tests.histories.calls import Call, CallType
@@ -52,8 +54,6 @@ SEEDS_APART = 100_000
 
 TASKS_PER_S = 4.0
 """Publish rate of the results workload. Each task takes a second, and workers are often down."""
-BEGUN_TWICE = "early, begun twice"
-"""A counter that the report lists with the final states, although it is not one."""
 
 Try = Callable[[Path, float, int], Found]
 """A workload, called with the log directory, the duration in seconds and the seed."""
@@ -78,7 +78,19 @@ def results(directory: Path, seconds: float, seed: int) -> Found:
     report = run_results(directory, seconds=seconds, per_s=TASKS_PER_S, seed=seed)
     return Found(
         seconds,
-        sum(times for end, times in report.ends.items() if end != BEGUN_TWICE),
+        sum(times for end, times in report.ends.items() if end not in REMARKS),
+        faults=report.faults,
+        violations=report.violations,
+        seeds={"": [seed]},
+    )
+
+
+def features(directory: Path, seconds: float, seed: int) -> Found:
+    """Check all task features together under faults, deploys and full disks."""
+    report = run_combined(directory, seconds=seconds, per_s=2 * TASKS_PER_S, seed=seed)
+    return Found(
+        seconds,
+        report.outcomes.total(),
         faults=report.faults,
         violations=report.violations,
         seeds={"": [seed]},
@@ -156,6 +168,7 @@ class Simulation:
 KINDS: dict[str, Try] = {
     "Celery tasks": tasks,
     "Celery results": results,
+    "Celery features": features,
     "locks": locks,
     "cache": cache,
     "simulation": Simulation(),

@@ -19,7 +19,6 @@ HISTORY = "cache-key.edn"
 
 WRONG_SHOWN = 150
 """Maximum length of a violation on the page. The output of the run has the full text."""
-REAL = ("Celery tasks", "Celery results", "locks", "cache")
 
 PAGE = Path(__file__).with_name("template.md").read_text()
 
@@ -39,7 +38,7 @@ def write(path: Path, found: dict[str, Found]) -> None:
 
 def page(found: dict[str, Found], operations: int, history_link: str = HISTORY) -> str:
     """Return the text of the page. `operations` is the number of calls in the sample history."""
-    real = [found[name] for name in REAL]
+    real = [each for name, each in found.items() if name != "simulation"]
     simulated = found["simulation"]
     violations = sum(len(each.violations) for each in found.values())
     level, seeds = next(iter(simulated.seeds.items()))

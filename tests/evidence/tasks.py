@@ -23,7 +23,7 @@ from kombu.exceptions import KombuError
 from tests.chaos.faults import Fault, Faults
 from tests.chaos.log import now_ms
 from tests.chaos.processes import AnyProcess
-from tests.evidence.small_disk import SmallDisk
+from tests.chaos.small_disk import SmallDisk
 from tests.kombu_transport.application import note
 from tests.support.celery_app import app
 from tests.support.celery_worker import Worker, lines_of

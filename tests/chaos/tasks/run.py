@@ -58,6 +58,8 @@ SENDERS = 4
 START_S = 10.0
 """Delay before the first kill, so that workers can start."""
 KILL_EVERY_S = (2.0, 6.0)
+REMARKS = STARTED_TWICE, FINISHED_LATE = "early, started twice", "lost, but finished by its worker"
+"""Counters that the report lists with the final states, although they are not."""
 
 
 @dataclass
@@ -108,6 +110,8 @@ class KillableWorker:
 class Workers:
     """One worker per pool type. Dead workers are replaced."""
 
+    application, queues = tasks.__name__, "chaos"
+
     def __init__(self, url: str, directory: Path, chance: random.Random) -> None:
         self._url, self._directory, self._chance = url, directory, chance
         self._count = self.kills = 0
@@ -115,6 +119,9 @@ class Workers:
         self.living: dict[str, Worker] = {}
         self.all: list[Worker] = []
         self.replace_dead()
+
+    def environment(self) -> dict[str, str]:
+        return python_path(self._directory / "installed")
 
     def replace_dead(self) -> None:
         """Start a worker for each pool that has none."""
@@ -129,9 +136,9 @@ class Workers:
                 name=f"{pool}{self._count}",
                 pool=pool,
                 concurrency=size,
-                queue="chaos",
-                application="tests.chaos.tasks.app",
-                environment=python_path(self._directory / "installed"),
+                queue=self.queues,
+                application=self.application,
+                environment=self.environment(),
             )
             worker.start()
             self.living[pool] = worker
@@ -365,10 +372,10 @@ def _judge(
         if begun[one.number] and (one.first or one.end == _REVOKED):
             report.violations.append(f"{name} has run, and is {what}")
         # The worker crashed before the cluster recorded that the task had started.
-        report.ends["early, started twice"] += one.kind == "early" and begun[one.number] > 1
+        report.ends[STARTED_TWICE] += one.kind == "early" and begun[one.number] > 1
         said = [state for state in rows.get(one.id, ()) if state not in _NOT_FINAL]
         if (one.end, said) == (states.SUCCESS, ["lost"]):
-            report.ends["lost, but finished by its worker"] += 1
+            report.ends[FINISHED_LATE] += 1
         elif said != ["merged" if one.first else _IN_HISTORY.get(one.end)]:
             report.violations.append(f"{name} is {what}, but the history has {said}")
 
@@ -385,17 +392,23 @@ def _allowed(one: SentTask) -> set[str]:
     return {states.SUCCESS, *lost, *([_REVOKED] if one.fate else [])}
 
 
+def states_in_history(client: Client) -> dict[str, list[str]]:
+    """Return the states of each task's runs, by task ID."""
+    rows: dict[str, list[str]] = {}
+    page = None
+    while page is None or page.next is not None:
+        page = client.tasks.history(after=page and page.next, limit=1000)
+        for each in page.runs:
+            rows.setdefault(each.task_id, []).append(each.state)
+    return rows
+
+
 def _history(url: str, sent: list[SentTask]) -> dict[str, list[str]]:
     """Return the states of each task's runs, waiting for records that lag the result."""
     deadline = time.monotonic() + END_S
     with Client(url) as client:
         while True:
-            rows: dict[str, list[str]] = {}
-            page = None
-            while page is None or page.next is not None:
-                page = client.tasks.history(after=page and page.next, limit=1000)
-                for each in page.runs:
-                    rows.setdefault(each.task_id, []).append(each.state)
+            rows = states_in_history(client)
             ids = (one.id for one in sent if one.kind != "chord")
             if all({*rows.get(id, ())} - _NOT_FINAL for id in ids) or time.monotonic() > deadline:
                 return rows

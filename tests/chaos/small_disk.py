@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 import subprocess
 from contextlib import ExitStack
 from pathlib import Path
@@ -26,9 +27,12 @@ class SmallDisk:
             stack.callback(subprocess.run, ["umount", "--lazy", str(folder)], check=True)
         self._filler = folder / "filler"
 
-    def fill(self) -> None:
-        """Use up all free space."""
+    def fill(self, leaving: int = 0) -> None:
+        """Use up the free space, except for `leaving` bytes."""
         with self._filler.open("wb", buffering=0) as file:
+            if leaving:
+                os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(self._filler).free - leaving)
+                return
             for chunk in (CHUNK, CHUNK[:4096]):
                 try:
                     while True:

@@ -1,0 +1,1 @@
+"""A chaos workload that uses all task features together, to find bugs where they meet."""

@@ -1,0 +1,136 @@
+"""The lifecycle invariants of the combined workload, as functions of what clients observed."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from datetime import datetime
+from enum import Enum
+from itertools import pairwise
+from typing import Any, NamedTuple
+
+RATE = 3
+"""Starts per second and tenant that the queue of the task `limited` allows."""
+PERIOD_S = 2
+SENT_BY_WORKERS = ("retrying", "body")
+"""These are queued again if the task that sends them is redelivered."""
+FINAL_ROWS = {"success", "failure", "merged", "lost", "revoked", "rejected"}
+
+
+class Outcome(Enum):
+    CONFIRMED = "confirmed"
+    REJECTED = "rejected or rolled back"
+    UNKNOWN = "unconfirmed"
+
+
+@dataclass
+class Call:
+    """A task that the producer tried to send. A task returns its label."""
+
+    task: str
+    label: int
+    id: str
+    tenant: str
+    sent_s: float
+    outcome: Outcome = Outcome.UNKNOWN
+    parts: list[Call] = field(default_factory=list)  #: of a chord's body
+    result: Any = None  #: the return value or the name of the exception; None without a final state
+
+    def __str__(self) -> str:
+        return f"{self.task} {self.label} ({self.id})"
+
+
+class Run(NamedTuple):
+    task: str
+    label: str
+    id: str
+    redelivered: bool
+    started_s: float
+
+
+class Pause(NamedTuple):
+    task: str
+    confirmed_s: float
+    resuming_s: float
+
+
+def violations(
+    calls: list[Call], runs: list[Run], pauses: list[Pause], history: dict[str, list[str]]
+) -> list[str]:
+    """Return a description of each broken promise. `history` has the states by task ID."""
+    by_call = defaultdict(list)
+    for run in runs:
+        by_call[run.task, run.label].append(run)
+    found = [*_check_rate(calls, by_call), *_check_schedule(runs)]
+    for call in calls:
+        faults = [*_check_runs(call, by_call[call.task, str(call.label)], pauses)]
+        if call.outcome is Outcome.CONFIRMED:
+            faults += _check_final_state(call, by_call, history.get(call.id, []))
+        found += [f"{call} {fault}" for fault in faults]
+    return found
+
+
+def _check_runs(call: Call, runs: list[Run], pauses: list[Pause]) -> Iterator[str]:
+    if runs and call.outcome is Outcome.REJECTED:
+        yield f"ran although it was {call.outcome.value}"
+    if call.task not in SENT_BY_WORKERS and sum(not run.redelivered for run in runs) > 1:
+        yield "was queued twice"
+    for task, confirmed_s, resuming_s in pauses:
+        is_affected = task == call.task and call.sent_s > confirmed_s
+        if is_affected and any(run.started_s < resuming_s for run in runs):
+            yield "ran while it was paused"
+
+
+def _check_final_state(call: Call, by_call: dict, rows: list[str]) -> Iterator[str]:
+    if call.result is None:
+        yield "has no final state"
+        return
+    if not _is_valid_result(call, call.result, by_call):
+        yield f"has the wrong result {call.result!r}"
+    if call.task == "failing" and not by_call["errback", str(call.label)]:
+        yield "failed without calling its errback"
+    finals = sum(state in FINAL_ROWS for state in rows)
+    if not finals or (finals > 1 and call.task not in SENT_BY_WORKERS):
+        yield f"has the history {rows}"
+
+
+def _is_valid_result(call: Call, result: Any, by_call: dict) -> bool:
+    if (call.task, result) == ("early", "WorkerLostError"):
+        return True
+    if call.task == "render":  # it may have been merged into a newer call
+        return bool(by_call["render", str(result)]) and result >= call.label
+    if not by_call[call.task, str(call.label)]:
+        return False
+    if call.parts:
+        return len(result) == len(call.parts) and all(
+            _is_valid_result(part, value, by_call)
+            for part, value in zip(call.parts, result, strict=True)
+        )
+    return result == ("LookupError" if call.task == "failing" else call.label)
+
+
+def _check_rate(calls: list[Call], by_call: dict) -> Iterator[str]:
+    starts = defaultdict(list)
+    for call in calls:
+        # A suspended worker can start a task after losing it, and that task then runs twice.
+        if call.task == "limited" and len(runs := by_call[call.task, str(call.label)]) == 1:
+            starts[call.tenant].append(runs[0].started_s)
+    for tenant, times in starts.items():
+        times.sort()
+        for first, last in zip(times, times[RATE:], strict=False):
+            if last - first < 1:
+                yield f"tenant {tenant} exceeded its rate at {last:.3f}"
+
+
+def _check_schedule(runs: list[Run]) -> Iterator[str]:
+    ids = defaultdict(set)
+    for run in runs:
+        if run.task == "periodic":
+            ids[datetime.fromisoformat(run.label)].add(run.id)
+    for due, sent in ids.items():
+        if len(sent) > 1:
+            yield f"the periodic run of {due} was sent twice"
+    for earlier, later in pairwise(sorted(ids)):
+        if (later - earlier).total_seconds() != PERIOD_S:
+            yield f"no periodic run was sent between {earlier} and {later}"

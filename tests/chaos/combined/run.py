@@ -1,0 +1,152 @@
+"""Runs the combined workload under faults, lets it drain, and checks its invariants."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from celery import Celery, states
+from sqlalchemy import Engine, MetaData, create_engine, text
+
+from broker.client import Client
+from kombu_transport import schedules
+from kombu_transport.app.locks import get_app_link
+from kombu_transport.outbox import outbox_table
+from tests.chaos.combined.app import API, QUEUES, RUNS, create_app, database_url
+from tests.chaos.combined.faults import DeployedWorkers, DiskFaults, pause_tasks
+from tests.chaos.combined.invariants import PERIOD_S, RATE, Call, Outcome, Run, violations
+from tests.chaos.combined.producer import Producer
+from tests.chaos.log import now_ms
+from tests.chaos.report import counts
+from tests.chaos.small_disk import SmallDisk
+from tests.chaos.tasks.run import states_in_history
+from tests.support.celery_worker import lines_of
+from tests.support.cluster import Cluster, ClusterError, eventually
+from tests.support.entry_points import entry_points_installed
+
+DRAIN_S = 150.0
+"""Time allowed for each step of draining, which includes the rate-limited backlog."""
+LIMITS = {"rate-per-key": f"{RATE}/s", "running-per-key": 2, "rate-margin": 30_000}
+"""The margin covers a worker that is suspended between starting a task and recording the time."""
+
+
+@dataclass
+class CombinedReport:
+    """The results of one run, which passed if `violations` is empty."""
+
+    seconds: float
+    faults: Counter[str]
+    outcomes: Counter[str]
+    runs: Counter[str]
+    violations: list[str]
+
+    def lines(self) -> list[str]:
+        return [
+            f"{self.seconds:.0f} s of faults: {counts(self.faults)}",
+            f"  calls       {counts(self.outcomes)}",
+            f"  runs        {counts(self.runs)}",
+            f"  violations  {len(self.violations)}",
+            *[f"    {violation}" for violation in self.violations[:50]],
+        ]
+
+
+def run(directory: Path, *, seconds: float, per_s: float, seed: int) -> CombinedReport:
+    """Send about `per_s` tasks per second under faults, and return the report."""
+    directory.mkdir(parents=True, exist_ok=True)
+    source = random.Random(seed)
+    with ExitStack() as stack:
+        cluster = Cluster(directory, settings={"RAFTMQ_REPLAY_COMMANDS_MAX": "2000"})
+        disks = [SmallDisk(node.directory / "disk", stack) for node in cluster.nodes]
+        for node in cluster.nodes:
+            node.data_dir = node.directory / "disk" / "data"
+        stack.enter_context(cluster).wait_ready()
+        app, engine = _set_up(cluster.url, directory, stack)
+        workers = DeployedWorkers(cluster.url, directory, source)
+        stack.callback(workers.end)
+        shards = list(range(cluster.shards))
+        faults = DiskFaults(
+            cluster, shards, "workers", workers.killable, source, workers.deploy_periodically
+        )
+        faults.disks = disks
+        producer = Producer(app, engine, lambda: workers.version, seed)
+        with ThreadPoolExecutor(2) as threads:
+            sending = threads.submit(producer.run, per_s)
+            pausing = threads.submit(pause_tasks, cluster.url, seed, producer.stopping)
+            try:
+                faults.run(now_ms() + seconds * 1000)
+            finally:
+                producer.stopping.set()
+        sending.result()
+        pauses, calls = pausing.result(), producer.calls
+        cluster.wait_ready(DRAIN_S)
+        found = _drain(cluster, app, engine, workers, calls) + workers.unexpected_exits()
+        found += [f"node {n.id} crashed" for n in cluster.nodes if "internal error" in n.log()]
+        runs = _read_runs(directory)
+        with Client(cluster.url) as client:
+            found += violations(calls, runs, pauses, states_in_history(client))
+    faults.counts.update({"rolling deploys": workers.version, "tasks paused": len(pauses)})
+    outcomes = Counter(call.outcome.value for call in calls)
+    by_task = Counter(each.task.rstrip("0123456789") for each in runs)
+    return CombinedReport(seconds, faults.counts, outcomes, by_task, found)
+
+
+def _set_up(url: str, directory: Path, stack: ExitStack) -> tuple[Celery, Engine]:
+    stack.enter_context(entry_points_installed(directory / "here"))
+    app = stack.enter_context(create_app(url, directory, 0))
+    for link in (app.backend.link, get_app_link(app, "schedules"), get_app_link(app, "outbox")):
+        stack.callback(lambda link=link: link.client().close())
+    engine = create_engine(database_url(directory))
+    stack.callback(engine.dispose)
+    outbox_table(MetaData()).create(engine)
+    with Client(url) as client:
+        client.set_policy("limits", f"^{API}$", LIMITS)
+    schedules(app).set("periodic", PERIOD_S, app.signature("periodic"), overlap="allow")
+    return app, engine
+
+
+def _read_runs(directory: Path) -> list[Run]:
+    lines = lines_of(directory / RUNS)
+    return [Run(*names, redelivered == "True", float(at)) for *names, redelivered, at in lines]
+
+
+def _drain(
+    cluster: Cluster, app: Celery, engine: Engine, workers: DeployedWorkers, calls: list[Call]
+) -> list[str]:
+    """Wait for all work to finish, record the results in `calls`, and return what remains."""
+    remaining, since = [], time.time()
+
+    def wait_for(condition: Callable[[], bool], what: str) -> None:
+        with suppress(ClusterError):
+            eventually(lambda: workers.continue_deploy() or condition(), DRAIN_S, what)
+            return
+        remaining.append(f"timed out waiting for {what}")
+
+    def has_caught_up() -> bool:
+        return schedules(app).get("periodic").next_run.timestamp() > since
+
+    def is_empty() -> bool:
+        with engine.connect() as connection:
+            rows = connection.scalar(text("SELECT count(*) FROM raftmq_outbox"))
+        return not rows and not any(
+            each.ready + each.checked_out + each.scheduled + each.parked + each.unfinalized
+            for each in map(cluster.queue, QUEUES * 2)  # a task may send another meanwhile
+        )
+
+    wait_for(has_caught_up, "the scheduler to catch up")
+    schedules(app).delete("periodic")
+    wait_for(is_empty, "the outbox and the queues to drain")
+    if remaining:
+        remaining += [str(cluster.queue(name)) for name in QUEUES]
+    for call in calls:
+        if call.outcome is Outcome.CONFIRMED:
+            meta = app.backend.get_task_meta(call.id)
+            if meta["status"] in states.READY_STATES:
+                value = meta["result"]
+                call.result = type(value).__name__ if isinstance(value, Exception) else value
+    return remaining
