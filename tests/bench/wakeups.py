@@ -42,9 +42,9 @@ def work_of(inputs: set[str], fsyncs: int) -> str:
     if fsyncs and inputs & WRITES:
         return "Leaders write the task and the result"
     if fsyncs and "AppendRequest" in inputs:
-        return "Followers write them"
+        return "Followers write the task and the result"
     if "AppendReply" in inputs:
-        return "Leaders apply them and respond"
+        return "Leaders apply entries and respond"
     if inputs & RELAYED:
         return "Acknowledgements, and forwarding to and from leaders"
     return "Heartbeats and the rest"
