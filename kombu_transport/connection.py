@@ -152,7 +152,8 @@ class Connection:
         if self._closed:
             self.check()
         # Celery may drain events once more while it closes its loop, too late to acknowledge them.
-        if self.in_cold_shutdown or self.is_stopping:
+        is_loop_ending = self._loop is not None and is_shutting_down()
+        if is_loop_ending or self.is_stopping or self.in_cold_shutdown:
             return False
         try:
             event = self.broker.next_event(timeout)
@@ -265,10 +266,6 @@ class Connection:
             loop.remove_reader(self._loop_fd)
 
     def _on_readable(self) -> None:
-        # A task may already have run in the worker's first loop iteration and received the shutdown
-        # signal.
-        if is_shutting_down():
-            return
         # The descriptor stays readable, so the next iteration dispatches any remaining events.
         end = time.monotonic() + ITERATION_BUDGET_S
         for _ in range(EVENTS_PER_ITERATION):
