@@ -16,10 +16,10 @@ if TYPE_CHECKING:
 
 
 class EndSession(Action):
-    """End a session, which requeues its messages and releases its locks.
+    """End a session, which requeues its messages and lets its locks expire.
 
-    The client can reconnect immediately, and Celery workers do. To lock a client out, use `raftmq
-    user`.
+    Its locks stay held until their TTL ends, unless you use `raftmq lock break`. The client can
+    reconnect immediately, and Celery workers do. To lock a client out, use `raftmq user`.
     """
 
     command = "session end"
@@ -38,11 +38,13 @@ class EndSession(Action):
             )
         what = f"session {self.id} of {found.program}{process_text(found.pid, found.host)}"
         locks = "1 lock" if found.locks == 1 else f"{found.locks or 0:,} locks"
-        holds = f"{count_text(found.messages or 0, 'message')} and {locks}"
+        messages = count_text(found.messages or 0, "message")
         return Plan(
-            f"end {what}, which holds {holds}",
+            f"end {what}, which holds {messages} and {locks}",
             {"ended": False},
-            Report(f"ended {what}; released {holds}", {"ended": True}),
+            Report(
+                f"ended {what}; requeued {messages} and left {locks} to expire", {"ended": True}
+            ),
         )
 
     def act(self, client: Client) -> DoneView:

@@ -117,7 +117,7 @@ class AccessCalls(Session):
     def end_session(self, session: int, *, timeout: float | None = None) -> None:
         """Terminate another client's session, given its id.
 
-        The session's unacknowledged messages are requeued and its locks are released.
+        The session's unacknowledged messages are requeued, and its locks expire after their TTL.
         """
         check_number("session", session, 1, _ID_MAX)
         self.call(lambda seq: EndSession(seq, session), timeout)
