@@ -58,7 +58,7 @@ class DeployedWorkers(Workers):
             f"worker {each.name} exited with code {code}"
             for each in self.all
             if (code := each.process.poll()) not in (None, -signal.SIGKILL)
-            and each not in self._stopped
+            and not (each in self._stopped and code in (0, -signal.SIGTERM))
         ]
 
 
