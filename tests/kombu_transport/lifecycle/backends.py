@@ -26,7 +26,13 @@ def backend_settings(backend: str, url: str, folder: Path) -> Iterator[dict[str,
     if backend == "redis":
         program = shutil.which("redis-server") or pytest.skip("needs redis-server")
         with serving(Path(program), folder) as port:
-            yield {**settings, "result_backend": f"redis://127.0.0.1:{port}"}
+            yield {
+                **settings,
+                "result_backend": f"redis://127.0.0.1:{port}",
+                # A result that is garbage collected after Redis has stopped tries to unsubscribe.
+                # With retries, that blocks an arbitrary thread of a later test for 20 s.
+                "result_backend_transport_options": {"retry_policy": {"max_retries": 0}},
+            }
     elif backend == "django":
         with postgresql(folder) as database:
             yield {**settings, "result_backend": "django-db", "database": database}
