@@ -25,7 +25,7 @@ from celery import current_app
 from kombu.exceptions import OperationalError
 
 import kombu_transport.require_broker  # noqa: F401
-from kombu_transport.publishing.groups import WINDOW, recoverable_errors, republish
+from kombu_transport.publishing.groups import WINDOW, finish_pipeline, recoverable_errors, republish
 from kombu_transport.publishing.stream import BLOCK, BlockPipeline
 
 logger = logging.getLogger(__name__)
@@ -76,11 +76,10 @@ def _finish_failed(block: BlockPipeline, app: Any = None) -> None:
 
 def _finish(block: BlockPipeline, app: Any = None) -> None:
     """Wait for the block's confirms, and republish any unconfirmed tasks."""
-    block.is_open = False
-    lost = block.finish()
+    block.is_open, app = False, app or current_app
+    lost = finish_pipeline(block, app, {})
     if not lost:
         return
-    app = app or current_app
     with app.producer_or_acquire() as producer:
         producer.connection.declared_entities.clear()  # a queue may have been deleted
         try:

@@ -18,7 +18,7 @@ from typing import Any
 from kombu.exceptions import OperationalError
 
 from kombu_transport.options import parse
-from kombu_transport.publishing.retries import publish_with_retries
+from kombu_transport.publishing.retries import IS_FOLLOW_UP, publish_with_retries
 from kombu_transport.publishing.stream import PublishPipeline, SentMessage
 
 WINDOW = 256
@@ -40,7 +40,7 @@ def publish_in_batch(
         publish_with_retries(app, producer, lambda: producer.channel)  # opens the connection
         with _streaming(producer) as stream:
             yield from results
-        if lost := stream.finish():
+        if lost := finish_pipeline(stream, app, options):
             producer.connection.declared_entities.clear()  # a queue may have been deleted
         for sent in lost:
             republish(producer, sent, app, options)
@@ -63,6 +63,24 @@ def _streaming(producer: Any) -> Iterator[PublishPipeline]:
         channel.stream = None
 
 
+def finish_pipeline(
+    pipeline: PublishPipeline, app: Any, options: dict[str, Any]
+) -> list[SentMessage]:
+    """Wait for all confirms, and return the messages to republish.
+
+    Raises `OperationalError` if that could duplicate a task and the caller has turned retries off.
+    """
+    lost = pipeline.finish()
+    if pipeline.outage and not (_may_retry(app, options) or IS_FOLLOW_UP.get()):
+        raise OperationalError(str(pipeline.outage)) from pipeline.outage
+    return lost
+
+
+def _may_retry(app: Any, options: dict[str, Any]) -> bool:
+    retry = options.get("retry")
+    return bool(app.conf.task_publish_retry if retry is None else retry)
+
+
 def republish(producer: Any, sent: SentMessage, app: Any, options: dict[str, Any]) -> None:
     """Republish a message and wait for its confirm, retrying if `task_publish_retry` is on."""
 
@@ -74,7 +92,7 @@ def republish(producer: Any, sent: SentMessage, app: Any, options: dict[str, Any
         producer.channel.basic_publish(*sent)
 
     def publish_or_repeat() -> None:
-        if options.get("retry", app.conf.task_publish_retry):
+        if _may_retry(app, options):
             policy = {**app.conf.task_publish_retry_policy, **(options.get("retry_policy") or {})}
             producer.connection.ensure(producer, publish, **policy)()
         else:

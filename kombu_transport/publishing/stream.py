@@ -43,6 +43,7 @@ class PublishPipeline:
         self._unconfirmed: deque[tuple[Pending, SentMessage, float]] = deque()
         self._lost: list[SentMessage] = []
         self._rejection: RaftMQError | None = None
+        self.outage: Unavailable | None = None  #: set if a lost message may have been stored
 
     @property
     def accepts_caller(self) -> bool:
@@ -90,7 +91,9 @@ class PublishPipeline:
         pending, sent, ends = self._unconfirmed.popleft()
         try:
             pending.wait(max(0.0, ends - time.monotonic()))
-        except (Unavailable, ResourceExhausted, NoRoute):
+        except (Unavailable, ResourceExhausted, NoRoute) as error:
+            if isinstance(error, Unavailable):
+                self.outage = error
             pending.withdraw()
             self._lost.append(sent)
         except RaftMQError as error:

@@ -30,6 +30,7 @@ class Producer:
     """Sends from one thread, so that a higher label always means a later call."""
 
     def __init__(self, app: Celery, engine: Engine, version: Callable[[], int], seed: int) -> None:
+        app.conf.task_publish_retry = False  # a retry after a timeout could publish a duplicate
         self.calls: list[Call] = []
         self.stopping = threading.Event()
         self._app, self._engine, self._version = app, engine, version
@@ -57,8 +58,7 @@ class Producer:
         call = Call(name, label, str(uuid.uuid4()), tenant, time.time())
         self.calls.append(call)
         more = {"render": [label % PAGES], "held": [call.sent_s + 1]}.get(name, [])
-        # A retry after a timeout could publish a duplicate.
-        options = {"task_id": call.id, "headers": {"x-key": tenant}, "retry": False}
+        options = {"task_id": call.id, "headers": {"x-key": tenant}}
         return self._app.signature(name, [label, *more], options=options)
 
     def _send_task(self) -> Outcome:

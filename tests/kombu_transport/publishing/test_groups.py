@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 import subprocess
 import sys
+import threading
 import uuid
 
 import pytest
@@ -12,6 +13,7 @@ from celery import Celery, group
 from kombu import Connection
 from kombu.exceptions import OperationalError
 
+from kombu_transport import publish_together
 from tests.support.cluster import Cluster, eventually, python_environment
 
 TASKS = 300
@@ -117,3 +119,33 @@ def test_oversized_group_raises_operational_error(single: Cluster) -> None:
     with pytest.raises(OperationalError, match="the limit is"):
         group(large.s("x" * (17 << 20)) for _ in range(2)).apply_async()
     app.close()
+
+
+def send_group(app: Celery) -> None:
+    group([app.signature("groups.remote")] * 2, app=app).apply_async(retry=False)
+
+
+def send_block(app: Celery) -> None:
+    app.conf.task_publish_retry = False
+    with publish_together(app):
+        app.send_task("groups.remote")
+        app.send_task("groups.remote")
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("send", [send_group, send_block])
+def test_unconfirmed_tasks_are_not_resent_without_retries(single: Cluster, send) -> None:
+    queue, (node,) = f"group-{uuid.uuid4().hex}", single.running
+    with Celery("groups", broker=single.url, set_as_current=False) as app:
+        app.conf.update(task_default_queue=queue, broker_transport_options={"request_timeout": 2})
+        app.send_task("groups.remote")
+        single.pause(node)
+        resume = threading.Timer(2.8, single.resume, [node])  # in time for a second attempt
+        resume.start()
+        try:
+            with pytest.raises(OperationalError, match="may or may not"):
+                send(app)
+        finally:
+            resume.join()
+        app.send_task("groups.remote")
+    assert single.queue(queue).ready <= 4
