@@ -154,6 +154,8 @@ class Connection:
         # Celery may drain events once more while it closes its loop, too late to acknowledge them.
         is_loop_ending = self._loop is not None and is_shutting_down()
         if is_loop_ending or self.is_stopping or self.in_cold_shutdown:
+            if timeout != 0:
+                time.sleep(IDLE_POLL_S)  # a caller that drains in a loop must not spin
             return False
         try:
             event = self.broker.next_event(timeout)
