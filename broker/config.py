@@ -183,7 +183,8 @@ class Config:
     batch_delay_ms: int = setting(
         10,
         "How long a leader batches acknowledgements, and waits for its fastest followers before "
-        "sending an entry to the others; 0 disables both.",
+        "sending an entry to the others; 0 disables both. Otherwise, an idle worker's "
+        "acknowledgement can wait up to 200 ms.",
     )
     beat_ms: int = setting(1000, "Interval between heartbeats to each client.")
     grace_ms: int = setting(
