@@ -25,7 +25,7 @@ LOWEST_TESTS := tests/kombu_transport tests/broker/cli tests/broker/http/test_ap
 	tests/broker/testing/test_changing_brokers.py
 LOWEST_SLOW_TESTS := tests/kombu_transport/results/test_backend.py tests/kombu_transport/test_celery.py
 OLDEST ?= python3.10
-TEST_TOOLS := pytest pytest-timeout pytest-xdist hypothesis gevent psutil pyyaml
+TEST_TOOLS := pytest pytest-timeout pytest-xdist hypothesis gevent psutil pyyaml time-machine
 # The conformance matrix also starts workers with these versions.
 OLDER_CELERY := 5.5 5.6
 VENDOR := broker/page/vendor
@@ -176,7 +176,7 @@ chaos-combined: $(STAMP)
 # HISTORIES=FOLDER saves the cache's operation histories for external checkers.
 evidence: $(STAMP)
 	$(BIN)/python -m tests.evidence $(if $(HOURS),--hours $(HOURS)) $(if $(MINUTES),--minutes $(MINUTES)) \
-		$(if $(SEED),--seed $(SEED)) $(if $(HISTORIES),--histories "$(HISTORIES)")
+		--jobs $(JOBS) $(if $(SEED),--seed $(SEED)) $(if $(HISTORIES),--histories "$(HISTORIES)")
 
 mutants: $(STAMP)
 	$(BIN)/python -m tests.mutants $(MUTANTS) --jobs $(JOBS) $(if $(SLICE),--slice)

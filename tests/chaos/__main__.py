@@ -32,6 +32,7 @@ def main() -> int:
         help="total number of lock clients (50), or of cache client processes (20)",
     )
     parser.add_argument("--rate", type=float, default=10.0, help="tasks per second")
+    parser.add_argument("--nodes", type=int, default=3, help="nodes of the combined workload")
     parser.add_argument("--seed", type=int, default=1, help="seed for the workload and faults")
     parser.add_argument("--keep", type=Path, help="directory in which to keep the logs")
     given = parser.parse_args()
@@ -48,7 +49,9 @@ def _run(
     if given.what == "tasks":
         return run_tasks(directory, seconds=seconds, per_s=given.rate, seed=seed)
     if given.what == "combined":
-        return run_combined(directory, seconds=seconds, per_s=given.rate, seed=seed)
+        return run_combined(
+            directory, seconds=seconds, per_s=given.rate, seed=seed, nodes=given.nodes
+        )
     if given.what == "cache":
         processes = given.clients or 20
         return run_cache(

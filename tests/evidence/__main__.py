@@ -7,14 +7,17 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import math
+import multiprocessing
 import shutil
 import sys
 import tempfile
-import time
+import traceback
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from pathlib import Path
 
-from tests.evidence.kinds import KINDS, Found
 from tests.evidence.page import DEFAULT_PATH, duration, write
+from tests.evidence.workloads import WORKLOADS, Results
 
 MINUTES = 8.0
 RUN_S_MAX = 120.0
@@ -22,38 +25,57 @@ RUN_S_MAX = 120.0
 
 
 def main() -> int:
-    """Cycle through the workloads until time runs out, writing the page after each round."""
+    """Run all workloads once per seed, and write the page after each such round."""
     parser = argparse.ArgumentParser(prog="python -m tests.evidence", description=__doc__)
-    parser.add_argument("--hours", type=float, default=0.0, help="total duration in hours")
+    parser.add_argument("--hours", type=float, default=0.0, help="total duration of real faults")
     parser.add_argument(
-        "--minutes", type=float, default=0.0, help=f"duration (default: {MINUTES:g})"
+        "--minutes", type=float, default=0.0, help=f"the same in minutes (default: {MINUTES:g})"
     )
     parser.add_argument("--seed", type=int, default=1, help="seed of the first round")
+    parser.add_argument("--jobs", type=int, default=1, help="number of parallel workloads")
     parser.add_argument("--page", type=Path, default=DEFAULT_PATH)
     parser.add_argument("--histories", type=Path, help="directory for the histories of all keys")
     given = parser.parse_args()
     total_s = 60 * (60 * given.hours + given.minutes or MINUTES)
-    run_s = min(RUN_S_MAX, total_s / len(KINDS))
-    found = {name: Found() for name in KINDS}
-    seed, end_s = given.seed, time.monotonic() + total_s
-    with contextlib.suppress(KeyboardInterrupt):  # the page already has the completed rounds
-        while seed == given.seed or time.monotonic() < end_s:
-            this_round = {name: _try(name, run_s, seed) for name in KINDS}
-            for name, each in this_round.items():
-                found[name].add(each)
-            write(given.page, found)
+    workload_s = total_s / len(WORKLOADS.keys() - {"simulation"})
+    seeds = range(given.seed, given.seed + math.ceil(workload_s / RUN_S_MAX))
+    run_s = workload_s / len(seeds)
+    totals = {name: Results() for name in WORKLOADS}
+    jobs = ThreadPoolExecutor(given.jobs)
+    rounds = {
+        seed: {name: jobs.submit(_run_in_process, name, run_s, seed) for name in WORKLOADS}
+        for seed in seeds
+    }
+    try:
+        for seed, runs in rounds.items():
+            for name, run in runs.items():
+                totals[name].add(run.result())
+            write(given.page, totals)
             if given.histories:
-                _keep(given.histories, this_round["cache"], seed)
-            seed += 1
-    return 1 if any(each.violations for each in found.values()) else 0
+                _keep(given.histories, runs["cache"].result(), seed)
+    except KeyboardInterrupt:
+        pass  # the page already has the completed rounds
+    finally:
+        jobs.shutdown(cancel_futures=True)
+    return 1 if any(each.violations for each in totals.values()) else 0
 
 
-def _try(name: str, seconds: float, seed: int) -> Found:
-    """Run one workload, and keep its logs if it finds a violation."""
+def _run_in_process(name: str, seconds: float, seed: int) -> Results:
+    """Run a workload in its own process, because it changes Celery's global state."""
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
+        return process.submit(run_workload, name, seconds, seed).result()
+
+
+def run_workload(name: str, seconds: float, seed: int) -> Results:
+    """Run one workload, and keep its logs if it finds a violation or cannot finish."""
     folder = Path(tempfile.mkdtemp(prefix="raftmq-evidence-"))
     with (folder / "output").open("w") as output, contextlib.redirect_stdout(output):
-        found = KINDS[name](folder / "run", seconds, seed)
-    print(f"{name}, seed {seed}: {duration(found.seconds)}, {found.judged:,} checked", flush=True)
+        try:
+            found = WORKLOADS[name](folder / "run", seconds, seed)
+        except Exception as error:  # noqa: BLE001  for example, the cluster did not recover
+            traceback.print_exc(file=output)
+            found = Results(violations=[f"{name} did not finish: {error!r}"], seeds=[seed])
+    print(f"{name}, seed {seed}: {duration(found.seconds)}, {found.checked:,} checked", flush=True)
     for violation in found.violations:
         print(f"  {violation}", flush=True)
     if found.violations:
@@ -63,7 +85,7 @@ def _try(name: str, seconds: float, seed: int) -> Found:
     return found
 
 
-def _keep(folder: Path, cache: Found, seed: int) -> None:
+def _keep(folder: Path, cache: Results, seed: int) -> None:
     folder.mkdir(parents=True, exist_ok=True)
     for key, history in cache.histories.items():
         (folder / f"cache-{key}-{seed}.edn").write_text(history)

@@ -9,7 +9,7 @@ from pathlib import Path
 from textwrap import shorten
 
 from broker.version import NUMBER
-from tests.evidence.kinds import Found
+from tests.evidence.workloads import Results
 from tests.support.cluster import ROOT
 
 DEFAULT_PATH = ROOT / "docs" / "internals" / "fault-injection.md"
@@ -17,31 +17,30 @@ DEFAULT_HISTORY_FOLDER = ROOT / "docs" / "evidence"
 HISTORY = "cache-key.edn"
 """File name of the sample history."""
 
-WRONG_SHOWN = 150
+VIOLATION_LENGTH_MAX = 150
 """Maximum length of a violation on the page. The output of the run has the full text."""
 
 PAGE = Path(__file__).with_name("template.md").read_text()
 
 
-def write(path: Path, found: dict[str, Found]) -> None:
+def write(path: Path, found: dict[str, Results]) -> None:
     """Write the page and a sample history.
 
     For a page outside the manual, the history goes into a directory named after the page.
     """
     folder = DEFAULT_HISTORY_FOLDER if path.resolve() == DEFAULT_PATH else path.with_suffix("")
     folder.mkdir(parents=True, exist_ok=True)
-    history = next(iter(found["cache"].histories.values()))
+    history = next(iter(found["cache"].histories.values()), "")
     (folder / HISTORY).write_text(history)
     link = Path(os.path.relpath(folder / HISTORY, path.parent)).as_posix()
     path.write_text(page(found, operations=history.count(":type :invoke"), history_link=link))
 
 
-def page(found: dict[str, Found], operations: int, history_link: str = HISTORY) -> str:
+def page(found: dict[str, Results], operations: int, history_link: str = HISTORY) -> str:
     """Return the text of the page. `operations` is the number of calls in the sample history."""
     real = [each for name, each in found.items() if name != "simulation"]
     simulated = found["simulation"]
     violations = sum(len(each.violations) for each in found.values())
-    level, seeds = next(iter(simulated.seeds.items()))
     return PAGE.format(
         version=NUMBER.removesuffix(".dev"),
         seconds=duration(sum(each.seconds for each in real)),
@@ -52,13 +51,10 @@ def page(found: dict[str, Found], operations: int, history_link: str = HISTORY) 
             f"| {fault} | {times:,} |"
             for fault, times in sum((each.faults for each in real), Counter()).most_common()
         ),
-        simulated=", ".join(
-            f"{fault.replace('_', ' ')} {times:,}"
-            for fault, times in simulated.faults.most_common()
-        ),
-        real_seeds=_seeds(found["cache"].seeds[""]),
-        simulated_seeds=_simulated(simulated.seeds),
-        example=f"{seeds[0]} --level {level}",
+        simulated=f"{simulated.faults.total():,}",
+        real_seeds=_seeds(found["cache"].seeds),
+        simulated_seeds=_seeds(simulated.seeds),
+        example=f"{simulated.seeds[0]} --level cluster",
         history=HISTORY,
         history_link=history_link,
         operations=f"{operations:,}",
@@ -73,32 +69,24 @@ def duration(seconds: float) -> str:
     return f"{minutes:.0f} minutes" if minutes < 120 else f"{minutes / 60:.1f} hours"
 
 
-def _row(name: str, found: Found) -> str:
+def _row(name: str, found: Results) -> str:
     time = duration(found.seconds) + (" (simulated)" if name == "simulation" else "")
     what = "tasks" if name.startswith("Celery") else "calls"
-    return f"| {name} | {time} | {found.judged:,} {what} | {len(found.violations):,} |"
+    return f"| {name} | {time} | {found.checked:,} {what} | {len(found.violations):,} |"
 
 
-def _remarks(found: dict[str, Found]) -> str:
+def _remarks(found: dict[str, Results]) -> str:
     tasks, locks = found["Celery tasks"], found["locks"]
-    said = (
+    text = (
         f"Tasks that were redelivered and ran again: {tasks.repeated:,}. "
         f"Calls to `delay()` that raised an error: {tasks.unconfirmed:,}."
     )
     if locks.undecided:
-        said += f" Locks whose linearizability check was inconclusive: {locks.undecided:,}."
-    wrong = [violation for each in found.values() for violation in each.violations]
-    if wrong:
-        said += "\n\nViolations:\n"
-    return said + "".join(f"\n- {shorten(each, WRONG_SHOWN)}" for each in wrong)
-
-
-def _simulated(seeds: dict[str, list[int]]) -> str:
-    """List the seeds by level, because the last round may not have reached every level."""
-    levels: dict[str, list[str]] = {}
-    for level, numbers in seeds.items():
-        levels.setdefault(_seeds(numbers), []).append(f"`{level}`")
-    return "; ".join(f"{which} at levels {', '.join(names)}" for which, names in levels.items())
+        text += f" Locks whose linearizability check was inconclusive: {locks.undecided:,}."
+    violations = [violation for each in found.values() for violation in each.violations]
+    if violations:
+        text += "\n\nViolations:\n"
+    return text + "".join(f"\n- {shorten(each, VIOLATION_LENGTH_MAX)}" for each in violations)
 
 
 def _seeds(numbers: list[int]) -> str:

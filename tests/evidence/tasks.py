@@ -35,6 +35,8 @@ LINKS_HOST = "127.0.0.2"
 """The address that nodes advertise. The links listen there, on the nodes' port numbers."""
 WORKERS = 2
 PACE_S = 0.01
+SLOW_EVERY, SLOW_S = 20, 0.25
+"""Some tasks are slow, so that faults often hit a worker while it runs one."""
 CUT_S = (0.2, 8.0)
 """Range of durations for a cut connection, which can exceed the grace period."""
 FULL_S = 20.0
@@ -84,20 +86,22 @@ def run(directory: Path, *, seconds: float, seed: int) -> TaskReport:
             faults.run(now_ms() + seconds * 1000)
         finally:
             sender.stop()
-        wrong = [*workers.wrong, *sender.wrong, *_left(cluster)]
+        violations = [*workers.violations, *sender.violations, *_drain(cluster)]
     runs = lines_of(seen)
-    wrong += judged(sender.confirmed, ((int(line[0]), line[3] == "True") for line in runs))
+    violations += check_deliveries(
+        sender.confirmed, ((int(line[0]), line[3] == "True") for line in runs)
+    )
     numbers = {line[0] for line in runs}
     return TaskReport(
         len(sender.confirmed),
         sender.unconfirmed,
         len(runs) - len(numbers),
         faults.counts,
-        wrong,
+        violations,
     )
 
 
-def judged(confirmed: Iterable[int], runs: Iterable[tuple[int, bool]]) -> list[str]:
+def check_deliveries(confirmed: Iterable[int], runs: Iterable[tuple[int, bool]]) -> list[str]:
     """Return the violations. Each of `runs` is a task's number and its redelivered flag."""
     marks: defaultdict[int, list[bool]] = defaultdict(list)
     for number, redelivered in runs:
@@ -110,7 +114,7 @@ def judged(confirmed: Iterable[int], runs: Iterable[tuple[int, bool]]) -> list[s
     ]
 
 
-def _left(cluster: Cluster) -> list[str]:
+def _drain(cluster: Cluster) -> list[str]:
     """Wait until the queue is empty; return a violation if it does not drain."""
     cluster.wait_ready()
 
@@ -132,7 +136,7 @@ class Sender:
         """Start publishing. The tasks record their runs in the file `seen`."""
         self.confirmed: list[int] = []
         self.unconfirmed = 0
-        self.wrong: list[str] = []
+        self.violations: list[str] = []
         self._url, self._seen, self._number = url, seen, 0
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
@@ -142,7 +146,7 @@ class Sender:
         self._stop.set()
         self._thread.join(GRACE_S)
         if self._thread.is_alive():
-            self.wrong.append(f"a task is still being sent {GRACE_S:g} s after the end")
+            self.violations.append(f"a task is still being sent {GRACE_S:g} s after the end")
 
     def _run(self) -> None:
         while not self._stop.is_set():
@@ -152,14 +156,15 @@ class Sender:
             except (KombuError, AMQPError, OSError):
                 self.unconfirmed += 1
             except Exception as error:  # noqa: BLE001  the thread would die silently
-                self.wrong.append(f"sending a task raised {error!r}")
+                self.violations.append(f"sending a task raised {error!r}")
                 return
 
     def _send(self, producer: Producer) -> None:
         while not self._stop.wait(PACE_S):
             self._number += 1
+            arguments = (str(self._seen), self._number, 0 if self._number % SLOW_EVERY else SLOW_S)
             # A retry would publish a duplicate.
-            note.apply_async((str(self._seen), self._number), producer=producer, retry=False)
+            note.apply_async(arguments, producer=producer, retry=False)
             self.confirmed.append(self._number)
 
 
@@ -167,7 +172,7 @@ class Workers:
     """Two solo workers, which are restarted after being killed."""
 
     def __init__(self, url: str, directory: Path, stack: ExitStack) -> None:
-        self.wrong: list[str] = []
+        self.violations: list[str] = []
         names = [f"w{number + 1}" for number in range(WORKERS)]
         self._workers = [
             stack.enter_context(
@@ -186,7 +191,7 @@ class Workers:
             if code is None:
                 continue
             if code != -9:
-                self.wrong.append(f"worker {worker.name} ended with code {code}")
+                self.violations.append(f"worker {worker.name} ended with code {code}")
             worker.start()
 
 

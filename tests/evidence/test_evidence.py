@@ -7,17 +7,18 @@ from pathlib import Path
 
 import pytest
 
-from tests.evidence.kinds import Found, histories
+from tests.evidence.__main__ import run_workload
 from tests.evidence.page import duration, page
-from tests.evidence.tasks import judged, run
+from tests.evidence.tasks import check_deliveries, run
+from tests.evidence.workloads import WORKLOADS, Results, histories
 from tests.histories.calls import Call, CallType
 
 
 def test_checker_detects_lost_and_duplicated_tasks() -> None:
-    assert judged([1, 2], [(1, False), (2, False), (3, False)]) == []
-    assert judged([1], [(1, True), (1, False), (1, True)]) == []
-    assert judged([1, 2], [(2, False)]) == ["task 1 was confirmed and never ran"]
-    assert judged([1], [(1, False), (1, False)]) == [
+    assert check_deliveries([1, 2], [(1, False), (2, False), (3, False)]) == []
+    assert check_deliveries([1], [(1, True), (1, False), (1, True)]) == []
+    assert check_deliveries([1, 2], [(2, False)]) == ["task 1 was confirmed and never ran"]
+    assert check_deliveries([1], [(1, False), (1, False)]) == [
         "task 1 ran twice without being marked as redelivered"
     ]
 
@@ -30,15 +31,13 @@ def test_tasks_survive_faults(tmp_path: Path) -> None:
     assert report.faults.total() > 3
 
 
-def found(**changes: list[str]) -> dict[str, Found]:
+def found(**changes: list[str]) -> dict[str, Results]:
     kinds = {
-        "Celery tasks": Found(120, 900, repeated=3, faults=Counter({"nodes killed": 2})),
-        "Celery results": Found(120, 45),
-        "locks": Found(120, 1234, faults=Counter({"nodes killed": 1})),
-        "cache": Found(120, 567, seeds={"": [1, 2, 3, 7]}),
-        "simulation": Found(
-            7200, 89, faults=Counter({"slow_disk": 5}), seeds={"raft": [8, 9], "cluster": [8]}
-        ),
+        "Celery tasks": Results(120, 900, repeated=3, faults=Counter({"nodes killed": 2})),
+        "Celery results": Results(120, 45),
+        "locks": Results(120, 1234, faults=Counter({"nodes killed": 1})),
+        "cache": Results(120, 567, seeds=[1, 2, 3, 7]),
+        "simulation": Results(7200, 89, faults=Counter({"slow_disk": 5}), seeds=[8, 9]),
     }
     for name, violations in changes.items():
         kinds[name].violations = violations
@@ -51,9 +50,9 @@ def test_report_sums_workload_results() -> None:
     assert "| locks | 2 minutes | 1,234 calls | 0 |" in text
     assert "| simulation | 2.0 hours (simulated) | 89 calls | 0 |" in text
     assert "| nodes killed | 3 |" in text
-    assert "slow disk 5" in text
+    assert "It injected 5 faults" in text
     assert "The real processes used seeds 1-3, 7." in text
-    assert "The simulation used seeds 8-9 at levels `raft`; seed 8 at levels `cluster`." in text
+    assert "The simulation used seeds 8-9 at every level." in text
 
 
 def test_report_lists_violations() -> None:
@@ -61,6 +60,18 @@ def test_report_lists_violations() -> None:
     assert "**1 violation in 8 minutes of faults.**" in text
     assert "| locks | 2 minutes | 1,234 calls | 1 |" in text
     assert "- a token is given once: 5" in text
+
+
+def test_workload_that_cannot_finish_counts_as_violation(monkeypatch, tmp_path) -> None:
+    def unrecovered(*arguments):
+        raise TimeoutError("no leader")
+
+    monkeypatch.setitem(WORKLOADS, "locks", unrecovered)
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    results = run_workload("locks", 120, 1)
+    assert results.violations == ["locks did not finish: TimeoutError('no leader')"]
+    assert results.seconds == 0
+    assert "in unrecovered" in next(tmp_path.glob("*/output")).read_text()
 
 
 def test_duration_uses_a_readable_unit() -> None:

@@ -12,9 +12,11 @@ __all__ = ["app", "hold", "note", "retry_later"]
 
 
 @app.task(bind=True)  # type: ignore[untyped-decorator]
-def note(self: Any, path: str, number: int) -> None:
-    """Append a line: number, Unix time, fencing token, redelivered flag."""
+def note(self: Any, path: str, number: int, seconds: float = 0) -> None:
+    """Append a line (number, Unix time, fencing token, redelivered flag), then take `seconds`."""
     _note(self, path, number)
+    if seconds:
+        time.sleep(seconds)
 
 
 @app.task(bind=True)  # type: ignore[untyped-decorator]

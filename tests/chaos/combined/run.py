@@ -56,12 +56,14 @@ class CombinedReport:
         ]
 
 
-def run(directory: Path, *, seconds: float, per_s: float, seed: int) -> CombinedReport:
+def run(
+    directory: Path, *, seconds: float, per_s: float, seed: int, nodes: int = 3
+) -> CombinedReport:
     """Send about `per_s` tasks per second under faults, and return the report."""
     directory.mkdir(parents=True, exist_ok=True)
     source = random.Random(seed)
     with ExitStack() as stack:
-        cluster = Cluster(directory, settings={"RAFTMQ_REPLAY_COMMANDS_MAX": "2000"})
+        cluster = Cluster(directory, nodes, settings={"RAFTMQ_REPLAY_COMMANDS_MAX": "2000"})
         disks = [SmallDisk(node.directory / "disk", stack) for node in cluster.nodes]
         for node in cluster.nodes:
             node.data_dir = node.directory / "disk" / "data"

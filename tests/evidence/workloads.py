@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from itertools import product
 from pathlib import Path
 
 from tests.chaos.cache.run import run as run_cache
@@ -22,103 +20,103 @@ from tests.simulation.violation import Violation
 
 
 @dataclass
-class Found:
+class Results:
     """The accumulated results of one workload."""
 
     seconds: float = 0.0  #: time during which faults were injected
-    judged: int = 0  #: number of tasks or calls checked
+    checked: int = 0  #: number of tasks or calls checked
     unconfirmed: int = 0  #: tasks whose sender got an error
     repeated: int = 0  #: tasks that ran again, marked as redelivered
     undecided: int = 0  #: locks whose linearizability check was inconclusive
     faults: Counter[str] = field(default_factory=Counter)
     violations: list[str] = field(default_factory=list)
-    seeds: dict[str, list[int]] = field(default_factory=dict)  #: by level; "" for real processes
+    seeds: list[int] = field(default_factory=list)
     histories: dict[str, str] = field(default_factory=dict)  #: of the last run, by key
 
-    def add(self, other: Found) -> None:
+    def add(self, other: Results) -> None:
         """Add the results of another run."""
         self.seconds += other.seconds
-        self.judged += other.judged
+        self.checked += other.checked
         self.unconfirmed += other.unconfirmed
         self.repeated += other.repeated
         self.undecided += other.undecided
         self.faults += other.faults
         self.violations += other.violations
-        for level, seeds in other.seeds.items():
-            self.seeds.setdefault(level, []).extend(seeds)
-        self.histories = other.histories
+        self.seeds += other.seeds
+        self.histories = other.histories or self.histories
 
 
-SEEDS_APART = 100_000
-"""Spacing that keeps the simulated seeds of each `SEED=` and of `make sim` disjoint."""
+SIMULATION_SEED_OFFSET = 100_000
+"""Keeps the simulated seeds apart from those of `make sim`."""
 
 TASKS_PER_S = 4.0
 """Publish rate of the results workload. Each task takes a second, and workers are often down."""
 
-Try = Callable[[Path, float, int], Found]
+Workload = Callable[[Path, float, int], Results]
 """A workload, called with the log directory, the duration in seconds and the seed."""
 
 
-def tasks(directory: Path, seconds: float, seed: int) -> Found:
+def tasks(directory: Path, seconds: float, seed: int) -> Results:
     """Check the delivery of Celery tasks under faults."""
     report = run_tasks(directory, seconds=seconds, seed=seed)
-    return Found(
+    return Results(
         seconds,
         report.confirmed,
         unconfirmed=report.unconfirmed,
         repeated=report.repeated,
         faults=report.faults,
         violations=report.violations,
-        seeds={"": [seed]},
+        seeds=[seed],
     )
 
 
-def results(directory: Path, seconds: float, seed: int) -> Found:
+def results(directory: Path, seconds: float, seed: int) -> Results:
     """Check task results and chords under faults, with workers of every pool."""
     report = run_results(directory, seconds=seconds, per_s=TASKS_PER_S, seed=seed)
-    return Found(
+    return Results(
         seconds,
         sum(times for end, times in report.ends.items() if end not in REMARKS),
         faults=report.faults,
         violations=report.violations,
-        seeds={"": [seed]},
+        seeds=[seed],
     )
 
 
-def features(directory: Path, seconds: float, seed: int) -> Found:
+def features(directory: Path, seconds: float, seed: int) -> Results:
     """Check all task features together under faults, deploys and full disks."""
-    report = run_combined(directory, seconds=seconds, per_s=2 * TASKS_PER_S, seed=seed)
-    return Found(
+    nodes = 3 if seed % 2 else 5  # with five, each shard is on only some of the nodes
+    report = run_combined(directory, seconds=seconds, per_s=2 * TASKS_PER_S, seed=seed, nodes=nodes)
+    return Results(
         seconds,
         report.outcomes.total(),
         faults=report.faults,
         violations=report.violations,
-        seeds={"": [seed]},
+        seeds=[seed],
     )
 
 
-def locks(directory: Path, seconds: float, seed: int) -> Found:
+def locks(directory: Path, seconds: float, seed: int) -> Results:
     """Check locks, and a register that they protect, under faults."""
     report = run_locks(directory, seconds=seconds, processes=4, clients=16, seed=seed, think_s=0.15)
-    return Found(
+    return Results(
         seconds,
         report.verdict.operations,
         undecided=len(report.verdict.undecided),
         faults=_of_clients(report.faults, "lockers"),
         violations=report.violations,
-        seeds={"": [seed]},
+        seeds=[seed],
     )
 
 
-def cache(directory: Path, seconds: float, seed: int) -> Found:
+def cache(directory: Path, seconds: float, seed: int) -> Results:
     """Check the cache under faults."""
     report = run_cache(directory, seconds=seconds, processes=6, threads=2, seed=seed)
-    return Found(
+    return Results(
         seconds,
         report.verdict.calls,
         faults=_of_clients(report.faults, "callers"),
         violations=report.violations,
-        seeds={"": [seed]},
+        seeds=[seed],
         histories=histories(report.calls),
     )
 
@@ -140,36 +138,27 @@ def histories(calls: list[Call]) -> dict[str, str]:
     }
 
 
-class Simulation:
-    """The simulation workload. It runs each seed at every level, and resumes on the next call."""
-
-    def __init__(self) -> None:
-        self._turns: Iterator[tuple[int, str]] | None = None
-
-    def __call__(self, directory: Path, seconds: float, seed: int) -> Found:
-        if self._turns is None:
-            self._turns = product(range(SEEDS_APART * seed, SEEDS_APART * (seed + 1)), LEVELS)
-        found, end_s = Found(), time.monotonic() + seconds
-        while time.monotonic() < end_s:
-            each, name = next(self._turns)
-            found.seeds.setdefault(name, []).append(each)
-            level = LEVELS[name]
-            try:
-                outcome = level.run(each, level.chaos_ms)
-            except Violation as violation:
-                found.violations.append(f"seed {each} of level {name}: {violation}")
-            else:
-                found.seconds += outcome.simulated_ms / 1000
-                found.judged += outcome.confirmed
-                found.faults.update(outcome.faults)
-        return found
+def simulation(directory: Path, seconds: float, seed: int) -> Results:
+    """Simulate one seed at every level, for that level's usual duration."""
+    seed += SIMULATION_SEED_OFFSET
+    found = Results(seeds=[seed])
+    for name, level in LEVELS.items():
+        try:
+            outcome = level.run(seed, level.chaos_ms)
+        except Violation as violation:
+            found.violations.append(f"seed {seed} of level {name}: {violation}")
+        else:
+            found.seconds += outcome.simulated_ms / 1000
+            found.checked += outcome.confirmed
+            found.faults.update(outcome.faults)
+    return found
 
 
-KINDS: dict[str, Try] = {
+WORKLOADS: dict[str, Workload] = {
     "Celery tasks": tasks,
     "Celery results": results,
     "Celery features": features,
     "locks": locks,
     "cache": cache,
-    "simulation": Simulation(),
+    "simulation": simulation,
 }
