@@ -8,7 +8,6 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from broker.config import FILES_SPARE as FILES_SPARE
 from broker.config import is_local_host, split_address
 from broker.wire.status import NodeStatus, ShardTasks, Signs
 

@@ -49,7 +49,6 @@ from broker.server.peer_frames import PeerDispatcher
 from broker.server.periodic import ANNOUNCE_MS, PeriodicWork
 from broker.server.pressure_updates import PressureUpdater
 from broker.server.services import MACHINES, OBSERVERS, SERVICES
-from broker.server.tick_schedule import IDLE_TICKS_MAX as IDLE_TICKS_MAX
 from broker.server.tick_schedule import TickSchedule
 from broker.sessions.audit_log import AuditLog
 from broker.sessions.clients import Clients

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from broker.client import Client, Outcome
+from broker.client import Client
 from broker.errors import NotFound
 from tests.browser.conftest import Open, sync_api
 from tests.end_to_end.test_queue_operations import TASK, publish
@@ -63,13 +63,6 @@ def hide(page: Any) -> None:
     page.evaluate(
         "Object.defineProperty(document, 'hidden', {get: () => true, configurable: true})"
     )
-
-
-def kill_messages(client: Client, queue: str, count: int) -> None:
-    """Consume `count` messages and reject them without requeuing."""
-    channel = client.channel()
-    channel.settle([channel.get(queue) for _ in range(count)], Outcome.DROP)
-    channel.close()
 
 
 def go(page: Any, place: str) -> None:

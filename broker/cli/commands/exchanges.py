@@ -33,7 +33,6 @@ all_bindings_option = click.option(
     is_flag=True,
     help="Include the bindings of exclusive queues. Implied by NAME or --json.",
 )
-exchange_argument = click.argument("name", shell_complete=exchange_names)
 
 
 @click.group("exchange", cls=Group)

@@ -6,7 +6,8 @@ import msgspec
 import pytest
 
 from broker import protocol as p
-from broker.server.engine import IDLE_HEARTBEAT_TICKS, IDLE_TICKS_MAX
+from broker.server.engine import IDLE_HEARTBEAT_TICKS
+from broker.server.tick_schedule import IDLE_TICKS_MAX
 from broker.wire.commands import Outcome, Tick
 from broker.wire.features import Feature
 from broker.wire.peers import RaftRecord, decode_peer_frame, encode_peer_frame

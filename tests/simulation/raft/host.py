@@ -17,7 +17,7 @@ from typing import Protocol
 
 from raftlog.config import Config
 from raftlog.errors import RaftError
-from raftlog.membership import Change, decode_change
+from raftlog.membership import decode_change
 from raftlog.memory_store import MemoryGroup
 from raftlog.messages import (
     EntryKind,
@@ -370,8 +370,3 @@ class Host:
     def _send_checked(self, message: Message) -> None:
         self._observer.sends(self, message)
         self._send(message)
-
-
-def change_text(change: Change) -> str:
-    """Format a membership change compactly."""
-    return " ".join(f"{step.kind.name} {step.node}" for step in change.steps) or "leave joint"
