@@ -140,7 +140,8 @@ class RemoveNode(NodeAction):
             raise PreconditionFailed(f"cannot remove {self.node} because it is the only member")
         is_safe = states[self.node] == "joining" or left >= MEMBERS_SAFE
         question = f"Remove {self.node} permanently?"
-        return NodePlan(removal_text(self.node, left, seen.cluster), question, not is_safe)
+        text = removal_text(self.node, left, seen.cluster, seen.replication_factor)
+        return NodePlan(text, question, not is_safe)
 
     def request(self) -> NodeChange:
         return NodeChange(self.node)

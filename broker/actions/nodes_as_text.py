@@ -46,13 +46,13 @@ def describe(seen: ClusterStatus) -> str:
     return f"{state}\n\n{table((*heads, 'ZONE') if has_zones else heads, rows)}"
 
 
-def removal_text(name: str, left: int, cluster: str = "") -> str:
+def removal_text(name: str, left: int, cluster: str = "", replicas: int = 0) -> str:
     """Describe how many members remain after a removal, and how many of them may fail."""
     where = f" in cluster '{printable(cluster)}'" if cluster else ""
-    borne = (left - 1) // 2
+    failures = (min(left, replicas or left) - 1) // 2
     loss = (
-        f"the cluster will tolerate {borne} failure{'s' * (borne > 1)}"
-        if borne
+        f"the cluster will tolerate {failures} failure{'s' * (failures > 1)}"
+        if failures
         else "any further failure will stop the cluster"
     )
     return (

@@ -65,10 +65,11 @@ def _check_http_reachable(seen: CheckInput) -> CheckResults:
 )
 def _check_member_count(seen: CheckInput) -> CheckResults:
     count = len(seen.measured.members)
+    adds_capacity = 0 < seen.status.replication_factor < count
     if 1 < count < MEMBERS_LEAST:  # a single node is assumed to be intentional
         text = f"The cluster has {count} members but needs {MEMBERS_LEAST} to tolerate a failure."
         yield WARNING, text, "/cluster/members"
-    elif count and count % 2 == 0:
+    elif count and count % 2 == 0 and not adds_capacity:
         text = f"A cluster of {count} nodes tolerates no more failures than one of {count - 1}."
         yield WARNING, text, "/cluster/members"
 

@@ -56,7 +56,11 @@ def _check_peers(seen: CheckInput) -> CheckResults:
     away = [peer for peer in peers if not peer.connected]
     if not away:
         return
-    nodes_left, majority = len(peers) + 1 - len(away), (len(peers) + 1) // 2 + 1
+    if 0 < seen.status.replication_factor <= len(peers):  # each shard is on only some nodes
+        shards = [str(number) for number in seen.status.shards_at_risk]
+        risk = f"can stop {list_text('shard', shards)}" if shards else ""
+    else:
+        risk = "will stop the cluster" if len(away) == len(peers) // 2 else ""
     # With a single warning, the downtimes of a rolling restart would add up to the webhook's delay.
     for group in [[peer] for peer in away] if seen.for_webhook else [away]:
         heard = [peer.last_heard_ms for peer in group if peer.last_heard_ms is not None]
@@ -64,8 +68,8 @@ def _check_peers(seen: CheckInput) -> CheckResults:
         nodes = list_text("node", [peer.node for peer in group])
         text = f"node {seen.status.node} has had no contact with {nodes}{since}."
         about = {"node": group[0].node} if seen.for_webhook else {}
-        if nodes_left == majority:
-            text = f"One more failure will stop the cluster: {text}"
+        if risk:
+            text = f"One more failure {risk}: {text}"
             yield CRITICAL, text, "/cluster/members", about
         else:
             yield WARNING, f"N{text[1:]}", "/cluster/members", about

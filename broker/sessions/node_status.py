@@ -97,6 +97,8 @@ class StatusReporter:
             client_address=cluster.address,
             tls=bool(cluster.config.tls_cert),
             webhook_failures=cluster.webhooks.failures(),
+            replication_factor=cluster.config.replication_factor,
+            shards_at_risk=self._shards_at_risk(),
         )
 
         def make() -> NodeStatus:
@@ -138,6 +140,7 @@ class StatusReporter:
                 member(node) for node in (members if members.version else cluster.listed_nodes())
             ],
             cluster=cluster.config.cluster_name,
+            replication_factor=cluster.config.replication_factor,
             chosen=dict(members.leaders),
             uneven=[
                 ShardMove(shard=number, comes=sorted(then - now), goes=sorted(now - then))
@@ -203,6 +206,15 @@ class StatusReporter:
             )
             for peer in cluster.peers.values()
             if not peer.unlisted
+        ]
+
+    def _shards_at_risk(self) -> list[int]:
+        cluster = self._cluster
+        down = {peer.raft_id for peer in cluster.peers.values() if not cluster.is_connected(peer)}
+        return [
+            number
+            for number, group in sorted(cluster.replica_sets.items())
+            if 0 < len(down.intersection(group.voters)) == (len(group.voters) - 1) // 2
         ]
 
     def _shards(self) -> list[ShardStatus]:

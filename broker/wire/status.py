@@ -222,6 +222,7 @@ class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
     cluster: str = ""  #: cluster name
     chosen: dict[int, str] = {}  #: shard -> leader chosen with `raftmq cluster transfer`
     uneven: list[ShardMove] = []  #: what `raftmq cluster rebalance` would move, without sizes
+    replication_factor: int = 0  #: replicas per shard; 0: an older version that does not report it
 
 
 class LostWorker(msgspec.Struct, frozen=True, kw_only=True):
@@ -348,6 +349,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     tasks: dict[int, ShardTasks] = {}  #: for each shard that this node hosts
     paused_tasks: list[PausedTask] = []
     webhook_failures: dict[str, str] = {}  #: why requests to the webhook or heartbeat URL fail
+    replication_factor: int = 0  #: replicas per shard; 0: an older version that does not report it
+    shards_at_risk: list[int] = []  #: shards that have lost a replica and cannot lose another
 
 
 _decoder = msgspec.json.Decoder(NodeStatus)
