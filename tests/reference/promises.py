@@ -24,6 +24,12 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         "start a local three-node cluster": [
             "tests/end_to_end/test_cli.py::test_dev_cluster_serves_until_interrupted",
         ],
+        "uvx --from git+URL raftmq demo": [
+            "tests/end_to_end/test_readme.py::test_demo_runs_from_git_url",
+        ],
+        "It prints `5`": [
+            "tests/end_to_end/test_readme.py::test_readme_example_prints_the_sum",
+        ],
         "the others take over within about two seconds": [
             "tests/broker/cluster/test_idle.py::test_silent_leader_in_idle_cluster_is_replaced",
         ],
@@ -154,6 +160,21 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/simulation/test_simulation.py::test_faults_never_lose_or_duplicate_messages",
             "tests/simulation/test_simulation.py::test_detects_commit_without_quorum",
         ],
+        "unresponsive node | Emptied on that node": [
+            "tests/broker/test_failure_guarantees.py::test_crash_empties_only_exclusive_queues_of_that_node",
+        ],
+        "2 to 3 s | Kept": [
+            "tests/broker/test_failure_guarantees.py::test_broken_link_keeps_exclusive_queue",
+        ],
+        "Emptied if it changes nodes": [
+            "tests/broker/test_failure_guarantees.py::test_reconnect_empties_exclusive_queue_only_on_another_node",
+        ],
+        "Declarations wait too": [
+            "tests/broker/test_failure_guarantees.py::test_publishes_and_declarations_wait_for_a_majority",
+        ],
+        "on restart | Emptied": [
+            "tests/broker/test_failure_guarantees.py::test_crash_empties_only_exclusive_queues_of_that_node",
+        ],
         "The cluster recovers on restart": [
             "tests/end_to_end/test_failures.py::test_backlog_survives_shutdown_or_crash_of_all_nodes",
             "tests/raftlog/store/test_journal.py::test_acknowledged_writes_survive_power_loss",
@@ -188,6 +209,9 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         ],
         "A new binding applies immediately for the client that declared it": [
             "tests/kombu_transport/test_channel.py::test_bind_and_unbind_change_routing",
+        ],
+        "for others once their node has stored it": [
+            "tests/broker/test_failure_guarantees.py::test_new_binding_applies_on_every_node_without_waiting_for_a_tick",
         ],
         "Messages are delivered by priority and then by age": [
             "tests/kombu_transport/test_channel.py::test_higher_priority_is_delivered_first",
@@ -255,6 +279,9 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         "returns a value that was current at some point during the call": [
             "tests/simulation/cache/test_cache.py::test_cache_reads_are_never_stale_under_faults",
         ],
+        "Tenths of a second": [
+            "tests/broker/test_failure_guarantees.py::test_crashed_leader_is_replaced_within_tenths_of_a_second",
+        ],
         "An unresponsive leader is replaced": [
             "tests/broker/cluster/test_idle.py::test_silent_leader_in_idle_cluster_is_replaced",
         ],
@@ -302,13 +329,13 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         "0 disables them": [
             "tests/broker/sessions/test_reconnect_storms.py::test_last_worker_in_reconnect_storm_keeps_its_message",
         ],
-        "timers are checked every second": [
+        "timers are checked about once a second": [
             "tests/broker/sessions/test_reconnect_storms.py::test_short_lived_publishers_do_not_extend_grace_period",
         ],
         "Leases do not pause for a reconnect storm": [
             "tests/broker/sessions/test_reconnect_storms.py::test_lease_expires_on_time_while_grace_period_is_paused",
         ],
-        "they pause while their shard's leader is stalled": [
+        "They do pause while their shard's leader is stalled": [
             "tests/broker/locks/test_leases.py::test_node_pause_does_not_count_against_leases",
         ],
         "a new leader restarts the `ttl`": [
@@ -317,6 +344,22 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         "A wrong clock does not affect replication, leases": [
             "tests/simulation/test_simulation.py::test_faults_never_lose_or_duplicate_messages",
             "tests/simulation/locks/test_locks.py::test_lock_invariants_hold_under_faults",
+        ],
+        "grace periods or elections": [
+            "tests/broker/test_failure_guarantees.py::test_clock_jump_does_not_affect_grace_period",
+            "tests/broker/test_failure_guarantees.py::test_clock_jump_does_not_affect_elections",
+        ],
+        "A leader is behind": [
+            "tests/broker/test_failure_guarantees.py::test_leader_clock_shifts_etas",
+        ],
+        "`delay` lasts up to a minute longer": [
+            "tests/broker/test_failure_guarantees.py::test_correcting_leader_clock_extends_delay_of_lost_lock",
+        ],
+        "Its countdowns are late or early": [
+            "tests/kombu_transport/test_wrong_clocks.py::test_wrong_clock_shifts_countdown",
+        ],
+        "Tasks with an ETA start up to 5 s early, or late": [
+            "tests/kombu_transport/test_wrong_clocks.py::test_wrong_clock_shifts_countdown",
         ],
         "It uses their time and logs that": [
             "tests/broker/cluster/test_clock.py::test_leader_uses_peer_time_when_its_clock_jumps_ahead",
