@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests.end_to_end.queries import read
+from tests.end_to_end.test_cli import raftmq
 from tests.end_to_end.test_http_clients import done
-from tests.upgrade.earlier import SECOND, MixedVersionCluster
+from tests.upgrade.earlier import FIRST, SECOND, MixedVersionCluster
 from tests.upgrade.test_rolling import cluster, replace
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -35,3 +36,16 @@ def test_both_versions_report_on_whole_cluster(cluster: MixedVersionCluster) -> 
     done(today, "POST", "/queues/%2F/q2/pause", {})
     paused = {q["name"]: q["paused_since_ms"] for q in read(today, "/queues") if q["settings"]}
     assert (paused["q1"], paused["q2"] is not None) == (None, True), "old nodes do not report it"
+
+
+@pytest.mark.parametrize("release", [FIRST])
+def test_check_stop_uses_given_http_ports_of_old_nodes(cluster, tmp_path) -> None:
+    def check_stop(*options):
+        url = ",".join(cluster.http_urls)
+        return raftmq("cluster", "check-stop", "n2", "--url", url, *options, cwd=tmp_path)
+
+    assert check_stop("--wait", "20s").stdout.startswith("yes, n2 can stop")
+    replace(cluster, "n1", kill=False)
+    assert check_stop("--wait", "20s").stdout.startswith("yes, n2 can stop")
+    cluster.kill("n3")
+    assert check_stop().stdout.startswith("no, do not stop n2")

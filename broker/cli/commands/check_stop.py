@@ -13,7 +13,6 @@ from typing import Final
 import click
 import msgspec
 
-from broker.cli.addresses import client_url
 from broker.cli.commands.completion import node_names
 from broker.cli.commands.doctor import fetch_members, fetch_node_statuses
 from broker.cli.connection import (
@@ -88,7 +87,6 @@ def check_stop(name: str, patience: str | None, url: str, as_json: bool) -> None
 
 def _query_and_check(name: str, url: str) -> StopCheck:
     """Query every node once and evaluate the responses."""
-    url = client_url(url)
     members = fetch_members(url)
     if name not in [each.node for each in members.nodes if each.state != "removed"]:
         known = ", ".join(each.node for each in members.nodes if each.state != "removed")

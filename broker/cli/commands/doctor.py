@@ -13,6 +13,7 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from itertools import combinations
 from statistics import median
 from typing import TYPE_CHECKING, Final
@@ -24,10 +25,10 @@ from msgspec.structs import replace
 
 from broker.actions.policy_effects import current_conflicts
 from broker.actions.tasks.list_schedules import ListOverdue
-from broker.cli.addresses import NodeSearch, client_url, with_nodes
+from broker.cli.addresses import NodeSearch, client_url, split_urls, with_nodes
 from broker.cli.commands.status import format_finding
 from broker.cli.connection import NoResponse, connected, json_option, print_result, url_option
-from broker.cli.http_client import TIMEOUT_S, access_error
+from broker.cli.http_client import TIMEOUT_S, access_error, is_http_url
 from broker.cli.node.python_build import warn_if_unoptimized
 from broker.cli.output import RepeatableCommand
 from broker.cli.progress import ProgressLine
@@ -77,11 +78,11 @@ def doctor(url: str, as_json: bool) -> None:
     on a machine that can reach the client and HTTP ports of all nodes. Exits with 0 if no problems
     were found.
     """
-    url = client_url(url)
+    broker_url = client_url(url)
     members = [each.node for each in fetch_members(url).nodes if each.state == "member"]
     with ProgressLine() as say:
         say("measuring write latency")
-        write_ms, conflicts, overdue = _examine_as_client(url)
+        write_ms, conflicts, overdue = _examine_as_client(broker_url)
         say("querying all nodes")
         nodes, silent = fetch_node_statuses(url)
     first = next(iter(nodes.values()))
@@ -172,17 +173,24 @@ def _write_ms(client: Client) -> float | None:
 def fetch_node_statuses(url: str) -> tuple[dict[str, NodeStatus], list[str]]:
     """Return the status of each node, and the names of running nodes that do not respond over HTTP.
 
-    `url` must be a `raftmq://` URL. The node that responds at that URL comes first in the result.
+    The node that responds at `url` comes first in the result. HTTP addresses in `url` are used as
+    given, because the first release does not report its HTTP port.
     """
     first = _status_at(url)
+    peers = {peer.node: peer.client_address for peer in first.peers if peer.connected}
     nodes = {first.node: first}
+    for address in filter(is_http_url, split_urls([url])[1:]):
+        with suppress(click.ClickException):
+            if (status := _status_at(address, PEER_TIMEOUT_S)).node in peers:
+                nodes[status.node] = status
     silent = []
-    for peer in first.peers:
-        if peer.connected and peer.client_address:
+    url = client_url(url)
+    for node, address in peers.items():
+        if address and node not in nodes:
             try:
-                nodes[peer.node] = _status_at(with_nodes(url, peer.client_address), PEER_TIMEOUT_S)
+                nodes[node] = _status_at(with_nodes(url, address), PEER_TIMEOUT_S)
             except click.ClickException:
-                silent.append(peer.node)
+                silent.append(node)
     return nodes, silent
 
 
