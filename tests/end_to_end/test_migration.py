@@ -1,4 +1,4 @@
-"""The steps in docs/guides/migrating.md move waiting tasks from RaftMQ to Redis or RabbitMQ.
+"""The steps in docs/guides/migrating.md move waiting tasks between RaftMQ and other brokers.
 
 The commands and the script are taken from the guide, with the addresses of servers that the test
 starts. A worker on the other broker then runs the tasks.
@@ -25,6 +25,7 @@ from tests.support.celery_app import URL, app, record
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import ROOT, Cluster, eventually, python_environment
 
+GUIDE = (ROOT / "docs" / "guides" / "migrating.md").read_text()
 READY = 40
 SCHEDULED = 5
 DUE_S = 20.0
@@ -32,6 +33,14 @@ CLOCK_S = 0.02
 """Maximum lag of file timestamps, which come from a coarse kernel clock."""
 RUN_S = 60.0
 COMMAND_S = 60.0
+SEND_CHORD = """
+import sys
+from celery import chord
+from tests.support.celery_app import add, app, record
+
+app.conf.result_backend = app.conf.broker_url
+chord([add.s(1, 2), add.s(3, 4)], record.si(sys.argv[1], 1)).delay()
+"""
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -54,8 +63,7 @@ def rabbitmq(tmp_path: Path) -> Iterator[str]:
 
 def passage() -> str:
     """Return the guide's section on migrating back."""
-    text = (ROOT / "docs" / "guides" / "migrating.md").read_text()
-    return text.partition("### The way back\n")[2].partition("\n## ")[0]
+    return GUIDE.partition("### The way back\n")[2].partition("\n## ")[0]
 
 
 def local(text: str, old: str, new: str) -> str:
@@ -199,3 +207,16 @@ def test_tasks_migrate_to_rabbitmq(
     run_commands(calm_cluster.url, rabbitmq, tmp_path, "raftmq", "celery")
     assert left(calm_cluster) == 0
     assert by_urgency(worked_off(rabbitmq, shop, tmp_path))
+
+
+def test_tasks_and_open_chord_migrate_from_redis(calm_cluster, redis, tmp_path) -> None:
+    (line,) = re.findall(r"^ {7}(celery .+)$", GUIDE.replace("\\\n", " "), re.MULTILINE)
+    line = local(line, calm_cluster.url, redis).replace("-A shop", "-A tests.support.celery_app")
+    shop = Shop(redis, tmp_path)
+    shop.send()
+    body = tmp_path / "body"
+    run("-c", SEND_CHORD, str(body), url=redis)
+    run("-m", *shlex.split(line), url=redis)
+    with Worker(calm_cluster.url, tmp_path, configuration={"result_backend": redis}):
+        shop.await_all()
+        assert eventually(lambda: lines_of(body), RUN_S, "the chord's body") == [["1", "w1@test"]]

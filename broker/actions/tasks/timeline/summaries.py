@@ -322,7 +322,10 @@ def _chord_outlook(
     if views.IGNORED in states:
         return "Celery does not count a part that raises Ignore, so the chord will not complete."
     if tally.is_sending:
-        return "The application has not sent the chord's last part."
+        return (
+            "The application has not sent the chord's last part, or it uses a different result "
+            "backend than the workers."
+        )
     if tally.ended < tally.size or not tally.is_size_exact:
         return ""
     if tally.counted is not None:
