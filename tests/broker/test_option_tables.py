@@ -148,10 +148,11 @@ def test_every_policy_setting_is_documented() -> None:
 
 
 def test_every_cluster_limit_is_documented() -> None:
-    rows = _rows("operations/capacity.md", "## Cluster limits", 1)
-    assert {
-        name: int(default.replace(",", "")) for name, (default,) in rows.items()
-    } == limits_as_dict(initial_limits(Config()))
+    text = (DOCS / "reference/limits.md").read_text()
+    rows = re.findall(r"^\|[^|]+\| ([\d,]+).*`(\w+_max)` \|$", text, re.MULTILINE)
+    assert {name: int(default.replace(",", "")) for default, name in rows} == limits_as_dict(
+        initial_limits(Config())
+    )
 
 
 def test_every_exchange_type_is_documented() -> None:
