@@ -154,6 +154,11 @@ def _close_sessions(replays: Sequence[ReplayedShard], now_ms: int) -> list[int]:
     zero.apply(indexes[TOPOLOGY], now_ms, closes)
     for number, replay in enumerate(replays):
         if number != TOPOLOGY:
+            # Otherwise each closing session would pass its messages to the next one, and these
+            # deliveries would count toward the delivery limit.
+            for queue in replay.machine[QueueMachine].all_queues():
+                for consumer in queue.consumers.values():
+                    queue.set_window(consumer, 0)
             sessions = [session for session in replay.machine.sessions if session > 0]
             downs: list[AnyCommand] = [
                 SessionDown(id, indexes[TOPOLOGY], reason=WHY_CLOSED) for id in sessions

@@ -19,7 +19,7 @@ from broker.config import Config
 from broker.shard.opening import voters
 from broker.tasks import maintenance
 from broker.wire.commands import Outcome
-from broker.wire.queues import ENDS_REMOVED, Ending
+from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS, Ending
 from broker.wire.task_ends import EndState, KeptMessage
 from broker.wire.tasks import COARSE_MS, DAY_MS, TaskFilter
 from raftlog.memory_store import MemoryStore
@@ -101,3 +101,23 @@ def test_restore_keeps_history_stats_deploys_and_pending_finalizations(
     bob.run([end(id="after")] * 400)
     assert bob.tasks.size().tasks == 1604 and len(new.machine().history.ids) == 3
     assert_replicas_agree(new)
+
+
+def test_restore_counts_one_delivery_of_task_in_flight(tmp_path: Path) -> None:
+    def consume(worker):
+        arguments = {ENDS_REMOVED: True, ENDS_TASKS: True}
+        worker.call(lambda seq: p.Consume(seq, 2, "orders", 4, arguments=arguments))
+
+    old = TaskCluster()
+    workers = [old.worker(name=f"w{number}@host") for number in range(5)]
+    workers[0].call(lambda seq: p.DeclareQueue(seq, "orders", arguments={"x-delivery-limit": 3}))
+    for worker in workers:
+        consume(worker)
+    task = p.encode_content(p.Content({}, {"task": "pay", "id": "a"}, b""))
+    workers[0].call(lambda seq: p.Publish(seq, "", "orders", False, 0, {"key": 1}, task))
+    old.run(25)
+    take_backup(old, tmp_path / "backup")
+    new = restore_cluster(tmp_path / "backup")
+    consume(worker := new.worker(name="new@host"))
+    new.run(5)
+    assert [(each.count, each.ending) for each in worker.deliveries()] == [(2, 0)]
