@@ -944,6 +944,7 @@ class QueueMachine(Machine):
             return Refusal(Code.PRECONDITION_FAILED, text)
         queue.schedule_finalization_of_waiting(Ending.QUEUE_DELETED, command.by)
         if (unended := queue.pending_finalizations) is not None:
+            unended.had_workers |= queue.ends_tasks
             for id in [id for id in unended.out if id in queue.checked_out]:
                 del unended.out[id]  # its worker finalizes the task but cannot settle the message
                 unended.forget(id)

@@ -120,9 +120,7 @@ class FinalizationProposer:
         if unended.unsorted and name in led.sort_next:
             led.sort_next.remove(name)
             return self._classify_command(led.shard, name, unended)
-        command = self._wake_command(led, name, unended) or self._forget_command(
-            led.shard, name, unended
-        )
+        command = self._wake_command(led, name, unended) or self._forget_command(name, unended)
         if not unended.unsorted:
             return command
         if command is not None:
@@ -154,7 +152,7 @@ class FinalizationProposer:
         return c.EndsWake(*name, tuple(due)) if due else None
 
     def _forget_command(
-        self, shard: Shard, name: tuple[str, str], unended: PendingFinalizations
+        self, name: tuple[str, str], unended: PendingFinalizations
     ) -> c.EndsForget | None:
         now_ms = self._cluster.unix_ms
         has_queue = self._cluster.topology.queue_named(*name) is not None
@@ -175,7 +173,9 @@ class FinalizationProposer:
             message = shard.message(id)
             task = _decode_task(message.payload)
             ids.append(id)
-            if task is None or not self._needs_finalization(shard, record, cause, message, task):
+            if task is None or not self._needs_finalization(
+                shard, record, cause, message, task, had_workers=unended.had_workers
+            ):
                 ends.append(b"")
             else:
                 detail = unended.merged[id].task_id if id in unended.merged else cause.by
@@ -194,6 +194,8 @@ class FinalizationProposer:
         cause: RemovalCause,
         message: c.Enqueue,
         task: Content,
+        *,
+        had_workers: bool,
     ) -> bool:
         """Return whether a removed task still needs a final state from this queue.
 
@@ -205,7 +207,7 @@ class FinalizationProposer:
             # No caller waits for a periodic task, and a duplicate is often the same call, sent by
             # two schedulers.
             return BEAT_DUE not in headers or BEAT_REQUESTED in headers
-        has_workers = record is not None and queues.has_workers(record.id)
+        has_workers = had_workers or (record is not None and queues.has_workers(record.id))
         if DEATHS in headers and not has_workers:
             return False  # the task was finalized when it was dead-lettered
         if cause.by != DEAD_LETTER or record is None or not queues.has_queue(record.id):

@@ -176,6 +176,11 @@ class PendingFinalizations:
     counts: dict[int, int] = field(default_factory=dict)
     overtaking: int = OVERTAKING_MAX  #: remaining allowance for overtaking ready messages
     renewed_ms: int = 0  #: when `overtaking` was last reset
+    had_workers: bool = field(default=False, compare=False)
+    """Whether workers consumed from the queue before it was deleted.
+
+    This only informs the leader's proposals, so it is not part of a checkpoint.
+    """
 
     def __len__(self) -> int:
         """Return the number of pending tasks that are not in flight."""
