@@ -19,8 +19,8 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NoReturn
 
-from celery import Task
-from celery.exceptions import Ignore, Reject
+from celery import Task, states
+from celery.exceptions import Ignore, Reject, TaskRevokedError
 from kombu.exceptions import OperationalError
 
 from broker.client import LockView
@@ -170,8 +170,15 @@ def _republish(task: Any, why: str) -> NoReturn:
 def _skip(task: Any, why: str) -> NoReturn:
     request = task.request
     ignored = bool(request.ignore_result or task.ignore_result)
-    # Store a final state so that callers and chords waiting for the result can continue.
-    task.backend.mark_as_revoked(request.id, f"skipped: {why}", request, not ignored)
+    # Unlike `mark_as_revoked`, this also gives the rest of the chain a final state.
+    task.backend.mark_as_failure(
+        request.id,
+        TaskRevokedError(f"skipped: {why}"),
+        request=request,
+        store_result=not ignored,
+        call_errbacks=False,
+        state=states.REVOKED,
+    )
     logger.info("Task %s[%s] skipped: %s", task.name, request.id, why)
     raise Ignore(why)
 

@@ -149,6 +149,8 @@ def test_skip_mode_revokes_task_while_lock_is_held(
     whole = chord([tasks.skip.s(str(path), 4, "k", str(gate))], tasks.total.s()).apply_async()
     with pytest.raises((ChordError, TaskRevokedError)):
         whole.get(timeout=SOON_S)
+    chained = (tasks.skip.s(str(path), 4, "k", str(gate)) | tasks.times.s(10)).apply_async()
+    eventually(lambda: chained.state == states.REVOKED, SOON_S, "the chain to be revoked")
     assert other.get(timeout=SOON_S) == 2
     gate.touch()
     assert first.get(timeout=SOON_S) == 1
