@@ -21,6 +21,7 @@ from broker.wire.queues import BEAT_DUE
 from broker.wire.task_ends import MESSAGE_MAX, sanitize_name, truncate_text
 from kombu_transport.beat.due import to_us, to_utc
 from kombu_transport.envelope import DEDUPLICATION_ID, DEDUPLICATION_WINDOW
+from kombu_transport.publishing.router_headers import with_headers
 from kombu_transport.publishing.stream import BLOCK, BlockPipeline
 
 logger = get_logger(__name__)
@@ -148,4 +149,5 @@ class RunSender:
         }
         task_id = run_task_id(application, entry.name, run.id)
         # Disable retries: a retry reconnects after an arbitrarily long delay.
-        return {"task_id": task_id, **entry.options, "headers": headers, "retry": False}
+        options = {"task_id": task_id, **entry.options, "retry": False}
+        return with_headers(self._scheduler.app, options, headers)

@@ -140,6 +140,15 @@ def test_apply_entry_wrapper_sees_each_run_and_adds_headers(
     assert entry.last is not None and entry.last.task_id == queued[-1]["id"]
 
 
+def test_run_gets_headers_from_task_router(single: Cluster) -> None:
+    with SimulatedBeat(single.url, START, {"job": 10}) as beat:
+        beat.app.conf.task_routes = {"*": {"headers": {"x-key": "reports"}}}
+        beat.start()
+        beat.run_until(*at(10))
+        (headers,) = beat.queued()
+    assert headers["x-key"] == "reports" and "x-deduplication-id" in headers
+
+
 def test_run_is_retried_after_connection_error(single: Cluster) -> None:
     errors = [OperationalError("connection lost")]
 

@@ -1,0 +1,29 @@
+"""Keeps the headers from an application's task router when RaftMQ adds its own.
+
+Celery discards a route's headers, such as a fairness key, if the call has any headers.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+
+def with_headers(app: Any, options: dict[str, Any], headers: dict[str, Any]) -> dict[str, Any]:
+    """Return a call's options with `headers`, which must include the call's own, if it has any."""
+    router = options.get("router")
+    if options.get("headers") is None and (router or app.conf.task_routes):
+        options = {**options, "router": _MergingRouter(router or app.amqp.router)}
+    return {**options, "headers": headers}
+
+
+class _MergingRouter:
+    """Wraps a Celery router, so that the application's routing functions still run only once."""
+
+    def __init__(self, router: Any) -> None:
+        self._router = router
+
+    def route(self, options: dict[str, Any], *args: Any, **kwargs: Any) -> dict[str, Any]:
+        options = dict(options)
+        headers = options.pop("headers", None) or {}
+        route = self._router.route(options, *args, **kwargs)
+        return {**route, "headers": {**(route.get("headers") or {}), **headers}}
