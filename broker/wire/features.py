@@ -40,6 +40,7 @@ class Feature(IntEnum):
     OPEN_CHORDS = 27  #: `ListChords`
     QUEUE_HISTORY = 28  #: `ReadQueueHistory`
     TASK_LIST = 29  #: `ScanTasks`
+    CALL_TIMES = 30  #: `UniqueCall.called_ms`
 
 
 NEWEST = max(Feature)

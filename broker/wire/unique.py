@@ -30,6 +30,11 @@ RESENT: Final = "x-unique-resent"
 
 Celery's own retries are recognized by their `retries` header instead.
 """
+CALLED_AT: Final = "x-unique-called-at"
+"""Header with the Unix time in ms of the original call. It orders repeated calls among themselves.
+
+It never lets one replace a new call, so a sender's wrong clock cannot make a retry do that.
+"""
 
 UNIQUE_LOGGED: Final = "raftmq-unique"
 """Name of the option that holds a `UniqueCall`. A node writes it only if all nodes support it."""
@@ -58,7 +63,7 @@ class CallKind(IntEnum):
     """How a message joins the waiting copy."""
 
     NEW = 0  #: as the newest call, whose arguments are used
-    RESENT = 1  #: as the oldest call
+    RESENT = 1  #: as the oldest call, unless the newest is a repeat of an earlier call
     DEAD = 2  #: like `RESENT`, but only in a queue that has workers, so dead letters stay apart
 
 
@@ -70,6 +75,7 @@ class UniqueCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
     kind: CallKind = CallKind.NEW
     quiet_ms: _U64 = 0
     at_latest_ms: _U64 = 0
+    called_ms: _U64 = 0  #: see `CALLED_AT`; 0 if unknown
 
 
 def unique_call_of(value: object) -> UniqueCall | None:
@@ -123,6 +129,9 @@ def unique_headers_error(headers: Mapping[str, object]) -> str:
             return f"header {UNIQUE} must be a string, not {describe_type(id)}"
         if not 1 <= (size := len(id.encode(errors="replace"))) <= ID_BYTES_MAX:
             return f"header {UNIQUE} has {size} bytes; 1 to {ID_BYTES_MAX} are allowed"
+    called_ms = headers.get(CALLED_AT)
+    if called_ms is not None and (type(called_ms) is not int or not 0 <= called_ms < HELD_MS):
+        return f"header {CALLED_AT} must be a Unix time in milliseconds"
     for name, value, needed in ((QUIET, quiet, UNIQUE), (AT_LATEST, at_latest, QUIET)):
         if value is None:
             continue

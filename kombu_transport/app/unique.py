@@ -8,6 +8,7 @@ own base class, such as Django's with `delay_on_commit`.
 from __future__ import annotations
 
 import inspect
+import time
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
@@ -15,7 +16,8 @@ from typing import Any
 from broker.client.cache.memoized import Key, name_of_call
 from broker.client.session.checks import truncate_with_hash
 from broker.errors import ConfigError
-from broker.wire.unique import ID_BYTES_MAX, QUIET, UNIQUE, unique_headers
+from broker.wire.unique import CALLED_AT, ID_BYTES_MAX, QUIET, UNIQUE, unique_headers
+from kombu_transport.publishing.router_headers import with_headers
 
 
 def unique(
@@ -57,23 +59,42 @@ def unique(
         separator = ":" if callable(key) else ""
         return truncate_with_hash(f"{name or self.name}{separator}{call}", ID_BYTES_MAX)
 
-    def apply_async(self: Any, args: Any = None, kwargs: Any = None, *more: Any, **how: Any) -> Any:
-        headers = how.get("headers") or {}
-        # A retry already has its ID, and must keep it even if serializing changed the arguments.
-        if UNIQUE not in headers:
+    def apply_async(
+        self: Any, args: Any = None, kwargs: Any = None, *more: Any, **given: Any
+    ) -> Any:
+        headers = given.get("headers") or {}
+        is_retry = given.get("retries") and given.get("task_id") == self.request.id
+        if UNIQUE not in headers or (
+            headers[UNIQUE] and is_retry and _changes_key(self, args, kwargs)
+        ):
             headers = {**headers, UNIQUE: unique_id(self, *(args or ()), **(kwargs or {}))}
-        if headers[UNIQUE] is not None and QUIET not in headers:
-            headers = {**delays, **headers}
+        if headers[UNIQUE] is not None:
+            defaults = {} if QUIET in headers else delays
+            headers = {**defaults, CALLED_AT: time.time_ns() // 1_000_000, **headers}
         owner: Any = next(
             kind for kind in type(self).__mro__ if vars(kind).get("apply_async") is apply_async
         )
-        return super(owner, self).apply_async(args, kwargs, *more, **{**how, "headers": headers})
+        return super(owner, self).apply_async(
+            args, kwargs, *more, **with_headers(self.app, given, headers)
+        )
 
     def decorate(function: Callable[..., Any]) -> Any:
         _check_key(key, function, is_bound=bool(options.get("bind")))
         return task(apply_async=apply_async, unique_id=unique_id, **options)(function)
 
     return decorate
+
+
+def _changes_key(task: Any, args: Any, kwargs: Any) -> bool:
+    """Return whether a retry has another key than the running call.
+
+    Its header is no basis for this, because serializing may have changed the arguments.
+    """
+    try:
+        running = task.unique_id(*task.request.args, **task.request.kwargs)
+        return bool(task.unique_id(*(args or ()), **(kwargs or {})) != running)
+    except Exception:  # noqa: BLE001  the key function may accept only the original types
+        return False
 
 
 def _is_task_decorator(task: object) -> bool:

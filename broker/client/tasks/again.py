@@ -38,6 +38,7 @@ from broker.wire.secret_arguments import NOT_KEPT
 from broker.wire.task_ends import FAILED, RESULT_KEY, STATE_NAMES, EndState
 from broker.wire.task_json import UNREADABLE, decode_task_json
 from broker.wire.tasks import DAY_MS, AnnounceAgain, TaskFilter
+from broker.wire.unique import CALLED_AT, UNIQUE
 
 if TYPE_CHECKING:
     from broker.client.client import Client
@@ -351,24 +352,34 @@ def send_retries(
 ) -> None:
     """Retry the runs whose verdict is `SENT`, newest first.
 
+    Unique tasks follow at the end, oldest first, so that their newest arguments run last.
+
     Verdicts are updated for runs that another caller has retried in the meantime. After an error,
     call `select_retries` and `send_retries` again to process the rest.
     """
     left = {run.new_id: run for run in chosen.runs(Verdict.SENT)}
-    total = len(left)
+    total, sent = len(left), 0
     if total:
         audit_bulk_retry(client, chosen.wanted, total)
 
     def messages() -> Iterator[NewMessage]:
+        unique: list[NewMessage] = []
         for found, kept in client.tasks.kept(chosen.wanted):
             if (
                 kept
                 and (old := decode_kept_message(kept))
                 and (run := left.pop(retry_id(found), None))
             ):
-                yield NewMessage(run, build_retry_message(old, run.new_id), kept.priority)
+                content = build_retry_message(old, run.new_id)
+                message = NewMessage(run, content, kept.priority)
+                if content.headers.get(UNIQUE) is None:
+                    yield message
+                else:
+                    content.headers.setdefault(CALLED_AT, run.ended_ms)
+                    unique.append(message)
             if not left:
-                return
+                break
+        yield from reversed(unique)
 
     for some in batches(messages() if left else ()):
         try:
@@ -376,7 +387,8 @@ def send_retries(
         except Refused as error:
             rest = "some tasks may have been sent; retry with the same filters to send the rest"
             raise type(error)(f"{error}; {rest}", error.code) from error
-        say(f"sent {total - len(left):,} of {total:,} tasks")
+        sent += len(some)
+        say(f"sent {sent:,} of {total:,} tasks")
     # The remaining runs have been dropped from the history since they were selected.
     chosen.verdicts |= dict.fromkeys(left.values(), Verdict.WITHOUT_MESSAGE)
 

@@ -36,6 +36,8 @@ class UniqueCalls:
     joined: dict[int, int] = field(default_factory=dict)  #: message ID -> hash
     running: dict[int, int] = field(default_factory=dict)
     """Hash -> the message that is in flight, or that was lost and is not finalized yet."""
+    repeats: SortedPairs = field(default_factory=SortedPairs)
+    """Message ID -> time of the original call, for retried, redriven and moved calls."""
 
     def __bool__(self) -> bool:
         return bool(len(self.hashes))
@@ -48,6 +50,10 @@ class UniqueCalls:
 
     def forget(self, id: int) -> None:
         """Stop treating a message as a unique task. It must not be part of a copy."""
+        self._untrack(id)
+        self.repeats.pop(id)
+
+    def _untrack(self, id: int) -> None:
         if self.hashes.pop(id) is not None:
             self.task_ids.remove(id)
 
@@ -60,6 +66,14 @@ class UniqueCalls:
         if hash is None or anchor is None or (anchor != id and id not in self.joined):
             return None
         return hash, anchor
+
+    def is_newer(self, id: int, hash: int, anchor: int, *, was_running: bool) -> bool:
+        """Return whether a repeated or requeued call is newer than the newest call of a copy."""
+        newest_ms = self.repeats.second_of(next(reversed(self.copies.get(hash) or (anchor,))))
+        if newest_ms is None:
+            return False
+        called_ms = self.repeats.second_of(id)
+        return was_running if called_ms is None else called_ms >= newest_ms
 
     def join(self, hash: int, id: int, *, is_newest: bool) -> int:
         """Add a tracked message to an existing copy, and return the copy's anchor."""
@@ -75,7 +89,7 @@ class UniqueCalls:
             self.anchors.discard(hash, anchor)
             self.anchors.add(hash, id)
             id, anchor = anchor, id
-        self.forget(id)
+        self._untrack(id)
         self.joined[id] = hash
         return anchor
 
@@ -83,8 +97,8 @@ class UniqueCalls:
         """Remove and forget one of several calls of a copy, and return the copy's anchor."""
         calls = self.copies[hash]
         del calls[id]
+        self.forget(id)
         if self.joined.pop(id, None) is None:
-            self.forget(id)
             self.anchors.discard(hash, id)
             oldest = min(calls)
             del self.joined[oldest]
@@ -106,10 +120,12 @@ class UniqueCalls:
         self.deadlines.pop(hash)
         calls = self.copies.pop(hash, {})
         if calls:
+            newest = next(reversed(calls))
             for id in calls:
                 self.joined.pop(id, None)
-            self.forget(anchor)
-            newest = next(reversed(calls))
+                if id != newest:
+                    self.repeats.pop(id)
+            self._untrack(anchor)
             self.track(newest, hash, calls[newest])
         return calls
 
@@ -119,6 +135,8 @@ class UniqueCalls:
         for id in sorted(set(remaining)):
             if (hash := self.hashes.second_of(id)) is not None:
                 left.track(id, hash, self.task_ids.get(id))
+                if (called_ms := self.repeats.second_of(id)) is not None:
+                    left.repeats.add(id, called_ms)
                 if self.running.get(hash) == id:
                     left.running[hash] = id
         return left
@@ -131,6 +149,7 @@ class UniqueCalls:
         assert all(hash in anchors for hash, _ in self.deadlines)
         assert all(len(calls) > 1 and min(calls) == anchors[h] for h, calls in self.copies.items())
         assert self.joined == _joined(self.copies)
+        assert all(id in hashes or id in self.joined for id, _ in self.repeats)
         assert not self.joined.keys() & hashes.keys()
         assert len(self.task_ids) == sum(bool(self.task_ids.get(id)) for id in hashes)
 
@@ -138,18 +157,29 @@ class UniqueCalls:
 class UniqueCallsState(msgspec.Struct, frozen=True, array_like=True):
     """The checkpoint state of `UniqueCalls`."""
 
-    pairs: list[tuple[bytes, bytes]]  #: hashes, anchors, deadlines and the halves of the task IDs
+    pairs: list[tuple[bytes, bytes]]
+    """Hashes, anchors, deadlines, the halves of the task IDs, and the repeats if there are any.
+
+    Without repeats, the state is thus identical on replicas that predate `Feature.CALL_TIMES`.
+    """
     other_task_ids: list[tuple[int, str]]
     copies: dict[int, Calls]  #: in insertion order, which is the same on all replicas
     running: list[tuple[int, int]]
 
 
 def unique_calls_state(calls: UniqueCalls) -> UniqueCallsState:
-    ids = calls.task_ids
+    ids, repeats = calls.task_ids, [calls.repeats] if len(calls.repeats) else []
     return UniqueCallsState(
         [
             each.packed()
-            for each in (calls.hashes, calls.anchors, calls.deadlines, ids.highs, ids.lows)
+            for each in (
+                calls.hashes,
+                calls.anchors,
+                calls.deadlines,
+                ids.highs,
+                ids.lows,
+                *repeats,
+            )
         ],
         sorted(ids.others.items()),
         {hash: dict(each) for hash, each in calls.copies.items()},
@@ -158,7 +188,7 @@ def unique_calls_state(calls: UniqueCalls) -> UniqueCallsState:
 
 
 def restore_unique_calls(state: UniqueCallsState) -> UniqueCalls:
-    hashes, anchors, deadlines, highs, lows = (SortedPairs(*each) for each in state.pairs)
+    hashes, anchors, deadlines, highs, lows, *repeats = (SortedPairs(*each) for each in state.pairs)
     task_ids = TaskIds(highs, lows, dict(state.other_task_ids))
     return UniqueCalls(
         hashes,
@@ -168,6 +198,7 @@ def restore_unique_calls(state: UniqueCallsState) -> UniqueCalls:
         state.copies,
         _joined(state.copies),
         dict(state.running),
+        *repeats,
     )
 
 

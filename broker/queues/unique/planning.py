@@ -37,6 +37,10 @@ def with_unique_call(
     if headers.get(wire.UNIQUE) is None or not cluster.use_feature(Feature.UNIQUE_TASKS):
         return options
     call = _call_of(headers)
+    if cluster.use_feature(Feature.CALL_TIMES):
+        # New calls and dead letters arrive in the order of the calls, whereas retries do not.
+        default_ms = 0 if call.kind is wire.CallKind.RESENT else cluster.unix_ms
+        call = msgspec.structs.replace(call, called_ms=headers.get(wire.CALLED_AT) or default_ms)
     logged = {**(options or {}), wire.UNIQUE_LOGGED: msgspec.to_builtins(call)}
     # A call that waited for its ETA in a worker could no longer be joined.
     hold_until_eta(logged, headers.get("eta"), cluster.unix_ms)

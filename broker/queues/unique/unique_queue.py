@@ -4,7 +4,7 @@ A queue is converted to a `UniqueQueue` by its first unique task, and converted 
 one has left, so other queues pay no overhead. `calls.py` defines *copy* and *anchor*.
 
 1. A new call joins the waiting copy as its newest call, or becomes the copy. A retry and a requeued
-   or redriven message join as the oldest call.
+   or redriven message join as the oldest call, unless the newest is an even older repeat.
 2. The copy has the position and fairness key of its anchor, and the earliest due time, the highest
    priority and the latest expiry of its calls.
 3. A copy that is due is *held* while another message with its ID is in flight. It is then stored as
@@ -110,6 +110,8 @@ class UniqueQueue(KeyedQueue):
         if self.settings.bytes_max is not None:
             self.ensure_attributes().sizes.add(id, size)
         self.calls.track(id, call.hash, call.task_id)
+        if call.called_ms and not is_newest:
+            self.calls.repeats.add(id, call.called_ms)
         priority = min(priority, self.settings.priority_max)
         placement = Placement(priority, 0, due, self._expiry(due, ttl_ms))
         self._admit(id, placement, may_deliver=True, is_newest=is_newest, deadline=deadline)
@@ -153,7 +155,7 @@ class UniqueQueue(KeyedQueue):
             self._place(id, new, may_deliver=may_deliver)
             return
         self._changed[self.id] = None
-        if calls.running.get(hash) == id:  # it was requeued
+        if was_running := calls.running.get(hash) == id:
             del calls.running[hash]
         anchor = calls.anchors.second_of(hash)
         if anchor is None:
@@ -168,6 +170,7 @@ class UniqueQueue(KeyedQueue):
         self._make_room(hash, anchor)
         if self.attributes is not None:
             self.attributes.forget_size(id)  # a copy has the size of its first call
+        is_newest = is_newest or calls.is_newer(id, hash, anchor, was_running=was_running)
         successor = calls.join(hash, id, is_newest=is_newest)
         if successor != anchor or combined[:3] != old[:3]:
             self._replace(anchor, successor, combined, may_deliver=may_deliver)

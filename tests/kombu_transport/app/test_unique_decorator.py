@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from datetime import timedelta
 
 import pytest
@@ -9,7 +10,7 @@ from celery import Celery, Task, shared_task
 
 from broker.entry_points.pytest_plugin import _raftmq_node, raftmq_url, raftmq_worker
 from broker.errors import ConfigError
-from broker.wire.unique import AT_LATEST, ID_BYTES_MAX, QUIET, UNIQUE
+from broker.wire.unique import AT_LATEST, CALLED_AT, ID_BYTES_MAX, QUIET, UNIQUE
 from kombu_transport import unique
 
 __all__ = ["_raftmq_node", "raftmq_url", "raftmq_worker"]
@@ -73,6 +74,7 @@ def test_long_unique_ids_are_shortened_and_stay_distinct(define):
 def test_unique_adds_delays_to_callers_headers(define):
     task = define(quiet=timedelta(seconds=1.5), at_latest=60)
     assert task.apply_async(["a"], headers={"x-key": "k"}).get() == {
+        CALLED_AT: pytest.approx(time.time() * 1000, abs=60_000),
         "x-key": "k",
         UNIQUE: task.unique_id("a"),
         QUIET: 1500,
@@ -85,7 +87,7 @@ def test_unique_keeps_apply_async_of_base_class(define):
         def apply_async(self, *args, headers, **options):
             return super().apply_async(*args, headers={**headers, "trace": 1}, **options)
 
-    assert define(base=Traced).delay("a").get().keys() == {UNIQUE, "trace"}
+    assert define(base=Traced).delay("a").get().keys() == {UNIQUE, CALLED_AT, "trace"}
 
 
 @pytest.mark.slow

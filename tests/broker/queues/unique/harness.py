@@ -65,6 +65,7 @@ class UniqueShard:
         priority: int = 0,
         kind: CallKind = CallKind.NEW,
         debounce: tuple[int, int] = (0, 0),
+        called_ms: int = 0,
         size: int = 0,
         is_awaited: bool = False,
         **options: Any,
@@ -72,7 +73,7 @@ class UniqueShard:
         """Return the command for a call, or for an ordinary task if `hash` is None."""
         options["key"] = id | (AWAITED if is_awaited else 0)
         if hash is not None:
-            options[UNIQUE_LOGGED] = [hash, str(id), int(kind), *debounce]
+            options[UNIQUE_LOGGED] = [hash, str(id), int(kind), *debounce, called_ms]
         return c.Enqueue(*self.head(PUBLISHER), (QUEUE,), "", "", priority, options, bytes(size))
 
     def call_many(self, hashes: list[Any], **how: Any) -> list[int]:

@@ -9,7 +9,7 @@ import pytest
 from broker import protocol as p
 from broker.errors import Code
 from broker.wire.features import Feature
-from broker.wire.unique import AT_LATEST, DELAY_MS_MAX, QUIET, UNIQUE, UNIQUE_LOGGED
+from broker.wire.unique import AT_LATEST, CALLED_AT, DELAY_MS_MAX, QUIET, UNIQUE, UNIQUE_LOGGED
 from tests.broker.queues.keys.test_limited_tasks import TaskQueue
 from tests.broker.three_nodes import hello
 
@@ -30,6 +30,7 @@ def test_invalid_headers_and_reserved_option_are_rejected() -> None:
         "milliseconds, not": {UNIQUE: "a", QUIET: True},
         f"requires the header {UNIQUE}": {QUIET: 5},
         f"requires the header {QUIET}": {UNIQUE: "a", AT_LATEST: 5},
+        "must be a Unix time": {UNIQUE: "a", CALLED_AT: -1},
         "must not be less": {UNIQUE: "a", QUIET: 5, AT_LATEST: 4},
     }.items():
         code, text = publish(queue, headers)

@@ -61,6 +61,7 @@ class Walk:
             priority=choice([0, 0, 5]),
             kind=choice([CallKind.NEW, CallKind.NEW, *CallKind]),
             debounce=choice([(0, 0), (0, 0), (40, 100)]),
+            called_ms=choice([0, 1, 2]),
             size=choice([1, 10]),
             is_awaited=choice([False, True]),
             **{name: value for name, value in options.items() if value is not None},
