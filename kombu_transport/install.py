@@ -108,8 +108,8 @@ PATCHES: Final = (
     Patch(
         InstallPhase.TRANSPORT,
         "celery.app.task:Task.signature_from_request",
-        "publishing.celery_wrappers:keeping_arguments_hidden",
-        "A retry would reveal arguments that `argsrepr` hides.",
+        "publishing.celery_wrappers:preserving_retry_headers",
+        "A retry would reveal arguments that `argsrepr` hides, and could not repair its chord.",
     ),
     Patch(
         InstallPhase.TRANSPORT,
@@ -125,14 +125,18 @@ PATCHES: Final = (
         versions="Flower 2",
         only_if_imported=True,
     ),
-    *(
-        Patch(
-            InstallPhase.WORKER,
-            f"celery.app.task:Task.{method}",
-            "worker.follow_ups:requeuing_if_unsent",
-            "A task must not fail because the broker temporarily cannot accept its next message.",
-        )
-        for method in ("retry", "on_replace")
+    Patch(
+        InstallPhase.WORKER,
+        "celery.app.task:Task.on_replace",
+        "worker.follow_ups:requeuing_if_unsent",
+        "A task must not fail because the broker temporarily cannot accept its next message.",
+    ),
+    Patch(
+        InstallPhase.WORKER,
+        "celery.app.task:Task.retry",
+        "worker.follow_ups:retrying_reliably",
+        "A retry must survive a temporary broker outage, and a late RETRY state must not overwrite "
+        "its outcome.",
     ),
     Patch(
         InstallPhase.WORKER,

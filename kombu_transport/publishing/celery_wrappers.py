@@ -61,17 +61,22 @@ def _redaction_for(app: Any) -> Callable[..., bool] | None:
     return redact_headers
 
 
-def keeping_arguments_hidden(
+def preserving_retry_headers(
     signature_from_request: Callable[..., Any], _: object
 ) -> Callable[..., Any]:
     @wraps(signature_from_request)
-    def signature_with_reprs(self: Any, request: Any = None, *args: Any, **options: Any) -> Any:
+    def signature_with_headers(self: Any, request: Any = None, *args: Any, **options: Any) -> Any:
         signature = signature_from_request(self, request, *args, **options)
         request = self.request if request is None else request
         if "fencing_token" in vars(request):  # only RaftMQ adds this header
+            from broker.client.tasks.retry_message import REPAIRS_PART
+            from broker.wire.queues import DEATHS
             from kombu_transport.publishing.hidden_arguments import keep_hidden
 
             keep_hidden(self.app, request, signature)
+            if request.chord and request.get(DEATHS):  # Celery drops this mark of a redriven task
+                headers = signature.options.get("headers") or {}
+                signature.set(headers={**headers, REPAIRS_PART: [request.group, request.id]})
         return signature
 
-    return signature_with_reprs
+    return signature_with_headers

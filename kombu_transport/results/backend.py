@@ -388,6 +388,24 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         """Wait until all results that this thread has sent are confirmed."""
         self._writer.settle()
 
+    def mark_as_retry_early(self, request: Any, error: Any, traceback: str) -> None:
+        """Store `RETRY` before the retry is published, and skip Celery's later write."""
+        self.mark_as_retry(request.id, error, traceback, request)
+        request.is_retry_stored = True
+
+    def mark_as_retry(
+        self,
+        task_id: Any,
+        exc: Any,
+        traceback: Any = None,
+        request: Any = None,
+        *args: Any,
+        **options: Any,
+    ) -> Any:
+        if getattr(request, "is_retry_stored", False):
+            return None
+        return super().mark_as_retry(task_id, exc, traceback, request, *args, **options)
+
     def _get_task_meta_for(self, task_id: Any) -> Any:
         waiting = self._pending_results.weak
         if task_id in waiting and len(waiting) > 1:

@@ -20,7 +20,7 @@ from kombu.exceptions import KombuError
 from broker.wire.queues import DEATHS, FAILED_TASKS, Reason
 from kombu_transport.channel import Channel
 from kombu_transport.envelope import DEDUPLICATION_ID, DEDUPLICATION_WINDOW
-from kombu_transport.message import FENCING_TOKEN
+from kombu_transport.message import FENCING_TOKEN, Message
 
 logger = logging.getLogger(__name__)
 
@@ -96,13 +96,15 @@ def dead_letter_headers(message: Any, reason: Reason = Reason.REJECTED) -> dict[
         "exchange": info.get("exchange") or "",
         "routing-keys": [info.get("routing_key") or ""],
     }
+    # The count alone can repeat, because Celery drops `x-death` from a retry.
+    run = "{}.{}".format(*message.run_id) if isinstance(message, Message) else count
     return {
         **headers,
         "retries": 0,
         "eta": None,
         "expires": None,
         DEATHS: [death, *(each for each in earlier if each not in same)],
-        DEDUPLICATION_ID: f"{headers.get('id')} {count}",
+        DEDUPLICATION_ID: f"{headers.get('id')} {run}",
     }
 
 

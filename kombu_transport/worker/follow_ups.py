@@ -23,6 +23,7 @@ from kombu.exceptions import OperationalError
 from kombu_transport.publishing.retries import IS_FOLLOW_UP, publish_with_retries, temporary_errors
 from kombu_transport.publishing.stream import BLOCK
 from kombu_transport.worker.cancellation import is_cancelled
+from kombu_transport.worker.retry_state import storing_state_first
 
 T = TypeVar("T")
 
@@ -53,6 +54,10 @@ def calling_errbacks_once(call_errbacks: Callable[..., Any], _: object) -> Calla
             request.errbacks = errbacks
 
     return call_each
+
+
+def retrying_reliably(retry: Callable[..., Any], root: object) -> Callable[..., Any]:
+    return requeuing_if_unsent(storing_state_first(retry), root)
 
 
 def requeuing_if_unsent(method: Callable[..., Any], _: object) -> Callable[..., Any]:

@@ -1,0 +1,198 @@
+"""Tests of retries, redrives, routers and queue deletion together with other task features."""
+
+from contextlib import suppress
+
+import pytest
+from celery import chord, states
+from celery.exceptions import ChordError, Retry, TaskRevokedError
+from kombu import Queue
+
+from broker.client import TaskFilter
+from broker.client.tasks.again import run_again
+from broker.errors import NotFound
+from broker.wire.queues import FAILED_TASKS
+from kombu_transport import safe_defaults, unique
+from tests.kombu_transport.lifecycle.support import WAIT_S, history_of
+from tests.support.cluster import eventually
+
+pytestmark = pytest.mark.slow
+
+RETRY_ONCE = {"autoretry_for": (KeyError,), "max_retries": 1, "default_retry_delay": 0}
+
+
+@pytest.fixture(autouse=True)
+def keep_failed(app):
+    safe_defaults(app, keep_failed=True)
+
+
+def wait_for_messages(client, queue, count):
+    def ids():
+        with suppress(NotFound):
+            messages = client.browse(queue).messages
+            return sum(each.calls or 1 for each in messages) == count and [m.id for m in messages]
+
+    return eventually(ids, WAIT_S, f"{count} calls in {queue}")
+
+
+def move(client, source, count, target="celery"):
+    client.move_messages(source, wait_for_messages(client, source, count), "", target)
+
+
+def test_failure_of_retry_is_not_overwritten_by_slower_first_run(app, client, start_worker):
+    @app.task(bind=True, shared=False, max_retries=1)
+    def failing(self):
+        try:
+            self.retry(exc=KeyError(), countdown=0)
+        except Retry:
+            history_of(client, self.request.id, 1)
+            raise
+
+    start_worker(pool="threads", concurrency=2)
+    id = failing.delay().id
+    assert history_of(client, id, 2) == ["retry", "failure"]
+    assert app.backend.get_task_meta(id, cache=False)["status"] == states.FAILURE
+
+
+@pytest.mark.parametrize(("is_ignored", "state"), [(False, states.RETRY), (True, states.PENDING)])
+def test_waiting_retry_shows_its_cause(app, client, start_worker, is_ignored, state):
+    @app.task(shared=False, autoretry_for=(KeyError,), ignore_result=is_ignored)
+    def failing():
+        raise KeyError("price")
+
+    failing.store_errors_even_if_ignored = False
+    start_worker()
+    result = app.AsyncResult(failing.delay().id)
+    assert history_of(client, result.id, 1) == ["retry"]
+    assert result.state == state
+    if not is_ignored:
+        assert repr(result.result) == "KeyError('price')" and "in failing" in result.traceback
+
+
+def test_redriven_task_that_exhausts_its_retries_is_kept_again(app, client, start_worker):
+    @app.task(shared=False, **RETRY_ONCE)
+    def failing():
+        raise KeyError
+
+    start_worker()
+    id = failing.delay().id
+    move(client, FAILED_TASKS, 1)
+    assert history_of(client, id, 4) == ["retry", "failure"] * 2
+    assert len(wait_for_messages(client, FAILED_TASKS, 1)) == 1
+
+
+def test_redriven_part_repairs_its_chord_after_a_retry(app, client, start_worker):
+    attempts = iter(range(4))
+
+    @app.task(shared=False, **RETRY_ONCE)
+    def part():
+        return {3: "repaired"}[next(attempts)]
+
+    @app.task(shared=False)
+    def body(values):
+        return values
+
+    start_worker()
+    result = chord([part.s(), body.s(2)], body.s())()
+    assert isinstance(result.get(timeout=WAIT_S, propagate=False), ChordError)
+    move(client, FAILED_TASKS, 1)
+    assert history_of(client, result.id, 2) == ["failure", "success"]
+    assert app.backend.get_task_meta(result.id, cache=False)["result"] == ["repaired", 2]
+
+
+@pytest.fixture
+def render(app):
+    @unique(app.task, key=(), bind=True, shared=False, is_broken=False, versions=[])
+    def render(self, version):
+        if self.is_broken:
+            raise KeyError(version)
+        self.versions.append(version)
+        return version
+
+    return render
+
+
+@pytest.mark.parametrize("is_paused", [False, True])
+@pytest.mark.parametrize("recovery", ["redrive", "retry"])
+def test_recovered_unique_task_ends_with_newest_arguments(
+    client, start_worker, render, recovery, is_paused
+):
+    render.is_broken = True
+    start_worker()
+    for version in (1, 2, 3):
+        assert history_of(client, render.delay(version).id, 1) == ["failure"]
+    wait_for_messages(client, FAILED_TASKS, 3)
+    render.is_broken = False
+    if is_paused:
+        client.pause_queue("celery")
+    if recovery == "redrive":
+        move(client, FAILED_TASKS, 3)
+    else:
+        assert run_again(client, TaskFilter())["sent"] == 3
+    if is_paused:
+        wait_for_messages(client, "celery", 3)
+        client.resume_queue("celery")
+    eventually(lambda: len(list(client.tasks.runs())) == 6, WAIT_S, "all final states")
+    assert render.versions[-1] == 3
+
+
+def test_unique_calls_moved_one_by_one_run_with_newest_arguments(client, start_worker, render):
+    client.declare_queue("celery")
+    results = []
+    for version in (1, 2):
+        results.append(render.apply_async([version], queue="other"))
+        move(client, "other", 1)
+        wait_for_messages(client, "celery", version)
+    start_worker(queues=["celery"])
+    assert [each.get(timeout=WAIT_S) for each in results] == [2, 2]
+
+
+def test_retry_with_another_key_is_not_merged_under_the_old_one(app, start_worker):
+    @unique(app.task, key="page", bind=True, shared=False)
+    def fetch(self, page, follow=False):
+        if follow:
+            fetch.delay(page)
+            raise self.retry(args=[page + 1], countdown=0)
+        return page
+
+    start_worker()
+    assert fetch.delay(1, True).get(timeout=WAIT_S) == 2
+
+
+def test_unique_task_gets_fairness_key_from_router(app, start_worker):
+    routed = []
+
+    def by_customer(name, args, kwargs, options, **extra):
+        routed.append(name)
+        return {"headers": {"x-key": f"customer-{args[0]}"}}
+
+    @unique(app.task, bind=True, shared=False)
+    def sync(self, customer):
+        return [self.request.get(name) for name in ("x-key", "x-unique-task")]
+
+    app.conf.task_routes = [by_customer]
+    result = sync.delay(7)
+    assert routed == [sync.name]
+    start_worker()
+    assert result.get(timeout=WAIT_S) == ["customer-7", sync.unique_id(7)]
+
+
+def test_deleting_queue_finalizes_task_that_came_from_delay_queue(app, client, start_worker):
+    @app.task(shared=False)
+    def later():
+        pass
+
+    start_worker()
+    later.delay().get(timeout=WAIT_S)
+    client.pause_queue("celery")
+    arguments = {
+        "x-message-ttl": 1,
+        "x-dead-letter-exchange": "",
+        "x-dead-letter-routing-key": "celery",
+    }
+    result = later.apply_async(queue=Queue("delay", routing_key="delay", queue_arguments=arguments))
+    wait_for_messages(client, "celery", 1)
+    app.control.cancel_consumer("celery", reply=True, limit=1, timeout=WAIT_S)
+    client.delete_queue("celery")
+    assert history_of(client, result.id, 1) == ["revoked"]
+    app.control.add_consumer("celery")
+    assert isinstance(result.get(timeout=WAIT_S, propagate=False), TaskRevokedError)
