@@ -63,6 +63,7 @@ class ShardModel:
     _back: dict[int, int] = field(default_factory=dict)
     """Requeued messages that have not been redelivered: id -> index of the requeuing entry."""
     _begun: dict[int, int] = field(default_factory=dict)
+    _start_marks: set[tuple[int, int, int]] = field(default_factory=set)  #: (session, seq, message)
     """Messages whose task has started: id -> index of the entry that recorded the start."""
     _newest: dict[tuple[int, int], int] = field(default_factory=dict)
     """(queue, priority) -> ID of the message most recently delivered for the first time."""
@@ -146,9 +147,11 @@ class ShardModel:
                 removed.update([(command.queue, id) for id in ids])
             for id in command.ids:
                 if self.holders.get(id) == command.session:
+                    mark = command.session, command.seq, id
                     if command.outcome in _GIVES_BACK:
                         self._back[id] = self.index
-                    elif command.outcome == Outcome.BEGUN:
+                    elif command.outcome == Outcome.BEGUN and mark not in self._start_marks:
+                        self._start_marks.add(mark)  # its duplicate may follow a `Hold`
                         self._begun.setdefault(id, self.index)
         for command in settles:
             present = self.present.get(command.queue, {})
