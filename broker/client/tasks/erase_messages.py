@@ -35,7 +35,7 @@ class PageMatches(NamedTuple):
 
     dead_letters: set[Found]
     live_messages: int
-    is_complete: bool  #: false if a body was too long, or the rest of the queue is skipped
+    is_complete: bool  #: false if a body was too long, or messages were skipped
 
 
 def own_queues(client: Client) -> list[QueueStatus]:
@@ -50,7 +50,7 @@ def search_queue(
     """Yield the matches of each page. The caller may delete them before it takes the next page."""
     live = 0
     try:
-        for messages in _pages(client, queue.name):
+        for messages, lists_all_calls in _pages(client, queue.name):
             if live >= LIVE_MESSAGES_MAX:
                 yield PageMatches(set(), 0, is_complete=False)
                 return
@@ -59,7 +59,7 @@ def search_queue(
             live += len(messages) - len(dead)
             found = {each.id: each.state for each in messages if _contains(each, phrase)}
             letters = {Found(queue.name, id, found[id]) for id in dead & found.keys()}
-            is_complete = all(
+            is_complete = lists_all_calls and all(
                 each.id in found or each.body_bytes <= BODY_CHARS_MAX for each in messages
             )
             yield PageMatches(letters, len(found) - len(letters), is_complete)
@@ -69,15 +69,31 @@ def search_queue(
         yield PageMatches(set(), 0, is_complete=False)
 
 
-def _pages(client: Client, queue: str) -> Iterator[list[MessageView]]:
+def _pages(client: Client, queue: str) -> Iterator[tuple[list[MessageView], bool]]:
+    """Yield (messages, whether all calls that have joined them are yielded too) for each page."""
     for state in _STATES:
         after = None
         while True:
             page = client.browse(queue, state, after, PAGE_MESSAGES, preview=BODY_CHARS_MAX)
+            ids = [id for each in page.messages for id in each.call_ids if id != each.id]
+            # Joined calls come first, because the caller may delete the listed messages.
+            for joined in _pages_by_id(client, queue, ids):
+                yield joined, True
             if page.messages:
-                yield page.messages
+                yield page.messages, all(map(_lists_all_calls, page.messages))
             if (after := page.next) is None:
                 break
+
+
+def _pages_by_id(client: Client, queue: str, ids: list[int]) -> Iterator[list[MessageView]]:
+    while part := ids[:PAGE_MESSAGES]:
+        page = client.browse(queue, ids=part, limit=len(part), preview=BODY_CHARS_MAX)
+        yield page.messages
+        ids = ids[page.looked or len(part) :]  # large messages fill a page early
+
+
+def _lists_all_calls(message: MessageView) -> bool:
+    return message.calls <= len({message.id, *message.call_ids})
 
 
 def _is_dead_letter(message: MessageView, queue: QueueStatus) -> bool:
