@@ -32,7 +32,7 @@ class QueueDeclared(msgspec.Struct, frozen=True):
 class Removed(msgspec.Struct, frozen=True):
     """The result of deleting a queue."""
 
-    messages: int  #: number of ready messages that were deleted
+    messages: int  #: number of ready, scheduled and parked messages that were deleted
 
 
 def queue_status(client: Client, name: str) -> QueueStatus:
@@ -117,7 +117,8 @@ class DeleteQueue(Action):
 
     name: str
     if_empty: Annotated[
-        bool, Meta(description="Delete the queue only if it has no ready messages.")
+        bool,
+        Meta(description="Delete the queue only if it has no ready, scheduled or parked messages."),
     ] = False
     if_unused: Annotated[
         bool, Meta(description="Delete the queue only if it has no consumers.")
@@ -137,7 +138,7 @@ class DeleteQueue(Action):
 
     def report(self, client: Client, answer: Removed) -> Report:
         messages = count_text(answer.messages, "message")
-        text = f"deleted queue '{self.name}' with {messages} that were ready"
+        text = f"deleted queue '{self.name}' with {messages} (ready, scheduled or parked)"
         return Report(text, {"messages": answer.messages})
 
 

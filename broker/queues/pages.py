@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable
 from heapq import nsmallest
 from itertools import islice
@@ -21,6 +22,10 @@ from broker.wire.settings import PRIORITY_MAX
 from broker.wire.unique import HELD_MS
 
 CALL_IDS_MAX: Final = 100
+COUNTED_COPIES_MAX: Final = 5_000
+"""Maximum number of unique IDs per queue whose joined calls are counted, so that a status request
+does not stall the node. Each further ID counts as one call.
+"""
 
 Cursor: TypeAlias = "tuple[int, ...] | None"
 """The cursor at which the previous page ended, or None for the first page; see `browse`."""
@@ -146,6 +151,18 @@ def tally(queue: Queue) -> QueueTally:
         if queue.pending_finalizations is None
         else len(queue.pending_finalizations) + len(queue.pending_finalizations.out),
     )
+
+
+def joined_calls_set_aside(queue: Queue) -> Counter[int]:
+    """Count the calls that have joined unique tasks that are set aside, by due time."""
+    counts: Counter[int] = Counter()
+    if not isinstance(queue, UniqueQueue) or queue.aside is None or queue.attributes is None:
+        return counts
+    for calls in islice(queue.calls.copies.values(), COUNTED_COPIES_MAX):
+        scheduled = queue.attributes.due_of(min(calls))
+        if scheduled is not None and scheduled[1] in queue.aside.by_due:
+            counts[scheduled[1]] += len(calls) - 1
+    return counts
 
 
 def oldest_ready_id(queue: Queue) -> int:

@@ -16,6 +16,7 @@ from broker.queues.keys.views import largest_keys
 from broker.queues.machine import QueueMachine
 from broker.queues.metrics import QueueCounts
 from broker.queues.pacing import DeliveryPacer
+from broker.queues.pages import joined_calls_set_aside
 from broker.queues.places import QueueLocator
 from broker.queues.publishing import PublishPlanner
 from broker.queues.rates import Rates
@@ -357,9 +358,15 @@ class QueueService(Service):
             age_s = max(0, self._cluster.unix_ms - machine.time_of(tally.oldest_id)) / 1000
         turns = machine[QueueMachine].scheduler_of(record.id)
         aside = machine[QueueMachine].set_aside_in(record.id)
+        joined: dict[int, int] = {}
+        if aside is not None and aside.lists:
+            queues = machine[QueueMachine].all_queues()
+            joined = joined_calls_set_aside(next(each for each in queues if each.id == record.id))
         return convert_struct(
             Counts,
             tally,
+            # Clients subtract the calls that are set aside, so this must include all of them.
+            scheduled=tally.scheduled + sum(joined.values()),
             oldest_age_s=age_s,
             publish_rate=rate.published,
             deliver_rate=rate.delivered,
@@ -368,7 +375,7 @@ class QueueService(Service):
             largest_keys=[] if turns is None else largest_keys(turns, self._cluster.unix_ms),
             demand=machine[QueueMachine].demand(record.id, self._cluster.unix_ms),
             unfinalized=tally.unended,
-            set_aside=[] if aside is None else aside.summaries(),
+            set_aside=[] if aside is None else aside.summaries(joined),
         )
 
 

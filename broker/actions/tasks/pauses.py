@@ -225,8 +225,11 @@ class DiscardTask(Action):
         if self.dry_run:
             return found
         done = 0
-        for queue, ids in _set_aside_ids(client, found.task, queues):
-            done += client.remove_messages(queue, ids)
+        for queue, messages in _set_aside_messages(client, found.task, queues):
+            removed = client.remove_messages(queue, [each.id for each in messages])
+            # A unique task is removed with all its calls. If some messages have left in the
+            # meantime, the response does not identify them, so count the lower bound.
+            done += sum(sorted(each.calls or 1 for each in messages)[:removed])
             if done >= DISCARDED_MAX:
                 break
         remaining = sum(each.count for each in _waiting_tasks(client) if each.task == found.task)
@@ -325,14 +328,16 @@ def _queued_task_names(client: Client) -> set[str]:
     return names
 
 
-def _set_aside_ids(client: Client, task: str, queues: list[str]) -> Iterator[tuple[str, list[int]]]:
-    """Yield (queue, message IDs) for the calls of a task that are set aside, page by page."""
+def _set_aside_messages(
+    client: Client, task: str, queues: list[str]
+) -> Iterator[tuple[str, list[MessageView]]]:
+    """Yield (queue, messages) for the calls of a task that are set aside, page by page."""
     from broker.client.queues.selection import Selection, pages
 
     for queue in queues:
         for page in pages(client, Selection(queue, "scheduled")):
-            if ids := [e.id for e in page.messages if e.set_aside and _name_of(e) == task]:
-                yield queue, ids
+            if messages := [e for e in page.messages if e.set_aside and _name_of(e) == task]:
+                yield queue, messages
 
 
 def _name_of(message: MessageView) -> str:

@@ -115,7 +115,7 @@ class TopologyCalls(Session):
         if_empty: bool = False,
         timeout: float | None = None,
     ) -> int:
-        """Delete a queue and return its number of ready messages, or 0 if it did not exist.
+        """Delete a queue and return its number of waiting messages, or 0 if it did not exist.
 
         Raises:
             PreconditionFailed: `if_unused` is set and the queue has consumers, or `if_empty` is set

@@ -14,7 +14,7 @@ listed and checkpointed like any other. Each wait is in one of four groups:
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -211,11 +211,16 @@ class SetAsideTasks:
             return wire.ROUTING
         return wire.ARGUMENTS if wait.cause == WaitCause.ARGUMENTS else wire.UNREGISTERED
 
-    def summaries(self) -> list[wire.SetAsideCount]:
-        """Return the number of messages per task and state, largest first."""
+    def summaries(self, joined: Mapping[int, int] | None = None) -> list[wire.SetAsideCount]:
+        """Return the number of calls per task and state, largest first.
+
+        Args:
+            joined: The number of further calls of unique tasks, by the due time of their wait.
+        """
         found: dict[tuple[str, str], wire.SetAsideCount] = {}
         for wait, each in self.lists.items():
             key, count = (wait.task, self.state_of(wait)), each.count
+            count += joined.get(each.due_ms, 0) if joined else 0
             fails_ms = wait.until_ms if self.is_orphaned(wait) else None
             if (earlier := found.get(key)) is not None:
                 count += earlier.count
