@@ -38,7 +38,7 @@ class PolicySetView(DoneView, frozen=True, kw_only=True):
     """Confirmation that a policy was stored. Conflicts may keep it from applying everywhere."""
 
     conflicts: list[PolicyConflict]  #: where this policy shadows another, or is shadowed
-    warnings: list[str]  #: the conflicts in words, and a warning if the policy matches nothing
+    warnings: list[str]  #: about conflicts, exempt messages, and a policy that matches nothing
 
 
 class ListPolicies(ReadAction):
@@ -59,7 +59,8 @@ class SetPolicy(Action):
     """Set a policy for the queues and exchanges whose names match a pattern.
 
     The policy replaces any policy of the same name and applies immediately, including to existing
-    queues. PATTERN is a regular expression that may match any part of a name.
+    queues. However, message-ttl and a queue's first max-length-bytes apply only to later messages.
+    PATTERN is a regular expression that may match any part of a name.
 
     Policies are not merged: if several match, only the one with the highest priority applies. The
     output names every queue and exchange on which this policy is shadowed or shadows another.
@@ -112,8 +113,8 @@ class SetPolicy(Action):
             more = f" and {len(losing) - NAMED_MAX:,} more" if len(losing) > NAMED_MAX else ""
             names = printable(", ".join(losing[:NAMED_MAX]))
             text += f", which immediately drops messages from {names}{more}"
-        if effects.conflicts:
-            text += f" ({' '.join(map(str, effects.conflicts))})"
+        if notes := [*effects.exemptions, *map(str, effects.conflicts)]:
+            text += f" ({' '.join(notes)})"
         shown = {"policy": self.name, "drops_from": losing, **_json_fields(_result(effects))}
         return Plan(text, shown, is_harmless=not losing)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -19,6 +19,14 @@ ADVICE: Final = (
     "Only one policy applies to a queue or exchange: the more specific policy needs the higher "
     "priority, and must repeat the other policy's settings."
 )
+_EXEMPTIONS: Final = {
+    "message-ttl": "The new message-ttl does not apply to the messages already in {}.",
+    "max-length-bytes": (
+        "The new max-length-bytes does not count the messages already in {}, but with "
+        "overflow=drop-head they are dropped first when later messages exceed it."
+    ),
+}
+_NAMED_MAX: Final = 5
 _NOUNS: Final = {"queues": "queue", "exchanges": "exchange", "all": "queue or exchange"}
 
 
@@ -28,6 +36,7 @@ class PolicyEffects(NamedTuple):
     conflicts: list[PolicyConflict]
     unmatched: list[PolicyStatus]  #: policies that match nothing
     drops_from: list[str]  #: queues that lose messages immediately
+    exemptions: Sequence[str] = ()  #: warnings about settings that skip existing messages
 
     def warnings(self) -> list[str]:
         """Return one warning per problem, followed by advice if a conflict looks unintended."""
@@ -36,7 +45,7 @@ class PolicyEffects(NamedTuple):
             for each in self.unmatched
         ]
         advice = [] if all(each.is_override for each in self.conflicts) else [ADVICE]
-        return [*unmatched, *map(str, self.conflicts), *advice]
+        return [*unmatched, *self.exemptions, *map(str, self.conflicts), *advice]
 
 
 def predict_effects(
@@ -62,12 +71,14 @@ def predict_effects(
         or any((each.vhost, each.kind, name) in new for name in each.names)
     ]
     drops_from: list[str] = []
+    exemptions: list[str] = []
     for policy in changed.values():
         governed = {each[:3] for each in resolver.governed_by(policy)}
         own = [each for each in queues if (each.vhost, "queue", each.name) in governed]
         drops_from += queues_losing_messages(own, policy.pattern, policy.settings)
+        exemptions += _exemption_warnings(own, policy)
     unmatched = [each for each in changed.values() if not resolver.matched_by(each)]
-    return PolicyEffects(conflicts, unmatched, drops_from)
+    return PolicyEffects(conflicts, unmatched, drops_from, exemptions)
 
 
 def current_conflicts(client: Client) -> list[PolicyConflict]:
@@ -101,27 +112,41 @@ def _is_valid(policy: PolicyStatus) -> bool:
     return policy.apply_to in _NOUNS
 
 
+def _exemption_warnings(queues: list[QueueStatus], policy: PolicyStatus) -> Iterator[str]:
+    """Yield a warning for each setting that will not apply to the messages already in `queues`.
+
+    A message's expiry is fixed when it enters a queue. Its size is recorded at the same time, but
+    only if the queue has a byte limit.
+    """
+    filled = [each for each in queues if each.ready or each.scheduled]
+    ttl_ms = policy.settings.get("message-ttl")
+    exempt = {
+        "message-ttl": [each for each in filled if each.settings.get("message-ttl") != ttl_ms],
+        "max-length-bytes": [each for each in filled if each.ready_bytes is None],
+    }
+    for setting, found in exempt.items():
+        if found and setting in policy.settings:
+            names = ", ".join(f"'{each.name}'" for each in found[:_NAMED_MAX])
+            more = f" and {len(found) - _NAMED_MAX:,} more" if len(found) > _NAMED_MAX else ""
+            yield printable(_EXEMPTIONS[setting].format(names + more))
+
+
 def queues_losing_messages(
     queues: list[QueueStatus], pattern: str, values: dict[str, Any]
 ) -> list[str]:
-    """Return the queues that would immediately lose messages to a policy's TTL or length limit."""
+    """Return the queues that would immediately lose messages to a policy's length limits."""
     try:
         matches = Pattern(pattern).matches
     except PatternFault:
         return []  # the cluster reports the error when the policy is set
-    age_ms, count, in_bytes = (
+    count, in_bytes = (
         value if type(value := values.get(name)) is int else inf
-        for name in ("message-ttl", "max-length", "max-length-bytes")
+        for name in ("max-length", "max-length-bytes")
     )
     if values.get("overflow", "drop-head") != "drop-head":
         count = in_bytes = inf
     return [
         seen.name
         for seen in queues
-        if matches(seen.name)
-        and (
-            (seen.oldest_age_s or 0) * 1000 > age_ms
-            or seen.ready > count
-            or (seen.ready_bytes or 0) > in_bytes
-        )
+        if matches(seen.name) and (seen.ready > count or (seen.ready_bytes or 0) > in_bytes)
     ]

@@ -119,3 +119,19 @@ def test_doctor_reports_shadowed_and_overridden_policies(node: Cluster, client: 
     assert len(lines) == 2
     assert lines[0].startswith("Policy 'returns' is overridden by policy 'strict' on queue 'mail'")
     assert lines[1].startswith(f"warning: {SHADOWED}")
+
+
+@pytest.mark.parametrize("setting", ["message-ttl", "max-length-bytes"])
+def test_policy_set_warns_that_existing_messages_are_exempt(
+    node: Cluster, client: Client, setting: str
+) -> None:
+    client.declare_queue(setting)
+    words = ("policy", "set", "limit", f"^{setting}$", f"{setting}=0", "--priority", "1")
+    warning = f"the messages already in '{setting}'"
+    assert warning not in run(node, *words, "--dry-run")
+    client.publish(b"old", routing_key=setting)
+    for option in ("--dry-run", "--yes"):
+        output = run(node, *words, option)
+        assert warning in output and "drops" not in output
+    assert len(client.browse(setting).messages) == 1
+    client.delete_queue(setting)

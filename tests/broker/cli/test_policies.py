@@ -62,7 +62,7 @@ def test_queues_that_would_lose_messages_under_policy_are_identified() -> None:
         queue("long", ready=9),
         queue("new", ready=0),
     ]
-    assert queues_losing_messages(queues, "", {"message-ttl": 60_000}) == ["old"]
+    assert queues_losing_messages(queues, "", {"message-ttl": 60_000}) == []
     assert queues_losing_messages(queues, "", {"max-length": 8}) == ["long"]
     assert queues_losing_messages(queues, "^o", {"max-length": 0}) == ["old"]
     assert queues_losing_messages(queues, "", {"max-length": 0, "overflow": "reject-publish"}) == []
