@@ -20,7 +20,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from amqp.exceptions import ConsumerCancelled, ResourceLocked
+from amqp.exceptions import ChannelError, ConsumerCancelled, ResourceLocked
 from amqp.protocol import queue_declare_ok_t
 from kombu.transport.base import StdChannel, to_rabbitmq_queue_arguments
 
@@ -104,6 +104,8 @@ class Channel(StdChannel):
         self.events: defaultdict[str, set[Callable[..., Any]]] = defaultdict(set)
         #: Kombu messages check this set to find out whether they need an acknowledgment.
         self.no_ack_consumers: set[str] = set()
+        self.redeclare: Callable[[str], bool] | None = None
+        """Redeclares a deleted queue by name, and returns whether its consumer should resume."""
         self._broker = connection.broker
         self._channel = connection.broker.channel()
         self._reads_ahead = connection.options.read_ahead
@@ -436,17 +438,21 @@ class Channel(StdChannel):
             text = f"argument 'x-priority' must be a 32-bit integer, not {priority!r}"
             raise refusal(text, Code.PRECONDITION_FAILED)
         self._require_connection().has_consumed = True
-        self._consumers[tag] = self._call_broker(
-            self._channel.consume,
-            queue,
-            on_delivery=self._receiver(tag, no_ack, callback or _discard),
-            on_cancel=self._cancel_callback(tag, on_cancel),
-            no_ack=no_ack,
-            tag=tag,
-            exclusive=bool(exclusive),
-            priority=priority,
-            arguments=arguments or None,
-        )
+
+        def subscribe() -> None:
+            self._consumers[tag] = self._call_broker(
+                self._channel.consume,
+                queue,
+                on_delivery=self._receiver(tag, no_ack, callback or _discard),
+                on_cancel=self._cancel_callback(tag, on_cancel, subscribe),
+                no_ack=no_ack,
+                tag=tag,
+                exclusive=bool(exclusive),
+                priority=priority,
+                arguments=arguments or None,
+            )
+
+        subscribe()
         if no_ack:
             self.no_ack_consumers.add(tag)
         return tag
@@ -486,19 +492,31 @@ class Channel(StdChannel):
         return receive
 
     def _cancel_callback(
-        self, tag: str, on_cancel: Callable[[str], Any] | None
+        self, tag: str, on_cancel: Callable[[str], Any] | None, subscribe: Callable[[], None]
     ) -> Callable[[Consumer], None]:
         """Return the callback to run if the broker cancels a consumer whose queue was deleted."""
 
         def cancelled(consumer: Consumer) -> None:
-            self._consumers.pop(tag, None)
-            if on_cancel is None:
+            is_active = self._consumers.pop(tag, None) is not None
+            if on_cancel is not None:
+                on_cancel(tag)
+            elif not (is_active and self._resubscribe(consumer.queue, subscribe)):
                 # This is a recoverable connection error, so Celery redeclares the queue and resumes
                 # consuming.
                 raise ConsumerCancelled(f"the broker cancelled consumer {tag!r}")
-            on_cancel(tag)
 
         return cancelled
+
+    def _resubscribe(self, queue: str, subscribe: Callable[[], None]) -> bool:
+        """Try to resume consuming from a deleted queue, and return whether that succeeded."""
+        # The first attempt can overlap with the deletion, which cancels consumers before it ends.
+        for _ in range(2):
+            with contextlib.suppress(ChannelError):
+                if self.redeclare is None or not self.redeclare(queue):
+                    return False
+                subscribe()
+                return True
+        return False
 
     def basic_cancel(self, consumer_tag: str, nowait: bool = False) -> None:
         """Cancel a consumer, waiting up to `CANCEL_TIMEOUT_S` seconds.

@@ -82,6 +82,7 @@ class TaskConsumer(Consumer):
         arguments = {ENDS_TASKS: True, ENDS_REMOVED: True, WORKER: name}
         arguments[CODE_VERSION] = code_version(self._lifecycle.consumer.app)
         self.channel.connection.finalizes_tasks = True
+        self.channel.redeclare = self._redeclare
         originals = [(queue, queue.consumer_arguments) for queue in self.queues]
         for queue, original in originals:  # these are copies of the application's queues
             queue.consumer_arguments = {**(original or {}), **arguments}
@@ -90,6 +91,19 @@ class TaskConsumer(Consumer):
         finally:  # restore them, because `celery inspect active_queues` displays them
             for queue, original in originals:
                 queue.consumer_arguments = original
+
+    def _redeclare(self, name: str) -> bool:
+        """Redeclare a deleted queue, or return False if it is not one of this consumer's queues.
+
+        Celery would reconnect instead, which abandons the session: the running tasks of all other
+        queues would be redelivered or reported as lost.
+        """
+        for queue in self.queues:
+            if queue.name == name:
+                logger.warning("Queue %r was deleted; redeclaring it", name)
+                queue.declare()
+                return True
+        return False
 
     def _receive_callback(self, message: Message) -> Any:
         lifecycle = self._lifecycle

@@ -478,3 +478,14 @@ def test_worker_queues_are_declared_before_consuming(single: Cluster) -> None:
             for queue in app.conf.task_queues:
                 assert channel.queue_declare(queue.name, passive=True) == (queue.name, 0, 0)
                 channel.queue_delete(queue.name)
+
+
+def test_consumer_is_cancelled_if_its_queue_cannot_be_redeclared(connect: Connect) -> None:
+    connection = connect()
+    channel = connection.channel()
+    channel.queue_declare("not-redeclared", auto_delete=False)
+    channel.basic_consume("not-redeclared")
+    channel.redeclare = lambda queue: True  # like a queue with `no_declare`
+    channel.queue_delete("not-redeclared")
+    with pytest.raises(connection.recoverable_connection_errors, match="cancelled consumer"):
+        connection.drain_events(timeout=10)

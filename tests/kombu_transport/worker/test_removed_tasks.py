@@ -63,6 +63,34 @@ def raised(result: Any, kind: type[BaseException], text: str) -> None:
     assert isinstance(error, kind) and text in str(error), repr(error)
 
 
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_queue_deletion_does_not_affect_tasks_of_other_queues(
+    single: Cluster, app: Celery, client: Client, tmp_path: Path, pool: str
+) -> None:
+    path, gate, kept, deleted = tmp_path / "lines", tmp_path / "gate", f"kept-{pool}", f"del-{pool}"
+
+    def sessions() -> set[int]:
+        messages = client.browse(kept, "checked_out").messages
+        return {each.holder.session for each in messages if each.holder}
+
+    with early_ack_worker(single, tmp_path, app, f"{kept},{deleted}", pool=pool, concurrency=2):
+        try:
+            first = tasks.hold.apply_async((str(path), 1, str(gate)), queue=kept)
+            eventually(lambda: len(lines_of(path)) == 1, END_S, "the first task to start")
+            before = sessions()
+            for _ in range(2):
+                waiting = tasks.add.apply_async((1, 1), queue=deleted, countdown=600)
+                client.delete_queue(deleted)
+                raised(waiting, TaskRevokedError, "deleted with its queue by")
+            assert tasks.add.apply_async((1, 1), queue=deleted).get(END_S) == 2
+            tasks.hold.apply_async((str(path), 2, str(gate)), queue=kept)
+            eventually(lambda: len(lines_of(path)) == 2, END_S, "the second task to start")
+            assert before and sessions() == before
+        finally:
+            gate.touch()
+        assert first.get(END_S) == 1
+
+
 def test_first_worker_finalizes_tasks_removed_before_it_started(
     single: Cluster, app: Celery, client: Client, tmp_path: Path
 ) -> None:
@@ -211,7 +239,7 @@ class TestWithAWorker:
         raised(purged, TaskRevokedError, "deleted by")
 
     def test_worker_finalizes_tasks_of_deleted_queue(self, client: Client) -> None:
-        """The worker reconnects and redeclares the queue."""
+        """The worker redeclares the queue."""
         waiting = tasks.add.apply_async((1, 1), countdown=600)
         client.delete_queue(QUEUE)
         raised(waiting, TaskRevokedError, "deleted with its queue by")
