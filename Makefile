@@ -278,7 +278,7 @@ test-containers:
 	PATH="$(abspath $(BIN)):$$PATH" bash deploy/test_containers.sh
 
 # Needs Chromium (Debian package `chromium`). If it is not on the path, set CHROMIUM.
-# PICTURES=docs regenerates the screenshot in the README.
+# PICTURES=FOLDER saves screenshots, including the page.png of the README.
 test-page: $(STAMP)
 	PICTURES="$(abspath $(PICTURES))" $(BIN)/python -m pytest -q -m browser tests/browser
 

@@ -270,7 +270,7 @@ def test_bulk_retry_sends_each_failed_run_once(
         worker.wait_ready()
         own.run(*((PAY, order) for order in range(7)), (PACK, 1))
         page = open_page("#/?vhost=/")
-        page.get_by_label("Virtual host").select_option("again")
+        page.get_by_role("combobox", name="Virtual host").select_option("again")
         row = rows(page, "Failures by cause").filter(has_text=CURRENCY)
         row.get_by_role("button", name="Retry 7…").click()
         dialog = page.get_by_role("dialog")
@@ -304,7 +304,7 @@ def test_workers_page_shows_crashed_worker_and_its_lost_task(
         rows(page, "Stopped and lost workers").get_by_role("link", name="shop.export").wait_for()
         with shop.worker("calm"):
             shop.wait_for(1)
-    page = open_page()
+    page = open_page("#/?vhost=dying")
     headline(page, "1 running task was lost with worker doomed@test").get_by_role(
         "link", name="1 running task"
     ).click()
@@ -354,7 +354,7 @@ PICTURE_S = 500
 def test_dashboard_screenshot_for_docs_is_generated(
     chromium: Any, tmp_path: Path, pictures: Path
 ) -> None:
-    """Run `make test-page PICTURES=docs` to regenerate the screenshot."""
+    """Run `make test-page PICTURES=build/pictures`, and copy `page.png` to `docs`."""
     chance = random.Random(1)
     with Cluster(tmp_path / "cluster") as cluster:
         cluster.wait_ready()
