@@ -51,6 +51,7 @@ from broker.queues.waiting import (
 )
 from broker.wire.commands import Outcome
 from broker.wire.effects import Deliver, QueueExpired, TransferStarted
+from broker.wire.features import Feature
 from broker.wire.queues import REMOVED, Ending, Reason, Transfer
 from broker.wire.settings import PRIORITY_MAX, Overflow, QueueSettings
 
@@ -512,6 +513,11 @@ class Queue(QueueBase):
             elif ending is not None:
                 if reason in ENDING_BY_REASON:
                     self._schedule_finalization(id, ENDING_BY_REASON[reason])
+                elif (
+                    reason is Reason.DELIVERY_LIMIT
+                    and self.context.features >= Feature.REVOKED_AT_LIMIT
+                ):
+                    self._schedule_finalization(id, Ending.WITHDRAWN)
                 return
         if settings.dead_exchange is not None:
             gone = WithdrawnMessage(priority, deliveries)

@@ -104,6 +104,10 @@ class QueueReconciler:
             if record.shard == shard.number and not queues.has_queue(record.id):
                 self.create(record)
         self.configure(shard)
+        if isinstance(shard, Shard) and any(
+            each.settings.delivery_limit is not None for each in queues.all_queues()
+        ):
+            self._cluster.enable(shard, Feature.REVOKED_AT_LIMIT)
         self._unused.update(queues.unused_queues())
 
     def reconcile_all(self) -> None:

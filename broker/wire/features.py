@@ -41,6 +41,7 @@ class Feature(IntEnum):
     QUEUE_HISTORY = 28  #: `ReadQueueHistory`
     TASK_LIST = 29  #: `ScanTasks`
     CALL_TIMES = 30  #: `UniqueCall.called_ms`
+    REVOKED_AT_LIMIT = 31  #: a revoked task that exceeds the delivery limit is still finalized
 
 
 NEWEST = max(Feature)

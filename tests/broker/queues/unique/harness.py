@@ -9,6 +9,7 @@ from broker.queues.machine import QueueMachine
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.commands import Outcome, command_id
+from broker.wire.features import NEWEST
 from broker.wire.queues import AWAITED, Ending
 from broker.wire.settings import QueueSettings
 from broker.wire.unique import UNIQUE_LOGGED, CallKind
@@ -31,7 +32,11 @@ class UniqueShard:
         self.shard, self.now_ms, self._seqs = machine(), 1000, count(1)
         self.out: list[e.Deliver] = []
         self.effects: list[Any] = []  #: of the latest entry
-        self.apply(c.EndsBegin(), c.QueueCreate(QUEUE, 0, None, QueueSettings(**settings)))
+        self.apply(
+            c.FeaturesReach(int(NEWEST)),
+            c.EndsBegin(),
+            c.QueueCreate(QUEUE, 0, None, QueueSettings(**settings)),
+        )
 
     @property
     def queues(self) -> QueueMachine:

@@ -145,3 +145,11 @@ def test_calls_beyond_merged_limit_are_superseded(monkeypatch: pytest.MonkeyPatc
     queue.subscribe(1)
     expected = [merged_into(newest), merged_into(newest), (Ending.DELETED, SUPERSEDED)]
     assert [queue.fate(id) for id in older] == expected
+
+
+def test_revoked_group_member_is_finalized_at_its_delivery_limit() -> None:
+    queue = UniqueShard(delivery_limit=0)
+    queue.subscribe(1)
+    id = queue.call(None, is_awaited=True)
+    queue.apply(c.Revoke(*queue.head(PUBLISHER), (id,)), c.SessionDown(WORKER))
+    assert queue.fate(id) == (Ending.WITHDRAWN, "")

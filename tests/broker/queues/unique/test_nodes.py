@@ -80,3 +80,10 @@ def test_copy_keeps_its_due_time_and_newest_call_after_leader_restart() -> None:
     nodes.run_until(lambda: queue.now_ms > before["due_ms"], 2000)
     assert queue.fetch_all() == 1
     assert [each["task"] for each in queue.messages("checked_out")] == ["new"]
+
+
+def test_delivery_limit_enables_finalization_of_revoked_tasks_in_its_shard() -> None:
+    queue = TaskQueue()
+    queue.policy("p", "^q$", {"delivery-limit": 1})
+    queue.three_nodes.run(40)
+    assert queue.three_nodes.leader_replica(1).machine.features == Feature.REVOKED_AT_LIMIT
