@@ -64,13 +64,13 @@ def unique(
     ) -> Any:
         headers = given.get("headers") or {}
         is_retry = given.get("retries") and given.get("task_id") == self.request.id
-        if UNIQUE not in headers or (
-            headers[UNIQUE] and is_retry and _changes_key(self, args, kwargs)
-        ):
+        is_derived = str(headers.get(UNIQUE)).startswith(name or self.name)
+        if UNIQUE not in headers or (is_retry and is_derived and _changes_key(self, args, kwargs)):
             headers = {**headers, UNIQUE: unique_id(self, *(args or ()), **(kwargs or {}))}
         if headers[UNIQUE] is not None:
             defaults = {} if QUIET in headers else delays
-            headers = {**defaults, CALLED_AT: time.time_ns() // 1_000_000, **headers}
+            called_ms = self.request.get(CALLED_AT) if is_retry else time.time_ns() // 1_000_000
+            headers = {**defaults, CALLED_AT: called_ms, **headers}
         owner: Any = next(
             kind for kind in type(self).__mro__ if vars(kind).get("apply_async") is apply_async
         )

@@ -375,11 +375,12 @@ def send_retries(
                 if content.headers.get(UNIQUE) is None:
                     yield message
                 else:
-                    content.headers.setdefault(CALLED_AT, run.ended_ms)
+                    content.headers[CALLED_AT] = content.headers.get(CALLED_AT) or run.ended_ms
                     unique.append(message)
             if not left:
                 break
-        yield from reversed(unique)
+        unique.reverse()  # for calls made in the same millisecond
+        yield from sorted(unique, key=lambda each: each.content.headers[CALLED_AT])
 
     for some in batches(messages() if left else ()):
         try:

@@ -4,7 +4,7 @@ The waiting calls of a unique ID form its *copy*. The copy's oldest message is i
 is the only one among the queue's ready or scheduled messages and thus holds the copy's position.
 The other calls have *joined*.
 
-Most copies have a single call, so those are stored in packed arrays, at 64 bytes each.
+Most copies have a single call, so those are stored in packed arrays, at 80 bytes each.
 """
 
 from __future__ import annotations
@@ -36,8 +36,11 @@ class UniqueCalls:
     joined: dict[int, int] = field(default_factory=dict)  #: message ID -> hash
     running: dict[int, int] = field(default_factory=dict)
     """Hash -> the message that is in flight, or that was lost and is not finalized yet."""
-    repeats: SortedPairs = field(default_factory=SortedPairs)
-    """Message ID -> time of the original call, for retried, redriven and moved calls."""
+    times: SortedPairs = field(default_factory=SortedPairs)
+    """Message ID -> twice the time of the original call, plus 1 for a repeat.
+
+    A repeat is a call that was retried, requeued, redriven or moved.
+    """
 
     def __bool__(self) -> bool:
         return bool(len(self.hashes))
@@ -51,7 +54,7 @@ class UniqueCalls:
     def forget(self, id: int) -> None:
         """Stop treating a message as a unique task. It must not be part of a copy."""
         self._untrack(id)
-        self.repeats.pop(id)
+        self.times.pop(id)
 
     def _untrack(self, id: int) -> None:
         if self.hashes.pop(id) is not None:
@@ -67,13 +70,21 @@ class UniqueCalls:
             return None
         return hash, anchor
 
-    def is_newer(self, id: int, hash: int, anchor: int, *, was_running: bool) -> bool:
-        """Return whether a repeated or requeued call is newer than the newest call of a copy."""
-        newest_ms = self.repeats.second_of(next(reversed(self.copies.get(hash) or (anchor,))))
-        if newest_ms is None:
-            return False
-        called_ms = self.repeats.second_of(id)
-        return was_running if called_ms is None else called_ms >= newest_ms
+    def record_time(self, id: int, called_ms: int, *, is_repeat: bool) -> None:
+        if called_ms:
+            self.times.add(id, called_ms << 1 | is_repeat)
+
+    def record_requeue(self, id: int, hash: int) -> None:
+        """Record that the call in flight is waiting again, which makes it a repeat."""
+        del self.running[hash]
+        self.record_time(id, (self.times.pop(id) or 0) >> 1, is_repeat=True)
+
+    def is_newer(self, id: int, hash: int, anchor: int) -> bool:
+        """Return whether the newest call of a copy is a repeat of a call that preceded `id`."""
+        newest = next(reversed(self.copies.get(hash) or (anchor,)))
+        newest_ms, is_repeat = divmod(self.times.second_of(newest) or 0, 2)
+        called_ms = (self.times.second_of(id) or 0) >> 1
+        return bool(is_repeat) and (called_ms, id) > (newest_ms, newest)
 
     def join(self, hash: int, id: int, *, is_newest: bool) -> int:
         """Add a tracked message to an existing copy, and return the copy's anchor."""
@@ -124,7 +135,7 @@ class UniqueCalls:
             for id in calls:
                 self.joined.pop(id, None)
                 if id != newest:
-                    self.repeats.pop(id)
+                    self.times.pop(id)
             self._untrack(anchor)
             self.track(newest, hash, calls[newest])
         return calls
@@ -135,8 +146,8 @@ class UniqueCalls:
         for id in sorted(set(remaining)):
             if (hash := self.hashes.second_of(id)) is not None:
                 left.track(id, hash, self.task_ids.get(id))
-                if (called_ms := self.repeats.second_of(id)) is not None:
-                    left.repeats.add(id, called_ms)
+                if (time := self.times.second_of(id)) is not None:
+                    left.times.add(id, time)
                 if self.running.get(hash) == id:
                     left.running[hash] = id
         return left
@@ -149,7 +160,7 @@ class UniqueCalls:
         assert all(hash in anchors for hash, _ in self.deadlines)
         assert all(len(calls) > 1 and min(calls) == anchors[h] for h, calls in self.copies.items())
         assert self.joined == _joined(self.copies)
-        assert all(id in hashes or id in self.joined for id, _ in self.repeats)
+        assert all(id in hashes or id in self.joined for id, _ in self.times)
         assert not self.joined.keys() & hashes.keys()
         assert len(self.task_ids) == sum(bool(self.task_ids.get(id)) for id in hashes)
 
@@ -158,9 +169,9 @@ class UniqueCallsState(msgspec.Struct, frozen=True, array_like=True):
     """The checkpoint state of `UniqueCalls`."""
 
     pairs: list[tuple[bytes, bytes]]
-    """Hashes, anchors, deadlines, the halves of the task IDs, and the repeats if there are any.
+    """Hashes, anchors, deadlines, the halves of the task IDs, and the times if there are any.
 
-    Without repeats, the state is thus identical on replicas that predate `Feature.CALL_TIMES`.
+    Without times, the state is thus identical on replicas that predate `Feature.CALL_TIMES`.
     """
     other_task_ids: list[tuple[int, str]]
     copies: dict[int, Calls]  #: in insertion order, which is the same on all replicas
@@ -168,7 +179,7 @@ class UniqueCallsState(msgspec.Struct, frozen=True, array_like=True):
 
 
 def unique_calls_state(calls: UniqueCalls) -> UniqueCallsState:
-    ids, repeats = calls.task_ids, [calls.repeats] if len(calls.repeats) else []
+    ids, times = calls.task_ids, [calls.times] if len(calls.times) else []
     return UniqueCallsState(
         [
             each.packed()
@@ -178,7 +189,7 @@ def unique_calls_state(calls: UniqueCalls) -> UniqueCallsState:
                 calls.deadlines,
                 ids.highs,
                 ids.lows,
-                *repeats,
+                *times,
             )
         ],
         sorted(ids.others.items()),
@@ -188,7 +199,7 @@ def unique_calls_state(calls: UniqueCalls) -> UniqueCallsState:
 
 
 def restore_unique_calls(state: UniqueCallsState) -> UniqueCalls:
-    hashes, anchors, deadlines, highs, lows, *repeats = (SortedPairs(*each) for each in state.pairs)
+    hashes, anchors, deadlines, highs, lows, *times = (SortedPairs(*each) for each in state.pairs)
     task_ids = TaskIds(highs, lows, dict(state.other_task_ids))
     return UniqueCalls(
         hashes,
@@ -198,7 +209,7 @@ def restore_unique_calls(state: UniqueCallsState) -> UniqueCalls:
         state.copies,
         _joined(state.copies),
         dict(state.running),
-        *repeats,
+        *times,
     )
 
 

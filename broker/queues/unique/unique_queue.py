@@ -110,8 +110,7 @@ class UniqueQueue(KeyedQueue):
         if self.settings.bytes_max is not None:
             self.ensure_attributes().sizes.add(id, size)
         self.calls.track(id, call.hash, call.task_id)
-        if call.called_ms and not is_newest:
-            self.calls.repeats.add(id, call.called_ms)
+        self.calls.record_time(id, call.called_ms, is_repeat=not is_newest)
         priority = min(priority, self.settings.priority_max)
         placement = Placement(priority, 0, due, self._expiry(due, ttl_ms))
         self._admit(id, placement, may_deliver=True, is_newest=is_newest, deadline=deadline)
@@ -155,8 +154,8 @@ class UniqueQueue(KeyedQueue):
             self._place(id, new, may_deliver=may_deliver)
             return
         self._changed[self.id] = None
-        if was_running := calls.running.get(hash) == id:
-            del calls.running[hash]
+        if calls.running.get(hash) == id:
+            calls.record_requeue(id, hash)
         anchor = calls.anchors.second_of(hash)
         if anchor is None:
             calls.anchors.add(hash, id)
@@ -170,7 +169,7 @@ class UniqueQueue(KeyedQueue):
         self._make_room(hash, anchor)
         if self.attributes is not None:
             self.attributes.forget_size(id)  # a copy has the size of its first call
-        is_newest = is_newest or calls.is_newer(id, hash, anchor, was_running=was_running)
+        is_newest = is_newest or calls.is_newer(id, hash, anchor)
         successor = calls.join(hash, id, is_newest=is_newest)
         if successor != anchor or combined[:3] != old[:3]:
             self._replace(anchor, successor, combined, may_deliver=may_deliver)

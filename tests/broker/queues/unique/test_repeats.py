@@ -29,7 +29,13 @@ def test_repeat_never_replaces_new_call_even_if_its_clock_was_ahead():
 
 @pytest.mark.parametrize(
     ("kind", "called_ms", "wins"),
-    [(CallKind.NEW, 30, True), (CallKind.RESENT, 30, True), (CallKind.RESENT, 10, False)],
+    [
+        (CallKind.NEW, 30, True),
+        (CallKind.NEW, 10, False),
+        (CallKind.NEW, 20, False),
+        (CallKind.RESENT, 30, True),
+        (CallKind.RESENT, 10, False),
+    ],
 )
 def test_requeued_call_replaces_only_an_older_repeat(kind, called_ms, wins):
     queue = UniqueShard()
@@ -40,6 +46,6 @@ def test_requeued_call_replaces_only_an_older_repeat(kind, called_ms, wins):
     assert queue.running == [requeued if wins else waiting]
 
 
-def test_checkpoint_without_repeats_has_the_fields_of_older_replicas():
+def test_checkpoint_without_call_times_has_the_fields_of_older_replicas():
     encoded = msgspec.msgpack.encode(unique_calls_state(UniqueCalls()))
     assert msgspec.msgpack.decode(encoded) == [[[b"", b""]] * 5, [], {}, []]
