@@ -37,6 +37,7 @@ from broker.errors import (
 from broker.wire.unique import RESENT, UNIQUE
 from kombu_transport.app.locks import get_lock_client
 from kombu_transport.envelope import DEDUPLICATION_ID
+from kombu_transport.results.ignored import is_result_ignored
 
 # --- Lock names ---
 #
@@ -169,13 +170,12 @@ def _republish(task: Any, why: str) -> NoReturn:
 
 def _skip(task: Any, why: str) -> NoReturn:
     request = task.request
-    ignored = bool(request.ignore_result or task.ignore_result)
     # Unlike `mark_as_revoked`, this also gives the rest of the chain a final state.
     task.backend.mark_as_failure(
         request.id,
         TaskRevokedError(f"skipped: {why}"),
         request=request,
-        store_result=not ignored,
+        store_result=not is_result_ignored(task),
         call_errbacks=False,
         state=states.REVOKED,
     )

@@ -16,6 +16,8 @@ from typing import Any
 
 from celery.exceptions import Retry
 
+from kombu_transport.results.ignored import is_result_ignored
+
 logger = logging.getLogger(__name__)
 
 
@@ -26,7 +28,9 @@ def storing_state_first(retry: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(retry)
     def store_and_retry(self: Any, /, *args: Any, **options: Any) -> Any:
         given = signature.bind(self, *args, **options).arguments
-        if given.get("throw", True) and _will_store_retry(self, given.get("max_retries")):
+        # With `throw=False`, the task may still succeed, and must then be able to store that.
+        may_store = given.get("throw", True) or not is_result_ignored(self)
+        if may_store and _will_store_retry(self, given.get("max_retries")):
             _store(self, given.get("exc"))
         return retry(self, *args, **options)
 
@@ -36,11 +40,10 @@ def storing_state_first(retry: Callable[..., Any]) -> Callable[..., Any]:
 def _will_store_retry(task: Any, max_retries: int | None) -> bool:
     request = task.request
     limit = task.max_retries if max_retries is None else max_retries
-    is_ignored = task.ignore_result or request.ignore_result
     return (
         not (request.called_directly or request.is_eager)
         and (limit is None or request.retries < limit)
-        and (task.store_errors_even_if_ignored or not is_ignored)
+        and (task.store_errors_even_if_ignored or not is_result_ignored(task))
         and hasattr(task.backend, "mark_as_retry_early")
     )
 

@@ -11,7 +11,7 @@ from broker.client import TaskFilter
 from broker.client.tasks.again import run_again
 from broker.errors import NotFound
 from broker.wire.queues import FAILED_TASKS
-from kombu_transport import safe_defaults, unique
+from kombu_transport import safe_defaults, singleton, unique
 from tests.kombu_transport.lifecycle.support import WAIT_S, history_of
 from tests.support.cluster import eventually
 
@@ -38,11 +38,12 @@ def move(client, source, count, target="celery"):
     client.move_messages(source, wait_for_messages(client, source, count), "", target)
 
 
-def test_failure_of_retry_is_not_overwritten_by_slower_first_run(app, client, start_worker):
+@pytest.mark.parametrize("throw", [True, False])
+def test_failure_of_retry_is_not_overwritten_by_slower_first_run(app, client, start_worker, throw):
     @app.task(bind=True, shared=False, max_retries=1)
     def failing(self):
         try:
-            self.retry(exc=KeyError(), countdown=0)
+            raise self.retry(exc=KeyError(), countdown=0, throw=throw)
         except Retry:
             history_of(client, self.request.id, 1)
             raise
@@ -196,3 +197,65 @@ def test_deleting_queue_finalizes_task_that_came_from_delay_queue(app, client, s
     assert history_of(client, result.id, 1) == ["revoked"]
     app.control.add_consumer("celery")
     assert isinstance(result.get(timeout=WAIT_S, propagate=False), TaskRevokedError)
+
+
+def test_skipped_singleton_honors_ignore_result_of_its_call(app, start_worker):
+    @singleton(app.task, key=(), on_running="skip", shared=False, ignore_result=True)
+    def report():
+        second = report.apply_async(ignore_result=False)
+        eventually(second.ready, WAIT_S, "the second call to be skipped")
+        return second.state
+
+    start_worker(pool="threads", concurrency=2)
+    assert report.apply_async(ignore_result=False).get(timeout=2 * WAIT_S) == states.REVOKED
+
+
+def test_retry_keeps_unique_id_that_the_caller_chose(app, start_worker):
+    @unique(app.task, bind=True, shared=False)
+    def fetch(self, page):
+        if page == 1:
+            raise self.retry(args=[2], countdown=0)
+        return self.request.get("x-unique-task")
+
+    start_worker()
+    assert fetch.apply_async([1], headers={"x-unique-task": "own"}).get(timeout=WAIT_S) == "own"
+
+
+def test_call_without_result_continues_its_chain_after_two_merges(app, start_worker):
+    @unique(app.task, key=(), bind=True, shared=False, ignore_result=True)
+    def refresh(self, version):
+        if version == 2:
+            refresh.delay(3)
+            raise self.retry(countdown=0)
+
+    @app.task(shared=False)
+    def notify():
+        return "sent"
+
+    id = (refresh.si(1) | notify.si()).delay().id
+    refresh.delay(2)
+    start_worker()
+    assert app.AsyncResult(id).get(timeout=2 * WAIT_S) == "sent"
+
+
+def test_redriven_merged_call_does_not_copy_the_earlier_failure(app, client, start_worker):
+    @app.task(shared=False)
+    def replacement(version):
+        return version
+
+    @unique(app.task, key=(), bind=True, shared=False)
+    def refresh(self, version):
+        if not self.request.get("x-death"):
+            raise KeyError(version)
+        return self.replace(replacement.s(version).set(countdown=2))
+
+    start_worker(pool="threads", concurrency=2)
+    ids = []
+    for version in (1, 2):
+        ids.append(refresh.delay(version).id)
+        history_of(client, ids[-1], 1)
+    client.pause_queue("celery")
+    move(client, FAILED_TASKS, 2)
+    wait_for_messages(client, "celery", 2)
+    client.resume_queue("celery")
+    eventually(lambda: app.AsyncResult(ids[0]).result == 2, WAIT_S, "the replacement's result")
