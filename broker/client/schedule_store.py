@@ -184,7 +184,7 @@ class ScheduleStore:
 
         A replaced entry stays paused, and is not sent for times before the change. An interval
         keeps its phase unless its length changes. `paused`, `start_us` and `since_us` of the given
-        entries are used only for entries that do not exist yet.
+        entries are stored only for entries that do not exist yet.
 
         A single run whose time has passed is due immediately, unless it has a later `since_us`.
         """
@@ -196,7 +196,8 @@ class ScheduleStore:
                 start = 0 if new.at_us and new.since_us else new.start_us or now
                 return replace(new, start_us=start, since_us=new.since_us or now)
             has_same_times = (new.every, new.at_us) == (old.every, old.at_us)
-            start = old.start_us if has_same_times else now
+            is_finished = 0 < new.at_us <= new.since_us
+            start = old.start_us if has_same_times else 0 if is_finished else now
             new = replace(
                 new, paused=old.paused, runs=old.runs, start_us=start, since_us=old.since_us
             )

@@ -101,7 +101,7 @@ def export(file: str, url: str) -> None:
     with connected(url) as client:
         seen = _read_cluster(client, url)
         vhosts = {client.address.vhost, *(entry.vhost for _, entry in _entries(seen))} - {""}
-    seen = _with_schedules(without_auto_delete(seen), url, vhosts)
+    seen = _with_schedules(without_auto_delete(seen), url, vhosts, is_export=True)
     text = files.dump_definitions(seen)
     if file == "-":
         click.echo(text, nl=False)
@@ -336,7 +336,7 @@ def _set_schedule(client: Client, definition: ScheduleDefinition) -> None:
     from broker.client.schedule_store import ScheduleStore
 
     store = ScheduleStore(client, definition.application)
-    # `since_us` prevents a single run in the past from being sent again by a new cluster.
+    # `since_us` prevents a single run in the past from being sent again.
     entry = msgspec.structs.replace(entry_of(definition), since_us=time.time_ns() // 1000)
     store.set({definition.name: entry})
     if entry.paused:
@@ -422,16 +422,18 @@ def _read_cluster(
     )
 
 
-def _with_schedules(seen: files.Definitions, url: str, vhosts: set[str]) -> files.Definitions:
+def _with_schedules(
+    seen: files.Definitions, url: str, vhosts: set[str], *, is_export: bool = False
+) -> files.Definitions:
     """Add the stored schedule entries of those virtual hosts that the user may read."""
     schedules: list[ScheduleDefinition] = []
     for vhost in sorted(vhosts):
         what = f"schedules in '{printable(vhost)}'"
-        schedules += _read_if_permitted(what, partial(_schedules, url, vhost), [])
+        schedules += _read_if_permitted(what, partial(_schedules, url, vhost, is_export), [])
     return msgspec.structs.replace(seen, schedules=schedules)
 
 
-def _schedules(url: str, vhost: str) -> list[ScheduleDefinition]:
+def _schedules(url: str, vhost: str, is_export: bool) -> list[ScheduleDefinition]:
     from broker.client.schedule_store import ScheduleStore, applications
 
     found = []
@@ -442,6 +444,12 @@ def _schedules(url: str, vhost: str) -> list[ScheduleDefinition]:
                     click.echo(printable(f"skipping schedule '{name}': {entry}"), err=True)
                 elif entry.task:  # otherwise `beat_schedule` defines the entry
                     found.append(definition_of(vhost, application, name, entry))
+                elif entry.paused and is_export:
+                    warning = (
+                        f"skipping the pause of beat_schedule entry '{name}' of '{application}' in "
+                        f"'{vhost}': after an import, pause it with `raftmq schedule pause`"
+                    )
+                    click.echo(printable(warning), err=True)
     return found
 
 

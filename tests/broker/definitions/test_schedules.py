@@ -94,3 +94,23 @@ def test_schedules_survive_export_and_import(tmp_path):
             stored.delete("once")
             load(text.replace("2999-", "2020-").replace('"paused": true', '"paused": false'))
             assert (stored.get("once").paused, stored.get("once").next_run) == (False, None)
+
+            stored.set("once", datetime(2999, 1, 1, tzinfo=timezone.utc), "shop.launch")
+            load(text.replace("2999-", "2020-").replace('"paused": true', '"paused": false'))
+            assert (stored.get("once").paused, stored.get("once").next_run) == (False, None)
+
+
+@pytest.mark.slow
+def test_export_warns_about_paused_beat_schedule_entry(tmp_path):
+    def warnings():
+        words = ["export", "--url", cluster.url]
+        return CliRunner().invoke(definitions, words, env={"RAFTMQ_ENV_FILE": ""}).stderr
+
+    with Cluster(tmp_path, nodes=1) as cluster:
+        cluster.wait_ready()
+        with Celery("shop", broker=cluster.url, set_as_current=False) as app:
+            app.conf.beat_schedule = {"coded": {"task": "shop.coded", "schedule": 60}}
+            schedules(app).pause("coded")
+            assert "skipping the pause of beat_schedule entry 'coded'" in warnings()
+            schedules(app).resume("coded")
+            assert not warnings()
