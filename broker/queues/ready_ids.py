@@ -67,6 +67,12 @@ class ReadyIds:
         first = self.returned.first
         return first if self.head == len(self.ids) else min(first, self.ids[self.head])
 
+    @property
+    def last(self) -> int:
+        """The highest id. The set must not be empty."""
+        last = self.ids[-1] if self.head < len(self.ids) else 0
+        return last if self.returned is None else max(last, self.returned.last)
+
     def put(self, id: int) -> None:
         """Add an id, which may be out of order but must not be in the set yet."""
         ids = self.ids

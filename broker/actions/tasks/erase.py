@@ -95,10 +95,18 @@ class EraseRuns(RunFilters, kw_only=True):
         erased.names = dict(Counter(erased.names).most_common())
         return ErasureView(**msgspec.structs.asdict(erased), dry_run=dry_run)
 
+    def _notes(self, view: ErasureView) -> Iterator[str]:
+        yield from _describe_remaining(view.remaining)
+        if not self.containing or len(self.filters()) > 1:
+            yield (
+                "not searched: failed chords and the results of unsent chain steps. To include "
+                "them, erase by phrase without other filters"
+            )
+
     def plan(self, client: Client) -> Plan:
         seen = self._erase(client, dry_run=True)
         shown, amounts = msgspec.to_builtins(seen), _amounts_text(seen)
-        notes = tuple(_describe_remaining(seen.remaining))
+        notes = tuple(self._notes(seen))
         if amounts:
             return Plan(f"erase {amounts}", shown, notes=notes)
         text = "nothing to erase: no finished task matches"
@@ -112,7 +120,7 @@ class EraseRuns(RunFilters, kw_only=True):
     def report(self, client: Client, answer: ErasureView) -> Report:
         lines = (
             f"erased {_amounts_text(answer) or 'nothing'}",
-            *_describe_remaining(answer.remaining),
+            *self._notes(answer),
             "to remove the bytes from disk too, see `raftmq manual personal-data`",
         )
         return Report("\n".join(lines), msgspec.to_builtins(answer))

@@ -7,6 +7,7 @@ result or message.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 from uuid import uuid4
@@ -24,14 +25,18 @@ from broker.actions.tasks.new_task import (
     task_from_result,
 )
 from broker.actions.tasks.show import TaskResult, result_of
+from broker.actions.tasks.timeline.traces import body_of
 from broker.client import Content, TaskFilter, TaskRun
+from broker.client.queues.messages import Found
 from broker.client.tasks import again
 from broker.client.tasks.again import FailedRun, NewMessage, Selection, Verdict
 from broker.client.tasks.history_lookup import TaskHistory, has_failed, read_task_history
 from broker.client.tasks.retry_message import build_retry_message, decode_kept_message
 from broker.errors import NotFound, PreconditionFailed, Refused
 from broker.protocol import task_key
+from broker.wire.keys import KEY
 from broker.wire.plain_values import escape_surrogates
+from broker.wire.queues import PREVIEW_MAX
 from broker.wire.secret_arguments import NOT_KEPT
 from broker.wire.task_ends import FAILED, KEPT_BYTES_MAX, RESULT_KEY, is_failed_body
 
@@ -52,7 +57,7 @@ class Again(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     vhost: Name = "/"
     queue: Name = ""  #: destination queue; defaults to the task's original queue
-    force: bool = False  #: retry even if the task was already retried or has since succeeded
+    force: bool = False  #: retry even if already retried or succeeded, or if its chain is lost
 
 
 class RetryOutcome(NamedTuple):
@@ -76,8 +81,9 @@ def retry_task(client: Client, id: str, how: Again, origin: str) -> RetryOutcome
     sent = (run for run in past.runs if not is_failed_body(run.sent_ms, run.error))
     failed = next(filter(has_failed, sent), None)
     if failed is None:
-        return _from_result(client, id, past, how.queue, origin)
-    content, priority = _message_of(client, failed, origin)
+        return _from_result(client, id, past, how, origin)
+    kept = _kept_message(client, failed)
+    content, priority = kept or _rebuilt_message(client, failed, origin)
     run = FailedRun.from_run(failed, has_message=True, content=content)
     queue = how.queue or run.queue
     if how.force:
@@ -89,6 +95,8 @@ def retry_task(client: Client, id: str, how: Again, origin: str) -> RetryOutcome
         return RetryOutcome(new_id, queue)
     chosen = again.assign_verdicts(client, Selection(TaskFilter()), [run], queue=queue)
     if chosen.verdicts[run] is Verdict.SENT:
+        if kept is None:
+            _check_no_steps_lost(client, id, chosen.letters.get(run.task_id, ()))
         again.audit_bulk_retry(client, TaskFilter(task_id=id), 1)
         new = NewMessage(run, build_retry_message(content, run.new_id), priority)
         again.send_retry_batch(client, chosen, [new], queue)
@@ -108,13 +116,35 @@ def _outcome(client: Client, run: FailedRun, verdict: Verdict, queue: str) -> Re
     return RetryOutcome(note.task_id, note.queue, verdict is Verdict.ALREADY)
 
 
-def _message_of(client: Client, run: TaskRun, origin: str) -> tuple[Content, int]:
-    """Return a failed run's message and priority, from the history or else from its result."""
+def _check_no_steps_lost(client: Client, id: str, letters: Iterable[Found]) -> None:
+    """Reject a rebuilt retry if it may delete the only copy of the task's next steps.
+
+    The retry cannot use the dead letter's message, because browsing returns only a preview.
+    """
+    for letter in letters:
+        if (message := client.message(letter.queue, letter.id, preview=PREVIEW_MAX)) is None:
+            continue
+        _, _, links = body_of(message) or (None, None, None)
+        if not isinstance(links, dict) or any(links.values()):
+            redrive = command_line("queue redrive", letter.queue, id=str(letter.id))
+            raise PreconditionFailed(
+                f"the history has no message for task '{id}', so a retry would lose any chain, "
+                f"chord or callbacks. Run `{redrive}` to send its complete dead letter, or {FORCE}"
+            )
+
+
+def _kept_message(client: Client, run: TaskRun) -> tuple[Content, int] | None:
+    """Return a failed run's message and priority, if the history has them."""
     at_ms = run.ended_ms
     wanted = TaskFilter(task_id=run.task_id, states=FAILED, since_ms=at_ms, until_ms=at_ms + 1)
     for _, kept in client.tasks.kept(wanted):
         if kept is not None and (content := decode_kept_message(kept)) is not None:
             return content, kept.priority
+    return None
+
+
+def _rebuilt_message(client: Client, run: TaskRun, origin: str) -> tuple[Content, int]:
+    """Rebuild a failed run's message and priority from its result."""
     result = _result(client, run.task_id)
     try:
         task = task_from_result(run.task_id, result)
@@ -127,8 +157,12 @@ def _message_of(client: Client, run: TaskRun, origin: str) -> tuple[Content, int
             raise PreconditionFailed(f"task '{run.task_id}' {_NOT_KEPT}") from error
         raise PreconditionFailed(f"{why}; {error}") from error
     _, content, _ = build_task_message(msgspec.structs.replace(task, task_id=run.task_id), origin)
-    content.headers |= _displayed_arguments(result, run)
+    content.headers |= _displayed_arguments(result, run) | _fairness_header(run)
     return content, task.priority
+
+
+def _fairness_header(run: TaskRun | None) -> dict[str, str]:
+    return {KEY: run.key} if run is not None and run.key else {}
 
 
 def _displayed_arguments(result: TaskResult | None, run: TaskRun | None) -> dict[str, str]:
@@ -148,7 +182,7 @@ def _result(client: Client, id: str) -> TaskResult | None:
 
 
 def _from_result(
-    client: Client, id: str, past: TaskHistory, queue: str, origin: str
+    client: Client, id: str, past: TaskHistory, how: Again, origin: str
 ) -> RetryOutcome:
     result = _result(client, id)
     try:
@@ -165,7 +199,13 @@ def _from_result(
                 "tasks"
             )
         raise Refused(f"{error}; {why}", error.code) from error
-    target = retry_target(result, queue)
+    letters: set[Found] = set()
+    if past.end is not None and past.end.state == "revoked":  # includes expired and dropped tasks
+        run = FailedRun.from_run(past.end, has_message=False)._replace(long_id=id)
+        letters = again.find_dead_letters(client, [run], client.find_tasks([id]))
+    if not how.force:
+        _check_no_steps_lost(client, id, letters)
+    target = retry_target(result, how.queue)
     if target is None:
         vhost = client.address.vhost
         exchanges, bindings = (
@@ -176,7 +216,7 @@ def _from_result(
         has_queue = again.has_queue(client, task.queue)
         target = TaskTarget("", queue_for(task.queue, kinds, bindings, has_queue=has_queue))
     new_id, content, options = build_task_message(task, origin)
-    content.headers |= _displayed_arguments(result, past.last)
+    content.headers |= _displayed_arguments(result, past.last) | _fairness_header(past.last)
     # Skip the audit record while the cluster is being upgraded from a version without task history.
     with suppress(PreconditionFailed):
         # On such a cluster this call raises, so old nodes never get the audit operation, which they
@@ -184,4 +224,5 @@ def _from_result(
         client.tasks.size()
         again.audit_bulk_retry(client, TaskFilter(task_id=id), 1)
     client.publish(content, *target, mandatory=True, priority=task.priority, options=options)
+    again.remove_dead_letters(client, letters)
     return RetryOutcome(new_id, target.routing_key)

@@ -208,7 +208,7 @@ def _task_with_timeline(seen: TaskView, story: Story | None) -> str:
 @click.option(
     "--force",
     is_flag=True,
-    help="With a TASK_ID: retry even if the task was already retried or has since succeeded.",
+    help="With a TASK_ID: retry even if already retried or succeeded, or if its chain is lost.",
 )
 @options(dry_run_option, yes_option, url_option, json_option)
 def again(

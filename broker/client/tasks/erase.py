@@ -7,6 +7,7 @@ Repeating an interrupted erasure therefore completes it.
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -98,6 +99,7 @@ def erase_runs(
         for found in _search(client, source, wanted, progress):
             add([each for each in found if selects_task(each.task)])
     erasure.flush()
+    remaining.messages = dict(Counter(sorted(each.queue for each in erasure.live_messages)))
     remaining.unfinalized_tasks = sum(queue.unfinalized for queue in own_queues(client))
     return erasure.erased
 
@@ -139,6 +141,8 @@ class _Erasure:
     def __init__(self, client: Client, filters: str, *, dry_run: bool) -> None:
         self._client, self._filters, self._dry_run = client, filters, dry_run
         self.erased = Erased()
+        #: Matches that are kept, unless a matching run shows that they are dead letters.
+        self.live_messages: set[Found] = set()
         self._runs: list[tuple[int, int]] = []
         self._errors: dict[tuple[int, str, int], None] = {}
         self._counted_errors: set[tuple[int, str, int]] = set()
@@ -177,17 +181,16 @@ class _Erasure:
         """Delete the dead letters that contain the phrase, and count the other such messages."""
         remaining = self.erased.remaining
         for queue in own_queues(self._client):
-            live, is_complete = 0, True
+            is_complete = True
             for page in search_queue(self._client, queue, phrase, progress):
                 self._delete_dead_letters(page.dead_letters)
-                live += page.live_messages
+                self.live_messages |= page.live_messages
                 is_complete &= page.is_complete
-            if live:
-                remaining.messages[queue.name] = live
             if not is_complete:
                 remaining.incomplete_queues.append(queue.name)
 
     def _delete_dead_letters(self, letters: set[Found]) -> None:
+        self.live_messages -= letters
         self.erased.dead_letters += len(letters - self._counted_letters)
         if self._dry_run:
             self._counted_letters |= letters
@@ -225,7 +228,7 @@ class _Erasure:
         failed = [
             FailedRun(run.task_id, run.task, run.queue, run.ended_ms, "", False, False, run.long_id)
             for run in runs
-            if run.state in FAILED
+            if run.state in (*FAILED, EndState.REVOKED)  # expired and dropped tasks are revoked
         ]
         ids = {run.full_id for run in failed if run.full_id}
         letters = find_dead_letters(client, failed, client.find_tasks(ids)) if ids else set()

@@ -34,7 +34,7 @@ class PageMatches(NamedTuple):
     """The messages on one page that contain the phrase."""
 
     dead_letters: set[Found]
-    live_messages: int
+    live_messages: set[Found]
     is_complete: bool  #: false if a body was too long, or messages were skipped
 
 
@@ -52,7 +52,7 @@ def search_queue(
     try:
         for messages, lists_all_calls in _pages(client, queue.name):
             if live >= LIVE_MESSAGES_MAX:
-                yield PageMatches(set(), 0, is_complete=False)
+                yield PageMatches(set(), set(), is_complete=False)
                 return
             progress(f"searching queue {queue.name!r}")
             dead = {each.id for each in messages if _is_dead_letter(each, queue)}
@@ -62,11 +62,12 @@ def search_queue(
             is_complete = lists_all_calls and all(
                 each.id in found or each.body_bytes <= BODY_CHARS_MAX for each in messages
             )
-            yield PageMatches(letters, len(found) - len(letters), is_complete)
+            others = {Found(queue.name, id, found[id]) for id in found.keys() - dead}
+            yield PageMatches(letters, others, is_complete)
     except NotFound:
         return  # deleted in the meantime
     except ResourceLocked:
-        yield PageMatches(set(), 0, is_complete=False)
+        yield PageMatches(set(), set(), is_complete=False)
 
 
 def _pages(client: Client, queue: str) -> Iterator[tuple[list[MessageView], bool]]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from heapq import merge
+from itertools import islice
 from typing import Final
 
 from broker.cluster.cluster import Cluster
@@ -47,6 +48,8 @@ SAMPLES_MAX: Final = 200
 
 Further queues are assumed to contain tasks.
 """
+DEAD_SAMPLES_MAX: Final = 4
+"""Number of further messages read at the head of a queue that starts with a dead letter."""
 _MAY_HAVE: Final[Mapping[Stage, Callable[[Queue], object]]] = {
     Stage.IN_FLIGHT: lambda queue: queue.checked_out,
     Stage.WAITING: lambda queue: queue.filled or queue.attributes,
@@ -161,11 +164,20 @@ class TaskScan:
         if queue.ends_tasks or self._samples >= SAMPLES_MAX:
             return True
         self._samples += 1
-        _, id = next(source.after((0, 0)))
+        ids = (id for _, id in source.after((0, 0)))
+        is_task, is_dead = self._classify(next(ids))
+        if not is_task or not is_dead or queue.consumers:
+            return is_task
+        # A task that was redriven or has passed through a delay queue also has a death record.
+        newest = [ready.last for ready in queue.by_priority if ready]
+        samples = map(self._classify, {*islice(ids, DEAD_SAMPLES_MAX), *newest})
+        return any(is_task and not is_dead for is_task, is_dead in samples)
+
+    def _classify(self, id: int) -> tuple[bool, bool]:
+        """Return whether a message is a task, and whether it has been dead-lettered."""
         command = self._view.message(id)
         headers = headers_in(command.payload)
-        is_dead = DEATHS in headers or DEATHS in (command.options or {})
-        return "task" in headers and (not is_dead or bool(queue.consumers))
+        return "task" in headers, DEATHS in headers or DEATHS in (command.options or {})
 
     def _read(self, step: ScanStep, position: tuple[int, int, int]) -> None:
         """Read one message, and count it or add it to the page if it matches."""

@@ -278,7 +278,7 @@ class TimelineBuilder:
         return self._timeline(sentence, task=task, before=before, header=header, parents=parents)
 
     def _predecessors(self, leads: list[Trace]) -> list[TaskLine]:
-        """Return the preceding tasks that have not succeeded.
+        """Return the preceding tasks that have neither succeeded nor been replaced by a retry.
 
         If all of them have succeeded, return only the latest one.
         """
@@ -291,7 +291,12 @@ class TimelineBuilder:
                 break
             ids.append(each.task_id)
         lines = [each.line for each in current_traces(leads + self._now.find(ids)).values()]
-        unfinished = [each for each in lines if each.state != "success"]
+        # A manual retry has a new ID, and the failed task as its parent.
+        failed = {each.task_id for each in lines if each.state in (*views.UNSUCCESSFUL, views.DEAD)}
+        retried = failed & {each.parent_id for each in lines}
+        unfinished = [
+            each for each in lines if each.state != "success" and each.task_id not in retried
+        ]
         return sorted(unfinished, key=attention_key) or [newest.line]
 
 
