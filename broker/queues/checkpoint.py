@@ -62,7 +62,7 @@ class QueueState(msgspec.Struct, frozen=True, array_like=True):
     name: str = ""
     retired: bool = False
     ends_tasks: bool = False
-    turns: FairSchedulerState | None = None  #: None: the queue has no fairness keys or limits
+    scheduler: FairSchedulerState | None = None  #: None: the queue has no fairness keys or limits
     unique: UniqueCallsState | None = None  #: None: the queue has no unique tasks
     aside: SetAsideState | None = None
 
@@ -97,7 +97,7 @@ def queue_state(queue: Queue) -> QueueState:
         rotation=[(consumer.session, consumer.id) for consumer in queue.rotation],
         attributes=attributes_state(queue.attributes),
         active=None if active is None else (active.session, active.id),
-        turns=scheduler_state(queue.turns) if isinstance(queue, KeyedQueue) else None,
+        scheduler=scheduler_state(queue.scheduler) if isinstance(queue, KeyedQueue) else None,
         unique=unique_calls_state(queue.calls) if isinstance(queue, UniqueQueue) else None,
         aside=set_aside_state(queue.aside),
     )

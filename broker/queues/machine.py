@@ -187,8 +187,8 @@ class QueueMachine(Machine):
         may_be_held = isinstance(found, UniqueQueue) and len(found.calls.anchors) > 0
         if (found.filled or is_routing or may_be_held) and not found.settings.paused:
             return True
-        unended = found.pending_finalizations if found.ends.by_name else None
-        return unended is not None and bool(unended.waiting or unended.marked)
+        pending = found.pending_finalizations if found.ends.by_name else None
+        return pending is not None and bool(pending.waiting or pending.marked)
 
     def has_workers(self, queue: int) -> bool:
         """Return whether a Celery worker has ever consumed from the queue."""
@@ -219,8 +219,8 @@ class QueueMachine(Machine):
         return [
             (name, id, *ending)
             for id in ids
-            for name, unended in here
-            if (ending := unended.ending_of(id)) is not None
+            for name, pending in here
+            if (ending := pending.ending_of(id)) is not None
         ]
 
     def all_queues(self) -> Iterator[Queue]:
@@ -258,7 +258,7 @@ class QueueMachine(Machine):
         found = self._state.queues.get(queue)
         if not isinstance(found, KeyedQueue):
             return None
-        return None if isinstance(found, UniqueQueue) and not found.uses_keys else found.turns
+        return None if isinstance(found, UniqueQueue) and not found.uses_keys else found.scheduler
 
     def preview_key_purge(self, question: PurgeQuestion) -> PurgeStep:
         """Count the messages that the next step of a fairness key's purge would remove."""
@@ -365,8 +365,8 @@ class QueueMachine(Machine):
         messages.
         """
         parts = self._queued_between(low, high)
-        for unended in self.pending_finalizations.values():
-            unended.between(low, high, parts)
+        for pending in self.pending_finalizations.values():
+            pending.between(low, high, parts)
         if len(parts) == 1:
             return parts[0]
         # A message can be in several queues.
@@ -380,7 +380,7 @@ class QueueMachine(Machine):
         state = self._state
         queued = sum(queue.count_between(low, high) for queue in state.queues.values())
         queued += sum(
-            unended.count_between(low, high) for unended in self.pending_finalizations.values()
+            pending.count_between(low, high) for pending in self.pending_finalizations.values()
         )
         return queued + state.transfers.count_between(low, high)
 
@@ -405,8 +405,8 @@ class QueueMachine(Machine):
             yield SpaceOwner.of_parts(
                 QUEUE, queue.count_between, queue.between, queue.vhost, queue.name
             )
-        for unended in list(self.pending_finalizations.values()):
-            yield SpaceOwner.of_parts(REMOVED_TASKS, unended.count_between, unended.between)
+        for pending in list(self.pending_finalizations.values()):
+            yield SpaceOwner.of_parts(REMOVED_TASKS, pending.count_between, pending.between)
 
     def _queued_between(self, low: int, high: int) -> list[array[int]]:
         parts: list[array[int]] = []
@@ -547,19 +547,19 @@ class QueueMachine(Machine):
 
     def _update_finalizations(self, command: c.EndsSort | c.EndsWake | c.EndsForget) -> None:
         vhost, name = command.vhost, command.name
-        unended = self.pending_finalizations.get((vhost, name))
-        if unended is None:
+        pending = self.pending_finalizations.get((vhost, name))
+        if pending is None:
             return
         marked: list[int] = []  # marked messages that may be discarded
         match command:
             case c.EndsSort():
-                self._classify_removed(command, unended)
+                self._classify_removed(command, pending)
             case c.EndsWake():
                 for id in command.ids:
-                    unended.wake(id, self._context.now_ms)
+                    pending.wake(id, self._context.now_ms)
             case c.EndsForget():
-                marked = [] if command.has_queue else list(unended.marked)
-                unended.discard_before(command.before_ms, has_queue=command.has_queue)
+                marked = [] if command.has_queue else list(pending.marked)
+                pending.discard_before(command.before_ms, has_queue=command.has_queue)
         for queue in self._state.queues.values():
             if queue.name == name and queue.vhost == vhost:
                 if isinstance(queue, KeyedQueue):
@@ -567,15 +567,15 @@ class QueueMachine(Machine):
                         queue.record_possible_departure(id)
                 queue.deliver()
 
-    def _classify_removed(self, command: c.EndsSort, unended: PendingFinalizations) -> None:
+    def _classify_removed(self, command: c.EndsSort, pending: PendingFinalizations) -> None:
         """Record removed tasks in the history, and keep those that a worker must finalize.
 
         Tasks that an earlier command has already handled are skipped.
         """
         self._context.freed_bytes += command.message_bytes
-        awaited, room = frozenset(command.awaited), WAITING_MAX - len(unended.waiting)
+        awaited, room = frozenset(command.awaited), WAITING_MAX - len(pending.waiting)
         for id, end in zip(command.ids, command.ends, strict=False):
-            if unended.classify(id, is_awaited=id in awaited, has_room=room > 0):
+            if pending.classify(id, is_awaited=id in awaited, has_room=room > 0):
                 room -= id in awaited
                 if end:
                     self._context.ledger.record_run_end(command.vhost, command.name, id, end)
@@ -657,7 +657,7 @@ class QueueMachine(Machine):
             if options.key_name:
                 queue = self._assign_key(queue, options)
             elif options.is_exempt and isinstance(queue, KeyedQueue):
-                queue.turns.exempt(id)
+                queue.scheduler.exempt(id)
             ttl_ms, call = _ttl_ms(options, queue), options.unique
             if call is not None and (queue.ends_tasks or call.kind is not CallKind.DEAD):
                 self._state.as_unique_queue(queue).enqueue_call(
@@ -677,7 +677,7 @@ class QueueMachine(Machine):
         if not (options.key_name and can_track_key(queue, options.key_name)):
             return queue
         keyed = self._state.as_keyed_queue(queue)
-        keyed.turns.assign_key(self._context.id, options.key_name, self._context.now_ms)
+        keyed.scheduler.assign_key(self._context.id, options.key_name, self._context.now_ms)
         return keyed
 
     def _deduplication_error(self, queue: Queue) -> str:
@@ -943,11 +943,11 @@ class QueueMachine(Machine):
             text = f"the queue has {count} messages"
             return Refusal(Code.PRECONDITION_FAILED, text)
         queue.schedule_finalization_of_waiting(Ending.QUEUE_DELETED, command.by)
-        if (unended := queue.pending_finalizations) is not None:
-            unended.had_workers |= queue.ends_tasks
-            for id in [id for id in unended.out if id in queue.checked_out]:
-                del unended.out[id]  # its worker finalizes the task but cannot settle the message
-                unended.forget(id)
+        if (pending := queue.pending_finalizations) is not None:
+            pending.had_workers |= queue.ends_tasks
+            for id in [id for id in pending.out if id in queue.checked_out]:
+                del pending.out[id]  # its worker finalizes the task but cannot settle the message
+                pending.forget(id)
         if command.session:
             self._state.queues[queue.id] = queue.retired_replacement()
         else:

@@ -121,8 +121,8 @@ def _describe(queue: Queue, id: int) -> Seen | None:
     if (number := transfers.number_of(queue.id, id)) is not None:
         left = transfers.by_number[number]
         return Seen(id, MessageState.DEPARTING, left.priority, left.count, reason=left.reason)
-    if (unended := queue.pending_finalizations) is not None and (
-        marked := unended.marked.get(id)
+    if (pending := queue.pending_finalizations) is not None and (
+        marked := pending.marked.get(id)
     ) is not None:
         revoked = marked.ending == Ending.REVOKED
         return Seen(
@@ -181,18 +181,18 @@ def removed_in_flight(queue: Queue) -> Collection[int]:
 
 
 def _ready(queue: Queue, after: Cursor, limit: int, key_name: str) -> list[int]:
-    turns = queue.turns if key_name and isinstance(queue, KeyedQueue) else None
-    key = None if turns is None else turns.by_name.get(key_name)
+    scheduler = queue.scheduler if key_name and isinstance(queue, KeyedQueue) else None
+    key = None if scheduler is None else scheduler.by_name.get(key_name)
     priority_max, above = after if after is not None and len(after) == 2 else (PRIORITY_MAX, -1)
     found: list[int] = []
     for priority in range(min(priority_max, PRIORITY_MAX), -1, -1):
         ready_ids = queue.by_priority[priority]
         if ready_ids is not None and len(found) < limit:
             start, most = above if priority == priority_max else -1, limit - len(found)
-            if turns is None or key is None:
+            if scheduler is None or key is None:
                 found += ready_ids.after(start, most)
             else:
-                found += turns.ready_after(key, priority, start, most)
+                found += scheduler.ready_after(key, priority, start, most)
     return found
 
 

@@ -175,9 +175,9 @@ class Queue(QueueBase):
 
     def deliver(self) -> None:
         """Deliver ready messages and pending finalizations while consumers have capacity."""
-        unended = self.pending_finalizations if self.ends.by_name else None
-        if unended is not None:
-            self._deliver_with_finalizations(unended)
+        pending = self.pending_finalizations if self.ends.by_name else None
+        if pending is not None:
+            self._deliver_with_finalizations(pending)
         elif self.aside is None or self.aside.is_only_paused:
             self._deliver_ready()
             return
@@ -188,14 +188,14 @@ class Queue(QueueBase):
             self.due_queues.schedule(self.id, release.next_release_ms(self, aside))
             self.aside = aside or None
 
-    def _deliver_with_finalizations(self, unended: PendingFinalizations) -> None:
-        deliver_marked(self, unended)
+    def _deliver_with_finalizations(self, pending: PendingFinalizations) -> None:
+        deliver_marked(self, pending)
         if self._has_candidates() and self.rotation.first:
-            unended.overtaking -= deliver_removed(self, unended, unended.overtaking)
-            if self.rotation.first and self.context.now_ms >= unended.renewed_ms + OVERTAKING_MS:
-                unended.overtaking, unended.renewed_ms = OVERTAKING_MAX, self.context.now_ms
+            pending.overtaking -= deliver_removed(self, pending, pending.overtaking)
+            if self.rotation.first and self.context.now_ms >= pending.renewed_ms + OVERTAKING_MS:
+                pending.overtaking, pending.renewed_ms = OVERTAKING_MAX, self.context.now_ms
             self._release_and_deliver()
-        deliver_removed(self, unended, IN_FLIGHT_MAX)
+        deliver_removed(self, pending, IN_FLIGHT_MAX)
 
     def _has_candidates(self) -> bool:
         """Return whether any message is ready, or is set aside and might be released."""
@@ -276,8 +276,8 @@ class Queue(QueueBase):
                 # A client releases what it has read ahead, which must not restart the waiting time.
                 if mark == LAST_DELIVERY and outcome == _RELEASE and self.is_ready(id):
                     self.ensure_aside().released[id] = LAST_DELIVERY
-                if outcome == _RELEASE and (unended := self.pending_finalizations) is not None:
-                    unended.record_release(id, session)
+                if outcome == _RELEASE and (pending := self.pending_finalizations) is not None:
+                    pending.record_release(id, session)
             elif attributes is not None:
                 ending = attributes.voided.get(id, 0)
                 if ending >= REMOVED:
@@ -473,8 +473,8 @@ class Queue(QueueBase):
 
     def _cancel_finalization(self, id: int, gone: WithdrawnMessage) -> None:
         """Cancel the pending finalization of a parked message that is being reactivated."""
-        if gone.parked is not None and (unended := self.pending_finalizations) is not None:
-            unended.cancel(id)
+        if gone.parked is not None and (pending := self.pending_finalizations) is not None:
+            pending.cancel(id)
 
     # --- outgoing messages ----------------------------------------------------------------
 
@@ -559,10 +559,10 @@ class Queue(QueueBase):
 
     def remove_waiting(self, ids: Iterable[int], by: str = "") -> int:
         """Remove the listed messages that are waiting, and return the count."""
-        count, unended = 0, self.pending_finalizations
+        count, pending = 0, self.pending_finalizations
         for id in ids:
             gone = self.withdraw(id)
-            if gone is None and (unended is None or unended.marked.pop(id, None) is None):
+            if gone is None and (pending is None or pending.marked.pop(id, None) is None):
                 continue
             count += 1
             if self.attributes is not None:
@@ -845,9 +845,9 @@ class Queue(QueueBase):
             # A delivery made by the current entry never reached the session, so another worker must
             # finalize the task.
             unseen = packed >> SINCE_SHIFT == self.context.index
-            unended = unseen and self.ending_of(id) == _UNDELIVERABLE
+            release = unseen and self.ending_of(id) == _UNDELIVERABLE
             self._requeue_or_dead_letter(
-                id, packed, Outcome.RELEASE if unended else Outcome.REQUEUE
+                id, packed, Outcome.RELEASE if release else Outcome.REQUEUE
             )
         holder.held.clear()
 

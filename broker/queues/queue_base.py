@@ -207,16 +207,16 @@ class QueueBase(WaitingMessages):
 
         Return False if nothing was recorded, for example because the same task was published twice.
         """
-        context, unended = self.context, self.pending_finalizations
-        if unended is not None and len(unended.merged) >= MERGED_MAX:
+        context, pending = self.context, self.pending_finalizations
+        if pending is not None and len(pending.merged) >= MERGED_MAX:
             return False
         most = context.limits.dedup_ids_per_queue_max
         first = self.ensure_attributes().seen.merge(hash, task_id, key, most)
         if first is None:
             return False
-        unended = self.ends.get_or_create(self.vhost, self.name)
-        unended.merged[context.id] = first
-        unended.unsorted.add(context.id, cause_at(context.now_ms, Ending.MERGED))
+        pending = self.ends.get_or_create(self.vhost, self.name)
+        pending.merged[context.id] = first
+        pending.unsorted.add(context.id, cause_at(context.now_ms, Ending.MERGED))
         return True
 
     # --- waiting and in-flight messages --------------------------------------------------

@@ -356,7 +356,7 @@ class QueueService(Service):
         age_s = None
         if tally.oldest_id:
             age_s = max(0, self._cluster.unix_ms - machine.time_of(tally.oldest_id)) / 1000
-        turns = machine[QueueMachine].scheduler_of(record.id)
+        scheduler = machine[QueueMachine].scheduler_of(record.id)
         aside = machine[QueueMachine].set_aside_in(record.id)
         joined: dict[int, int] = {}
         if aside is not None and aside.lists:
@@ -371,8 +371,10 @@ class QueueService(Service):
             publish_rate=rate.published,
             deliver_rate=rate.delivered,
             ack_rate=rate.acked,
-            keys=None if turns is None else len(turns.by_name),
-            largest_keys=[] if turns is None else largest_keys(turns, self._cluster.unix_ms),
+            keys=None if scheduler is None else len(scheduler.by_name),
+            largest_keys=[]
+            if scheduler is None
+            else largest_keys(scheduler, self._cluster.unix_ms),
             demand=machine[QueueMachine].demand(record.id, self._cluster.unix_ms),
             unfinalized=tally.unended,
             set_aside=[] if aside is None else aside.summaries(joined),
@@ -381,6 +383,6 @@ class QueueService(Service):
 
 def _needs_start_report(queues: QueueMachine, effect: fx.Deliver) -> bool:
     """Return whether a rate limit needs to be notified when this delivery's task starts."""
-    turns = queues.scheduler_of(effect.queue)
-    running = None if turns is None else turns.running.get(effect.id)
+    scheduler = queues.scheduler_of(effect.queue)
+    running = None if scheduler is None else scheduler.running.get(effect.id)
     return running is not None and running.is_open

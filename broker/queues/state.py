@@ -87,8 +87,8 @@ class ShardQueues:
     def as_unique_queue(self, queue: Queue) -> UniqueQueue:
         """Convert a queue to a `UniqueQueue` if needed. The argument must not be used afterward."""
         if not isinstance(queue, UniqueQueue):
-            turns = queue.turns if isinstance(queue, KeyedQueue) else None
-            queue = self.queues[queue.id] = UniqueQueue(queue, self.keyed, turns)
+            scheduler = queue.scheduler if isinstance(queue, KeyedQueue) else None
+            queue = self.queues[queue.id] = UniqueQueue(queue, self.keyed, scheduler)
         return queue
 
     def end_entry(self) -> None:
@@ -152,13 +152,13 @@ class ShardQueues:
             queue, kept = restore_queue(
                 state, self.context, self.transfers, self.due_queues, self.ends
             )
-            if state.turns is not None:
-                turns = restore_scheduler(state.turns, queue.settings.limits or NO_LIMITS)
+            if state.scheduler is not None:
+                scheduler = restore_scheduler(state.scheduler, queue.settings.limits or NO_LIMITS)
                 if state.unique is None:
-                    queue = KeyedQueue(queue, self.keyed, turns)
+                    queue = KeyedQueue(queue, self.keyed, scheduler)
                 else:
                     calls = restore_unique_calls(state.unique)
-                    queue = UniqueQueue(queue, self.keyed, turns, calls)
+                    queue = UniqueQueue(queue, self.keyed, scheduler, calls)
                 self.due_queues.schedule(queue.id, queue.next_due())
             self.queues[state.id] = queue
             former_consumers.update(
@@ -178,8 +178,8 @@ class ShardQueues:
     def check(self) -> None:
         """Assert the invariants that hold between two entries."""
         self.transfers.check()
-        for unended in self.ends.by_name.values():
-            unended.check()
+        for pending in self.ends.by_name.values():
+            pending.check()
         for queue in self.queues.values():
             queue.check()
             assert not any(map(queue.holds, self.transfers.ids(queue.id)))

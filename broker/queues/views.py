@@ -124,11 +124,11 @@ class QueueViews:
 
     def keys(self, view: View, question: KeysQuestion) -> KeysView:
         """Return a view of a queue's fairness keys."""
-        turns = view.machine[QueueMachine].scheduler_of(question.queue)
-        if turns is None:
+        scheduler = view.machine[QueueMachine].scheduler_of(question.queue)
+        if scheduler is None:
             return KeysView()
         now_ms = max(self._cluster.unix_ms, view.machine.now_ms)
-        return keys_view(turns, question, now_ms, view.machine.time_of)
+        return keys_view(scheduler, question, now_ms, view.machine.time_of)
 
     def _browse_by_id(self, view: View, question: wire.BrowseQuestion) -> wire.PageView:
         page = _PageBuilder(view, len(question.ids))

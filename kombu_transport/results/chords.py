@@ -120,14 +120,14 @@ class ChordMixin:
         value = self.encode([{KEY_FIELD: key}, task_id, state, self.encode_result(result, state)])
         data: bytes = str_to_bytes(value)
 
-        def bring(results: Any) -> Any:
+        def report_part(results: Any) -> Any:
             return results.chord_part(key, part, data, index=index, ttl=ttl)
 
         def go_on(progress: Any) -> None:
-            self._end_chord(progress, bring, group_id, key, request.chord)
+            self._end_chord(progress, report_part, group_id, key, request.chord)
 
         if not self.goes_ahead(request, state):
-            progress = self.ensured(bring)
+            progress = self.ensured(report_part)
             self.settle()
             go_on(progress)
             return
@@ -136,7 +136,7 @@ class ChordMixin:
             f"{key}/{part}",
             len(data),
             lambda results: results.chord_part_nowait(key, part, data, index=index, ttl=ttl),
-            bring,
+            report_part,
             on_refusal=lambda error: logger.error(
                 "chord %r: cannot record the completion of task %s: %s", group_id, task_id, error
             ),
@@ -183,14 +183,14 @@ class ChordMixin:
                     options["headers"] = {**(options.get("headers") or {}), REPAIRS_PART: ids}
             for position in positions:
 
-                def bring(results: Any, position: int = position, part: bytes = part) -> Any:
+                def report_part(results: Any, position: int = position, part: bytes = part) -> Any:
                     return results.chord_part(repair.key, str(position), part, index=position)
 
-                self._end_chord(self.ensured(bring), bring, group_id, repair.key, body)
+                self._end_chord(self.ensured(report_part), report_part, group_id, repair.key, body)
             repair.withdraw([part_id])
 
     def _end_chord(
-        self, progress: Any, bring: Callable[[Any], Any], group_id: Any, key: str, body: Any
+        self, progress: Any, report_part: Callable[[Any], Any], group_id: Any, key: str, body: Any
     ) -> None:
         """Finish the chord if this worker holds the claim.
 
@@ -201,7 +201,7 @@ class ChordMixin:
             # All parts had already been counted. Either the claim holder is sending the body now,
             # or it crashed and its task was redelivered to this worker.
             time.sleep(CLAIM_RETRY_S)
-            progress = self.ensured(bring)
+            progress = self.ensured(report_part)
         if progress.claimed:
             self._finish(group_id, key, maybe_signature(body, app=self.app))
 

@@ -22,7 +22,7 @@ from kombu_transport.declaring import declare_for_worker
 from kombu_transport.install import InstallPhase, install
 from kombu_transport.message import Message
 from kombu_transport.worker.declining import (
-    UnfitCall,
+    IncompatibleCall,
     decline,
     explain_unregistered,
     seconds_until_expiry,
@@ -139,7 +139,7 @@ def finalizing_first(discard: Callable[..., Any], consumer: Any) -> Callable[...
         if not (isinstance(message, Message) and message.lifecycle and message.is_task):
             return discard(*args)
         name = message.headers["task"]
-        is_unreadable = name in consumer.strategies and not isinstance(cause, UnfitCall)
+        is_unreadable = name in consumer.strategies and not isinstance(cause, IncompatibleCall)
         has_expired = not is_unreadable and seconds_until_expiry(message) <= 0
         if not has_expired and decline(message, cause):
             return None

@@ -17,20 +17,20 @@ from kombu_transport.worker.signatures import call_check
 logger = logging.getLogger(__name__)
 
 
-class UnfitCall(InvalidTaskError):
+class IncompatibleCall(InvalidTaskError):
     """Raised while building a request, so that Celery does not pass the task to the pool."""
 
 
-class UnfitArguments(UnfitCall):
+class UnfitArguments(IncompatibleCall):
     """The arguments do not fit the task's signature."""
 
 
-class UnknownFunction(UnfitCall):
+class UnknownFunction(IncompatibleCall):
     """The task dispatches to a function that does not exist."""
 
 
 def check_arguments(request: Any) -> None:
-    """Raise `UnfitCall` if this worker's code cannot run a request."""
+    """Raise `IncompatibleCall` if this worker's code cannot run a request."""
     check = call_check(request.task).check
     try:
         check(*request.args, **request.kwargs)

@@ -60,7 +60,7 @@ def starts_are_lost_in_a_checkpoint(patch: pytest.MonkeyPatch) -> None:
 @mutant(KEYS)
 def begun_task_does_not_count_as_running(patch: pytest.MonkeyPatch) -> None:
     """Early acknowledgement frees the concurrency slot of a task that is still running."""
-    edit(patch, KeyedQueue, "start", "self.turns.start(", "self.turns.end(")
+    edit(patch, KeyedQueue, "start", "self.scheduler.start(", "self.scheduler.end(")
     patch.setattr(KeyedQueue, "check", lambda self: None)
 
 

@@ -108,7 +108,7 @@ def messages_of_an_ended_session_lost(patch: pytest.MonkeyPatch) -> None:
         patch,
         Queue,
         "reclaim_messages",
-        "self._requeue_or_dead_letter(id, packed, Outcome.RELEASE if unended else Outcome.REQUEUE)",
+        "self._requeue_or_dead_letter(id, packed, Outcome.RELEASE if release else Outcome.REQUEUE)",
         "pass",
     )
 

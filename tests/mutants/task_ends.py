@@ -9,7 +9,7 @@ from broker.queues import checkpoint, message_attributes, queue, state
 from broker.queues.deduplication import DeduplicationIndex
 from broker.queues.finalize import delivery as end_delivery
 from broker.queues.finalize import leader as end_sorting
-from broker.queues.finalize import pending as unended
+from broker.queues.finalize import pending
 from broker.queues.finalize.leader import FinalizationProposer
 from broker.queues.finalize.pending import PendingFinalizations
 from broker.queues.machine import QueueMachine
@@ -206,7 +206,7 @@ def task_with_callbacks_is_only_counted(patch: pytest.MonkeyPatch) -> None:
 @mutant(UNENDED)
 def ends_are_lost_in_a_checkpoint(patch: pytest.MonkeyPatch) -> None:
     """Pending finalizations of purged tasks are lost in a restart."""
-    edit_everywhere(patch, "finalizations_state", "_packed(each.waiting)", "[]", unended, state)
+    edit_everywhere(patch, "finalizations_state", "_packed(each.waiting)", "[]", pending, state)
 
 
 @mutant(UNENDED)

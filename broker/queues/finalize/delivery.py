@@ -37,14 +37,14 @@ class FinalizingQueue(Protocol):
     def park(self, id: int, priority: int, deliveries: int, reason: Reason) -> None: ...
 
 
-def deliver_marked(queue: FinalizingQueue, unended: PendingFinalizations) -> None:
+def deliver_marked(queue: FinalizingQueue, pending: PendingFinalizations) -> None:
     """Deliver lost, revoked and undeliverable tasks to free workers for finalization."""
     workers = (
-        _workers_with_capacity(queue, ENDS_TASKS_LOGGED, ENDS_REMOVED) if unended.marked else []
+        _workers_with_capacity(queue, ENDS_TASKS_LOGGED, ENDS_REMOVED) if pending.marked else []
     )
     room = sum(worker.window - len(worker.held) for worker in workers)
-    for id in list(islice(unended.marked, room)):
-        ending, priority, deliveries, _, released_by = unended.marked.pop(id)
+    for id in list(islice(pending.marked, room)):
+        ending, priority, deliveries, _, released_by = pending.marked.pop(id)
         worker = (
             _next_worker_after(workers, released_by)
             if released_by
@@ -53,20 +53,20 @@ def deliver_marked(queue: FinalizingQueue, unended: PendingFinalizations) -> Non
         _check_out(queue, workers, worker, id, priority, deliveries + 1, (ending, ""))
 
 
-def deliver_removed(queue: FinalizingQueue, unended: PendingFinalizations, most: int) -> int:
+def deliver_removed(queue: FinalizingQueue, pending: PendingFinalizations, most: int) -> int:
     """Deliver up to `most` removed tasks for finalization, and return the number delivered."""
-    most = min(most, IN_FLIGHT_MAX - len(unended.out))
-    workers = _workers_with_capacity(queue, ENDS_REMOVED) if unended.waiting and most > 0 else []
+    most = min(most, IN_FLIGHT_MAX - len(pending.out))
+    workers = _workers_with_capacity(queue, ENDS_REMOVED) if pending.waiting and most > 0 else []
     done = 0
-    while workers and unended.waiting and done < most:
-        waiting = unended.waiting
+    while workers and pending.waiting and done < most:
+        waiting = pending.waiting
         cause, ids = waiting.oldest() if _should_pick_oldest(queue, done) else waiting.smallest()
         id = ids.first
         waiting.remove(id)
-        unended.out[id] = InFlightRemoval(cause, queue.ensure_attributes().parked.pop(id, None))
-        ending = unended.ending_of(id)
+        pending.out[id] = InFlightRemoval(cause, queue.ensure_attributes().parked.pop(id, None))
+        ending = pending.ending_of(id)
         assert ending is not None
-        count = unended.counts.get(id, 0) + 1
+        count = pending.counts.get(id, 0) + 1
         _check_out(queue, workers, _least_loaded_worker(workers), id, 0, count, ending)
         done += 1
     return done
@@ -89,22 +89,22 @@ def settle_removed(queue: FinalizingQueue, id: int, count: int, outcome: int) ->
 
     `count` is the number of times that the message has been delivered.
     """
-    unended = queue.pending_finalizations
-    assert unended is not None
-    cause, parked = unended.out.pop(id)
+    pending = queue.pending_finalizations
+    assert pending is not None
+    cause, parked = pending.out.pop(id)
     queue.ensure_attributes().forget(id)
     if parked is not None:
         queue.park(id, *parked)
     if outcome == Outcome.RELEASE:
-        unended.waiting.add(id, cause)
+        pending.waiting.add(id, cause)
     elif outcome == Outcome.REQUEUE:
-        unended.counts[id] = min(count, COUNT_MAX - 1)
-        if id in unended.merged:
-            unended.postpone(id, queue.context.now_ms)
+        pending.counts[id] = min(count, COUNT_MAX - 1)
+        if id in pending.merged:
+            pending.postpone(id, queue.context.now_ms)
         else:
-            unended.waiting.add(id, cause)
+            pending.waiting.add(id, cause)
     else:
-        unended.forget(id)
+        pending.forget(id)
 
 
 def _workers_with_capacity(queue: FinalizingQueue, *abilities: str) -> list[Subscription]:

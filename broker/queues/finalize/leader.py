@@ -103,47 +103,47 @@ class FinalizationProposer:
         looked = 0
         while led.names and looked < EXAMINED_MAX:
             name = led.names.pop()
-            if (unended := by_name.get(name)) is None:
+            if (pending := by_name.get(name)) is None:
                 continue
-            looked += 1 + len(unended.following)
-            if (command := self._command_for(led, name, unended)) is not None:
+            looked += 1 + len(pending.following)
+            if (command := self._command_for(led, name, pending)) is not None:
                 return command
         return None
 
     def _command_for(
-        self, led: _LeaderState, name: tuple[str, str], unended: PendingFinalizations
+        self, led: _LeaderState, name: tuple[str, str], pending: PendingFinalizations
     ) -> c.AnyCommand | None:
         """Return the next finalization command for a queue, or None if there is nothing to do.
 
         `EndsSort` alternates with the other commands, so that neither kind starves.
         """
-        if unended.unsorted and name in led.sort_next:
+        if pending.unsorted and name in led.sort_next:
             led.sort_next.remove(name)
-            return self._classify_command(led.shard, name, unended)
-        command = self._wake_command(led, name, unended) or self._forget_command(name, unended)
-        if not unended.unsorted:
+            return self._classify_command(led.shard, name, pending)
+        command = self._wake_command(led, name, pending) or self._forget_command(name, pending)
+        if not pending.unsorted:
             return command
         if command is not None:
             led.sort_next.add(name)
-        return command or self._classify_command(led.shard, name, unended)
+        return command or self._classify_command(led.shard, name, pending)
 
     def _wake_command(
-        self, led: _LeaderState, name: tuple[str, str], unended: PendingFinalizations
+        self, led: _LeaderState, name: tuple[str, str], pending: PendingFinalizations
     ) -> c.EndsWake | None:
-        if not unended.following:
+        if not pending.following:
             return None
-        left = led.following[name] = led.following.get(name) or list(reversed(unended.following))
+        left = led.following[name] = led.following.get(name) or list(reversed(pending.following))
         queues, record = led.shard.machine[QueueMachine], self._cluster.topology.queue_named(*name)
         due: list[int] = []
         for _ in range(min(len(left), EXAMINED_MAX)):
             id = left.pop()
-            again_ms = unended.following.get(id)
+            again_ms = pending.following.get(id)
             if again_ms is None or again_ms > self._cluster.unix_ms:
                 continue
             first = (
                 None
                 if record is None
-                else queues.message_state(record.id, unended.merged[id].message)
+                else queues.message_state(record.id, pending.merged[id].message)
             )
             if first is None or first.state is MessageState.PARKED:
                 due.append(id)
@@ -152,33 +152,33 @@ class FinalizationProposer:
         return c.EndsWake(*name, tuple(due)) if due else None
 
     def _forget_command(
-        self, name: tuple[str, str], unended: PendingFinalizations
+        self, name: tuple[str, str], pending: PendingFinalizations
     ) -> c.EndsForget | None:
         now_ms = self._cluster.unix_ms
         has_queue = self._cluster.topology.queue_named(*name) is not None
-        oldest_ms = unended.oldest_ms(has_queue=has_queue)
+        oldest_ms = pending.oldest_ms(has_queue=has_queue)
         if oldest_ms is None or oldest_ms > now_ms - RETENTION_MS:
             return None
         return c.EndsForget(*name, now_ms - RETENTION_MS, has_queue)
 
     def _classify_command(
-        self, shard: Shard, name: tuple[str, str], unended: PendingFinalizations
+        self, shard: Shard, name: tuple[str, str], pending: PendingFinalizations
     ) -> c.EndsSort:
         record = self._cluster.topology.queue_named(*name)
         ids: list[int] = []
         ends: list[bytes] = []
         awaited: list[int] = []
         read_max, size = shard.bytes_read + READ_MAX, 0
-        for id, cause in unended.unsorted.next_batch(BATCH_MAX):
+        for id, cause in pending.unsorted.next_batch(BATCH_MAX):
             message = shard.message(id)
             task = _decode_task(message.payload)
             ids.append(id)
             if task is None or not self._needs_finalization(
-                shard, record, cause, message, task, had_workers=unended.had_workers
+                shard, record, cause, message, task, had_workers=pending.had_workers
             ):
                 ends.append(b"")
             else:
-                detail = unended.merged[id].task_id if id in unended.merged else cause.by
+                detail = pending.merged[id].task_id if id in pending.merged else cause.by
                 ends.append(_encode_history_record(task, cause.ending, detail, shard.time_of(id)))
                 if _may_be_awaited(task):
                     awaited.append(id)

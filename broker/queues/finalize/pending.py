@@ -342,8 +342,8 @@ class ShardFinalizations:
         Each call checks only a few queues, and the next call continues with the following queues.
         """
         for name in list(islice(self.by_name, PRUNED_PER_ENTRY_MAX)):
-            if unended := self.by_name.pop(name):
-                self.by_name[name] = unended
+            if pending := self.by_name.pop(name):
+                self.by_name[name] = pending
 
 
 # --- checkpoints --------------------------------------------------------------------------
@@ -399,10 +399,10 @@ def restore_finalizations(saved: msgspec.Raw, keys: TaskKeyLog) -> ShardFinaliza
     return ShardFinalizations(keys, state.is_on, by_name)
 
 
-def _copied_fields(unended: PendingFinalizations | PendingFinalizationsState) -> dict[str, Any]:
+def _copied_fields(pending: PendingFinalizations | PendingFinalizationsState) -> dict[str, Any]:
     """Return the fields that are copied unchanged to and from a checkpoint."""
     names = ("following", "out", "marked", "merged", "counts", "overtaking", "renewed_ms")
-    return {name: getattr(unended, name) for name in names}
+    return {name: getattr(pending, name) for name in names}
 
 
 def _packed(groups: IdsByCause) -> list[tuple[RemovalCause, bytes]]:

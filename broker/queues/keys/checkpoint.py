@@ -37,9 +37,9 @@ class FairSchedulerState(msgspec.Struct, frozen=True, array_like=True):
     ]  #: message id and `InFlightTask` fields, sorted by id
 
 
-def scheduler_state(turns: FairScheduler) -> FairSchedulerState:
+def scheduler_state(scheduler: FairScheduler) -> FairSchedulerState:
     """Return a scheduler's checkpoint state. The limits are saved with the queue's settings."""
-    keys = [turns.endings, *turns.by_number.values()]
+    keys = [scheduler.endings, *scheduler.by_number.values()]
     numbers = chain.from_iterable(
         (
             k.number,
@@ -54,22 +54,22 @@ def scheduler_state(turns: FairScheduler) -> FairSchedulerState:
         )
         for k in keys
     )
-    usual = turns.endings.settings
+    usual = scheduler.endings.settings
     starts = [
-        (EXEMPT_KEY_NUMBER, turns.starts),
+        (EXEMPT_KEY_NUMBER, scheduler.starts),
         *((key.number, key.starts) for key in keys if key.starts),
     ]
     return FairSchedulerState(
-        clock=turns.clock,
+        clock=scheduler.clock,
         names=[key.name for key in keys],
         numbers=pack_numbers([array("Q", numbers)]),
         settings=[(key.number, key.settings) for key in keys if key.settings is not usual],
         starts=[(number, each.open, pack_numbers([each.times])) for number, each in starts],
-        key_of=turns.key_of.packed(),
-        lanes=turns.lanes.packed(),
+        key_of=scheduler.key_of.packed(),
+        lanes=scheduler.lanes.packed(),
         running=[
             (id, each.key.number, each.turn, each.for_key, each.for_queue)
-            for id, each in sorted(turns.running.items())
+            for id, each in sorted(scheduler.running.items())
         ],
     )
 
@@ -84,7 +84,7 @@ def restore_scheduler(state: FairSchedulerState, limits: KeyLimits) -> FairSched
     starts = {
         number: RateSlots(open, unpack_numbers(times)) for number, open, times in state.starts
     }
-    turns = FairScheduler(
+    scheduler = FairScheduler(
         limits=limits,
         clock=state.clock,
         key_of=SortedPairs(*state.key_of),
@@ -97,5 +97,5 @@ def restore_scheduler(state: FairSchedulerState, limits: KeyLimits) -> FairSched
     )
     for number, each in starts.items():
         keys[number].starts = each
-    turns.rebuild_indexes()
-    return turns
+    scheduler.rebuild_indexes()
+    return scheduler

@@ -22,7 +22,7 @@ TOO_MANY_KEYS: Final = (
 
 def can_track_key(queue: Queue, key: str) -> bool:
     """Return whether a queue already tracks this fairness key or has capacity for another."""
-    return not isinstance(queue, KeyedQueue) or queue.turns.can_track_key(key)
+    return not isinstance(queue, KeyedQueue) or queue.scheduler.can_track_key(key)
 
 
 class KeyCommands:

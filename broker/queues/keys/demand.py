@@ -29,27 +29,29 @@ def demand_of(queue: Queue, now_ms: int) -> int:
     if queue.settings.single_active:
         ready = 0 if queue.checked_out else min(ready, 1)
     # Finalizing takes milliseconds, so one slot is enough even after a large purge.
-    unended = queue.pending_finalizations
-    return ready + bool(unended is not None and (unended.waiting or unended.marked or unended.out))
+    pending = queue.pending_finalizations
+    return ready + bool(pending is not None and (pending.waiting or pending.marked or pending.out))
 
 
 def _deliverable_count(queue: Queue, now_ms: int) -> int:
     if not isinstance(queue, KeyedQueue):
         return queue.ready
-    turns = queue.turns
-    count = turns.endings.ready + _within_limits(turns, queue.ready - turns.endings.ready, now_ms)
+    scheduler = queue.scheduler
+    count = scheduler.endings.ready + _within_limits(
+        scheduler, queue.ready - scheduler.endings.ready, now_ms
+    )
     if count or queue.checked_out:
         return count
-    return min(1, _within_limits(turns, queue.ready, now_ms + LOOKAHEAD_MS))
+    return min(1, _within_limits(scheduler, queue.ready, now_ms + LOOKAHEAD_MS))
 
 
-def _within_limits(turns: FairScheduler, ready: int, at_ms: int) -> int:
+def _within_limits(scheduler: FairScheduler, ready: int, at_ms: int) -> int:
     """Return how many ready messages the holds and limits would allow at time `at_ms`."""
-    limits = turns.limits
-    largest = [key for key in turns.largest(EXACT_KEYS_MAX) if key.ready]
-    count = sum(_deliverable_for_key(turns, key, at_ms) for key in largest)
+    limits = scheduler.limits
+    largest = [key for key in scheduler.largest(EXACT_KEYS_MAX) if key.ready]
+    count = sum(_deliverable_for_key(scheduler, key, at_ms) for key in largest)
     if uncounted := ready - sum(key.ready for key in largest):
-        eligible = len(turns.round) - sum(key.rank != 0 for key in largest)
+        eligible = len(scheduler.round) - sum(key.rank != 0 for key in largest)
         per_key = min(
             largest[-1].ready,
             limits.running_per_key or RUNNING_MAX,
@@ -57,16 +59,16 @@ def _within_limits(turns: FairScheduler, ready: int, at_ms: int) -> int:
         )
         count += min(uncounted, eligible * per_key)
     if limits.running is not None:
-        count = min(count, limits.running - turns.running_count)
+        count = min(count, limits.running - scheduler.running_count)
     if limits.rate is not None:
-        count = min(count, turns.starts.available(limits.rate, at_ms))
+        count = min(count, scheduler.starts.available(limits.rate, at_ms))
     return max(count, 0)
 
 
-def _deliverable_for_key(turns: FairScheduler, key: FairnessKey, at_ms: int) -> int:
+def _deliverable_for_key(scheduler: FairScheduler, key: FairnessKey, at_ms: int) -> int:
     count = 0 if key.held_ms > at_ms else key.ready
-    if (most := turns.running_max(key)) is not None:
+    if (most := scheduler.running_max(key)) is not None:
         count = min(count, most - key.running)
-    if (rate := turns.rate(key)) is not None:
+    if (rate := scheduler.rate(key)) is not None:
         count = min(count, rate.starts if key.starts is None else key.starts.available(rate, at_ms))
     return max(count, 0)

@@ -34,17 +34,17 @@ _RELEASE: Final = int(Outcome.RELEASE)
 class KeyedQueue(Queue):
     """A queue with fairness keys or limits."""
 
-    __slots__ = ("_changed", "_left", "turns")
+    __slots__ = ("_changed", "_left", "scheduler")
 
     def __init__(
-        self, queue: Queue, changed: dict[int, None], turns: FairScheduler | None = None
+        self, queue: Queue, changed: dict[int, None], scheduler: FairScheduler | None = None
     ) -> None:
         """Take over the state of a queue.
 
         Args:
             queue: The queue to replace, which must not be used afterward.
             changed: The ids of the queues on which the shard must call `end_entry`.
-            turns: The scheduler state, when restoring from a checkpoint.
+            scheduler: The scheduler state, when restoring from a checkpoint.
         """
         for name in _FIELDS:
             setattr(self, name, getattr(queue, name))
@@ -52,24 +52,24 @@ class KeyedQueue(Queue):
         self._changed = changed
         #: messages that may have left the queue in the current entry
         self._left: list[int] = queue._left if isinstance(queue, KeyedQueue) else []
-        self.turns = turns or FairScheduler(self.settings.limits or NO_LIMITS)
-        if turns is None:
+        self.scheduler = scheduler or FairScheduler(self.settings.limits or NO_LIMITS)
+        if scheduler is None:
             self._assign_default_key()
             changed[self.id] = None
 
     def _assign_default_key(self) -> None:
         """Assign the queue's existing messages to the default key ""."""
-        turns, now = self.turns, self.context.now_ms
+        scheduler, now = self.scheduler, self.context.now_ms
         if self.filled:
             ready = [(p, ids.packed()) for p, ids in enumerate(self.by_priority) if ids]
-            turns.import_ready(ready, now)
+            scheduler.import_ready(ready, now)
         for id in () if self.attributes is None else sorted(self.attributes.voided):
             for priority, ready_ids in enumerate(self.by_priority):
                 if ready_ids is not None and id in ready_ids:
-                    turns.remove(id, priority, now)
-                    turns.add(turns.endings, id, priority, now)
+                    scheduler.remove(id, priority, now)
+                    scheduler.add(scheduler.endings, id, priority, now)
         for id in sorted(self.checked_out):
-            turns.reindex(turns.track_in_flight(self._key(id), id).key, now)
+            scheduler.reindex(scheduler.track_in_flight(self._key(id), id).key, now)
 
     def end_entry(self) -> Queue:
         """Clean up after a log entry, and return the queue object to use from now on.
@@ -77,15 +77,17 @@ class KeyedQueue(Queue):
         Messages that have left the queue are detached from their fairness keys. The result is a
         plain `Queue` if keys and limits are no longer needed.
         """
-        turns, now = self.turns, self.context.now_ms
+        scheduler, now = self.scheduler, self.context.now_ms
         for id in self._left:
             if not self._is_retained(id):
-                turns.release_message(id, now)
+                scheduler.release_message(id, now)
         self._left.clear()
-        if (unnamed := turns.by_name.get("")) is not None and not unnamed.filled:
-            turns.reindex(unnamed, now)  # it may have been created for an already expired message
+        if (unnamed := scheduler.by_name.get("")) is not None and not unnamed.filled:
+            scheduler.reindex(
+                unnamed, now
+            )  # it may have been created for an already expired message
         self.due_queues.schedule(self.id, self.next_due())
-        if turns.by_name or self.filled or self.checked_out or self.settings.limits is not None:
+        if scheduler.by_name or self.filled or self.checked_out or self.settings.limits is not None:
             return self
         return Queue(**{name: getattr(self, name) for name in _FIELDS})
 
@@ -101,8 +103,8 @@ class KeyedQueue(Queue):
         They keep their keys, because a message that exceeded the delivery limit is parked afterward
         and may be retried.
         """
-        unended = self.pending_finalizations
-        return () if unended is None else unended.marked
+        pending = self.pending_finalizations
+        return () if pending is None else pending.marked
 
     def _is_retained(self, id: int) -> bool:
         """Return whether a message is in the queue or may return to it."""
@@ -116,7 +118,7 @@ class KeyedQueue(Queue):
     def _key(self, id: int) -> FairnessKey:
         """Return the fairness key under which a message is scheduled."""
         self._changed[self.id] = None
-        return self.turns.endings if self.ending_of(id) else self.turns.key_for(id)
+        return self.scheduler.endings if self.ending_of(id) else self.scheduler.key_for(id)
 
     # --- ready messages -------------------------------------------------------------------
 
@@ -124,23 +126,23 @@ class KeyedQueue(Queue):
         if not self.rotation.first or self.has_deliverable():
             return False
         key = self._key(id)
-        if key.filled or not self.turns.may_run(key, self.context.now_ms):
+        if key.filled or not self.scheduler.may_run(key, self.context.now_ms):
             return False
-        self.turns.start_waiting(key)
+        self.scheduler.start_waiting(key)
         return True
 
     def has_deliverable(self) -> bool:
-        return self.turns.next_key(self.context.now_ms) is not None
+        return self.scheduler.next_key(self.context.now_ms) is not None
 
     def add_ready(self, id: int, priority: int, deliveries: int, expires: int | None) -> None:
         super().add_ready(id, priority, deliveries, expires)
-        self.turns.add(self._key(id), id, priority, self.context.now_ms)
+        self.scheduler.add(self._key(id), id, priority, self.context.now_ms)
 
     def take(self) -> tuple[int, int] | None:
-        key = self.turns.next_key(self.context.now_ms)
+        key = self.scheduler.next_key(self.context.now_ms)
         if key is None:
             return None
-        id, priority = self.turns.take(key)
+        id, priority = self.scheduler.take(key)
         ready_ids = self.ready_ids(priority)
         ready_ids.discard(id)
         if not ready_ids:
@@ -150,7 +152,7 @@ class KeyedQueue(Queue):
     def _dead_letter_if_expired(self, id: int, priority: int) -> bool:
         is_dead = super()._dead_letter_if_expired(id, priority)
         if is_dead:
-            self.turns.reindex(self.turns.key_for(id), self.context.now_ms)
+            self.scheduler.reindex(self.scheduler.key_for(id), self.context.now_ms)
         return is_dead
 
     def withdraw(self, id: int) -> WithdrawnMessage | None:
@@ -158,7 +160,7 @@ class KeyedQueue(Queue):
         if gone is not None:
             self.record_possible_departure(id)
             if gone.due_ms is None and gone.parked is None:
-                self.turns.remove(id, gone.priority, self.context.now_ms)
+                self.scheduler.remove(id, gone.priority, self.context.now_ms)
         return gone
 
     def _schedule_finalization(self, id: int, ending: Ending, by: str = "") -> None:
@@ -175,10 +177,10 @@ class KeyedQueue(Queue):
         It is taken from the fairness key with the most ready messages, because that key contributed
         most to filling the queue.
         """
-        key = next(self.turns.largest(1), None)
+        key = next(self.scheduler.largest(1), None)
         if key is None or not key.filled:
             return super()._first_to_drop()
-        return self.turns.oldest(key, (key.filled & -key.filled).bit_length() - 1)
+        return self.scheduler.oldest(key, (key.filled & -key.filled).bit_length() - 1)
 
     def purge_messages(self, ids: Iterable[int], by: str) -> None:
         """Remove messages, which must be ready or scheduled, in the way that `purge` does."""
@@ -191,7 +193,7 @@ class KeyedQueue(Queue):
 
     def clear(self, out: Collection[int]) -> int:
         count = super().clear(out)
-        self.turns.keep_only(self._retained_ids(), self.context.now_ms)
+        self.scheduler.keep_only(self._retained_ids(), self.context.now_ms)
         self._changed[self.id] = None
         return count
 
@@ -203,12 +205,12 @@ class KeyedQueue(Queue):
 
     def _check_out(self, id: int, priority: int, count: int) -> None:
         super()._check_out(id, priority, count)
-        self.turns.record_delivery(self._key(id), id, self.context.now_ms)
+        self.scheduler.record_delivery(self._key(id), id, self.context.now_ms)
 
     def fetch(self, former_consumer: Subscription) -> tuple[int, int] | None:
         found = super().fetch(former_consumer)
         if found is not None:
-            self.turns.record_delivery(self._key(found[0]), found[0], self.context.now_ms)
+            self.scheduler.record_delivery(self._key(found[0]), found[0], self.context.now_ms)
         return found
 
     def mark_started(self, worker: Subscription, ids: Iterable[int]) -> None:
@@ -219,31 +221,35 @@ class KeyedQueue(Queue):
 
     def start(self, id: int) -> None:
         """Record that a message's task has started. Call `deliver` afterward."""
-        if id in self.turns.running:
-            self.turns.start(id, self.context.now_ms)
+        if id in self.scheduler.running:
+            self.scheduler.start(id, self.context.now_ms)
 
     def hold(self, id: int, hold_ms: int) -> None:
         """Put a message's fairness key on hold, unless it already has a longer hold."""
-        now, running = self.context.now_ms, self.turns.running.get(id)
+        now, running = self.context.now_ms, self.scheduler.running.get(id)
         if running is not None and running.key.number != EXEMPT_KEY_NUMBER:
-            self.turns.start(id, now)
-            self.turns.hold(running.key, max(running.key.held_ms, now + hold_ms), now)
+            self.scheduler.start(id, now)
+            self.scheduler.hold(running.key, max(running.key.held_ms, now + hold_ms), now)
 
     def settle(self, session: int, outcome: int, ids: Iterable[int]) -> None:
         held = self._in_flight_to(session, ids)
         super().settle(session, outcome, held)
         for id in held:
-            self._stop(id, self.turns.revert_delivery if outcome == _RELEASE else self.turns.end)
+            self._stop(
+                id, self.scheduler.revert_delivery if outcome == _RELEASE else self.scheduler.end
+            )
 
     def reclaim_messages(self, holder: Subscription) -> None:
         held = sorted(holder.held.items())
         super().reclaim_messages(holder)
         for id, packed in held:
             is_unseen = packed >> SINCE_SHIFT == self.context.index  # the delivery is withdrawn
-            self._stop(id, self.turns.revert_delivery if is_unseen else self.turns.end)
+            self._stop(id, self.scheduler.revert_delivery if is_unseen else self.scheduler.end)
 
     def _stop(self, id: int, how: Callable[[int, int], None]) -> None:
-        if id in self.turns.running:  # deliveries from `finalize/delivery.py` bypass the scheduler
+        if (
+            id in self.scheduler.running
+        ):  # deliveries from `finalize/delivery.py` bypass the scheduler
             how(id, self.context.now_ms)
         self.record_possible_departure(id)
 
@@ -259,22 +265,22 @@ class KeyedQueue(Queue):
 
         An argument that is None leaves the current value unchanged.
         """
-        turns, now = self.turns, self.context.now_ms
+        scheduler, now = self.scheduler, self.context.now_ms
         if settings is not None:
-            turns.set_key_settings(turns.get_or_create_key(name), settings, now)
+            scheduler.set_key_settings(scheduler.get_or_create_key(name), settings, now)
         if hold_ms is not None:
-            turns.hold(turns.get_or_create_key(name), now + hold_ms, now)
+            scheduler.hold(scheduler.get_or_create_key(name), now + hold_ms, now)
 
     def configure(self, settings: QueueSettings, index: int) -> None:
-        self.turns.configure(settings.limits or NO_LIMITS, self.context.now_ms)
+        self.scheduler.configure(settings.limits or NO_LIMITS, self.context.now_ms)
         super().configure(settings, index)
         self.plain = False
 
     def next_due(self) -> int | None:
-        turns, other = self.turns, super().next_due()
-        due = turns.next_due()
-        if len(turns.round) and self.rotation.first:
-            due = min(due, turns.free_at())
+        scheduler, other = self.scheduler, super().next_due()
+        due = scheduler.next_due()
+        if len(scheduler.round) and self.rotation.first:
+            due = min(due, scheduler.free_at())
         return other if due == NEVER or (other is not None and other < due) else due
 
     def _is_behind(self) -> bool:
@@ -283,23 +289,23 @@ class KeyedQueue(Queue):
 
     def process_due(self, limit: int) -> int:
         self._changed[self.id] = None
-        done = self.turns.process_timers(self.context.now_ms, limit)
+        done = self.scheduler.process_timers(self.context.now_ms, limit)
         return done + super().process_due(limit - done)
 
     def check(self) -> None:
         super().check()
-        turns = self.turns
-        turns.check(self.context.now_ms)
+        scheduler = self.scheduler
+        scheduler.check(self.context.now_ms)
         assert not self._left and not self.plain
-        assert turns.limits == (self.settings.limits or NO_LIMITS)
-        assert turns.running.keys() <= self.checked_out.keys()
-        assert all(id in turns.running or self.ending_of(id) for id in self.checked_out)
+        assert scheduler.limits == (self.settings.limits or NO_LIMITS)
+        assert scheduler.running.keys() <= self.checked_out.keys()
+        assert all(id in scheduler.running or self.ending_of(id) for id in self.checked_out)
         here = set(self._retained_ids())
-        assert all(id in here for id, _ in turns.key_of)
-        assert len(turns.lanes) == self.ready
-        for lane, id in turns.lanes:
+        assert all(id in here for id, _ in scheduler.key_of)
+        assert len(scheduler.lanes) == self.ready
+        for lane, id in scheduler.lanes:
             number, priority = divmod(lane, 16)
             assert id in self.ready_ids(priority)
             assert (number == EXEMPT_KEY_NUMBER) == (
-                bool(self.ending_of(id)) or turns.key_of.second_of(id) == EXEMPT_KEY_NUMBER
+                bool(self.ending_of(id)) or scheduler.key_of.second_of(id) == EXEMPT_KEY_NUMBER
             )

@@ -39,7 +39,7 @@ def preview_step(queue: Queue | None, key: str, after: PurgeCursor | None) -> Pu
     """Count the next waiting messages of a key without removing them."""
     if not isinstance(queue, KeyedQueue):
         return PurgeStep()
-    found = queue.turns.by_name.get(key)
+    found = queue.scheduler.by_name.get(key)
     if after is None and found and found.messages == found.ready + found.running:
         return PurgeStep(found.ready)  # it has no other messages, so there is no need to scan
     return _select(queue, key, after)[1]
@@ -47,7 +47,7 @@ def preview_step(queue: Queue | None, key: str, after: PurgeCursor | None) -> Pu
 
 def _select(queue: KeyedQueue, key: str, after: PurgeCursor | None) -> tuple[list[int], PurgeStep]:
     """Return the messages that the next step removes, and the step's result."""
-    key_of, found = queue.turns.key_of, queue.turns.by_name.get(key)
+    key_of, found = queue.scheduler.key_of, queue.scheduler.by_name.get(key)
     if found is None or not found.messages:
         return [], PurgeStep()
     reached, last = after or (0, key_of.highest[0])

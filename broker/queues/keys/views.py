@@ -16,9 +16,9 @@ from broker.wire.keys import (
 )
 
 
-def largest_keys(turns: FairScheduler, now_ms: int) -> list[KeyCount]:
+def largest_keys(scheduler: FairScheduler, now_ms: int) -> list[KeyCount]:
     """Return the keys with the most ready messages, omitting idle keys."""
-    keys = turns.largest(TOP_KEYS)
+    keys = scheduler.largest(TOP_KEYS)
     return [
         KeyCount(key.name, key.ready, key.running, key.held_ms > now_ms)
         for key in keys
@@ -27,35 +27,35 @@ def largest_keys(turns: FairScheduler, now_ms: int) -> list[KeyCount]:
 
 
 def keys_view(
-    turns: FairScheduler, question: KeysQuestion, now_ms: int, time_of: Callable[[int], int]
+    scheduler: FairScheduler, question: KeysQuestion, now_ms: int, time_of: Callable[[int], int]
 ) -> KeysView:
     """Answer a `KeysQuestion`. `time_of` maps a message id to its publish time in Unix ms."""
     if question.key is None:
-        keys = list(turns.largest(question.limit))
+        keys = list(scheduler.largest(question.limit))
         keys.sort(key=lambda key: (-key.ready, -key.running, key.name))
     else:
-        keys = [turns.by_name[question.key]] if question.key in turns.by_name else []
+        keys = [scheduler.by_name[question.key]] if question.key in scheduler.by_name else []
     return KeysView(
-        keys=[_view(turns, key, now_ms, time_of) for key in keys],
-        total=len(turns.by_name),
-        limits=limits_as_settings(turns.limits),
+        keys=[_view(scheduler, key, now_ms, time_of) for key in keys],
+        total=len(scheduler.by_name),
+        limits=limits_as_settings(scheduler.limits),
     )
 
 
 def _view(
-    turns: FairScheduler, key: FairnessKey, now_ms: int, time_of: Callable[[int], int]
+    scheduler: FairScheduler, key: FairnessKey, now_ms: int, time_of: Callable[[int], int]
 ) -> KeyView:
     priorities = [p for p in range(key.filled.bit_length()) if key.filled >> p & 1]
-    oldest = min((turns.oldest(key, priority) for priority in priorities), default=None)
+    oldest = min((scheduler.oldest(key, priority) for priority in priorities), default=None)
     return KeyView(
         key=key.name,
         ready=key.ready,
         running=key.running,
         oldest_age_s=None if oldest is None else max(0, now_ms - time_of(oldest)) / 1000,
-        waits_for=turns.blocking_limit(key, now_ms) if key.ready else "",
+        waits_for=scheduler.blocking_limit(key, now_ms) if key.ready else "",
         held_until_ms=key.held_ms if key.held_ms > now_ms else None,
         weight=key.settings.weight,
-        running_max=turns.running_max(key),
-        rate=str(turns.rate(key) or ""),
+        running_max=scheduler.running_max(key),
+        rate=str(scheduler.rate(key) or ""),
         has_settings=key.settings is not DEFAULT_KEY_SETTINGS,
     )

@@ -140,8 +140,8 @@ class TaskScan:
         if stage is Stage.IN_FLIGHT:
             found = sources.in_flight_sources(queue)
         else:
-            turns = self._machine.scheduler_of(queue.id)
-            known = {} if turns is None else turns.by_name
+            scheduler = self._machine.scheduler_of(queue.id)
+            known = {} if scheduler is None else scheduler.by_name
             key = known.get(wanted.key) if wanted.key else None
             # A queue with too many fairness keys does not track the new ones.
             lacks_key = wanted.key and key is None and len(known) < KEYS_PER_QUEUE_MAX
@@ -149,7 +149,7 @@ class TaskScan:
                 return []
             is_waiting = stage is Stage.WAITING
             found = (
-                sources.waiting_sources(queue, turns, key)
+                sources.waiting_sources(queue, scheduler, key)
                 if is_waiting
                 else sources.delayed_sources(queue)
             )
@@ -228,16 +228,16 @@ class TaskScan:
             return seen.set_aside or wire.UNIQUE
         if queue.settings.paused:
             return PAUSED
-        turns = self._machine.scheduler_of(queue.id)
+        scheduler = self._machine.scheduler_of(queue.id)
         now_ms = max(self._cluster.unix_ms, self._view.machine.now_ms)
-        return "" if turns is None else _limit_on(turns, seen.id, now_ms)
+        return "" if scheduler is None else _limit_on(scheduler, seen.id, now_ms)
 
 
-def _limit_on(turns: FairScheduler, id: int, now_ms: int) -> str:
+def _limit_on(scheduler: FairScheduler, id: int, now_ms: int) -> str:
     # `FairScheduler.key_for` would create the default key, and a query must not change the state.
-    number = turns.key_of.second_of(id)
-    key = turns.by_name.get("") if number is None else turns.by_number.get(number)
-    limit = "" if key is None else turns.blocking_limit(key, now_ms)
+    number = scheduler.key_of.second_of(id)
+    key = scheduler.by_name.get("") if number is None else scheduler.by_number.get(number)
+    limit = "" if key is None else scheduler.blocking_limit(key, now_ms)
     return limit and (wire.ON_HOLD if limit == "hold" else wire.LIMITED)
 
 

@@ -44,17 +44,19 @@ def in_flight_sources(queue: Queue) -> Iterator[Source]:
 
 
 def waiting_sources(
-    queue: Queue, turns: FairScheduler | None, key: FairnessKey | None
+    queue: Queue, scheduler: FairScheduler | None, key: FairnessKey | None
 ) -> Iterator[Source]:
     """Yield a queue's ready and set-aside messages. `key` restricts the ready ones to that key."""
     for priority, ready in enumerate(queue.by_priority):
         if not ready:
             continue
-        if turns is None or key is None:
+        if scheduler is None or key is None:
             yield Source(len(ready), partial(_by_id, ready.after))
         else:
-            page = partial(turns.ready_after, key, priority)
-            yield Source(turns.ready_count(key, priority), partial(_by_id, page), has_one_key=True)
+            page = partial(scheduler.ready_after, key, priority)
+            yield Source(
+                scheduler.ready_count(key, priority), partial(_by_id, page), has_one_key=True
+            )
     for times in due_times_of(queue):
         for due in (HELD_MS, *(() if queue.aside is None else queue.aside.by_due)):
             page = partial(_ids_due_at, times, due)

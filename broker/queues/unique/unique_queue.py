@@ -56,11 +56,11 @@ class UniqueQueue(KeyedQueue):
         self,
         queue: Queue,
         changed: dict[int, None],
-        turns: FairScheduler | None = None,
+        scheduler: FairScheduler | None = None,
         calls: UniqueCalls | None = None,
     ) -> None:
         """Take over the state of a queue; see `KeyedQueue`. `calls` comes from a checkpoint."""
-        super().__init__(queue, changed, turns)
+        super().__init__(queue, changed, scheduler)
         self.calls = UniqueCalls() if calls is None else calls
         self._ended: list[int] = []  #: messages that may no longer hold back their copy
 
@@ -74,12 +74,12 @@ class UniqueQueue(KeyedQueue):
         queue = super().end_entry()
         if self.calls:  # scheduled, parked and lost tasks do not keep a `KeyedQueue` in use
             return self
-        return KeyedQueue(self, self._changed, self.turns) if queue is self else queue
+        return KeyedQueue(self, self._changed, self.scheduler) if queue is self else queue
 
     @property
     def uses_keys(self) -> bool:
         """Whether the queue also has fairness keys, limits or a hold."""
-        keys = self.turns.by_name
+        keys = self.scheduler.by_name
         if self.settings.limits is not None or len(keys) > ("" in keys):
             return True
         return any(key.held_ms or key.settings != DEFAULT_KEY_SETTINGS for key in keys.values())
@@ -293,14 +293,14 @@ class UniqueQueue(KeyedQueue):
             return id
         newest, task_id = calls.popitem()
         if newest != id:
-            self.turns.copy_key(id, newest, self.context.now_ms)
+            self.scheduler.copy_key(id, newest, self.context.now_ms)
             if self.attributes is not None:
                 self.attributes.transfer(id, newest)
-        if len(self.turns.key_of):
+        if len(self.scheduler.key_of):
             self._left.append(id)  # the caller may still need the anchor's fairness key
             for other in calls:
                 if other != id:
-                    self.turns.release_message(other, self.context.now_ms)
+                    self.scheduler.release_message(other, self.context.now_ms)
         self._merge(calls, FirstCall(newest, task_id))
         return newest
 

@@ -145,4 +145,4 @@ def test_exemption_survives_checkpoints_redelivery_and_purge() -> None:
     queue.wait(10)
     queue.apply(c.Purge(*queue.head(), QUEUE))
     assert queue.work_off() == "---"
-    assert queue.turns is not None and not len(queue.turns.key_of)
+    assert queue.scheduler is not None and not len(queue.scheduler.key_of)

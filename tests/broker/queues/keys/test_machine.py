@@ -74,7 +74,7 @@ class OneQueue:
         return "".join(sorted(self.keys[each.id] for each in self.out))
 
     @property
-    def turns(self) -> FairScheduler | None:
+    def scheduler(self) -> FairScheduler | None:
         return self.shard[QueueMachine].scheduler_of(QUEUE)
 
 
@@ -90,10 +90,10 @@ def test_messages_without_key_share_one_fairness_key() -> None:
     queue = OneQueue()
     queue.subscribe(2)
     queue.publish("-----")
-    assert queue.turns is None
+    assert queue.scheduler is None
     queue.publish("a")
     assert queue.work_off() == "--a---"
-    assert queue.turns is None, "the queue is back on the fast path"
+    assert queue.scheduler is None, "the queue is back on the fast path"
 
 
 def test_workers_are_shared_by_weight() -> None:
@@ -150,9 +150,9 @@ def test_key_is_forgotten_when_its_rate_window_ends() -> None:
     queue.publish("a")
     queue.settle()
     queue.wait(999)
-    assert queue.turns is not None and list(queue.turns.by_name) == ["a"]
+    assert queue.scheduler is not None and list(queue.scheduler.by_name) == ["a"]
     queue.wait(1)
-    assert not queue.turns.by_name and queue.shard.due_ms() is None
+    assert not queue.scheduler.by_name and queue.shard.due_ms() is None
 
 
 def test_finalization_ignores_limits_and_does_not_count_toward_them() -> None:
@@ -179,11 +179,11 @@ def test_purged_and_lost_tasks_are_finalized_despite_limits() -> None:
     queue.apply(c.EndsSort("", "", tuple(purged), (b"", b""), tuple(purged)))
     queue.apply(c.Subscribe(*queue.head(), 1, QUEUE, 5, arguments=ABLE))
     assert sorted(each.id for each in queue.out if each.ending) == [lost, *purged]
-    assert queue.turns is not None and queue.turns.running_count == 0
+    assert queue.scheduler is not None and queue.scheduler.running_count == 0
     first = queue.out.pop(0)
     queue.apply(c.Hold(*queue.head(), QUEUE, first.id, first.token, 5000))
     assert len(queue.work_off()) == 3
-    assert not queue.turns.by_name and len(queue.turns.starts.times) == 1
+    assert not queue.scheduler.by_name and len(queue.scheduler.starts.times) == 1
 
 
 def test_full_queue_drops_from_key_with_largest_backlog() -> None:
@@ -204,9 +204,9 @@ def test_dead_letter_keeps_its_key_until_transferred(arrives: bool) -> None:
     queue.apply(c.Transferred((1,), ()) if arrives else c.Transferred((), (1,)))
     queue.apply(c.Wake(*queue.head(), QUEUE, (id,)))
     if arrives:
-        assert queue.turns is None
+        assert queue.scheduler is None
     else:
-        assert queue.turns is not None and queue.turns.running[id].key.name == "a"
+        assert queue.scheduler is not None and queue.scheduler.running[id].key.name == "a"
 
 
 def _undeliverable() -> tuple[OneQueue, int]:
@@ -227,7 +227,7 @@ def test_poison_task_keeps_its_key_while_parked() -> None:
     queue.apply(c.Wake(*queue.head(), QUEUE, (id,)))
     assert not queue.out
     queue.wait(10)
-    assert queue.work_off() == "a" and queue.turns is None
+    assert queue.work_off() == "a" and queue.scheduler is None
 
 
 @pytest.mark.parametrize("is_given_up", [True, False])
@@ -235,7 +235,7 @@ def test_task_removed_before_finalization_leaves_no_key(is_given_up: bool) -> No
     queue, id = _undeliverable()
     given_up = c.EndsForget("", "", queue.now_ms, has_queue=False)
     queue.apply(given_up if is_given_up else c.Remove(*queue.head(), QUEUE, (id,)))
-    assert queue.turns is None
+    assert queue.scheduler is None
 
 
 def test_rejected_publish_keeps_its_key_while_parked() -> None:
@@ -244,8 +244,8 @@ def test_rejected_publish_keeps_its_key_while_parked() -> None:
     queue.apply(c.Transferred((), (1,)))
     queue.subscribe(5)
     queue.apply(c.Wake(*queue.head(), QUEUE, tuple(queue.keys)))
-    assert queue.turns is not None
-    assert [each.key.name for each in queue.turns.running.values()] == ["", "a"]
+    assert queue.scheduler is not None
+    assert [each.key.name for each in queue.scheduler.running.values()] == ["", "a"]
 
 
 def test_zero_ttl_message_is_delivered_only_within_limits() -> None:
