@@ -27,6 +27,7 @@ from broker.wire.chord_keys import KEY_FIELD
 from broker.wire.features import NEWEST
 from broker.wire.results import ListChords
 from tests.kombu_transport.lifecycle.backends import backend_settings
+from tests.kombu_transport.lifecycle.support import history_of
 from tests.kombu_transport.test_timeline import Shop
 from tests.support.cluster import Cluster, eventually
 from tests.support.entry_points import entry_points_installed
@@ -66,6 +67,12 @@ def listed(shop: Shop) -> dict[str, Workflow]:
 
 def progress(workflow: Workflow) -> tuple[str, str, int, int, int]:
     return workflow.kind, workflow.name, workflow.finished, workflow.size, workflow.failed
+
+
+def failure_timeline(shop: Shop, id: str) -> Story:
+    """Wait for the run's history row, because its stored result lacks the next steps."""
+    assert history_of(shop.client, id, 1) == ["failure"]
+    return shop.story(id, "failed")
 
 
 def layout(story: Story) -> list[tuple[str, list[str]]]:
@@ -218,7 +225,7 @@ def test_retry_of_failed_step_runs_the_steps_that_its_timeline_shows(
 ) -> None:
     rest = (shop.part(), pair(shop), shop.total(), shop.part(), pair(shop))
     chain(shop.part(), broken, *rest).apply_async()
-    story = shop.story(broken.id, "failed")
+    story = failure_timeline(shop, broken.id)
     assert layout(story) == [
         ("task", [PART]),
         ("chord_header", [PART, PART]),
@@ -244,7 +251,7 @@ def test_retry_of_failed_part_runs_chord_body(shop: Shop, broken: Any, between: 
     steps = [pair(shop) if len(names) == 2 else shop.part() for _, names in between]
     body = shop.chord([shop.part(), chain(broken, *steps) if steps else broken])
     shop.story(body.id, "shop.total was not sent")
-    story = shop.story(broken.id, "failed")
+    story = failure_timeline(shop, broken.id)
     assert layout(story) == [*between, ("chord_body", [TOTAL])]
     assert story.remainder.retry_continues and "repairs the chord" in story.remainder.sentence
     assert states(shop, broken.id) == {"not_sent"}
@@ -254,7 +261,7 @@ def test_retry_of_failed_part_runs_chord_body(shop: Shop, broken: Any, between: 
 
 def test_timeline_says_when_retry_will_not_run_chord_body(shop: Shop, broken: Any) -> None:
     chord([shop.part(), broken], pair(shop), app=shop.app).apply_async()
-    story = shop.story(broken.id, "failed")
+    story = failure_timeline(shop, broken.id)
     assert layout(story) == [("group", [PART, PART])]
     assert story.remainder.retry_continues is False
     assert "the body is a group" in story.remainder.sentence
@@ -264,7 +271,7 @@ def test_timeline_says_when_retry_will_not_run_chord_body(shop: Shop, broken: An
 
 def test_unsent_steps_have_no_arguments_and_sent_ones_are_masked(shop: Shop, broken: Any) -> None:
     chain(broken, shop.part(password="hunter2")).apply_async()
-    assert "hunter2" not in repr(shop.story(broken.id, "failed"))
+    assert "hunter2" not in repr(failure_timeline(shop, broken.id))
     retry(shop, broken)
     eventually(lambda: states(shop, broken.id) == {"success"}, 20, "the later step")
     arguments = shop.story(broken.id).remainder.steps[0].tasks[0].arguments
@@ -280,7 +287,7 @@ def test_chain_whose_message_was_not_stored_does_not_continue(
     shop: Shop, broken: Any, name: str, argument: str, reason: str
 ) -> None:
     chain(broken, shop.app.signature(name, (argument,), immutable=True)).apply_async()
-    story = shop.story(broken.id, "failed")
+    story = failure_timeline(shop, broken.id)
     rest = story.remainder
     assert layout(story) == [("task", [name])] and not rest.steps[0].tasks[0].arguments
     assert (rest.retry_continues, rest.is_complete) == (False, False) and reason in rest.sentence
@@ -288,7 +295,7 @@ def test_chain_whose_message_was_not_stored_does_not_continue(
 
 def test_compressed_step_shows_the_steps_that_its_worker_recorded(shop: Shop, broken: Any) -> None:
     chain(broken.set(compression="zlib"), shop.part()).apply_async()
-    story = shop.story(broken.id, "failed")
+    story = failure_timeline(shop, broken.id)
     assert layout(story) == [("task", [PART])] and "not JSON" in story.gaps[0]
     assert story.remainder.retry_continues
     retry(shop, broken)
@@ -315,7 +322,7 @@ def test_chord_with_redis_backend_is_listed_but_not_repaired(
 
         step = shop.part(**broken.kwargs).set(task_id=broken.id)
         shop.chord([shop.part(), step])
-        story = shop.story(step.id, "failed")
+        story = failure_timeline(shop, step.id)
         assert layout(story) == [("chord_body", [TOTAL])]
         assert story.remainder.retry_continues is False
         shop.story(retry(shop, step), "succeeded")
