@@ -6,17 +6,13 @@ The exit code is 1 if there was a violation. The logs of such a run are kept.
 from __future__ import annotations
 
 import argparse
-import contextlib
 import math
-import multiprocessing
-import shutil
 import sys
-import tempfile
-import traceback
-from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from tests.evidence.page import DEFAULT_PATH, duration, write
+from tests.evidence.page import DEFAULT_PATH, write
+from tests.evidence.runner import run_in_process
 from tests.evidence.workloads import WORKLOADS, Results
 
 MINUTES = 8.0
@@ -43,7 +39,7 @@ def main() -> int:
     totals = {name: Results() for name in WORKLOADS}
     jobs = ThreadPoolExecutor(given.jobs)
     rounds = {
-        seed: {name: jobs.submit(_run_in_process, name, run_s, seed) for name in WORKLOADS}
+        seed: {name: jobs.submit(run_in_process, name, run_s, seed) for name in WORKLOADS}
         for seed in seeds
     }
     try:
@@ -58,31 +54,6 @@ def main() -> int:
     finally:
         jobs.shutdown(cancel_futures=True)
     return 1 if any(each.violations for each in totals.values()) else 0
-
-
-def _run_in_process(name: str, seconds: float, seed: int) -> Results:
-    """Run a workload in its own process, because it changes Celery's global state."""
-    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
-        return process.submit(run_workload, name, seconds, seed).result()
-
-
-def run_workload(name: str, seconds: float, seed: int) -> Results:
-    """Run one workload, and keep its logs if it finds a violation or cannot finish."""
-    folder = Path(tempfile.mkdtemp(prefix="raftmq-evidence-"))
-    with (folder / "output").open("w") as output, contextlib.redirect_stdout(output):
-        try:
-            found = WORKLOADS[name](folder / "run", seconds, seed)
-        except Exception as error:  # noqa: BLE001  for example, the cluster did not recover
-            traceback.print_exc(file=output)
-            found = Results(violations=[f"{name} did not finish: {error!r}"], seeds=[seed])
-    print(f"{name}, seed {seed}: {duration(found.seconds)}, {found.checked:,} checked", flush=True)
-    for violation in found.violations:
-        print(f"  {violation}", flush=True)
-    if found.violations:
-        print(f"  logs: {folder}", flush=True)
-    else:
-        shutil.rmtree(folder)
-    return found
 
 
 def _keep(folder: Path, cache: Results, seed: int) -> None:

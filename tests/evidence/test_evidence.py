@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.evidence.__main__ import run_workload
 from tests.evidence.page import duration, page
+from tests.evidence.runner import run_workload
 from tests.evidence.tasks import check_deliveries, run
 from tests.evidence.workloads import WORKLOADS, Results, histories
 from tests.histories.calls import Call, CallType
