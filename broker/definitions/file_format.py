@@ -20,10 +20,14 @@ from broker.definitions.rabbitmq_patterns import translate_pattern
 from broker.definitions.rabbitmq_permissions import Permissions
 from broker.definitions.schedules import ScheduleDefinition, definition_of, entry_of
 from broker.errors import ConfigError
-from broker.metadata.policies import ALTERNATE
+from broker.metadata.policies import ALTERNATE, policy_fault
 from broker.metadata.routing import KINDS, PREDECLARED
 from broker.system.json_errors import json_fault
 from broker.wire.access import ALL_VHOSTS, ROLES
+from broker.wire.base import convert_struct
+from broker.wire.commands import PolicySet
+from broker.wire.key_limits import limits_error
+from broker.wire.rate_spellings import with_canonical_rates
 from broker.wire.settings import POLICY_SETTINGS, without_unlimited
 
 
@@ -77,6 +81,14 @@ class PolicyDefinition(
     definition: dict[str, Any]
     apply_to: str = "all"
     priority: int = 0
+
+    def error(self) -> str:
+        """Return why a cluster would reject the policy as invalid, or ""."""
+        settings = with_canonical_rates(self.definition)
+        command = convert_struct(
+            PolicySet, self, session=0, seq=0, floor=0, settings=settings, has_limits=True
+        )
+        return limits_error(settings) or policy_fault(command)
 
 
 class UserDefinition(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -174,7 +186,18 @@ _PARTS: Final = (
     *("exchanges", "queues", "bindings", "policies"),
     *("users", "limits", "schedules", "paused_tasks", "vhosts"),
 )
-_T = TypeVar("_T")
+_RABBITMQ_PARTS: Final = (
+    *("permissions", "topic_permissions", "parameters", "global_parameters"),
+    *("rabbit_version", "rabbitmq_version", "rabbitmq_definition_format", "product_name"),
+    *("product_version", "original_cluster_name", "original_vhost_name"),
+    *("explanation", "description", "metadata"),
+)
+_OTHER_FIELDS: Final[dict[type, tuple[str, ...]]] = {
+    QueueDefinition: ("type",),
+    UserDefinition: ("tags", "limits", "password_hash", "hashing_algorithm"),
+}
+"""Fields of RabbitMQ's entries that the structs lack."""
+_T = TypeVar("_T", bound=msgspec.Struct)
 _OF_QUEUES: Final = frozenset(POLICY_SETTINGS)
 _REASONS: Final = {
     "ha-": "queues are always replicated",
@@ -254,10 +277,17 @@ class _Reader:
             raise InvalidDefinitions(
                 f"{place}: invalid {PACKED}: remove this field or export the definitions again"
             ) from error
+        self._report_unknown_fields(kind, place, entry)
         try:
             return msgspec.convert({"vhost": self._vhost, **entry}, kind)
         except msgspec.ValidationError as error:
             raise _invalid_entry(place, entry, error) from error
+
+    def _report_unknown_fields(self, kind: type[_T], place: str, entry: dict[str, Any]) -> None:
+        known = (*kind.__struct_encode_fields__, *_OTHER_FIELDS.get(kind, ()), PACKED)
+        for name in entry:
+            if name not in known:
+                self._skip(f"'{name}' in {place}", "unknown field")
 
     def _skip(self, what: str, why: str) -> None:
         self._left_out.append(f"{what}: {why}")
@@ -312,37 +342,47 @@ class _Reader:
                 yield each
 
     def _policies(self) -> Iterator[PolicyDefinition]:
-        for place, entry in self._entries("policies"):
-            each = self._convert(PolicyDefinition, place, entry)
-            what = f"policy '{each.name}' in '{each.vhost}'"
-            if each.apply_to == "streams":
-                self._skip(what, "streams are not supported")
-                continue
+        policies = [
+            self._with_supported_settings(self._convert(PolicyDefinition, *each))
+            for each in self._entries("policies")
+        ]
+        for each in policies:
+            what, settings = f"policy '{each.name}' in '{each.vhost}'", each.definition
+            if not settings:
+                if not any(other.definition and _outranks(each, other) for other in policies):
+                    continue
+                # Only one policy applies to a queue, so this one still exempts its queues from the
+                # other's limits. A policy needs a setting, and this one has no effect.
+                settings = {"paused": False}
             to = "queues" if each.apply_to.endswith("_queues") else each.apply_to
-            known = {ALTERNATE} if to == "exchanges" else _OF_QUEUES
-            known = known | {ALTERNATE} if to == "all" else known
-            settings = {}
-            for name, value in each.definition.items():
-                if name in known and (name, value) != ("delivery-limit", -1):
-                    settings[name] = value
-                elif name not in known:
-                    reasons = (why for start, why in _REASONS.items() if name.startswith(start))
-                    self._skip(f"{name} of {what}", next(reasons, "unsupported setting"))
-            if settings:
-                if to != each.apply_to:
-                    self._skip(
-                        f"{each.apply_to} of {what}",
-                        "RaftMQ has no queue types, so the policy applies to all matching queues",
-                    )
-                pattern = translate_pattern(each.pattern)
-                if pattern != each.pattern:
-                    self._skip(
-                        f"pattern '{each.pattern}' of {what}",
-                        f"rewritten as '{pattern}', which matches the same names",
-                    )
-                yield msgspec.structs.replace(
-                    each, pattern=pattern, definition=settings, apply_to=to
+            if to != each.apply_to:
+                self._skip(
+                    f"{each.apply_to} of {what}",
+                    "RaftMQ has no queue types, so the policy applies to all matching queues",
                 )
+            pattern = translate_pattern(each.pattern)
+            if pattern != each.pattern:
+                self._skip(
+                    f"pattern '{each.pattern}' of {what}",
+                    f"rewritten as '{pattern}', which matches the same names",
+                )
+            yield msgspec.structs.replace(each, pattern=pattern, definition=settings, apply_to=to)
+
+    def _with_supported_settings(self, policy: PolicyDefinition) -> PolicyDefinition:
+        what = f"policy '{policy.name}' in '{policy.vhost}'"
+        if policy.apply_to == "streams":
+            self._skip(what, "streams are not supported")
+            return msgspec.structs.replace(policy, definition={})
+        known = {ALTERNATE} if policy.apply_to == "exchanges" else _OF_QUEUES
+        known = known | {ALTERNATE} if policy.apply_to == "all" else known
+        settings = {}
+        for name, value in policy.definition.items():
+            if name not in known:
+                reasons = (why for start, why in _REASONS.items() if name.startswith(start))
+                self._skip(f"{name} of {what}", next(reasons, "unsupported setting"))
+            elif (name, value) != ("delivery-limit", -1):
+                settings[name] = value
+        return msgspec.structs.replace(policy, definition=settings)
 
     def _schedules(self) -> Iterator[ScheduleDefinition]:
         """Yield the schedule entries in the normalized form that an export has."""
@@ -386,6 +426,15 @@ class _Reader:
     # --- RabbitMQ-only sections -----------------------------------------------------------
 
     def _report_unsupported(self) -> None:
+        for name in self._table:
+            if name not in _PARTS + _RABBITMQ_PARTS:
+                self._skip(f"'{name}'", "unknown section")
+        users = {entry["name"] for _, entry in self._entries("users")}
+        for user in dict.fromkeys(
+            str(each.get("user")) for _, each in self._entries("permissions")
+        ):
+            if user not in users:
+                self._skip(f"permissions of user '{user}'", "the file does not define this user")
         for _, entry in self._entries("parameters"):
             kind, name = entry.get("component", "parameter"), entry.get("name", "")
             self._skip(f"{kind} '{name}'", "RaftMQ has no equivalent")
@@ -395,6 +444,13 @@ class _Reader:
                     f"limits of virtual host '{entry.get('name', '')}'",
                     "limits apply to the whole cluster",
                 )
+
+
+def _outranks(policy: PolicyDefinition, other: PolicyDefinition) -> bool:
+    """Return whether RabbitMQ would prefer `policy` for a queue whose name matches both."""
+    kinds = {policy.apply_to, other.apply_to} - {"all", "queues"}
+    share_queues = kinds <= {"classic_queues"} or kinds <= {"quorum_queues"}
+    return share_queues and policy.vhost == other.vhost and policy.priority > other.priority
 
 
 def _is_guest(entry: dict[str, Any]) -> bool:

@@ -33,7 +33,7 @@ from broker.wire.features import Feature
 from broker.wire.peers import ConfirmRecord, ReplyRecord
 from broker.wire.queues import ENDS_TASKS, ENDS_TASKS_LOGGED, WORKER, WORKER_LOGGED
 from broker.wire.rate_spellings import canonical_rate, with_canonical_rates
-from broker.wire.settings import without_unlimited
+from broker.wire.settings import with_ignored_from, without_unlimited
 from broker.wire.task_ends import NAME_MAX, decode_end
 
 _WORKER_ARGUMENTS = frozenset({ENDS_TASKS, WORKER, WORKER_LOGGED})
@@ -228,7 +228,7 @@ class QueueRoutes:
             return True
         if self._sessions.by_session[caller.session].may_be_applied(operation.seq):
             return False  # an earlier attempt could otherwise recreate the queue after a delete
-        return self._topology.has(caller.vhost, _declare_command(caller, operation))
+        return self._topology.has(caller.vhost, self._declare_command(caller, operation))
 
     def _with_canonical_rates(
         self, caller: plans.Caller, operation: p.DeclareQueue | p.SetKey
@@ -257,7 +257,7 @@ class QueueRoutes:
         """Declare a queue through the log. This is also the fallback for a failed count query."""
         seq = operation.seq
         declare = msgspec.structs.replace(
-            _declare_command(caller, operation), has_limits=has_limits
+            self._declare_command(caller, operation), has_limits=has_limits
         )
         while True:
             declared = yield plans.Send(plans.TOPOLOGY, encode(declare))
@@ -278,6 +278,17 @@ class QueueRoutes:
                     raise plans.reused_seq_error(seq)
             # The queue has not been created on its shard yet, or has just been deleted there.
             declare = msgspec.structs.replace(declare, gone=record.id)
+
+    def _declare_command(self, caller: plans.Caller, operation: p.DeclareQueue) -> c.QueueDeclare:
+        flags = int(
+            (QueueFlag.DURABLE if operation.durable else 0)
+            | (QueueFlag.EXCLUSIVE if operation.exclusive else 0)
+            | (QueueFlag.AUTO_DELETE if operation.auto_delete else 0)
+        )
+        arguments = without_unlimited(operation.arguments)
+        if (existing := self._topology.queue_named(caller.vhost, operation.name)) is not None:
+            arguments = with_ignored_from(existing.arguments or {}, arguments or {}) or None
+        return convert_struct(c.QueueDeclare, operation, caller, flags=flags, arguments=arguments)
 
     def _is_new(self, record: QueueRecord, index: int) -> bool:
         """Return whether log entry `index` created the queue, so that it is known to be empty.
@@ -312,16 +323,6 @@ class QueueRoutes:
                 f"shard {shard} does not exist; the cluster has {self._limits.shards} shards"
             )
         return [plans.Send(shard, encode(command))]
-
-
-def _declare_command(caller: plans.Caller, operation: p.DeclareQueue) -> c.QueueDeclare:
-    flags = (
-        (QueueFlag.DURABLE if operation.durable else 0)
-        | (QueueFlag.EXCLUSIVE if operation.exclusive else 0)
-        | (QueueFlag.AUTO_DELETE if operation.auto_delete else 0)
-    )
-    arguments = without_unlimited(operation.arguments)
-    return convert_struct(c.QueueDeclare, operation, caller, flags=int(flags), arguments=arguments)
 
 
 def _delete(drop: plans.Send, remove: plans.Send, seq: int) -> plans.Saga:

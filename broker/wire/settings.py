@@ -172,6 +172,25 @@ def without_unlimited(arguments: Mapping[str, Any] | None) -> dict[str, Any] | N
     return left or None
 
 
+_IGNORED = frozenset(
+    {
+        *("x-queue-type", "x-queue-mode", "x-queue-version", "x-dead-letter-strategy"),
+        *("x-queue-master-locator", "x-queue-leader-locator", "x-quorum-initial-group-size"),
+        *("ha-mode", "x-ha-policy"),
+    }
+)
+"""RabbitMQ's arguments for storing and replicating a queue, which have no effect in RaftMQ."""
+
+
+def with_ignored_from(existing: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a redeclaration's arguments, with the ignored ones taken from the existing queue.
+
+    RabbitMQ adds `x-queue-type` by itself, so its exports differ from what applications declare.
+    """
+    own = {name: value for name, value in given.items() if name not in _IGNORED}
+    return own | {name: value for name, value in existing.items() if name in _IGNORED}
+
+
 def settings_of(
     arguments: Mapping[str, object] | None, policy: Mapping[str, object] | None = None
 ) -> QueueSettings | str:

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from broker.client import Client
+from broker.errors import PreconditionFailed
 from tests.end_to_end.test_cli import raftmq
 from tests.support.cluster import ROOT, Cluster
 
@@ -72,3 +73,33 @@ def test_long_nested_and_binary_arguments_survive_export_and_import(
         assert len(client.inspect("bindings", vhost="whole")) == len(keys)
         again = raftmq("definitions", "import", "own.json", "--json", cwd=tmp_path, RAFTMQ_URL=url)
         assert json.loads(again.stdout)["changes"] == []
+
+
+def test_ignored_queue_arguments_may_differ_between_import_and_application(calm_cluster, tmp_path):
+    url = calm_cluster.url.removesuffix("/") + "types"
+    queues = [{"name": name, "arguments": {"x-queue-type": "classic"}} for name in ("old", "new")]
+    (tmp_path / "in.json").write_text(json.dumps({"queues": queues}))
+    with Client(url) as client:
+        client.declare_queue("old")
+        done = raftmq("definitions", "import", "in.json", cwd=tmp_path, RAFTMQ_URL=url)
+        assert (done.returncode, done.stdout) == (0, "created 1 queue\n1 unchanged\n")
+        for each in client.inspect("queues", vhost="types"):
+            client.declare_queue(each["name"])
+            client.declare_queue(each["name"], arguments={"x-queue-type": "quorum"})
+        with pytest.raises(PreconditionFailed, match="x-max-length"):
+            client.declare_queue("new", arguments={"x-max-length": 1})
+
+
+def test_dry_run_rejects_the_same_policies_as_the_import(calm_cluster, tmp_path):
+    url = calm_cluster.url.removesuffix("/") + "dry"
+    policies = [
+        {"name": "pattern", "pattern": "(", "definition": {"max-length": 1}},
+        {"name": "length", "pattern": "a", "definition": {"max-length": "ten"}},
+        {"name": "rate", "pattern": "b", "definition": {"rate": "fast"}},
+        {"name": "valid", "pattern": "c", "definition": {"rate": "0.5/s"}},
+    ]
+    (tmp_path / "in.json").write_text(json.dumps({"policies": policies}))
+    for flags in (("--json", "--dry-run"), ("--json",)):
+        done = raftmq("definitions", "import", "in.json", *flags, cwd=tmp_path, RAFTMQ_URL=url)
+        failed = [text.split("'")[1] for text in json.loads(done.stdout)["failed"]]
+        assert (done.returncode, failed) == (1, ["pattern", "length", "rate"])

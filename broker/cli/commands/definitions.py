@@ -32,6 +32,7 @@ from broker.metadata.routing import PREDECLARED
 from broker.system.text_files import decode_text
 from broker.wire.base import convert_struct
 from broker.wire.rate_spellings import with_canonical_rates
+from broker.wire.settings import with_ignored_from
 from broker.wire.status import (
     BindingStatus,
     ExchangeStatus,
@@ -147,6 +148,9 @@ def load(file: str, dry_run: bool, yes: bool, url: str, as_json: bool) -> None:
             say(f"change {number:,} of {len(changes):,}")
             if each.action == CONFLICT:
                 continue
+            if dry_run and each.kind == "policy" and (reason := each.entry.error()):
+                failed.append(f"{each}: {reason}")
+                continue
             try:
                 if not dry_run:
                     importer.apply(each)
@@ -186,17 +190,18 @@ def plan_changes(
     changes: list[EntryChange] = []
     there = {_key(kind, entry): entry for kind, entry in _entries(seen)}
     same = 0
-    for kind, entry in _entries(wanted):
-        old = there.get(_key(kind, entry))
+    for kind, given in _entries(wanted):
+        old = there.get(_key(kind, given))
+        entry = _keeping_policy_pause(given, old)
         there[_key(kind, entry)] = entry  # a file may contain duplicates
         if old is None:
             changes.append(EntryChange(CREATE, kind, entry))
             continue
         match entry:
             case files.QueueDefinition():
-                alike = _as_stored(msgspec.structs.replace(entry, paused=old.paused)) == _as_stored(
-                    old
-                )
+                arguments = with_ignored_from(old.arguments, entry.arguments)
+                declared = msgspec.structs.replace(entry, arguments=arguments, paused=old.paused)
+                alike = _as_stored(declared) == _as_stored(old)
                 action = CONFLICT if not alike else CHANGE if entry.paused > old.paused else ""
             case ScheduleDefinition():
                 action = "" if entry.has_settings_of(old) and entry.paused <= old.paused else CHANGE
@@ -211,6 +216,12 @@ def plan_changes(
         else:
             same += 1
     return changes, same
+
+
+def _keeping_policy_pause(entry: Any, old: Any) -> Any:
+    if isinstance(old, files.PolicyDefinition) and old.definition.get("paused"):
+        return msgspec.structs.replace(entry, definition={**entry.definition, "paused": True})
+    return entry
 
 
 def _as_stored(entry: Any) -> Any:

@@ -205,3 +205,50 @@ def test_whole_floats_become_integers_and_nan_is_rejected() -> None:
     assert json.dumps(queue.arguments) == '{"x": 86400000}'
     with pytest.raises(InvalidDefinitions, match="NaN"):
         read('{"queues": [{"name": "a", "arguments": {"x": NaN}}]}', "/")
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_kept"),
+    [
+        ({}, True),
+        ({"definition": {"delivery-limit": -1}, "apply-to": "quorum_queues"}, True),
+        ({"priority": 0}, False),
+        ({"vhost": "other"}, False),
+        ({"apply-to": "classic_queues"}, False),
+        ({"apply-to": "streams"}, False),
+    ],
+)
+def test_policy_without_supported_settings_still_overrides_others(fields, is_kept):
+    mirrored = {
+        "name": "ha",
+        "pattern": "^orders$",
+        "definition": {"ha-mode": "all"},
+        "priority": 9,
+    }
+    short = {"name": "short", "pattern": ".*", "definition": {"max-length": 1}}
+    policies = [short | {"apply-to": "quorum_queues"}, mirrored | fields]
+    _, *kept = read(json.dumps({"policies": policies}), "/").definitions.policies
+    assert [(each.definition, each.error()) for each in kept] == [({"paused": False}, "")] * is_kept
+
+
+def test_import_does_not_resume_queues_that_a_policy_paused():
+    def policy(settings):
+        return Definitions(policies=[PolicyDefinition("/", "p", "^a", settings)])
+
+    paused = policy({"max-length": 5, "paused": True})
+    assert plan_changes(policy({"max-length": 5}), paused) == ([], 1)
+    (change,), _ = plan_changes(policy({"max-length": 6}), paused)
+    assert change.entry.definition == {"max-length": 6, "paused": True}
+
+
+def test_misspelled_names_are_reported():
+    table = {
+        "polices": [],
+        "queues": [{"name": "a", "argument": {}}],
+        "permissions": [{"user": "x"}],
+    }
+    assert read(json.dumps(table), "/").left_out == [
+        "'argument' in queues, entry 1: unknown field",
+        "'polices': unknown section",
+        "permissions of user 'x': the file does not define this user",
+    ]
