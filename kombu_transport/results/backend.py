@@ -15,6 +15,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
+from math import inf
 from typing import Any, TypeVar
 from uuid import UUID
 
@@ -57,7 +58,7 @@ PREFETCH_STATES_MAX = 2000
 """Maximum number of group member states that are prefetched in one request."""
 
 PREFETCH_TTL_S = 1.0
-"""Seconds for which the prefetched states of a group's tasks are reused.
+"""Seconds for which the prefetched states of a group's tasks can be used.
 
 Threads that are waiting for those tasks receive updates without this delay.
 """
@@ -410,19 +411,26 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         waiting = self._pending_results.weak
         if task_id in waiting and len(waiting) > 1:
             return self._member_state(task_id)
-        return super()._get_task_meta_for(task_id)
+        return self._current_state(task_id)
+
+    def _current_state(self, task_id: Any) -> Any:
+        meta = super()._get_task_meta_for(task_id)
+        if meta["status"] in states.READY_STATES:
+            self.result_consumer.finished_at = time.monotonic()
+        return meta
 
     def _member_state(self, task_id: Any) -> Any:
         """Return a group member's state, prefetching the other members' states with it.
 
         Celery polls the tasks of a chord header one by one, before it waits for the body and once
-        per second while it waits.
+        per second while it waits. An unfinished state is used only once, and not after another task
+        was seen to finish, because that task may have depended on this one.
         """
         now = time.monotonic()
         # Reload all states after a failure, because an earlier task may have caused it.
         since = max(now - PREFETCH_TTL_S, self.result_consumer.failed_at)
-        read_at, meta = self._member_states.pop(task_id, (0.0, None))
-        if meta is None or read_at < since:
+        read_at, meta = self._member_states.pop(task_id, (-inf, None))
+        if read_at < since:
             # Iterate over a copy, because other threads modify the dictionary.
             fresh = {id: one for id, one in list(self._member_states.items()) if one[0] >= since}
             others = (id for id in list(self._pending_results.weak) if id not in fresh)
@@ -433,11 +441,11 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
                 fresh[id] = (now, self.decode_result(value) if value else pending)
             read_at, meta = fresh.pop(task_id)
             self._member_states = fresh
-        if meta["status"] not in states.READY_STATES:
-            self._member_states[task_id] = (
-                read_at,
-                meta,
-            )  # AsyncResult caches final states
+        if meta is not None and meta["status"] in states.READY_STATES:
+            return meta  # AsyncResult caches final states
+        self._member_states[task_id] = (read_at, None)  # so that polling one task does not read all
+        if meta is None or read_at <= self.result_consumer.finished_at:
+            return self._current_state(task_id)
         return meta
 
     def look_again(self) -> None:

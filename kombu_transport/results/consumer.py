@@ -333,6 +333,8 @@ class ResultConsumer(BaseResultConsumer):
         self.waiting = PendingResults({}, {}, on_idle=self.cancel_for)
         self.failed_at = 0.0
         """Monotonic time at which the most recent task failure arrived."""
+        self.finished_at = 0.0
+        """Monotonic time at which a final state was most recently received or read."""
         self._arrivals: dict[int, tuple[Container[Any], deque[Any]]] = {}
         self._listeners: list[StateListener] = []
         self._unregistered: dict[int, dict[str, list[Any]]] = {}  #: see `_unregistered_among`
@@ -526,7 +528,7 @@ class ResultConsumer(BaseResultConsumer):
             meta = stored.decode_with(result.backend)
             if meta["status"] not in states.READY_STATES:
                 continue
-            ready = True
+            ready, self.finished_at = True, time.monotonic()
             if meta["status"] in states.PROPAGATE_STATES:
                 self.failed_at = time.monotonic()
             try:
@@ -564,6 +566,8 @@ class ResultConsumer(BaseResultConsumer):
         if on_interval is not None:
             on_interval = _ignore_unavailable(on_interval)
         missing = [member for member in members if member._cache is None]
+        if timeout == 0:  # no result can be pushed in time
+            missing = [member for member in missing if not member.ready()]
         unregistered = self._unregistered_among(missing)
         listener = None if on_message is None else StateListener(members, on_message)
         # Register the results before requesting their values, so that no value is missed.

@@ -568,3 +568,24 @@ def test_group_states_are_read_in_one_request(app: Celery, monkeypatch: pytest.M
     assert not backend.result_consumer._watched.keys() & {
         backend.get_key_for_task(one.id) for one in results
     }, "reading a state must not start a watch"
+
+
+@pytest.mark.parametrize("learns_by", ["waiting", "reading", "polling"])
+def test_finished_group_members_are_not_reported_as_pending(app, monkeypatch, learns_by):
+    monkeypatch.setattr("kombu_transport.results.backend.PREFETCH_TTL_S", 60.0)
+    body, *members = (app.AsyncResult(uuid.uuid4().hex) for _ in range(4))
+    for each in members:
+        app.backend.add_pending_result(each, weak=True)
+    assert not members[0].ready()
+    for each in (*members, body):
+        app.backend.mark_as_done(each.id, 1)
+    assert {"waiting": body.get, "reading": body.ready, "polling": members[0].ready}[learns_by]()
+    assert [each.state for each in reversed(members)] == [states.SUCCESS] * 3
+
+
+def test_get_with_zero_timeout_returns_a_stored_result(app):
+    result = app.AsyncResult(uuid.uuid4().hex)
+    with pytest.raises(CeleryTimeoutError):
+        result.get(timeout=0)
+    app.backend.mark_as_done(result.id, 7)
+    assert result.get(timeout=0) == 7
