@@ -22,10 +22,11 @@ from typing import Any, Protocol
 
 from amqp.exceptions import ChannelError, ConsumerCancelled, ResourceLocked
 from amqp.protocol import queue_declare_ok_t
+from kombu.exceptions import OperationalError
 from kombu.transport.base import StdChannel, to_rabbitmq_queue_arguments
 
 from broker.client import Client, Consumer, Delivery, Outcome
-from broker.errors import Code, NoRoute, RaftMQError
+from broker.errors import Code, NoRoute, RaftMQError, Unavailable
 from broker.protocol import Content
 from broker.wire.plain_values import plain
 from broker.wire.set_aside import WaitCause
@@ -39,7 +40,7 @@ from kombu_transport.publishing.stream import BLOCK, PublishPipeline, SentMessag
 
 logger = logging.getLogger(__name__)
 
-REVOKE_TIMEOUT_S = 5.0
+REVOKE_TIMEOUT_S = 15.0
 """Seconds that a revoke command waits for the broker to remove the revoked tasks."""
 
 CANCEL_TIMEOUT_S = 5.0
@@ -199,7 +200,9 @@ class Channel(StdChannel):
     def _revoke(self, message: Content) -> None:
         """If a control message revokes tasks, remove those tasks from their queues.
 
-        The control message has already been sent, so errors are logged instead of raised.
+        An outage raises `OperationalError`, which Kombu does not retry, because a repeated
+        broadcast would signal terminated tasks again. A rejection is only logged, because trying
+        again cannot help.
         """
         ids = revoked_tasks(message)
         if not ids:
@@ -207,12 +210,11 @@ class Channel(StdChannel):
         try:
             self._broker.revoke_tasks(ids, timeout=REVOKE_TIMEOUT_S)
         except RaftMQError as error:
-            logger.error(
-                "revoked %s on the workers, but could not remove the queued messages from the "
-                "broker; retry the revocation: %s",
-                f"task {ids[0]}" if len(ids) == 1 else f"{len(ids)} tasks",
-                error,
-            )
+            tasks = f"task {ids[0]}" if len(ids) == 1 else f"{len(ids)} tasks"
+            text = f"revoked {tasks} on the workers, but could not remove the queued messages"
+            if isinstance(error, Unavailable):
+                raise OperationalError(f"{text}; retry the revocation: {error}") from error
+            logger.error("%s: %s", text, error)
 
     def _handle_return(
         self, error: RaftMQError, exchange: str, routing_key: str, message: Content | str | bytes

@@ -7,9 +7,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from celery import Celery
 from kombu import Connection, Consumer, Message, Producer, Queue
+from kombu.exceptions import OperationalError
 
 import kombu_transport  # noqa: F401  (registers the scheme)
+from kombu_transport.publishing.revocation import revoked_tasks
 from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.slow
@@ -57,3 +60,19 @@ def test_each_message_arrives_once_after_client_node_is_killed(
             assert connection.connection.broker.node != own
         assert sorted(seen) == list(range(COUNT)), "each once"
         eventually(lambda: cluster.queue("survivor").ready == 0, 10, "an empty queue")
+
+
+def test_revoke_raises_if_an_outage_follows_its_broadcast(tmp_path, monkeypatch):
+    with (
+        Cluster(tmp_path, nodes=1) as cluster,
+        Celery(broker=cluster.url, set_as_current=False) as app,
+    ):
+
+        def kill_node_first(message):
+            cluster.kill("n1")
+            return revoked_tasks(message)
+
+        monkeypatch.setattr("kombu_transport.channel.revoked_tasks", kill_node_first)
+        monkeypatch.setattr("kombu_transport.channel.REVOKE_TIMEOUT_S", 0.2)
+        with pytest.raises(OperationalError, match=r"revoked task abc .* retry the revocation"):
+            app.control.revoke("abc")
