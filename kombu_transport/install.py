@@ -166,6 +166,18 @@ PATCHES: Final = (
         "Record a failed chord's body, and fail the tasks that follow or enclose the chord.",
     ),
     Patch(
+        InstallPhase.WORKER,
+        "celery.backends.base:Backend.store_result",
+        "worker.extended_results:omitting_unserializable_arguments",
+        "With `result_extended`, pickled arguments can keep any JSON state from being stored.",
+    ),
+    Patch(
+        InstallPhase.WORKER,
+        "celery.worker.consumer.mingle:Mingle.send_hello",
+        "worker.startup:reconnecting_after_outage",
+        "A worker would exit if an outage began just after it had connected.",
+    ),
+    Patch(
         InstallPhase.CONSUMER,
         "app:amqp.Consumer",
         "worker.consumer:with_task_consumer",

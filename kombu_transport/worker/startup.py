@@ -8,11 +8,13 @@ from __future__ import annotations
 import logging
 import os
 import sys
+from functools import wraps
 from typing import Any, Final
 
 import billiard
 import celery
 from celery import bootsteps, signals
+from kombu.exceptions import OperationalError
 
 from kombu_transport.app.settings import assign_setting
 from kombu_transport.app.which_broker import is_raftmq_app
@@ -79,6 +81,21 @@ def enable_read_ahead(app: Any, prefetch_multiplier: int) -> None:
     if prefetch_multiplier > 1:
         options = app.conf.broker_transport_options
         assign_setting(app.conf, "broker_transport_options", {"read_ahead": True, **options})
+
+
+def reconnecting_after_outage(send_hello: Any, _module: Any) -> Any:
+    """Wrap `Mingle.send_hello`, so that an outage raises an error after which Celery reconnects."""
+
+    @wraps(send_hello)
+    def wrapper(step: Any, consumer: Any) -> Any:
+        try:
+            return send_hello(step, consumer)
+        except OperationalError as error:
+            if not uses_raftmq(consumer):
+                raise
+            raise ConnectionError(str(error)) from error
+
+    return wrapper
 
 
 class ExtendWorker(bootsteps.StartStopStep):

@@ -1,0 +1,29 @@
+"""Keeps `result_extended` from failing a task whose arguments the result serializer rejects."""
+
+from __future__ import annotations
+
+from copy import copy
+from functools import wraps
+from typing import Any
+
+from celery.app.task import Context
+from kombu.exceptions import EncodeError
+
+
+def omitting_unserializable_arguments(store_result: Any, _module: Any) -> Any:
+    """Wrap `Backend.store_result`, so that it tries again without the task's arguments."""
+
+    @wraps(store_result)
+    def wrapper(backend: Any, *args: Any, **options: Any) -> Any:
+        try:
+            return store_result(backend, *args, **options)
+        except EncodeError:
+            if not (
+                backend.app.conf.result_extended and isinstance(options.get("request"), Context)
+            ):
+                raise
+        request = options["request"] = copy(options["request"])
+        request.args = request.kwargs = None
+        return store_result(backend, *args, **options)
+
+    return wrapper
