@@ -37,6 +37,11 @@ def private(name: str) -> None:
     """A task whose arguments are not kept."""
 
 
+@app.task(bind=True, name="shop.replace")
+def replace(self: Any, replacement: dict[str, Any]) -> Any:
+    return self.replace(app.signature(replacement))
+
+
 @app.task(name="shop.total")
 def total(values: list[int]) -> int:
     return len(values)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import pickle
 import time
 import uuid
 from collections.abc import Iterator
@@ -320,3 +321,33 @@ def test_cli_and_http_api_return_same_timeline(single: Cluster, shop: Shop, slow
     assert single.nodes[0].http("/tasks/%00/story", 10)[0] == 400
     told = CliRunner().invoke(cli, ["task", "story", "order-4711", "--url", shop.url])
     assert told.exit_code == 1 and "has the ID 'order-4711'" in told.output
+
+
+def test_queued_part_of_a_replacement_group_is_found(shop, slow):
+    parts = group(shop.part(), shop.part(slow), app=shop.app)
+    replaced = shop.app.send_task("shop.replace", (parts,))
+    shop.story(replaced.id, header=f"1 of 2 has finished; 1 is waiting in queue {slow}")
+
+
+def test_chain_waits_for_the_queued_step_of_a_replacement(shop, slow):
+    replaced = shop.app.signature("shop.replace", (shop.part(slow) | shop.part(),))
+    last = (replaced | shop.part()).delay()
+    eventually(lambda: shop.story(last.parent.id).task.state == "ignored", 20, "the replacement")
+    shop.story(last.id, f"in queue {slow}, which has no consumer")
+
+
+def test_group_at_the_end_of_a_member_is_counted_as_its_tasks(shop):
+    inner = shop.part() | group(shop.part(), shop.part(), app=shop.app)
+    shop.story(group(inner, shop.part(), app=shop.app).delay().id, "3 of 3 have finished")
+
+
+def test_result_that_is_not_json_is_not_shown_as_null(shop):
+    shop.client.results.put("celery-task-meta-pickled", pickle.dumps({"result": 1}))
+    shown = CliRunner().invoke(cli, ["task", "show", "pickled", "--url", shop.url]).output
+    assert "(not shown, because it is compressed or not JSON)" in shown
+
+
+def test_search_reports_that_it_skipped_compressed_messages(shop, slow):
+    last = (shop.part(slow).set(compression="gzip") | shop.part()).delay()
+    with pytest.raises(NotFound, match="Compressed messages were not searched"):
+        ShowTimeline(last.id).act(shop.client)

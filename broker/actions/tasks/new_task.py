@@ -164,7 +164,7 @@ def task_from_result(id: str, result: TaskResult | None) -> NewTask:
     """Rebuild a finished task from its stored result, or raise `Refused` if that is impossible."""
     if result is None:
         raise Refused(f"there is no readable result for task '{id}'", Code.NOT_FOUND)
-    if result.status not in ENDED:
+    if result.is_readable and result.status not in ENDED:
         text = f"task '{id}' has not finished: its state is {result.status}"
         raise Refused(text, Code.PRECONDITION_FAILED)
     if result.raftmq_unsent:  # its arguments lack the result of the preceding task

@@ -55,6 +55,11 @@ class TaskResult(msgspec.Struct, frozen=True, kw_only=True):
     """The run that stored the result: its message's publish time and ID, and its retry count."""
     raftmq_unsent: bool = False  #: never sent, because an earlier task did not succeed
 
+    @property
+    def is_readable(self) -> bool:
+        """False if this is a placeholder for a result that is compressed or not JSON."""
+        return self.status != "UNREADABLE"
+
 
 class TaskLoss(msgspec.Struct, frozen=True):
     """The worker that was running a task when the task was lost."""
@@ -108,7 +113,7 @@ def view_of(found: TaskLookup) -> TaskView:
     result = None if found.result is None else TaskResult(**found.result)
     state = found.state
     is_in_flight = found.status in (Status.RUNNING, Status.RESERVED)
-    if result is not None and is_in_flight and is_custom(result.status):
+    if result is not None and result.is_readable and is_in_flight and is_custom(result.status):
         state = result.status  # a custom state that the task has set, such as PROGRESS
     lost = None
     if gone is not None and found.status is not Status.SUCCEEDED:

@@ -107,6 +107,8 @@ def _result_fields(result: TaskResult, *, has_run: bool) -> dict[str, Cell]:
         named = None if result.kwargsrepr == "{}" else result.kwargsrepr
         cells |= {"arguments": result.argsrepr, "kwargs": named}
     value = _json(result.result) if result.traceback is None else None
+    if not result.is_readable:
+        value = "(not shown, because it is compressed or not JSON)"
     if has_run:
         return {"result": None if result.status == "FAILURE" else value}
     return {name: cell for name, cell in {**cells, "result": value}.items() if cell is not None}

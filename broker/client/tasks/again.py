@@ -234,20 +234,25 @@ class _StoredState(msgspec.Struct):
 
 
 def succeeded_ids(client: Client, task_ids: Iterable[str]) -> set[str]:
-    """Return the task ids whose stored result is a success.
+    """Return the task ids whose stored result is a readable success."""
+    return {id for id, state in stored_states(client, task_ids).items() if state == "SUCCESS"}
+
+
+def stored_states(client: Client, task_ids: Iterable[str]) -> dict[str, str | None]:
+    """Return the state of each task with a stored result, or None if that result is not JSON.
 
     Ids that are too long for a result store key are skipped.
     """
     ids = [id for id in task_ids if len((RESULT_KEY + id).encode()) <= KEY_BYTES_MAX]
     results = client.results.get_many(RESULT_KEY + id for id in ids)
-    return {id for id, result in zip(ids, results, strict=True) if _is_success(result)}
+    return {id: _state_in(result) for id, result in zip(ids, results, strict=True) if result}
 
 
-def _is_success(result: bytes | None) -> bool:
+def _state_in(result: bytes) -> str | None:
     try:
-        return result is not None and decode_task_json(result, _StoredState).status == "SUCCESS"
+        return str(decode_task_json(result, _StoredState).status)
     except UNREADABLE:
-        return False
+        return None
 
 
 def find_dead_letters(

@@ -25,7 +25,7 @@ from broker.client.tasks.again import (
     batches,
     find_dead_letters,
     remove_dead_letters,
-    succeeded_ids,
+    stored_states,
 )
 from broker.client.tasks.erase_messages import own_queues, search_queue
 from broker.errors import DeadlineExceeded, InvalidArgument, PreconditionFailed
@@ -233,7 +233,10 @@ class _Erasure:
         ids = {run.full_id for run in failed if run.full_id}
         letters = find_dead_letters(client, failed, client.find_tasks(ids)) if ids else set()
         self._delete_dead_letters(letters)
-        ids -= succeeded_ids(client, ids)
+        for id, state in stored_states(client, ids).items():
+            successes = TaskFilter(task_id=id, states=(EndState.SUCCESS,))
+            if state == "SUCCESS" or (state is None and any(client.tasks.runs(successes))):
+                ids.remove(id)
         ids |= {run.task_id for run in runs if run.state not in (*FAILED, EndState.RETRY)}
         self._delete_results(ids)
 

@@ -1,14 +1,16 @@
 """Tests of retries, redrives, routers and queue deletion together with other task features."""
 
 from contextlib import suppress
+from fractions import Fraction
 
 import pytest
 from celery import chord, states
 from celery.exceptions import ChordError, Retry, TaskRevokedError
 from kombu import Queue
 
-from broker.client import TaskFilter
+from broker.client import EndState, TaskFilter
 from broker.client.tasks.again import run_again
+from broker.client.tasks.erase import erase_runs
 from broker.errors import NotFound
 from broker.wire.queues import FAILED_TASKS
 from kombu_transport import safe_defaults, singleton, unique
@@ -259,3 +261,37 @@ def test_redriven_merged_call_does_not_copy_the_earlier_failure(app, client, sta
     wait_for_messages(client, "celery", 2)
     client.resume_queue("celery")
     eventually(lambda: app.AsyncResult(ids[0]).result == 2, WAIT_S, "the replacement's result")
+
+
+@pytest.mark.parametrize("backend", ["raftmq", "file"])
+def test_pickled_arguments_do_not_prevent_json_results(app, start_worker, tmp_path, backend):
+    app.conf.update(task_serializer="pickle", accept_content=["json", "pickle"])
+    if backend == "file":
+        app.conf.result_backend = tmp_path.as_uri()
+
+    @app.task(shared=False)
+    def invert(value):
+        return float(1 / value)
+
+    start_worker()
+    assert invert.delay(Fraction(1, 4)).get(timeout=WAIT_S) == 4
+    with pytest.raises(ZeroDivisionError):
+        invert.delay(Fraction(0)).get(timeout=WAIT_S)
+
+
+def test_erasing_failures_keeps_the_pickled_result_of_a_later_success(app, client, start_worker):
+    app.conf.update(result_serializer="pickle", accept_content=["json", "pickle"])
+    attempts = iter(range(3))
+
+    @app.task(shared=False)
+    def flaky():
+        return {1: "fixed"}[next(attempts)]
+
+    start_worker()
+    fixed = flaky.delay().id
+    move(client, FAILED_TASKS, 1)
+    assert history_of(client, fixed, 2) == ["failure", "success"]
+    failed = flaky.delay().id
+    assert history_of(client, failed, 1) == ["failure"]
+    erase_runs(client, TaskFilter(states=(EndState.FAILURE,)))
+    assert [app.AsyncResult(id).state for id in (fixed, failed)] == [states.SUCCESS, states.PENDING]

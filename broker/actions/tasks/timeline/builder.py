@@ -71,8 +71,9 @@ class TimelineBuilder:
         if was_sent(runs):
             return self._for_task(runs, leads)
         stored = runs[-1:] or self._past.results([self._id])
-        if not leads and not stored:
-            leads = self._leads_in_queues()
+        # A task that called `replace` finishes as ignored, and the replacement has other IDs.
+        if not stored and (not leads or leads[0].line.state == views.IGNORED):
+            leads = self._leads_in_queues() + leads
         awaited = _follower(leads, self._id)
         if stored or (awaited is not None and awaited.task != GROUP):
             return self._for_unsent_task(awaited, leads, stored)
@@ -220,6 +221,9 @@ class TimelineBuilder:
         for message in self._now.search(Window(), PREVIEW, unread):
             group_id = message.headers.get("group")
             if group_id != self._id and self._id not in message.body:
+                if message.headers.get("compression"):
+                    self._limits.note_gap("Compressed messages were not searched.")
+                    continue
                 if len(message.body) < PREVIEW or f"{group_id}" in large:
                     continue
                 if len(large) >= LARGE_MAX:
@@ -294,8 +298,13 @@ class TimelineBuilder:
         # A manual retry has a new ID, and the failed task as its parent.
         failed = {each.task_id for each in lines if each.state in (*views.UNSUCCESSFUL, views.DEAD)}
         retried = failed & {each.parent_id for each in lines}
+        replaced = {each.task_id for lead in leads for each in lead.followers}
         unfinished = [
-            each for each in lines if each.state != "success" and each.task_id not in retried
+            each
+            for each in lines
+            if each.state != "success"
+            and each.task_id not in retried
+            and not (each.state == views.IGNORED and each.task_id in replaced)
         ]
         return sorted(unfinished, key=attention_key) or [newest.line]
 

@@ -241,6 +241,9 @@ class GroupCollector:
         traces = self._now.find([id]) or [
             *self._past.runs(TaskFilter(task_id=id, since_ms=since_ms), 1).traces
         ]
+        # A task that replaces itself with a group ends as ignored, and the body inherits its ID.
+        if any(each.line.parent_id == id for each in self._traces):
+            traces = [each for each in traces if each.line.state != views.IGNORED]
         if not was_sent(traces):
             return unsent_line(self._body)
         return current_line(traces, self._past.results([id]))
@@ -292,7 +295,10 @@ class GroupCollector:
             # not to the header.
             if (part := self._part_of_step(trace)) is not None and not members:
                 steps.setdefault(part, []).append(trace)
+        senders = {line.parent_id for line in parts.values()}
         for part, traces in steps.items():
+            if part.task == GROUP and any(each.line.task_id in senders for each in traces):
+                continue  # the chain ends in a group, whose tasks are now members themselves
             # A task that called `replace` finishes as ignored, and the last task of its replacement
             # inherits its ID.
             if part.task_id not in parts or parts[part.task_id].state == "ignored":

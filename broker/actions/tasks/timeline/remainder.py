@@ -122,7 +122,7 @@ class RemainderReader:
         is_part = body.header_id == task.group_id
         obstacle = self._repair_obstacle(body)
         if not obstacle and not is_part and not failure.links:
-            obstacle = "a part that is a chain must use JSON"
+            obstacle = "a part that is a chain must use uncompressed JSON"
         start = "A retry" if is_part else "A retry continues the chain. It"
         if obstacle:
             return False, f"{start} will not run the chord body, because {obstacle}."
@@ -133,7 +133,7 @@ class RemainderReader:
         results, key = self._client.results, CHORD_KEY + body.header_id
         is_valid = is_valid_result_key(GROUP_KEY + body.header_id + REPAIR)
         if not is_valid or (progress := results.chord_progress(key)) is None:
-            return "RaftMQ's result backend does not have the chord"
+            return "RaftMQ's result backend does not have the chord (unless under global_keyprefix)"
         if body.task == GROUP:
             return "the body is a group"
         if results.get(GROUP_KEY + body.header_id) is not None:

@@ -310,7 +310,7 @@ def _chord_outlook(
     name = f"chord body {body.task}" if body is not None else "chord body"
     states = {part.state for part in tally.parts}
     if broken := [part for part in tally.parts if part.state in views.UNSUCCESSFUL]:
-        text = f"The {name} will not run because a part did not succeed."
+        text = f"The {name} will not run unless retries of the unsuccessful parts repair the chord."
         # A removed or lost task is finalized by a worker that consumes from its queue.
         queues = {part.queue for part in broken if part.state in ("revoked", "lost")}
         idle = sorted(queue for queue in queues if obstacle(queue) == NO_CONSUMER)
