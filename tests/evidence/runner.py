@@ -23,7 +23,11 @@ def run_in_process(name: str, seconds: float, seed: int) -> Results:
 def run_workload(name: str, seconds: float, seed: int) -> Results:
     """Run one workload, and keep its logs if it finds a violation or cannot finish."""
     folder = Path(tempfile.mkdtemp(prefix="raftmq-evidence-"))
-    with (folder / "output").open("w") as output, contextlib.redirect_stdout(output):
+    with (
+        (folder / "output").open("w") as output,
+        contextlib.redirect_stdout(output),
+        contextlib.redirect_stderr(output),
+    ):
         try:
             found = WORKLOADS[name](folder / "run", seconds, seed)
         except Exception as error:  # noqa: BLE001  for example, the cluster did not recover
