@@ -152,6 +152,7 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         self._writer = ResultWriter(self)
         self.unconfirmed = UnconfirmedWrites(self.link, self.ensured)
         self._member_states: dict[Any, tuple[float, Any]] = {}
+        self._last_member: Any = None
         self.result_consumer = shared_consumer(self)
         waiting = self.result_consumer.waiting
         self._pending_results = type(self._pending_results)(waiting.concrete, waiting.weak)
@@ -430,6 +431,9 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         # Reload all states after a failure, because an earlier task may have caused it.
         since = max(now - PREFETCH_TTL_S, self.result_consumer.failed_at)
         read_at, meta = self._member_states.pop(task_id, (-inf, None))
+        previous, self._last_member = self._last_member, task_id
+        if read_at >= since and meta is None and task_id != previous:  # a new pass over the group
+            self._member_states, read_at = {}, -inf
         if read_at < since:
             # Iterate over a copy, because other threads modify the dictionary.
             fresh = {id: one for id, one in list(self._member_states.items()) if one[0] >= since}

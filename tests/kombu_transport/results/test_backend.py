@@ -563,6 +563,9 @@ def test_group_states_are_read_in_one_request(app: Celery, monkeypatch: pytest.M
         assert [one.state for one in results] == [states.SUCCESS] * 10 + [states.PENDING] * 20
         assert [one.result for one in results[:10]] == [one.id for one in results[:10]]
         assert asked == [30]
+        backend.mark_as_done(results[-1].id, 1)
+        assert sum(one.ready() for one in results) == 11
+        assert asked == [30, 20]
     finally:
         backend.mget = read
     assert not backend.result_consumer._watched.keys() & {
