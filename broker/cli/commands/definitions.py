@@ -209,6 +209,10 @@ def plan_changes(
                 action = "" if entry.grants.items() <= old.grants.items() else CHANGE
             case files.ExchangeDefinition():
                 action = "" if entry == old else CONFLICT
+            case files.PolicyDefinition() if entry != given and old != msgspec.structs.replace(
+                entry, definition=old.definition
+            ):
+                action = CONFLICT  # the pause would move to other queues
             case _:
                 action = "" if _as_stored(entry) == _as_stored(old) else CHANGE
         if action:

@@ -232,13 +232,15 @@ def test_policy_without_supported_settings_still_overrides_others(fields, is_kep
 
 
 def test_import_does_not_resume_queues_that_a_policy_paused():
-    def policy(settings):
-        return Definitions(policies=[PolicyDefinition("/", "p", "^a", settings)])
+    def policy(settings, pattern="^a"):
+        return Definitions(policies=[PolicyDefinition("/", "p", pattern, settings)])
 
     paused = policy({"max-length": 5, "paused": True})
     assert plan_changes(policy({"max-length": 5}), paused) == ([], 1)
     (change,), _ = plan_changes(policy({"max-length": 6}), paused)
     assert change.entry.definition == {"max-length": 6, "paused": True}
+    (change,), _ = plan_changes(policy({"max-length": 5}, "^a|^b"), paused)
+    assert change.action == "conflict"
 
 
 def test_misspelled_names_are_reported():
