@@ -13,6 +13,7 @@ history. Any of them may be missing, or left over from an earlier use of the sam
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from datetime import datetime, timezone
@@ -247,6 +248,10 @@ def run_evidence(state: str, sent_ms: int | None, ended_ms: int) -> Evidence:
     return Evidence(Source.RUN, Status(state), sent_ms or ended_ms, ended_ms, is_unsent=not sent_ms)
 
 
+_CLOCK_SKEW_S = 60
+"""How far in the future a result's timestamp can plausibly be."""
+
+
 def result_time_ms(meta: Mapping[str, Any]) -> int | None:
     """Return an upper bound for the time at which a result was stored, or None if unknown."""
     moment = meta.get("date_done")
@@ -254,9 +259,10 @@ def result_time_ms(meta: Mapping[str, Any]) -> int | None:
         if isinstance(moment, str):
             moment = datetime.fromisoformat(moment.replace("Z", "+00:00"))
         if isinstance(moment, datetime):
-            # A naive datetime is local time in Django's backend and UTC in the others.
+            # Depending on the backend and database, a naive datetime is local time or UTC.
             in_utc = moment.replace(tzinfo=moment.tzinfo or timezone.utc)
-            return int(max(moment.timestamp(), in_utc.timestamp()) * 1000)
+            earlier, later = sorted((moment.timestamp(), in_utc.timestamp()))
+            return int((later if later <= time.time() + _CLOCK_SKEW_S else earlier) * 1000)
     return None
 
 

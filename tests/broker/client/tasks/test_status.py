@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from datetime import datetime, timezone
 from itertools import permutations
+from zoneinfo import ZoneInfo
 
 import pytest
+import time_machine
 
 from broker.actions.tasks.timeline import views
 from broker.client.tasks import status
@@ -121,3 +124,12 @@ def test_history_and_timeline_states_match_status_enum():
 @pytest.mark.parametrize("date_done", ["1970-01-02T00:00:00Z", "1970-01-02T01:00:00+01:00"])
 def test_result_from_other_backend_is_dated_by_date_done(date_done):
     assert result_evidence({"status": "SUCCESS", "date_done": date_done}).sent_ms == 86_400_000
+
+
+@pytest.mark.parametrize("zone", ["America/New_York", "Asia/Tokyo"])
+def test_naive_date_done_is_not_read_as_a_future_time(zone):
+    now = datetime(2026, 1, 1, 12, tzinfo=ZoneInfo(zone))
+    with time_machine.travel(now, tick=False):
+        for stored in (now, now.astimezone(timezone.utc)):
+            meta = {"status": "FAILURE", "date_done": stored.replace(tzinfo=None)}
+            assert result_evidence(meta).sent_ms == now.timestamp() * 1000
