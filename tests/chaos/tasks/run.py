@@ -3,7 +3,8 @@
 early acknowledgement   ran at most once: SUCCESS, or FAILURE with WorkerLostError
 late acknowledgement    SUCCESS
 chord                   the body ran, or failed because a header task failed
-expired, revoked        REVOKED, and never ran
+revoked                 REVOKED, and never ran
+expired                 REVOKED, and never started after that
 merged                  the final state of the call that it was merged into
 history                 one final row per task, matching what the caller saw
 """
@@ -370,7 +371,9 @@ def _judge(
         ran = (one.first or one).number
         if one.end == states.SUCCESS and (ran not in ended or one.value != ran):
             report.violations.append(f"{name} has the result {one.value}, which no run returned")
-        if begun[one.number] and (one.first or one.end == _REVOKED):
+        # A task that is delivered in time can start, lose its worker, and expire when requeued.
+        was_requeued = one.fate == "expires" and begun_s.get(one.number, 0) < one.heard_s
+        if begun[one.number] > was_requeued and (one.first or one.end == _REVOKED):
             report.violations.append(f"{name} has run, and is {what}")
         # The worker crashed before the cluster recorded that the task had started.
         report.ends[STARTED_TWICE] += one.kind == "early" and begun[one.number] > 1
