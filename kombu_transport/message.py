@@ -42,8 +42,9 @@ _AMQP = (
 FENCING_TOKEN = "fencing_token"
 RUN_PROPERTY = "raftmq_run"
 MAY_HOLD_PROPERTY = "may_hold"
+QUEUE_PROPERTY = "raftmq_queue"
 """Properties that the worker adds so that a running task can read them: the publish time and id of
-the message, and whether both the worker and the cluster support `Hold`.
+the message, whether both the worker and the cluster support `Hold`, and the name of the queue.
 """
 
 _TEXTS = frozenset({str})
@@ -160,6 +161,7 @@ class Message(KombuMessage):
         """
         self.lifecycle, envelope = lifecycle, self.delivery.message
         self.may_decline = envelope.may_decline and FENCING_TOKEN in self.headers
+        self.properties[QUEUE_PROPERTY] = self.delivery.queue
         if envelope.sent_ms:
             self.properties[RUN_PROPERTY] = (envelope.sent_ms, envelope.id)
         if envelope.may_hold and envelope.may_begin and FENCING_TOKEN in self.headers:

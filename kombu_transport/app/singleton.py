@@ -21,6 +21,7 @@ from typing import Any, Final, NoReturn
 
 from celery import Task, states
 from celery.exceptions import Ignore, Reject, TaskRevokedError
+from kombu import Queue
 from kombu.exceptions import OperationalError
 
 from broker.client import LockView
@@ -37,6 +38,7 @@ from broker.errors import (
 from broker.wire.unique import RESENT, UNIQUE
 from kombu_transport.app.locks import get_lock_client
 from kombu_transport.envelope import DEDUPLICATION_ID
+from kombu_transport.message import QUEUE_PROPERTY
 from kombu_transport.results.ignored import is_result_ignored
 
 # --- Lock names ---
@@ -158,6 +160,10 @@ def _republish(task: Any, why: str) -> NoReturn:
     again = task.signature_from_request(
         request, countdown=pause, retries=request.retries, headers=headers
     )
+    if name := (request.properties or {}).get(QUEUE_PROPERTY):
+        # Bypass the original exchange, which may copy the task to several queues on every attempt.
+        queue = name if name in task.app.amqp.queues else Queue(name, no_declare=True)
+        again.set(queue=queue, exchange="", exchange_type="direct", routing_key=name)
     try:
         again.apply_async(add_to_parent=False)
     except OperationalError as error:
@@ -243,6 +249,13 @@ class SingletonTask(Task):
             cls.singleton_key = staticmethod(key)
         _validate_options(cls)
 
+    def __new__(cls, *_args: Any, **_kwargs: Any) -> Any:
+        # Celery uses `base` instead of the application's task class, which adds, for example,
+        # Flask's context. The application of a shared task is not known before this point.
+        if cls.__bases__ == (SingletonTask,) and (app := vars(cls).get("app")) is not None:
+            return object.__new__(_combined(cls, app.Task))
+        return object.__new__(cls)
+
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         request = self.request
         run = self._wrapped_call()
@@ -307,6 +320,11 @@ class SingletonTask(Task):
         return self.run  # type: ignore[no-any-return]
 
 
+def _combined(first: type, second: type) -> Any:
+    attributes = {"__module__": first.__module__, "__doc__": first.__doc__}
+    return type(first.__name__, (first, second), attributes)
+
+
 def singleton(
     task: Callable[..., Any],
     *,
@@ -318,7 +336,7 @@ def singleton(
     countdown: float = 1.0,
     countdown_max: float = 30.0,
     ttl: float = 10.0,
-    base: type[SingletonTask] = SingletonTask,
+    base: type[Task] = SingletonTask,
     **options: Any,
 ) -> Any:
     """Return a decorator that defines a singleton task.
@@ -328,13 +346,14 @@ def singleton(
 
     Args:
         task: `app.task` or `shared_task`.
+        base: The task's base class, instead of the application's.
         **options: Additional arguments for `task`.
 
     Raises:
         ConfigError: A singleton option is invalid.
     """
     return task(
-        base=base,
+        base=base if issubclass(base, SingletonTask) else _combined(SingletonTask, base),
         singleton_key=key,
         singleton_on_running=on_running,
         singleton_limit=limit,

@@ -77,6 +77,11 @@ def preserving_retry_headers(
             if request.chord and request.get(DEATHS):  # Celery drops this mark of a redriven task
                 headers = signature.options.get("headers") or {}
                 signature.set(headers={**headers, REPAIRS_PART: [request.group, request.id]})
+        elif self.app.conf.task_protocol == 1 and (headers := signature.options.get("headers")):
+            from kombu_transport.envelope import DEDUPLICATION_ID
+
+            # This protocol has no `retries` header, which would exempt the retry.
+            signature.set(headers={k: v for k, v in headers.items() if k != DEDUPLICATION_ID})
         return signature
 
     return signature_with_headers

@@ -122,6 +122,11 @@ class ExtendWorker(bootsteps.StartStopStep):
             return
         install(InstallPhase.TRANSPORT)  # must run before the pool forks
         enable_read_ahead(app, consumer.prefetch_multiplier)
+        if app.conf.task_protocol == 1:
+            logger.warning(
+                "task_protocol is 1, so RaftMQ cannot recognize tasks. Final states, the crash "
+                "limit, pausing tasks and revoking queued tasks need task_protocol=2."
+            )
         if missing := missing_names(app=app, consumer=consumer):
             logger.warning(
                 "Celery %s lacks %s. This worker will run tasks, but will not record their "

@@ -4,9 +4,9 @@ from contextlib import suppress
 from fractions import Fraction
 
 import pytest
-from celery import chord, states
+from celery import Task, chord, states
 from celery.exceptions import ChordError, Retry, TaskRevokedError
-from kombu import Queue
+from kombu import Exchange, Queue
 
 from broker.client import EndState, TaskFilter
 from broker.client.tasks.again import run_again
@@ -295,3 +295,50 @@ def test_erasing_failures_keeps_the_pickled_result_of_a_later_success(app, clien
     assert history_of(client, failed, 1) == ["failure"]
     erase_runs(client, TaskFilter(states=(EndState.FAILURE,)))
     assert [app.AsyncResult(id).state for id in (fixed, failed)] == [states.SUCCESS, states.PENDING]
+
+
+@pytest.mark.parametrize("is_default", [True, False])
+def test_singleton_keeps_the_task_class_and_takes_its_lock(app, start_worker, is_default):
+    class InContext(Task):
+        def __call__(self):
+            return ["in context", self.run()]
+
+    if is_default:
+        app.task_cls = InContext
+
+    @singleton(app.task, bind=True, shared=False, **({} if is_default else {"base": InContext}))
+    def is_locked(self):
+        return self.check_lock() > 0
+
+    start_worker()
+    assert is_locked.delay().get(timeout=WAIT_S) == ["in context", True]
+
+
+@pytest.mark.parametrize("kind", ["topic", "fanout"])
+def test_waiting_singleton_is_not_copied_to_other_queues(app, client, start_worker, kind):
+    app.conf.task_queues = [Queue("celery", Exchange("all", kind), routing_key="a.#")]
+
+    @singleton(app.task, key=lambda: "key", name="domain", countdown=0.1, shared=False)
+    def report():
+        return "done"
+
+    start_worker()
+    client.declare_queue("audit")
+    client.bind_queue("audit", "all", "a.#")
+    with client.lock("key", domain="domain"):
+        result = report.apply_async(routing_key="a.b")
+        attempts = TaskFilter(task_id=result.id)
+        eventually(lambda: len(list(client.tasks.runs(attempts))) >= 2, WAIT_S, "two attempts")
+    assert result.get(timeout=WAIT_S) == "done"
+    assert len(client.browse("audit").messages) == 1
+
+
+def test_retry_with_protocol_1_is_not_dropped_as_a_duplicate(app, start_worker):
+    app.conf.task_protocol = 1
+
+    @app.task(bind=True, shared=False, **RETRY_ONCE)
+    def flaky(self):
+        return {1: "retried"}[self.request.retries]
+
+    start_worker()
+    assert flaky.apply_async(headers={"x-deduplication-id": "a"}).get(timeout=WAIT_S) == "retried"
