@@ -59,6 +59,8 @@ class DeployedWorkers(Workers):
             for each in self.all
             if (code := each.process.poll()) not in (None, -signal.SIGKILL)
             and not (each in self._stopped and code in (0, -signal.SIGTERM))
+            # Celery exits by design if a pool process is killed before the worker is ready.
+            and not all(text in each.log() for text in ("SIGKILL", "Could not start worker"))
         ]
 
 
