@@ -230,6 +230,7 @@ bench-results: $(STAMP)
 
 bench-overload: $(STAMP)
 	for part in stalls large flood results; do $(BIN)/python -m tests.bench.overload $$part || exit; done
+	$(BIN)/python -m tests.bench.overload stalls --window 1000
 	$(BIN)/python -m tests.bench.full_disks
 	$(BIN)/python -m tests.bench.memory_limit
 
@@ -268,7 +269,7 @@ bench-store: $(STAMP)
 	$(BIN)/python -m tests.bench.store --writers 3
 
 bench-catch-up: $(STAMP)
-	$(BIN)/python -m tests.bench.catch_up
+	$(BIN)/python -m tests.bench.catch_up --messages 1000000
 
 bench-backup: $(STAMP)
 	$(BIN)/python -m tests.bench.backup
