@@ -142,7 +142,7 @@ test-lowest: $(STAMP)
 	$(LOWEST)/bin/python $(PYTEST_SERIAL) -m "$(QUICK) and timing" $(LOWEST_TESTS)
 	$(LOWEST)/bin/python $(PYTEST_SERIAL) -m timing $(LOWEST_SLOW_TESTS)
 
-# All 18,000 cells take about 75 minutes on two cores. CELLS="gevent redis terminated" selects some.
+# All 19,000 cells take about 75 minutes on two cores. CELLS="gevent redis terminated" selects some.
 matrix: $(STAMP)
 	MATRIX_CELLS="$(CELLS)" $(BIN)/python -m pytest -q -n $(AT_ONCE) --dist loadgroup \
 		tests/kombu_transport/lifecycle/test_matrix.py

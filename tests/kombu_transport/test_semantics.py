@@ -10,9 +10,10 @@ from typing import Any
 import amqp.exceptions as amqp
 import pytest
 from kombu import Connection, Consumer, Exchange, Message, Producer, Queue
+from kombu.exceptions import OperationalError
 
 from broker.client import Client
-from broker.errors import DeadlineExceeded
+from broker.errors import AccessRefused, DeadlineExceeded
 from kombu_transport.errors import BrokerRefused
 from tests.kombu_transport.versions import needs_batches
 from tests.support.cluster import Cluster, eventually
@@ -373,20 +374,24 @@ def test_eta_delays_message_in_exclusive_and_durable_queues(
 # --- revoking -----------------------------------------------------------------------------
 
 
-def test_unconfirmed_revocation_is_logged(
+def test_unconfirmed_revocation_raises_and_rejected_one_is_logged(
     connection: Connection, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The control message is still published, and the caller gets no exception."""
+    """In both cases, the control message is published exactly once."""
+    errors = iter((DeadlineExceeded("no response"), AccessRefused("not allowed")))
 
-    def late(self: Client, ids: list[str], *, timeout: float) -> None:
-        raise DeadlineExceeded(f"no answer within {timeout:g} s")
+    def fail(self: Client, ids: list[str], *, timeout: float) -> None:
+        raise next(errors)
 
-    monkeypatch.setattr(Client, "revoke_tasks", late)
+    monkeypatch.setattr(Client, "revoke_tasks", fail)
     mailbox = Exchange(f"{name_of('app')}.pidbox", type="fanout", durable=False, auto_delete=True)
     worker = declared(connection, exchange=mailbox)
     control = {"method": "revoke", "arguments": {"task_id": "t1"}, "destination": None}
-    Producer(connection.default_channel, mailbox).publish(control)
-    assert bodies(worker) == [control]
+    producer = Producer(connection.default_channel, mailbox)
+    with pytest.raises(OperationalError, match=r"task t1 .* no response"):
+        producer.publish(control, retry=True)
+    producer.publish(control, retry=True)
+    assert bodies(worker) == [control] * 2
     (record,) = (one for one in caplog.records if one.name == "kombu_transport.channel")
     assert record.levelname == "ERROR"
-    assert "task t1" in record.getMessage() and "no answer within" in record.getMessage()
+    assert "task t1" in record.getMessage() and "not allowed" in record.getMessage()
