@@ -14,8 +14,6 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from itertools import islice
-from math import inf
 from typing import Any, TypeVar
 from uuid import UUID
 
@@ -48,20 +46,12 @@ from kombu_transport.results.link import (
     masked_url,
     ssl_of_broker,
 )
+from kombu_transport.results.member_states import MemberStates
 from kombu_transport.results.retry_policy import SpaceWait, pause_s
 from kombu_transport.results.states import to_store_error
 from kombu_transport.results.unconfirmed import UnconfirmedWrites, may_skip_confirm
 
 logger = logging.getLogger(__name__)
-
-PREFETCH_STATES_MAX = 2000
-"""Maximum number of group member states that are prefetched in one request."""
-
-PREFETCH_TTL_S = 1.0
-"""Seconds for which the prefetched states of a group's tasks can be used.
-
-Threads that are waiting for those tasks receive updates without this delay.
-"""
 
 T = TypeVar("T")
 
@@ -151,8 +141,7 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         )
         self._writer = ResultWriter(self)
         self.unconfirmed = UnconfirmedWrites(self.link, self.ensured)
-        self._member_states: dict[Any, tuple[float, Any]] = {}
-        self._last_member: Any = None
+        self._member_states = MemberStates(self)
         self.result_consumer = shared_consumer(self)
         waiting = self.result_consumer.waiting
         self._pending_results = type(self._pending_results)(waiting.concrete, waiting.weak)
@@ -410,46 +399,11 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
 
     def _get_task_meta_for(self, task_id: Any) -> Any:
         waiting = self._pending_results.weak
-        if task_id in waiting and len(waiting) > 1:
-            return self._member_state(task_id)
-        return self._current_state(task_id)
-
-    def _current_state(self, task_id: Any) -> Any:
+        if task_id in waiting and len(waiting) > 1 and (meta := self._member_states.take(task_id)):
+            return meta
         meta = super()._get_task_meta_for(task_id)
         if meta["status"] in states.READY_STATES:
             self.result_consumer.finished_at = time.monotonic()
-        return meta
-
-    def _member_state(self, task_id: Any) -> Any:
-        """Return a group member's state, prefetching the other members' states with it.
-
-        Celery polls the tasks of a chord header one by one, before it waits for the body and once
-        per second while it waits. An unfinished state is used only once, and not after another task
-        was seen to finish, because that task may have depended on this one.
-        """
-        now = time.monotonic()
-        # Reload all states after a failure, because an earlier task may have caused it.
-        since = max(now - PREFETCH_TTL_S, self.result_consumer.failed_at)
-        read_at, meta = self._member_states.pop(task_id, (-inf, None))
-        previous, self._last_member = self._last_member, task_id
-        if read_at >= since and meta is None and task_id != previous:  # a new pass over the group
-            self._member_states, read_at = {}, -inf
-        if read_at < since:
-            # Iterate over a copy, because other threads modify the dictionary.
-            fresh = {id: one for id, one in list(self._member_states.items()) if one[0] >= since}
-            others = (id for id in list(self._pending_results.weak) if id not in fresh)
-            ids = list(dict.fromkeys((task_id, *islice(others, PREFETCH_STATES_MAX))))
-            values = self.mget([self.get_key_for_task(id) for id in ids])
-            pending = {"status": states.PENDING, "result": None}
-            for id, value in zip(ids, values, strict=True):
-                fresh[id] = (now, self.decode_result(value) if value else pending)
-            read_at, meta = fresh.pop(task_id)
-            self._member_states = fresh
-        if meta is not None and meta["status"] in states.READY_STATES:
-            return meta  # AsyncResult caches final states
-        self._member_states[task_id] = (read_at, None)  # so that polling one task does not read all
-        if meta is None or read_at <= self.result_consumer.finished_at:
-            return self._current_state(task_id)
         return meta
 
     def look_again(self) -> None:
@@ -457,12 +411,12 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
 
         A task failure invalidates them automatically.
         """
-        self._member_states = {}
+        self._member_states.clear()
 
     def forget(self, task_id: Any) -> None:
         """Delete a result and stop watching it in this process."""
         super().forget(task_id)
-        self._member_states.pop(task_id, None)
+        self._member_states.discard(task_id)
         self.result_consumer.cancel_for(task_id)
 
     # --- waiting --------------------------------------------------------------------------

@@ -548,7 +548,7 @@ def test_get_raises_for_expired_task(app: Celery, triple: Cluster, tmp_path: Pat
 
 def test_group_states_are_read_in_one_request(app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        "kombu_transport.results.backend.PREFETCH_TTL_S", 60.0
+        "kombu_transport.results.member_states.PREFETCH_TTL_S", 60.0
     )  # a slow read is not repeated
     backend, asked = app.backend, []
     gc.collect()  # other tests' results
@@ -575,7 +575,7 @@ def test_group_states_are_read_in_one_request(app: Celery, monkeypatch: pytest.M
 
 @pytest.mark.parametrize("learns_by", ["waiting", "reading", "polling"])
 def test_finished_group_members_are_not_reported_as_pending(app, monkeypatch, learns_by):
-    monkeypatch.setattr("kombu_transport.results.backend.PREFETCH_TTL_S", 60.0)
+    monkeypatch.setattr("kombu_transport.results.member_states.PREFETCH_TTL_S", 60.0)
     body, *members = (app.AsyncResult(uuid.uuid4().hex) for _ in range(4))
     for each in members:
         app.backend.add_pending_result(each, weak=True)

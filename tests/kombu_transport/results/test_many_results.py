@@ -13,8 +13,8 @@ import pytest
 from broker.client.result_watches import KEYS_PER_OPERATION
 from kombu_transport.connection import EVENTS_PER_ITERATION
 from kombu_transport.publishing.groups import WINDOW
-from kombu_transport.results.backend import PREFETCH_STATES_MAX
 from kombu_transport.results.consumer import EVENTS_PER_READ
+from kombu_transport.results.member_states import PREFETCH_STATES_MAX
 from kombu_transport.results.unconfirmed import UNCONFIRMED_MAX
 from tests.kombu_transport.results.test_backend import app_on_cluster, worker_of
 from tests.support import results_app as tasks

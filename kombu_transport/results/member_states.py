@@ -1,0 +1,76 @@
+"""Prefetches the states of a group's tasks, so that polling a group takes one request.
+
+Celery polls the tasks of a chord header one by one, before it waits for the body and once per
+second while it waits.
+"""
+
+from __future__ import annotations
+
+import time
+from itertools import islice
+from math import inf
+from typing import Any
+
+from celery import states
+
+PREFETCH_STATES_MAX = 2000
+"""Maximum number of group member states that are prefetched in one request."""
+
+PREFETCH_TTL_S = 1.0
+"""Seconds for which the prefetched states of a group's tasks can be used.
+
+Threads that are waiting for those tasks receive updates without this delay.
+"""
+
+
+class MemberStates:
+    """A backend's prefetched states. Each is used at most once, and is discarded when:
+
+    - it is older than `PREFETCH_TTL_S`;
+    - a task has failed since, because this one may have caused the failure;
+    - it is unfinished and another task has finished since, which may have depended on this one;
+    - the caller starts a new pass over the group.
+    """
+
+    def __init__(self, backend: Any) -> None:
+        self._backend = backend
+        #: The time of the read and the state, which is None once used, by task ID.
+        self._states: dict[Any, tuple[float, Any]] = {}
+        self._last_id: Any = None
+
+    def take(self, task_id: Any) -> Any:
+        """Return a member's state, or None if the caller must read it from the cluster."""
+        consumer = self._backend.result_consumer
+        since = max(time.monotonic() - PREFETCH_TTL_S, consumer.failed_at)
+        read_at, meta = self._states.pop(task_id, (-inf, None))
+        previous, self._last_id = self._last_id, task_id
+        if read_at >= since and meta is None and task_id != previous:  # a new pass
+            self._states, read_at = {}, -inf
+        if read_at < since:
+            read_at, meta = self._prefetch(task_id, since)
+        if meta is not None and meta["status"] in states.READY_STATES:
+            return meta  # AsyncResult caches final states
+        self._states[task_id] = (read_at, None)  # so that polling one task does not read all
+        return meta if read_at > consumer.finished_at else None
+
+    def discard(self, task_id: Any) -> None:
+        """Discard one task's state."""
+        self._states.pop(task_id, None)
+
+    def clear(self) -> None:
+        """Discard all states."""
+        self._states = {}
+
+    def _prefetch(self, task_id: Any, since: float) -> tuple[float, Any]:
+        backend, now = self._backend, time.monotonic()
+        # Iterate over copies, because other threads modify the dictionaries.
+        fresh = {id: one for id, one in list(self._states.items()) if one[0] >= since}
+        others = (id for id in list(backend._pending_results.weak) if id not in fresh)
+        ids = list(dict.fromkeys((task_id, *islice(others, PREFETCH_STATES_MAX))))
+        values = backend.mget([backend.get_key_for_task(id) for id in ids])
+        pending = {"status": states.PENDING, "result": None}
+        for id, value in zip(ids, values, strict=True):
+            fresh[id] = (now, backend.decode_result(value) if value else pending)
+        wanted = fresh.pop(task_id)
+        self._states = fresh
+        return wanted
