@@ -372,7 +372,10 @@ def _judge(
         if one.end == states.SUCCESS and (ran not in ended or one.value != ran):
             report.violations.append(f"{name} has the result {one.value}, which no run returned")
         # A task that is delivered in time can start, lose its worker, and expire when requeued.
-        was_requeued = one.fate == "expires" and begun_s.get(one.number, 0) < one.heard_s
+        lost_worker = one.number not in ended or "crashed" in rows.get(one.id, ())
+        was_requeued = (
+            one.fate == "expires" and lost_worker and begun_s.get(one.number, 0) < one.heard_s
+        )
         if begun[one.number] > was_requeued and (one.first or one.end == _REVOKED):
             report.violations.append(f"{name} has run, and is {what}")
         # The worker crashed before the cluster recorded that the task had started.
