@@ -215,7 +215,7 @@ def assign_verdicts(
             elif own:
                 chosen.letters[run.task_id] = own
     left = chosen.runs(Verdict.SENT)
-    last, succeeded = _latest_final_runs(client, left, say)
+    last, succeeded = latest_final_runs(client, left, say)
     missing = {name for name in {queue or run.queue for run in left} if not has_queue(client, name)}
     for run in left:
         if succeeded.get(run.task_id, -1) >= run.ended_ms:
@@ -301,8 +301,8 @@ def has_queue(client: Client, queue: str) -> bool:
     return True
 
 
-def _latest_final_runs(
-    client: Client, runs: Sequence[FailedRun], say: ProgressReporter
+def latest_final_runs(
+    client: Client, runs: Sequence[FailedRun], say: ProgressReporter = _ignore_progress
 ) -> tuple[dict[str, int], dict[str, int]]:
     """Look up when the given failed tasks and their retries last finished and last succeeded.
 

@@ -24,6 +24,7 @@ from broker.client.tasks.again import (
     ProgressReporter,
     batches,
     find_dead_letters,
+    latest_final_runs,
     remove_dead_letters,
     stored_states,
 )
@@ -42,6 +43,7 @@ if TYPE_CHECKING:
 STALLED_S: Final = 120.0
 """Maximum time to wait for the cluster to complete one batch."""
 ENTRIES_NAMED_MAX: Final = 100
+_UNSUCCESSFUL: Final = (*FAILED, EndState.REVOKED)  # expired and dropped tasks are revoked
 
 
 class Erased(msgspec.Struct, kw_only=True):
@@ -228,16 +230,19 @@ class _Erasure:
         failed = [
             FailedRun(run.task_id, run.task, run.queue, run.ended_ms, "", False, False, run.long_id)
             for run in runs
-            if run.state in (*FAILED, EndState.REVOKED)  # expired and dropped tasks are revoked
+            if run.state in _UNSUCCESSFUL
         ]
         ids = {run.full_id for run in failed if run.full_id}
         letters = find_dead_letters(client, failed, client.find_tasks(ids)) if ids else set()
         self._delete_dead_letters(letters)
-        for id, state in stored_states(client, ids).items():
-            successes = TaskFilter(task_id=id, states=(EndState.SUCCESS,))
-            if state == "SUCCESS" or (state is None and any(client.tasks.runs(successes))):
-                ids.remove(id)
-        ids |= {run.task_id for run in runs if run.state not in (*FAILED, EndState.RETRY)}
+        stored = stored_states(client, ids)
+        ids -= {id for id, state in stored.items() if state == "SUCCESS"}
+        unreadable = [run for run in failed if stored.get(run.full_id, "") is None]
+        # A success is never overwritten, so it counts at any time, and under a replacement's name.
+        anywhere = [run._replace(task="", ended_ms=0) for run in unreadable]
+        _, succeeded = latest_final_runs(client, anywhere)
+        ids -= {run.full_id for run in unreadable if run.task_id in succeeded}
+        ids |= {run.task_id for run in runs if run.state not in (*_UNSUCCESSFUL, EndState.RETRY)}
         self._delete_results(ids)
 
     def _delete_results(self, ids: set[str]) -> None:
