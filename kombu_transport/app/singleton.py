@@ -336,7 +336,7 @@ def singleton(
     countdown: float = 1.0,
     countdown_max: float = 30.0,
     ttl: float = 10.0,
-    base: type[Task] = SingletonTask,
+    base: type[Task] | None = None,
     **options: Any,
 ) -> Any:
     """Return a decorator that defines a singleton task.
@@ -352,6 +352,7 @@ def singleton(
     Raises:
         ConfigError: A singleton option is invalid.
     """
+    base = base or SingletonTask
     return task(
         base=base if issubclass(base, SingletonTask) else _combined(SingletonTask, base),
         singleton_key=key,

@@ -77,10 +77,10 @@ def preserving_retry_headers(
             if request.chord and request.get(DEATHS):  # Celery drops this mark of a redriven task
                 headers = signature.options.get("headers") or {}
                 signature.set(headers={**headers, REPAIRS_PART: [request.group, request.id]})
-        elif self.app.conf.task_protocol == 1 and (headers := signature.options.get("headers")):
+        if self.app.conf.task_protocol == 1 and (headers := signature.options.get("headers")):
             from kombu_transport.envelope import DEDUPLICATION_ID
 
-            # This protocol has no `retries` header, which would exempt the retry.
+            # The retry is sent in this protocol, which has no `retries` header to exempt it.
             signature.set(headers={k: v for k, v in headers.items() if k != DEDUPLICATION_ID})
         return signature
 

@@ -279,9 +279,9 @@ def test_pickled_arguments_do_not_prevent_json_results(app, start_worker, tmp_pa
         invert.delay(Fraction(0)).get(timeout=WAIT_S)
 
 
-def test_erasing_failures_keeps_the_pickled_result_of_a_later_success(app, client, start_worker):
+def test_erasing_failures_keeps_the_pickled_result_of_a_success(app, client, start_worker):
     app.conf.update(result_serializer="pickle", accept_content=["json", "pickle"])
-    attempts = iter(range(3))
+    attempts = iter(range(4))
 
     @app.task(shared=False)
     def flaky():
@@ -293,7 +293,11 @@ def test_erasing_failures_keeps_the_pickled_result_of_a_later_success(app, clien
     assert history_of(client, fixed, 2) == ["failure", "success"]
     failed = flaky.delay().id
     assert history_of(client, failed, 1) == ["failure"]
-    erase_runs(client, TaskFilter(states=(EndState.FAILURE,)))
+    flaky.apply_async(task_id=fixed)  # a duplicate fails, but does not overwrite the success
+    history_of(client, fixed, 3)
+    latest = next(iter(client.tasks.runs(TaskFilter(task_id=failed)))).ended_ms
+    for since_ms in (latest, 0):
+        erase_runs(client, TaskFilter(states=(EndState.FAILURE,), since_ms=since_ms))
     assert [app.AsyncResult(id).state for id in (fixed, failed)] == [states.SUCCESS, states.PENDING]
 
 
@@ -306,12 +310,27 @@ def test_singleton_keeps_the_task_class_and_takes_its_lock(app, start_worker, is
     if is_default:
         app.task_cls = InContext
 
-    @singleton(app.task, bind=True, shared=False, **({} if is_default else {"base": InContext}))
+    @singleton(app.task, bind=True, shared=False, base=None if is_default else InContext)
     def is_locked(self):
         return self.check_lock() > 0
 
     start_worker()
     assert is_locked.delay().get(timeout=WAIT_S) == ["in context", True]
+
+
+def test_singleton_keeps_its_lock_in_a_task_class_that_calls_super(app, start_worker):
+    class Delegating(Task):
+        def __call__(self):
+            return super().__call__()
+
+    app.task_cls = Delegating
+
+    @singleton(app.task, bind=True, shared=False)
+    def is_locked(self):
+        return self.check_lock() > 0
+
+    start_worker()
+    assert is_locked.delay().get(timeout=WAIT_S) is True
 
 
 @pytest.mark.parametrize("kind", ["topic", "fanout"])
@@ -333,12 +352,39 @@ def test_waiting_singleton_is_not_copied_to_other_queues(app, client, start_work
     assert len(client.browse("audit").messages) == 1
 
 
-def test_retry_with_protocol_1_is_not_dropped_as_a_duplicate(app, start_worker):
-    app.conf.task_protocol = 1
+@pytest.mark.parametrize(("protocol", "warnings"), [(1, 1), (2, 0)])
+def test_worker_warns_about_protocol_1(app, start_worker, caplog, protocol, warnings):
+    app.conf.update(task_protocol=protocol, worker_hijack_root_logger=False)
+    caplog.set_level("WARNING", "kombu_transport.worker.startup")
+    start_worker()
+    assert caplog.text.count("need task_protocol=2") == warnings
+
+
+@pytest.mark.parametrize("sender_protocol", [1, 2])
+def test_retry_with_protocol_1_is_not_dropped_as_a_duplicate(app, start_worker, sender_protocol):
+    app.conf.task_protocol = sender_protocol
 
     @app.task(bind=True, shared=False, **RETRY_ONCE)
     def flaky(self):
         return {1: "retried"}[self.request.retries]
 
+    result = flaky.apply_async(headers={"x-deduplication-id": "a"})
+    app.conf.task_protocol = 1
+    del app.amqp.create_task_message  # caches the protocol
     start_worker()
-    assert flaky.apply_async(headers={"x-deduplication-id": "a"}).get(timeout=WAIT_S) == "retried"
+    assert result.get(timeout=WAIT_S) == "retried"
+
+
+def test_erasing_revoked_runs_keeps_the_result_of_a_later_success(app, client, start_worker):
+    @app.task(shared=False)
+    def report():
+        return "done"
+
+    ids = [report.apply_async(expiration=0.001).id for _ in range(2)]
+    assert [history_of(client, id, 1) for id in ids] == [["revoked"]] * 2
+    start_worker()
+    eventually(lambda: all(app.AsyncResult(id).ready() for id in ids), WAIT_S, "final states")
+    report.apply_async(task_id=ids[0])
+    assert history_of(client, ids[0], 2) == ["revoked", "success"]
+    erase_runs(client, TaskFilter(states=(EndState.REVOKED,)))
+    assert [app.AsyncResult(id).state for id in ids] == [states.SUCCESS, states.PENDING]
