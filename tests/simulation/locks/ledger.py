@@ -119,7 +119,8 @@ class LockChecker:
         self._check_tokens(tokens)
         for command in commands:
             if isinstance(command, LockBreak):
-                self.broken[lock_name(command.domain, command.name)] = self.token
+                # Not `self.token`: no view shows a hold that one entry both grants and breaks.
+                self.broken[lock_name(command.domain, command.name)] = locks._grants.last_token
         self._check_waits(views)
         before_views, self._views = self._views, views
         self._check_victims(entry, before_views)

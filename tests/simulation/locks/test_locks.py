@@ -32,6 +32,10 @@ def test_lock_invariants_hold_under_faults() -> None:
     assert not seen["locks with an inconclusive check"]
 
 
+def test_hold_that_one_entry_grants_and_breaks_is_not_a_violation() -> None:
+    assert run(8116, 20_000).seen["writes rejected by fencing"] > 0
+
+
 def test_seed_is_deterministic() -> None:
     first, second = LocksScenario(6, 3_000), LocksScenario(6, 3_000)
     assert first.run() == second.run()
