@@ -81,6 +81,13 @@ GRACES = Judge(
 )
 """Three-engine tests of reconnect storms and of clients that return as the grace period ends."""
 
+EARLY_RESPONSES = Judge(
+    "early responses",
+    lambda seed: _run_tests("tests/broker/sessions/test_early_responses.py"),
+    seeds=1,
+)
+"""Three-engine tests in which a response reaches a client's new node before its retry does."""
+
 TASK_ENDS = Judge(
     "task ends",
     lambda seed: _run_tests("tests/kombu_transport/lifecycle/test_embedded_worker.py"),
@@ -104,6 +111,11 @@ LEASES = Judge(
     seeds=1,
 )
 """Three-engine tests of lease renewal under clock drift and leader changes."""
+
+LOCK_REQUESTS = Judge(
+    "lock requests", lambda seed: _run_tests("tests/broker/client/locks/test_requests.py"), seeds=1
+)
+"""Lock client tests with a scripted node, for timings that random faults rarely produce."""
 
 LOCK_WALKS = Judge("lock walks", lambda seed: LockWalk(seed).run(300), seeds=100)
 """Random walks over one shard's contended locks, compared with a reference implementation."""

@@ -13,7 +13,7 @@ from broker.locks.grants import LockGrants
 from broker.locks.lock import LockEntry
 from broker.locks.machine import LockMachine
 from tests.mutants.edit import edit, edit_everywhere
-from tests.mutants.judges import LOCKS, MACHINES
+from tests.mutants.judges import LOCK_REQUESTS, LOCKS, MACHINES
 from tests.mutants.mutant import mutant
 
 
@@ -149,7 +149,7 @@ def lock_end_of_a_request_forgotten(patch: pytest.MonkeyPatch) -> None:
 # --- clients ------------------------------------------------------------------------------
 
 
-@mutant(LOCKS)
+@mutant(LOCK_REQUESTS)
 def lock_lease_counts_from_its_answer(patch: pytest.MonkeyPatch) -> None:
     """A client times its lease from the renewal response (a mistake of Redlock and others)."""
     edit(patch, Leases, "_extend", "lease.extend(sent_ms)",

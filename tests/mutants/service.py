@@ -15,7 +15,7 @@ from raftlog.messages import encode_message
 from raftlog.ready import Role
 from raftlog.write import GroupWrite
 from tests.mutants.edit import edit
-from tests.mutants.judges import CLUSTER, FANOUT
+from tests.mutants.judges import CLUSTER, EARLY_RESPONSES, FANOUT
 from tests.mutants.mutant import mutant
 
 
@@ -61,7 +61,7 @@ def deliveries_before_those_that_were_lost(patch: pytest.MonkeyPatch) -> None:
     edit(patch, ConsumerManager, "_on_delivery", "if view.gap:", "if False:")
 
 
-@mutant(FANOUT)
+@mutant(EARLY_RESPONSES)
 def answers_to_what_was_asked_elsewhere(patch: pytest.MonkeyPatch) -> None:
     """One shard's response to a publish through the previous node counts for all shards."""
     edit(patch, Operations, "on_response", "seq > local.highest_seq", "False")
