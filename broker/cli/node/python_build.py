@@ -9,7 +9,7 @@ import sysconfig
 import click
 
 SLOW = (
-    "this Python was built without optimization, which makes a confirmed publish about 15% slower. "
+    "this Python was built without optimization, which makes nodes and clients slower. "
     "Use your system's Python, or build one with --enable-optimizations"
 )
 
