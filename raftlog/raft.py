@@ -61,6 +61,7 @@ class Raft:
         "_leader_suspected",
         "_random",
         "_read_context",
+        "_repeats_pre_vote",
         "_votes",
         "config",
         "durable_term",
@@ -108,6 +109,7 @@ class Raft:
         self._random: RandomSource = config.rng or SeededRandom(config.seed ^ config.id << 32)
         self._votes: dict[int, bool] = {}
         self._leader_suspected = False  #: the leader is suspected dead, so votes may be granted
+        self._repeats_pre_vote = False  #: unanswered pre-vote requests are resent on every tick
         self._candidacies = 0  #: campaigns since this node last had a leader
         self._forwarded: dict[int, bytes | int] = {}  #: reads forwarded to the leader
         # Start at a random value, so that replies to reads sent before a restart cannot match new
@@ -125,11 +127,15 @@ class Raft:
         self.election_elapsed += 1
         if self.election_elapsed >= self.election_timeout:
             self._on_election_timeout()
+        elif self._repeats_pre_vote:
+            self._request_pre_votes()
 
     def idle_ticks(self) -> int:
         """Return the number of ticks that can pass without a timer expiring."""
         if self.leading is not None:
             return self.leading.idle_ticks()
+        if self._repeats_pre_vote:
+            return 0
         return max(0, self.election_timeout - self.election_elapsed - 1)
 
     def pass_ticks(self, count: int) -> None:
@@ -187,6 +193,7 @@ class Raft:
         self.leader = NO_NODE
         self.leading = None
         self._votes = {}
+        self._repeats_pre_vote = False
         self._forwarded.clear()
         self._restart_election_timer()
 
@@ -236,15 +243,25 @@ class Raft:
         return False
 
     def _start_pre_vote(self) -> None:
+        had_leader = self.leader != NO_NODE
         # A pre-candidate keeps its term and vote, but forgets its leader.
         self._reset(Role.PRE_CANDIDATE, self.term)
         self._votes[self.id] = True
         if self._tally_votes() is VoteResult.WON:
             self._start_election(transfer=False)
             return
+        # Voters ignore the request until they too notice that the leader is gone, and this may be
+        # the only node that can win. Only the first round is repeated, so that a long outage causes
+        # little traffic.
+        self._repeats_pre_vote = had_leader
+        self._request_pre_votes()
+
+    def _request_pre_votes(self) -> None:
+        """Send a pre-vote request to each voter that has not replied."""
         last, last_term = self.log.last, self.log.last_term()
         for voter in self._other_voters():
-            self.messages.append(PreVoteRequest(self.id, voter, self.term + 1, last, last_term))
+            if voter not in self._votes:
+                self.messages.append(PreVoteRequest(self.id, voter, self.term + 1, last, last_term))
 
     def _start_election(self, *, transfer: bool) -> None:
         self._candidacies += 1
@@ -367,11 +384,11 @@ class Raft:
 
         Followers that lose their leader together also start pre-votes together. Granting each
         other's requests would split the vote and waste an election timeout, so with equal logs the
-        lower ID takes precedence for two ticks.
+        lower ID takes precedence for two ticks, or for as long as it repeats its request.
         """
         return (
             self.role is Role.PRE_CANDIDATE
-            and self.election_elapsed < 2
+            and (self.election_elapsed < 2 or self._repeats_pre_vote)
             and self.id < request.sender
             and (request.last_index, request.last_term) == (self.log.last, self.log.last_term())
         )

@@ -383,6 +383,45 @@ def test_follower_delays_campaign_according_to_its_rank_among_successors() -> No
     assert node.role is Role.PRE_CANDIDATE
 
 
+def pre_candidate() -> tuple[RawNode, MemoryStorage]:
+    """Return a node that has lost its leader and sent its first pre-vote requests."""
+    node, storage = follower(1)
+    node.step(HeartbeatRequest(1, 3, 1, 0, 0))
+    node.peer_lost(1, 1)
+    node.tick()
+    carry_out(node, storage)
+    return node, storage
+
+
+def test_pre_vote_request_is_repeated_only_to_voters_that_have_not_replied() -> None:
+    node, storage = pre_candidate()
+    assert node.idle_ticks() == 0
+    node.tick()
+    assert carry_out(node, storage) == [PreVoteRequest(3, to, 2, 1, 1) for to in (1, 2)]
+    node.step(PreVoteReply(2, 3, 1, False))
+    node.tick()
+    assert carry_out(node, storage) == [PreVoteRequest(3, 1, 2, 1, 1)]
+
+
+def test_pre_vote_request_is_not_repeated_after_leader_returns() -> None:
+    node, storage = pre_candidate()
+    node.step(HeartbeatRequest(1, 3, 1, 0, 0))
+    carry_out(node, storage)
+    node.tick()
+    assert not node.has_ready()
+
+
+def test_pre_vote_requests_slow_down_during_long_outage() -> None:
+    node, storage = pre_candidate()
+    timeout = Config(id=3).election_tick
+    for _ in range(2 * timeout):
+        node.tick()
+    carry_out(node, storage)
+    for _ in range(10 * timeout):
+        node.tick()
+    assert 5 <= carry_out(node, storage).count(PreVoteRequest(3, 2, 2, 1, 1)) <= 10
+
+
 class _Last:
     """A worst-case random source that always returns the largest value."""
 
