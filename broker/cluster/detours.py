@@ -55,6 +55,11 @@ class Detours:
         cluster.unheard = [peer.node for peer in peers if not cluster.is_linked(peer)]
         return cluster.unheard != before
 
+    def stop_relaying_through(self, node: str) -> None:
+        """Use the direct links instead of the relay `node`, without waiting for the next tick."""
+        cluster = self._cluster
+        cluster.detours = {peer: by for peer, by in cluster.detours.items() if by != node}
+
     def _third(self, peer: RemoteNode, peers: list[RemoteNode]) -> RemoteNode | None:
         """Return a node that can relay frames to the peer, or None.
 
@@ -63,6 +68,8 @@ class Detours:
         for third in peers:
             if third is peer or third.unheard is None or not self._cluster.reaches(third):
                 continue
+            if not self._cluster.is_connected(third):
+                continue  # it has probably crashed, and the direct link may have recovered
             if self._cluster.is_reachable(peer) and peer.unheard is not None:
                 hears = third.node not in peer.unheard
             else:

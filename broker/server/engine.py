@@ -260,6 +260,7 @@ class Engine:
             for number, shard in self.shards.items():
                 shard.raft.peer_lost(peer.raft_id, waits.get(number))
             self._sender.fail_offers_to(node)
+            self._peers.detours.stop_relaying_through(node)
 
     def prepare_for_frame(self, frame_bytes: int) -> bool:
         """Prepare to process a frame of the given size. Return whether to send peer frames first.

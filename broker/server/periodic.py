@@ -10,6 +10,7 @@ from broker.cluster.link_log import PeerLog
 from broker.server.peer_frames import PeerDispatcher
 from broker.sessions.clients import Clients
 from broker.wire.features import NEWEST
+from broker.wire.plans import TOPOLOGY
 
 ANNOUNCE_MS = 400
 """Interval at which a node announces the shards it leads. This doubles as its heartbeat."""
@@ -34,13 +35,17 @@ class PeriodicWork:
         self._leadership, self._limiter = leadership, limiter
         self._silence, self.timekeeper = PeerLog(cluster), TickProposer(cluster)
         self._due: dict[str, int] = {}
+        self._metadata_term = 0
 
     def tick(self) -> None:
         """Run the work that is due."""
         self._peers.auditor.propose()
         self.timekeeper.tick()
         self._clients.tick()
-        if self._is_due("again", RETRY_MS):
+        if (term := self._cluster.leaders.term_of(TOPOLOGY)) != self._metadata_term:
+            # The clients of a failed node are waiting for the new leader to resume their sessions.
+            self._metadata_term, self._due["retry"] = term, 0
+        if self._is_due("retry", RETRY_MS):
             self._clients.retry_requests()
         if self._is_due("move", MOVE_MS):
             self._peers.mover.run()
