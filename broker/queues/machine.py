@@ -404,7 +404,7 @@ class QueueMachine(Machine):
         for queue in list(self._state.queues.values()):
             yield SpaceOwner.of_parts(
                 QUEUE, queue.count_between, queue.between, queue.vhost, queue.name
-            )
+            )._replace(index_bytes=queue.index_bytes())
         for pending in list(self.pending_finalizations.values()):
             yield SpaceOwner.of_parts(REMOVED_TASKS, pending.count_between, pending.between)
 

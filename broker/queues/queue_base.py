@@ -236,6 +236,10 @@ class QueueBase(WaitingMessages):
         if self.checked_out and (out := [id for id in self.checked_out if low <= id <= high]):
             found.append(array("Q", sorted(out)))
 
+    def index_bytes(self) -> int:
+        """Return the approximate memory used to track fairness keys and unique tasks."""
+        return 0
+
     def count_between(self, low: int, high: int) -> int:
         """Return the number of waiting and in-flight messages with ids in [low, high]."""
         out = sum(low <= id <= high for id in self.checked_out)

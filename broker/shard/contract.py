@@ -82,6 +82,9 @@ class TaskLedger:
         """
 
 
+ITEM_MEMORY_BYTES = 40
+
+
 class SpaceOwner(NamedTuple):
     """A queue or other object that uses disk space, with the IDs of its stored bodies.
 
@@ -95,6 +98,13 @@ class SpaceOwner(NamedTuple):
     name: str = ""
     items: int | None = None  #: item count if a body holds several; None means one per ID
     memory: int | None = None  #: approximate bytes; None means the default size per item
+    index_bytes: int = 0  #: approximate memory in addition to the default size per item
+
+    def estimate_memory(self, items: int) -> int:
+        """Return the approximate number of bytes of memory that the owner's `items` items use."""
+        if self.memory is not None:
+            return self.memory
+        return ITEM_MEMORY_BYTES * items + self.index_bytes if items else 0
 
     @classmethod
     def of_parts(

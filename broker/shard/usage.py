@@ -17,7 +17,6 @@ from broker.wire.pressure import Usage
 from raftlog.errors import Compacted
 from raftlog.store_errors import CorruptRecord
 
-ITEM_MEMORY_BYTES: Final = 40
 SAMPLES: Final = 8
 READ_COST: Final = 10
 IDS_PER_COST: Final = 2000
@@ -41,7 +40,7 @@ def estimate_usage(shard: Shard) -> Generator[int, None, list[Usage]]:
                 sizes.append(size)
             yield READ_COST
         items = count if owner.items is None else owner.items
-        memory = ITEM_MEMORY_BYTES * items if owner.memory is None else owner.memory
+        memory = owner.estimate_memory(items)
         if sizes or memory:
             size = count * sum(sizes) // (len(sizes) or 1)
             found.append(convert_struct(Usage, owner, count=items, bytes=size, memory=memory))

@@ -29,6 +29,8 @@ from broker.wire.settings import QueueSettings
 
 _FIELDS: Final = tuple(each.name for each in fields(Queue))
 _RELEASE: Final = int(Outcome.RELEASE)
+_BYTES_PER_KEY: Final = 450
+_BYTES_PER_MESSAGE: Final = 33
 
 
 class KeyedQueue(Queue):
@@ -90,6 +92,10 @@ class KeyedQueue(Queue):
         if scheduler.by_name or self.filled or self.checked_out or self.settings.limits is not None:
             return self
         return Queue(**{name: getattr(self, name) for name in _FIELDS})
+
+    def index_bytes(self) -> int:
+        scheduler = self.scheduler
+        return _BYTES_PER_KEY * len(scheduler.by_name) + _BYTES_PER_MESSAGE * len(scheduler.key_of)
 
     def record_possible_departure(self, id: int) -> None:
         """Record that a message may have left the queue, so that `end_entry` checks it."""

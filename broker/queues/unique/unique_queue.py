@@ -45,6 +45,7 @@ JOINED_MAX: Final = 100_000
 At either limit, each further call displaces a recent one, which is revoked instead of merged. A
 copy always keeps its anchor and its two newest calls, so it runs in time with the last arguments.
 """
+_BYTES_PER_CALL: Final = 170
 
 
 class UniqueQueue(KeyedQueue):
@@ -63,6 +64,10 @@ class UniqueQueue(KeyedQueue):
         super().__init__(queue, changed, scheduler)
         self.calls = UniqueCalls() if calls is None else calls
         self._ended: list[int] = []  #: messages that may no longer hold back their copy
+
+    def index_bytes(self) -> int:
+        calls = len(self.calls.hashes) + len(self.calls.joined)
+        return super().index_bytes() + _BYTES_PER_CALL * calls
 
     def end_entry(self) -> Queue:
         if self._ended:

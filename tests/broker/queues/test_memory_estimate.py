@@ -1,0 +1,40 @@
+"""Tests for the memory size that a full node reports for a queue."""
+
+from __future__ import annotations
+
+import tracemalloc
+
+import pytest
+
+from broker.queues.machine import QueueMachine
+from tests.broker.queues.keys.test_machine import OneQueue
+from tests.broker.queues.test_machine import machine
+from tests.broker.queues.unique.harness import UniqueShard
+
+MESSAGES = 5000
+
+
+def estimated_to_actual(shard):
+    """Return the estimate as a multiple of the memory that a copy of the shard allocates."""
+    copy, snapshot = machine(), shard.snapshot()
+    tracemalloc.start()
+    try:
+        copy.restore(snapshot)
+        actual, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    return next(copy[QueueMachine].owners()).estimate_memory(MESSAGES) / actual
+
+
+@pytest.mark.parametrize("keys", [MESSAGES // 10, MESSAGES])
+def test_estimate_includes_fairness_keys(keys):
+    queue = OneQueue()
+    queue.publish(f"tenant-{number % keys}" for number in range(MESSAGES))
+    assert 0.7 < estimated_to_actual(queue.shard) < 1.6
+
+
+@pytest.mark.parametrize("ids", [100, MESSAGES])
+def test_estimate_includes_unique_tasks(ids):
+    queue = UniqueShard()
+    queue.call_many([1 + number % ids for number in range(MESSAGES)])
+    assert 0.7 < estimated_to_actual(queue.shard) < 1.6
