@@ -23,7 +23,7 @@ from broker.system.process_limits import (
     throttled_seconds,
     throttling_files,
 )
-from broker.wire.pressure import DISK, MEMORY, STORE, Gauge, Level, bytes_text
+from broker.wire.pressure import DISK, MEMORY, STORE, Gauge, Level, bytes_text, resource_text
 from raftlog.store.capacity import FileUsage
 from raftlog.store.store import LmdbStore
 
@@ -191,4 +191,4 @@ class ResourceMonitor:
             log.info("node %s is accepting new messages again", node)
         elif level > before:
             free = f"{bytes_text(gauge.free)} of {bytes_text(gauge.capacity)}"
-            log.warning("node %s is low on %s space: %s free", node, gauge.resource, free)
+            log.warning("node %s is low on %s: %s free", node, resource_text(gauge.resource), free)

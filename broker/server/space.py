@@ -26,7 +26,17 @@ from broker.shard.usage import estimate_usage
 from broker.tasks.maintenance import trim
 from broker.wire.commands import EndsForget, ResultsEvict
 from broker.wire.features import Feature
-from broker.wire.pressure import HISTORY, MEMORY, QUEUE, REMOVED, RESULTS, Gauge, Level, Usage
+from broker.wire.pressure import (
+    HISTORY,
+    MEMORY,
+    QUEUE,
+    REMOVED,
+    RESULTS,
+    Gauge,
+    Level,
+    Usage,
+    resource_text,
+)
 from broker.wire.status import percent_text
 
 COST_PER_TICK: Final = 1000
@@ -186,7 +196,7 @@ class SpaceService(Service):
             f"all {kind}" if kind == REMOVED else f"the oldest {percent_text(share)} of the {kind}"
             for kind, share in shares.items()
         )
-        cluster.log(f"node {node} is low on {gauge.resource} space: deleting {what}")
+        cluster.log(f"node {node} is low on {resource_text(gauge.resource)}: deleting {what}")
 
     def _evict_results(self) -> None:
         number, left = self._evictions.popitem()

@@ -64,6 +64,11 @@ class PressureReport(msgspec.Struct, frozen=True, array_like=True):
     largest: Usage | None = None  #: the largest user of the scarcest resource
 
 
+def resource_text(resource: str) -> str:
+    """Return the words that complete "the node is low on"."""
+    return resource if resource == MEMORY else f"{resource} space"
+
+
 def bytes_text(count: int) -> str:
     """Format a number of bytes for display, such as "1.5 GiB"."""
     units = (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("bytes", 0))
