@@ -384,11 +384,12 @@ class Raft:
 
         Followers that lose their leader together also start pre-votes together. Granting each
         other's requests would split the vote and waste an election timeout, so with equal logs the
-        lower ID takes precedence for two ticks, or for as long as it repeats its request.
+        lower ID takes precedence for two ticks, or while it repeats its request to the other node.
         """
+        is_asking = self._repeats_pre_vote and request.sender not in self._votes
         return (
             self.role is Role.PRE_CANDIDATE
-            and (self.election_elapsed < 2 or self._repeats_pre_vote)
+            and (self.election_elapsed < 2 or is_asking)
             and self.id < request.sender
             and (request.last_index, request.last_term) == (self.log.last, self.log.last_term())
         )
