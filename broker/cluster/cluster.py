@@ -434,7 +434,7 @@ class Cluster:
         return self.is_reachable(peer) and not peer.is_stalled
 
     def is_connected(self, peer: RemoteNode) -> bool:
-        """Return whether the peer should be reported as running.
+        """Return whether the peer appears to be running.
 
         A peer whose connection was reset counts as down, because a reset is the only immediate sign
         of a killed process.

@@ -56,10 +56,13 @@ class PeerLink:
     ) -> None:
         """Start connecting to `host` and `port`.
 
-        `on_reset` is called when an established link ends, except after `close`. `tls` returns the
-        context for the next connection; None means plaintext. `proofs` supplies the proof of
-        membership that is sent over TLS. `on_answer` is called with each received frame; peers only
-        respond to join requests.
+        `on_reset` is called when an established link ends, except after `close`. It is called once
+        more if the peer then refuses to connect, because a crashed peer's last frames use another
+        connection and may have been processed after the first call.
+
+        `tls` returns the context for the next connection; None means plaintext. `proofs` supplies
+        the proof of membership that is sent over TLS. `on_answer` is called with each received
+        frame; peers only respond to join requests.
         """
         self._watch, self._host, self._port = watch, host, port
         self._tls, self._proofs, self._on_answer = tls, proofs, on_answer
@@ -105,16 +108,21 @@ class PeerLink:
             connection.close()
 
     async def _keep_connected(self) -> None:
-        wait_s = WAIT_MIN_S
+        wait_s, lost_address = WAIT_MIN_S, ""
         while True:
             await self._resolve()
             for address in self._names.addresses(self._host, self._port):
-                # Try the next address on failure. This one is retried in the next round.
-                with contextlib.suppress(OSError, OverflowError, asyncio.TimeoutError):
+                try:
                     if await self._try_address(address):
-                        wait_s = WAIT_MIN_S
+                        wait_s, lost_address = WAIT_MIN_S, address
                         self._on_reset()
                         break
+                except ConnectionRefusedError:
+                    if address == lost_address and not self._closed:
+                        lost_address = ""
+                        self._on_reset()
+                except (OSError, OverflowError, asyncio.TimeoutError):
+                    pass  # try the next address, and this one again in the next round
                 if self._closed:
                     return
                 self._names.mark_failed(self._host, self._port, address)

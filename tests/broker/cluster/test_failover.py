@@ -60,6 +60,22 @@ def test_leader_is_elected_as_soon_as_lagging_follower_detects_crash(cluster):
     assert has_leader(cluster)
 
 
+def test_second_reset_overrides_late_frames_from_crashed_leader(cluster):
+    leader, late = cluster.leader_of(0), []
+    cluster.on_frame = lambda source, target, frame: late.append((target, frame)) or b""
+    connect(cluster, leader)
+    cluster.heal()
+    crash(cluster, leader)
+    for target, frame in late:
+        cluster.engines[target].peer_frame(frame)
+    cluster.run(6)
+    assert not has_leader(cluster)
+    for engine in cluster.engines.values():
+        engine.peer_reset(leader)  # the attempt to reconnect was refused
+    cluster.run(2)
+    assert has_leader(cluster)
+
+
 def test_election_does_not_use_crashed_node_as_relay(cluster):
     leader, *followers = nodes_by_role(cluster)
     cut_link(cluster, *followers)

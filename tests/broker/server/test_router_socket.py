@@ -492,7 +492,7 @@ def test_port_binds_all_local_addresses_of_host_name() -> None:
 # --- outgoing links ------------------------------------------------------------------------------
 
 
-def test_peer_link_reconnects_and_reports_reset() -> None:
+def test_peer_link_reconnects_and_reports_reset_and_first_refusal() -> None:
     async def main() -> None:
         watch, number = SocketWatcher(asyncio.get_running_loop()), free_port()
         resets: list[int] = []
@@ -506,9 +506,10 @@ def test_peer_link_reconnects_and_reports_reset() -> None:
             await until(lambda: link._connection is not None and link._connection.wire.ready)
             link.send(b"hello %d" % round_)
             assert (await received(router))[1:] == [b"hello %d" % round_]
-            assert len(resets) == round_
+            assert len(resets) == 2 * round_
             router.close(0)
-            await until(lambda n=round_: len(resets) == n + 1)  # type: ignore[misc]
+            await until(lambda n=round_: len(resets) == 2 * n + 2)  # type: ignore[misc]
+            await asyncio.sleep(0.3)  # further attempts are refused too
         link.close()
         watch.close()
         context.destroy(linger=0)
