@@ -104,7 +104,7 @@ class SpaceOwner(NamedTuple):
         """Return the approximate number of bytes of memory that the owner's `items` items use."""
         if self.memory is not None:
             return self.memory
-        return ITEM_MEMORY_BYTES * items + self.index_bytes if items else 0
+        return (ITEM_MEMORY_BYTES * items + self.index_bytes) if items else 0
 
     @classmethod
     def of_parts(

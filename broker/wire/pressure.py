@@ -65,7 +65,7 @@ class PressureReport(msgspec.Struct, frozen=True, array_like=True):
 
 
 def resource_text(resource: str) -> str:
-    """Return the words that complete "the node is low on"."""
+    """Return a resource's display name, such as "disk space"."""
     return resource if resource == MEMORY else f"{resource} space"
 
 

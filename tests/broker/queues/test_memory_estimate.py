@@ -7,8 +7,11 @@ import tracemalloc
 import pytest
 
 from broker.queues.machine import QueueMachine
+from broker.server.space import PAUSE_MS
 from tests.broker.queues.keys.test_machine import OneQueue
+from tests.broker.queues.keys.test_nodes import declare, publish
 from tests.broker.queues.test_machine import machine
+from tests.broker.queues.test_policies import ClusterClient
 from tests.broker.queues.unique.harness import UniqueShard
 
 MESSAGES = 5000
@@ -38,3 +41,13 @@ def test_estimate_includes_unique_tasks(ids):
     queue = UniqueShard()
     queue.call_many([1 + number % ids for number in range(MESSAGES)])
     assert 0.7 < estimated_to_actual(queue.shard) < 1.6
+
+
+def test_node_reports_memory_of_keys_and_their_messages():
+    client = ClusterClient()
+    declare(client, "q")
+    for key in "aab":
+        publish(client, key)
+    client.three_nodes.run(PAUSE_MS // 50 + 10)
+    (usage,) = client.three_nodes.engines["n1"].pressure.usage
+    assert (usage.name, usage.memory) == ("q", 2 * 450 + 3 * (40 + 33))
