@@ -6,6 +6,9 @@ from broker.cluster.cluster import Cluster
 from broker.cluster.peers import RemoteNode
 from broker.config import join_address
 
+RELAY_LOG_DELAY_MS = 2000
+"""How long frames are relayed before that is logged. Relaying briefly is normal after a restart."""
+
 
 class PeerLog:
     """Logs changes in peer connectivity."""
@@ -15,6 +18,7 @@ class PeerLog:
         self._began_ms = cluster.now_ms
         self._logged: list[str] = []
         self._detours: dict[str, str] = {}  #: the relay for each peer, as last logged
+        self._relayed_since_ms: dict[str, int] = {}
         self._unknown = [peer.id for peer in cluster.config.cluster_nodes]
         """Nodes named in the settings that have not yet been checked against the node list."""
 
@@ -61,10 +65,15 @@ class PeerLog:
 
     def _log_detours(self) -> None:
         cluster = self._cluster
-        detours = {
-            node: by
-            for node, by in cluster.detours.items()
+        self._relayed_since_ms = {
+            node: self._relayed_since_ms.get(node, cluster.now_ms)
+            for node in cluster.detours
             if node in cluster.peers and self._is_alive(cluster.peers[node])
+        }
+        detours = {
+            node: cluster.detours[node]
+            for node, since_ms in self._relayed_since_ms.items()
+            if cluster.now_ms - since_ms >= RELAY_LOG_DELAY_MS
         }
         before, self._detours = self._detours, detours
         for node, by in detours.items():

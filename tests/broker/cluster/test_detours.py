@@ -119,6 +119,11 @@ def test_broken_link_is_logged_only_between_running_nodes() -> None:
     three_nodes.run(200)
     assert any("cannot reach n3" in line for line in three_nodes.logs)
     three_nodes.start("n3")
+    three_nodes.on_frame = lambda source, target, frame: (
+        b"" if (source, target) == ("n2", "n3") else frame
+    )
+    three_nodes.run(20)  # n2 has not reconnected yet
+    three_nodes.on_frame = lambda source, target, frame: frame
     three_nodes.run(200)
     assert read_log() == []
 
