@@ -384,7 +384,7 @@ class Raft:
 
         Followers that lose their leader together also start pre-votes together. Granting each
         other's requests would split the vote and waste an election timeout, so with equal logs the
-        lower ID takes precedence for two ticks, or while it repeats its request to the other node.
+        lower ID takes precedence for two ticks, or while it repeats an unanswered request.
         """
         is_asking = self._repeats_pre_vote and request.sender not in self._votes
         return (

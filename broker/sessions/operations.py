@@ -85,6 +85,8 @@ class Operations:
         self._before_log = services.before_log
         self._misrouted: dict[tuple[int, int], Place] = {}
         """The target that lacked the queue, for each (session, seq) that must be routed again."""
+        self._memory_sends: dict[tuple[int, str], int] = {}
+        """When a command was last sent to a node's memory queues, for each (session, node)."""
 
     def operate(self, local: LocalSession, operation: Any) -> None:
         """Start an operation, or resend its current step if it is already in progress."""
@@ -127,21 +129,47 @@ class Operations:
     def retry_requests(self) -> None:
         """Retry misrouted operations, and resend unanswered queries and topology reads."""
         term = self._cluster.leaders.term_of(TOPOLOGY)
-        told: set[int] = set()
+        to_resync = self._take_senders_to_moved_queues()
         for (session, seq), place in list(self._misrouted.items()):
             local = self._sessions.by_session.get(session)
             if local is None:
                 continue
             if (running := local.sagas.get(seq)) is not None:
                 self._advance_saga(local, running, place, MISSING, seq)
-            elif session not in told:
-                told.add(session)
+            else:
+                to_resync.append(session)
+        for session in dict.fromkeys(to_resync):
+            if (local := self._sessions.by_session.get(session)) is not None:
                 local.respond(p.Resync(TOPOLOGY, term))
         self._misrouted.clear()
         self._questions.retry_requests()
         self.reads.retry_reads()
         if self.reads:
             self.read_topology()
+
+    def _take_senders_to_moved_queues(self) -> list[int]:
+        """Remove and return the recent senders to memory queues that have left a failed node.
+
+        A Celery worker blocks while it publishes an event, so it should not wait for the retry
+        timeout. Retrying before the queues have moved could drop the message, however.
+        """
+        sends, cluster = self._memory_sends, self._cluster
+        vacated = set(filter(self._is_vacated, {node for _, node in sends}))
+        since_ms = cluster.now_ms - cluster.config.link_lost_ms
+        self._memory_sends = {
+            (session, node): sent_ms
+            for (session, node), sent_ms in sends.items()
+            if sent_ms > since_ms and node not in vacated
+        }
+        return [session for session, node in sends if node in vacated]
+
+    def _is_vacated(self, node: str) -> bool:
+        """Return whether a node is down and no longer has any memory queues."""
+        cluster = self._cluster
+        peer = cluster.peers.get(node)
+        if peer is None or (cluster.is_connected(peer) and cluster.is_linked(peer)):
+            return False
+        return not any(map(cluster.topology.owned_by, cluster.registry.at(node)))
 
     def read_topology(self) -> None:
         """Start reading the latest topology, and resume the operations whose read has completed."""
@@ -347,6 +375,8 @@ class Operations:
                 if (shard := cluster.led_shard(place)) is not None:
                     self.submit_to_shard(shard, session, command, cluster.shard_zero.applied)
                     continue
+            else:
+                self._memory_sends[session, place] = cluster.now_ms
             if not cluster.send(place, command, session):
                 self.on_response(local, place, ConfirmRecord(p.MEMORY_SHARD, 0, []), seq)
 

@@ -57,7 +57,7 @@ class PeerLink:
         """Start connecting to `host` and `port`.
 
         `on_reset` is called when an established link ends, except after `close`. It is called once
-        more if the peer then refuses to connect, because a crashed peer's last frames use another
+        more if reconnecting is then refused, because a crashed peer's last frames use another
         connection and may have been processed after the first call.
 
         `tls` returns the context for the next connection; None means plaintext. `proofs` supplies

@@ -107,3 +107,31 @@ def test_waiting_client_gets_session_one_tick_after_election(cluster, ticks):
     cluster.run_until(lambda: has_leader(cluster))
     cluster.run(1)
     assert is_open()
+
+
+@pytest.mark.parametrize("is_detected", [True, False], ids=["killed", "frozen"])
+def test_publisher_is_asked_to_retry_once_exclusive_queue_has_moved(cluster, is_detected):
+    failed = next(node for node in NODES if node not in map(cluster.leader_of, (0, 1)))
+    owner, publisher = cluster.join(failed), cluster.join(cluster.leader_of(0))
+    owner.ask(p.DeclareQueue(owner.next(), "events", exclusive=True))
+    if is_detected:
+        crash(cluster, failed)
+    else:
+        del cluster.engines[failed]
+    publisher.heard.clear()
+    publish = p.Publish(publisher.next(), "", "events", False, 0, None, b"heartbeat")
+    publisher.ask(publish)
+
+    def retry_requests():
+        return sum(isinstance(each, p.Resync) and each.shard == 0 for each in publisher.heard)
+
+    cluster.run(10 if is_detected else 45)
+    assert not publisher.answers and retry_requests() == 0
+    owner.node, owner.heard = publisher.node, []
+    owner.connect()
+    cluster.run(6)
+    assert retry_requests() == 1
+    publisher.ask(publish)
+    assert owner.ask(p.DeclareQueue(owner.next(), "events", passive=True))[1] == 1
+    cluster.run(20)
+    assert retry_requests() == 1
