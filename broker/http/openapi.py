@@ -168,6 +168,9 @@ def simplify_schema(schema: Mapping[str, Any]) -> dict[str, Any]:
     made = {key: _VALUES.get(key, _identity)(value) for key, value in schema.items()}
     if "enum" in made:
         made.setdefault("type", "string")
+    if "anyOf" in made and "description" in made:
+        # Next to `anyOf`, a description makes openapi-generator treat unrelated fields as nullable.
+        made["anyOf"][0]["description"] = made.pop("description")
     match made.get("type"):
         case "integer":
             most = schema.get("maximum", schema.get("exclusiveMaximum", _LONG))

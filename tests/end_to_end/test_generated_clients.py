@@ -85,7 +85,8 @@ def test_generated_python_client_type_checks_and_works(
     make = ("env", path, "openapi-python-client", "generate", "--fail-on-warning")
     run(*make, "--path", description, "--output-path", client, cwd=description.parent)
     shutil.copy(CALLS / "calls.py", client)
-    run(tools / "mypy", "--strict", "calls.py", "raft_mq_client", cwd=client)
+    strict = ("--strict", "--no-warn-redundant-casts")  # the generator casts every list in a union
+    run(tools / "mypy", *strict, "calls.py", "raft_mq_client", cwd=client)
     assert run(tools / "python", "calls.py", url, cwd=client) == "good\n"
 
 

@@ -52,6 +52,8 @@ def schema_problem(schema: Any, place: str) -> str:
         return "an enum without a type"
     if {"prefixItems", "not", "oneOf", "allOf"} & schema.keys():
         return "keywords that few generators support"
+    if "anyOf" in schema and "description" in schema:
+        return "a description next to anyOf"
     if "default" in schema and not jsonschema_rs.is_valid(default, schema["default"]):
         return "a default that is not allowed"
     return ""
