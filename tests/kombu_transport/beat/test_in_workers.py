@@ -22,6 +22,8 @@ pytestmark = pytest.mark.slow
 
 SOON_S = 30.0
 ACTIVE = "beat: active"
+GREEN_SHUTDOWN_S = 5.0
+"""Time that Celery needs to stop a gevent worker: two polls of 2 s and one of 1 s."""
 
 
 @pytest.fixture
@@ -56,13 +58,16 @@ def start_worker(app, single, tmp_path):
         yield start
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(
     "pool",
     ["solo", *(pytest.param(each, marks=pytest.mark.long) for each in ("prefork", "gevent"))],
 )
 def test_warm_shutdown_hands_over_without_waiting_for_a_timeout(app, start_worker, pool):
+    timeout_s = STOP_TIMEOUT_S
     if pool == "gevent":
         pytest.importorskip(pool)
+        timeout_s += GREEN_SHUTDOWN_S
     setting = {"in_workers": True, "name": app.main, "ttl": 10 * SOON_S}
     stored = schedules(app)
     stored.set("manual", "@yearly", app.signature("note", ["manual"]))
@@ -72,7 +77,7 @@ def test_warm_shutdown_hands_over_without_waiting_for_a_timeout(app, start_worke
     for worker in (standby, successor):
         worker.wait_ready()
     for worker in (standby, active):
-        assert worker.stop(STOP_TIMEOUT_S) == 0
+        assert worker.stop(timeout_s) == 0
         assert "ERROR" not in worker.log()
     assert stored.run("manual").get(SOON_S) is None
     assert [each.log().count(ACTIVE) for each in (active, standby, successor)] == [1, 0, 1]

@@ -658,6 +658,8 @@ def test_running_worker_sends_every_task_after_long_downtime(single, tmp_path, m
     ) as worker:
         eventually(lambda: "sends the remaining rows" in worker.log(), 30, "the election")
         assert shop.echo.delay_on_commit("before").get(30) == "before"
+        # The acknowledgement follows the result, and losing it would repeat the task.
+        eventually(lambda: single.queue(shop.queue).checked_out == 0, 30, "the acknowledgement")
         single.kill("n1")
         end = time.monotonic() + float(os.environ["OUTBOX_OUTAGE_S"])
         while (began := time.monotonic()) < end:
