@@ -5,9 +5,13 @@ from __future__ import annotations
 import pytest
 
 from broker import protocol as p
+from broker.client.core import ClientCore
+from broker.client.session.calls import Call
 from broker.metadata.machine import MetadataMachine
 from broker.wire.locks import LockOutcome
+from broker.wire.pressure import Level
 from tests.broker.lock_cluster import SHARD, TTL_MS, LockCluster
+from tests.broker.small_disks import SmallDisks
 from tests.broker.three_nodes import NODES
 
 TODAY_MS = 1_800_000_000_000
@@ -89,6 +93,45 @@ def test_broken_link_keeps_exclusive_queue(cluster, client):
     cluster.on_frame = lambda source, target, frame: b"" if {source, target} == link else frame
     cluster.run(600)
     assert depths(client) == {"exclusive": 1, "replicated": 1}
+
+
+def test_full_disk_keeps_exclusive_queue():
+    cluster = SmallDisks()
+    client = cluster.worker("n1", queues=())
+    client.ask(p.DeclareQueue(client.next(), "exclusive", exclusive=True))
+    publish(client, "exclusive")
+    cluster.leave_free("n1", reserves=0.1)
+    cluster.run(600)
+    assert cluster.level("n1") == Level.CRITICAL
+    assert client.ask(p.DeclareQueue(client.next(), "exclusive", passive=True))[1] == 1
+
+
+@pytest.mark.parametrize("ticks_before_publish", [0, 15, 30])
+@pytest.mark.parametrize("is_detected", [True, False], ids=["killed", "frozen"])
+def test_subscriber_lost_with_its_node_blocks_publisher_at_most_five_seconds(
+    cluster, client, is_detected, ticks_before_publish
+):
+    node, core = cluster.leader_of(0), ClientCore(token=b"publisher".ljust(16, b"!"))
+    cluster.on_client = lambda at, identity, answers: (
+        identity == b"publisher" and core.receive(answers)
+    )
+    cluster.send_as(node, b"publisher", core.hello())
+    cluster.run(10)
+    if is_detected:
+        crash(cluster, client.node)
+    else:
+        del cluster.engines[client.node]
+    cluster.run(ticks_before_publish)
+    core.publish(call := Call(), "", "exclusive", False, 0, None, b"event")
+
+    def is_confirmed():
+        core.finish_turn()
+        while operations := core.take(cluster.now_ms):
+            cluster.send_as(node, b"publisher", *operations)
+        return call.done
+
+    assert 1000 <= ms_until(cluster, is_confirmed) <= 5000
+    assert call.error is None
 
 
 @pytest.mark.parametrize(("changes_node", "kept"), [(False, 1), (True, 0)])

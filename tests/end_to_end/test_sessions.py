@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import time
 from collections.abc import Callable
 
@@ -70,6 +71,21 @@ def test_in_flight_deliveries_survive_loss_of_clients_node(
         assert not any(delivery.redelivered for delivery in held + rest)
         assert take(client, 1, timeout_s=1.0) == []
         channel.close()
+
+
+def test_plaintext_client_keeps_its_session_while_c_code_holds_the_gil(cluster: Cluster) -> None:
+    with Client(cluster.url) as client:
+        client.declare_queue("work")
+        client.publish(b"task", routing_key="work")
+        client.channel().consume("work")
+        (delivery,) = take(client, 1)
+        session = client.session
+        ctypes.PyDLL(None).sleep(11)  # longer than the 3 s of silence plus the grace period
+        queue = cluster.queue("work")
+        assert (queue.ready, queue.checked_out) == (0, 1)
+        delivery.ack()
+        eventually(lambda: cluster.queue("work").checked_out == 0, 15, "the acknowledgement")
+        assert client.session == session
 
 
 def test_resumed_node_does_not_delete_reply_queue_of_client_that_failed_over(

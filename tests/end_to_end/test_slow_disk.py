@@ -105,7 +105,7 @@ def test_clients_and_leadership_move_away_from_slow_node(tmp_path: Path) -> None
             with Client(cluster.url_of(slow)) as client:
                 client.publish(b"", routing_key="work")
                 slow_down(slow, SYNC_MS)
-                eventually(lambda: client.node != slow.id, 30.0, "the client to move")
+                eventually(lambda: client.node != slow.id, 10.0, "the client to move")
             assert cluster.leader_of_queue("work") is not slow
             traffic.wait_more(200, timeout_s=200 * SYNC_MS / 4000)
         assert "so the node is transferring leadership of its shards" in slow.log()

@@ -37,6 +37,10 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/end_to_end/test_failures.py::test_killed_node_causes_no_loss_or_duplicates",
             "tests/end_to_end/test_results.py::test_final_results_persist_and_reach_watchers_while_nodes_are_killed",
         ],
+        "pause for about 5 s": [
+            "tests/broker/client/session/test_wakeups.py::test_client_leaves_silent_node_after_three_and_a_half_seconds",
+            "tests/broker/test_failure_guarantees.py::test_subscriber_lost_with_its_node_blocks_publisher_at_most_five_seconds",
+        ],
         "A task is not redelivered just because it runs": [
             "tests/end_to_end/test_long_tasks.py::test_long_task_survives_tcp_connection_reset",
             "tests/end_to_end/test_long_tasks.py::test_long_task_survives_repeated_leader_failover",
@@ -59,6 +63,9 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         ],
         "instead of waiting behind one customer's backlog": [
             "tests/kombu_transport/test_keys.py::test_flood_from_one_key_does_not_delay_other_keys",
+        ],
+        "Global rate and concurrency limits": [
+            "tests/simulation/keys/test_keys.py::test_fair_scheduling_and_limits_hold_under_faults",
         ],
         "across all workers, per queue or per tenant": [
             "tests/kombu_transport/test_keys.py::test_rate_limit_is_enforced_across_leader_failures",
@@ -145,7 +152,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/end_to_end/test_failures.py::test_killed_node_causes_no_loss_or_duplicates",
             "tests/end_to_end/test_stalls.py::test_stalled_leader_is_replaced_and_serves_nothing_stale",
         ],
-        "A third node relays": [
+        "A third node relays after 2 to 3 s": [
             "tests/broker/cluster/test_detours.py::test_client_keeps_working_when_link_to_queue_leader_is_down",
         ],
         "Nothing is redelivered": [
@@ -195,6 +202,29 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/end_to_end/test_audit.py::test_diverged_replica_stops_and_logs_recovery_steps",
             "tests/broker/cluster/test_replica_audit.py::test_large_state_is_audited_less_often",
         ],
+        "the disk counts as failed | Kept": [
+            "tests/broker/test_failure_guarantees.py::test_full_disk_keeps_exclusive_queue",
+        ],
+        "if the disk is lost | Emptied on that node": [
+            "tests/end_to_end/test_disk_error.py::test_cluster_survives_disk_error_and_node_rejoins",
+            "tests/broker/test_failure_guarantees.py::test_crash_empties_only_exclusive_queues_of_that_node",
+        ],
+        "Emptied if it hangs": [
+            "tests/end_to_end/test_stalls.py::test_stalled_leader_is_replaced_and_serves_nothing_stale",
+            "tests/broker/test_failure_guarantees.py::test_reconnect_empties_exclusive_queue_only_on_another_node",
+        ],
+        "it can serve wrong data | Emptied on that node": [
+            "tests/end_to_end/test_audit.py::test_diverged_replica_stops_and_logs_recovery_steps",
+            "tests/broker/test_failure_guarantees.py::test_crash_empties_only_exclusive_queues_of_that_node",
+        ],
+        "Publishing an event can block a worker for about 5 s": [
+            "tests/broker/test_failure_guarantees.py::test_subscriber_lost_with_its_node_blocks_publisher_at_most_five_seconds",
+            "tests/broker/cluster/test_failover.py::test_publisher_is_asked_to_retry_once_exclusive_queue_has_moved",
+        ],
+        "a worker starts no tasks until its old session": [
+            "tests/kombu_transport/worker/test_lost_workers.py::test_tasks_keep_running_after_broker_outage",
+            "tests/broker/sessions/test_reconnect_storms.py::test_restarted_worker_waits_long_enough_for_old_session_to_end",
+        ],
         "the broker stores it once": [
             "tests/broker/sessions/test_idempotency.py::test_publishes_repeated_at_another_node_are_stored_once",
             "tests/kombu_transport/test_failover.py::test_each_message_arrives_once_after_client_node_is_killed",
@@ -224,6 +254,12 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         "An acknowledgement takes effect when a majority has stored it": [
             "tests/simulation/test_simulation.py::test_faults_never_lose_or_duplicate_messages",
         ],
+        "a worker's acknowledgement can wait 200 ms": [
+            "tests/simulation/test_steady_load.py::test_only_a_worker_with_one_queue_lets_its_acknowledgement_wait",
+        ],
+        "`--batch-delay-ms 0` turns this off": [
+            "tests/simulation/test_steady_load.py::test_only_a_worker_with_one_queue_lets_its_acknowledgement_wait",
+        ],
         "With `no_ack`, a message is removed": [
             "tests/kombu_transport/test_channel.py::test_no_ack_consumer_leaves_no_messages_in_flight",
             "tests/broker/client/test_client.py::test_no_ack_consumer_acknowledges_automatically",
@@ -247,6 +283,10 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         "evicts the oldest results": [
             "tests/broker/server/test_space.py::test_old_results_are_evicted_before_anything_is_rejected",
         ],
+        "which fails their tasks": [
+            "tests/broker/sessions/test_admission.py::test_more_kinds_of_operation_are_rejected_as_follower_disk_fills",
+            "tests/kombu_transport/results/test_unconfirmed.py::test_rejected_result_is_stored_as_failure",
+        ],
         "With early acknowledgement, a task runs at most once": [
             "tests/kombu_transport/lifecycle/test_crashes.py::test_early_acknowledged_task_that_crashes_immediately_runs_once",
             "tests/chaos/test_chaos.py::test_every_task_is_finalized_while_workers_and_nodes_are_killed",
@@ -265,6 +305,9 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/kombu_transport/worker/test_removed_tasks.py::test_first_worker_finalizes_tasks_removed_before_it_started",
             "tests/kombu_transport/lifecycle/test_matrix.py::test_matrix_cell_satisfies_task_lifecycle_invariants",
         ],
+        "if no worker finalizes it within a day": [
+            "tests/broker/queues/test_pending_finalizations.py::test_pending_finalizations_are_limited_in_number_and_age",
+        ],
         "a dead letter is neither lost nor duplicated": [
             "tests/end_to_end/test_dead_letters.py::test_dead_letters_arrive_exactly_once_while_leaders_are_killed",
             "tests/broker/queues/test_transfers.py::test_transfer_survives_leader_crash_at_any_frame",
@@ -282,10 +325,11 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         "Tenths of a second": [
             "tests/broker/test_failure_guarantees.py::test_crashed_leader_is_replaced_within_tenths_of_a_second",
         ],
-        "An unresponsive leader is replaced": [
+        "An unresponsive leader is replaced | 1 to 2 s": [
             "tests/broker/cluster/test_idle.py::test_silent_leader_in_idle_cluster_is_replaced",
         ],
-        "Clients leave an unresponsive node": [
+        "Clients leave an unresponsive node | 3.5 s": [
+            "tests/broker/client/session/test_wakeups.py::test_client_leaves_silent_node_after_three_and_a_half_seconds",
             "tests/end_to_end/test_sessions.py::test_in_flight_deliveries_survive_loss_of_clients_node",
             "tests/end_to_end/test_stalls.py::test_stalled_leader_is_replaced_and_serves_nothing_stale",
         ],
@@ -309,6 +353,9 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         "A node disconnects a client": [
             "tests/broker/server/test_router_socket.py::test_silent_connection_is_closed_unless_it_answers_pings",
             "tests/end_to_end/test_slow_reader.py::test_stalled_consumer_uses_bounded_memory_and_its_messages_are_requeued",
+        ],
+        "Without TLS, the session is at risk only if": [
+            "tests/end_to_end/test_sessions.py::test_plaintext_client_keeps_its_session_while_c_code_holds_the_gil",
         ],
         "A disconnected client keeps its session, messages and exclusive queues": [
             "tests/end_to_end/test_sessions.py::test_in_flight_deliveries_survive_loss_of_clients_node",

@@ -179,9 +179,13 @@ def test_third_copy_is_written_within_a_heartbeat_interval(quiet: SteadyLoad) ->
             assert all(node.engine.shards[key].raft.stable >= last for key, last in led.items())
 
 
-@pytest.mark.parametrize(("queues", "is_prompt"), [([QUEUE], False), ([QUEUE, "other"], True)])
-def test_only_a_worker_with_one_queue_lets_its_acknowledgement_wait(queues, is_prompt) -> None:
-    load, waits = SteadyLoad(rate=0, warm_up_ms=7000, queues=queues), []
+@pytest.mark.parametrize(
+    ("settings", "is_prompt"),
+    [({}, False), ({"queues": [QUEUE, "other"]}, True), ({"batch_delay_ms": 0}, True)],
+    ids=["default", "two queues", "no batch delay"],
+)
+def test_only_a_worker_with_one_queue_lets_its_acknowledgement_wait(settings, is_prompt) -> None:
+    load, waits = SteadyLoad(rate=0, warm_up_ms=7000, **settings), []
     for number in range(4):
         payload = b"%d" % number
         load.publish(payload)

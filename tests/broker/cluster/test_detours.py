@@ -16,7 +16,7 @@ from tests.broker.three_nodes import NODES, ThreeNodes, hello
 
 SHARDS = 3
 QUEUE = "q"
-FAILOVER_MS = 5000
+RELAY_MS = 3000
 
 
 class Worker:
@@ -94,7 +94,7 @@ def test_client_keeps_working_when_link_to_queue_leader_is_down(
     three_nodes.on_frame = lambda source, target, frame: b"" if (source, target) in cut else frame
     worker.work(1000)
     took = worker.run_until(worker.has_all)
-    assert took <= FAILOVER_MS - 1000
+    assert took <= RELAY_MS - 1000
     worker.work(5000)
     assert worker.run_until(worker.has_all) <= 200, "latency is back to normal"
 

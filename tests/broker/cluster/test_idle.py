@@ -77,7 +77,7 @@ def test_silent_leader_in_idle_cluster_is_replaced(node: str) -> None:
     three_nodes.run(4 * IDLE_HEARTBEAT_TICKS)
     silent = three_nodes.engines.pop(node)
     led = [number for number, shard in silent.shards.items() if shard.in_service]
-    three_nodes.run(2 * three_nodes.configs["n1"].election_ticks + IDLE_HEARTBEAT_TICKS)
+    three_nodes.run(2 * three_nodes.configs["n1"].election_ticks)
     assert all(three_nodes.leader_of(number) in three_nodes.engines for number in led)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import Any
 
 import pytest
@@ -53,6 +54,14 @@ def test_publish_takes_two_iterations_and_one_read(monkeypatch: pytest.MonkeyPat
         "Link.poll_events",
         "ClientCore.finish_turn",
     ) in runs
+
+
+@pytest.mark.timing
+def test_client_leaves_silent_node_after_three_and_a_half_seconds() -> None:
+    with Loopback() as node, Client(node.url):  # this node sends no heartbeats
+        began = time.monotonic()
+        eventually(lambda: node.resumed, WAIT_S, "the client to reconnect")
+        assert 3.2 < time.monotonic() - began < 4.2
 
 
 def test_silent_node_is_detected_while_callers_keep_waking_thread(
