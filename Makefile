@@ -50,7 +50,7 @@ CHOSEN := $(if $(findstring command line,$(origin NAME)),$(NAME))
 help:
 	@echo "make demo             run three nodes and a Celery worker, and kill a node"
 	@echo "make check            formatting, lint, types, imports and the fast tests: about four minutes"
-	@echo "make test             the whole test suite: about 20 minutes on two cores"
+	@echo "make test             the whole test suite: about 30 minutes on two cores"
 	@echo "make format           format the code"
 	@echo "make docs             generate docs/reference from the help texts in the code"
 	@echo "make sim SEEDS=1-500  simulate the cluster under faults"
