@@ -9,8 +9,8 @@ outcome depends on this node's own replica of the node list:
 - If the list has no disk ID for this node, the node stops once a majority of its peers dismiss it.
   It also stops if a minority keeps dismissing it for `CONFIRM_DISMISSAL_MS` and there is no leader.
 
-A node whose disk ID is disputed ignores all frames until the dispute is resolved. Peers may be
-relying on data from its lost disk, so it must not vote or acknowledge anything.
+A node whose disk ID is disputed ignores everything but dismissals until the dispute is resolved.
+Peers may be relying on data from its lost disk, so it must not vote or acknowledge anything.
 """
 
 from __future__ import annotations
@@ -75,6 +75,12 @@ class OwnMembership:
         elif self._disputes.get(frame.sender) == frame.boot:
             # The node list never drops a disk ID, so the sender's earlier claim was a mistake.
             del self._disputes[frame.sender]
+        elif self._disputes:
+            # A peer that has restarted since this node's removal no longer sends the old disk ID,
+            # so only its notice can end the dispute.
+            for record in frame.records:
+                if isinstance(record, Dismissed):
+                    self.handle_dismissal(frame.sender, record)
         return not self._disputes
 
     def handle_dismissal(self, sender: str, record: Dismissed) -> None:

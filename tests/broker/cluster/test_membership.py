@@ -31,9 +31,9 @@ from tests.broker.three_nodes import ThreeNodes, hello
 ANSWER_TICKS = 100
 
 
-def settled(shards: int = 2) -> ThreeNodes:
+def settled(shards: int = 2, **settings: int) -> ThreeNodes:
     """Return a bootstrapped cluster in which every node's disk is registered."""
-    three_nodes = ThreeNodes(shards=shards)
+    three_nodes = ThreeNodes(shards=shards, **settings)
     three_nodes.run_until(
         lambda: all(
             engine.members().settled and all(node.known for node in engine.members().nodes)
@@ -215,6 +215,32 @@ def test_known_node_with_empty_disk_is_dismissed() -> None:
     assert engine.dismissed[0] == 2
     assert f"cluster remove {wiped}" in engine.dismissed[1]
     assert engine.shards[0].applied == 0, "the node applied no entries"
+
+
+def test_removed_node_with_empty_disk_is_dismissed_after_its_peers_restart() -> None:
+    """The peers dispute the new disk ID, and then restart from checkpoints without the old one."""
+    three_nodes = settled(replay_commands_max=1)
+    stays = leader(three_nodes)
+    wiped, other = sorted(name for name in three_nodes.engines if name != stays)
+    cut = [{wiped, other}]
+    three_nodes.on_frame = lambda source, target, frame: b"" if {source, target} in cut else frame
+    three_nodes.disks[wiped] = MemoryStore(voters(three_nodes.configs[wiped]), b"another disk")
+    engine = three_nodes.start(wiped)
+    three_nodes.run_until(lambda: any("ignoring its peers" in line for line in three_nodes.logs))
+    cut.append({wiped, stays})
+    three_nodes.run(100)
+    assert ask(three_nodes, "remove", wiped, at=stays)[0] == OK
+    three_nodes.run_until(lambda: state_of(three_nodes, wiped, at=other) == "removed")
+    three_nodes.run(100)
+    for name in (stays, other):
+        three_nodes.start(name)
+    three_nodes.run(100)
+    assert engine.dismissed is None
+
+    cut.clear()
+    three_nodes.run_until(lambda: engine.dismissed is not None)
+    assert engine.dismissed[0] == 0 and "was removed" in engine.dismissed[1]
+    assert engine.shards[0].applied == 0
 
 
 _numbers = itertools.count(1)
