@@ -20,7 +20,7 @@ from broker.shard.opening import voters
 from broker.shard.shard import Shard
 from broker.wire.commands import Batch
 from broker.wire.features import Feature
-from broker.wire.peers import decode_peer_frame, encode_peer_frame
+from broker.wire.peers import Detour, decode_peer_frame, encode_peer_frame
 from broker.wire.pressure import DISK, Gauge
 from raftlog.memory_store import MemoryStore
 from raftlog.messages import EntryKind
@@ -385,12 +385,21 @@ class SimNode:
         if node is None:
             return  # listed as a member, but never started
         if self.earlier:
-            said = msgspec.structs.replace(
-                decode_peer_frame(frame), features=Feature.EVEN_START - 1
-            )
-            frame = encode_peer_frame(said)
+            frame = _as_earlier_release(frame)
 
         def deliver() -> None:
             node.take(lambda engine: engine.peer_frame(frame))
 
         self._network.send(self.name, target, deliver, parts=parts)
+
+
+def _as_earlier_release(data: bytes) -> bytes:
+    """Lower the feature level of a peer frame, and of the frames that it relays."""
+    frame = decode_peer_frame(data)
+    records = [
+        Detour(each.target, _as_earlier_release(each.frame)) if type(each) is Detour else each
+        for each in frame.records
+    ]
+    return encode_peer_frame(
+        msgspec.structs.replace(frame, records=records, features=Feature.EVEN_START - 1)
+    )

@@ -63,8 +63,9 @@ class ShardModel:
     _back: dict[int, int] = field(default_factory=dict)
     """Requeued messages that have not been redelivered: id -> index of the requeuing entry."""
     _begun: dict[int, int] = field(default_factory=dict)
-    _start_marks: set[tuple[int, int, int]] = field(default_factory=set)  #: (session, seq, message)
     """Messages whose task has started: id -> index of the entry that recorded the start."""
+    _start_marks: set[tuple[int, int, int]] = field(default_factory=set)  #: (session, seq, message)
+    _on_hold: set[int] = field(default_factory=set)  #: returned by `Hold`, and not yet redelivered
     _newest: dict[tuple[int, int], int] = field(default_factory=dict)
     """(queue, priority) -> ID of the message most recently delivered for the first time."""
     _hash: tuple[int, bytes] = (-1, b"")
@@ -152,7 +153,8 @@ class ShardModel:
                         self._back[id] = self.index
                     elif command.outcome == Outcome.BEGUN and mark not in self._start_marks:
                         self._start_marks.add(mark)  # its duplicate may follow a `Hold`
-                        self._begun.setdefault(id, self.index)
+                        if id not in self._on_hold:  # so may the resend of a lost mark
+                            self._begun.setdefault(id, self.index)
         for command in settles:
             present = self.present.get(command.queue, {})
             for id in command.ids:
@@ -195,6 +197,7 @@ class ShardModel:
         if holder != session or self._back.get(id) != self.index:
             self._back.pop(id, None)
         self.holders[id] = session
+        self._on_hold.discard(id)
 
     def _check_first_delivery(self, queue: int, id: int) -> None:
         key = (queue, self.priorities.pop(id, 0))

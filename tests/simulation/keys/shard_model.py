@@ -42,6 +42,7 @@ class KeyShardModel(ShardModel):
         ]
         for hold in self._holds:
             self._back[hold.id] = index
+            self._on_hold.add(hold.id)
             self._begun.pop(hold.id, None)
         super()._apply_entry(index, batch)
 
