@@ -62,6 +62,7 @@ class RawNode:
     __slots__ = (
         "_applies_later",
         "_commit",
+        "_commit_to_persist",
         "_durable",
         "_emitted",
         "_last_change",
@@ -84,6 +85,7 @@ class RawNode:
         # The hard and soft state of the last Ready, kept as separate fields so that `has_ready`
         # stays cheap.
         self._term, self._vote, self._commit = hard_state.term, hard_state.vote, raft.log.committed
+        self._commit_to_persist = 0  #: see `persist_applied`
         self._leader, self._role = raft.leader, raft.role
         self._outstanding: Ready | None = None
         self._applies_later = False  #: committed entries are deferred until `flush`
@@ -434,6 +436,14 @@ class RawNode:
         elif raft.leader == member and member != NO_NODE:
             raft.suspect_leader(wait)
 
+    def persist_applied(self) -> None:
+        """Have the next Ready persist the commit index, if the saved one is behind `applied`.
+
+        The commit index is normally saved only with later entries, so a restarted node reapplies
+        its last entries only after a leader contacts it. Call this if it needs them earlier.
+        """
+        self.quiet, self._commit_to_persist = False, self._raft.log.applied
+
     # --- the Ready cycle -----------------------------------------------------------------
 
     def has_ready(self) -> bool:
@@ -450,6 +460,7 @@ class RawNode:
             leading.send()
         return (
             log.committed != self._commit
+            or self._commit_to_persist > self._durable.commit
             or log.stable != log.last
             or (log.applied != log.committed and not self._applies_later)
             or raft.term != self._term
@@ -485,6 +496,7 @@ class RawNode:
             or snapshot is not None
             or raft.term != durable.term
             or raft.vote != durable.vote
+            or self._commit_to_persist > durable.commit
             # Nodes removed by a membership change may disappear permanently once it is applied.
             # After a restart, only the persisted commit index shows that their votes are no longer
             # required.
@@ -540,7 +552,9 @@ class RawNode:
         """
         raft = self._raft
         term, vote, commit = raft.term, raft.vote, raft.log.committed
-        if term != self._term or vote != self._vote or commit != self._commit:
+        has_changed = term != self._term or vote != self._vote or commit != self._commit
+        # After a restart, a checkpoint can be ahead of the saved commit index.
+        if has_changed or self._commit_to_persist > self._emitted.commit:
             self._term, self._vote, self._commit = term, vote, commit
             self._emitted = HardState(term, vote, commit, *raft.log.floor)
             return self._emitted

@@ -51,6 +51,7 @@ class IterationRunner:
         self._sender, self._receiver = peers.sender, peers.receiver
         self._readies: list[tuple[Shard, Ready]] = []
         self._promised = False  #: `_readies` is on disk, so its entries may be applied
+        self._members_revision = cluster.members.revision  #: the node list that survives a restart
         self.is_short = False  #: this iteration has nothing to apply or to send before its write
         self.maintenance_deferred = False  #: a tick occurred during the write
 
@@ -280,6 +281,10 @@ class IterationRunner:
     def _run_after_apply(self) -> None:
         """Run the work that was waiting for entries to be applied."""
         cluster = self._cluster
+        if self._members_revision != cluster.members.revision:
+            # A node that lost a founder's disk ID in a restart would trust any disk with that name.
+            self._members_revision = cluster.members.revision
+            cluster.shard_zero.raft.persist_applied()
         self._clients.answers.release()
         if cluster.memory.waiting:
             self._apply_in_memory()

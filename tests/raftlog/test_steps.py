@@ -57,6 +57,23 @@ def carry_out(node: RawNode, storage: MemoryStorage) -> list[Message]:
     return [*ready.messages, *ready.messages_after]
 
 
+def test_commit_index_of_applied_entries_is_synced_once_on_request() -> None:
+    node, _ = follower(1, 1)
+    node.step(HeartbeatRequest(sender=1, target=3, term=1, commit=2, read_round=0))
+    ready = node.ready()
+    assert len(ready.committed) == 2 and not ready.must_sync
+    node.advance(ready)
+    assert not node.has_ready()
+
+    node.persist_applied()
+    assert node.has_ready()
+    ready = node.ready()
+    assert ready.must_sync and ready.hard_state == HardState(1, 0, 2)
+    node.advance(ready)
+    node.persist_applied()
+    assert not node.has_ready()
+
+
 def test_commit_is_limited_to_matched_entries() -> None:
     """The follower's entry 3 may differ from the one that the leader committed."""
     node, _ = follower(1, 1, 1)

@@ -11,7 +11,8 @@
 A node's acknowledgements and votes count only if it has the disk ID recorded in shard 0. A founding
 node may vote before it is registered, because otherwise no first leader could be elected; until
 then, the disk ID in its first frame is used. A node that loses its disk and returns empty under its
-old name is therefore distrusted by every node that has seen it before.
+old name is therefore distrusted by every node that has applied its registration, or that has seen
+it since starting.
 """
 
 from __future__ import annotations

@@ -77,7 +77,7 @@ class OwnMembership:
             del self._disputes[frame.sender]
         elif self._disputes:
             # A peer that has restarted since this node's removal no longer sends the old disk ID,
-            # so only its notice can end the dispute.
+            # so only its `Dismissed` record can stop this node.
             for record in frame.records:
                 if isinstance(record, Dismissed):
                     self.handle_dismissal(frame.sender, record)

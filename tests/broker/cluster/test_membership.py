@@ -217,6 +217,24 @@ def test_known_node_with_empty_disk_is_dismissed() -> None:
     assert engine.shards[0].applied == 0, "the node applied no entries"
 
 
+def test_founder_with_empty_disk_is_distrusted_after_power_loss_in_new_cluster() -> None:
+    """The entry that registers the disk is the last one, so no later write saves its commit."""
+    three_nodes = ThreeNodes(without=["n3"])
+    survivor = next(name for name in three_nodes.engines if name != leader(three_nodes))
+    three_nodes.start("n3")
+    three_nodes.run_until(
+        lambda: all(node.known for node in three_nodes.engines[survivor].members().nodes)
+    )
+    three_nodes.engines.clear()
+    three_nodes.disks["n3"] = MemoryStore(voters(three_nodes.configs["n3"]), b"another disk")
+    three_nodes.logs.clear()
+    for name in (survivor, "n3"):
+        three_nodes.start(name)
+    three_nodes.run(200)
+    assert not any("is now the leader" in line for line in three_nodes.logs)
+    assert any("ignoring node 'n3'" in line for line in three_nodes.logs)
+
+
 def test_removed_node_with_empty_disk_is_dismissed_after_its_peers_restart() -> None:
     """The peers dispute the new disk ID, and then restart from checkpoints without the old one."""
     three_nodes = settled(replay_commands_max=1)

@@ -46,6 +46,7 @@ EXPECTED_VIOLATIONS = {
     "cache_write_does_not_wait_for_copies": [
         "no stale copy after a write",
         "key ownership is exclusive",
+        "directory tracks every copy",
     ],
     "cache_recall_is_not_waited_for": ["no stale reads"],
     "cache_written_over_its_owner": [

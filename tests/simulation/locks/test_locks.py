@@ -7,10 +7,18 @@ from __future__ import annotations
 
 import pytest
 
+from broker.config import Config
 from broker.locks.views import mode_word
-from broker.wire.locks import LockHolder, LockView, LockWaiter, Mode, Party
+from broker.server.services import MACHINES
+from broker.shard.opening import new_machine
+from broker.wire.commands import LeaseOpen, LockAcquire, LockBreak
+from broker.wire.effects import Reply
+from broker.wire.locks import LockHolder, LockOutcome, LockView, LockWaiter, Mode, Party
+from tests.histories.recorder import lock_name
 from tests.mutants.catalogue import MUTANTS
 from tests.mutants.mutant import hunt
+from tests.simulation.locks.ledger import VHOST, LockChecker
+from tests.simulation.locks.plan import Lock
 from tests.simulation.locks.scenario import LocksScenario, run
 from tests.simulation.locks.waits import stuck
 from tests.simulation.slices import SLICES
@@ -33,7 +41,19 @@ def test_lock_invariants_hold_under_faults() -> None:
 
 
 def test_hold_that_one_entry_grants_and_breaks_is_not_a_violation() -> None:
-    assert run(8116, 20_000).seen["writes rejected by fencing"] > 0
+    machine = new_machine(Config(), MACHINES, 1)
+    checker = LockChecker(1, machine, [Lock("shop", "till", 0, 0)], lambda *_: None)
+    session, place = 7, (VHOST, "shop", "till")
+    commands = [
+        LeaseOpen(session, 1, 1, lease=1, ttl_ms=1000),
+        LockAcquire(session, 2, 1, 1, *place, Mode.EXCLUSIVE, 0, 1, 0, 0, ""),
+        LockBreak(session, 3, 1, *place, token=0),
+    ]
+    replies = [each.value for each in machine.apply(1, 0, commands) if type(each) is Reply]
+    checker.check_entry(commands)
+    outcome, token, *_ = replies[0]
+    assert outcome == LockOutcome.GRANTED
+    assert checker.broken == {lock_name("shop", "till"): token}
 
 
 def test_seed_is_deterministic() -> None:
