@@ -74,6 +74,16 @@ def test_commit_index_of_applied_entries_is_synced_once_on_request() -> None:
     assert not node.has_ready()
 
 
+def test_commit_index_is_synced_once_if_checkpoint_is_ahead_of_it() -> None:
+    _, storage = follower(1, 1, commit=1)
+    node = RawNode(Config(id=3, applied=2), storage)
+    assert not node.has_ready()
+    node.persist_applied()
+    carry_out(node, storage)
+    assert storage.initial_state()[0] == HardState(1, 0, 2)
+    assert not node.has_ready()
+
+
 def test_commit_is_limited_to_matched_entries() -> None:
     """The follower's entry 3 may differ from the one that the leader committed."""
     node, _ = follower(1, 1, 1)
