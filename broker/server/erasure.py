@@ -115,6 +115,7 @@ def _open_verified(path: Path) -> tuple[LmdbStore, int]:
     journal_bytes = journal.stat().st_size if journal.exists() else JOURNAL_BYTES
     identity = Identity(owner.cluster, owner.node)
     store = LmdbStore.open(path, identity, {}, MAP_BYTES, CACHE_BYTES, journal_bytes)
+    store.low_space_bytes = MAP_BYTES  # the space checks count deleted data as free
     return store, owner.charter.shards
 
 

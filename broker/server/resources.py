@@ -17,6 +17,7 @@ from broker.cluster.forecast import Forecast
 from broker.config import Config
 from broker.server.allocator import release_free_memory
 from broker.server.engine import Engine
+from broker.server.pressure_updates import URGENT_RESERVES
 from broker.system.process_limits import (
     memory_limit,
     own_memory,
@@ -80,7 +81,7 @@ class FreePages:
     """
 
     def __init__(self) -> None:
-        self._recent: deque[FileUsage] = deque(maxlen=REUSE_COMMITS + 1)  #: one per commit
+        self._recent: deque[FileUsage] = deque(maxlen=REUSE_COMMITS + 1)  #: of distinct commits
         self._fragmented = 0
 
     def usable(self, file: FileUsage, *, is_at_end: bool) -> int:
@@ -109,6 +110,8 @@ class ResourceMonitor:
         self._throttled_s: float | None = None  #: the kernel's cumulative total at the last check
         self._forecast = Forecast()
         self._free_pages = FreePages()
+        # The gauges count deleted data as free, so admitted writes must be able to reuse it.
+        store.low_space_bytes = URGENT_RESERVES * config.spare_bytes
 
     def check(self, now_s: float) -> None:
         """Measure the resources. Call on every tick with the monotonic time in seconds."""

@@ -115,6 +115,7 @@ class LmdbStore:
         "_journal_fits",
         "_lock",
         "journaled",
+        "low_space_bytes",
         "path",
         "reads",
         "records",
@@ -143,6 +144,11 @@ class LmdbStore:
         self._file_usage: FileUsage | None = None  # cached until the next commit
         self._journal_fits = False  # whether LMDB has space to merge a full journal
         self.journaled = 0  #: number of batches written to the journal
+        self.low_space_bytes = 0
+        """Free space below which a write that may delete records is followed by an empty commit.
+
+        LMDB reuses a freed page only after one more transaction, and grows the file until then.
+        """
 
     @classmethod
     def open(
@@ -403,7 +409,7 @@ class LmdbStore:
         if not self._garbage:
             return None
         self._raise_if_failed()
-        return self._start_commit(self._collect)
+        return self._start_commit(self._collect, may_delete=True)
 
     @property
     def journal_bytes(self) -> int:
@@ -447,7 +453,9 @@ class LmdbStore:
 
     def _start_plans(self, plans: list[WritePlan]) -> PendingWrite:
         return self._start_commit(
-            lambda txn: self._put(txn, plans), lambda: self._on_committed(plans)
+            lambda txn: self._put(txn, plans),
+            lambda: self._on_committed(plans),
+            may_delete=bool(self._garbage) or not all(plan.only_appends for plan in plans),
         )
 
     def _on_committed(self, plans: list[WritePlan]) -> None:
@@ -489,11 +497,16 @@ class LmdbStore:
         self._start_commit(fill).run()
 
     def _start_commit(
-        self, fill: Callable[[Txn], None], then: Callable[[], None] = lambda: None
+        self,
+        fill: Callable[[Txn], None],
+        then: Callable[[], None] = lambda: None,
+        *,
+        may_delete: bool = False,
     ) -> PendingWrite:
         """Prepare an LMDB transaction that merges the journal and then runs `fill`."""
         assert not self._is_writing, "another write is in progress"
         journal, turn = self._journal, 0
+        releases_pages = may_delete and self._is_low_on_space()
         with translating_errors(self.path):
             before = self._before = self._env.begin()
 
@@ -508,6 +521,8 @@ class LmdbStore:
 
             try:
                 turn = commit(self._env, put)
+                if releases_pages:
+                    turn = commit(self._env, lambda txn: None)
             except (lmdb.Error, OSError) as error:
                 self._failure = describe_write_error(self._env, self.path, error)
                 if not isinstance(error, lmdb.MapFullError):
@@ -526,6 +541,12 @@ class LmdbStore:
 
         self._is_writing = True
         return PendingWrite(sync, end, fills=True)
+
+    def _is_low_on_space(self) -> bool:
+        try:
+            return self.free_space_bytes() < self.low_space_bytes
+        except OSError:
+            return False  # files that are already open may still work
 
     def _check_journal_fits(self) -> None:
         """Check whether LMDB has space to merge a full journal, and set `_journal_fits`.

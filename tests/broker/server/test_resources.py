@@ -2,9 +2,12 @@
 
 import pytest
 
-from broker.server.resources import FreePages
+from broker.config import Config
+from broker.server.resources import FreePages, ResourceMonitor
 from broker.system.process_limits import memory_limit, throttled_seconds, throttling_files
 from raftlog.store.capacity import FileUsage
+from raftlog.store.store import Identity, LmdbStore
+from raftlog.write import GroupWrite
 
 SYSTEMD = {
     "proc/self/cgroup": "0::/system.slice/raftmq.service\n",
@@ -39,3 +42,13 @@ def test_old_free_pages_do_not_count_as_usable_if_file_grew(free, usable):
     pages, sizes = FreePages(), (100, 100, 100, 100, 110, 110)
     files = [FileUsage(*each) for each in zip(sizes, free, range(6), strict=True)]
     assert [pages.usable(file, is_at_end=True) for file in files][-1] == usable
+
+
+def test_monitored_store_reuses_deleted_space_in_the_next_write(tmp_path):
+    body = bytes(700_000)
+    with LmdbStore.open(tmp_path, Identity("cluster", "n1"), {0: (1,)}, 1 << 20, 1) as store:
+        ResourceMonitor(Config(node_id="n1", data_dir=str(tmp_path)), None, store)
+        store.write([GroupWrite(0, bodies=[(1, body)])])
+        store.write([GroupWrite(0, drop_bodies=[1])])
+        store.write([GroupWrite(0, bodies=[(2, body)])])
+        assert store.group(0).body(2) == body

@@ -137,6 +137,40 @@ def test_free_space_shrinks_by_amount_written(opened: Open) -> None:
     assert store.free_space_bytes() == after.in_file < after.on_disk
 
 
+@pytest.mark.parametrize("deletion", ["bodies", "entries", "group"])
+def test_next_write_reuses_deleted_space_when_space_is_low(opened: Open, deletion: str) -> None:
+    store, size = opened(map_bytes=1 << 20), 700_000
+    store.low_space_bytes = 1 << 19
+    if deletion == "bodies":
+        store.write([GroupWrite(0, bodies=[(1, bytes(size))])])
+        store.write([GroupWrite(0, drop_bodies=[1])])
+    elif deletion == "entries":
+        fill(store, 0, 1, size=size)
+        store.write([GroupWrite(0, HardState(2, 2, 0), log(1, 1, term=2))])
+    else:
+        fill(store, 0, 1, size=size)
+        store.drop_group(0)
+        assert store.collect_garbage()
+    assert store.free_space_bytes() > size
+    entries = fill(store, 7, 1, size=size)
+    assert store.group(7).entries(1, 2, size) == entries
+
+
+@pytest.mark.parametrize(("low_space_bytes", "commits"), [(1 << 20, 1), (MAP_BYTES, 2)])
+def test_deletion_takes_an_extra_commit_only_when_space_is_low(
+    opened: Open, low_space_bytes: int, commits: int
+) -> None:
+    store = opened()
+    store.low_space_bytes = low_space_bytes
+    store.write([GroupWrite(0, bodies=[(1, b"body")])])
+    before = store.file_usage().commits
+    store.write([GroupWrite(0, drop_bodies=[1])])
+    entries = fill(store, 7, 3)
+    assert store.file_usage().commits - before == commits and store.journaled == 1
+    with crashed(store) as left, LmdbStore.open(left, IDENTITY, {}, MAP_BYTES, 1) as recovered:
+        assert recovered.group(7).entries(1, 4, 1 << 20) == entries
+
+
 def test_group_without_members_has_no_snapshot(opened: Open) -> None:
     with pytest.raises(SnapshotUnavailable):
         opened(groups={9: ()}).group(9).snapshot()
