@@ -6,8 +6,7 @@ Two clusters of three real engines with real stores run the same workload, but o
 acknowledgements. They run in virtual time, so machine load does not affect batching, and alternate
 every 20 virtual milliseconds, so their CPU times are comparable.
 
-At 200 tasks per second, not deferring costs about 25% more CPU time, or 10% with results. At 50
-tasks per second, it costs 7% and 5%. Real nodes on an overloaded machine need 3% more.
+The savings are largest at high rates and without results.
 """
 
 from __future__ import annotations
