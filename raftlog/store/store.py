@@ -427,11 +427,13 @@ class LmdbStore:
         assert len({write.group for write in batch}) == len(batch), "duplicate group in batch"
         return [self.storages[write.group].plan(write) for write in batch]
 
+    def _may_delete(self, plans: list[WritePlan]) -> bool:
+        # While there are unreferenced records, each batch deletes some of them.
+        return bool(self._garbage) or not all(plan.only_appends for plan in plans)
+
     def _journal_puts(self, plans: list[WritePlan]) -> list[Put]:
         """Return the records to journal for a batch, or [] if it must go directly to LMDB."""
-        # While there are unreferenced records, each batch deletes some of them, which requires an
-        # LMDB transaction.
-        if self._garbage or not self._journal_fits or not all(plan.only_appends for plan in plans):
+        if not self._journal_fits or self._may_delete(plans):
             return []
         puts = [put for plan in plans for put in plan.puts()]
         return puts if self.journal.can_append(puts) else []
@@ -455,7 +457,7 @@ class LmdbStore:
         return self._start_commit(
             lambda txn: self._put(txn, plans),
             lambda: self._on_committed(plans),
-            may_delete=bool(self._garbage) or not all(plan.only_appends for plan in plans),
+            may_delete=self._may_delete(plans),
         )
 
     def _on_committed(self, plans: list[WritePlan]) -> None:
