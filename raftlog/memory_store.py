@@ -142,6 +142,10 @@ class MemoryGroup:
     def log_bytes(self) -> int:
         return self._log_bytes
 
+    def bytes_after(self, index: int) -> int:
+        indices = range(max(index + 1, self.first_index()), self.last_index() + 1)
+        return sum(len(self._entries[each].data) for each in indices)
+
     def _check(self, index: int) -> None:
         if index <= self._before[0]:
             raise Compacted(f"entry {index} was compacted (first index {self.first_index()})")

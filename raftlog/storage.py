@@ -124,6 +124,10 @@ class GroupStorage(Storage, Protocol):
         """Total data size of the entries that have not been compacted."""
         ...
 
+    def bytes_after(self, index: int) -> int:
+        """Return the total data size of the uncompacted entries that follow `index`."""
+        ...
+
 
 class GroupStore(Protocol):
     """The durable storage for all of a node's groups."""

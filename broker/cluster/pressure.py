@@ -11,12 +11,15 @@ how a command is applied, so replicas cannot diverge.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from broker.cluster.peer_lag import PeerLag
 from broker.errors import NO_SPACE_FOR
+from broker.shard.shard import Shard
 from broker.wire.pressure import (
     CACHE,
     DISK,
@@ -109,6 +112,8 @@ class NodePressure(NamedTuple):
 
     report: PressureReport
     admitted: int  #: `Pressure.admitted` when the report was made or received
+    stored: int
+    """Like `admitted`, but less the node's lag. It applies to the disk and the data file."""
 
 
 class Pressure:
@@ -116,7 +121,8 @@ class Pressure:
 
     def __init__(self, node: str) -> None:
         self._node = node
-        self.known: dict[str, NodePressure] = {node: NodePressure(PressureReport(), 0)}
+        self.known: dict[str, NodePressure] = {node: NodePressure(PressureReport(), 0, 0)}
+        self._lags: defaultdict[str, PeerLag] = defaultdict(PeerLag)
         self.usage: list[Usage] = []  #: space used in this node's replicas, largest first
         self.admitted = 0  #: total bytes that this node's clients have sent to shards
         self.unchecked_until = 0.0
@@ -156,7 +162,13 @@ class Pressure:
         return shortage_text(self._node, gauge, self.report.largest)
 
     def measure(
-        self, measured: Sequence[Gauge], *, unwritten: int, elsewhere: int, checkpoint: int
+        self,
+        measured: Sequence[Gauge],
+        *,
+        unwritten: int,
+        elsewhere: int,
+        checkpoint: int,
+        log_ends: tuple[tuple[int, int], ...],
     ) -> None:
         """Update this node's report from new measurements.
 
@@ -172,12 +184,27 @@ class Pressure:
             gauge = replace(gauge, free=max(0, gauge.free - due))
             gauges.append(replace(gauge, level=level_of(gauge, previous.get(gauge.resource, 0))))
         self.record_report(
-            self._node, PressureReport(tuple(gauges), unwritten, self._largest(gauges))
+            self._node, PressureReport(tuple(gauges), unwritten, self._largest(gauges), log_ends)
         )
 
     def record_report(self, node: str, report: PressureReport) -> None:
-        self.known[node] = NodePressure(report, self.admitted)
+        self.known[node] = NodePressure(report, self.admitted, self.admitted)
         self.unchecked_until = 0.0
+
+    def record_peer_report(
+        self, node: str, report: PressureReport, shards: Mapping[int, Shard]
+    ) -> None:
+        """Record a peer's report, allowing for the data in `shards` that it has yet to store."""
+        self.record_report(node, report)
+        self._lags[node].restart(report.log_ends, shards)
+        self.count_lag(node, shards)
+
+    def count_lag(self, node: str, shards: Mapping[int, Shard]) -> None:
+        """Count the data that a peer has stored since its report, or must still store, as used."""
+        stored = self.admitted - self._lags[node].update(shards)
+        if stored < self.known[node].stored:
+            self.known[node] = self.known[node]._replace(stored=stored)
+            self.unchecked_until = 0.0
 
     def gauges_of(self, nodes: Iterable[str]) -> list[tuple[str, NodePressure, Gauge]]:
         """Return the given nodes' resource gauges, omitting those that have no reserve.

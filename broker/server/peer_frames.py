@@ -185,7 +185,9 @@ class PeerDispatcher:
                 peer.unheard = record.unheard if record.passes_on else None
                 peer.stopped, peer.is_stalled = record.stopped, record.is_stalled
                 peer.crowded = record.crowded
-                self._cluster.pressure.record_report(peer.node, record.pressure)
+                self._cluster.pressure.record_peer_report(
+                    peer.node, record.pressure, self._cluster.shards
+                )
                 peer.write_us, peer.is_slow = record.write_us, record.is_slow
                 busy_ms = min(record.busy_ms, self._cluster.config.link_lost_ms)
                 peer.busy_until_ms = max(peer.busy_until_ms, self._cluster.now_ms + busy_ms)

@@ -19,6 +19,8 @@ LOGS_SHARE: Final = 0.75
 URGENT_RESERVES: Final = 2
 """Freeing space becomes urgent when less than this multiple of the reserve is free."""
 EXPEDITE_RESERVES: Final = 0.75
+NEAR_RESERVES: Final = 16
+"""Below this multiple of the reserve, reports are more frequent and more detailed."""
 ANNOUNCE_SHARE: Final = 8
 """Peers are notified immediately if free space changes by 1/`ANNOUNCE_SHARE` of the reserve."""
 
@@ -34,14 +36,17 @@ class PressureUpdater:
         """Update the node's pressure levels from this tick's measurements of free resources."""
         cluster, pressure = self._cluster, self._cluster.pressure
         nodes = cluster.live_nodes()
-        reports = (pressure.known.get(node) for node in nodes if node != cluster.node)
+        peers = [node for node in nodes if node != cluster.node and node in pressure.known]
+        for node in peers:
+            pressure.count_lag(node, cluster.shards)  # other nodes admit writes too
         pressure.measure(
             measured,
             unwritten=sum(
                 shard.inbox.size + shard.raft.uncommitted_bytes for shard in cluster.shards.values()
             ),
-            elsewhere=sum(known.report.unwritten for known in reports if known is not None),
+            elsewhere=sum(pressure.known[node].report.unwritten for node in peers),
             checkpoint=self._maintenance.checkpoint_bytes,
+            log_ends=self._log_ends(measured),
         )
         every = (gauge for *_, gauge in pressure.gauges_of(nodes))
         pressure.expedites = any(each.free < EXPEDITE_RESERVES * each.reserve for each in every)
@@ -55,6 +60,17 @@ class PressureUpdater:
         ):
             self._announced = gauges
             self._leadership.announce()
+
+    def _log_ends(self, measured: Sequence[Gauge]) -> tuple[tuple[int, int], ...]:
+        """Return the positions from which peers count the data that this node has yet to store.
+
+        A node whose disk hangs reports none, so that its growing lag cannot block the others.
+        """
+        cluster = self._cluster
+        is_low = any(_is_near_reserve(each) for each in measured if each.resource != MEMORY)
+        if not is_low or cluster.disk_speed.is_stalled:
+            return ()
+        return tuple((number, each.storage.last_index()) for number, each in cluster.shards.items())
 
     def _urgency(self, gauge: Gauge) -> Urgency:
         config = self._cluster.config
@@ -71,5 +87,9 @@ class PressureUpdater:
 def _is_significant_change(gauge: Gauge, before: Gauge) -> bool:
     if gauge.level != before.level:
         return True
-    is_near = gauge.free < 16 * gauge.reserve
-    return is_near and abs(gauge.free - before.free) > gauge.reserve / ANNOUNCE_SHARE
+    has_moved = abs(gauge.free - before.free) > gauge.reserve / ANNOUNCE_SHARE
+    return has_moved and _is_near_reserve(gauge)
+
+
+def _is_near_reserve(gauge: Gauge) -> bool:
+    return gauge.free < NEAR_RESERVES * gauge.reserve

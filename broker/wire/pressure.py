@@ -62,6 +62,8 @@ class PressureReport(msgspec.Struct, frozen=True, array_like=True):
     gauges: tuple[Gauge, ...] = ()
     unwritten: int = 0  #: uncommitted bytes in the shards that the node leads
     largest: Usage | None = None  #: the largest user of the scarcest resource
+    #: (shard, last stored index) at the time of the measurement; sent only while space is low
+    log_ends: tuple[tuple[int, int], ...] = ()
 
 
 def resource_text(resource: str) -> str:

@@ -157,6 +157,9 @@ class LmdbGroup:
     def last_index(self) -> int:
         return self.state.last_index
 
+    def bytes_after(self, index: int) -> int:
+        return sum(self._sizes[max(0, index - self.state.before_index) :])
+
     def snapshot(self) -> Snapshot:
         state = self.state
         if state.checkpoint_index:

@@ -6,9 +6,11 @@ import json
 import os
 import subprocess
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
+from threading import Event
 from urllib.error import HTTPError
 from urllib.request import ProxyHandler, Request, build_opener
 
@@ -150,6 +152,26 @@ def three_disks(tmp_path: Path) -> Iterator[None]:
         yield
 
 
+@contextmanager
+def lagging(cluster: Cluster, node: str) -> Iterator[None]:
+    """Suspend a node most of the time, but never for long enough to count as down."""
+    done = Event()
+
+    def interrupt() -> None:
+        while not done.wait(0.03) and cluster.node(node).running:
+            cluster.pause(node)
+            done.wait(0.15)
+            cluster.resume(node)
+
+    with ThreadPoolExecutor(1) as pool:
+        interrupting = pool.submit(interrupt)
+        try:
+            yield
+        finally:
+            done.set()
+    interrupting.result()
+
+
 @pytest.mark.usefixtures("three_disks")
 def test_cluster_with_full_disks_restarts_and_worker_drains_backlog(tmp_path: Path) -> None:
     text, results = "x" * BODY_BYTES, []
@@ -176,7 +198,8 @@ def test_cluster_with_full_disks_restarts_and_worker_drains_backlog(tmp_path: Pa
             queue = app.conf.task_default_queue
             assert cluster.queue(queue).ready == len(results) > MESSAGES
             with worker_of(cluster.url, tmp_path, queue, pool="solo") as worker:
-                assert results[-1].get(timeout=120) == f"ab{text}"
+                with lagging(cluster, "n3"):
+                    assert results[-1].get(timeout=120) == f"ab{text}"
                 eventually(send, 30, "publishing to resume")
                 assert results[-1].get(timeout=30) == f"ab{text}"
                 assert "raised" not in worker.log()

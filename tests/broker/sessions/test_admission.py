@@ -1,5 +1,7 @@
 """Tests for the operations that a cluster accepts at each resource pressure level."""
 
+import math
+
 import pytest
 from msgspec.structs import replace
 
@@ -7,7 +9,10 @@ from broker import protocol as p
 from broker.cluster.forecast import Forecast
 from broker.cluster.pressure import level_of
 from broker.wire.pressure import DISK, MEMORY, Gauge, Level
-from tests.broker.small_disks import BODY, RESERVE, SmallDisks, fill, publish, rejection
+from tests.broker.lock_cluster import SHARD
+from tests.broker.small_disks import BODY, CAPACITY, RESERVE, SmallDisks, fill, publish, rejection
+
+LARGE_BODY = 4 * BODY
 
 
 def producer(cluster, node="n1", **hello):
@@ -75,6 +80,56 @@ def test_burst_between_measurements_does_not_fill_disk():
     for _ in range(30):
         rejection(client, publish(body=bytes(1 << 20)))
     assert RESERVE / 2 < cluster.free("n1") < RESERVE
+
+
+def store_results(cluster, clients, ticks):
+    """Overwrite a result once per client and tick, and return the bytes that were accepted."""
+    accepted = 0
+    for _ in range(ticks):
+        for client in clients:
+            if not rejection(client, lambda seq: p.PutResult(seq, "r", LARGE_BODY)):
+                accepted += len(LARGE_BODY)
+        cluster.run(1)
+    return accepted
+
+
+@pytest.mark.parametrize("roles", ["leader", "follower", "leader follower"])
+@pytest.mark.parametrize("log_bytes_max", [64 << 20, 1 << 20], ids=["kept", "compacted"])
+def test_data_that_slow_follower_has_not_stored_counts_against_its_disk(roles, log_bytes_max):
+    cluster = SmallDisks(log_bytes_max=log_bytes_max)
+    slow, follower = cluster.followers()
+    nodes = {"leader": cluster.leader_of(SHARD), "follower": follower}
+    clients = [producer(cluster, nodes[role]) for role in roles.split()]
+    cluster.leave_free(slow, 2)
+    cluster.write_ms[slow] = 2500
+    assert 1.5 * RESERVE < store_results(cluster, clients, ticks=45) < 1.9 * RESERVE
+    del cluster.write_ms[slow]
+    cluster.run(40)
+    assert store_results(cluster, clients[:1], ticks=1)
+
+
+def test_follower_with_hung_disk_does_not_block_writes():
+    cluster = SmallDisks(log_bytes_max=1 << 20)
+    hung, follower = cluster.followers()
+    client = producer(cluster, follower)
+    cluster.leave_free(hung, 2)
+    cluster.write_ms[hung] = math.inf
+    store_results(cluster, [client], ticks=1)
+    cluster.run_until(lambda: cluster.engines[hung].disk.is_stalled)
+    assert store_results(cluster, [client], ticks=40) == 40 * len(LARGE_BODY)
+
+
+def test_writes_during_downtime_do_not_count_against_restarted_node():
+    """The node catches up from a snapshot, which contains only the data that is still needed."""
+    cluster = SmallDisks()
+    down, follower = cluster.followers()
+    client = producer(cluster, follower)
+    del cluster.engines[down]
+    cluster.run(70)
+    assert store_results(cluster, [client], ticks=120) > CAPACITY
+    cluster.start(down)
+    cluster.write_ms[down] = 200
+    assert store_results(cluster, [client], ticks=20) == 20 * len(LARGE_BODY)
 
 
 def test_node_that_is_down_does_not_block_publishing():
