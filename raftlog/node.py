@@ -169,6 +169,11 @@ class RawNode:
         return leading.uncommitted.bytes if leading is not None else 0
 
     @property
+    def unstable_bytes(self) -> int:
+        """Total size of the entries that are not yet durable on this node."""
+        return sum(len(entry.data) for entry in self._raft.log.unstable())
+
+    @property
     def membership(self) -> Membership:
         return self._raft.membership
 

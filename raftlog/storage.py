@@ -124,8 +124,8 @@ class GroupStorage(Storage, Protocol):
         """Total data size of the entries that have not been compacted."""
         ...
 
-    def bytes_after(self, index: int) -> int:
-        """Return the total data size of the uncompacted entries that follow `index`."""
+    def bytes_between(self, after: int, last: int) -> int:
+        """Return the total data size of the uncompacted entries with `after < index <= last`."""
         ...
 
 

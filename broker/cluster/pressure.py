@@ -112,8 +112,7 @@ class NodePressure(NamedTuple):
 
     report: PressureReport
     admitted: int  #: `Pressure.admitted` when the report was made or received
-    stored: int
-    """Like `admitted`, but less the node's lag. It applies to the disk and the data file."""
+    disk_baseline: int  #: `admitted` minus the node's lag; see `PeerLag`
 
 
 class Pressure:
@@ -166,19 +165,19 @@ class Pressure:
         measured: Sequence[Gauge],
         *,
         unwritten: int,
-        elsewhere: int,
+        incoming: int,
         checkpoint: int,
         log_ends: tuple[tuple[int, int], ...],
     ) -> None:
         """Update this node's report from new measurements.
 
-        `unwritten` and `elsewhere` are the uncommitted bytes on this node and on other leaders.
-        `checkpoint` is the size of the largest checkpoint.
+        `unwritten` is the uncommitted bytes in the shards that this node leads, and `incoming` is
+        all other data that it has yet to store. `checkpoint` is the size of the largest checkpoint.
         """
         previous = {gauge.resource: gauge.level for gauge in self.report.gauges}
         gauges = []
         for gauge in measured:
-            due = unwritten + elsewhere + checkpoint
+            due = unwritten + incoming + checkpoint
             if gauge.resource == MEMORY:
                 due = CHECKPOINT_COPIES * checkpoint
             gauge = replace(gauge, free=max(0, gauge.free - due))
@@ -194,17 +193,16 @@ class Pressure:
     def record_peer_report(
         self, node: str, report: PressureReport, shards: Mapping[int, Shard]
     ) -> None:
-        """Record a peer's report, allowing for the data in `shards` that it has yet to store."""
+        """Record a peer's report, allowing for the data in `shards` that it has yet to receive."""
         self.record_report(node, report)
-        self._lags[node].restart(report.log_ends, shards)
+        self._lags[node].set_positions(report.log_ends, shards)
         self.count_lag(node, shards)
 
     def count_lag(self, node: str, shards: Mapping[int, Shard]) -> None:
-        """Count the data that a peer has stored since its report, or must still store, as used."""
-        stored = self.admitted - self._lags[node].update(shards)
-        if stored < self.known[node].stored:
-            self.known[node] = self.known[node]._replace(stored=stored)
-            self.unchecked_until = 0.0
+        """Count the entries that a peer's last report does not cover as used space."""
+        known, baseline = self.known[node], self.admitted - self._lags[node].update(shards)
+        # Writes that were admitted since the report may not be in the local logs yet.
+        self.known[node] = known._replace(disk_baseline=min(known.disk_baseline, baseline))
 
     def gauges_of(self, nodes: Iterable[str]) -> list[tuple[str, NodePressure, Gauge]]:
         """Return the given nodes' resource gauges, omitting those that have no reserve.

@@ -39,12 +39,13 @@ class PressureUpdater:
         peers = [node for node in nodes if node != cluster.node and node in pressure.known]
         for node in peers:
             pressure.count_lag(node, cluster.shards)  # other nodes admit writes too
+        elsewhere = sum(pressure.known[node].report.unwritten for node in peers)
         pressure.measure(
             measured,
             unwritten=sum(
                 shard.inbox.size + shard.raft.uncommitted_bytes for shard in cluster.shards.values()
             ),
-            elsewhere=sum(pressure.known[node].report.unwritten for node in peers),
+            incoming=self._unstored() + elsewhere,
             checkpoint=self._maintenance.checkpoint_bytes,
             log_ends=self._log_ends(measured),
         )
@@ -61,16 +62,24 @@ class PressureUpdater:
             self._announced = gauges
             self._leadership.announce()
 
-    def _log_ends(self, measured: Sequence[Gauge]) -> tuple[tuple[int, int], ...]:
-        """Return the positions from which peers count the data that this node has yet to store.
+    def _unstored(self) -> int:
+        """Return the size of the entries that wait for this node's disk, except its proposals.
 
-        A node whose disk hangs reports none, so that its growing lag cannot block the others.
+        Once the disk counts as stalled, the cluster continues as if the node were down. Neither
+        this amount nor the node's lag counts then, because both would block writes indefinitely.
         """
+        if self._cluster.disk_speed.is_stalled:
+            return 0
+        rafts = (shard.raft for shard in self._cluster.shards.values())
+        return sum(max(0, raft.unstable_bytes - raft.uncommitted_bytes) for raft in rafts)
+
+    def _log_ends(self, measured: Sequence[Gauge]) -> tuple[tuple[int, int], ...]:
+        """Return the positions from which peers count this node's lag, if it matters."""
         cluster = self._cluster
-        is_low = any(_is_near_reserve(each) for each in measured if each.resource != MEMORY)
-        if not is_low or cluster.disk_speed.is_stalled:
+        is_near = any(_is_near_reserve(each) for each in measured if each.resource != MEMORY)
+        if not is_near or cluster.disk_speed.is_stalled:
             return ()
-        return tuple((number, each.storage.last_index()) for number, each in cluster.shards.items())
+        return tuple((number, shard.raft.last_index) for number, shard in cluster.shards.items())
 
     def _urgency(self, gauge: Gauge) -> Urgency:
         config = self._cluster.config

@@ -159,7 +159,7 @@ def _limit(purpose: AdmissionClass, known: NodePressure, gauge: Gauge) -> float:
     """
     if gauge.level >= purpose.rejected_at:
         return 0
-    counted, floor, copies = known.stored, purpose.floor, 1
+    counted, floor, copies = known.disk_baseline, purpose.floor, 1
     if gauge.resource == MEMORY:
         counted, floor, copies = known.admitted, purpose.memory_floor, MEMORY_COPIES
     return counted + (gauge.free - min(floor * gauge.reserve, low_mark(gauge))) / copies

@@ -62,7 +62,7 @@ class PressureReport(msgspec.Struct, frozen=True, array_like=True):
     gauges: tuple[Gauge, ...] = ()
     unwritten: int = 0  #: uncommitted bytes in the shards that the node leads
     largest: Usage | None = None  #: the largest user of the scarcest resource
-    #: (shard, last stored index) at the time of the measurement; sent only while space is low
+    #: (shard, last log index) when measured; empty if the node has plenty of space
     log_ends: tuple[tuple[int, int], ...] = ()
 
 

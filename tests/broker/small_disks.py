@@ -1,6 +1,6 @@
 """A test cluster whose disks have a fixed capacity. Exceeding it fails the test."""
 
-from collections import Counter
+from collections import Counter, defaultdict, deque
 
 from broker import protocol as p
 from broker.errors import Refused, is_storage_full
@@ -17,7 +17,16 @@ class SmallDisks(TaskCluster):
     def __init__(self, **settings):
         self.foreign = Counter()  #: bytes used by other programs, keyed by node
         self.more_gauges = {}
+        self.delay_ms = Counter()  #: how late each node receives frames
+        self._delayed = defaultdict(deque)
         super().__init__(audit_ms=3000, **settings)
+        self.on_frame = self._delay
+
+    def _delay(self, source, target, frame):
+        if not self.delay_ms[target] and not self._delayed[target]:
+            return frame
+        self._delayed[target].append((self.now_ms, frame))
+        return b""
 
     def free(self, name):
         return CAPACITY - self.foreign[name] - stored_bytes(self.disks[name])
@@ -38,6 +47,9 @@ class SmallDisks(TaskCluster):
             super(SmallDisks, self)._tick(name)(engine)
             disk = Gauge(resource=DISK, capacity=CAPACITY, free=self.free(name), reserve=RESERVE)
             engine.note_resources([disk, *self.more_gauges.get(name, ())])
+            delayed = self._delayed[name]
+            while delayed and self.now_ms - delayed[0][0] >= self.delay_ms[name]:
+                engine.peer_frame(delayed.popleft()[1])
 
         return tick
 

@@ -8,9 +8,11 @@ from msgspec.structs import replace
 from broker import protocol as p
 from broker.cluster.forecast import Forecast
 from broker.cluster.pressure import level_of
+from broker.wire.peers import Leads
 from broker.wire.pressure import DISK, MEMORY, Gauge, Level
 from tests.broker.lock_cluster import SHARD
 from tests.broker.small_disks import BODY, CAPACITY, RESERVE, SmallDisks, fill, publish, rejection
+from tests.broker.three_nodes import drop_records
 
 LARGE_BODY = 4 * BODY
 
@@ -93,28 +95,83 @@ def store_results(cluster, clients, ticks):
     return accepted
 
 
+@pytest.mark.parametrize("role", ["leader", "follower", "slow"])
+def test_entries_that_wait_for_slow_disk_count_as_used_space(role):
+    cluster = SmallDisks()
+    slow, follower = cluster.followers()
+    nodes = {"leader": cluster.leader_of(SHARD), "follower": follower, "slow": slow}
+    client = producer(cluster, nodes[role])
+    cluster.leave_free(slow, 2)
+    cluster.write_ms[slow] = 1200
+    assert 1.5 * RESERVE < store_results(cluster, [client], ticks=22) < 1.9 * RESERVE
+    del cluster.write_ms[slow]
+    cluster.run(40)
+    assert store_results(cluster, [client], ticks=1)
+
+
 @pytest.mark.parametrize("roles", ["leader", "follower", "leader follower"])
 @pytest.mark.parametrize("log_bytes_max", [64 << 20, 1 << 20], ids=["kept", "compacted"])
-def test_data_that_slow_follower_has_not_stored_counts_against_its_disk(roles, log_bytes_max):
+def test_entries_on_their_way_to_follower_count_against_its_disk(roles, log_bytes_max):
     cluster = SmallDisks(log_bytes_max=log_bytes_max)
     slow, follower = cluster.followers()
     nodes = {"leader": cluster.leader_of(SHARD), "follower": follower}
     clients = [producer(cluster, nodes[role]) for role in roles.split()]
     cluster.leave_free(slow, 2)
-    cluster.write_ms[slow] = 2500
-    assert 1.5 * RESERVE < store_results(cluster, clients, ticks=45) < 1.9 * RESERVE
-    del cluster.write_ms[slow]
+    cluster.delay_ms[slow] = 2000
+    assert 1.5 * RESERVE < store_results(cluster, clients, ticks=38) < 1.9 * RESERVE
+    del cluster.delay_ms[slow]
     cluster.run(40)
     assert store_results(cluster, clients[:1], ticks=1)
 
 
-def test_follower_with_hung_disk_does_not_block_writes():
+def test_node_without_replica_counts_what_it_admitted_since_the_last_report():
+    cluster = SmallDisks(nodes=("n1", "n2", "n3", "n4", "n5"), shards=6)
+    client = cluster.worker(queues=[f"q{number}" for number in range(20)])
+    own = cluster.engines["n1"]
+    queue = next(each for each in own.status().queues if each.shard not in own.shards)
+    full = next(name for name, engine in cluster.engines.items() if queue.shard in engine.shards)
+    cluster.leave_free(full, 2)
+    cluster.run(10)
+    cluster.on_frame = lambda source, target, frame: drop_records(
+        frame, lambda record: source == full and isinstance(record, Leads)
+    )
+    assert 1.1 * RESERVE < fill(client, lambda _: publish(queue.name)) * len(BODY) < 1.3 * RESERVE
+
+
+def test_lag_that_fits_on_the_disk_causes_no_rejections():
+    cluster = SmallDisks(log_bytes_max=1 << 20)
+    slow, follower = cluster.followers()
+    client = producer(cluster, follower)
+    cluster.leave_free(slow, 6)
+    cluster.delay_ms[slow] = 600
+    assert store_results(cluster, [client], ticks=200) == 200 * len(LARGE_BODY)
+
+
+def test_lag_does_not_count_against_memory():
+    cluster = SmallDisks()
+    slow, follower = cluster.followers()
+    client = producer(cluster, follower)
+    memory = Gauge(resource=MEMORY, capacity=512 << 20, free=88 << 20, reserve=128 << 20)
+    cluster.more_gauges[slow] = [memory]
+    cluster.delay_ms[slow] = 2000
+    assert store_results(cluster, [client], ticks=38) == 38 * len(LARGE_BODY)
+
+
+@pytest.mark.parametrize(("reserves", "shards"), [(15, [0, 1]), (17, [])])
+def test_node_reports_its_log_positions_only_if_disk_space_is_limited(reserves, shards):
+    cluster = SmallDisks()
+    cluster.more_gauges["n1"] = [Gauge(resource=MEMORY, capacity=400, free=300, reserve=100)]
+    cluster.leave_free("n1", reserves)
+    assert [shard for shard, _ in cluster.engines["n1"].pressure.report.log_ends] == shards
+
+
+def test_follower_whose_disk_counts_as_stalled_does_not_block_writes():
     cluster = SmallDisks(log_bytes_max=1 << 20)
     hung, follower = cluster.followers()
     client = producer(cluster, follower)
     cluster.leave_free(hung, 2)
     cluster.write_ms[hung] = math.inf
-    store_results(cluster, [client], ticks=1)
+    assert store_results(cluster, [client], ticks=40) < 2 * RESERVE
     cluster.run_until(lambda: cluster.engines[hung].disk.is_stalled)
     assert store_results(cluster, [client], ticks=40) == 40 * len(LARGE_BODY)
 
