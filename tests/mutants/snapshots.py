@@ -8,7 +8,7 @@ from raftlog.leader import Leader
 from raftlog.log import Log
 from raftlog.raft import Raft
 from tests.mutants.edit import edit
-from tests.mutants.judges import GROUP
+from tests.mutants.judges import GROUP, STEPS
 from tests.mutants.mutant import mutant
 
 
@@ -55,7 +55,7 @@ def snapshot_over_a_longer_log(patch: pytest.MonkeyPatch) -> None:
     edit(patch, Log, "restore", "assert snapshot.index >= self.committed", "pass")
 
 
-@mutant(GROUP)
+@mutant(STEPS)
 def snapshot_cuts_off_what_agrees_with_it(patch: pytest.MonkeyPatch) -> None:
     """A snapshot that matches the log discards the acknowledged entries after it."""
     edit(patch, Raft, "needs_snapshot", "not log.match_term(snapshot.index, snapshot.term)", "True")
