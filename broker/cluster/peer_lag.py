@@ -14,36 +14,43 @@ from typing import Final
 from broker.shard.shard import Shard
 from raftlog.storage import GroupStorage
 
-RUNS_MAX: Final = 1000
-"""Maximum number of runs that are remembered per shard. Older ones no longer count as lag."""
+SPANS_MAX: Final = 1000
+"""Maximum number of spans per shard. Beyond it, the oldest ones are merged."""
 
 
 class _ShardLag:
     """The sizes of the local entries that follow a position in one shard's log.
 
-    They are remembered in runs, one per update, because the log forgets them on compaction.
+    Committed entries are remembered in spans, one per update, because the log forgets them on
+    compaction. Later entries are measured each time, because a new leader can replace them.
     """
 
     def __init__(self) -> None:
-        self._runs: deque[tuple[int, int]] = deque(maxlen=RUNS_MAX)  #: (last index, bytes)
-        self._counted = 0  #: last index counted
+        self._spans: deque[tuple[int, int]] = deque()  #: (last index, bytes)
+        self._counted = 0  #: the end of the last span, or the position if there is none
 
     def advance(self, index: int, log: GroupStorage) -> None:
         """Stop counting the entries up to `index`."""
-        runs = self._runs
-        while runs and runs[0][0] <= index:
-            runs.popleft()
-        if not runs:
+        spans = self._spans
+        while spans and spans[0][0] <= index:
+            spans.popleft()
+        if not spans:
             self._counted = index
         elif index + 1 >= log.first_index():
-            last = runs[0][0]
-            runs[0] = last, log.bytes_between(index, last)
+            last = spans[0][0]
+            spans[0] = last, log.bytes_between(index, last)
 
-    def update(self, log: GroupStorage) -> int:
-        if (last := log.last_index()) > self._counted:
-            self._runs.append((last, log.bytes_between(self._counted, last)))
-            self._counted = last
-        return sum(size for _, size in self._runs)
+    def update(self, shard: Shard) -> int:
+        """Remember the newly committed entries, and return the total in bytes."""
+        log, spans = shard.storage, self._spans
+        if (committed := shard.raft.durable_commit) > self._counted:
+            spans.append((committed, log.bytes_between(self._counted, committed)))
+            self._counted = committed
+        if len(spans) > SPANS_MAX:
+            _, oldest = spans.popleft()
+            last, size = spans[0]
+            spans[0] = last, oldest + size
+        return sum(size for _, size in spans) + log.bytes_between(self._counted, log.last_index())
 
 
 class PeerLag:
@@ -65,4 +72,4 @@ class PeerLag:
     def update(self, shards: Mapping[int, Shard]) -> int:
         """Add the entries that were stored since the last call, and return the total in bytes."""
         lags = self._by_shard.items()
-        return sum(lag.update(shards[number].storage) for number, lag in lags if number in shards)
+        return sum(lag.update(shards[number]) for number, lag in lags if number in shards)
