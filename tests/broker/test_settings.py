@@ -535,7 +535,14 @@ def test_kubernetes_manifest_settings_pass_check(tmp_path: Path, run: Run) -> No
             )
             for each in container["env"]
         }
-        done = run("node", "--check", RAFTMQ_HOST="0.0.0.0", RAFTMQ_PEER_HOST="0.0.0.0", **given)
+        given |= {"RAFTMQ_HOST": "0.0.0.0", "RAFTMQ_PEER_HOST": "0.0.0.0"}
+        # The manifest's ports are the defaults, which a developer's own node may be using.
+        peer_port = free_port()
+        given["RAFTMQ_CLUSTER_NODES"] = given["RAFTMQ_CLUSTER_NODES"].replace(
+            ":7651", f":{peer_port}"
+        )
+        ports = ("--port", free_port(), "--peer-port", peer_port, "--http-port", free_port())
+        done = run("node", "--check", *ports, **given)
         assert (done.code, done.err) == (0, "")
         assert done.setting("node-id")[0] == f"raftmq-{number}"
 
