@@ -204,6 +204,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         ],
         "the disk counts as failed | Kept": [
             "tests/broker/test_failure_guarantees.py::test_full_disk_keeps_exclusive_queue",
+            "tests/end_to_end/test_disk_full.py::test_full_disk_without_reserve_stops_only_its_node",
         ],
         "if the disk is lost | Emptied on that node": [
             "tests/end_to_end/test_disk_error.py::test_cluster_survives_disk_error_and_node_rejoins",
