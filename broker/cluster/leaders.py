@@ -6,7 +6,7 @@ their state to the shard so that it can resend anything that they have missed.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from broker.protocol import Resync, encode_answer
 
@@ -38,14 +38,16 @@ class Leaders:
             self._terms[shard] = (term, node)
             self._resync(shard, term)
 
-    def resync_led_by(self, node: str) -> None:
-        """Ask clients to resync with every shard that `node` leads.
+    def resync_led_by(self, node: str, followed: Iterable[tuple[int, int]] = ()) -> None:
+        """Ask clients to resync with every shard that `node` leads, because a frame was lost.
 
-        Call this when a frame from that node has been lost.
+        `followed` has the (shard, term) of each local replica that follows `node`. Clients already
+        use these shards, even if the new leader's announcement was lost too.
         """
-        for shard, (term, leader) in self._terms.items():
-            if leader == node:
-                self._resync(shard, term)
+        announced = {shard: term for shard, (term, leader) in self._terms.items() if leader == node}
+        newer = {shard: term for shard, term in followed if term > self.term_of(shard)}
+        for shard, term in (announced | newer).items():
+            self._resync(shard, term)
 
     def take_resynced(self) -> list[int]:
         """Return the shards that were resynced since the last call, and reset that list."""

@@ -155,10 +155,15 @@ class PeerDispatcher:
             return False
         peer.number_in = frame.number
         if frame.number != expected or (known and expected == 1):
-            self._cluster.leaders.resync_led_by(peer.node)
+            self._resync_with(peer)
             self._cluster.idle = False
             peer.records.append(wire.Lost())
         return True
+
+    def _resync_with(self, peer: RemoteNode) -> None:
+        rafts = ((number, shard.raft) for number, shard in self._cluster.shards.items())
+        followed = [(number, raft.term) for number, raft in rafts if raft.leader == peer.raft_id]
+        self._cluster.leaders.resync_led_by(peer.node, followed)
 
     def _dispatch_record(
         self, peer: RemoteNode, frame: wire.PeerFrame, record: wire.AnyRecord
@@ -200,7 +205,7 @@ class PeerDispatcher:
                     for number, shard in self._cluster.shards.items():
                         shard.raft.on_liveness_signal(peer.raft_id, leads_in=terms.get(number, 0))
             case wire.Lost():
-                self._cluster.leaders.resync_led_by(peer.node)
+                self._resync_with(peer)
             case wire.PeerRequest(number=number, what=what):
                 peer.records.append(wire.PeerResponse(number, self._inspector.build_reply(what)))
             case wire.Changed():
