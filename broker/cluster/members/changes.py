@@ -178,10 +178,11 @@ class MembershipChanges:
             )
         for node in members.present:
             if (node.host, node.port) == (change.host, change.port):
-                return _rejection(
-                    f"{join_address(change.host, change.port)} is already used by {node.name}: "
-                    "specify the address of the new node"
-                )
+                remedy = "specify the address of the new node"
+                if node.state is NodeState.LEAVING:
+                    remedy = f"wait until `raftmq cluster members` shows {node.name} as removed"
+                address = join_address(change.host, change.port)
+                return _rejection(f"{address} is already used by {node.name}: {remedy}")
         if not is_loopback(change.host) and all(is_loopback(n.host) for n in members.present):
             return _rejection(self._why_unreachable(name))
         if len(members.present) >= NODES_MAX:

@@ -137,6 +137,19 @@ def test_invalid_membership_changes_are_rejected_with_explanation() -> None:
     assert three_nodes.engines["n2"].members().version == 1
 
 
+def test_address_of_leaving_node_can_be_reused_after_waiting() -> None:
+    three_nodes = settled()
+    del three_nodes.engines["n1"]
+    three_nodes.run(100)
+    assert ask(three_nodes, "remove", "n1")[0] == OK
+    assert ask(three_nodes, "add", "n4", 1) == (
+        406,
+        "here:1 is already used by n1: wait until `raftmq cluster members` shows n1 as removed",
+    )
+    three_nodes.run_until(lambda: state_of(three_nodes, "n1", at="n2") == "removed")
+    assert ask(three_nodes, "add", "n4", 1)[0] == OK
+
+
 def test_removed_leader_hands_over_and_is_dismissed() -> None:
     three_nodes = settled()
     gone = leader(three_nodes)
