@@ -323,7 +323,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Snapshot transfers from {{ $labels.instance }} are failing.
-          advice: Check the network between the nodes.
+          advice: Check the log of the receiving node, and the network between the nodes.
           runbook: docs/operations/runbook.md#a-node-does-not-catch-up
 
       - alert: RaftMQLimitNear

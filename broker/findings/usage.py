@@ -72,7 +72,7 @@ def _check_security(seen: CheckInput) -> CheckResults:
 
 @rule(
     "operations/runbook.md#a-node-does-not-catch-up",
-    "Check the network between the nodes.",
+    "Check the log of the receiving node, and the network between the nodes.",
     "RaftMQSnapshotsFail",
     "increase(raftmq_snapshots_failed_total[1h])",
     f">= {SNAPSHOTS}",

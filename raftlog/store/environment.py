@@ -230,13 +230,13 @@ def describe_write_error(env: lmdb.Environment, path: Path, error: Exception) ->
         size = env.info()["map_size"]
         return (
             f"the store in {path} is full ({size} bytes): increase store_bytes_max and restart "
-            "this node. Acknowledged data is safe."
+            "this node. Confirmed data is safe."
         )
     # LMDB reports a partial write to a full disk as a generic I/O error.
     if isinstance(error, lmdb.DiskError) or free_bytes(path) < FULL_BELOW_BYTES:
         return (
-            f"the disk that holds {path} is full: free some space and restart this node. "
-            f"Acknowledged data is safe. ({error})"
+            f"the disk that holds {path} is full: free some space or enlarge the disk, and restart "
+            f"this node. Confirmed data is safe. ({error})"
         )
     return f"cannot write to {path}; check the disk: {error}"
 

@@ -104,7 +104,7 @@ def test_full_disk_without_reserve_stops_only_its_node(tmp_path: Path, small_dis
         assert full.process is not None
         assert full.process.returncode == 1
         last_words = full.log()[-3000:]
-        assert "No space left" in last_words or "full" in last_words, last_words
+        assert "is full: free some space or enlarge the disk" in last_words, last_words
         cluster.wait_ready()
         assert cluster.queue("work").ready == MESSAGES
 
