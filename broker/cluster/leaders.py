@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from broker.protocol import Resync, encode_answer
+from broker.wire.plans import TOPOLOGY
 
 
 class Leaders:
@@ -38,16 +39,19 @@ class Leaders:
             self._terms[shard] = (term, node)
             self._resync(shard, term)
 
-    def resync_led_by(self, node: str, followed: Iterable[tuple[int, int]] = ()) -> None:
+    def resync_led_by(self, node: str, replica_terms: Iterable[tuple[int, int]] = ()) -> None:
         """Ask clients to resync with every shard that `node` leads, because a frame was lost.
 
-        `followed` has the (shard, term) of each local replica that follows `node`. Clients already
-        use these shards, even if the new leader's announcement was lost too.
+        `replica_terms` has the (shard, term) of each local replica that follows `node`. Clients
+        already use these shards, even if the new leader's announcement was lost too.
         """
-        announced = {shard: term for shard, (term, leader) in self._terms.items() if leader == node}
-        newer = {shard: term for shard, term in followed if term > self.term_of(shard)}
-        for shard, term in (announced | newer).items():
+        terms = {shard: term for shard, (term, leader) in self._terms.items() if leader == node}
+        terms |= {shard: term for shard, term in replica_terms if term > self.term_of(shard)}
+        for shard, term in terms.items():
             self._resync(shard, term)
+        if not terms:
+            # The node may have been elected unnoticed. After any `Resync`, clients check for that.
+            self._tell_clients(encode_answer(Resync(TOPOLOGY, self.term_of(TOPOLOGY))))
 
     def take_resynced(self) -> list[int]:
         """Return the shards that were resynced since the last call, and reset that list."""

@@ -162,8 +162,8 @@ class PeerDispatcher:
 
     def _resync_with(self, peer: RemoteNode) -> None:
         rafts = ((number, shard.raft) for number, shard in self._cluster.shards.items())
-        followed = [(number, raft.term) for number, raft in rafts if raft.leader == peer.raft_id]
-        self._cluster.leaders.resync_led_by(peer.node, followed)
+        terms = [(number, raft.term) for number, raft in rafts if raft.leader == peer.raft_id]
+        self._cluster.leaders.resync_led_by(peer.node, terms)
 
     def _dispatch_record(
         self, peer: RemoteNode, frame: wire.PeerFrame, record: wire.AnyRecord

@@ -74,6 +74,7 @@ class ConsumerManager(SessionComponent):
         self._sender = sender
         self._shards = ShardViews()
         self._resync: dict[int, None] = {}  #: ordered set of shards that need an `AttachSession`
+        self._has_resynced = False  #: whether any `Resync` has arrived
         self._settling: dict[tuple[Consumer | None, QueueCheckouts, int], list[int]] = {}
         #: `TaskEnd` records for `_settling`
         self._ends: dict[tuple[QueueCheckouts, int], bytes] = {}
@@ -291,6 +292,7 @@ class ConsumerManager(SessionComponent):
             self._reset_memory_queues()
 
     def on_resync(self, shard: int, term: int) -> None:
+        self._has_resynced = True
         view = self._shards[shard]
         if term < view.term:
             return
@@ -319,7 +321,8 @@ class ConsumerManager(SessionComponent):
         if message.term < view.term:
             return
         if message.term > view.term:
-            if view.term:
+            # Without an earlier term, only a `Resync` for another shard hints at a leader change.
+            if view.term or (self._has_resynced and message.shard != MEMORY_SHARD):
                 self._open_gap(view)  # the new leader's `Resync` was lost or delayed
             view.term = message.term
         checkouts = view.queues[message.queue]
