@@ -15,7 +15,10 @@ from broker.shard.shard import Shard
 from raftlog.storage import GroupStorage
 
 SPANS_MAX: Final = 1000
-"""Maximum number of spans per shard. Beyond it, the oldest ones are merged."""
+"""Maximum number of spans per shard. Beyond it, the oldest ones are merged.
+
+Merging can overstate a lag of a minute or more, which rejects writes until the peer has caught up.
+"""
 
 
 class _ShardLag:
