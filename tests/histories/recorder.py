@@ -141,7 +141,7 @@ class Recorder:
     def cut_short(self, lease: int, now: float) -> None:
         """End a lease's guarantee now, regardless of any responses that arrive later."""
         self._closed.add(lease)
-        self.until[lease] = now
+        self.until[lease] = min(now, self.until.get(lease, now))
 
     def holder_of(self, lock: str, token: int) -> tuple[str, tuple[str, str, int]] | None:
         """Return the owner that was granted a token, and its (domain, name, agent)."""

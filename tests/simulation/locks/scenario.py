@@ -116,18 +116,17 @@ class LocksScenario(TimedScenario):
     def lease_ends(self, shard: int, term: int, session: int, lease: int) -> None:
         """Check that a lease expiry, just applied for the first time, is not premature."""
         for client, recorder in self._sessions():
-            if recorder.session != session or lease not in recorder.until:
+            if recorder.session != session:
                 continue
-            now, until = self.world.now, recorder.until[lease]
-            if now >= until:
-                return
+            now, until = self.world.now, recorder.until.get(lease, 0.0)
             proposer = self.checker.leaders.get((shard, term), "")
             if proposer in self.unsound or client in self.unsound:
+                # Even if the deadline has passed, a response in flight could still extend it.
                 recorder.cut_short(lease, now)
-                self.cut_short += 1
-                return
-            text = f"lease {lease} of {client} ends at {now:.1f}, promised until {until:.1f}"
-            raise Violation("no lease ends too early", text)
+                self.cut_short += now < until
+            elif now < until:
+                text = f"lease {lease} of {client} ends at {now:.1f}, promised until {until:.1f}"
+                raise Violation("no lease ends too early", text)
 
     def _sessions(self) -> list[tuple[str, Recorder]]:
         return [(each.client.partition("/")[0], each) for each in self.recorders]

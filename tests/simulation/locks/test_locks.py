@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import pytest
 
+from broker import protocol as p
 from broker.config import Config
 from broker.locks.views import mode_word
 from broker.server.services import MACHINES
@@ -14,7 +15,7 @@ from broker.shard.opening import new_machine
 from broker.wire.commands import LeaseOpen, LockAcquire, LockBreak
 from broker.wire.effects import Reply
 from broker.wire.locks import LockHolder, LockOutcome, LockView, LockWaiter, Mode, Party
-from tests.histories.recorder import lock_name
+from tests.histories.recorder import Recorder, lock_name
 from tests.mutants.catalogue import MUTANTS
 from tests.mutants.mutant import hunt
 from tests.simulation.locks.ledger import VHOST, LockChecker
@@ -54,6 +55,18 @@ def test_hold_that_one_entry_grants_and_breaks_is_not_a_violation() -> None:
     outcome, token, *_ = replies[0]
     assert outcome == LockOutcome.GRANTED
     assert checker.broken == {lock_name("shop", "till"): token}
+
+
+@pytest.mark.parametrize(("unsound", "until"), [({"n1"}, 0), (set(), 485)])
+def test_late_response_does_not_revive_lease_that_a_fast_clock_expired(unsound, until) -> None:
+    scene, recorder = LocksScenario(1), Recorder("l1/1")
+    scene.recorders.append(recorder)
+    scene.checker.leaders[1, 1] = "n1"
+    scene.unsound |= unsound
+    recorder.sent(p.OpenLease(seq=1, domain="shop", lease=7, ttl_ms=500), now=0, own=0)
+    scene.lease_ends(shard=1, term=1, session=recorder.session, lease=7)
+    recorder.received(p.Replied(1, 1), now=10)
+    assert recorder.until == {7: until}
 
 
 def test_seed_is_deterministic() -> None:
