@@ -104,8 +104,7 @@ class Recorder:
             case OpenLease(lease=lease, ttl_ms=ttl_ms):
                 self._ttl[lease] = ttl_ms
             case CloseLease(lease=lease):
-                self._closed.add(lease)
-                self.until[lease] = min(now, self.until.get(lease, now))
+                self.cut_short(lease, now)
             case AcquireLock(domain=domain, name=name, agent=agent, lease=lease):
                 self._leases[domain, name, agent] = lease
                 self._begin(Kind.ACQUIRE, operation, now, lease)
