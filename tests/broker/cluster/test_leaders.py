@@ -7,6 +7,7 @@ from broker.client.core import ClientCore
 from broker.client.queues.deliveries import Consumer
 from broker.client.queues.prefetch import ChannelWindow
 from broker.client.session.calls import Call
+from broker.cluster.leaders import Leaders
 from broker.wire.peers import Leads
 from tests.broker.lock_cluster import SHARD
 from tests.broker.tasks.task_cluster import TaskCluster
@@ -63,6 +64,16 @@ def test_lost_frame_resyncs_the_shards_of_a_new_leader(is_announced, direction):
     cluster.run(20)
     resyncs = [(each.shard, each.term) for each in cluster.told if type(each) is p.Resync]
     assert sorted(resyncs) == sorted([(led["n2"], 1), (moved, 2)])
+
+
+def test_lost_frame_from_a_node_without_known_shards_resyncs_shard_0():
+    sent = []
+    leaders = Leaders(sent.append)
+    leaders.record_leader(0, 4, "n1")
+    leaders.record_leader(1, 7, "n1")
+    sent.clear()
+    leaders.resync_led_by("n2")
+    assert sent == [p.encode_answer(p.Resync(0, 4))]
 
 
 @pytest.mark.parametrize("earlier", [[], [b"0"]], ids=["first delivery", "later delivery"])

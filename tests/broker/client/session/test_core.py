@@ -203,6 +203,18 @@ def test_delivery_in_new_term_reveals_gap_before_resync(scene: CoreHarness) -> N
     assert scene.got() == [50, 51, 52]
 
 
+@pytest.mark.parametrize(("shard", "has_gap"), [(3, True), (MEMORY_SHARD, False)])
+def test_first_delivery_after_resync_of_another_shard_may_follow_gap(
+    scene: CoreHarness, shard: int, has_gap: bool
+) -> None:
+    """A replicated shard may have a new leader. Memory queues have no elections."""
+    scene.consumer(shard=shard)
+    assert scene.exchange(Resync(0, 1)) == []
+    sent = scene.exchange(scene.deliver(52, shard=shard))
+    assert sent == ([Held(2, shard, ((9, 52),), (1,))] if has_gap else [])
+    assert scene.got() == ([] if has_gap else [52])
+
+
 def test_delivery_before_consume_reply_reveals_gap(scene: CoreHarness) -> None:
     scene.core.consuming.consume(Call(), Consumer(1, "q", None, "", scene.window))
     scene.exchange()
