@@ -42,6 +42,9 @@ class PeriodicWork:
         self._peers.auditor.propose()
         self.timekeeper.tick()
         self._clients.tick()
+        if self._cluster.is_founding and self._cluster.leader_of(TOPOLOGY):
+            # Until this is recorded, a node that restarts while another is down has no features.
+            self._cluster.use_feature(NEWEST)
         if (term := self._cluster.leaders.term_of(TOPOLOGY)) != self._metadata_term:
             # The clients of a failed node are waiting for the new leader to resume their sessions.
             self._metadata_term, self._due["retry"] = term, 0
@@ -56,8 +59,6 @@ class PeriodicWork:
         if self._is_due("upkeep", UPKEEP_MS):
             self._silence.log_changes()
             self._limiter.run()
-            if self._cluster.is_founding and self._cluster.config.hold_upgrades:
-                self._cluster.use_feature(NEWEST)  # otherwise a restart would disable all features
             self._clients.run_maintenance()
             self._leadership.balance()
 

@@ -21,12 +21,13 @@ def auth(**more) -> ClientAuth:
 class AuthCluster(ThreeNodes):
     """A cluster that verifies passwords and records the responses to its clients."""
 
-    def __init__(self, **more) -> None:
+    def __init__(self, *, upgraded: bool = False, **more) -> None:
         self.heard: dict[bytes, list[p.AnyAnswer]] = {}
         self.checks = 0
         self.checking = True
         self.audit: list[AuditRecord] = []
-        super().__init__(doors={node: self._door(node, **more) for node in NODES})
+        doors = {node: self._door(node, **more) for node in NODES}
+        super().__init__(doors=doors, upgraded=upgraded)
         self.on_client = lambda node, identity, answers: self.heard[identity].extend(answers)
 
     def _door(self, node: str, **more) -> ClientAuth:

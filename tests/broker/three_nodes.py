@@ -48,6 +48,7 @@ class ThreeNodes:
         nodes: Sequence[str] = NODES,
         host: str = "here",
         without: Collection[str] = (),
+        upgraded: bool = False,
         on_frame: Callable[[str, str, bytes], bytes] = lambda source, target, frame: frame,
         **settings: int,
     ) -> None:
@@ -59,6 +60,8 @@ class ThreeNodes:
             nodes: Node names, which must include n1.
             host: Host name in the nodes' peer addresses.
             without: Nodes that are not started yet.
+            upgraded: Whether to act as if an earlier release had created the cluster, so that no
+                feature is recorded before it is used.
             settings: Other fields of `Config`.
         """
         peers = tuple(Peer(name, host, number) for number, name in enumerate(nodes, 1))
@@ -91,6 +94,7 @@ class ThreeNodes:
         self.write_ms: dict[str, float] = {}  #: duration of each background write, by node
         self.writing: dict[str, tuple[int, list[GroupWrite]]] = {}  #: start time and batch
         self._sent = False
+        self._upgraded = upgraded
         for name in nodes:
             if name not in without:
                 self.start(name)
@@ -109,6 +113,8 @@ class ThreeNodes:
             log=lambda text: self.logs.append(f"{name}: {text}"),
             auth=self.doors.get(name, LOCAL),
         )
+        if self._upgraded:
+            engine._cluster.is_founding = False
         return engine
 
     def run(self, ticks: int) -> None:

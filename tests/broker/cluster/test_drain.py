@@ -102,7 +102,7 @@ def test_invalid_drain_or_transfer_is_rejected(
 
 
 def test_leadership_commands_are_rejected_while_older_node_runs() -> None:
-    three_nodes = settled()
+    three_nodes = settled(upgraded=True)
 
     def older(source: str, target: str, frame: bytes) -> bytes:
         opened = decode_peer_frame(frame)

@@ -20,7 +20,7 @@ def reasons(cluster):
 
 
 def test_one_node_holds_upgrade_until_finalized():
-    cluster = ThreeNodes()
+    cluster = ThreeNodes(upgraded=True)
     cluster.configs["n2"] = replace(cluster.configs["n2"], hold_upgrades=True)
     cluster.start("n2")
     cluster.run(60)
@@ -33,7 +33,7 @@ def test_one_node_holds_upgrade_until_finalized():
 
 
 def test_features_that_predate_feature_tracking_stay_available_during_hold():
-    cluster = ThreeNodes()
+    cluster = ThreeNodes(upgraded=True)
     cluster.configs["n2"] = replace(cluster.configs["n2"], hold_upgrades=True)
     cluster.start("n2")
     cluster.run(60)

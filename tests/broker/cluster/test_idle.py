@@ -56,7 +56,7 @@ def test_idle_leaders_send_quarter_of_usual_heartbeats() -> None:
 
 
 def test_older_node_receives_heartbeats_at_full_rate() -> None:
-    three_nodes = ThreeNodes()
+    three_nodes = ThreeNodes(upgraded=True)
     old = next(name for name in NODES if name != three_nodes.leader_of(1))
 
     def older(source: str, target: str, frame: bytes) -> bytes:

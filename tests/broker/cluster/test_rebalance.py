@@ -18,7 +18,7 @@ COPIES = 3
 
 def four_node_cluster(features: int = Feature.EVEN_START - 1) -> ThreeNodes:
     """Return a cluster grown to four nodes, with n3 advertising `features` until n4 joins."""
-    three_nodes = settled(SHARDS)
+    three_nodes = settled(SHARDS, upgraded=True)
     three_nodes.on_frame = lambda source, target, frame: (
         with_features(frame, features) if source == "n3" else frame
     )
@@ -102,7 +102,8 @@ def test_cluster_created_by_older_version_is_not_rebalanced_automatically() -> N
     def older(source: str, target: str, frame: bytes) -> bytes:
         return with_features(frame, Feature.EVEN_START - 1) if source == "n4" else frame
 
-    three_nodes = ThreeNodes(shards=6, nodes=("n1", "n2", "n3", "n4", "n5"), on_frame=older)
+    nodes = ("n1", "n2", "n3", "n4", "n5")
+    three_nodes = ThreeNodes(shards=6, nodes=nodes, on_frame=older, upgraded=True)
     three_nodes.run_until(lambda: is_settled(three_nodes))
     three_nodes.on_frame = lambda source, target, frame: frame
     for name in tuple(three_nodes.engines):
@@ -140,7 +141,7 @@ def test_replica_size_reflects_live_message_bodies() -> None:
 
 
 def test_node_lacking_features_in_use_is_not_promoted() -> None:
-    three_nodes = settled(SHARDS)
+    three_nodes = settled(SHARDS, upgraded=True)
     assert three_nodes.engines["n1"]._cluster.use_feature(Feature.TASK_RECORDS)
     three_nodes.on_frame = lambda source, target, frame: (
         with_features(frame, int(Feature.TASK_ENDS)) if source == "n4" else frame

@@ -391,7 +391,7 @@ def test_users_cannot_be_added_while_older_node_runs() -> None:
         opened = decode_peer_frame(frame)
         return encode_peer_frame(replace(opened, features=1)) if source == "n3" else frame
 
-    party = AuthCluster()
+    party = AuthCluster(upgraded=True)
     party.on_frame = older
     party.login(b"a")
     said = party.ask(b"a", SetUser(1, "shop", SHOP, new=True))

@@ -61,7 +61,7 @@ def test_runs_are_not_recorded_until_all_nodes_are_upgraded() -> None:
         features = min(opened.features, Feature.TASK_ENDS) if source == "n3" else opened.features
         return encode_peer_frame(msgspec.structs.replace(opened, features=int(features)))
 
-    cluster = TaskCluster(on_frame=older)
+    cluster = TaskCluster(on_frame=older, upgraded=True)
     ann = cluster.worker()
     ann.run([end(id="a")])
     assert not cluster.machine().numbers.trends and not cluster.machine().workers.present

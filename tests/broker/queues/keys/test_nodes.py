@@ -83,7 +83,8 @@ def test_limits_from_arguments_and_policies_reach_shard(asked: ClusterClient) ->
     assert limits(asked, "q") == {KeyLimits(running=5)}
 
 
-def test_fairness_keys_are_unavailable_until_all_nodes_are_upgraded(asked: ClusterClient) -> None:
+def test_fairness_keys_are_unavailable_until_all_nodes_are_upgraded() -> None:
+    asked = ClusterClient(upgraded=True)
     with pytest.MonkeyPatch.context() as patch:
         pretend_old_peers(asked, patch)
         declare(asked, "q")
