@@ -18,6 +18,9 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/end_to_end/test_long_tasks.py::test_long_task_survives_restart_or_loss_of_node_serving_its_worker",
             "tests/kombu_transport/results/test_failover.py::test_get_and_chord_survive_node_failures",
         ],
+        "It also runs on [a single server]": [
+            "tests/end_to_end/test_growth.py::test_cluster_grows_from_one_node_to_three_and_back_under_load",
+        ],
         "kill a node under load and count the lost tasks": [
             "tests/end_to_end/test_demo.py::test_demo_loses_no_task_and_runs_none_twice",
         ],
@@ -233,6 +236,10 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         "can create a duplicate unless you use [deduplication]": [
             "tests/kombu_transport/test_semantics.py::test_duplicate_is_confirmed_and_dropped",
         ],
+        "unless you turn off `task_publish_retry`": [
+            "tests/kombu_transport/publishing/test_groups.py::test_unconfirmed_tasks_are_not_resent_without_retries",
+            "tests/evidence/test_evidence.py::test_tasks_survive_faults",
+        ],
         "An unroutable message is confirmed and dropped, unless": [
             "tests/kombu_transport/test_channel.py::test_unroutable_message_is_dropped_or_returned",
             "tests/kombu_transport/publishing/test_missing_queues.py::test_unroutable_message_is_dropped_unless_it_is_task_for_default_exchange",
@@ -251,6 +258,9 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         "A requeued message keeps its position and is marked `redelivered`": [
             "tests/broker/sessions/test_idempotency.py::test_requeued_messages_keep_position_and_priority_after_restore",
             "tests/end_to_end/test_sessions.py::test_messages_are_requeued_on_close_or_after_grace_period",
+        ],
+        "if a connection between nodes fails repeatedly during a leader change": [
+            "tests/broker/cluster/test_leaders.py::test_deliveries_stay_in_order_if_a_link_fails_during_an_election",
         ],
         "An acknowledgement takes effect when a majority has stored it": [
             "tests/simulation/test_simulation.py::test_faults_never_lose_or_duplicate_messages",
@@ -312,6 +322,9 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         ],
         "if no worker finalizes it within a day": [
             "tests/broker/queues/test_pending_finalizations.py::test_pending_finalizations_are_limited_in_number_and_age",
+        ],
+        "A dead letter from an exclusive queue is sent once": [
+            "tests/end_to_end/test_dead_letters.py::test_exclusive_queue_dead_letters_expired_messages",
         ],
         "a dead letter is neither lost nor duplicated": [
             "tests/end_to_end/test_dead_letters.py::test_dead_letters_arrive_exactly_once_while_leaders_are_killed",
