@@ -42,7 +42,7 @@ class PeriodicWork:
         self._peers.auditor.propose()
         self.timekeeper.tick()
         self._clients.tick()
-        if self._cluster.is_founding and self._cluster.leader_of(TOPOLOGY):
+        if self._cluster.shard_zero.in_service:  # a follower's node list may be stale
             # Until this is recorded, a node that restarts while another is down has no features.
             self._cluster.use_feature(NEWEST)
         if (term := self._cluster.leaders.term_of(TOPOLOGY)) != self._metadata_term:

@@ -21,13 +21,12 @@ def auth(**more) -> ClientAuth:
 class AuthCluster(ThreeNodes):
     """A cluster that verifies passwords and records the responses to its clients."""
 
-    def __init__(self, *, upgraded: bool = False, **more) -> None:
+    def __init__(self, *, older: dict[str, int] | None = None, **more) -> None:
         self.heard: dict[bytes, list[p.AnyAnswer]] = {}
         self.checks = 0
         self.checking = True
         self.audit: list[AuditRecord] = []
-        doors = {node: self._door(node, **more) for node in NODES}
-        super().__init__(doors=doors, upgraded=upgraded)
+        super().__init__(doors={node: self._door(node, **more) for node in NODES}, older=older)
         self.on_client = lambda node, identity, answers: self.heard[identity].extend(answers)
 
     def _door(self, node: str, **more) -> ClientAuth:

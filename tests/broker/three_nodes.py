@@ -48,7 +48,7 @@ class ThreeNodes:
         nodes: Sequence[str] = NODES,
         host: str = "here",
         without: Collection[str] = (),
-        upgraded: bool = False,
+        older: dict[str, int] | None = None,
         on_frame: Callable[[str, str, bytes], bytes] = lambda source, target, frame: frame,
         **settings: int,
     ) -> None:
@@ -60,8 +60,8 @@ class ThreeNodes:
             nodes: Node names, which must include n1.
             host: Host name in the nodes' peer addresses.
             without: Nodes that are not started yet.
-            upgraded: Whether to act as if an earlier release had created the cluster, so that no
-                feature is recorded before it is used.
+            older: Feature level of each node that acts as an earlier release. Remove a node from
+                `self.older` to upgrade it.
             settings: Other fields of `Config`.
         """
         peers = tuple(Peer(name, host, number) for number, name in enumerate(nodes, 1))
@@ -83,6 +83,7 @@ class ThreeNodes:
         self.ended: dict[str, Exception] = {}
         self.told: list[p.AnyAnswer] = []
         self.on_frame = on_frame
+        self.older = older or {}
         #: `on_client` receives (node, identity, responses) for all but the default client.
         self.doors = doors or {}
         self.on_client: Callable[[str, bytes, list[p.AnyAnswer]], object] | None = None
@@ -94,7 +95,6 @@ class ThreeNodes:
         self.write_ms: dict[str, float] = {}  #: duration of each background write, by node
         self.writing: dict[str, tuple[int, list[GroupWrite]]] = {}  #: start time and batch
         self._sent = False
-        self._upgraded = upgraded
         for name in nodes:
             if name not in without:
                 self.start(name)
@@ -113,8 +113,6 @@ class ThreeNodes:
             log=lambda text: self.logs.append(f"{name}: {text}"),
             auth=self.doors.get(name, LOCAL),
         )
-        if self._upgraded:
-            engine._cluster.is_founding = False
         return engine
 
     def run(self, ticks: int) -> None:
@@ -226,7 +224,7 @@ class ThreeNodes:
         frames = engine.peer_frames() + engine.part_frames()
         self._sent = self._sent or bool(frames)
         for target, frame in frames:
-            data = self.on_frame(name, target, frame)
+            data = self.on_frame(name, target, self._with_common_features(name, target, frame))
             if data and target in self.engines:  # b"" means that the frame was dropped
                 self._do(target, lambda other, data=data: other.peer_frame(data))  # type: ignore[misc]
         for identity, frame in engine.client_frames():
@@ -235,6 +233,14 @@ class ThreeNodes:
             elif self.on_client is not None:
                 self.on_client(name, identity, p.decode_answers(frame))
         return bool(frames) or (name not in self.writing and engine.has_work())
+
+    def _with_common_features(self, source: str, target: str, frame: bytes) -> bytes:
+        """Lower the level in both directions, so that an older node enables no feature either."""
+        level = self.older.get(source) or self.older.get(target)
+        if level is None:
+            return frame
+        lowered = msgspec.structs.replace(decode_peer_frame(frame), features=int(level))
+        return encode_peer_frame(lowered)
 
     def _do(self, name: str, act: Callable[[Engine], None]) -> bool:
         try:

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import msgspec
 import pytest
 
 from broker import protocol as p
 from broker.cluster.leadership import BALANCE_AFTER_MS
 from broker.cluster.members.changes import OK
 from broker.wire.features import Feature
-from broker.wire.peers import decode_peer_frame, encode_peer_frame
 from tests.broker.cluster.test_leaving import SHARDS, led_by
 from tests.broker.cluster.test_membership import ask, is_settled, promote, settled, start_new
 from tests.broker.three_nodes import NODES, ThreeNodes, hello
@@ -102,15 +100,7 @@ def test_invalid_drain_or_transfer_is_rejected(
 
 
 def test_leadership_commands_are_rejected_while_older_node_runs() -> None:
-    three_nodes = settled(upgraded=True)
-
-    def older(source: str, target: str, frame: bytes) -> bytes:
-        opened = decode_peer_frame(frame)
-        features = Feature.CHOSEN_LEADERS - 1 if source == "n3" else opened.features
-        return encode_peer_frame(msgspec.structs.replace(opened, features=features))
-
-    three_nodes.on_frame = older
-    three_nodes.run(10)
+    three_nodes = settled(older={"n3": Feature.CHOSEN_LEADERS - 1})
     for kind, name in (("drain", "n1"), ("undrain", "n1"), ("transfer", "n1"), ("rebalance", "")):
         code, text = choose(three_nodes, kind, name)
         assert code != OK

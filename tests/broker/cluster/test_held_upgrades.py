@@ -7,6 +7,16 @@ from broker.wire.features import NEWEST, Feature
 from tests.broker.three_nodes import ThreeNodes
 
 
+def held_by_n2():
+    """Return a cluster whose last older node has been upgraded with `hold_upgrades`."""
+    cluster = ThreeNodes(older={"n2": Feature.EVEN_START})
+    cluster.configs["n2"] = replace(cluster.configs["n2"], hold_upgrades=True)
+    cluster.start("n2")
+    cluster.older.clear()
+    cluster.run(60)
+    return cluster
+
+
 def finalize(cluster, node):
     changes = cluster.engines[node].changes
     number = changes.begin("finalize", "", "", 0)
@@ -20,10 +30,7 @@ def reasons(cluster):
 
 
 def test_one_node_holds_upgrade_until_finalized():
-    cluster = ThreeNodes(upgraded=True)
-    cluster.configs["n2"] = replace(cluster.configs["n2"], hold_upgrades=True)
-    cluster.start("n2")
-    cluster.run(60)
+    cluster = held_by_n2()
     assert reasons(cluster) == {NOT_FINALIZED}
     assert all(engine.status().signs.awaits_finalization for engine in cluster.engines.values())
     assert finalize(cluster, "n3").code == 0
@@ -33,10 +40,7 @@ def test_one_node_holds_upgrade_until_finalized():
 
 
 def test_features_that_predate_feature_tracking_stay_available_during_hold():
-    cluster = ThreeNodes(upgraded=True)
-    cluster.configs["n2"] = replace(cluster.configs["n2"], hold_upgrades=True)
-    cluster.start("n2")
-    cluster.run(60)
+    cluster = held_by_n2()
     held = cluster.engines["n2"]._cluster
     assert held.shard_zero.machine.features == 0
     assert held.lacks(Feature.PAUSES) == held.lacks(Feature.EVEN_START) == ""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import msgspec
 import pytest
 
 from broker import protocol as p
@@ -10,7 +9,7 @@ from broker.server.engine import IDLE_HEARTBEAT_TICKS
 from broker.server.tick_schedule import IDLE_TICKS_MAX
 from broker.wire.commands import Outcome, Tick
 from broker.wire.features import Feature
-from broker.wire.peers import RaftRecord, decode_peer_frame, encode_peer_frame
+from broker.wire.peers import RaftRecord, decode_peer_frame
 from broker.wire.pressure import DISK, Gauge
 from broker.wire.unique import UNIQUE
 from raftlog.leader import RANKING_HEARTBEATS
@@ -56,15 +55,8 @@ def test_idle_leaders_send_quarter_of_usual_heartbeats() -> None:
 
 
 def test_older_node_receives_heartbeats_at_full_rate() -> None:
-    three_nodes = ThreeNodes(upgraded=True)
-    old = next(name for name in NODES if name != three_nodes.leader_of(1))
-
-    def older(source: str, target: str, frame: bytes) -> bytes:
-        opened = decode_peer_frame(frame)
-        features = Feature.FEWER_HEARTBEATS - 1 if source == old else opened.features
-        return encode_peer_frame(msgspec.structs.replace(opened, features=features))
-
-    three_nodes.on_frame = older
+    three_nodes = ThreeNodes(older={"n3": Feature.FEWER_HEARTBEATS - 1})
+    assert three_nodes.leader_of(1) != "n3"
     three_nodes.run(2 * IDLE_HEARTBEAT_TICKS)
     assert (
         heartbeats(three_nodes) >= 2 * WHILE_TICKS // three_nodes.configs["n1"].heartbeat_ticks - 2

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import msgspec
-
 from broker import protocol as p
 from broker.cluster.members.changes import OK
 from broker.cluster.snapshots.copy_size import copied_bytes
 from broker.wire.features import Feature
-from broker.wire.peers import decode_peer_frame, encode_peer_frame
 from tests.broker.cluster.test_membership import ask, leader, promote, settled, start_new
 from tests.broker.three_nodes import NODES, ThreeNodes, hello
 
@@ -18,21 +15,14 @@ COPIES = 3
 
 def four_node_cluster(features: int = Feature.EVEN_START - 1) -> ThreeNodes:
     """Return a cluster grown to four nodes, with n3 advertising `features` until n4 joins."""
-    three_nodes = settled(SHARDS, upgraded=True)
-    three_nodes.on_frame = lambda source, target, frame: (
-        with_features(frame, features) if source == "n3" else frame
-    )
+    three_nodes = settled(SHARDS, older={"n3": features})
     ask(three_nodes, "add", "n4", 4)
     new = start_new(three_nodes, "n4", 4)
     three_nodes.run_until(lambda: new.shards[0].applied > 0)
     promote(three_nodes, "n4")
     three_nodes.run_until(lambda: is_settled(three_nodes))
-    three_nodes.on_frame = lambda source, target, frame: frame
+    three_nodes.older.clear()
     return three_nodes
-
-
-def with_features(frame: bytes, features: int) -> bytes:
-    return encode_peer_frame(msgspec.structs.replace(decode_peer_frame(frame), features=features))
 
 
 def is_settled(three_nodes: ThreeNodes) -> bool:
@@ -99,13 +89,10 @@ def test_growing_cluster_is_balanced_as_soon_as_one_node_is_added() -> None:
 
 
 def test_cluster_created_by_older_version_is_not_rebalanced_automatically() -> None:
-    def older(source: str, target: str, frame: bytes) -> bytes:
-        return with_features(frame, Feature.EVEN_START - 1) if source == "n4" else frame
-
-    nodes = ("n1", "n2", "n3", "n4", "n5")
-    three_nodes = ThreeNodes(shards=6, nodes=nodes, on_frame=older, upgraded=True)
+    older = {"n4": Feature.EVEN_START - 1}
+    three_nodes = ThreeNodes(shards=6, nodes=("n1", "n2", "n3", "n4", "n5"), older=older)
     three_nodes.run_until(lambda: is_settled(three_nodes))
-    three_nodes.on_frame = lambda source, target, frame: frame
+    three_nodes.older.clear()
     for name in tuple(three_nodes.engines):
         three_nodes.start(name)
     three_nodes.run(200)
@@ -117,10 +104,7 @@ def test_cluster_created_by_older_version_is_not_rebalanced_automatically() -> N
 
 def test_rebalance_is_rejected_while_older_node_runs() -> None:
     three_nodes = four_node_cluster()
-
-    three_nodes.on_frame = lambda source, target, frame: (
-        with_features(frame, Feature.EVEN_COPIES - 1) if source == "n3" else frame
-    )
+    three_nodes.older["n3"] = Feature.EVEN_COPIES - 1
     three_nodes.run(10)
     code, text = ask(three_nodes, "rebalance", "")
     assert code != OK
@@ -141,11 +125,8 @@ def test_replica_size_reflects_live_message_bodies() -> None:
 
 
 def test_node_lacking_features_in_use_is_not_promoted() -> None:
-    three_nodes = settled(SHARDS, upgraded=True)
-    assert three_nodes.engines["n1"]._cluster.use_feature(Feature.TASK_RECORDS)
-    three_nodes.on_frame = lambda source, target, frame: (
-        with_features(frame, int(Feature.TASK_ENDS)) if source == "n4" else frame
-    )
+    three_nodes = settled(SHARDS)
+    three_nodes.older["n4"] = Feature.TASK_ENDS
     ask(three_nodes, "add", "n4", 4)
     start_new(three_nodes, "n4", 4)
     three_nodes.run(100)

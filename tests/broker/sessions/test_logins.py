@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import get_args
 
 import pytest
-from msgspec.structs import replace
 
 from broker import protocol as p
 from broker.errors import Code
@@ -13,7 +12,6 @@ from broker.security.credentials import hash_password
 from broker.sessions.logins import Origin
 from broker.sessions.roles import MINIMUM_ROLE
 from broker.wire.access import NODE, DeleteUser, EndSession, Role, SetSecurity, SetUser
-from broker.wire.peers import decode_peer_frame, encode_peer_frame
 from tests.broker.auth_cluster import ADMIN, KEY, ORIGINS, SHOP, AuthCluster, auth, secured_cluster
 from tests.broker.three_nodes import NODES
 
@@ -387,12 +385,7 @@ def test_every_operation_has_minimum_role() -> None:
 
 
 def test_users_cannot_be_added_while_older_node_runs() -> None:
-    def older(source: str, target: str, frame: bytes) -> bytes:
-        opened = decode_peer_frame(frame)
-        return encode_peer_frame(replace(opened, features=1)) if source == "n3" else frame
-
-    party = AuthCluster(upgraded=True)
-    party.on_frame = older
+    party = AuthCluster(older={"n3": 1})
     party.login(b"a")
     said = party.ask(b"a", SetUser(1, "shop", SHOP, new=True))
     assert said.text == "node n3 runs an earlier version of RaftMQ: upgrade it first"

@@ -13,7 +13,6 @@ from broker.tasks import maintenance, statistics, workers
 from broker.tasks.machine import TaskMachine
 from broker.wire.commands import Outcome
 from broker.wire.features import Feature
-from broker.wire.peers import decode_peer_frame, encode_peer_frame
 from broker.wire.task_ends import EndState, encode_end
 from broker.wire.tasks import COARSE_MS, DAY_MS, FINE_MS, OTHER_TASKS, TaskFilter
 from tests.broker.tasks.task_cluster import HOUR_MS, TaskCluster, end
@@ -56,18 +55,13 @@ def test_invalid_run_record_does_not_block_acknowledgment() -> None:
 
 
 def test_runs_are_not_recorded_until_all_nodes_are_upgraded() -> None:
-    def older(source: str, target: str, frame: bytes) -> bytes:
-        opened = decode_peer_frame(frame)
-        features = min(opened.features, Feature.TASK_ENDS) if source == "n3" else opened.features
-        return encode_peer_frame(msgspec.structs.replace(opened, features=int(features)))
-
-    cluster = TaskCluster(on_frame=older, upgraded=True)
+    cluster = TaskCluster(older={"n3": Feature.TASK_ENDS})
     ann = cluster.worker()
     ann.run([end(id="a")])
     assert not cluster.machine().numbers.trends and not cluster.machine().workers.present
     with pytest.raises(Refused, match="n3 runs an earlier version"):
         ann.tasks.history()
-    cluster.heal()
+    cluster.older.clear()
     cluster.run(20)
     ann.run([end(id="b")])
     assert ids(ann) == ["b"]

@@ -36,11 +36,6 @@ def limits(asked: ClusterClient, queue: str) -> set[KeyLimits | None]:
     return {each.limits for each in asked.settings(queue)}
 
 
-def pretend_old_peers(asked: ClusterClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("broker.cluster.peers.NEWEST", Feature.KEYS - 1)
-    asked.three_nodes.run(20)
-
-
 def test_fairness_key_is_taken_from_header(asked: ClusterClient) -> None:
     declare(asked, "q")
     for key in ("a", 17, "17", None, "", "é" * 127):
@@ -84,18 +79,17 @@ def test_limits_from_arguments_and_policies_reach_shard(asked: ClusterClient) ->
 
 
 def test_fairness_keys_are_unavailable_until_all_nodes_are_upgraded() -> None:
-    asked = ClusterClient(upgraded=True)
-    with pytest.MonkeyPatch.context() as patch:
-        pretend_old_peers(asked, patch)
-        declare(asked, "q")
-        assert publish(asked, "early") is None
-        for refusal in (
-            declare(asked, "r", {"x-running": 5}),
-            asked.policy("p", "q", {"rate": "1/s"}),
-            asked.ask(p.SetKey, "q", "a", 2),
-            asked.ask(p.HoldKey, "q", "a", 5),
-        ):
-            assert "upgrade it first" in refusal[1]
+    asked = ClusterClient(older={"n3": Feature.KEYS - 1})
+    declare(asked, "q")
+    assert publish(asked, "early") is None
+    for refusal in (
+        declare(asked, "r", {"x-running": 5}),
+        asked.policy("p", "q", {"rate": "1/s"}),
+        asked.ask(p.SetKey, "q", "a", 2),
+        asked.ask(p.HoldKey, "q", "a", 5),
+    ):
+        assert "upgrade it first" in refusal[1]
+    asked.three_nodes.older.clear()
     asked.three_nodes.run(20)
     publish(asked, "late")
     assert keys(asked) == {"": 1, "late": 1}
