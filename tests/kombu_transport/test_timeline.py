@@ -20,6 +20,7 @@ from broker.actions.tasks.timeline.views import Story
 from broker.cli import cli
 from broker.client import Client
 from broker.errors import NotFound
+from broker.structures.entry_times import RESOLUTION_MS
 from broker.wire.queues import Outcome
 from tests.support.celery_worker import Worker
 from tests.support.cluster import Cluster, eventually
@@ -244,11 +245,12 @@ def test_parts_are_found_at_tail_of_deep_queue(
     shop: Shop, slow: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(queues.SCANNED_MAX, "ready", 300)
-    monkeypatch.setattr(groups, "PUBLISH_MS", 0)
     shop.client.declare_queue(slow)
     with shop.client.pipeline() as pipeline:
         for number in range(3000):
             pipeline.publish(b"", routing_key=slow, priority=0 if number % 3 else 5)
+    # The search skips only messages that are older than the chord, and their times are estimates.
+    time.sleep(2 * RESOLUTION_MS / 1000)
     body = shop.chord([shop.part(), shop.part(slow)])
     shop.story(body.id, f"1 of 2 has finished; 1 is waiting in queue {slow}")
     monkeypatch.setitem(queues.SCANNED_MAX, "ready", 100)
