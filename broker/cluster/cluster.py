@@ -144,8 +144,8 @@ class Cluster:
         self._targets_of = -1
         own = config.peer(self.node)
         raft = self.shard_zero.raft
-        self.is_founding = not raft.last_index and raft.id in raft.membership.voters
-        """Whether this process is creating the cluster. If so, there is no upgrade to roll back."""
+        # A process that is creating the cluster has no upgrade to roll back.
+        is_founding = not raft.last_index and raft.id in raft.membership.voters
         self.head = FrameHeader(
             self.id,
             self.node,
@@ -155,7 +155,7 @@ class Cluster:
             join_address(own.host, own.peer_port),
             config.dashboard_address,
             config.zone,
-            config.hold_upgrades and not self.is_founding,
+            config.hold_upgrades and not is_founding,
         )
 
     def defer(self, work: Callable[[], None]) -> None:
