@@ -59,3 +59,15 @@ def test_new_cluster_has_all_features_despite_hold_upgrades():
         cluster.start(name)
     cluster.run(100)
     assert reasons(cluster) == {""}
+
+
+def test_new_cluster_is_held_if_node_restarts_before_all_have_connected():
+    cluster = ThreeNodes(hold_upgrades=True, without=("n3",))
+    cluster.run(60)
+    cluster.start("n1")
+    cluster.start("n3")
+    cluster.run(100)
+    assert reasons(cluster) == {NOT_FINALIZED}
+    assert all(engine.status().signs.awaits_finalization for engine in cluster.engines.values())
+    assert finalize(cluster, "n2").code == 0
+    assert reasons(cluster) == {""}
