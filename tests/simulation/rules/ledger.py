@@ -409,7 +409,9 @@ class _Step:
             if transfer.reason is Reason.MOVED:
                 before = ObservedMessage(State.SCHEDULED if transfer.due_ms else State.READY)
                 if transfer.parked is not None:
-                    before = ObservedMessage(State.PARKED)
+                    before = ObservedMessage(State.PARKED, transfer.priority, transfer.count)
+                    if now == before:
+                        return
             elif now.state is State.PARKED:
                 life.expires_ms = None
                 return
