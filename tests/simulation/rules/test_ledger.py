@@ -6,7 +6,16 @@ import pytest
 from msgspec.structs import replace
 
 from broker.queues.queue import Queue
-from broker.wire.commands import Enqueue, Move, QueueCreate, Tick, Transferred, command_id
+from broker.wire.commands import (
+    Enqueue,
+    Move,
+    QueueCreate,
+    SessionDown,
+    Subscribe,
+    Tick,
+    Transferred,
+    command_id,
+)
 from broker.wire.queues import Reason
 from broker.wire.settings import QueueSettings
 from tests.broker.queues.test_time import machine
@@ -23,9 +32,10 @@ def state_after_failed_move(state: State) -> State:
     options = {"not_before_ms": 1000} if state is State.SCHEDULED else {"ttl_ms": 50}
     entries = [
         (0, QueueCreate(QUEUE, 0, None, QueueSettings(dead_exchange="missing"))),
-        (0, Enqueue(7, 1, 0, (QUEUE,), "", "", 0, options, b"")),
+        (0, Enqueue(7, 1, 0, (QUEUE,), "", "", 2, options, b"")),
     ]
     if state is State.PARKED:
+        entries += [(10, Subscribe(8, 1, 0, QUEUE, 1, window=1)), (10, SessionDown(8))]
         entries += [(60, Tick()), (60, Transferred((), (1,)))]
         entries += [(70, MOVE), (70, Transferred((), (2,)))]
     else:
@@ -49,7 +59,9 @@ def test_failed_move_may_restore_the_previous_state(state):
         (State.READY, {"parked": Reason.EXPIRED}),
         (State.SCHEDULED, {"parked": Reason.EXPIRED}),
         (State.PARKED, {"parked": None}),
-        (State.PARKED, {"count": 1}),
+        (State.PARKED, {"count": 0}),
+        (State.PARKED, {"count": 2}),
+        (State.PARKED, {"priority": 0}),
     ],
 )
 def test_failed_move_that_changes_the_message_is_a_violation(monkeypatch, state, change):
