@@ -40,6 +40,11 @@ def commit(checkout: Path) -> str:
     return git(checkout, "rev-parse", "HEAD")[:8]
 
 
+def set_version(checkout: Path, number: str) -> None:
+    file = checkout / "broker" / "version.py"
+    file.write_text(re.sub(r"(?m)^NUMBER = .*", f'NUMBER = "{number}"', file.read_text()))
+
+
 @pytest.fixture
 def checkout(tmp_path: Path) -> Path:
     """Return a new Git repository with a copy of the working tree and no commits."""
@@ -52,6 +57,7 @@ def checkout(tmp_path: Path) -> Path:
             shutil.copytree(ROOT / name, folder / name, ignore=caches)
         else:
             shutil.copyfile(ROOT / name, folder / name)
+    set_version(folder, "0.2.0.dev")  # the tests must also pass on a release commit
     git(folder, "init", "--quiet")
     return folder
 
@@ -132,8 +138,7 @@ def metadata(wheel: Path) -> str:
 
 
 def test_release_build_is_reproducible(checkout: Path, tmp_path: Path) -> None:
-    number = checkout / "broker" / "version.py"
-    number.write_text(number.read_text().replace('0.2.0.dev"', '0.2.0"'))
+    set_version(checkout, "0.2.0")
     commit(checkout)
     home = "https://example.org/raftmq"
     settings = {"SOURCE_DATE_EPOCH": "1700000000", "HOME_PAGE": home}
@@ -164,6 +169,5 @@ def test_checkout_version_includes_commit_hash(checkout: Path, tmp_path: Path) -
     assert version_of(tmp_path / "other").endswith(f"+g{hash}")
     git(checkout, "checkout", "--quiet", "--detach")
     assert version_of(checkout).endswith(f"+g{hash}")
-    number = checkout / "broker" / "version.py"
-    number.write_text(number.read_text().replace('0.2.0.dev"', '0.2.0"'))
+    set_version(checkout, "0.2.0")
     assert version_of(checkout) == "0.2.0"
