@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-NUMBER = "0.2.0"
+NUMBER = "0.3.0.dev"
 """The next version number. The `.dev` suffix is removed only for the release commit."""
 
 BUILT = ""  # setup.py substitutes the full version in built distributions
