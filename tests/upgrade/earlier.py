@@ -15,7 +15,10 @@ from tests.support.archives import open_archive
 from tests.support.cluster import ROOT, Cluster, ClusterNode, python_environment
 from tests.support.warm_start import Process, Starter
 
-RELEASES = FIRST, SECOND, THIRD, LATEST = "70b00d3", "fee275f9", "e932b954", "ea1ab1a6"
+RELEASES = ("70b00d3", "fee275f9", "e932b954", "ea1ab1a6", "04f39e71")
+"""docs/reference/compatibility.md has the version of each commit."""
+FIRST, SECOND, THIRD, FOURTH = RELEASES[:4]
+LATEST = RELEASES[-1]
 PACKAGES = ("broker", "kombu_transport", "raftlog")
 
 

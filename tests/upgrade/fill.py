@@ -21,6 +21,8 @@ LARGE = b"large" * 60_000
 def fill(url: str, keep: str) -> None:
     """Store the data, then take a backup or kill the node before it flushes its journal."""
     with Client(url, grace=0.1) as client:
+        if hasattr(client, "pause_task"):
+            _use_task_features(client, url)
         _publish(client)
         client.results.put("result", b"value")
         client.results.increment("counter", 7)
@@ -37,6 +39,30 @@ def fill(url: str, keep: str) -> None:
         else:
             command = [sys.executable, "-m", "broker.cli", "backup", keep, "--url", url]
             subprocess.run(command, check=True)
+
+
+def _use_task_features(client: Client, url: str) -> None:
+    """Store the kinds of data that 0.2.0 introduced. Earlier releases lack these imports."""
+    from celery import Celery
+
+    from broker.client import TaskFilter, erase_runs
+    from broker.wire.task_ends import EndState, TaskEnd
+    from kombu_transport import schedules
+
+    client.tasks.keep(keep_ms=3660 * 86_400_000)
+    for id in ("kept", "erased"):
+        client.tasks.record("plain", TaskEnd("charge", id, EndState.FAILURE, arguments=id))
+    assert erase_runs(client, TaskFilter(task_id="erased")).runs == 1
+    client.pause_task("export")
+    with Celery(broker=url) as app:
+        schedules(app).set(
+            "remind", "0 7 * * *", app.signature("remind", (17,)), timezone="Asia/Tokyo"
+        )
+        for tenant in "aab":
+            app.send_task("bill", (tenant,), queue="tenants", headers={"x-key": tenant})
+        for version in (1, 2):
+            app.send_task("render", (version,), queue="unique", headers={"x-unique-task": "page"})
+    client.set_key("tenants", "a", running=1)
 
 
 def _publish(client: Client) -> None:

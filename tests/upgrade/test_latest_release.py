@@ -1,4 +1,4 @@
-"""Tests that the latest release's state matches on mixed replicas and survives an upgrade."""
+"""Tests that a recent release's state matches on mixed replicas and survives an upgrade."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from broker.errors import AccessRefused, PreconditionFailed
 from broker.wire.task_ends import EndState, TaskEnd
 from tests.support.cluster import NODES, READY_S, eventually, python_environment
 from tests.upgrade import task_workload
-from tests.upgrade.earlier import LATEST, MixedVersionCluster, NoHistory, check_out
+from tests.upgrade.earlier import FOURTH, LATEST, MixedVersionCluster, NoHistory, check_out
 from tests.upgrade.task_workload import OUTCOMES, PASSWORD
 from tests.upgrade.test_rolling import replace
 
@@ -52,9 +52,12 @@ def state_of(cluster: MixedVersionCluster, id: str) -> list[object]:
         ]
 
 
-def test_replica_state_stays_consistent_during_and_after_upgrade(tmp_path: Path) -> None:
+@pytest.mark.parametrize("release", [FOURTH, LATEST])
+def test_replica_state_stays_consistent_during_and_after_upgrade(
+    tmp_path: Path, release: str
+) -> None:
     try:
-        code = check_out(tmp_path / "earlier", LATEST)
+        code = check_out(tmp_path / "earlier", release)
     except NoHistory as why:
         pytest.skip(str(why))
     names = ("old", "new")
@@ -64,8 +67,9 @@ def test_replica_state_stays_consistent_during_and_after_upgrade(tmp_path: Path)
         cluster.wait_ready()
         with Client(cluster.url) as client:
             session = client.open().session
-            with pytest.raises(PreconditionFailed, match="upgrade it first"):
-                client.tasks.record("celery", TaskEnd("shop.total", "body", EndState.FAILURE))
+            if release == FOURTH:
+                with pytest.raises(PreconditionFailed, match="upgrade it first"):
+                    client.tasks.record("celery", TaskEnd("shop.total", "body", EndState.FAILURE))
             assert (client.tasks.deploys(), client.session) == ([], session)
         replace(cluster, "n1", kill=False)
         for name in names:
@@ -102,7 +106,7 @@ def test_replica_state_stays_consistent_during_and_after_upgrade(tmp_path: Path)
 
 def test_upgrade_can_be_rolled_back_while_hold_upgrades_is_set(tmp_path: Path) -> None:
     try:
-        code = check_out(tmp_path / "earlier", LATEST)
+        code = check_out(tmp_path / "earlier", FOURTH)
     except NoHistory as why:
         pytest.skip(str(why))
     keys = [f"celery-task-meta-{number}" for number in range(100)]

@@ -4,21 +4,27 @@ from __future__ import annotations
 
 import lzma
 from collections.abc import Iterator
+from datetime import timezone
 from pathlib import Path
 
 import pytest
+from celery import Celery
 
 from broker.backup.file_format import Backup
-from broker.client import Client
+from broker.client import Client, TaskFilter
 from broker.cluster.backup import BodiesPart, CheckpointPart, EntriesPart
+from broker.shard.machine import format_of
+from kombu_transport import schedules
 from tests.end_to_end.test_cli import raftmq
+from tests.end_to_end.test_erase_deleted import open_store
 from tests.support.archives import open_archive
 from tests.support.cluster import Cluster, eventually
 from tests.upgrade.fill import LARGE, YEAR_2100_MS
 
 HERE = Path(__file__).parent
-DIRECTORIES = ("data-directory.tar.xz", "directory-ea1ab1a6.tar.xz")
-BACKUPS = ("backup-fee275f9.xz", "backup-ea1ab1a6.xz")
+DIRECTORIES = ("data-directory.tar.xz", "directory-ea1ab1a6.tar.xz", "directory-04f39e71.tar.xz")
+BACKUPS = ("backup-fee275f9.xz", "backup-ea1ab1a6.xz", "backup-04f39e71.xz")
+WITH_TASK_FEATURES = (*DIRECTORIES[2:], *BACKUPS[2:])
 
 pytestmark = pytest.mark.slow
 
@@ -30,25 +36,27 @@ def unpacked(name: str, folder: Path) -> Path:
     return file
 
 
+def cluster_from(name: str, folder: Path) -> Cluster:
+    """Return a current node that has the data of an archive, not yet started."""
+    cluster = Cluster(folder, nodes=1, shards=3)
+    node = cluster.nodes[0]
+    if name in DIRECTORIES:
+        with open_archive(HERE / name) as directory:
+            directory.extractall(node.data_dir)
+    else:
+        words = cluster.arguments(node)
+        options = words[words.index("node") + 1 :]
+        done = raftmq("restore", unpacked(name, folder), *options, cwd=folder, timeout_s=60.0)
+        assert done.returncode == 0, done.stderr
+    return cluster
+
+
 @pytest.fixture(scope="module", params=[*DIRECTORIES, *BACKUPS])
 def client(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Client]:
     """Yield a client of a current node that was started on the old data."""
-    folder = tmp_path_factory.mktemp("cluster")
-    cluster = Cluster(folder, nodes=1, shards=3)
-    node = cluster.nodes[0]
-    if request.param in DIRECTORIES:
-        with open_archive(HERE / request.param) as directory:
-            directory.extractall(node.data_dir)
-    else:
-        words = cluster.arguments(node)
-        options = words[words.index("node") + 1 :]
-        done = raftmq(
-            "restore", unpacked(request.param, folder), *options, cwd=folder, timeout_s=60.0
-        )
-        assert done.returncode == 0, done.stderr
-    with cluster:
+    with cluster_from(request.param, tmp_path_factory.mktemp("cluster")) as cluster:
         cluster.wait_ready()
         with Client(cluster.url) as client:
             yield client
@@ -113,3 +121,31 @@ def test_fencing_tokens_keep_increasing(client: Client) -> None:
     lock = client.lock("lock")
     assert lock.acquire() > int(before)
     lock.release()
+
+
+@pytest.mark.parametrize("name", WITH_TASK_FEATURES)
+def test_archive_contains_checkpoint_of_format_3(name, tmp_path):
+    with open_store(cluster_from(name, tmp_path).nodes[0].data_dir) as store:
+        groups = [store.group(shard) for shard in (1, 2)]
+        assert 3 in {format_of(each.chunk(0)) for each in groups if each.state.checkpoint_index}
+
+
+@pytest.mark.parametrize("name", WITH_TASK_FEATURES)
+def test_history_pauses_schedules_keys_and_unique_tasks_are_preserved(name, tmp_path):
+    with cluster_from(name, tmp_path) as cluster:
+        cluster.wait_ready()
+        with Client(cluster.url) as client, Celery(broker=cluster.url, set_as_current=False) as app:
+            assert [
+                (run.task_id, run.state) for run in client.tasks.runs(TaskFilter(task="charge"))
+            ] == [("kept", "failure")]
+            assert [pause.name for pause in client.paused_tasks()] == ["export"]
+            assert schedules(app).get("remind").next_run.astimezone(timezone.utc).hour == 22
+            app.send_task("render", (3,), queue="unique", headers={"x-unique-task": "page"})
+            with app.connection() as connection:
+
+                def arguments(queue):
+                    messages = iter(lambda: connection.default_channel.basic_get(queue), None)
+                    return [message.decode()[0] for message in messages]
+
+                assert arguments("tenants") == [["a"], ["b"]]  # "a" has a concurrency limit of 1
+                assert arguments("unique") == [[3]]

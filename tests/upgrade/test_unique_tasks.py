@@ -8,13 +8,13 @@ from broker.testing.celery_worker import use_test_broker
 from tests.kombu_transport.app import unique_app as tasks
 from tests.kombu_transport.app.test_unique import runs, values, worker_of
 from tests.support.entry_points import entry_points_installed
-from tests.upgrade.earlier import LATEST, MixedVersionCluster, NoHistory, check_out
+from tests.upgrade.earlier import FOURTH, MixedVersionCluster, NoHistory, check_out
 
 
 @pytest.mark.slow
 def test_earlier_node_runs_every_call_and_worker_warns_once(tmp_path):
     try:
-        code = check_out(tmp_path / "earlier", LATEST)
+        code = check_out(tmp_path / "earlier", FOURTH)
     except NoHistory as why:
         pytest.skip(str(why))
     page = str(tmp_path / "page")

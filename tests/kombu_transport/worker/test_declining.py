@@ -20,7 +20,7 @@ from tests.support import celery_worker
 from tests.support.celery_worker import Worker
 from tests.support.cluster import eventually
 from tests.support.long_variants import MARKS, long_cases
-from tests.upgrade.earlier import LATEST, NoHistory, check_out
+from tests.upgrade.earlier import FOURTH, NoHistory, check_out
 
 pytestmark = pytest.mark.slow
 
@@ -218,7 +218,7 @@ def test_paused_task_waits_and_resumes_at_given_rate(site, pool, acks_late):
     check_pause_and_gradual_resume(site, lambda: site.start("new"))
 
 
-@pytest.mark.parametrize("release", long_cases([LATEST]))
+@pytest.mark.parametrize("release", long_cases([FOURTH]))
 def test_pause_applies_to_released_worker(site, release, tmp_path, monkeypatch):
     try:
         code = check_out(tmp_path / "earlier", release)
