@@ -24,8 +24,8 @@ from broker.client import Client
 from broker.errors import StorageFull
 from broker.wire.task_ends import EndState, TaskEnd
 from tests.bench.overload import DAY_S, result_of, task_id
-from tests.end_to_end.test_disk_full import small
-from tests.kombu_transport.results.test_backend import app_on_cluster, worker_of
+from tests.end_to_end.disks import small
+from tests.kombu_transport.results.support import app_on_cluster, worker_of
 from tests.support import results_app as tasks
 from tests.support.cluster import Cluster, eventually
 from tests.support.entry_points import entry_points_installed

@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-import os
 import re
 import socket
 import subprocess
-import sys
-from collections.abc import Callable
 from configparser import ConfigParser
 from contextlib import closing
 from dataclasses import fields
 from pathlib import Path
-from typing import NamedTuple
 
 import pytest
 import yaml
 
-from broker.cli import cli, main
+from broker.cli import cli
 from broker.cli.dev.local_cluster import free_ports
 from broker.cli.settings.env_file import read_env_file
 from broker.cli.settings.names import (
@@ -30,60 +26,13 @@ from broker.cluster.members.identity import encode_identity, founding_identity
 from broker.cluster.members.membership import NAME
 from broker.config import Config, Peer, option
 from raftlog.store.store import Identity, LmdbStore
+from tests.broker.cli.runner import Run, check, run
 from tests.support.certificates import Authority, settings_of
 from tests.support.ports import free_port
 
+__all__ = ["check", "run"]
+
 ROOT = Path(__file__).resolve().parents[2]
-
-
-class CommandResult(NamedTuple):
-    """The exit code and output of a command."""
-
-    code: int
-    out: str
-    err: str
-
-    def setting(self, name: str) -> tuple[str, str]:
-        """Return a setting's value and source, as printed by `raftmq node --check`."""
-        found = re.search(rf"^--{name} +(\S*)  +(\S.*)$", self.out, re.MULTILINE)
-        assert found is not None, self.out + self.err
-        return found[1], found[2]
-
-
-Run = Callable[..., CommandResult]
-
-
-@pytest.fixture
-def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Run:
-    """Return a function that runs `raftmq` in-process in a clean directory and environment."""
-    monkeypatch.chdir(tmp_path)
-    clean = {name: value for name, value in os.environ.items() if "RAFTMQ" not in name.upper()}
-
-    def run(*words: object, **environment: str) -> CommandResult:
-        with monkeypatch.context() as patched:
-            patched.setattr(os, "environ", os.environ.copy())
-            for name in set(os.environ) - set(clean):
-                del os.environ[name]
-            os.environ.update(environment)
-            patched.setattr(sys, "argv", ["raftmq", *map(str, words)])
-            with pytest.raises(SystemExit) as ended:
-                main()
-        return CommandResult(int(ended.value.code or 0), *capfd.readouterr())
-
-    return run
-
-
-@pytest.fixture
-def check(run: Run) -> Run:
-    """Return a function that runs `raftmq node --check` on free ports."""
-    peer_port = free_port()
-    ports = ("--port", free_port(), "--peer-port", peer_port, "--http-port", free_port())
-    nodes = ("--cluster-nodes", f"n1:127.0.0.1:{peer_port}")
-
-    def check(*words: object, **environment: str) -> CommandResult:
-        return run("node", "--check", *ports, *nodes, *words, **environment)
-
-    return check
 
 
 def test_check_validates_certificate(tmp_path: Path, check: Run) -> None:

@@ -11,8 +11,8 @@ import pytest
 
 from broker.client import Client
 from tests.browser.conftest import Open
-from tests.browser.test_page import hide, settle
-from tests.end_to_end.test_queue_operations import publish
+from tests.browser.pages import hide, settle
+from tests.end_to_end.operations import publish
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.browser

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from broker.wire.failure_folding import CAUSES_MAX
-from tests.broker.tasks.test_failure_causes import word
+from tests.broker.tasks.support import word
 from tests.browser.conftest import Open
+from tests.browser.pages import expect, rows
 from tests.browser.shop import Shop
 from tests.browser.shop_app import ODD
-from tests.browser.test_history import expect, rows
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.browser

@@ -15,16 +15,26 @@ import pytest
 from celery import chord
 
 from broker.wire.tasks import FINE_MS, HISTORY_MS
-from tests.browser.conftest import Open, sync_api
+from tests.browser.conftest import Open
+from tests.browser.pages import (
+    MAIL,
+    PACK,
+    PAY,
+    REPORT,
+    accessibility_violations,
+    confirm,
+    expect,
+    go,
+    headline,
+    rows,
+    settle,
+)
 from tests.browser.shop import Shop
 from tests.browser.shop_app import ODD
-from tests.browser.test_page import accessibility_violations, confirm, go, settle
 from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.browser
 
-expect = sync_api.expect
-PAY, PACK, MAIL, REPORT = "shop.orders.pay", "shop.orders.pack", "shop.mail.confirm", "shop.report"
 CURRENCY = "KeyError: 'currency'"
 PLACES = ("#/", "#/tasks", "#/failures", "#/workers", f"#/tasks?name={PAY}")
 
@@ -53,14 +63,6 @@ def shop(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator
         shop.client.tasks.mark_deploy("3f2a1c")
         shop.run(*((PAY, 4700 + n, "EUR" if n > 10 else "") for n in range(25)))
         yield shop
-
-
-def rows(page: Any, table: str) -> Any:
-    return page.get_by_role("table", name=table, exact=True).locator("tbody tr")
-
-
-def headline(page: Any, text: str) -> Any:
-    return page.locator(".headline").filter(has_text=text)
 
 
 def test_headline_names_failing_task_and_links_to_traceback(open_page: Open, shop: Shop) -> None:

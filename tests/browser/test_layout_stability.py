@@ -12,8 +12,8 @@ import pytest
 
 from broker.client import Client
 from tests.browser.conftest import WAIT_MS, Open, sync_api
-from tests.browser.test_page import NAMES, go, hide, settle
-from tests.end_to_end.test_queue_operations import publish
+from tests.browser.pages import NAMES, go, hide, settle
+from tests.end_to_end.operations import publish
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.browser

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterable, Iterator
-from typing import Any
+from collections.abc import Iterator
 
 import pytest
 
 from broker.client import Client
 from broker.errors import NotFound
-from tests.browser.conftest import Open, sync_api
-from tests.end_to_end.test_queue_operations import TASK, publish
+from tests.browser.conftest import Open
+from tests.browser.pages import NAMES, accessibility_violations, confirm, go, hide, settle
+from tests.end_to_end.operations import TASK, publish
 from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.browser
@@ -37,40 +37,12 @@ PAGES = {
     "#/cluster?tab=users": "Cluster",
     "#/cluster?tab=audit": "Cluster",
 }
-NAMES = {
-    "script": "<script>document.title='run'</script><img src=x onerror=\"document.title='run'\">",
-    "long": "q" * 255,
-    "right to left": "\u05ea\u05d5\u05e8 \u0627\u0644\u0645\u0647\u0627\u0645 \u202e abc",
-    "emoji": "\U0001f355/50% #1?&=+",
-    "two dots": "..",
-    "escape of two dots": "=..",
-}
 
 
 @pytest.fixture
 def client(cluster: Cluster) -> Iterator[Client]:
     with Client(cluster.url) as client:
         yield client
-
-
-def settle(page: Any) -> None:
-    """Wait until the page has loaded its data."""
-    sync_api.expect(page.locator(".waiting")).to_have_count(0)
-
-
-def hide(page: Any) -> None:
-    """Make the page behave as if its browser tab were in the background."""
-    page.evaluate(
-        "Object.defineProperty(document, 'hidden', {get: () => true, configurable: true})"
-    )
-
-
-def go(page: Any, place: str) -> None:
-    """Navigate to another dashboard page in the same tab."""
-    drawn = "new Promise((done) => requestAnimationFrame(() => setTimeout(done, 50)))"
-    page.evaluate(f"(place) => {{ location.hash = place; return {drawn} }}", place)
-    settle(page)
-    assert page.locator("main > :first-child h1").count() == 1, f"{place} begins with its name"
 
 
 def test_every_page_renders_for_empty_cluster(open_page: Open) -> None:
@@ -88,20 +60,6 @@ def test_overview_shows_message_chart_when_there_are_no_tasks(open_page: Open) -
     page.get_by_text("No Celery task runs were recorded in the last hour.").wait_for()
     assert page.get_by_role("heading", name="Messages in all queues").bounding_box()["y"] < 500
     assert not page.get_by_role("combobox", name="Virtual host").is_visible()
-
-
-def accessibility_violations(page: Any, places: Iterable[str], dark: bool) -> dict[Any, list[str]]:
-    """Return the serious and critical accessibility violations that axe finds on the pages."""
-    axe = pytest.importorskip("axe_playwright_python.sync_playwright").Axe()
-    serious = {}
-    for place in places:
-        go(page, place)
-        for fault in axe.run(
-            page, options={"runOnly": ["color-contrast"]} if dark else None
-        ).response["violations"]:
-            if fault["impact"] in ("serious", "critical"):
-                serious[place, fault["id"]] = [node["html"] for node in fault["nodes"]]
-    return serious
 
 
 @pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
@@ -183,13 +141,6 @@ def test_selected_messages_can_be_moved_with_keyboard_only(open_page: Open, clie
     assert client.declare_queue("to", passive=True)[1] == 2
     press("?")
     page.get_by_role("dialog", name="Keyboard shortcuts").wait_for()
-
-
-def confirm(page: Any, button: str, name: str = "") -> None:
-    dialog = page.get_by_role("dialog")
-    if name:
-        dialog.get_by_role("textbox").fill(name)
-    dialog.get_by_role("button", name=button, exact=True).click()
 
 
 def test_queue_page_supports_run_now_pause_resume_and_delete(

@@ -11,10 +11,9 @@ from broker.client import Content
 from broker.wire.queues import FAILED_TASKS, task_key
 from broker.wire.task_ends import EndState, TaskEnd
 from tests.browser.conftest import sync_api
+from tests.browser.pages import PACK, PAY, accessibility_violations, headline, rows
 from tests.browser.shop import Shop
-from tests.browser.test_history import PACK, PAY, headline, rows
-from tests.browser.test_page import accessibility_violations
-from tests.kombu_transport.lifecycle.test_crashes import restart_until, worker_for
+from tests.kombu_transport.lifecycle.crashing_workers import restart_until, worker_for
 from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.browser

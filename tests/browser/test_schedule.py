@@ -11,7 +11,7 @@ from broker.client import Client
 from broker.client.schedule_store import ScheduleStore
 from broker.client.schedules import Entry
 from tests.browser.conftest import Open
-from tests.browser.test_page import confirm
+from tests.browser.pages import confirm
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.browser

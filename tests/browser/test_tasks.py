@@ -10,7 +10,7 @@ import pytest
 from broker.client import Client, Outcome
 from broker.client.queues.deliveries import Delivery
 from tests.browser.conftest import Open
-from tests.end_to_end.test_queue_operations import TASK, publish
+from tests.end_to_end.operations import TASK, publish
 from tests.support.celery_worker import Worker
 from tests.support.cluster import Cluster, eventually
 from tests.support.results_app import app

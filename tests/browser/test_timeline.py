@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 from celery import chain
@@ -12,26 +10,13 @@ from celery.schedules import crontab
 
 from kombu_transport.beat import RaftMQScheduler
 from tests.browser.conftest import Open
-from tests.kombu_transport.test_timeline import Shop
-from tests.support.cluster import Cluster, eventually
-from tests.support.entry_points import entry_points_installed
+from tests.browser.pages import MARKUP, fits, shop
+from tests.kombu_transport.shop import Shop
+from tests.support.cluster import eventually
+
+__all__ = ["shop"]
 
 pytestmark = pytest.mark.browser
-
-MARKUP = "<img src=x onerror=alert(1)>"
-
-
-@pytest.fixture(scope="module")
-def shop(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
-    with (
-        entry_points_installed(tmp_path_factory.mktemp("installed")),
-        Shop(cluster, tmp_path_factory.mktemp("shop")) as shop,
-    ):
-        yield shop
-
-
-def fits(page: Any) -> bool:
-    return bool(page.evaluate("document.documentElement.scrollWidth <= innerWidth"))
 
 
 def test_chord_page_links_to_its_parts_and_updates_live(

@@ -10,8 +10,8 @@ import pytest
 
 from broker.client import Client
 from tests.browser.conftest import Open
-from tests.browser.test_page import confirm, go
-from tests.end_to_end.test_queue_operations import TASK, publish
+from tests.browser.pages import confirm, go
+from tests.end_to_end.operations import TASK, publish
 from tests.upgrade.earlier import SECOND, MixedVersionCluster, NoHistory, check_out
 
 pytestmark = pytest.mark.browser

@@ -11,10 +11,10 @@ import pytest
 
 from broker.client import Client
 from tests.browser.conftest import Open
+from tests.browser.pages import confirm
 from tests.browser.shop import Shop
-from tests.browser.test_page import confirm
-from tests.end_to_end.test_queue_operations import TASK, publish
-from tests.end_to_end.test_web_users import client_of
+from tests.end_to_end.http_calls import client_of
+from tests.end_to_end.operations import TASK, publish
 from tests.support.certificates import PASSWORD, Authority, secured_by
 from tests.support.cluster import Cluster
 

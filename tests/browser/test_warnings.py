@@ -7,7 +7,7 @@ import pytest
 from broker.client import Client
 from broker.wire.task_ends import CRASH_ERROR, EndState, TaskEnd
 from tests.browser.conftest import sync_api
-from tests.browser.test_history import rows
+from tests.browser.pages import rows
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.browser

@@ -8,8 +8,8 @@ import pytest
 from celery import chain, group
 
 from tests.browser.conftest import Open
-from tests.browser.test_timeline import MARKUP, fits, shop  # noqa: F401  (shop: a fixture)
-from tests.kombu_transport.test_timeline import Shop
+from tests.browser.pages import MARKUP, fits, shop  # noqa: F401  (shop: a fixture)
+from tests.kombu_transport.shop import Shop
 
 pytestmark = pytest.mark.browser
 

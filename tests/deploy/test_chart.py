@@ -19,9 +19,9 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.end_to_end.test_generated_clients import run
 from tests.support.certificates import PASSWORD, Authority, secured_by
 from tests.support.cluster import ROOT, Cluster, python_environment
+from tests.support.commands import run
 
 pytestmark = pytest.mark.long
 

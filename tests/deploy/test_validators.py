@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.end_to_end.test_generated_clients import run
 from tests.support.cluster import ROOT
+from tests.support.commands import run
 
 pytestmark = pytest.mark.long
 

@@ -8,7 +8,7 @@ import urllib.request
 from typing import Any
 from urllib.parse import quote
 
-from tests.end_to_end import test_cli
+from tests.support import commands
 from tests.support.cluster import Cluster, ClusterNode
 
 LIMIT_S = 20.0
@@ -19,7 +19,7 @@ def raftmq(
 ) -> Any:
     """Run a command. Return its JSON output or, with `text`, its stdout and stderr."""
     url = cluster.url.removesuffix("/") + quote(vhost, safe="")
-    result = test_cli.raftmq(
+    result = commands.raftmq(
         *words,
         *([] if text else ["--json"]),
         cwd=cluster.directory,

@@ -9,9 +9,9 @@ import pytest
 from broker.cli.addresses import NodeSearch, NotReachable, client_url, http_url_of
 from broker.client import Client
 from broker.wire.status import decode_status
-from tests.end_to_end.test_cli import raftmq
-from tests.end_to_end.test_members import wait_settled
+from tests.end_to_end.members import wait_settled
 from tests.support.cluster import Cluster
+from tests.support.commands import raftmq
 
 pytestmark = pytest.mark.slow
 

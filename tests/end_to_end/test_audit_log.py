@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from broker.client.queues import selection
-from tests.end_to_end.test_web_users import client_of
+from tests.end_to_end.http_calls import client_of
 from tests.support.certificates import PASSWORD, Authority, secured_by
 from tests.support.cluster import Cluster, ClusterNode
 

@@ -14,9 +14,10 @@ from celery import Celery
 
 from broker.client import Client
 from kombu_transport import schedules
-from tests.end_to_end.test_cli import raftmq
+from tests.end_to_end.disks import restored
 from tests.end_to_end.traffic import Publisher, receive
 from tests.support.cluster import Cluster, ClusterNode, eventually, python_environment
+from tests.support.commands import raftmq
 
 COUNT = 3000
 PAGE = 1000
@@ -47,22 +48,6 @@ def orders(url: str) -> list[tuple[int, str]]:
             found += [(message.id, message.body) for message in page.messages]
             if (after := page.next) is None:
                 return found
-
-
-def restored(file: Path, directory: Path, nodes: int) -> Cluster:
-    """Return a new cluster restored from a backup file, not yet started."""
-    cluster = Cluster(directory, nodes, shards=4)
-    more: list[str] = []
-    for node in cluster.nodes:
-        words = cluster.arguments(node)
-        options = words[words.index("node") + 1 :]
-        (leftover := node.data_dir / "queue-history").mkdir(parents=True)  # of another cluster
-        done = raftmq("restore", file, *options, *more, cwd=file.parent, timeout_s=60.0)
-        assert done.returncode == 0, done.stderr
-        assert not leftover.exists()
-        if nodes > 1 and not more:
-            more = ["--cluster-id", done.stdout.split()[-1]]
-    return cluster
 
 
 def assert_same(cluster: Cluster, before: list[tuple[int, str]]) -> None:

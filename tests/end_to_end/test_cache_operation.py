@@ -13,7 +13,7 @@ import pytest
 
 from broker.client import Client
 from broker.errors import InvalidArgument
-from broker.wire.placement import preferred_leader, replicas_of
+from tests.end_to_end.members import is_settled
 from tests.end_to_end.queries import LIMIT_S, raftmq, read, total
 from tests.support.cluster import Cluster, eventually
 
@@ -160,18 +160,6 @@ def test_cache_flush_removes_matching_keys_only_after_confirmation(
     assert "nonsense" in read(node, "/caches?nonsense=1", status=400)["error"]
     with pytest.raises(InvalidArgument, match="cache name is empty"):
         writer.caches.flush("")
-
-
-def is_settled(cluster: Cluster) -> bool:
-    """Return whether all shards are on their preferred leaders.
-
-    Tests wait for this because a new leader has no record of existing cached copies.
-    """
-    names = [node.id for node in cluster.nodes]
-    shards = cluster.status(cluster.nodes[0]).shards
-    return all(
-        shard.leader == preferred_leader(replicas_of(shard.shard, names, 3)) for shard in shards
-    )
 
 
 def test_cache_metrics_of_nodes_add_up_to_cluster_totals(cluster: Cluster) -> None:

@@ -20,7 +20,6 @@ from kombu_transport.errors import ResourceExhausted
 from raftlog.store import store as lmdb_store
 from tests.end_to_end.traffic import assert_each_once, publish, receive
 from tests.support.cluster import (
-    NODES,
     Cluster,
     ClusterNode,
     die_with_parent,
@@ -28,32 +27,9 @@ from tests.support.cluster import (
     free_port,
     python_environment,
 )
-
-LIMIT_S = 20.0
+from tests.support.commands import LIMIT_S, assert_refused, raftmq
 
 pytestmark = pytest.mark.slow
-
-
-def raftmq(
-    *words: object, cwd: Path, timeout_s: float = LIMIT_S, **environment: str
-) -> subprocess.CompletedProcess[str]:
-    """Run `raftmq` and wait for it to exit."""
-    return NODES.run(
-        [sys.executable, "-m", "broker.cli", *map(str, words)],
-        cwd=cwd,
-        env=python_environment(**environment),
-        timeout=timeout_s,
-    )
-
-
-def assert_refused(result: subprocess.CompletedProcess[str], *words: str) -> None:
-    """Assert exit code 2 and a single line on stderr that contains all of `words`."""
-    assert result.returncode == 2, result.stderr
-    lines = result.stderr.strip().splitlines()
-    assert len(lines) == 1, result.stderr
-    assert lines[0].startswith("raftmq: ")
-    for word in words:
-        assert word in lines[0], f"{word!r} is missing in: {lines[0]}"
 
 
 def node_words(directory: Path, **changes: object) -> list[object]:

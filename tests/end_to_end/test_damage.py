@@ -14,7 +14,7 @@ import pytest
 from kombu import Connection
 
 from raftlog.record import group_key, pack_txn_id, seal
-from tests.end_to_end.test_cache_operation import is_settled
+from tests.end_to_end.members import is_settled
 from tests.end_to_end.traffic import queue_named, receive
 from tests.support.cluster import NODES, ROOT, Cluster, ClusterNode, eventually, python_environment
 

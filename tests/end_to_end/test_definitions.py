@@ -10,8 +10,8 @@ import pytest
 
 from broker.client import Client
 from broker.errors import PreconditionFailed
-from tests.end_to_end.test_cli import raftmq
 from tests.support.cluster import ROOT, Cluster
+from tests.support.commands import raftmq
 
 pytestmark = pytest.mark.slow
 

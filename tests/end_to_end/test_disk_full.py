@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
@@ -26,15 +24,15 @@ from raftlog.store.compaction import compact_directory
 from raftlog.store.store import Identity, LmdbStore
 from raftlog.store_errors import StoreFailed
 from raftlog.write import GroupWrite
-from tests.end_to_end.test_cli import raftmq
+from tests.end_to_end.disks import DISK_OF_ONE_BYTES, fill_disk, small
 from tests.end_to_end.traffic import queue_named
-from tests.kombu_transport.results.test_backend import app_on_cluster, worker_of
+from tests.kombu_transport.results.support import app_on_cluster, worker_of
 from tests.support import results_app as tasks
 from tests.support.cluster import Cluster, eventually
+from tests.support.commands import raftmq
 from tests.support.entry_points import entry_points_installed
 
 DISK_BYTES = 8 << 20
-DISK_OF_ONE_BYTES = 64 << 20
 STORE_BYTES = 32 << 20
 BODY_BYTES = 128 << 10
 MESSAGES = 100  # more than the small disk holds
@@ -52,22 +50,6 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 def disk_of_one(tmp_path: Path) -> Iterator[Path]:
     """The data directory of n1, on a file system of `DISK_OF_ONE_BYTES`."""
     yield from small(tmp_path / "n1" / "data", DISK_OF_ONE_BYTES)
-
-
-def small(disk: Path, size: int) -> Iterator[Path]:
-    """Mount a tmpfs of `size` bytes at `disk` and yield its path."""
-    if os.geteuid() != 0:
-        pytest.skip("mounting a small file system needs root")
-    disk.mkdir(parents=True)
-    options = f"size={size}"
-    command = ["mount", "-t", "tmpfs", "-o", options, "tmpfs", str(disk)]
-    mounted = subprocess.run(command, capture_output=True, text=True, check=False)
-    if mounted.returncode != 0:
-        pytest.skip(f"cannot mount a small file system here: {mounted.stderr.strip()}")
-    try:
-        yield disk
-    finally:
-        subprocess.run(["umount", "--lazy", str(disk)], check=True)
 
 
 @pytest.mark.parametrize("kept", [10, 300])
@@ -107,14 +89,6 @@ def test_full_disk_without_reserve_stops_only_its_node(tmp_path: Path, small_dis
         assert "is full: free some space or enlarge the disk" in last_words, last_words
         cluster.wait_ready()
         assert cluster.queue("work").ready == MESSAGES
-
-
-def fill_disk(disk: Path, left: int = 0) -> Path:
-    """Fill the disk with an unrelated file, leaving `left` bytes free."""
-    with (path := disk / "other").open("ab") as file:
-        free = os.statvfs(disk)
-        os.posix_fallocate(file.fileno(), file.tell(), free.f_bavail * free.f_frsize - left)
-    return path
 
 
 def accepts_messages(client: Client) -> bool:

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from broker.client import Client
-from tests.end_to_end.test_cli import raftmq
 from tests.support.cluster import Cluster, eventually
+from tests.support.commands import raftmq
 
 pytestmark = pytest.mark.slow
 

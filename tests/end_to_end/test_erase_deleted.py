@@ -3,32 +3,29 @@
 from __future__ import annotations
 
 import os
-import re
 import shutil
-import zlib
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner, Result
+from click.testing import CliRunner
 from msgspec.structs import replace
 
 from broker.cli.node.compact import compact
 from broker.client import Client, Delivery
 from broker.protocol import Content, encode_content, task_key
 from broker.server import erasure
-from broker.server.joining import stored_owner
 from broker.server.offline_replay import replay_committed
 from broker.wire.commands import ResultDelete, Tick, command_id, encode, encode_batch, last_id
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS
 from broker.wire.task_ends import EndState, TaskEnd
 from raftlog.membership import Change, Step, StepKind, encode_change
 from raftlog.messages import Entry, EntryKind
-from raftlog.store.store import Identity, LmdbStore
+from raftlog.store.store import LmdbStore
 from raftlog.store_errors import StoreFailed
 from raftlog.write import GroupWrite
-from tests.end_to_end.test_disk_full import small
+from tests.end_to_end.disks import erase, open_store, places_of, small
 from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.slow
@@ -94,26 +91,6 @@ def assert_live_data(cluster: Cluster) -> None:
             event.ack()
 
 
-def open_store(path: Path) -> LmdbStore:
-    owner = stored_owner(path)
-    assert owner is not None
-    return LmdbStore.open(path, Identity(owner.cluster, owner.node), {}, 1 << 30, 0)
-
-
-def inflated(data: bytes) -> Iterator[bytes]:
-    for header in re.finditer(b"\x78\x01", data):
-        with suppress(zlib.error):
-            yield zlib.decompressobj().decompress(data[header.start() : header.start() + 4096])
-
-
-def places_of(marker: bytes, path: Path) -> set[str]:
-    """Return whether the marker is in any file as "plain" or "compressed" data."""
-    paths = [each for each in path.rglob("*") if each.is_file() and each.name != "ballast"]
-    files = [each.read_bytes() for each in paths]
-    found = {"plain" for data in files if marker in data}
-    return found | {"compressed" for data in files for page in inflated(data) if marker in page}
-
-
 def contents(path: Path) -> list[tuple[bytes, list[int]]]:
     """Return each shard's state hash and live IDs, and check that their bodies exist."""
     found = []
@@ -124,13 +101,6 @@ def contents(path: Path) -> list[tuple[bytes, list[int]]]:
             assert all(shard.read_encoded_command(id) for id in ids)
             found.append((shard.machine.state_hash(), ids))
     return found
-
-
-def erase(path: Path) -> Result:
-    done = CliRunner().invoke(compact, ["--data-dir", str(path), "--erase-deleted"])
-    is_kept = "run this command again" in done.output
-    assert done.exit_code == (3 if is_kept else 0), (done.output, done.exception)
-    return done
 
 
 @pytest.fixture(scope="module")

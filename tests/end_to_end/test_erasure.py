@@ -28,10 +28,9 @@ from broker.wire.task_ends import RESULT_KEY, EndState, TaskEnd
 from broker.wire.tasks import AnnounceAgain
 from kombu_transport.results.chord_repair import ChordRepair
 from tests.browser.shop import Shop
-from tests.end_to_end.test_erase_deleted import erase, places_of
-from tests.end_to_end.test_http_clients import call, done
-from tests.end_to_end.test_operator_input import audit_log, run
-from tests.end_to_end.test_task_pauses import error_of
+from tests.end_to_end.disks import erase, places_of
+from tests.end_to_end.http_calls import call, done
+from tests.end_to_end.operations import audit_log, error_of, run
 from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.slow

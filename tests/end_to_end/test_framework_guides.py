@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.end_to_end.test_manual import URL, programs
+from tests.end_to_end.manual import URL, programs
 from tests.support.cluster import ROOT, Cluster, python_environment
 from tests.support.warm_start import die_with_parent
 

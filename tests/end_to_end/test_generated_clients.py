@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
 import sys
 import urllib.request
 from collections.abc import Iterator
@@ -16,7 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster import Cluster, python_environment
+from tests.support.cluster import Cluster
+from tests.support.commands import run
 
 pytestmark = [
     pytest.mark.long,
@@ -32,20 +32,6 @@ PYTHON = (
 )
 NODE = ("typescript@5", "@types/node@20")
 COMPILER = "--strict --target es2022 --lib es2022,dom --types node --module nodenext --rootDir ."
-
-
-def run(*words: object, cwd: Path) -> str:
-    """Run a program, assert that it succeeds and return its output."""
-    done = subprocess.run(
-        [*map(str, words)],
-        cwd=cwd,
-        env=python_environment(PYTHONPATH=""),
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-    )
-    assert done.returncode == 0, done.stdout
-    return done.stdout
 
 
 @pytest.fixture(scope="module")

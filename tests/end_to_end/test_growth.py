@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from broker.client import Client
-from tests.end_to_end.test_members import add, done, state_of, wait_ended, wait_settled
+from tests.end_to_end.members import add, done, state_of, wait_ended, wait_settled
 from tests.end_to_end.traffic import Publisher, assert_each_once, receive
 from tests.support.cluster import Cluster, eventually
 

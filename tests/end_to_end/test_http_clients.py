@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import socket
 import time
-import urllib.error
-import urllib.request
 import uuid
 from base64 import b64encode
 from collections.abc import Iterator
@@ -19,31 +16,12 @@ import pytest
 
 from broker.actions.tasks.new_task import NewTask, build_task_message
 from broker.client import Client
+from tests.end_to_end.http_calls import LIMIT_S, call, done
 from tests.end_to_end.queries import total
 from tests.support.celery_worker import Worker
-from tests.support.cluster import Cluster, ClusterNode, eventually
+from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.slow
-
-LIMIT_S = 30.0
-
-
-def call(node: ClusterNode, method: str, path: str, body: object = None) -> tuple[int, Any]:
-    """Send a JSON request and return the status and the decoded response."""
-    data = None if body is None else json.dumps(body).encode()
-    headers = {} if body is None else {"Content-Type": "application/json"}
-    request = urllib.request.Request(node.http_url + path, data, headers, method=method)
-    try:
-        with urllib.request.urlopen(request, timeout=LIMIT_S) as answer:
-            return answer.status, json.load(answer)
-    except urllib.error.HTTPError as error:
-        return error.code, json.load(error)
-
-
-def done(node: ClusterNode, method: str, path: str, body: object = None) -> Any:
-    status, answer = call(node, method, path, body)
-    assert status == 200, answer
-    return answer
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.end_to_end.test_web_users import ADMIN, ask, basic, client_of
+from tests.end_to_end.http_calls import ADMIN, ask, basic, client_of
 from tests.support.certificates import Authority, secured_by
 from tests.support.cluster import Cluster, ClusterNode, eventually
 

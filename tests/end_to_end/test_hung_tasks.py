@@ -15,8 +15,7 @@ from click.testing import CliRunner
 from broker.cli import cli
 from broker.client import Client, TaskFilter
 from broker.wire.running_tasks import FRAMES_MAX
-from tests.end_to_end.test_operator_input import audit_log, run
-from tests.end_to_end.test_task_pauses import error_of
+from tests.end_to_end.operations import audit_log, error_of, run
 from tests.support.cluster import Cluster, eventually
 from tests.support.hanging import TASK, HangingShop
 

@@ -12,8 +12,7 @@ from broker.client import Client, TaskFilter, erase_runs
 from broker.protocol import Content, encode_content
 from broker.queues.pages import CALL_IDS_MAX
 from broker.wire.unique import QUIET, UNIQUE
-from tests.end_to_end.test_operator_input import run
-from tests.end_to_end.test_task_pauses import wait_until
+from tests.end_to_end.operations import run, wait_until
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.slow

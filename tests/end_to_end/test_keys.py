@@ -11,6 +11,7 @@ import pytest
 
 from broker.client import Client, Content, Delivery
 from tests.end_to_end.queries import raftmq, read
+from tests.end_to_end.tenants import fill
 from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.slow
@@ -30,14 +31,6 @@ def send(cluster: Cluster, method: str, path: str, **body: Any) -> int:
             return int(answer.status)
     except urllib.error.HTTPError as error:
         return error.code
-
-
-def fill(client: Client, queue: str, counts: dict[Any, int]) -> None:
-    client.declare_queue(queue)
-    with client.pipeline() as pipeline:
-        for key, count in counts.items():
-            for _ in range(count):
-                pipeline.publish(Content({}, {"x-key": key}, b""), routing_key=queue)
 
 
 def test_cli_shows_and_configures_fairness_keys(calm_cluster: Cluster) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 
 from broker.client import Client, Delivery
-from tests.end_to_end.test_queue_operations import raftmq
+from tests.end_to_end.operations import raftmq
 from tests.support.cluster import Cluster, eventually, python_environment
 
 pytestmark = pytest.mark.slow

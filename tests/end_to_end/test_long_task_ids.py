@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from broker.client import TaskFilter, run_again
-from tests.end_to_end.test_history import PAY, Shop, shop  # noqa: F401
+from tests.end_to_end.shop import PAY, Shop, shop  # noqa: F401
 
 pytestmark = pytest.mark.slow
 

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from tests.end_to_end.terminal import Terminal
-from tests.end_to_end.test_cli import raftmq
 from tests.support.celery_worker import Worker
 from tests.support.cluster import Cluster, eventually, python_environment
+from tests.support.commands import raftmq
 
 pytestmark = pytest.mark.slow
 

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import subprocess
-import sys
 from pathlib import Path
 
 import click
@@ -12,74 +10,26 @@ import pytest
 
 from broker.cli import cli
 from broker.cli.commands.completion import node_names
-from broker.cli.node_requests import request_any_node
-from broker.wire.status import ClusterStatus, decode_cluster
-from tests.end_to_end import test_cli
+from tests.end_to_end.members import (
+    MOVED_S,
+    QUEUE,
+    add,
+    done,
+    members,
+    raftmq,
+    state_of,
+    wait_ended,
+    wait_settled,
+)
 from tests.end_to_end.traffic import Publisher, assert_each_once, receive
+from tests.support import commands
 from tests.support.cluster import (
-    NODES,
     READY_S,
     Cluster,
-    ClusterNode,
     eventually,
-    python_environment,
 )
 
 pytestmark = pytest.mark.slow
-MOVED_S = 40.0
-QUEUE = "moving"
-
-
-def raftmq(cluster: Cluster, *words: str) -> subprocess.CompletedProcess[str]:
-    """Run `raftmq cluster ...` against the responsive nodes."""
-    urls = ",".join(node.http_url for node in cluster.responsive)
-    return NODES.run(
-        [sys.executable, "-m", "broker.cli", "cluster", *words, "--url", urls],
-        cwd=cluster.directory,
-        env=python_environment(),
-        timeout=30,
-    )
-
-
-def done(cluster: Cluster, *words: str) -> None:
-    """Retry `raftmq cluster ...` until it succeeds, since shards may still be moving."""
-
-    def once() -> bool:
-        ran = raftmq(cluster, *words)
-        assert ran.returncode in (0, 1), ran.stderr
-        return ran.returncode == 0
-
-    eventually(once, MOVED_S, f"raftmq cluster {' '.join(words)}")
-
-
-def members(cluster: Cluster) -> ClusterStatus:
-    """Return the data of `raftmq cluster members` without starting a process."""
-    return decode_cluster(request_any_node(cluster.responsive[0].http_url, "/cluster/members"))
-
-
-def wait_settled(cluster: Cluster) -> ClusterStatus:
-    eventually(lambda: members(cluster).settled, MOVED_S, "a settled list")
-    return members(cluster)
-
-
-def state_of(cluster: Cluster, name: str) -> str:
-    return {node.node: node.state for node in members(cluster).nodes}[name]
-
-
-def wait_ended(node: ClusterNode) -> int:
-    eventually(lambda: not node.running, MOVED_S, f"{node.id} to end")
-    assert node.process is not None
-    return node.process.returncode
-
-
-def add(cluster: Cluster, name: str) -> ClusterNode:
-    """Add, start and promote a new node, and wait for the cluster to settle."""
-    node = cluster.join(name)
-    done(cluster, "add", name, f"127.0.0.1:{node.peer_port}")
-    cluster.restart(node)
-    done(cluster, "promote", name)
-    wait_settled(cluster)
-    return node
 
 
 def test_cluster_grows_to_five_nodes_and_removes_its_leader(tmp_path: Path) -> None:
@@ -129,7 +79,7 @@ def test_node_with_mismatched_settings_neither_joins_nor_starts(
         done(cluster, "add", "n4", f"127.0.0.1:{node.peer_port}")
 
         def refused(*words: str) -> None:
-            result = test_cli.raftmq(*cluster.arguments(node)[3:], *words, cwd=tmp_path)
+            result = commands.raftmq(*cluster.arguments(node)[3:], *words, cwd=tmp_path)
             assert result.returncode == 2, result.stderr
             assert f"raftmq: {words[0]} is {words[1]}, but the cluster was" in result.stderr
 

@@ -20,10 +20,10 @@ import pytest
 
 from tests.bench.rabbitmq_server import rabbitmq_is_installed, rabbitmq_server
 from tests.bench.redis_server import redis_is_installed, redis_server
-from tests.end_to_end.test_cli import raftmq
 from tests.support.celery_app import URL, app, record
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import ROOT, Cluster, eventually, python_environment
+from tests.support.commands import raftmq
 
 GUIDE = (ROOT / "docs" / "guides" / "migrating.md").read_text()
 READY = 40

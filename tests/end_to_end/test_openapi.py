@@ -13,7 +13,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis.errors import Unsatisfiable
 
-from tests.end_to_end.test_http_clients import done
+from tests.end_to_end.http_calls import done
 from tests.support.cluster import Cluster
 
 schemathesis = pytest.importorskip("schemathesis", reason="requires the `[dev]` extra")

@@ -16,8 +16,9 @@ from broker.actions.catalog import CLIENT_ACTIONS
 from broker.cli import cli
 from broker.client import Client, TaskFilter
 from broker.wire.task_ends import EndState, KeptMessage, TaskEnd, encode_end
-from tests.end_to_end.test_http_clients import call, done
-from tests.end_to_end.test_keys import fill
+from tests.end_to_end.http_calls import call, done
+from tests.end_to_end.operations import audit_log, run
+from tests.end_to_end.tenants import fill
 from tests.support.cluster import Cluster, eventually
 from tests.support.receiver import Receiver
 
@@ -29,16 +30,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster(tmp_path_factory.mktemp("operator"), nodes=1) as cluster:
         cluster.wait_ready()
         yield cluster
-
-
-def run(cluster: Cluster, line: str) -> str:
-    result = CliRunner().invoke(cli, [*shlex.split(line), "--url", cluster.url])
-    assert result.exit_code == 0, (line, result.output, result.exception)
-    return result.stdout
-
-
-def audit_log(cluster: Cluster) -> list[dict]:
-    return done(cluster.nodes[0], "GET", "/audit")
 
 
 def test_every_mutating_cli_action_is_audited(cluster: Cluster) -> None:

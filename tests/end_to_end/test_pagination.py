@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 
 import pytest
 
-from tests.end_to_end.test_http_clients import done
+from tests.end_to_end.http_calls import done
 from tests.support.cluster import Cluster, ClusterNode, eventually
 
 pytestmark = pytest.mark.slow

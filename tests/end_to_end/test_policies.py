@@ -11,8 +11,8 @@ import pytest
 
 from broker.client import Client, Content
 from broker.errors import InvalidArgument, NoRoute, NotFound, PreconditionFailed, ResourceExhausted
-from tests.end_to_end.test_cli import assert_refused, raftmq
 from tests.support.cluster import Cluster, eventually
+from tests.support.commands import assert_refused, raftmq
 
 pytestmark = pytest.mark.slow
 

@@ -17,16 +17,12 @@ from typing import Any
 
 import pytest
 
-from broker.client import Client, Content, Outcome
-from broker.protocol import encode_content, task_key
-from tests.end_to_end import test_cli
+from broker.client import Client, Outcome
+from tests.end_to_end.operations import LIMIT_S, TASK, publish, raftmq
 from tests.end_to_end.terminal import CLEAR, Terminal
 from tests.support.cluster import Cluster, ClusterNode, eventually, python_environment
 
 pytestmark = pytest.mark.slow
-
-LIMIT_S = 20.0
-TASK = "shop.tasks.pay"
 
 
 @pytest.fixture
@@ -42,35 +38,6 @@ def queue(client: Client) -> Iterator[str]:
     client.declare_queue(name)
     yield name
     client.delete_queue(name)
-
-
-def publish(
-    client: Client, queue: str, count: int = 1, *, task: str = TASK, **options: Any
-) -> list[str]:
-    """Publish Celery-style messages and return their task IDs."""
-    ids = [uuid.uuid4().hex for _ in range(count)]
-    for number, id in enumerate(ids):
-        content = Content(
-            {"content_type": "application/json"}, {"task": task, "id": id}, b"[[%d], {}]" % number
-        )
-        client.publish_nowait(
-            encode_content(content), routing_key=queue, options={"key": task_key(id), **options}
-        )
-    client.flush()
-    return ids
-
-
-def raftmq(cluster: Cluster, *words: object, code: int = 0, text: bool = False) -> Any:
-    """Run a command. Return its JSON output or, with `text`, its stdout and stderr."""
-    result = test_cli.raftmq(
-        *words,
-        *([] if text else ["--json"]),
-        cwd=cluster.directory,
-        timeout_s=LIMIT_S,
-        RAFTMQ_URL=cluster.url,
-    )
-    assert result.returncode == code, (result.stdout, result.stderr)
-    return result.stdout + result.stderr if text else json.loads(result.stdout)
 
 
 def path_of(queue: str, vhost: str = "/") -> str:

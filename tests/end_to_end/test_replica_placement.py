@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from broker.wire.status import decode_cluster
-from tests.end_to_end.test_members import MOVED_S, QUEUE, done, members, raftmq, wait_settled
+from tests.end_to_end.members import MOVED_S, QUEUE, done, members, raftmq, wait_settled
 from tests.end_to_end.traffic import Publisher, assert_each_once, publish, receive
 from tests.support.cluster import READY_S, Cluster, ClusterNode, eventually
 from tests.upgrade.earlier import MixedVersionCluster, NoHistory, check_out

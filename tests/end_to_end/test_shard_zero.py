@@ -16,8 +16,8 @@ import pytest
 
 from broker.client import Client, Delivery
 from broker.errors import NotFound
-from tests.end_to_end.test_cli import raftmq
 from tests.support.cluster import Cluster, ClusterNode, eventually, python_environment
+from tests.support.commands import raftmq
 
 HELD = 5
 COUNT = 20

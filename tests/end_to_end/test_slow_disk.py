@@ -11,9 +11,9 @@ import pytest
 from broker.client import Client, Pending
 from broker.errors import NO_ROOM, ConnectFailed, ResourceExhausted
 from tests.end_to_end.stalls import slow_down, stall, stalling_cluster, unstall
-from tests.end_to_end.test_cli import raftmq
 from tests.end_to_end.traffic import Publisher, assert_each_once, receive
 from tests.support.cluster import ClusterNode, eventually
+from tests.support.commands import raftmq
 
 SYNC_MS = 400
 STALLED = "raftmq_disk_stalled_seconds"

@@ -11,7 +11,7 @@ import pytest
 
 from broker.client import Client, Delivery
 from broker.wire.placement import preferred_leader, replicas_of
-from tests.end_to_end.test_members import add, done, wait_settled
+from tests.end_to_end.members import add, done, wait_settled
 from tests.end_to_end.traffic import Publisher, assert_each_once, receive
 from tests.support.cluster import Cluster, ClusterNode, eventually
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shlex
 import urllib.request
 
 import pytest
@@ -12,8 +11,8 @@ from click.testing import CliRunner
 from broker.cli import cli
 from kombu_transport import task_state
 from tests.browser.shop import Shop
-from tests.end_to_end.test_http_clients import call, done
-from tests.end_to_end.test_operator_input import audit_log, run
+from tests.end_to_end.http_calls import call, done
+from tests.end_to_end.operations import audit_log, error_of, run, wait_until, waiting
 from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.slow
@@ -41,21 +40,6 @@ def shop(running_shop, cluster):
     run(cluster, "queue purge celery --state scheduled --yes")
     for each in running_shop.client.paused_tasks():
         running_shop.client.resume_task(each.name)
-
-
-def waiting(cluster):
-    rows = json.loads(run(cluster, "task paused --json"))
-    return {(each["task"], each["state"]): each["count"] for each in rows}
-
-
-def wait_until(cluster, expected):
-    eventually(lambda: waiting(cluster) == expected, 20, f"the waiting tasks to be {expected}")
-
-
-def error_of(cluster, line):
-    result = CliRunner().invoke(cli, [*shlex.split(line), "--url", cluster.url])
-    assert result.exit_code != 0
-    return f"{result.output}{result.exception}"
 
 
 def test_paused_calls_are_explained_and_resumed_at_rate(cluster, shop):

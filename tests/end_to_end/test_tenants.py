@@ -16,15 +16,13 @@ from broker.errors import PreconditionFailed
 from broker.protocol import task_key
 from broker.wire.features import Feature
 from broker.wire.queues import ENDS_TASKS
-from broker.wire.task_ends import EndState, TaskEnd, encode_end
-from tests.end_to_end.test_http_clients import call, done
-from tests.end_to_end.test_keys import fill
-from tests.end_to_end.test_operator_input import audit_log, run
+from broker.wire.task_ends import EndState
+from tests.end_to_end.http_calls import call, done
+from tests.end_to_end.operations import audit_log, run
+from tests.end_to_end.tenants import LATER, fill, ready_by_key, record_runs
 from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.slow
-
-LATER = {"not_before_ms": 1 << 42}
 
 
 @pytest.fixture(scope="module")
@@ -38,23 +36,6 @@ def single(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 def client(single: Cluster) -> Iterator[Client]:
     with Client(single.url) as client:
         yield client
-
-
-def ready_by_key(client: Client, queue: str) -> dict[str, int]:
-    return {each.key: each.ready for each in client.queue_keys(queue).keys}
-
-
-def record_runs(client: Client, queue: str, runs: list[tuple[str, EndState, int]]) -> None:
-    """Report a run for each (fairness key, state, seconds), as a worker does."""
-    fill(client, queue, {None: len(runs)})
-    channel = client.channel()
-    for number, (key, state, seconds) in enumerate(runs):
-        delivery = channel.get(queue)
-        end = TaskEnd("pay", f"{queue}-{number}", state, ran_us=seconds * 10**6, key=key)
-        delivery.end = encode_end(end)
-        delivery.ack()
-    recorded = lambda: len(list(client.tasks.runs(TaskFilter(queue=queue))))  # noqa: E731
-    eventually(lambda: recorded() == len(runs), 20, "the runs")
 
 
 def test_cli_purges_one_key_with_one_audit_record(single: Cluster, client: Client) -> None:

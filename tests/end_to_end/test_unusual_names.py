@@ -8,9 +8,9 @@ from collections.abc import Iterator
 import pytest
 
 from broker.client import Client
-from tests.end_to_end import test_cli
 from tests.end_to_end.queries import read
 from tests.end_to_end.terminal import Terminal
+from tests.support import commands
 from tests.support.cluster import Cluster, python_environment
 
 NAME = "a\x1b]0;title\x07\x9b\u202eb"
@@ -52,7 +52,7 @@ def test_prompt_escapes_control_characters(node: Cluster) -> None:
 )
 def test_output_has_no_control_characters(node: Cluster, command: str) -> None:
     words = [word.replace("NAME", NAME) for word in command.split()]
-    done = test_cli.raftmq(*words, cwd=node.directory, RAFTMQ_URL=node.url)
+    done = commands.raftmq(*words, cwd=node.directory, RAFTMQ_URL=node.url)
     output = done.stdout + done.stderr
     assert "0;title" in output
     assert set(output) & set("\x1b\x07\x9b\u202e") == set()

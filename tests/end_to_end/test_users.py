@@ -22,7 +22,7 @@ from broker.cli import cli
 from broker.client import Client
 from broker.errors import AccessRefused, ConnectFailed, NotFound, SessionExpired
 from broker.security.tls import TlsFiles, server_context
-from tests.broker.server.test_tls import NAMES, Echo
+from tests.broker.server.tls import NAMES, Echo
 from tests.end_to_end.from_afar import ALONE, NETWORK
 from tests.support.celery_app import URL
 from tests.support.celery_worker import Worker

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import json
-import urllib.error
-import urllib.request
-from base64 import b64encode
 from collections.abc import Iterator
 from typing import Any
 
@@ -14,28 +11,20 @@ from click.testing import CliRunner
 
 from broker.actions.tasks.new_task import NewTask, build_task_message
 from broker.cli import cli
-from broker.client import Client
 from broker.protocol import headers_of
 from broker.security.tls import TlsFiles
 from broker.wire.task_ends import EndState, build_run_record, encode_end
-from tests.support.certificates import PASSWORD, Authority, secured_by
-from tests.support.cluster import Cluster, ClusterNode, eventually
+from tests.end_to_end.http_calls import ADMIN, WAIT_S, ask, basic, client_of
+from tests.support.certificates import Authority, secured_by
+from tests.support.cluster import Cluster, eventually
 
 SECRET = "only the application may see this"
-WAIT_S = 30.0
 USERS = {
     "looker": {"shop": "monitor"},
     "shop": {"shop": "app"},
     "keeper": {"shop": "operator"},
     "prometheus": {"*": "monitor"},
 }
-
-
-def basic(user: str, password: str = "right") -> dict[str, str]:
-    return {"Authorization": f"Basic {b64encode(f'{user}:{password}'.encode()).decode()}"}
-
-
-ADMIN = basic("admin", PASSWORD)
 
 
 @pytest.fixture(scope="module")
@@ -53,27 +42,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
             client.lock("door", ttl=60.0).acquire()
             client.cache("prices").put("tea", 1)
             yield cluster
-
-
-def client_of(cluster: Cluster, vhost: str = "") -> Client:
-    nodes = ",".join(node.address for node in cluster.nodes)
-    return Client(f"raftmq://admin:{PASSWORD}@{nodes}/{vhost}")
-
-
-def ask(
-    node: ClusterNode, path: str, headers: dict[str, str], method: str = "GET", body: Any = None
-) -> tuple[int, Any, str]:
-    """Send a request and return (status, decoded body, cookie)."""
-    data = None if method == "GET" else json.dumps(body or {}).encode()
-    headers = headers | {"Content-Type": "application/json"}
-    request = urllib.request.Request(node.http_url + path, data, headers, method=method)
-    try:
-        with urllib.request.urlopen(request, timeout=WAIT_S) as answer:
-            text, status, told = answer.read(), answer.status, answer.headers
-    except urllib.error.HTTPError as error:
-        text, status, told = error.read(), error.code, error.headers
-    cookie = (told.get("Set-Cookie") or "").partition(";")[0]
-    return status, json.loads(text) if text[:1] in b"{[" else text.decode(), cookie
 
 
 PATHS = {

@@ -11,10 +11,9 @@ from click.testing import CliRunner
 from broker.cli import cli
 from broker.client import Client
 from broker.errors import ResourceExhausted
-from tests.end_to_end.test_backup import restored
-from tests.end_to_end.test_http_clients import call, done
-from tests.end_to_end.test_web_users import ask, basic, client_of
-from tests.kombu_transport.beat.test_schedule_commands import HOURLY, store_in_the_past
+from tests.end_to_end.disks import restored
+from tests.end_to_end.http_calls import ask, basic, call, client_of, done
+from tests.kombu_transport.beat.support import HOURLY, store_in_the_past
 from tests.support.certificates import Authority, secured_by
 from tests.support.cluster import Cluster, eventually
 from tests.support.receiver import SECRET, Receiver

@@ -23,7 +23,7 @@ from broker.client.queues.prefetch import ChannelWindow
 from broker.protocol import Content, decode_content, encode_content
 from broker.protocol import Delivery as DeliveryAnswer
 from kombu_transport.message import Message, encode_message, to_content
-from tests.broker.client.session.test_checks import nested
+from tests.broker.client.session.support import nested
 
 
 def delivered(payload: bytes, channel: Any = None, info: dict[str, Any] | None = None) -> Message:

@@ -28,7 +28,7 @@ from broker.wire.features import NEWEST
 from broker.wire.results import ListChords
 from tests.kombu_transport.lifecycle.backends import backend_settings
 from tests.kombu_transport.lifecycle.support import history_of
-from tests.kombu_transport.test_timeline import Shop
+from tests.kombu_transport.shop import Shop
 from tests.support.cluster import Cluster, eventually
 from tests.support.entry_points import entry_points_installed
 

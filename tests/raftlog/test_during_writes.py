@@ -16,7 +16,7 @@ from raftlog.messages import (
 )
 from raftlog.node import RawNode
 from raftlog.storage import MemoryStorage
-from tests.raftlog.test_steps import TRIO, carry_out, follower
+from tests.raftlog.steps import TRIO, carry_out, follower
 
 
 def entries(term: int, *indices: int) -> tuple[Entry, ...]:

@@ -23,7 +23,7 @@ from broker.queues import metrics
 from broker.tasks import machine, statistics, views, workers
 from broker.wire import failure_folding, keys, live_tasks, locks, queues, set_aside, tasks
 from broker.wire.task_counts import TaskCounts, pack_page
-from tests.broker.http.test_app import STATUS, View, ask, scrape
+from tests.broker.http.fake_engine import STATUS, View, ask, scrape
 
 DOCS = Path(__file__).parents[2] / "docs"
 CONSTANT_SIZE = {"/webhooks", "/", "/cluster/limits", "/task-counts"}

@@ -8,7 +8,7 @@ from broker.client.cache.copies import CacheSettings
 from broker.client.cache.plans import CachePlans
 from broker.client.locks.calls import Acquire, LockSpec
 from broker.wire.locks import Mode
-from tests.simulation.test_steady_load import SteadyLoad
+from tests.simulation.steady_load import SteadyLoad
 from tests.simulation.timed.client import TimedClient
 
 TTL_MS = 600

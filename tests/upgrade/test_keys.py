@@ -10,7 +10,7 @@ from broker.client import Client, Content
 from broker.errors import PreconditionFailed
 from tests.support.cluster import READY_S, eventually
 from tests.upgrade.earlier import THIRD, MixedVersionCluster, NoHistory, check_out
-from tests.upgrade.test_rolling import replace
+from tests.upgrade.rolling import replace
 
 
 def publish(client: Client, keys: str) -> None:

@@ -15,8 +15,8 @@ from broker.wire.task_ends import EndState, TaskEnd
 from tests.support.cluster import NODES, READY_S, eventually, python_environment
 from tests.upgrade import task_workload
 from tests.upgrade.earlier import FOURTH, LATEST, MixedVersionCluster, NoHistory, check_out
+from tests.upgrade.rolling import replace
 from tests.upgrade.task_workload import OUTCOMES, PASSWORD
-from tests.upgrade.test_rolling import replace
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

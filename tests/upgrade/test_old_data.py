@@ -15,10 +15,10 @@ from broker.client import Client, TaskFilter
 from broker.cluster.backup import BodiesPart, CheckpointPart, EntriesPart
 from broker.shard.machine import format_of
 from kombu_transport import schedules
-from tests.end_to_end.test_cli import raftmq
-from tests.end_to_end.test_erase_deleted import open_store
+from tests.end_to_end.disks import open_store
 from tests.support.archives import open_archive
 from tests.support.cluster import Cluster, eventually
+from tests.support.commands import raftmq
 from tests.upgrade.fill import LARGE, YEAR_2100_MS
 
 HERE = Path(__file__).parent

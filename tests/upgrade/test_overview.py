@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from tests.end_to_end.http_calls import done
 from tests.end_to_end.queries import read
-from tests.end_to_end.test_cli import raftmq
-from tests.end_to_end.test_http_clients import done
+from tests.support.commands import raftmq
 from tests.upgrade.earlier import FIRST, SECOND, MixedVersionCluster
-from tests.upgrade.test_rolling import cluster, replace
+from tests.upgrade.rolling import cluster, replace
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 __all__ = ["cluster"]

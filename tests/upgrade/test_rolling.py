@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import sys
 import time
-from collections.abc import Iterator
 from contextlib import ExitStack
 from itertools import pairwise
 from pathlib import Path
@@ -17,11 +16,11 @@ from kombu import Producer
 from broker.backup.create import verify_backup
 from broker.cli import cli
 from broker.client import Client
-from tests.end_to_end.test_cli import raftmq
 from tests.end_to_end.traffic import Publisher
 from tests.support.celery_app import record
 from tests.support.celery_worker import lines_of
 from tests.support.cluster import READY_S, ROOT, eventually
+from tests.support.commands import raftmq
 from tests.upgrade import traffic
 from tests.upgrade.deployed import DeployedCluster
 from tests.upgrade.earlier import (
@@ -33,29 +32,9 @@ from tests.upgrade.earlier import (
     check_out,
 )
 from tests.upgrade.programs import Programs, assert_nothing_is_lost
+from tests.upgrade.rolling import cluster, replace
 
-
-@pytest.fixture
-def cluster(tmp_path: Path, release: str) -> Iterator[MixedVersionCluster]:
-    """Yield a three-node cluster of an earlier release."""
-    try:
-        code = check_out(tmp_path / "earlier", release)
-    except NoHistory as why:
-        pytest.skip(str(why))
-    with MixedVersionCluster(tmp_path / "cluster", code) as cluster:
-        cluster.wait_ready()
-        yield cluster
-
-
-def replace(cluster: MixedVersionCluster, id: str, *, kill: bool) -> None:
-    """Stop or kill a node and restart it with the current code."""
-    if kill:
-        cluster.kill(id)
-    else:
-        assert cluster.terminate(id) == 0
-    cluster.earlier.remove(id)
-    cluster.restart(id)
-    cluster.wait_ready()
+__all__ = ["cluster"]
 
 
 @pytest.mark.parametrize(

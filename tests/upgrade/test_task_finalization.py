@@ -20,7 +20,7 @@ from tests.support.celery_worker import lines_of
 from tests.support.cluster import READY_S, ROOT, eventually, python_environment
 from tests.support.entry_points import entry_points_installed
 from tests.upgrade.earlier import SECOND, THIRD, MixedVersionCluster, NoHistory, check_out
-from tests.upgrade.test_rolling import replace
+from tests.upgrade.rolling import replace
 
 APP = Path(__file__).with_name("ends_app.py")
 

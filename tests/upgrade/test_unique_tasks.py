@@ -6,7 +6,7 @@ import pytest
 
 from broker.testing.celery_worker import use_test_broker
 from tests.kombu_transport.app import unique_app as tasks
-from tests.kombu_transport.app.test_unique import runs, values, worker_of
+from tests.kombu_transport.app.unique_workers import runs, values, worker_of
 from tests.support.entry_points import entry_points_installed
 from tests.upgrade.earlier import FOURTH, MixedVersionCluster, NoHistory, check_out
 

@@ -16,71 +16,30 @@ from click.testing import CliRunner
 from broker import protocol as p
 from broker.backup.create import create_backup, verify_backup
 from broker.backup.file_format import Backup, BackupHeader, BackupWriter, CorruptBackup
-from broker.backup.restore import write_shards
-from broker.backup.restored_state import rebuild_cluster
 from broker.cli.commands.restore import restore
 from broker.cluster.backup import (
     BackupAnswer,
     BackupPart,
     BackupProgress,
-    BackupRequest,
-    BackupTicket,
     BodiesPart,
     CheckpointPart,
     EntriesPart,
 )
-from broker.config import Config
 from broker.errors import ConfigError
-from broker.shard.contract import Refusal
-from broker.shard.opening import voters
 from broker.wire.peers import TransferAnswers
 from broker.wire.placement import shard_of
-from raftlog.memory_store import MemoryStore
 from raftlog.messages import Entry
-from tests.broker.lock_cluster import LockClient, LockCluster
+from tests.broker.backup.support import SHARDS, Engines, consume_all, new_cluster
+from tests.broker.lock_cluster import LockCluster
 from tests.broker.three_nodes import NODES, drop_records
 from tests.support.cluster import python_environment
 
-SHARDS = 4
 TTL_MS = 1000
 DEAD = {"x-message-ttl": 1, "x-dead-letter-exchange": ""}
 
 
-class Engines:
-    """A backup source that requests each part from a different node.
-
-    The `between` callback runs before each request.
-    """
-
-    def __init__(self, old: LockCluster, between: Callable[[], object] = lambda: None) -> None:
-        self.old, self.between, self.asked = old, between, 0
-        self.info = BackupTicket("shop", SHARDS, "1", "")
-
-    def part(self, shard: int, wish: BackupRequest) -> BackupAnswer:
-        self.asked += 1
-        self.between()
-        told: list[msgspec.Raw | Refusal] = []
-        nodes = sorted(self.old.engines)
-        self.old.engines[nodes[self.asked % len(nodes)]].backups.ask(shard, wish, told.append)
-        self.old.run_until(lambda: bool(told))
-        assert isinstance(told[0], msgspec.Raw), told
-        return msgspec.msgpack.decode(told[0], type=BackupAnswer)
-
-
 def take_backup(old: LockCluster, file: Path, between: Callable[[], object] = lambda: None) -> None:
     create_backup(Engines(old, between), file, lambda text: None)
-
-
-def new_cluster(file: Path) -> LockCluster:
-    """Return a new three-node cluster restored from the backup file."""
-
-    def disk(config: Config) -> MemoryStore:
-        store = MemoryStore(voters(config), f"new disk of {config.node_id}".encode())
-        with Backup(file) as backup:
-            write_shards(store, config, backup, rebuild_cluster(backup), lambda text: None)
-        return store
-
-    return LockCluster(shards=SHARDS, disks=disk)
 
 
 def test_restore_reports_data_directory_it_cannot_create(tmp_path: Path) -> None:
@@ -91,21 +50,6 @@ def test_restore_reports_data_directory_it_cannot_create(tmp_path: Path) -> None
     done = CliRunner().invoke(restore, words, env={"RAFTMQ_ENV_FILE": ""})
     assert done.exit_code == 1
     assert f"Error: {where}: Not a directory" in done.output
-
-
-def consume_all(party: LockClient, *queues: str) -> dict[str, list[tuple[bytes, int]]]:
-    """Consume the queues and return each queue's messages as (payload, delivery count)."""
-    found = {}
-    for queue in queues:
-        number = party.next()
-        party.ask(p.Consume(party.next(), number, queue, 10_000))
-        party.three_nodes.run(2)
-        found[queue] = [
-            (answer.payload, answer.count)
-            for answer in party.heard
-            if isinstance(answer, p.MessageDelivery) and answer.consumer == number
-        ]
-    return found
 
 
 def test_restored_cluster_has_state_of_original(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ from broker.backup.surviving_disks import Disk, find_replicas, has_majority
 from broker.cli.node.recover import save
 from broker.cluster.members.identity import founding_identity
 from broker.wire.placement import shard_of
-from tests.broker.backup.test_backup import SHARDS, consume_all, new_cluster
+from tests.broker.backup.support import SHARDS, consume_all, new_cluster
 from tests.broker.lock_cluster import LockCluster
 
 

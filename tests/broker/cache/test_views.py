@@ -15,7 +15,7 @@ from broker.cache.totals import CacheTotals, totals
 from broker.cache.views import SHOWN_MAX
 from broker.errors import Code
 from broker.wire.cache import CachedView, CacheView, DirectoryView, KeyState
-from tests.broker.cache.test_service import TICK_MS, TTL_MS, CacheCluster, Reader, own, two
+from tests.broker.cache.cache_cluster import TICK_MS, TTL_MS, CacheCluster, Reader, own, two
 from tests.broker.three_nodes import service_of
 
 

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from broker.cli.commands.doctor import DoctorReport, describe, pairs_of
 from broker.findings import DoctorMeasurements, NodePair, run_health_checks
 from broker.wire.status import NodeStatus, PeerStatus
-from tests.broker.findings.test_findings import HEALTHY
+from tests.broker.findings.samples import HEALTHY
 from tests.broker.three_nodes import ThreeNodes
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.broker.test_settings import Run, check, run
+from tests.broker.cli.runner import Run, check, run
 from tests.support.certificates import Authority
 
 __all__ = ["check", "run"]

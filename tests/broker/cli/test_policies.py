@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from contextlib import nullcontext
 from types import SimpleNamespace
-from typing import Any
 
 import click
 import msgspec
@@ -14,7 +13,7 @@ from click.testing import CliRunner
 from broker.actions.policies import queues_losing_messages
 from broker.cli import action_commands, cli
 from broker.cli.named_values import settings_from
-from broker.wire.status import QueueStatus
+from tests.broker.cli.samples import queue
 
 
 @pytest.mark.parametrize(
@@ -48,12 +47,6 @@ def test_invalid_setting_error_shows_expected_format(word: str, fault: str) -> N
     with pytest.raises(click.BadParameter) as wrong:
         settings_from((word,))
     assert fault in wrong.value.message
-
-
-def queue(name: str, **fields: Any) -> QueueStatus:
-    usual = {"vhost": "/", "shard": 1, "checked_out": 0, "consumers": 0}
-    flags = {"durable": True, "exclusive": False, "auto_delete": False}
-    return QueueStatus(name=name, **usual | flags | fields)
 
 
 def test_queues_that_would_lose_messages_under_policy_are_identified() -> None:

@@ -9,7 +9,7 @@ import pytest
 from broker.cli import main
 from broker.cli.commands.queues import KEPT, QUEUES, _hidden_text
 from broker.tables import format_item_table
-from tests.broker.cli.test_policies import queue
+from tests.broker.cli.samples import queue
 
 
 def test_queue_list_summarizes_hidden_queues() -> None:

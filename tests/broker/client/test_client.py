@@ -32,7 +32,7 @@ from broker.errors import (
 )
 from broker.protocol import encode_content
 from tests.broker.client.loopback import Loopback
-from tests.broker.client.session.test_link import give_up_after
+from tests.broker.client.session.support import give_up_after
 from tests.support.cluster import eventually
 
 ROOT = Path(__file__).resolve().parents[3]

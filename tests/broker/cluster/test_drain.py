@@ -8,18 +8,18 @@ from broker import protocol as p
 from broker.cluster.leadership import BALANCE_AFTER_MS
 from broker.cluster.members.changes import OK
 from broker.wire.features import Feature
-from tests.broker.cluster.test_leaving import SHARDS, led_by
-from tests.broker.cluster.test_membership import ask, is_settled, promote, settled, start_new
-from tests.broker.three_nodes import NODES, ThreeNodes, hello
-
-
-def choose(three_nodes: ThreeNodes, kind: str, name: str, *shards: int) -> tuple[int, str]:
-    return ask(three_nodes, kind, name, shards=shards)
-
-
-def spread(three_nodes: ThreeNodes) -> list[int]:
-    """Return the number of shards that each node leads."""
-    return [len(led_by(three_nodes, name)) for name in NODES]
+from tests.broker.cluster.membership import (
+    SHARDS,
+    ask,
+    choose,
+    is_settled,
+    led_by,
+    promote,
+    settled,
+    spread,
+    start_new,
+)
+from tests.broker.three_nodes import hello
 
 
 def test_drained_node_leads_no_shards_until_undrained_even_after_restart() -> None:

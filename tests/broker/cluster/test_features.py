@@ -6,7 +6,7 @@ from broker.errors import Refused
 from broker.wire.features import Feature
 from broker.wire.peers import RaftRecord
 from broker.wire.tasks import TaskFilter
-from tests.broker.cluster.test_membership import ask, promote, start_new
+from tests.broker.cluster.membership import ask, promote, start_new
 from tests.broker.tasks.task_cluster import TaskCluster, end
 from tests.broker.three_nodes import NODES, ThreeNodes, drop_records
 

@@ -14,11 +14,18 @@ from broker.cluster.members.changes import OK
 from broker.config import raft_id
 from broker.findings import Severity, run_health_checks
 from broker.wire.peers import Leads, decode_peer_frame, encode_peer_frame
-from tests.broker.cluster.test_drain import choose, spread
-from tests.broker.cluster.test_leaving import SHARDS, led_by
-from tests.broker.cluster.test_membership import ask, is_settled, promote, start_new
-from tests.broker.cluster.test_slow_disk import TICKS_PER_S, cluster, elections, write
-from tests.broker.server.test_during_writes import Publisher, beats
+from tests.broker.cluster.membership import (
+    SHARDS,
+    ask,
+    choose,
+    is_settled,
+    led_by,
+    promote,
+    spread,
+    start_new,
+)
+from tests.broker.cluster.slow_disks import TICKS_PER_S, cluster, elections, write
+from tests.broker.publishers import Publisher, beats
 from tests.broker.three_nodes import ThreeNodes, hello
 
 

@@ -3,14 +3,8 @@
 from __future__ import annotations
 
 from broker.wire.peers import AnyRecord, Detour
+from tests.broker.cluster.membership import SHARDS, led_by
 from tests.broker.three_nodes import NODES, ThreeNodes, drop_records
-
-SHARDS = 6
-
-
-def led_by(three_nodes: ThreeNodes, name: str) -> set[int]:
-    shards = three_nodes.engines[name].shards
-    return {number for number, shard in shards.items() if shard.in_service}
 
 
 def is_detour(record: AnyRecord) -> bool:

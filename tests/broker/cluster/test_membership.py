@@ -26,78 +26,19 @@ from broker.wire.peers import (
 from raftlog.memory_store import MemoryStore
 from raftlog.messages import AppendReply, VoteRequest, encode_message
 from raftlog.ready import Role
+from tests.broker.cluster.membership import (
+    ask,
+    is_settled,
+    leader,
+    promote,
+    settled,
+    start_new,
+)
 from tests.broker.three_nodes import ThreeNodes, hello
-
-ANSWER_TICKS = 100
-
-
-def settled(shards: int = 2, **settings: int) -> ThreeNodes:
-    """Return a bootstrapped cluster in which every node's disk is registered."""
-    three_nodes = ThreeNodes(shards=shards, **settings)
-    three_nodes.run_until(
-        lambda: all(
-            engine.members().settled and all(node.known for node in engine.members().nodes)
-            for engine in three_nodes.engines.values()
-        )
-    )
-    return three_nodes
-
-
-def ask(
-    three_nodes: ThreeNodes,
-    kind: str,
-    name: str,
-    port: int = 0,
-    at: str = "n2",
-    shards: tuple[int, ...] = (),
-) -> tuple[int, str]:
-    """Submit a membership command to node `at` and poll for its code and message."""
-    changes = three_nodes.engines[at].changes
-    number = changes.begin(kind, name, "here" if port else "", port, shards)
-    for _ in range(ANSWER_TICKS):
-        verdict = changes.poll(number)
-        if verdict is not None:
-            changes.end(number)
-            return verdict.code, verdict.text
-        three_nodes.run(1)
-    raise AssertionError(f"no answer to {kind} {name}: {three_nodes.logs[-5:]}")
 
 
 def state_of(three_nodes: ThreeNodes, name: str, at: str = "n2") -> str:
     return {node.node: node.state for node in three_nodes.engines[at].members().nodes}[name]
-
-
-def start_new(three_nodes: ThreeNodes, name: str, port: int) -> Engine:
-    """Start a node with the member list that it would receive when joining."""
-    founder = three_nodes.configs["n1"]
-    peers = (*founder.cluster_nodes, Peer(name, "here", port))
-    three_nodes.configs[name] = Config(
-        node_id=name, cluster_nodes=peers, peer_port=port, shards=founder.shards
-    )
-    three_nodes.disks[name] = MemoryStore({}, f"disk of {name}".encode())
-    engine = Engine(
-        three_nodes.configs[name],
-        boot=99,
-        now_ms=three_nodes.now_ms,
-        store=three_nodes.disks[name],
-        random=random.Random(9),
-        cluster_id=founder.cluster_id,
-    )
-    three_nodes.engines[name] = engine
-    return engine
-
-
-def promote(three_nodes: ThreeNodes, name: str) -> None:
-    """Retry `promote`, as an operator would, until the node has caught up."""
-    three_nodes.run_until(lambda: ask(three_nodes, "promote", name)[0] == OK)
-
-
-def leader(three_nodes: ThreeNodes, shard: int = 0) -> str:
-    return next(
-        name
-        for name, engine in three_nodes.engines.items()
-        if shard in engine.shards and engine.shards[shard].in_service
-    )
 
 
 def test_new_node_joins_catches_up_and_becomes_voter() -> None:
@@ -453,15 +394,6 @@ def test_advertised_address_updates_member_list() -> None:
     three_nodes.start(away)
     port = config.peer_port
     three_nodes.run_until(lambda: three_nodes.engines[at].endpoints()[away] == ("there", port))
-
-
-def is_settled(three_nodes: ThreeNodes) -> bool:
-    """Return whether every node that was not dismissed considers the cluster settled."""
-    return all(
-        engine.members().settled and not engine.members().moving
-        for engine in three_nodes.engines.values()
-        if engine.dismissed is None
-    )
 
 
 def test_replicas_move_to_new_node_and_back_after_its_removal() -> None:

@@ -6,7 +6,7 @@ from broker import protocol as p
 from broker.cluster.members.changes import OK
 from broker.cluster.snapshots.copy_size import copied_bytes
 from broker.wire.features import Feature
-from tests.broker.cluster.test_membership import ask, leader, promote, settled, start_new
+from tests.broker.cluster.membership import ask, leader, promote, settled, start_new
 from tests.broker.three_nodes import NODES, ThreeNodes, hello
 
 SHARDS = 5  #: Hashing gives four nodes 2, 3, 3 and 4 replicas, not counting shard 0.

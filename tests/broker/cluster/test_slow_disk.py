@@ -3,33 +3,11 @@
 from __future__ import annotations
 
 from broker import protocol as p
-from broker.cluster.disk_speed import RECOVERY_MS, WRITES
+from broker.cluster.disk_speed import RECOVERY_MS
 from broker.findings import run_health_checks
-from tests.broker.cluster.test_drain import choose, spread
-from tests.broker.cluster.test_leaving import SHARDS
-from tests.broker.cluster.test_membership import settled
-from tests.broker.three_nodes import ThreeNodes, hello
-
-TICKS_PER_S = 20
-
-
-def cluster() -> ThreeNodes:
-    three_nodes = settled(SHARDS)
-    three_nodes.run_until(lambda: spread(three_nodes) == [2, 2, 2])
-    write(three_nodes, 1, n1=1, n2=1, n3=1)
-    return three_nodes
-
-
-def write(three_nodes: ThreeNodes, seconds: float, **write_ms: int) -> None:
-    """Record the given write latencies for the named nodes, then run for `seconds`."""
-    for name, ms in write_ms.items():
-        for _ in range(WRITES):
-            three_nodes.engines[name].record_write(1000 * ms)
-    three_nodes.run(int(seconds * TICKS_PER_S))
-
-
-def elections(three_nodes: ThreeNodes) -> int:
-    return sum(engine.counters.elections for engine in three_nodes.engines.values())
+from tests.broker.cluster.membership import choose, spread
+from tests.broker.cluster.slow_disks import TICKS_PER_S, cluster, elections, write
+from tests.broker.three_nodes import hello
 
 
 def test_node_sheds_leadership_and_clients_while_its_disk_is_slow() -> None:

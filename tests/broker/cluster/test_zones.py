@@ -6,7 +6,7 @@ import dataclasses
 
 from broker.cluster.members.changes import OK
 from broker.config import raft_id
-from tests.broker.cluster.test_membership import ask, promote, settled, start_new
+from tests.broker.cluster.membership import ask, promote, settled, start_new
 from tests.broker.three_nodes import ThreeNodes
 
 SHARDS = 8

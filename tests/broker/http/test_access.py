@@ -6,88 +6,30 @@ import asyncio
 import hmac
 import re
 import time
-from base64 import b64encode, urlsafe_b64encode
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import asynccontextmanager, suppress
+from base64 import urlsafe_b64encode
+from collections.abc import Mapping
+from contextlib import suppress
 from types import SimpleNamespace
 
 import msgspec
 import pytest
-from aiohttp import ClientError, TCPConnector, web
+from aiohttp import ClientError, web
 from aiohttp.test_utils import TestClient, TestServer, make_mocked_request
 
 from broker import protocol as p
-from broker.config import Config
 from broker.errors import AccessRefused
-from broker.http import access, cookies, node_handlers
+from broker.http import access, cookies
 from broker.http.app import application
 from broker.http.auditing import RECORDS
-from broker.http.client_pool import ClientPool
 from broker.http.endpoints import Endpoint
-from broker.http.overview import ClusterHandlers
-from broker.http.responses import response
-from broker.http.routes import routes
-from broker.security.credentials import Secret, hash_password
-from broker.server.web_users import WebUsers
+from broker.security.credentials import hash_password
 from broker.wire.access import Role, SetUser
-from tests.broker.auth_cluster import KEY, AuthCluster, secured_cluster
-from tests.broker.http.test_app import CLUSTER, View
+from tests.broker.auth_cluster import AuthCluster, secured_cluster
+from tests.broker.http.fake_engine import CLUSTER, View
+from tests.broker.http.site import ADMIN, FILLED, SHOP, TABLE, FakeClients, Site, basic
 
-
-def basic(user: str, password: str) -> dict[str, str]:
-    return {"Authorization": f"Basic {b64encode(f'{user}:{password}'.encode()).decode()}"}
-
-
-ADMIN, SHOP = basic("admin", "of the admin"), basic("shop", "of the shop")
 FIREFOX = {"User-Agent": "Mozilla/5.0 (X11; Linux x86_64; rv:140.0)", "Sec-Fetch-Mode": "cors"}
-FILLED = {"shard": "1", "vhost": "shop", "name": "pay", "id": "1", "cache": "prices", "key": "tea"}
 BODY = {"node": "n4", "address": "192.0.2.4:7651"}
-
-
-class FakeClients(ClientPool):
-    """A fake client pool that responds with the virtual host and user of each request."""
-
-    async def run_in_thread(self, vhost, look, asker=None) -> web.Response:
-        return response({"vhost": vhost, "user": asker.user})
-
-    run_on_loop = run_in_thread
-
-
-class Site:
-    """The HTTP application of one node in a test cluster."""
-
-    def __init__(
-        self, party: AuthCluster, node: str = "n1", secret: str = "s" * 16, on: bool = True
-    ):
-        self.party = party
-        exposure = SimpleNamespace(is_on=lambda: on)
-        kept = Secret(Config(cluster_secret=secret), "cluster_secret")
-        self.users = WebUsers(party.engines[node], exposure, kept, KEY, lambda: None)
-
-    @asynccontextmanager
-    async def client(self, address: str) -> AsyncIterator[TestClient]:
-        app = application(View(), None, FakeClients(lambda vhost: ""), self.users)
-        connector = TCPConnector(local_addr=(address, 0))
-        async with TestClient(TestServer(app), connector=connector) as client:
-            turning = asyncio.create_task(self._turn())
-            yield client
-            turning.cancel()
-
-    async def _turn(self) -> None:
-        while True:
-            self.party.run(1)
-            await asyncio.sleep(0.001)
-
-    def run(
-        self, test: Callable[[TestClient], Awaitable[None]], address: str = "127.0.0.1"
-    ) -> None:
-        """Run `test` with an HTTP client that connects from the source address `address`."""
-
-        async def with_client() -> None:
-            async with self.client(address) as client:
-                await test(client)
-
-        asyncio.run(with_client())
 
 
 @pytest.fixture(scope="module")
@@ -99,9 +41,6 @@ def update_user(party: AuthCluster, name: str, **more) -> None:
     """Create or update a user through the admin's session."""
     seq = party.seq = getattr(party, "seq", 1) + 1
     assert party.ask(b"admin", SetUser(seq, name, **more)) == p.Confirmed((seq,))
-
-
-TABLE = routes(node_handlers.NodeHandlers(View()), ClusterHandlers(View()))
 
 
 async def request_status(client: TestClient, route: Endpoint, auth: dict[str, str]) -> int:

@@ -14,7 +14,7 @@ from broker.http import cached_response
 from broker.http.cached_response import CachedResponse
 from broker.http.metrics import measure, render_metrics
 from broker.queues.metrics import QueueCounts
-from tests.broker.http.test_app import View
+from tests.broker.http.fake_engine import View
 
 
 def test_concurrent_requests_share_one_fresh_page() -> None:

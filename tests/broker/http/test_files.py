@@ -19,7 +19,7 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from broker.http.app import application
 from broker.http.dashboard import POLICY, read_files
-from tests.broker.http.test_app import CLUSTER, View
+from tests.broker.http.fake_engine import CLUSTER, View
 from tests.support.cluster import ROOT
 
 FOLDER = ROOT / "broker" / "page"

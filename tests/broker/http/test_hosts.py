@@ -13,7 +13,7 @@ from broker.config import Config, Peer
 from broker.errors import ConfigError
 from broker.http.app import application
 from broker.http.known_hosts import known_hosts
-from tests.broker.http.test_app import CLUSTER, View
+from tests.broker.http.fake_engine import CLUSTER, View
 
 FIREFOX = {"User-Agent": "Mozilla/5.0 (X11; Linux x86_64; rv:140.0)", "Accept-Language": "en"}
 CONFIG = Config(

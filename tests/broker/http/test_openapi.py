@@ -7,18 +7,8 @@ from collections.abc import Iterator
 from typing import Any
 
 import jsonschema_rs
-import msgspec
 
-from broker.http.openapi import document
-from tests.reference.pages import endpoints
-
-DOCUMENT = msgspec.json.decode(msgspec.json.encode(document(endpoints())))
-SCHEMAS = DOCUMENT["components"]["schemas"]
-OPERATIONS = {
-    f"{method.upper()} {path}": operation
-    for path, operations in DOCUMENT["paths"].items()
-    for method, operation in operations.items()
-}
+from tests.broker.http.site import DOCUMENT, OPERATIONS, SCHEMAS
 
 
 def schemas(place: str, part: Any) -> Iterator[tuple[str, dict[str, Any]]]:

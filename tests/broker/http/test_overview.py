@@ -17,8 +17,8 @@ from broker.http.message_groups import dead_letter_queues
 from broker.http.overview import ClusterHandlers
 from broker.sessions.combined_status import GatheredStatus, NodeReport
 from broker.wire.status import BindingStatus, Hour, NodeStatus, Signs
-from tests.broker.cli.test_policies import queue
-from tests.broker.findings.test_findings import HEALTHY, QUEUE
+from tests.broker.cli.samples import queue
+from tests.broker.findings.samples import HEALTHY, QUEUE
 
 
 class FakeClient:

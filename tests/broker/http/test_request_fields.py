@@ -13,8 +13,7 @@ from aiohttp.test_utils import TestClient
 
 from broker.http.endpoints import Endpoint
 from tests.broker.auth_cluster import AuthCluster, secured_cluster
-from tests.broker.http.test_access import ADMIN, FILLED, TABLE, Site
-from tests.broker.http.test_openapi import OPERATIONS, SCHEMAS
+from tests.broker.http.site import ADMIN, FILLED, OPERATIONS, SCHEMAS, TABLE, Site
 
 EMPTY_HAS_MEANING = {"after", "after_domain", "domain"}
 """Query fields for which an empty value is the first page or the default lock domain."""

@@ -32,7 +32,7 @@ from broker.shard.limits import Limits
 from broker.wire import commands as c
 from broker.wire import effects as e
 from tests.broker.locks.lock_model import Model, P, S, X
-from tests.broker.locks.test_drawing import drawing, table
+from tests.support.state_diagrams import drawing, table
 
 TURNS_MAX = 2
 WAIT_MS, DELAY_MS = 10, 5

@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 
 from broker.errors import Code
 from broker.metadata.machine import MetadataMachine
+from broker.metadata.topics import words_of
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.settings import QueueSettings
-from tests.broker.metadata.test_topics import by_definition, words_of
-from tests.broker.metadata.test_topology import Client, shard0
+from tests.broker.metadata.support import Client, by_definition, shard0
 
 
 @pytest.fixture

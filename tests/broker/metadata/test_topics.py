@@ -4,18 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.metadata.topics import Words, matches, words_of
+from broker.metadata.topics import matches, words_of
+from tests.broker.metadata.support import by_definition
 from tests.support.traced import events_of
-
-
-def by_definition(pattern: Words, key: Words) -> bool:
-    """Match `key` against `pattern` by trying every expansion of the wildcards."""
-    if not pattern:
-        return not key
-    first, rest = pattern[0], pattern[1:]
-    if first == "#":
-        return any(by_definition(rest, key[skip:]) for skip in range(len(key) + 1))
-    return bool(key) and first in ("*", key[0]) and by_definition(rest, key[1:])
 
 
 @given(

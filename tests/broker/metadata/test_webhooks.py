@@ -7,7 +7,7 @@ import pytest
 from broker import protocol as p
 from broker.wire.features import Feature
 from broker.wire.webhooks import WEBHOOKS
-from tests.broker.queues.keys.test_limited_tasks import TaskQueue
+from tests.broker.queues.keys.key_cluster import TaskQueue
 
 URL = "http://127.0.0.1/secret"
 

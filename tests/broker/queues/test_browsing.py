@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from datetime import datetime, timezone
 from typing import Any
 
@@ -16,71 +15,8 @@ from broker.wire.commands import Outcome
 from broker.wire.features import Feature
 from broker.wire.live_tasks import LiveFilter, ScannedTasks, Stage
 from broker.wire.queues import SCANNED_MAX, MessageView, PageView
-from tests.broker.three_nodes import ThreeNodes, hello
-
-TASK = "shop.tasks.pay"
-
-
-def payload(task: str = TASK, id: str = "1", body: bytes = b"[[], {}]", **headers: object) -> bytes:
-    content = p.Content({"content_type": "application/json"}, {"task": task, "id": id}, body)
-    content.headers.update(headers)
-    return p.encode_content(content)
-
-
-class BrowsingCluster(ThreeNodes):
-    """Three-node cluster with the queue `q` and a client that numbers its operations."""
-
-    def __init__(self, **settings: int) -> None:
-        super().__init__(**settings)
-        self.seq = 0
-        (welcome,) = [a for a in self.send(hello()) if isinstance(a, p.Welcome)]
-        self.session = welcome.session
-        self.ask(p.DeclareQueue, "q")
-
-    def ask(self, kind: type[Any], *arguments: object, **more: object) -> Any:
-        """Send an operation and return its reply value, or the rejection itself."""
-        self.seq += 1
-        told = self.send(kind(self.seq, *arguments, **more))
-        for answer in told:
-            if isinstance(answer, p.Confirmed) and self.seq in answer.seqs:
-                return None
-            if getattr(answer, "seq", None) == self.seq:
-                return answer.value if isinstance(answer, p.Replied) else answer
-        raise AssertionError(f"{kind.__name__} has no answer: {told}")
-
-    def publish(
-        self, body: bytes | None = None, *, priority: int = 0, queue: str = "q", **options: object
-    ) -> None:
-        data = payload() if body is None else body
-        answer = self.ask(p.Publish, "", queue, True, priority, options or None, data)
-        assert answer is None, answer
-
-    def publish_many(self, bodies: list[bytes]) -> None:
-        first = self.seq + 1
-        self.seq += len(bodies)
-        self.send(*(p.Publish(first + n, "", "q", True, 0, None, b) for n, b in enumerate(bodies)))
-
-    def page(self, **wishes: Any) -> PageView:
-        value = self.ask(p.Browse, wishes.pop("queue", "q"), **wishes)
-        assert not isinstance(value, p.RefusedAnswer), value
-        return msgspec.convert(value, PageView)
-
-    def pages(self, **wishes: Any) -> Iterator[PageView]:
-        after: tuple[int, ...] | None = None
-        for _ in range(1000):
-            page = self.page(after=after, **wishes)
-            yield page
-            after = page.next
-            if after is None:
-                return
-        raise AssertionError("pages without an end")
-
-    def all(self, **wishes: Any) -> list[MessageView]:
-        return [message for page in self.pages(**wishes) for message in page.messages]
-
-    def one(self, **wishes: Any) -> MessageView:
-        (message,) = self.all(**wishes)
-        return message
+from tests.broker.queues.clusters import TASK, BrowsingCluster, payload
+from tests.broker.three_nodes import hello
 
 
 def bodies(messages: list[MessageView]) -> list[str]:

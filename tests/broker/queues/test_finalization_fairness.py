@@ -9,7 +9,7 @@ from broker.queues.finalize import leader as end_sorting
 from broker.wire.commands import Outcome
 from broker.wire.features import Feature
 from broker.wire.queues import Ending
-from tests.broker.queues.test_pending_finalizations import SAME, RemovalCluster, message_id
+from tests.broker.queues.clusters import SAME, RemovalCluster, message_id
 
 PURGED = 40
 

@@ -13,23 +13,16 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from broker.queues.machine import QueueMachine
-from broker.server.services import MACHINES
-from broker.shard.limits import Limits
-from broker.shard.machine import ShardMachine
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.commands import command_id
 from broker.wire.queues import Ending
+from tests.broker.queues.machines import LIMITS, machine
 from tests.support.long_variants import long_variant
 
 QUEUES = (1, 2)
 SESSIONS = (8, 9, 10)
 PUBLISHER = 7
-LIMITS = Limits(window_max=6)
-
-
-def machine() -> ShardMachine:
-    return ShardMachine(MACHINES, shard=1, shards=2, limits=LIMITS, place=lambda vhost, name: 1)
 
 
 @dataclass

@@ -8,10 +8,10 @@ import pytest
 
 from broker.queues.machine import QueueMachine
 from broker.server.space import PAUSE_MS
-from tests.broker.queues.keys.test_machine import OneQueue
-from tests.broker.queues.keys.test_nodes import declare, publish
-from tests.broker.queues.test_machine import machine
-from tests.broker.queues.test_policies import ClusterClient
+from tests.broker.queues.clusters import ClusterClient
+from tests.broker.queues.keys.harness import OneQueue
+from tests.broker.queues.keys.key_cluster import declare, publish
+from tests.broker.queues.machines import machine
 from tests.broker.queues.unique.harness import UniqueShard
 
 MESSAGES = 5000

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import uuid
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
@@ -13,85 +12,15 @@ from broker.queues import machine, queue_base
 from broker.queues.finalize import leader as end_sorting
 from broker.queues.finalize import pending as unended
 from broker.queues.finalize.pending import HOUR_MS, IN_FLIGHT_MAX, OVERTAKING_MAX
-from broker.queues.machine import QueueMachine
 from broker.wire import commands as c
 from broker.wire.commands import Outcome
 from broker.wire.features import Feature
-from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS, Ending, QueueTally
-from tests.broker.queues.test_machine import machine as new_machine
-from tests.broker.tasks.task_cluster import TaskCluster, Worker
+from broker.wire.queues import ENDS_TASKS, Ending, QueueTally
+from tests.broker.queues.clusters import ALONE, NEW, SAME, RemovalCluster, message_id
+from tests.broker.queues.machines import machine as new_machine
 
-ALONE = b'[[], {}, {"callbacks": null, "errbacks": null, "chain": null, "chord": null}]'
-NEW = {ENDS_TASKS: True, ENDS_REMOVED: True}
 DEAD = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
 WHO = "guest@web1"
-
-
-class RemovalCluster:
-    """Three-node cluster with the queue "q" and a session that publishes and removes tasks."""
-
-    def __init__(self, arguments: dict[str, Any] | None = None) -> None:
-        self.cluster = TaskCluster()
-        self.ann = self.cluster.worker(queues=())
-        self.ask(p.DeclareQueue, "q", arguments=arguments)
-
-    def ask(self, kind: Any, *values: Any, **named: Any) -> Any:
-        return self.ann.call(lambda seq: kind(seq, *values, **named))
-
-    def send(self, *ids: str, body: bytes = ALONE, options: Any = (), **headers: Any) -> None:
-        def publish(id: str) -> p.Publish:
-            content = p.Content({}, {"task": "shop.pay", "id": id, **headers}, body)
-            said = {"key": p.task_key(id, awaited="group" in headers), **dict(options)}
-            return p.Publish(self.ann.next(), "", "q", False, 0, said, p.encode_content(content))
-
-        self.ann.send(*map(publish, ids))
-        self.cluster.settle()
-
-    def consumer(self, arguments: Any = NEW, window: int = 1000, name: str = "q") -> Worker:
-        party = self.cluster.worker("n2", queues=())
-        party.call(lambda seq: p.Consume(seq, 1, name, window, arguments=arguments))
-        return party
-
-    def leave(self, party: Worker) -> None:
-        party.send(p.Goodbye())
-        self.cluster.run(3)
-
-    def got(self, party: Worker, outcome: int | None = Outcome.ACK) -> list[tuple[str, int, str]]:
-        """Run briefly and return `(task ID, ending, detail)` for each delivery to `party`."""
-        self.cluster.run(6)
-        self.last = party.deliveries()
-        party.heard.clear()
-        if self.last and outcome is not None:
-            party.settle(self.last, outcome)
-        return [(p.headers_of(m.payload)["id"], m.ending, m.detail) for m in self.last]
-
-    def history(self) -> list[tuple[str, str, str]]:
-        self.cluster.run(6)
-        runs = self.ann.tasks.history(limit=1000, within=None).runs
-        return sorted((run.task_id, run.state, run.message) for run in runs)
-
-    @property
-    def queues(self) -> QueueMachine:
-        return self.cluster.leader_replica(1).machine[QueueMachine]
-
-    def tally(self) -> QueueTally:
-        record = self.cluster.engines["n1"]._cluster.topology.queue_named("/", "q")
-        return self.queues.tally(record.id)
-
-    def bodies(self) -> int:
-        """Check that replicas and checkpoints agree; return the number of retained messages."""
-        self.cluster.run(10)  # followers apply entries on the tick after a heartbeat
-        machines = [engine.shards[1].machine for engine in self.cluster.engines.values()]
-        (state,) = {each.snapshot() for each in machines}
-        for each in machines[:1]:
-            each.restore(state)
-            each.check()
-            assert each.snapshot() == state
-        return len(self.queues.ids_between(0, 1 << 62))
-
-
-def message_id(shop: RemovalCluster, task: str) -> int:
-    return shop.ask(p.FindTasks, (task,))[0][2]
 
 
 REMOVALS = {
@@ -314,8 +243,6 @@ def test_parked_task_is_finalized_unless_requeued_first() -> None:
 
 
 # --- merged calls -------------------------------------------------------------------------
-
-SAME = {"dedup_id": "page-17"}
 
 
 @pytest.mark.parametrize("first", ["a", str(uuid.UUID(int=17 << 70 | 5))])

@@ -14,58 +14,12 @@ from broker.queues.reconciler import QueueReconciler
 from broker.queues.service import QueueService
 from broker.server.engine import Engine
 from broker.wire.settings import QueueSettings
-from tests.broker.three_nodes import NODES, ThreeNodes, hello, service_of
+from tests.broker.queues.clusters import ClusterClient
+from tests.broker.three_nodes import NODES, service_of
 
 
 def policies_of(engine: Engine) -> QueueReconciler:
     return service_of(engine, QueueService).queues
-
-
-class ClusterClient:
-    """Client of a three-node cluster that waits for the response to each operation."""
-
-    def __init__(self, **settings: int) -> None:
-        self.three_nodes = ThreeNodes(**settings)
-        self.three_nodes.send(hello())
-        self.seq = 0
-
-    def ask(self, build: Any, *rest: Any) -> Any:
-        """Send an operation; return None if confirmed, `(code, text)` if rejected, or the reply."""
-        self.seq += 1
-        self.three_nodes.send(build(self.seq, *rest))
-        for _ in range(100):
-            for answer in self.three_nodes.told:
-                match answer:
-                    case p.Confirmed(seqs=seqs) if self.seq in seqs:
-                        return None
-                    case p.RefusedAnswer(seq=self.seq):
-                        return answer.code, answer.text
-                    case p.Replied(seq=self.seq, value=value):
-                        return value
-            self.three_nodes.run(1)
-        raise AssertionError("no answer")
-
-    def policy(
-        self, name: str, pattern: str, settings: dict[str, Any], to: str = "queues", rank: int = 0
-    ) -> Any:
-        return self.ask(p.SetPolicy, name, pattern, to, rank, settings)
-
-    def settings(self, queue: str) -> list[QueueSettings]:
-        """Run the cluster briefly and return the queue's settings on each replica."""
-        self.three_nodes.run(8)
-        engines = self.three_nodes.engines.values()
-        found = []
-        for engine in engines:
-            record = engine._cluster.topology.queue_named("/", queue)
-            assert record is not None
-            shard = engine.shards[record.shard]
-            if shard.machine[QueueMachine].has_queue(record.id):
-                found.append(shard.machine[QueueMachine].settings(record.id)[0])
-        return found
-
-    def show(self, queue: str) -> Any:
-        (row,) = [row for row in self.ask(p.Inspect, "queues") if row["name"] == queue]
-        return row
 
 
 @pytest.fixture

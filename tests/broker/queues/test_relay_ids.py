@@ -22,7 +22,7 @@ from broker.wire.deduplication import (
     with_relay_ids,
 )
 from broker.wire.features import Feature
-from tests.broker.queues.keys.test_limited_tasks import TaskQueue
+from tests.broker.queues.keys.key_cluster import TaskQueue
 from tests.broker.queues.unique import harness
 from tests.broker.queues.unique.harness import UniqueShard
 

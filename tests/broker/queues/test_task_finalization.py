@@ -14,7 +14,7 @@ from broker.wire.queues import ENDS_TASKS, ENDS_TASKS_LOGGED, Ending
 from broker.wire.queues import MessageState as State
 from broker.wire.settings import QueueSettings
 from broker.wire.task_ends import EndState, TaskEnd, encode_end
-from tests.broker.queues.test_machine import machine
+from tests.broker.queues.machines import machine
 
 QUEUE, WORKER, HEIR, CALLER = 1, 8, 9, 7
 KEY = 4711

@@ -6,7 +6,6 @@ import pytest
 
 from broker.queues import machine as machines
 from broker.queues.machine import QueueMachine
-from broker.server.services import MACHINES
 from broker.shard.limits import Limits
 from broker.shard.machine import ShardMachine
 from broker.wire.commands import (
@@ -24,11 +23,8 @@ from broker.wire.commands import (
 )
 from broker.wire.effects import Deliver, Effect
 from broker.wire.settings import QueueSettings
+from tests.broker.queues.machines import machine
 from tests.broker.shard.script import show
-
-
-def machine() -> ShardMachine:
-    return ShardMachine(MACHINES, shard=1, shards=2, limits=Limits(), place=lambda vhost, name: 1)
 
 
 def fill(this: ShardMachine) -> None:
@@ -48,9 +44,9 @@ def fill(this: ShardMachine) -> None:
 
 def test_due_work_is_processed_in_bounded_steps_until_done(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machines, "DUE_MAX", 7)
-    this, index, steps = machine(), 3, 0
+    this, index, steps = machine(Limits()), 3, 0
     fill(this)
-    restored = machine()
+    restored = machine(Limits())
     effects: list[str] = []
     while (due := this.due_ms()) is not None and steps < 1000:
         steps += 1
@@ -80,7 +76,7 @@ def test_expired_message_is_not_delivered_before_expiry_is_processed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(machines, "DUE_MAX", 1)
-    this = machine()
+    this = machine(Limits())
     this.apply(1, 0, [QueueCreate(1, 0, None, QueueSettings(ttl_ms=10))])
     this.apply(2, 0, [Enqueue(7, n, 0, (1,), "", "", 0, None, b"") for n in range(5)])
     effects = this.apply(3, 10, [Subscribe(8, 1, 0, 1, 1, window=5)])
@@ -90,7 +86,7 @@ def test_expired_message_is_not_delivered_before_expiry_is_processed(
 
 def test_lowered_length_limit_trims_queue_in_bounded_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("broker.queues.queue.REMOVALS_PER_STEP_MAX", 10)
-    this = machine()
+    this = machine(Limits())
     this.apply(1, 0, [QueueCreate(1, 0, None)])
     this.apply(2, 0, [Enqueue(7, n, 0, (1,), "", "", 0, None, b"") for n in range(35)])
     this.apply(3, 0, [Configure(1, QueueSettings(length_max=2), 1)])
@@ -106,7 +102,7 @@ def test_lowered_length_limit_trims_queue_in_bounded_steps(monkeypatch: pytest.M
 
 def overdue(**settings: object) -> ShardMachine:
     """Return a shard whose queue has 40 messages with a 10 ms TTL and one without a TTL."""
-    this = machine()
+    this = machine(Limits())
     of = QueueSettings(**settings)  # type: ignore[arg-type]
     this.apply(1, 0, [QueueCreate(1, 0, None, of)])
     options = {"ttl_ms": 10}
@@ -122,7 +118,7 @@ def test_consumer_request_expires_bounded_number_of_messages(
     """Expiring a million messages in one entry would block every replica for seconds."""
     monkeypatch.setattr(machines, "DUE_MAX", 5)
     monkeypatch.setattr("broker.queues.queue.REMOVALS_PER_STEP_MAX", 5)
-    this, restored = overdue(), machine()
+    this, restored = overdue(), machine(Limits())
     index, effects = 3, list[Effect]()
     while this[QueueMachine].counts(1)[1] == 0:
         index += 1
@@ -182,7 +178,7 @@ def test_queue_may_exceed_length_limit_while_too_many_transfers_are_pending(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("broker.queues.queue.TRANSFERS_MAX", 3)
-    this = machine()
+    this = machine(Limits())
     this.apply(1, 0, [QueueCreate(1, 0, None, QueueSettings(length_max=2, dead_exchange=""))])
     this.apply(2, 0, [Enqueue(7, n, 0, (1,), "", "", 0, None, b"") for n in range(10)])
     assert (this[QueueMachine].transfer_count, this[QueueMachine].tally(1).ready) == (3, 7)
@@ -195,7 +191,7 @@ def test_queue_may_exceed_length_limit_while_too_many_transfers_are_pending(
 
 
 def test_message_that_expires_during_failed_move_is_not_delivered() -> None:
-    this = machine()
+    this = machine(Limits())
     this.apply(1, 0, [QueueCreate(1, 0, None, QueueSettings(dead_exchange="dead"))])
     this.apply(2, 0, [Enqueue(7, 1, 0, (1,), "", "", 0, {"ttl_ms": 50}, b"")])
     this.apply(3, 10, [Move(7, 2, 0, 1, (2 << 20,), "", "nowhere"), Subscribe(8, 1, 0, 1, 1, 5)])

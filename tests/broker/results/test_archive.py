@@ -11,8 +11,8 @@ from broker.results.machine import ResultMachine
 from broker.results.routes import DEFERRED_VALUE, group_digest, key_digest
 from broker.shard.machine import format_of
 from broker.wire.commands import ResultsEvict, index_of, last_id
+from tests.broker.backup.support import restore_cluster, take_backup
 from tests.broker.tasks.task_cluster import HOUR_MS, TaskCluster
-from tests.broker.tasks.test_backup import restore_cluster, take_backup
 
 RECENT = 8
 

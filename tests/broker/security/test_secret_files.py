@@ -11,7 +11,7 @@ import pytest
 from broker.config import SECRETS, Config
 from broker.errors import ConfigError
 from broker.security.credentials import Secret, admin_password
-from tests.broker.test_settings import Run, check, run
+from tests.broker.cli.runner import Run, check, run
 
 __all__ = ["check", "run"]
 

@@ -4,47 +4,13 @@ from __future__ import annotations
 
 import math
 
-from broker import protocol as p
 from broker.cluster.disk_speed import HICCUP_US, WARY_MS, WRITES, DiskSpeed
 from broker.findings import run_health_checks
 from broker.server.iteration import AHEAD_ENTRIES
-from tests.broker.cluster.test_drain import spread
-from tests.broker.cluster.test_slow_disk import TICKS_PER_S, cluster, elections
-from tests.broker.three_nodes import NODES, ThreeNodes, hello
-
-
-class Publisher:
-    """A client of n1 that has one queue led by each node."""
-
-    def __init__(self, three_nodes: ThreeNodes) -> None:
-        self._three_nodes, self._seq = three_nodes, 0
-        self.queues: dict[str, str] = {}  #: keyed by leader node
-        self.shards: dict[str, int] = {}
-        self._told = three_nodes.send(hello())
-        while len(self.queues) < len(NODES):
-            self._seq += 1
-            name = f"q{self._seq}"
-            three_nodes.send(p.DeclareQueue(self._seq, name))
-            shard = three_nodes.engines["n1"]._cluster.topology.queue_named("/", name).shard
-            leader = three_nodes.leader_of(shard)
-            self.queues[leader], self.shards[leader] = name, shard
-        for node in NODES:
-            assert self.is_confirmed(self.publish(node))
-        three_nodes.run(TICKS_PER_S)
-
-    def publish(self, leader: str) -> int:
-        self._seq += 1
-        self._told = self._told + self._three_nodes.told
-        self._three_nodes.send(p.Publish(self._seq, "", self.queues[leader], False, 0, None, b""))
-        return self._seq
-
-    def is_confirmed(self, seq: int) -> bool:
-        told = self._told + self._three_nodes.told
-        return any(isinstance(each, p.Confirmed) and seq in each.seqs for each in told)
-
-
-def beats(three_nodes: ThreeNodes) -> list[p.Beat]:
-    return [each for each in three_nodes.told if isinstance(each, p.Beat)]
+from tests.broker.cluster.membership import spread
+from tests.broker.cluster.slow_disks import TICKS_PER_S, cluster, elections
+from tests.broker.publishers import Publisher, beats
+from tests.broker.three_nodes import NODES
 
 
 def test_slow_write_delays_only_confirms_of_own_shards() -> None:

@@ -19,10 +19,9 @@ from broker.http.app import start_web
 from broker.security.tls import TlsFiles, client_context, server_context
 from broker.server.net import http_port
 from broker.server.net.http_port import HttpPort
-from tests.broker.http.test_app import View
-from tests.broker.server.test_router_socket import until
-from tests.broker.server.test_tls import NAMES, authority, trust
-from tests.broker.server.test_unknown_connections import few_files
+from tests.broker.http.fake_engine import View
+from tests.broker.server.sockets import few_files, until
+from tests.broker.server.tls import NAMES, authority, trust
 from tests.support.ports import free_port
 
 __all__ = ["authority", "trust"]

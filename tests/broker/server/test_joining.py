@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 
 import zmq
 
@@ -20,29 +17,8 @@ from broker.cluster.peers import FrameHeader
 from broker.config import Config, Peer
 from broker.server.joining import join
 from broker.wire.peers import EntryPart, decode_peer_frame, encode_peer_frame
+from tests.broker.server.sockets import peer
 from tests.support.ports import free_port
-
-
-@contextmanager
-def peer(answer: Callable[[zmq.Socket[bytes], bytes, bytes], None]) -> Iterator[int]:
-    """Run a fake peer and yield its port; it calls `answer(socket, identity, frame)`."""
-    port, ended = free_port(), threading.Event()
-    with zmq.Context() as context, context.socket(zmq.ROUTER) as router:
-        router.linger = 0
-        router.bind(f"tcp://127.0.0.1:{port}")
-
-        def serve() -> None:
-            while not ended.is_set():
-                if router.poll(10):
-                    answer(router, *router.recv_multipart())
-
-        thread = threading.Thread(target=serve)
-        thread.start()
-        try:
-            yield port
-        finally:
-            ended.set()
-            thread.join()
 
 
 def test_new_node_joins_through_host_name() -> None:

@@ -11,7 +11,7 @@ from broker.wire.commands import Outcome
 from broker.wire.peers import RaftRecord, decode_peer_frame
 from raftlog.messages import AppendReply, AppendRequest, decode_message
 from raftlog.write import GroupWrite
-from tests.broker.server.test_engine import CLIENT, hello
+from tests.broker.server.lone_node import CLIENT, hello
 from tests.broker.three_nodes import ThreeNodes
 
 

@@ -16,7 +16,7 @@ from broker.cluster.members.identity import (
 )
 from broker.config import Config, Peer
 from broker.server.other_cluster import OtherCluster, find_other_cluster
-from tests.broker.server.test_joining import peer
+from tests.broker.server.sockets import peer
 
 N1 = Peer("n1", "127.0.0.1", 7651)
 CONFIG = Config(cluster_nodes=(N1,), cluster_name="shop")

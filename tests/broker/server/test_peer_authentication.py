@@ -20,8 +20,8 @@ from broker.server.net.dealer_socket import PeerLink
 from broker.server.net.peer_auth import PeerAuthenticator
 from broker.server.net.router_socket import Port
 from broker.server.net.socket_watcher import SocketWatcher
-from tests.broker.server.test_router_socket import until
-from tests.broker.server.test_tls import NAMES, authority, nothing_said, trust
+from tests.broker.server.sockets import until
+from tests.broker.server.tls import NAMES, authority, nothing_said, trust
 from tests.support.ports import free_port
 
 __all__ = ["authority", "nothing_said", "trust"]

@@ -9,7 +9,7 @@ import pytest
 
 from broker.queues.history.tiers import HistoryTiers
 from broker.server.queue_history_files import FOLDER, IDLE_SLICES_MAX, QueueHistoryFiles
-from tests.broker.queues.history.test_tiers import DAY_MS, HOUR_MS, read, sample
+from tests.broker.queues.history.samples import DAY_MS, HOUR_MS, read, sample
 
 
 def start(

@@ -11,7 +11,7 @@ from broker.config import Config
 from broker.errors import Code
 from broker.metadata.machine import MetadataMachine
 from broker.queues.machine import QueueMachine
-from tests.broker.server.test_engine import CLIENT, LoneNode, hello
+from tests.broker.server.lone_node import CLIENT, LoneNode, hello
 
 CONFIG = Config(shards=2, replay_commands_max=2, log_bytes_max=1 << 10)
 

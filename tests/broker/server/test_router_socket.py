@@ -6,12 +6,11 @@ import asyncio
 import itertools
 import socket
 import threading
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
-import uvloop
 import zmq
 
 from broker.server.net import router_socket as port
@@ -26,22 +25,11 @@ from broker.server.net.router_socket import (
 from broker.server.net.socket_watcher import SocketWatcher
 from broker.system.host_names import Resolver, find_addresses
 from broker.wire.zmtp import PING, encode_frame, encode_handshake
+from tests.broker.server.sockets import WAIT_S, name_of, names, run, until
 from tests.support.ports import free_port
 
-WAIT_S = 5.0
 FRAMES_MAX = 10
 UNREAD_MAX = 100
-
-
-async def until(condition: Callable[[], Any]) -> None:
-    ends = asyncio.get_running_loop().time() + WAIT_S
-    while not condition():
-        assert asyncio.get_running_loop().time() < ends
-        await asyncio.sleep(0.001)
-
-
-def run(main: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    uvloop.run(main())
 
 
 class Node:
@@ -87,16 +75,6 @@ class Node:
         known = [*self.port._by_identity]
         identity = next((e for e in reversed(known) if name_of(self.port, e) == name), b"")
         return self.port.send(identity, message, frames_max=UNREAD_MAX)
-
-
-def name_of(port: Port, identity: bytes) -> bytes:
-    """Return the name that a connection announced in its handshake."""
-    connection = port._by_identity.get(identity)
-    return connection.wire.identity if connection is not None else b""
-
-
-def names(port: Port) -> set[bytes]:
-    return {each.wire.identity for each in port._by_identity.values()}
 
 
 @asynccontextmanager

@@ -16,7 +16,7 @@ from broker.config import Config
 from broker.errors import ConfigError
 from broker.server import exposure
 from broker.server.exposure import OFF, ON, SECURED, Exposure, check_exposure, is_local
-from tests.broker.test_settings import Run, check, run
+from tests.broker.cli.runner import Run, check, run
 from tests.support.cluster import python_environment
 
 __all__ = ["check", "run"]

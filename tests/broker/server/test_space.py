@@ -21,9 +21,9 @@ from broker.wire.pressure import (
     Level,
     Usage,
 )
-from tests.broker.sessions.test_admission import producer
+from tests.broker.publishers import producer
 from tests.broker.small_disks import BODY, CAPACITY, RESERVE, SmallDisks, fill, publish, rejection
-from tests.broker.tasks.test_machine import ids, noise
+from tests.broker.tasks.support import ids, noise
 
 
 def result(number, value=BODY):

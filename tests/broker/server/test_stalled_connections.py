@@ -14,8 +14,8 @@ from broker.server.net.connection import STALLED_BEATS
 from broker.server.net.router_socket import Port
 from broker.server.net.socket_watcher import SocketWatcher
 from broker.wire.zmtp import encode_frame, encode_handshake
-from tests.broker.server.test_router_socket import until
-from tests.broker.server.test_tls import NAMES, authority, trust
+from tests.broker.server.sockets import until
+from tests.broker.server.tls import NAMES, authority, trust
 from tests.support.ports import free_port
 
 __all__ = ["authority", "trust"]

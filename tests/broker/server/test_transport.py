@@ -10,7 +10,7 @@ import zmq
 from broker.config import Config, Peer
 from broker.server.net.transport import Transport
 from broker.wire.peers import PeerFrame, RaftRecord, encode_peer_frame
-from tests.broker.server.test_router_socket import name_of, names, run, until
+from tests.broker.server.sockets import name_of, names, run, until
 from tests.support.ports import free_port
 
 CLUSTER = b"cluster8"

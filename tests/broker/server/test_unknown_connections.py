@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import resource
 import socket
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
-from itertools import count, islice
-from pathlib import Path
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
 
 import pytest
 import uvloop
@@ -23,8 +20,8 @@ from broker.server.net.router_socket import BEATS_AT_ONCE, Port, RoundRobinQueue
 from broker.server.net.socket_watcher import SocketWatcher
 from broker.server.net.unknown_connections import UnknownConnections, source_of
 from broker.wire.zmtp import UNKNOWN_SENDER_BYTES_MAX, encode_frame, encode_handshake
-from tests.broker.server.test_router_socket import names, until
-from tests.broker.server.test_tls import NAMES, authority, resident_bytes, trust
+from tests.broker.server.sockets import few_files, names, until
+from tests.broker.server.tls import NAMES, authority, resident_bytes, trust
 from tests.support.ports import free_port
 
 __all__ = ["authority", "trust"]
@@ -213,19 +210,6 @@ def test_connection_with_oversized_tls_handshake_is_closed(trust: TlsFiles) -> N
         port.close()
 
     run(main)
-
-
-@contextmanager
-def few_files(spare: int) -> Iterator[None]:
-    """Limit this process to `spare` more file descriptors."""
-    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-    used = {int(path.name) for path in Path("/proc/self/fd").iterdir()}
-    free = (number for number in count() if number not in used)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (next(islice(free, spare, None)), limits[1]))
-    try:
-        yield
-    finally:
-        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
 def test_descriptor_exhaustion_evicts_unknown_connections(caplog: pytest.LogCaptureFixture) -> None:

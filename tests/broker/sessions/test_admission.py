@@ -11,16 +11,11 @@ from broker.cluster.pressure import level_of
 from broker.wire.peers import Leads
 from broker.wire.pressure import DISK, MEMORY, Gauge, Level
 from tests.broker.lock_cluster import SHARD
+from tests.broker.publishers import producer
 from tests.broker.small_disks import BODY, CAPACITY, RESERVE, SmallDisks, fill, publish, rejection
 from tests.broker.three_nodes import drop_records
 
 LARGE_BODY = 4 * BODY
-
-
-def producer(cluster, node="n1", **hello):
-    client = cluster.worker(node, queues=(), **hello)
-    client.call(lambda seq: p.DeclareQueue(seq, "q"))
-    return client
 
 
 OPERATIONS = {

@@ -7,7 +7,7 @@ from itertools import count
 import pytest
 
 from broker import protocol as p
-from tests.broker.server.test_engine import hello
+from tests.broker.server.lone_node import hello
 from tests.broker.three_nodes import ThreeNodes
 
 MANY = 30

@@ -7,7 +7,7 @@ import msgspec
 from broker.sessions.pauses import latest_pause_changes, with_pauses
 from broker.wire.access import AuditRecord
 from broker.wire.status import QueueStatus
-from tests.broker.findings.test_findings import QUEUE
+from tests.broker.findings.samples import QUEUE
 
 
 def record(minute: int, user: str, *, paused: bool, outcome: str = "done") -> AuditRecord:

@@ -10,7 +10,7 @@ from broker.shard.garbage import Sweeper
 from broker.shard.maintenance import Maintenance
 from broker.shard.trimming import DISCARDED, SMALL_BYTES, Trimmer
 from broker.wire import commands as c
-from tests.broker.shard.test_maintenance import Group, config, drive
+from tests.broker.shard.group import Group, config, drive
 
 CALLBACKS = b'{"callbacks": null, "errbacks": [{"task": "alert"}], "chain": null, "chord": null}'
 LARGE = b'[["%b"], {"a": 1}, %b]' % (b"x" * 50_000, CALLBACKS)

@@ -7,46 +7,23 @@ from pathlib import Path
 import pytest
 
 from broker import protocol as p
-from broker.backup.create import create_backup
-from broker.backup.file_format import Backup
-from broker.backup.restore import write_shards
-from broker.backup.restored_state import WHY_CLOSED, rebuild_cluster
+from broker.backup.restored_state import WHY_CLOSED
 from broker.backup.surviving_disks import Disk, find_replicas
 from broker.cli.node.recover import save
-from broker.cluster.backup import BackupTicket
 from broker.cluster.members.identity import founding_identity
-from broker.config import Config
-from broker.shard.opening import voters
 from broker.tasks import maintenance
 from broker.wire.commands import Outcome
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS, Ending
 from broker.wire.task_ends import EndState, KeptMessage
 from broker.wire.tasks import COARSE_MS, DAY_MS, TaskFilter
-from raftlog.memory_store import MemoryStore
-from tests.broker.backup.test_backup import Engines
+from tests.broker.backup.support import restore_cluster, take_backup
+from tests.broker.tasks.support import assert_replicas_agree
 from tests.broker.tasks.task_cluster import TaskCluster, Worker, end
-from tests.broker.tasks.test_machine import assert_replicas_agree
-
-
-def take_backup(old: TaskCluster, file: Path) -> None:
-    source = Engines(old)
-    source.info = BackupTicket("shop", old.configs["n1"].shards, "1", "")
-    create_backup(source, file, lambda text: None)
 
 
 def recovered(old: TaskCluster, file: Path) -> None:
     disks = [Disk("n2", old.disks["n2"], founding_identity(old.configs["n2"]))]
     save(file, disks, find_replicas(disks), "some", lambda text: None)
-
-
-def restore_cluster(file: Path) -> TaskCluster:
-    def disk(config: Config) -> MemoryStore:
-        store = MemoryStore(voters(config), f"new disk of {config.node_id}".encode())
-        with Backup(file) as backup:
-            write_shards(store, config, backup, rebuild_cluster(backup), lambda text: None)
-        return store
-
-    return TaskCluster(hours_ago=0, disks=disk)
 
 
 def task_data(asker: Worker, since_ms: int) -> dict[str, object]:

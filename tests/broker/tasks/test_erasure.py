@@ -18,9 +18,9 @@ from broker.wire.erasure import FoundErasable, Source
 from broker.wire.features import Feature
 from broker.wire.task_ends import FAILED, EndState, KeptMessage
 from broker.wire.tasks import COARSE_MS, DAY_MS, FINE_MS, TaskFilter
+from tests.broker.backup.support import restore_cluster, take_backup
+from tests.broker.tasks.support import assert_replicas_agree, ids
 from tests.broker.tasks.task_cluster import TaskCluster, end
-from tests.broker.tasks.test_backup import restore_cluster, take_backup
-from tests.broker.tasks.test_machine import assert_replicas_agree, ids
 
 ANN = "ann@example.com"
 

@@ -18,6 +18,7 @@ from broker.wire import failure_folding
 from broker.wire.failure_folding import CAUSES_MAX, EXACT_CAUSES_MAX, GROUPS_MAX, fold_causes
 from broker.wire.task_ends import EndState, TaskEnd
 from broker.wire.tasks import OTHER_TASKS, EndedTask, TaskFilter, add_causes
+from tests.broker.tasks.support import word
 from tests.broker.tasks.task_cluster import TaskCluster, end
 
 BASE62 = string.ascii_letters + string.digits
@@ -25,11 +26,6 @@ BASE62 = string.ascii_letters + string.digits
 
 def failure(message: str, error: str = "E", task: str = "shop.pay") -> TaskEnd:
     return end(task, EndState.FAILURE, "id", error=error, message=message)
-
-
-def word(number: int) -> str:
-    """Return a distinct lowercase word for each number, which ID masking leaves unchanged."""
-    return "".join(string.ascii_lowercase[int(digit)] for digit in str(number)) + "x"
 
 
 @pytest.mark.parametrize(

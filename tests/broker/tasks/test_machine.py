@@ -15,23 +15,8 @@ from broker.wire.commands import Outcome
 from broker.wire.features import Feature
 from broker.wire.task_ends import EndState, encode_end
 from broker.wire.tasks import COARSE_MS, DAY_MS, FINE_MS, OTHER_TASKS, TaskFilter
+from tests.broker.tasks.support import assert_replicas_agree, ids, noise
 from tests.broker.tasks.task_cluster import HOUR_MS, TaskCluster, end
-
-
-def ids(asker, **wanted) -> list[str]:
-    return [run.task_id for run in asker.tasks.runs(TaskFilter(**wanted))]
-
-
-def assert_replicas_agree(cluster: TaskCluster) -> None:
-    """Check that all replicas have the same state and that it survives a checkpoint."""
-    cluster.run(3)
-    for shard in cluster.engines["n1"].shards:
-        machines = [engine.shards[shard].machine for engine in cluster.engines.values()]
-        (state,) = {each.snapshot() for each in machines}
-        machines[0].restore(state)
-        machines[0].check()
-        assert machines[0].snapshot() == state
-    assert not cluster.ended
 
 
 def test_run_is_recorded_once_and_only_by_holder_of_delivery() -> None:
@@ -188,10 +173,6 @@ def test_task_data_is_isolated_by_virtual_host() -> None:
     cluster.run(30)
     assert ids(bob) == bob.tasks.failures() == bob.tasks.deploys() == bob.tasks.gone_workers() == []
     assert bob.tasks.numbers(cluster.unix_ms - HOUR_MS).tasks == []
-
-
-def noise(chance: random.Random, id: str):
-    return end(id=id, arguments=chance.randbytes(500).hex())
 
 
 def test_oversized_history_evicts_oldest_blocks_across_shards() -> None:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kombu_transport import task_state
-from tests.kombu_transport.results.test_backend import app_on_cluster, worker_of
+from tests.kombu_transport.results.support import app_on_cluster, worker_of
 from tests.support import results_app as tasks
 from tests.support.celery_worker import lines_of
 from tests.support.cluster import Cluster, eventually

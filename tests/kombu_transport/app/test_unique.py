@@ -24,27 +24,13 @@ from kombu_transport import task_state
 from kombu_transport.app.locks import get_lock_client
 from kombu_transport.app.singleton import key_of
 from tests.kombu_transport.app import unique_app as tasks
-from tests.support.celery_worker import Worker, lines_of
+from tests.kombu_transport.app.unique_workers import SOON_S, runs, values, worker_of
 from tests.support.cluster import eventually
-from tests.support.entry_points import entry_points_installed, python_path
+from tests.support.entry_points import entry_points_installed
 
 pytestmark = pytest.mark.slow
 
-SOON_S = 30.0
 both_acknowledgement_modes = pytest.mark.parametrize("name", ["early", "late"])
-
-
-def worker_of(url, folder, **options):
-    environment = python_path(folder / "installed")
-    arguments = ("--without-mingle", "--without-gossip")
-    return Worker(
-        url,
-        folder,
-        application=tasks.__name__,
-        environment=environment,
-        arguments=arguments,
-        **options,
-    )
 
 
 @pytest.fixture(scope="module")
@@ -83,10 +69,6 @@ def raftmq(single):
     return run
 
 
-def runs(page):
-    return [version for (version,) in lines_of(Path(page))]
-
-
 def start_slow_run(task, page, **options):
     result = task.apply_async((page, "slow"), **options)
     eventually(lambda: runs(page), SOON_S, "the first run")
@@ -95,10 +77,6 @@ def start_slow_run(task, page, **options):
 
 def release(page):
     Path(f"{page}.released").touch()
-
-
-def values(*results):
-    return [result.get(timeout=SOON_S) for result in results]
 
 
 def post_task(cluster, **body):

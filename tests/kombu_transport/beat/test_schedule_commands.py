@@ -21,14 +21,13 @@ from broker.client.schedules import Entry, Record, Summary
 from broker.protocol import Content
 from broker.wire.cache import OnKey, PutCached, ScheduleEdit
 from broker.wire.unique import UNIQUE
-from tests.end_to_end.test_queue_operations import publish
-from tests.end_to_end.test_web_users import ask, basic, client_of
-from tests.kombu_transport.beat.test_schedule_list import scheduler_of
+from tests.end_to_end.http_calls import ask, basic, client_of
+from tests.end_to_end.operations import publish
+from tests.kombu_transport.beat.support import HOURLY, scheduler_of, store_in_the_past
 from tests.support.certificates import Authority, secured_by
 from tests.support.cluster import Cluster, eventually
 
 CHANGE_KEYS = {"app", "name", "done", "task_id", "warnings"}
-HOURLY = Entry(task="shop.total", every=3600)
 
 
 @pytest.fixture
@@ -50,10 +49,6 @@ def run(url: str, *words: str, fails: bool = False) -> str:
 
 def run_json(url: str, *words: str) -> Any:
     return json.loads(run(url, *words, "--json"))
-
-
-def store_in_the_past(client: Client, seconds: float) -> ScheduleStore:
-    return ScheduleStore(client, "shop", now_us=lambda: int((time.time() - seconds) * 1e6))
 
 
 def test_entry_is_set_shown_paused_run_and_deleted(url: str, client: Client) -> None:

@@ -22,9 +22,9 @@ from broker.actions.tasks.schedule.views import ScheduleView
 from broker.cli import cli
 from broker.client import Client
 from broker.client.schedules import DOMAIN, record_key
-from kombu_transport.beat import RaftMQScheduler
 from kombu_transport.beat.descriptions import schedule_text
 from tests.kombu_transport.beat.beat_process import BeatProcess
+from tests.kombu_transport.beat.support import scheduler_of
 from tests.support.celery_worker import Worker
 from tests.support.cluster import Cluster, eventually
 from tests.support.entry_points import python_path
@@ -50,14 +50,6 @@ def wait_for_schedule(
         return view if is_ready(view) else None
 
     return eventually(poll, 30, "the schedule")
-
-
-def scheduler_of(url: str, name: str, **entries: Any) -> RaftMQScheduler:
-    app = Celery(name, broker=url, set_as_current=False)
-    app.conf.update(beat_schedule=entries, result_expires=None, timezone="Europe/Berlin")
-    scheduler = RaftMQScheduler(app=app)
-    scheduler.tick()
-    return scheduler
 
 
 @pytest.mark.slow

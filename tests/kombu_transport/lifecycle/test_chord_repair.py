@@ -15,59 +15,15 @@ from broker.client.tasks.lookup import TaskLookup
 from broker.errors import PreconditionFailed, Refused
 from broker.wire.queues import FAILED_TASKS
 from kombu_transport import safe_defaults
+from tests.kombu_transport.lifecycle.failing_chord import Shop, failures
 from tests.kombu_transport.lifecycle.support import WAIT_S, history_of
 from tests.support.cluster import eventually
 
 pytestmark = pytest.mark.slow
 
 
-class Shop:
-    """A chord whose parts fail while their number is in `broken`."""
-
-    def __init__(self, app):
-        self.app, self.broken, self.bodies = app, {2, 4}, []
-
-        def price(number):
-            if number in self.broken:
-                raise KeyError(number)
-            return number
-
-        def total(values):
-            self.bodies.append(values)
-            return sum(values)
-
-        def double(value):
-            return 2 * value
-
-        self.price = app.task(price, name="lifecycle.price", shared=False)
-        self.total = app.task(total, name="lifecycle.total", shared=False)
-        self.double = app.task(double, name="lifecycle.double", shared=False)
-
-    def fail(self, client):
-        header = [
-            self.price.s(1),
-            self.price.s(2),
-            self.price.s(3),
-            self.price.s(4) | self.double.s(),
-        ]
-        result = chord(header, self.total.s())()
-        error = result.get(timeout=WAIT_S, propagate=False)
-        assert isinstance(error, ChordError) and "KeyError" in str(error)
-        eventually(lambda: len(failures(client)) == 2, WAIT_S, "both failures in the history")
-        return result
-
-    def settle(self):
-        """Wait until the worker has run all tasks sent so far, and their follow-up tasks."""
-        for _ in range(3):
-            self.double.delay(0).get(timeout=WAIT_S)
-
-
 def output_of(app, *words):
     return CliRunner().invoke(task_commands, [*words, "--url", app.conf.broker_url]).stdout
-
-
-def failures(client):
-    return [run for run in client.tasks.runs(TaskFilter()) if run.error == "KeyError"]
 
 
 @pytest.mark.parametrize("acks_late", [False, True])

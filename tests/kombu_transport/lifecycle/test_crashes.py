@@ -9,40 +9,15 @@ from celery.exceptions import TaskRevokedError
 from broker.findings.task_checks import crash_loops
 from broker.wire.queues import FAILED_TASKS
 from kombu_transport.options import Options
+from tests.kombu_transport.lifecycle.crashing_workers import LIMIT, restart_until, worker_for
 from tests.kombu_transport.lifecycle.support import WAIT_S, history_of, lose_next_task
 from tests.kombu_transport.lifecycle.workers import python_path_for
-from tests.support.celery_worker import Worker, lines_of
+from tests.support.celery_worker import lines_of
 from tests.support.cluster import eventually
 
 pytestmark = pytest.mark.slow
 
-LIMIT = 2
 THREE_WORKERS = "may be crashing workers: 3 were lost with it in the last hour."
-
-
-def worker_for(url, folder, pool, crash_limit=LIMIT, environment=None, **settings):
-    options = {"crash_limit": crash_limit, "session_grace": 1}
-    settings |= {"worker_proc_alive_timeout": 60}
-    return Worker(
-        url,
-        folder,
-        pool=pool,
-        environment=environment,
-        application="tests.kombu_transport.lifecycle.crashing_app",
-        configuration={"broker_transport_options": options, "worker_lost_wait": 0.1, **settings},
-        arguments=("--without-mingle", "--without-gossip"),
-    )
-
-
-def restart_until(worker, condition):
-    """Restart the worker whenever it exits, until the condition holds."""
-
-    def holds():
-        if worker.process.poll() is not None:
-            worker.start()
-        return condition()
-
-    eventually(holds, 120, "the end of the crashes")
 
 
 def restart_until_ready(worker, results):

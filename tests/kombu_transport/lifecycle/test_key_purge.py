@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from celery import chain, chord
 
+from tests.kombu_transport.lifecycle.failing_chord import Shop
 from tests.kombu_transport.lifecycle.support import WAIT_S
-from tests.kombu_transport.lifecycle.test_chord_repair import Shop
 from tests.support.cluster import eventually
 
 pytestmark = pytest.mark.slow

@@ -8,8 +8,8 @@ import pytest
 from celery import chain, chord, group, signals
 
 from kombu_transport.worker.workflows import FEW_FOLLOWERS
+from tests.kombu_transport.lifecycle.failing_chord import Shop
 from tests.kombu_transport.lifecycle.support import WAIT_S, history_of
-from tests.kombu_transport.lifecycle.test_chord_repair import Shop
 from tests.support.cluster import eventually
 
 pytestmark = pytest.mark.slow

@@ -7,8 +7,8 @@ from celery import chain, chord
 
 from broker.actions.tasks.retry import Again, retry_task
 from broker.errors import Refused
+from tests.kombu_transport.lifecycle.failing_chord import Shop
 from tests.kombu_transport.lifecycle.support import WAIT_S
-from tests.kombu_transport.lifecycle.test_chord_repair import Shop
 from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.slow

@@ -17,14 +17,14 @@ from celery import Celery, chain, chord, group, states
 from celery.exceptions import ChordError, TaskRevokedError
 from celery.exceptions import TimeoutError as CeleryTimeoutError
 from celery.result import AsyncResult, GroupResult
-from kombu.pools import reset
 
 from broker.errors import ConfigError, InvalidArgument
 from kombu_transport.results.backend import RaftMQBackend
+from tests.kombu_transport.results.support import Request, app_on_cluster, worker_of
 from tests.support import results_app as tasks
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import Cluster, eventually
-from tests.support.entry_points import entry_points_installed, python_path
+from tests.support.entry_points import entry_points_installed
 
 pytestmark = pytest.mark.slow
 
@@ -41,29 +41,6 @@ def app(triple: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[C
         yield app
 
 
-class app_on_cluster:
-    """Context manager that points the test application at the cluster at `url`."""
-
-    def __init__(self, url: str) -> None:
-        self.url = url
-
-    def __enter__(self) -> Celery:
-        app = tasks.app
-        app.conf.update(broker_url=self.url, result_backend=self.url)
-        app.conf.task_default_queue = f"results-{uuid.uuid4().hex}"
-        app.__dict__.pop("amqp", None)
-        app._pool, app._backend_cache = None, None
-        app.set_current()
-        assert isinstance(app.backend, RaftMQBackend)
-        return app
-
-    def __exit__(self, *_: object) -> None:
-        reset()  # Kombu's pools are global, and a closed pool would be reused
-        tasks.app._pool = None
-        tasks.app.backend.client.close()
-        tasks.app._backend_cache = None
-
-
 @pytest.fixture(scope="module")
 def worker(
     triple: Cluster, app: Celery, tmp_path_factory: pytest.TempPathFactory
@@ -73,18 +50,6 @@ def worker(
     with worker_of(triple.url, folder, app.conf.task_default_queue, concurrency=2) as worker:
         worker.wait_ready()
         yield worker
-
-
-def worker_of(url: str, folder: Path, queue: str, **more: Any) -> Worker:
-    return Worker(
-        url,
-        folder,
-        queue=queue,
-        application="tests.support.results_app",
-        configuration={"task_default_queue": queue, **more.pop("configuration", {})},
-        environment=python_path(folder / "installed"),
-        **more,
-    )
 
 
 def backend_of(app: Celery, url: str, **options: Any) -> RaftMQBackend:
@@ -458,14 +423,6 @@ def test_chord_get_raises_error_of_failed_part(app: Celery, worker: Worker) -> N
     good = chord([tasks.add.s(1, 1)], tasks.fail.si("the body"))()
     with pytest.raises(tasks.OwnError, match="the body"):
         good.get(timeout=SOON_S)
-
-
-class Request:
-    """A task request with only the attributes that the backend reads for a chord part."""
-
-    def __init__(self, group_id: str, index: int, body: Any) -> None:
-        self.id, self.group, self.group_index = f"part-{index}", group_id, index
-        self.chord = body
 
 
 def test_duplicate_chord_part_counts_once(app: Celery, worker: Worker, tmp_path: Path) -> None:

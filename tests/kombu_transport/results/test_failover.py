@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from celery import chord
 
-from tests.kombu_transport.results.test_backend import app_on_cluster, worker_of
+from tests.kombu_transport.results.support import app_on_cluster, worker_of
 from tests.support import results_app as tasks
 from tests.support.celery_worker import URL
 from tests.support.cluster import ROOT, Cluster, python_environment

@@ -6,8 +6,8 @@ import pytest
 from celery import Celery, chord
 
 from broker.testing.celery_worker import running_worker
-from tests.end_to_end.test_cli import raftmq
 from tests.support.cluster import Cluster, eventually
+from tests.support.commands import raftmq
 
 pytestmark = pytest.mark.slow
 

@@ -10,22 +10,20 @@ import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import psutil
 import pytest
 from billiard.exceptions import WorkerLostError
 from celery import Celery, chord, group
 
-from tests.kombu_transport.results.test_backend import app_on_cluster, worker_of
+from tests.kombu_transport.results.support import app_on_cluster, early_ack_worker
 from tests.support import results_app as tasks
-from tests.support.celery_worker import Worker, lines_of
+from tests.support.celery_worker import lines_of
 from tests.support.cluster import Cluster, eventually
 from tests.support.entry_points import entry_points_installed
 
 pytestmark = pytest.mark.slow
 
-EARLY = {"task_acks_late": False, "worker_prefetch_multiplier": 4}
 POOLS = [("solo", 1), ("prefork", 2), ("threads", 4), ("gevent", 8)]
 
 
@@ -36,14 +34,6 @@ def app(single: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[C
         app_on_cluster(single.url) as app,
     ):
         yield app
-
-
-def early_ack_worker(
-    cluster: Cluster, folder: Path, app: Celery, queue: str, **more: Any
-) -> Worker:
-    app.conf.task_default_queue = queue
-    app.__dict__.pop("amqp", None)
-    return worker_of(cluster.url, folder, queue, configuration=EARLY, **more)
 
 
 @pytest.mark.parametrize(("pool", "size"), POOLS)

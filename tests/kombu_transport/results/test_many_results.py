@@ -16,7 +16,7 @@ from kombu_transport.publishing.groups import WINDOW
 from kombu_transport.results.consumer import EVENTS_PER_READ
 from kombu_transport.results.member_states import PREFETCH_STATES_MAX
 from kombu_transport.results.unconfirmed import UNCONFIRMED_MAX
-from tests.kombu_transport.results.test_backend import app_on_cluster, worker_of
+from tests.kombu_transport.results.support import app_on_cluster, worker_of
 from tests.support import results_app as tasks
 from tests.support.cluster import ROOT, Cluster, python_environment
 from tests.support.entry_points import entry_points_installed

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import socket
 import time
-import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -17,18 +16,12 @@ from celery.exceptions import Reject
 from broker.errors import DeadlineExceeded
 from kombu_transport.errors import ResultsUnavailable
 from kombu_transport.worker import shared_memory, shutdown
+from tests.kombu_transport.results.support import app_at
 from tests.support.cluster import Cluster
 from tests.support.ports import free_port
 
 SOON_S = 8.0
 """Well below the more than 40 s that the default policy of 20 retries would take."""
-
-
-def app_at(port: int, **options: Any) -> Celery:
-    url = f"kombu_transport.results:RaftMQBackend+raftmq://127.0.0.1:{port}//"
-    app = Celery(uuid.uuid4().hex, backend=url, set_as_current=False)
-    app.conf.result_backend_transport_options = options
-    return app
 
 
 @contextmanager

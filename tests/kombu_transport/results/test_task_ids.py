@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from tests.kombu_transport.results.test_outage import app_at
+from tests.kombu_transport.results.support import app_at
 from tests.support.ports import free_port
 
 

@@ -18,8 +18,7 @@ from broker.wire.queues import task_key
 from kombu_transport import is_cancelled, safe_defaults
 from kombu_transport.worker import shared_memory
 from kombu_transport.worker.cancellation import REVOKED_TASKS_MAX, mark_keys_revoked, mark_revoked
-from tests.kombu_transport.results.test_backend import app_on_cluster
-from tests.kombu_transport.results.test_killed_workers import early_ack_worker
+from tests.kombu_transport.results.support import app_on_cluster, early_ack_worker
 from tests.support import results_app as tasks
 from tests.support.celery_worker import lines_of
 from tests.support.cluster import Cluster, eventually

@@ -14,7 +14,7 @@ from celery import Celery, chain, chord
 from celery.exceptions import ChordError, NotRegistered
 
 from broker.client import Client
-from tests.end_to_end.test_operator_input import run
+from tests.end_to_end.operations import run
 from tests.kombu_transport.worker import deploy_app
 from tests.support import celery_worker
 from tests.support.celery_worker import Worker

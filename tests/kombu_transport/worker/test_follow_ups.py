@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 from celery import Celery, chain, states
 
-from tests.end_to_end.test_disk_full import DISK_OF_ONE_BYTES, fill_disk, small
-from tests.kombu_transport.results.test_backend import Request, app_on_cluster, worker_of
+from tests.end_to_end.disks import DISK_OF_ONE_BYTES, fill_disk, small
+from tests.kombu_transport.results.support import Request, app_on_cluster, worker_of
 from tests.support import results_app as tasks
 from tests.support.cluster import Cluster, eventually
 from tests.support.entry_points import entry_points_installed

@@ -13,8 +13,7 @@ from billiard.exceptions import WorkerLostError
 from celery import Celery
 
 from broker.client import Client
-from tests.kombu_transport.results.test_backend import app_on_cluster, worker_of
-from tests.kombu_transport.results.test_killed_workers import EARLY, early_ack_worker
+from tests.kombu_transport.results.support import EARLY, app_on_cluster, early_ack_worker, worker_of
 from tests.support import results_app as tasks
 from tests.support.celery_worker import lines_of
 from tests.support.cluster import Cluster, eventually

@@ -19,7 +19,7 @@ from broker.actions.tasks.list_tasks import ListTasks
 from broker.actions.tasks.revoke import RevokeTasks
 from broker.cli import cli
 from broker.client import Client
-from tests.kombu_transport.results.test_backend import app_on_cluster, worker_of
+from tests.kombu_transport.results.support import app_on_cluster, worker_of
 from tests.support import results_app as tasks
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import Cluster, eventually

@@ -16,8 +16,7 @@ from broker.client import Client
 from broker.wire.tasks import TaskFilter
 from kombu_transport import task_state
 from tests.kombu_transport.lifecycle.support import lose_next_task
-from tests.kombu_transport.results.test_backend import app_on_cluster
-from tests.kombu_transport.results.test_killed_workers import early_ack_worker
+from tests.kombu_transport.results.support import app_on_cluster, early_ack_worker
 from tests.support import results_app as tasks
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import Cluster, eventually

@@ -34,7 +34,7 @@ from raftlog.store_errors import (
     StoreUnusable,
 )
 from raftlog.write import GroupWrite, Mark
-from tests.raftlog.store.test_store import on_disk
+from tests.raftlog.store.raw_store import on_disk
 
 IDENTITY = Identity("cluster", "n1")
 MEMBERS = Membership(voters=(1, 2, 3))

@@ -27,8 +27,8 @@ from raftlog.store.verify import verify_directory
 from raftlog.store_errors import StoreCorrupt, StoreFailed
 from raftlog.write import GroupWrite, Mark
 from tests.raftlog.store.crash import FILES, crashed
+from tests.raftlog.store.raw_store import on_disk
 from tests.raftlog.store.store_view import view
-from tests.raftlog.store.test_store import on_disk
 
 IDENTITY = Identity("cluster", "n1")
 GROUPS = {0: (1, 2, 3), 7: (1, 2, 3)}

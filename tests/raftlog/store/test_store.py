@@ -18,12 +18,11 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from raftlog.errors import Compacted, SnapshotUnavailable, Unavailable
 from raftlog.memory_store import MemoryStore
 from raftlog.messages import Entry, EntryKind, HardState, Membership, Snapshot
-from raftlog.record import HEAD_BYTES, encode_record, entry_key, group_key, pack_txn_id, seal
+from raftlog.record import HEAD_BYTES, encode_record, entry_key, group_key, seal
 from raftlog.store.garbage import DELETE_BATCH_SIZE
 from raftlog.store.journal import JOURNAL_BYTES
 from raftlog.store.journal_record import PAGE_BYTES as JOURNAL_PAGE_BYTES
 from raftlog.store.opening import TAIL_ENTRIES
-from raftlog.store.records import DATABASES
 from raftlog.store.store import Identity, LmdbStore
 from raftlog.store.verify import verify_directory
 from raftlog.store_errors import (
@@ -39,12 +38,12 @@ from raftlog.store_errors import (
 from raftlog.write import GroupWrite
 from tests.raftlog.store import store_writer
 from tests.raftlog.store.crash import crashed
+from tests.raftlog.store.raw_store import MAP_BYTES, on_disk
 from tests.raftlog.store.store_view import view
 from tests.support.long_variants import long_variant
 
 IDENTITY = Identity("cluster", "n1")
 GROUPS: dict[int, tuple[int, ...]] = {0: (1, 2, 3), 7: (3, 1, 2)}
-MAP_BYTES = 16 << 20
 PAGE_BYTES = resource.getpagesize()
 
 Open = Callable[..., LmdbStore]
@@ -89,21 +88,6 @@ def fill(store: LmdbStore, group: int, last: int, size: int = 20) -> list[Entry]
     entries = log(1, last, size=size)
     store.write([GroupWrite(group, HardState(1, 2, 0), entries)])
     return entries
-
-
-def on_disk(
-    path: Path,
-    change: Callable[[lmdb.Transaction, dict[str, object]], None],
-    *,
-    keep_turn: bool = True,
-) -> None:
-    """Modify a closed store directly through LMDB."""
-    with lmdb.open(str(path / "data"), max_dbs=8, map_size=MAP_BYTES) as env:
-        dbs: dict[str, object] = {name: env.open_db(name.encode()) for name in DATABASES}
-        with env.begin(write=True) as txn:
-            change(txn, dbs)
-            if keep_turn:
-                txn.put(b"turn", seal(b"turn", pack_txn_id(txn.id())))
 
 
 def flip(path: Path, needle: bytes, at: int) -> None:

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from broker.queues.queue import Queue
+from broker.shard.limits import Limits
 from broker.wire.commands import (
     Enqueue,
     Move,
@@ -18,7 +19,7 @@ from broker.wire.commands import (
 )
 from broker.wire.queues import Reason
 from broker.wire.settings import QueueSettings
-from tests.broker.queues.test_time import machine
+from tests.broker.queues.machines import machine
 from tests.simulation.rules.ledger import MessageChecker, SharedRecords
 from tests.simulation.rules.message_states import State
 from tests.simulation.violation import Violation
@@ -40,7 +41,7 @@ def state_after_failed_move(state: State) -> State:
         entries += [(70, MOVE), (70, Transferred((), (2,)))]
     else:
         entries += [(10, MOVE), (10, Transferred((), (1,)))]
-    checker, states = MessageChecker(1, machine(), SharedRecords()), []
+    checker, states = MessageChecker(1, machine(Limits()), SharedRecords()), []
     for index, (now_ms, command) in enumerate(entries, 1):
         checker.check_entry(index, [command], checker.machine.apply(index, now_ms, [command]))
         states += [message.now.state for message in checker.lives.values()]

@@ -12,16 +12,9 @@ from broker.client import Client, Results
 from broker.errors import InvalidArgument
 from broker.protocol import Content
 from tests.broker.client.loopback import Loopback
+from tests.broker.client.session.support import nested
 
 HUGE = 1 << 70
-
-
-def nested() -> list[Any]:
-    """Return a list nested 5,000 levels deep."""
-    inner: list[Any] = []
-    for _ in range(5000):
-        inner = [inner]
-    return inner
 
 
 @pytest.fixture

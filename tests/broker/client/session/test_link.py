@@ -18,26 +18,11 @@ from broker.errors import ConnectFailed, DeadlineExceeded
 from broker.protocol import AnyAnswer, Denied
 from broker.wire.zmtp import encode_handshake
 from tests.broker.client.loopback import Loopback
+from tests.broker.client.session.support import give_up_after
 from tests.support.certificates import Authority, settings_of
 from tests.support.cluster import Cluster, eventually
 
 WAIT_S = 20.0
-
-
-def give_up_after(monkeypatch: pytest.MonkeyPatch, step: str, ms: int) -> None:
-    """Let a client give up `ms` after its I/O thread first calls the method `step`.
-
-    No attempt times out before that, so a suspended process still reaches the step.
-    """
-    method = getattr(io_thread.IoThread, step)
-
-    def start_countdown(io: io_thread.IoThread, *args: Any, **options: Any) -> None:
-        method(io, *args, **options)
-        io._give_up_at = min(io._give_up_at, io_thread._now_ms() + ms)
-
-    monkeypatch.setattr(io_thread.IoThread, step, start_countdown)
-    monkeypatch.setattr(io_thread, "CONNECT_MS", 60_000)
-    monkeypatch.setattr(io_thread, "WELCOME_MS", 60_000)
 
 
 def test_wrong_port_is_not_reported_as_unreachable(

@@ -18,7 +18,7 @@ from broker.client.session.wake_signal import WakeSignal
 from broker.errors import ConnectFailed
 from broker.system.host_names import Resolver, find_addresses, numeric
 from tests.broker.client.loopback import Loopback
-from tests.broker.client.session.test_link import give_up_after
+from tests.broker.client.session.support import give_up_after
 from tests.support.ports import free_port
 
 SECONDS = 5.0

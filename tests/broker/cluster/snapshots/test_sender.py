@@ -13,7 +13,7 @@ from broker.wire.commands import Enqueue, decode, last_id
 from broker.wire.peers import Bodies, PullBodies, PullState, State
 from raftlog.messages import Membership
 from raftlog.write import GroupWrite, Mark
-from tests.broker.server.test_engine import LoneNode, hello
+from tests.broker.server.lone_node import LoneNode, hello
 
 SHARD = 1
 

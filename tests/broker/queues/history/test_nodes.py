@@ -12,7 +12,7 @@ from broker.errors import Code
 from broker.wire.commands import Outcome
 from broker.wire.features import Feature
 from broker.wire.queue_history import SAMPLE_MS, QueueHistory, QueueStep
-from tests.broker.queues.test_policies import ClusterClient
+from tests.broker.queues.clusters import ClusterClient
 from tests.broker.three_nodes import hello
 
 

@@ -5,23 +5,7 @@ from __future__ import annotations
 from broker.queues.history.tables import find_row, merge_tables, pack_table
 from broker.queues.history.tiers import HistorySlice, HistoryTiers
 from broker.wire.queue_history import SAMPLE_MS, QueueRow, QueueTable
-
-HOUR_MS = 3_600_000
-DAY_MS = 24 * HOUR_MS
-QUEUE = 7
-
-
-def row(ready: int = 0, published: int = 0) -> QueueRow:
-    return QueueRow(1, published, 0, ready, 10 * ready, published, 0)
-
-
-def sample(start_ms: int, ready: int = 0, published: int = 0) -> HistorySlice:
-    rows = {QUEUE: row(ready, published)} if ready or published else {}
-    return HistorySlice(start_ms, (QueueTable(), pack_table(rows, 1, 10)))
-
-
-def read(history: HistoryTiers, since_ms: int, until_ms: int, step_ms: int) -> list[QueueRow]:
-    return [QueueRow(*each) for each in history.read(1, QUEUE, range(since_ms, until_ms, step_ms))]
+from tests.broker.queues.history.samples import DAY_MS, HOUR_MS, read, row, sample
 
 
 def test_coarse_steps_keep_peaks_and_count_every_sample_once() -> None:

@@ -13,7 +13,7 @@ from broker.queues.machine import QueueMachine
 from broker.wire import commands as c
 from broker.wire.key_limits import KeyLimits, Rate
 from broker.wire.keys import KeySettings
-from tests.broker.queues.keys.test_machine import ABLE, QUEUE, OneQueue
+from tests.broker.queues.keys.harness import ABLE, QUEUE, OneQueue
 
 HOUR_MS = 3_600_000
 

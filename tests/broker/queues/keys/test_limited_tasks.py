@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from datetime import datetime, timezone
-from typing import Any
 
 import pytest
 from celery import Celery
@@ -14,44 +13,10 @@ from broker.wire import commands as c
 from broker.wire.features import Feature
 from broker.wire.key_limits import KEY_SETTINGS, KeyLimits, Rate
 from broker.wire.keys import EXEMPT, KEY, KEY_LOGGED
-from tests.broker.queues.keys.test_machine import QUEUE, OneQueue
-from tests.broker.queues.test_policies import ClusterClient
+from tests.broker.queues.keys.harness import QUEUE, OneQueue
+from tests.broker.queues.keys.key_cluster import LIMITS, TaskQueue
 
 LEAD_MS = 5000
-LIMITS = {"running": 1, "running-per-key": 1, "rate": "1/h", "rate-per-key": "1/h"}
-
-
-class TaskQueue(ClusterClient):
-    """Three-node cluster with the queue "q" and a client that publishes as Celery does."""
-
-    def __init__(self, *limits: str) -> None:
-        super().__init__()
-        self.ask(p.DeclareQueue, "q")
-        if limits:
-            assert self.policy("limits", "^q$", {name: LIMITS[name] for name in limits}) is None
-        self.three_nodes.run(8)
-
-    @property
-    def now_ms(self) -> int:
-        return self.three_nodes.engines["n1"]._cluster.unix_ms
-
-    def send_task(self, task: str = "work", headers: Any = None, **options: int) -> None:
-        id = f"task-{self.seq}"
-        payload = p.encode_content(p.Content({}, {"task": task, "id": id, **(headers or {})}, b""))
-        options["key"] = p.task_key(id)
-        assert self.ask(p.Publish, "", "q", True, 0, options, payload) is None
-
-    def fetch_all(self) -> int:
-        """Fetch repeatedly and return the number of tasks that the limits allowed."""
-        for _ in range(10):
-            self.seq += 1
-            self.three_nodes.send(p.FetchMessage(self.seq, "q"))
-        self.three_nodes.run(8)
-        return len(self.messages("checked_out"))
-
-    def messages(self, state: str) -> list[dict[str, Any]]:
-        page = self.ask(lambda seq: p.Browse(seq, "q", state=state))
-        return list(page["messages"])
 
 
 def iso(unix_ms: int) -> str:

@@ -22,7 +22,7 @@ from broker.wire.keys import KEY_LOGGED, KeySettings
 from broker.wire.queues import AWAITED
 from broker.wire.settings import QueueSettings
 from tests.broker.queues.keys.model import Message, Model
-from tests.broker.queues.test_machine import machine
+from tests.broker.queues.machines import machine
 from tests.support.long_variants import long_variant
 
 QUEUE, PUBLISHER = 1, 7

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 from broker import protocol as p
@@ -11,21 +9,13 @@ from broker.errors import Code
 from broker.wire.features import Feature
 from broker.wire.key_limits import KeyLimits, Rate
 from broker.wire.keys import KEY, KEY_LOGGED
-from tests.broker.queues.test_policies import ClusterClient
+from tests.broker.queues.clusters import ClusterClient
+from tests.broker.queues.keys.key_cluster import declare, publish
 
 
 @pytest.fixture
 def asked() -> ClusterClient:
     return ClusterClient()
-
-
-def declare(asked: ClusterClient, name: str, arguments: dict[str, Any] | None = None) -> Any:
-    return asked.ask(lambda seq: p.DeclareQueue(seq, name, arguments=arguments))
-
-
-def publish(asked: ClusterClient, key: object, options: dict[str, Any] | None = None) -> Any:
-    payload = p.encode_content(p.Content({}, {KEY: key}, b""))
-    return asked.ask(p.Publish, "", "q", True, 0, options, payload)
 
 
 def keys(asked: ClusterClient) -> dict[str, int]:

@@ -12,7 +12,7 @@ from broker.shard.shard import Shard
 from broker.wire.features import Feature
 from broker.wire.set_aside import PAUSED_TASKS, PAUSES_PER_VHOST_MAX, SetAside
 from broker.wire.task_ends import DJANGO_RUNNER
-from tests.broker.queues.keys.test_limited_tasks import TaskQueue
+from tests.broker.queues.keys.key_cluster import TaskQueue
 from tests.broker.three_nodes import hello, service_of
 
 

@@ -13,7 +13,7 @@ from broker.wire import effects as e
 from broker.wire.key_limits import Rate
 from broker.wire.set_aside import CODE_VERSION, TASK_LOGGED, TaskRule
 from tests.broker.queues.unique.harness import QUEUE
-from tests.broker.queues.unique.test_walks import WORKER_ARGUMENTS, Walk
+from tests.broker.queues.unique.walk import WORKER_ARGUMENTS, Walk
 from tests.support.long_variants import long_cases
 
 RULES = [(), (TaskRule("mail"),), (TaskRule("mail"),), (TaskRule("mail", Rate(20, 1000)),)]

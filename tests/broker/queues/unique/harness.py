@@ -13,7 +13,7 @@ from broker.wire.features import NEWEST
 from broker.wire.queues import AWAITED, Ending
 from broker.wire.settings import QueueSettings
 from broker.wire.unique import UNIQUE_LOGGED, CallKind
-from tests.broker.queues.test_machine import machine
+from tests.broker.queues.machines import machine
 
 QUEUE, PUBLISHER, WORKER = 1, 7, 8
 

@@ -10,7 +10,7 @@ from broker import protocol as p
 from broker.errors import Code
 from broker.wire.features import Feature
 from broker.wire.unique import AT_LATEST, CALLED_AT, DELAY_MS_MAX, QUIET, UNIQUE, UNIQUE_LOGGED
-from tests.broker.queues.keys.test_limited_tasks import TaskQueue
+from tests.broker.queues.keys.key_cluster import TaskQueue
 from tests.broker.three_nodes import hello
 
 

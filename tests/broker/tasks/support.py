@@ -1,0 +1,34 @@
+"""Sample data and assertions for the tests of the task history."""
+
+from __future__ import annotations
+
+import random
+import string
+
+from broker.wire.tasks import TaskFilter
+from tests.broker.tasks.task_cluster import TaskCluster, end
+
+
+def word(number: int) -> str:
+    """Return a distinct lowercase word for each number, which ID masking leaves unchanged."""
+    return "".join(string.ascii_lowercase[int(digit)] for digit in str(number)) + "x"
+
+
+def ids(asker, **wanted) -> list[str]:
+    return [run.task_id for run in asker.tasks.runs(TaskFilter(**wanted))]
+
+
+def assert_replicas_agree(cluster: TaskCluster) -> None:
+    """Check that all replicas have the same state and that it survives a checkpoint."""
+    cluster.run(3)
+    for shard in cluster.engines["n1"].shards:
+        machines = [engine.shards[shard].machine for engine in cluster.engines.values()]
+        (state,) = {each.snapshot() for each in machines}
+        machines[0].restore(state)
+        machines[0].check()
+        assert machines[0].snapshot() == state
+    assert not cluster.ended
+
+
+def noise(chance: random.Random, id: str):
+    return end(id=id, arguments=chance.randbytes(500).hex())

@@ -1,0 +1,89 @@
+"""Fills, inspects and restores the data directories of real nodes."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import zlib
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+
+from broker.cli.node.compact import compact
+from broker.server.joining import stored_owner
+from raftlog.store.store import Identity, LmdbStore
+from tests.support.cluster import Cluster
+from tests.support.commands import raftmq
+
+DISK_OF_ONE_BYTES = 64 << 20
+
+
+def restored(file: Path, directory: Path, nodes: int) -> Cluster:
+    """Return a new cluster restored from a backup file, not yet started."""
+    cluster = Cluster(directory, nodes, shards=4)
+    more: list[str] = []
+    for node in cluster.nodes:
+        words = cluster.arguments(node)
+        options = words[words.index("node") + 1 :]
+        (leftover := node.data_dir / "queue-history").mkdir(parents=True)  # of another cluster
+        done = raftmq("restore", file, *options, *more, cwd=file.parent, timeout_s=60.0)
+        assert done.returncode == 0, done.stderr
+        assert not leftover.exists()
+        if nodes > 1 and not more:
+            more = ["--cluster-id", done.stdout.split()[-1]]
+    return cluster
+
+
+def small(disk: Path, size: int) -> Iterator[Path]:
+    """Mount a tmpfs of `size` bytes at `disk` and yield its path."""
+    if os.geteuid() != 0:
+        pytest.skip("mounting a small file system needs root")
+    disk.mkdir(parents=True)
+    options = f"size={size}"
+    command = ["mount", "-t", "tmpfs", "-o", options, "tmpfs", str(disk)]
+    mounted = subprocess.run(command, capture_output=True, text=True, check=False)
+    if mounted.returncode != 0:
+        pytest.skip(f"cannot mount a small file system here: {mounted.stderr.strip()}")
+    try:
+        yield disk
+    finally:
+        subprocess.run(["umount", "--lazy", str(disk)], check=True)
+
+
+def fill_disk(disk: Path, left: int = 0) -> Path:
+    """Fill the disk with an unrelated file, leaving `left` bytes free."""
+    with (path := disk / "other").open("ab") as file:
+        free = os.statvfs(disk)
+        os.posix_fallocate(file.fileno(), file.tell(), free.f_bavail * free.f_frsize - left)
+    return path
+
+
+def open_store(path: Path) -> LmdbStore:
+    owner = stored_owner(path)
+    assert owner is not None
+    return LmdbStore.open(path, Identity(owner.cluster, owner.node), {}, 1 << 30, 0)
+
+
+def inflated(data: bytes) -> Iterator[bytes]:
+    for header in re.finditer(b"\x78\x01", data):
+        with suppress(zlib.error):
+            yield zlib.decompressobj().decompress(data[header.start() : header.start() + 4096])
+
+
+def places_of(marker: bytes, path: Path) -> set[str]:
+    """Return whether the marker is in any file as "plain" or "compressed" data."""
+    paths = [each for each in path.rglob("*") if each.is_file() and each.name != "ballast"]
+    files = [each.read_bytes() for each in paths]
+    found = {"plain" for data in files if marker in data}
+    return found | {"compressed" for data in files for page in inflated(data) if marker in page}
+
+
+def erase(path: Path) -> Result:
+    done = CliRunner().invoke(compact, ["--data-dir", str(path), "--erase-deleted"])
+    is_kept = "run this command again" in done.output
+    assert done.exit_code == (3 if is_kept else 0), (done.output, done.exception)
+    return done

@@ -1,0 +1,76 @@
+"""An application and a worker for the tests of timelines."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Any
+
+from celery import Celery, chord
+
+from broker.actions.tasks.show_timeline import ShowTimeline
+from broker.actions.tasks.timeline.views import Story
+from broker.client import Client
+from broker.errors import NotFound
+from tests.support.celery_worker import Worker
+from tests.support.cluster import Cluster
+from tests.support.entry_points import python_path
+
+
+class Shop:
+    """An application and its worker, in a dedicated virtual host."""
+
+    def __init__(self, cluster: Cluster, folder: Path, backend: str = "") -> None:
+        self.vhost = folder.name
+        self.url = f"{cluster.url.rstrip('/')}/{self.vhost}"
+        settings = {"result_backend": backend or self.url, "task_acks_late": False}
+        self.app = Celery("shop", broker=self.url, set_as_current=False)
+        self.app.conf.update(settings)
+        self.client = Client(self.url)
+        self.worker = Worker(
+            self.url,
+            folder,
+            pool="threads",
+            concurrency=4,
+            application="tests.kombu_transport.story_app",
+            configuration=settings,
+            environment=python_path(folder / "installed"),
+        )
+
+    def __enter__(self) -> Shop:
+        self.worker.start()
+        self.worker.wait_ready()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.worker.end()
+        self.client.close()
+        self.app.close()
+
+    def part(self, queue: str = "celery", *args: Any, **kwargs: Any) -> Any:
+        return self.app.signature("shop.part", args, kwargs, queue=queue, immutable=True)
+
+    def total(self) -> Any:
+        return self.app.signature("shop.total")
+
+    def chord(self, parts: list[Any]) -> Any:
+        return chord(parts, self.total(), app=self.app).apply_async()
+
+    def story(self, id: str, *words: str, limit: int = 1000, header: str = "") -> Story:
+        """Wait for a task's timeline summary to contain all `words`, and return the timeline.
+
+        The summary of its chord must also start with `header`.
+        """
+        ends = time.monotonic() + 20
+        while True:
+            try:
+                story = ShowTimeline(id, limit).act(self.client)
+                said = story.sentence
+            except NotFound as error:
+                said = str(error)
+            else:
+                of_chord = story.header.sentence if story.header else ""
+                if all(word in said for word in words) and of_chord.startswith(header):
+                    return story
+                said += f" / {of_chord}"
+            assert time.monotonic() < ends, said
