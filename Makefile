@@ -118,11 +118,11 @@ imports: $(STAMP)
 
 # Generates docs/reference and the monitoring files from the source.
 docs: $(STAMP)
-	$(BIN)/python -m tests.reference
+	$(BIN)/python -m tests.project.reference
 
 fast-tests: $(STAMP)
 	$(BIN)/python $(PYTEST) -m "$(QUICK) and not timing" \
-		tests/raftlog tests/broker tests/suite tests/mutants tests/histories tests/reference tests/upgrade
+		tests/raftlog tests/broker tests/project tests/mutants tests/chaos/histories tests/project/reference tests/upgrade
 
 # pytest exits with 5 if it selects nothing, which happens if TESTS has no timing tests.
 test: $(STAMP)
@@ -175,7 +175,7 @@ chaos-combined: $(STAMP)
 
 # HISTORIES=FOLDER saves the cache's operation histories for external checkers.
 evidence: $(STAMP)
-	$(BIN)/python -m tests.evidence $(if $(HOURS),--hours $(HOURS)) $(if $(MINUTES),--minutes $(MINUTES)) \
+	$(BIN)/python -m tests.chaos.evidence $(if $(HOURS),--hours $(HOURS)) $(if $(MINUTES),--minutes $(MINUTES)) \
 		--jobs $(JOBS) $(if $(SEED),--seed $(SEED)) $(if $(HISTORIES),--histories "$(HISTORIES)")
 
 mutants: $(STAMP)

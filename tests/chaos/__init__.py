@@ -4,4 +4,6 @@ __main__.py    runs nodes, lockers and faults (faults.py), then prints a report 
 locker.py      a process with several clients whose traffic is logged (log.py)
 resource.py    the register that the locks protect; it rejects stale fencing tokens
 judge.py       builds a history for the checker from the logs and the register
+histories/     the linearizability checkers
+evidence/      runs all workloads and writes their report (`make evidence`)
 """

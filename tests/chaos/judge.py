@@ -6,9 +6,9 @@ import heapq
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from tests.chaos.histories.history import History, Write
+from tests.chaos.histories.recorder import Recorder
 from tests.chaos.log import Record, read_from
-from tests.histories.history import History, Write
-from tests.histories.recorder import Recorder
 
 
 def history_of(logs: Iterable[Path], writes: list[Write]) -> tuple[History, list[Recorder]]:

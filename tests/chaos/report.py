@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import pairwise
 
-from tests.histories.check import Verdict
-from tests.histories.history import NEVER, End, History, Kind
+from tests.chaos.histories.check import Verdict
+from tests.chaos.histories.history import NEVER, End, History, Kind
 
 
 @dataclass

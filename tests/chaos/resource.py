@@ -11,8 +11,8 @@ import socketserver
 import threading
 from pathlib import Path
 
+from tests.chaos.histories.register import FencedRegister
 from tests.chaos.log import now_ms
-from tests.histories.register import FencedRegister
 
 TIMEOUT_S = 30.0
 

@@ -12,13 +12,13 @@ from broker.config import Config
 from broker.locks.graph import lock_text, party_text
 from broker.locks.routes import lock_shard
 from tests.chaos.faults import Faults
+from tests.chaos.histories.check import check
 from tests.chaos.judge import history_of
 from tests.chaos.locker import Orders
 from tests.chaos.log import now_ms
 from tests.chaos.processes import Processes
 from tests.chaos.report import Report
 from tests.chaos.resource import Resource
-from tests.histories.check import check
 from tests.support.cluster import Cluster, ClusterError, eventually
 
 DOMAINS = ("", "orders", "stock")

@@ -29,7 +29,7 @@ from broker.http.action_endpoints import endpoint
 from broker.http.auditing import RECORDS
 from broker.http.responses import BadRequest
 from broker.wire.access import Role
-from tests.reference.pages import endpoints
+from tests.project.reference.pages import endpoints
 
 
 class PaintQueue(Action):

@@ -24,7 +24,7 @@ from broker.security.credentials import Secret
 from broker.server.web_users import WebUsers
 from tests.broker.auth_cluster import KEY, AuthCluster
 from tests.broker.http.fake_engine import View
-from tests.reference.pages import endpoints
+from tests.project.reference.pages import endpoints
 
 FILLED = {"shard": "1", "vhost": "shop", "name": "pay", "id": "1", "cache": "prices", "key": "tea"}
 TABLE = routes(node_handlers.NodeHandlers(View()), ClusterHandlers(View()))

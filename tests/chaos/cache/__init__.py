@@ -4,5 +4,5 @@ caller.py     a process whose threads read and write a few keys and log every ca
 run.py        runs nodes, callers and faults, then checks the logged calls
 report.py     the summary of a run
 
-The checker is `tests/histories/call_search.py`.
+The checker is `tests/chaos/histories/call_search.py`.
 """

@@ -22,9 +22,9 @@ import msgspec
 from broker.client import Client
 from broker.client.cache.cache import Cache
 from broker.errors import Refused, Unavailable
+from tests.chaos.histories.calls import Call, CallType, Value
 from tests.chaos.log import Log, now_ms
 from tests.chaos.stacks import run_threads
-from tests.histories.calls import Call, CallType, Value
 
 CACHES = {"kept": False, "volatile": True}
 """Whether each cache is volatile, by cache name."""

@@ -6,10 +6,10 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 from tests.chaos.cache.caller import Tally
+from tests.chaos.histories.call_search import Verdict
+from tests.chaos.histories.calls import Call, CallType
+from tests.chaos.histories.history import NEVER
 from tests.chaos.report import counts, longest_stop_s
-from tests.histories.call_search import Verdict
-from tests.histories.calls import Call, CallType
-from tests.histories.history import NEVER
 
 
 @dataclass

@@ -18,11 +18,11 @@ from broker.wire.placement import cache_shard
 from tests.chaos.cache.caller import CACHES, KEYS, LoggedCall, Orders, Tally
 from tests.chaos.cache.report import CacheReport
 from tests.chaos.faults import Faults
+from tests.chaos.histories.call_search import check_calls, check_unwritten_reads
+from tests.chaos.histories.calls import Call, CallType
+from tests.chaos.histories.history import NEVER
 from tests.chaos.log import now_ms, read_from
 from tests.chaos.processes import Processes
-from tests.histories.call_search import check_calls, check_unwritten_reads
-from tests.histories.calls import Call, CallType
-from tests.histories.history import NEVER
 from tests.support.cluster import Cluster, ClusterError, eventually
 
 SHARDS = 4

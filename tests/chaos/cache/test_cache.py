@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.chaos.cache.run import checkable_until, run
-from tests.histories.call_search import check_calls
-from tests.histories.calls import Call, CallType
+from tests.chaos.histories.call_search import check_calls
+from tests.chaos.histories.calls import Call, CallType
 
 
 @pytest.mark.slow

@@ -15,8 +15,8 @@ from broker.client.locks.calls import Acquire, Key, LockCall, Release
 from broker.client.session.calls import Call
 from broker.errors import Deadlock
 from broker.protocol import AnyOperation, BreakLock, decode_answers
-from tests.histories.recorder import Recorder, lock_name
-from tests.histories.register import FencedRegister
+from tests.chaos.histories.recorder import Recorder, lock_name
+from tests.chaos.histories.register import FencedRegister
 from tests.simulation.locks.plan import Plan
 from tests.simulation.locks.worker import OwnerSteps, Worker
 from tests.simulation.timed.client import Callback, TimedClient

@@ -37,7 +37,7 @@ from broker.wire.commands import (
     ToLocks,
 )
 from broker.wire.locks import LockHolder, LockView, LockWaiter, Mode
-from tests.histories.recorder import lock_name
+from tests.chaos.histories.recorder import lock_name
 from tests.simulation.locks.plan import Lock
 from tests.simulation.locks.waits import Owner, owner_of, stuck
 from tests.simulation.violation import Violation

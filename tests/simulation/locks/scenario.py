@@ -12,10 +12,10 @@ from typing import Any
 
 from broker.locks.machine import LockMachine
 from broker.shard.machine import ShardMachine
-from tests.histories.check import Verdict, check
-from tests.histories.history import History
-from tests.histories.recorder import Recorder
-from tests.histories.register import FencedRegister
+from tests.chaos.histories.check import Verdict, check
+from tests.chaos.histories.history import History
+from tests.chaos.histories.recorder import Recorder
+from tests.chaos.histories.register import FencedRegister
 from tests.simulation.checks import Checker
 from tests.simulation.locks.client import LockClient
 from tests.simulation.locks.faults import LOCKS

@@ -15,7 +15,7 @@ from broker.shard.opening import new_machine
 from broker.wire.commands import LeaseOpen, LockAcquire, LockBreak
 from broker.wire.effects import Reply
 from broker.wire.locks import LockHolder, LockOutcome, LockView, LockWaiter, Mode, Party
-from tests.histories.recorder import Recorder, lock_name
+from tests.chaos.histories.recorder import Recorder, lock_name
 from tests.mutants.catalogue import MUTANTS
 from tests.mutants.mutant import hunt
 from tests.simulation.locks.ledger import VHOST, LockChecker

@@ -1,0 +1,164 @@
+"""The fault injection workloads. Each runs for a given time and returns its results."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from tests.chaos.cache.run import run as run_cache
+from tests.chaos.combined.run import run as run_combined
+from tests.chaos.evidence.tasks import run as run_tasks
+from tests.chaos.histories.calls import Call, CallType
+from tests.chaos.histories.jepsen import written
+from tests.chaos.run import run as run_locks
+from tests.chaos.tasks.run import REMARKS
+from tests.chaos.tasks.run import run as run_results
+from tests.simulation.levels import LEVELS
+from tests.simulation.violation import Violation
+
+
+@dataclass
+class Results:
+    """The accumulated results of one workload."""
+
+    seconds: float = 0.0  #: time during which faults were injected
+    checked: int = 0  #: number of tasks or calls checked
+    unconfirmed: int = 0  #: tasks whose sender got an error
+    repeated: int = 0  #: tasks that ran again, marked as redelivered
+    undecided: int = 0  #: locks whose linearizability check was inconclusive
+    faults: Counter[str] = field(default_factory=Counter)
+    violations: list[str] = field(default_factory=list)
+    seeds: list[int] = field(default_factory=list)
+    histories: dict[str, str] = field(default_factory=dict)  #: of the last run, by key
+
+    def add(self, other: Results) -> None:
+        """Add the results of another run."""
+        self.seconds += other.seconds
+        self.checked += other.checked
+        self.unconfirmed += other.unconfirmed
+        self.repeated += other.repeated
+        self.undecided += other.undecided
+        self.faults += other.faults
+        self.violations += other.violations
+        self.seeds += other.seeds
+        self.histories = other.histories or self.histories
+
+
+SIMULATION_SEED_OFFSET = 100_000
+"""Keeps the simulated seeds apart from those of `make sim`."""
+
+TASKS_PER_S = 4.0
+"""Publish rate of the results workload. Each task takes a second, and workers are often down."""
+
+Workload = Callable[[Path, float, int], Results]
+"""A workload, called with the log directory, the duration in seconds and the seed."""
+
+
+def tasks(directory: Path, seconds: float, seed: int) -> Results:
+    """Check the delivery of Celery tasks under faults."""
+    report = run_tasks(directory, seconds=seconds, seed=seed)
+    return Results(
+        seconds,
+        report.confirmed,
+        unconfirmed=report.unconfirmed,
+        repeated=report.repeated,
+        faults=report.faults,
+        violations=report.violations,
+        seeds=[seed],
+    )
+
+
+def results(directory: Path, seconds: float, seed: int) -> Results:
+    """Check task results and chords under faults, with workers of every pool."""
+    report = run_results(directory, seconds=seconds, per_s=TASKS_PER_S, seed=seed)
+    return Results(
+        seconds,
+        sum(times for end, times in report.ends.items() if end not in REMARKS),
+        faults=report.faults,
+        violations=report.violations,
+        seeds=[seed],
+    )
+
+
+def features(directory: Path, seconds: float, seed: int) -> Results:
+    """Check all task features together under faults, deploys and full disks."""
+    nodes = 3 if seed % 2 else 5  # with five, each shard is on only some of the nodes
+    report = run_combined(directory, seconds=seconds, per_s=2 * TASKS_PER_S, seed=seed, nodes=nodes)
+    return Results(
+        seconds,
+        report.outcomes.total(),
+        faults=report.faults,
+        violations=report.violations,
+        seeds=[seed],
+    )
+
+
+def locks(directory: Path, seconds: float, seed: int) -> Results:
+    """Check locks, and a register that they protect, under faults."""
+    report = run_locks(directory, seconds=seconds, processes=4, clients=16, seed=seed, think_s=0.15)
+    return Results(
+        seconds,
+        report.verdict.operations,
+        undecided=len(report.verdict.undecided),
+        faults=_of_clients(report.faults, "lockers"),
+        violations=report.violations,
+        seeds=[seed],
+    )
+
+
+def cache(directory: Path, seconds: float, seed: int) -> Results:
+    """Check the cache under faults."""
+    report = run_cache(directory, seconds=seconds, processes=6, threads=2, seed=seed)
+    return Results(
+        seconds,
+        report.verdict.calls,
+        faults=_of_clients(report.faults, "callers"),
+        violations=report.violations,
+        seeds=[seed],
+        histories=histories(report.calls),
+    )
+
+
+def _of_clients(faults: Counter[str], who: str) -> Counter[str]:
+    """Return the fault counts with `who` replaced by "clients", the term in the manual."""
+    return Counter({fault.replace(who, "clients"): times for fault, times in faults.items()})
+
+
+def histories(calls: list[Call]) -> dict[str, str]:
+    """Return the history of each key in Jepsen's format, except for volatile keys and counters."""
+    by_key: dict[str, list[Call]] = {}
+    for call in calls:
+        by_key.setdefault(call.key, []).append(call)
+    return {
+        key.rpartition("/")[2]: written(each)
+        for key, each in sorted(by_key.items())
+        if key.startswith("kept/") and all(call.did is not CallType.COUNT for call in each)
+    }
+
+
+def simulation(directory: Path, seconds: float, seed: int) -> Results:
+    """Simulate one seed at every level, for that level's usual duration."""
+    seed += SIMULATION_SEED_OFFSET
+    found = Results(seeds=[seed])
+    for name, level in LEVELS.items():
+        try:
+            outcome = level.run(seed, level.chaos_ms)
+        except Violation as violation:
+            found.violations.append(f"seed {seed} of level {name}: {violation}")
+        else:
+            found.seconds += outcome.simulated_ms / 1000
+            found.checked += outcome.confirmed
+            found.faults.update(outcome.faults)
+    return found
+
+
+WORKLOADS: dict[str, Workload] = {
+    "Celery tasks": tasks,
+    "Celery results": results,
+    "Celery features": features,
+    "locks": locks,
+    "cache": cache,
+    "simulation": simulation,
+}

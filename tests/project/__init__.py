@@ -1,0 +1,1 @@
+"""Tests of the repository: its manual, packaging, deployment files, layout and test suites."""

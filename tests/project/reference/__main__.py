@@ -1,0 +1,12 @@
+"""`make docs`: regenerate the reference pages, the alerting rules and the Grafana dashboard."""
+
+from __future__ import annotations
+
+from tests.project.reference.alerts import FILES
+from tests.project.reference.pages import FOLDER, PAGES
+
+FOLDER.mkdir(exist_ok=True)
+for name, page in PAGES.items():
+    (FOLDER / name).write_text(page())
+for path, text in FILES.items():
+    path.write_text(text())

@@ -1,0 +1,438 @@
+"""The promises of the README and the guarantees page, with the tests that assert them.
+
+List a test only if it would fail when the promise is broken. Simulation and chaos tests assert
+through the invariants that their runs check. A quotation omits a figure that its tests do not
+check, such as a default timeout that they shorten.
+"""
+
+from __future__ import annotations
+
+PROMISES: dict[str, dict[str, list[str]]] = {
+    "README.md": {
+        "a task is on at least two disks when `delay()` returns": [
+            "tests/simulation/test_simulation.py::test_faults_never_lose_or_duplicate_messages",
+            "tests/simulation/test_simulation.py::test_detects_commit_without_quorum",
+            "tests/end_to_end/test_disk_error.py::test_disk_error_stops_node_without_confirming_failed_write",
+        ],
+        "any one node can fail without stopping your workers": [
+            "tests/end_to_end/test_long_tasks.py::test_long_task_survives_restart_or_loss_of_node_serving_its_worker",
+            "tests/kombu_transport/results/test_failover.py::test_get_and_chord_survive_node_failures",
+        ],
+        "It also runs on [a single server]": [
+            "tests/end_to_end/test_growth.py::test_cluster_grows_from_one_node_to_three_and_back_under_load",
+        ],
+        "kill a node under load and count the lost tasks": [
+            "tests/end_to_end/test_demo.py::test_demo_loses_no_task_and_runs_none_twice",
+        ],
+        "start a local three-node cluster": [
+            "tests/end_to_end/test_cli.py::test_dev_cluster_serves_until_interrupted",
+        ],
+        "uvx --from git+URL raftmq demo": [
+            "tests/end_to_end/test_readme.py::test_demo_runs_from_git_url",
+        ],
+        "It prints `5`": [
+            "tests/end_to_end/test_readme.py::test_readme_example_prints_the_sum",
+        ],
+        "the others take over within about two seconds": [
+            "tests/broker/cluster/test_idle.py::test_silent_leader_in_idle_cluster_is_replaced",
+        ],
+        "no confirmed task or result is lost": [
+            "tests/end_to_end/test_failures.py::test_killed_node_causes_no_loss_or_duplicates",
+            "tests/end_to_end/test_results.py::test_final_results_persist_and_reach_watchers_while_nodes_are_killed",
+        ],
+        "pause for about 5 s": [
+            "tests/broker/client/session/test_wakeups.py::test_client_leaves_silent_node_after_three_and_a_half_seconds",
+            "tests/broker/test_failure_guarantees.py::test_subscriber_lost_with_its_node_blocks_publisher_at_most_five_seconds",
+        ],
+        "A task is not redelivered just because it runs": [
+            "tests/end_to_end/test_long_tasks.py::test_long_task_survives_tcp_connection_reset",
+            "tests/end_to_end/test_long_tasks.py::test_long_task_survives_repeated_leader_failover",
+        ],
+        "Tasks with an ETA wait on disk instead of in worker memory": [
+            "tests/kombu_transport/test_eta.py::test_scheduled_tasks_use_no_worker_memory_or_prefetch_slot",
+            "tests/end_to_end/test_dead_letters.py::test_etas_and_ttls_survive_full_cluster_restart",
+        ],
+        "Every task reaches a final state": [
+            "tests/kombu_transport/lifecycle/test_matrix.py::test_matrix_cell_satisfies_task_lifecycle_invariants",
+            "tests/chaos/test_chaos.py::test_every_task_is_finalized_while_workers_and_nodes_are_killed",
+        ],
+        "`get()` returns, errbacks run and chords do not hang": [
+            "tests/kombu_transport/lifecycle/test_matrix.py::test_matrix_cell_satisfies_task_lifecycle_invariants",
+        ],
+        "is marked as failed after about 20 attempts": [
+            "tests/kombu_transport/lifecycle/test_crashes.py::test_default_limit_is_twenty_crashes",
+            "tests/kombu_transport/lifecycle/test_crashes.py::test_task_that_crashes_its_process_becomes_dead_letter",
+            "tests/kombu_transport/lifecycle/test_crashes.py::test_task_that_crashes_its_worker_does_not_fail_prefetched_tasks",
+        ],
+        "instead of waiting behind one customer's backlog": [
+            "tests/kombu_transport/test_keys.py::test_flood_from_one_key_does_not_delay_other_keys",
+        ],
+        "Global rate and concurrency limits": [
+            "tests/simulation/keys/test_keys.py::test_fair_scheduling_and_limits_hold_under_faults",
+        ],
+        "across all workers, per queue or per tenant": [
+            "tests/kombu_transport/test_keys.py::test_rate_limit_is_enforced_across_leader_failures",
+            "tests/simulation/keys/test_keys.py::test_fair_scheduling_and_limits_hold_under_faults",
+        ],
+        "merge repeated calls": [
+            "tests/kombu_transport/app/test_unique.py::test_thousand_calls_during_one_run_cause_one_more_run",
+        ],
+        "can change at run time": [
+            "tests/kombu_transport/beat/test_stored_entries.py::test_entry_is_sent_in_its_time_zone_until_it_is_paused",
+        ],
+        "queues a task only if its database transaction commits": [
+            "tests/kombu_transport/outbox/test_outbox.py::test_outbox_passes_checks",
+        ],
+        "goes to a worker that has it": [
+            "tests/kombu_transport/worker/test_declining.py::test_deploy_and_rollback_with_web_tier_ahead_fail_no_task",
+        ],
+        "resume it gradually": [
+            "tests/kombu_transport/worker/test_declining.py::test_paused_task_waits_and_resumes_at_given_rate",
+        ],
+        "reports failing and hung tasks": [
+            "tests/broker/findings/test_announcements.py::test_every_subject_has_its_own_warning_without_personal_data",
+            "tests/broker/findings/test_hung_tasks.py::test_warning_keeps_its_identity_while_runs_change",
+            "tests/end_to_end/test_webhooks.py::test_warning_is_reported_once_across_failover_and_restart",
+        ],
+        "`raftmq task failures` groups failures by cause": [
+            "tests/end_to_end/test_history.py::test_failures_are_filtered_by_deploy_marker",
+        ],
+        "`raftmq task retry` runs them again": [
+            "tests/end_to_end/test_history.py::test_concurrent_retries_run_each_failed_task_once",
+        ],
+        "serves a dashboard": [
+            "tests/broker/http/test_files.py::test_index_serves_html_to_browsers_and_json_to_others",
+        ],
+        "a highly available scheduler": [
+            "tests/kombu_transport/beat/test_failover.py::test_each_run_is_sent_once_despite_killed_and_suspended_schedulers",
+            "tests/kombu_transport/beat/test_failover.py::test_each_run_is_sent_once_despite_node_failure",
+        ],
+        "distributed locks and a consistent cache": [
+            "tests/chaos/test_chaos.py::test_locks_stay_safe_while_nodes_and_holders_are_killed_and_stopped",
+            "tests/chaos/cache/test_cache.py::test_no_stale_reads_while_nodes_and_clients_are_killed_and_stopped",
+        ],
+        "It is tested with Celery 5.5 to 5.7": [
+            "tests/kombu_transport/lifecycle/test_matrix.py::test_matrix_cell_satisfies_task_lifecycle_invariants",
+        ],
+        "keep the APIs and data formats": [
+            "tests/upgrade/test_surface.py::test_released_api_has_no_breaking_changes",
+            "tests/upgrade/test_old_data.py::test_messages_are_preserved_in_order",
+            "tests/upgrade/test_rolling.py::test_rolling_upgrade_does_not_lose_duplicate_or_reorder_messages",
+        ],
+    },
+    "docs/reference/guarantees.md": {
+        "it survives the loss of any one node": [
+            "tests/simulation/test_simulation.py::test_faults_never_lose_or_duplicate_messages",
+            "tests/end_to_end/test_failures.py::test_killed_node_causes_no_loss_or_duplicates",
+            "tests/end_to_end/test_snapshots.py::test_replacement_node_receives_all_data_by_snapshot",
+        ],
+        "So do results, chords, scheduled messages, dead letters, deduplication IDs": [
+            "tests/end_to_end/test_results.py::test_final_results_persist_and_reach_watchers_while_nodes_are_killed",
+            "tests/kombu_transport/results/test_failover.py::test_get_and_chord_survive_node_failures",
+            "tests/end_to_end/test_dead_letters.py::test_etas_and_ttls_survive_full_cluster_restart",
+            "tests/end_to_end/test_dead_letters.py::test_dead_letters_arrive_exactly_once_while_leaders_are_killed",
+            "tests/broker/sessions/test_idempotency.py::test_deduplication_ids_survive_snapshot_restore",
+        ],
+        "exchanges, bindings, policies, locks and cached values": [
+            "tests/end_to_end/test_backup.py::test_cluster_is_restored_from_backup_and_from_last_surviving_disk",
+            "tests/upgrade/test_cluster_directories.py::test_bindings_priorities_policies_and_deduplication_still_apply",
+            "tests/end_to_end/test_locks.py::test_holders_and_waiters_survive_leader_failover",
+            "tests/end_to_end/test_cache.py::test_cached_copies_stay_consistent_across_leader_failover",
+        ],
+        "redelivered only if its consumer requeues it or loses its session": [
+            "tests/simulation/test_simulation.py::test_faults_never_lose_or_duplicate_messages",
+            "tests/end_to_end/test_sessions.py::test_in_flight_deliveries_survive_loss_of_clients_node",
+        ],
+        "An exclusive lock never has two valid holders": [
+            "tests/simulation/locks/test_locks.py::test_lock_invariants_hold_under_faults",
+            "tests/chaos/test_chaos.py::test_locks_stay_safe_while_nodes_and_holders_are_killed_and_stopped",
+        ],
+        "the cache never returns a stale value": [
+            "tests/chaos/cache/test_cache.py::test_no_stale_reads_while_nodes_and_clients_are_killed_and_stopped",
+            "tests/end_to_end/test_cache.py::test_write_waits_for_lease_of_suspended_reader_to_prevent_stale_read",
+        ],
+        "A node crashes or stops responding": [
+            "tests/end_to_end/test_failures.py::test_killed_node_causes_no_loss_or_duplicates",
+            "tests/end_to_end/test_stalls.py::test_stalled_leader_is_replaced_and_serves_nothing_stale",
+        ],
+        "A third node relays after 2 to 3 s": [
+            "tests/broker/cluster/test_detours.py::test_client_keeps_working_when_link_to_queue_leader_is_down",
+        ],
+        "Nothing is redelivered": [
+            "tests/end_to_end/test_sessions.py::test_in_flight_deliveries_survive_loss_of_clients_node",
+            "tests/end_to_end/test_long_tasks.py::test_long_task_survives_tcp_connection_reset",
+        ],
+        "Its messages are redelivered | Deleted": [
+            "tests/end_to_end/test_sessions.py::test_messages_are_requeued_on_close_or_after_grace_period",
+            "tests/broker/metadata/test_sessions.py::test_exclusive_queues_are_deleted_with_their_session",
+        ],
+        "Nothing is confirmed until one returns": [
+            "tests/simulation/test_simulation.py::test_faults_never_lose_or_duplicate_messages",
+            "tests/simulation/test_simulation.py::test_detects_commit_without_quorum",
+        ],
+        "unresponsive node | Emptied on that node": [
+            "tests/broker/test_failure_guarantees.py::test_crash_empties_only_exclusive_queues_of_that_node",
+        ],
+        "2 to 3 s | Kept": [
+            "tests/broker/test_failure_guarantees.py::test_broken_link_keeps_exclusive_queue",
+        ],
+        "Emptied if it changes nodes": [
+            "tests/broker/test_failure_guarantees.py::test_reconnect_empties_exclusive_queue_only_on_another_node",
+        ],
+        "Declarations wait too": [
+            "tests/broker/test_failure_guarantees.py::test_publishes_and_declarations_wait_for_a_majority",
+        ],
+        "on restart | Emptied": [
+            "tests/broker/test_failure_guarantees.py::test_crash_empties_only_exclusive_queues_of_that_node",
+        ],
+        "The cluster recovers on restart": [
+            "tests/end_to_end/test_failures.py::test_backlog_survives_shutdown_or_crash_of_all_nodes",
+            "tests/raftlog/store/test_journal.py::test_acknowledged_writes_survive_power_loss",
+        ],
+        "Any node's disk or memory fills up": [
+            "tests/end_to_end/test_disk_full.py::test_cluster_with_full_disks_restarts_and_worker_drains_backlog",
+            "tests/broker/sessions/test_admission.py::test_memory_pressure_rejects_publishes_like_disk_pressure",
+        ],
+        "A disk fails, or a node needs a corrupt record | The node stops": [
+            "tests/end_to_end/test_disk_error.py::test_cluster_survives_disk_error_and_node_rejoins",
+            "tests/end_to_end/test_damage.py::test_corrupt_entry_is_never_served_and_stops_only_its_node",
+        ],
+        "A disk is slow or hangs": [
+            "tests/end_to_end/test_slow_disk.py::test_clients_and_leadership_move_away_from_slow_node",
+            "tests/end_to_end/test_stalls.py::test_stalled_leader_is_replaced_and_serves_nothing_stale",
+        ],
+        "(less often for large shards) stops the node": [
+            "tests/end_to_end/test_audit.py::test_diverged_replica_stops_and_logs_recovery_steps",
+            "tests/broker/cluster/test_replica_audit.py::test_large_state_is_audited_less_often",
+        ],
+        "the disk counts as failed | Kept": [
+            "tests/broker/test_failure_guarantees.py::test_full_disk_keeps_exclusive_queue",
+            "tests/end_to_end/test_disk_full.py::test_full_disk_without_reserve_stops_only_its_node",
+        ],
+        "if the disk is lost | Emptied on that node": [
+            "tests/end_to_end/test_disk_error.py::test_cluster_survives_disk_error_and_node_rejoins",
+            "tests/broker/test_failure_guarantees.py::test_crash_empties_only_exclusive_queues_of_that_node",
+        ],
+        "Emptied if it hangs": [
+            "tests/end_to_end/test_stalls.py::test_stalled_leader_is_replaced_and_serves_nothing_stale",
+            "tests/broker/test_failure_guarantees.py::test_reconnect_empties_exclusive_queue_only_on_another_node",
+        ],
+        "it can serve wrong data | Emptied on that node": [
+            "tests/end_to_end/test_audit.py::test_diverged_replica_stops_and_logs_recovery_steps",
+            "tests/broker/test_failure_guarantees.py::test_crash_empties_only_exclusive_queues_of_that_node",
+        ],
+        "Publishing an event can block a worker for about 5 s": [
+            "tests/broker/test_failure_guarantees.py::test_subscriber_lost_with_its_node_blocks_publisher_at_most_five_seconds",
+            "tests/broker/cluster/test_failover.py::test_publisher_is_asked_to_retry_once_exclusive_queue_has_moved",
+        ],
+        "a worker starts no tasks until its old session": [
+            "tests/kombu_transport/worker/test_lost_workers.py::test_tasks_keep_running_after_broker_outage",
+            "tests/broker/sessions/test_reconnect_storms.py::test_restarted_worker_waits_long_enough_for_old_session_to_end",
+        ],
+        "the broker stores it once": [
+            "tests/broker/sessions/test_idempotency.py::test_publishes_repeated_at_another_node_are_stored_once",
+            "tests/kombu_transport/test_failover.py::test_each_message_arrives_once_after_client_node_is_killed",
+        ],
+        "can create a duplicate unless you use [deduplication]": [
+            "tests/kombu_transport/test_semantics.py::test_duplicate_is_confirmed_and_dropped",
+        ],
+        "unless you turn off `task_publish_retry`": [
+            "tests/kombu_transport/publishing/test_groups.py::test_unconfirmed_tasks_are_not_resent_without_retries",
+            "tests/chaos/evidence/test_evidence.py::test_tasks_survive_faults",
+        ],
+        "An unroutable message is confirmed and dropped, unless": [
+            "tests/kombu_transport/test_channel.py::test_unroutable_message_is_dropped_or_returned",
+            "tests/kombu_transport/publishing/test_missing_queues.py::test_unroutable_message_is_dropped_unless_it_is_task_for_default_exchange",
+            "tests/kombu_transport/publishing/test_missing_queues.py::test_task_for_undeclared_queue_is_rejected_without_endless_retries",
+        ],
+        "A new binding applies immediately for the client that declared it": [
+            "tests/kombu_transport/test_channel.py::test_bind_and_unbind_change_routing",
+        ],
+        "for others once their node has stored it": [
+            "tests/broker/test_failure_guarantees.py::test_new_binding_applies_on_every_node_without_waiting_for_a_tick",
+        ],
+        "Messages are delivered by priority and then by age": [
+            "tests/kombu_transport/test_channel.py::test_higher_priority_is_delivered_first",
+            "tests/simulation/rules/test_rules.py::test_queue_and_result_invariants_hold_under_faults",
+        ],
+        "A requeued message keeps its position and is marked `redelivered`": [
+            "tests/broker/sessions/test_idempotency.py::test_requeued_messages_keep_position_and_priority_after_restore",
+            "tests/end_to_end/test_sessions.py::test_messages_are_requeued_on_close_or_after_grace_period",
+        ],
+        "if a connection between nodes fails repeatedly during a leader change": [
+            "tests/broker/cluster/test_leaders.py::test_deliveries_stay_in_order_if_a_link_fails_during_an_election",
+        ],
+        "An acknowledgement takes effect when a majority has stored it": [
+            "tests/simulation/test_simulation.py::test_faults_never_lose_or_duplicate_messages",
+        ],
+        "a worker's acknowledgement can wait 200 ms": [
+            "tests/simulation/test_steady_load.py::test_only_a_worker_with_one_queue_lets_its_acknowledgement_wait",
+        ],
+        "`--batch-delay-ms 0` turns this off": [
+            "tests/simulation/test_steady_load.py::test_only_a_worker_with_one_queue_lets_its_acknowledgement_wait",
+        ],
+        "With `no_ack`, a message is removed": [
+            "tests/kombu_transport/test_channel.py::test_no_ack_consumer_leaves_no_messages_in_flight",
+            "tests/broker/client/test_client.py::test_no_ack_consumer_acknowledges_automatically",
+        ],
+        "Scheduled messages are never early": [
+            "tests/simulation/rules/test_rules.py::test_queue_and_result_invariants_hold_under_faults",
+            "tests/end_to_end/test_dead_letters.py::test_etas_and_ttls_survive_full_cluster_restart",
+        ],
+        "become ready within 50 ms plus one write": [
+            "tests/broker/cluster/test_time_entries.py::test_scheduled_message_is_delivered_on_time",
+            "tests/simulation/test_steady_load.py::test_postponed_tick_does_not_delay_a_countdown",
+        ],
+        "`get()` returns only stored results": [
+            "tests/end_to_end/test_results.py::test_final_results_persist_and_reach_watchers_while_nodes_are_killed",
+            "tests/kombu_transport/results/test_killed_workers.py::test_task_fails_if_result_is_lost_with_process_and_node",
+        ],
+        "With late acknowledgement a crash loses no result": [
+            "tests/kombu_transport/results/test_unconfirmed.py::test_late_ack_or_failure_or_success_handler_makes_task_wait_for_confirm",
+            "tests/chaos/test_chaos.py::test_every_task_is_finalized_while_workers_and_nodes_are_killed",
+        ],
+        "evicts the oldest results": [
+            "tests/broker/server/test_space.py::test_old_results_are_evicted_before_anything_is_rejected",
+        ],
+        "which fails their tasks": [
+            "tests/broker/sessions/test_admission.py::test_more_kinds_of_operation_are_rejected_as_follower_disk_fills",
+            "tests/kombu_transport/results/test_unconfirmed.py::test_rejected_result_is_stored_as_failure",
+        ],
+        "With early acknowledgement, a task runs at most once": [
+            "tests/kombu_transport/lifecycle/test_crashes.py::test_early_acknowledged_task_that_crashes_immediately_runs_once",
+            "tests/chaos/test_chaos.py::test_every_task_is_finalized_while_workers_and_nodes_are_killed",
+        ],
+        "its running tasks [fail with `WorkerLostError`]": [
+            "tests/kombu_transport/lifecycle/test_matrix.py::test_matrix_cell_satisfies_task_lifecycle_invariants",
+        ],
+        "may have reached its node without being stored yet": [
+            "tests/kombu_transport/results/test_unconfirmed.py::test_unconfirmed_results_are_limited",
+        ],
+        "They are lost only if that node or the connection fails at the same moment": [
+            "tests/kombu_transport/results/test_killed_workers.py::test_results_sent_before_process_is_killed_are_stored",
+            "tests/kombu_transport/results/test_killed_workers.py::test_task_fails_if_result_is_lost_with_process_and_node",
+        ],
+        "Tasks that never run also [reach a final state]": [
+            "tests/kombu_transport/worker/test_removed_tasks.py::test_first_worker_finalizes_tasks_removed_before_it_started",
+            "tests/kombu_transport/lifecycle/test_matrix.py::test_matrix_cell_satisfies_task_lifecycle_invariants",
+        ],
+        "before all initial nodes have been connected at the same time": [
+            "tests/broker/cluster/test_features.py::test_new_cluster_gets_its_features_when_its_last_node_starts",
+            "tests/broker/cluster/test_features.py::test_unused_cluster_keeps_its_features_if_it_restarts_without_a_node",
+        ],
+        "if no worker finalizes it within a day": [
+            "tests/broker/queues/test_pending_finalizations.py::test_pending_finalizations_are_limited_in_number_and_age",
+        ],
+        "A dead letter from an exclusive queue is sent once": [
+            "tests/end_to_end/test_dead_letters.py::test_exclusive_queue_dead_letters_expired_messages",
+        ],
+        "a dead letter is neither lost nor duplicated": [
+            "tests/end_to_end/test_dead_letters.py::test_dead_letters_arrive_exactly_once_while_leaders_are_killed",
+            "tests/broker/queues/test_transfers.py::test_transfer_survives_leader_crash_at_any_frame",
+        ],
+        "A client whose exclusive lock is valid is its only holder": [
+            "tests/simulation/locks/test_locks.py::test_lock_invariants_hold_under_faults",
+            "tests/end_to_end/test_locks.py::test_holder_suspended_past_its_lease_loses_lock",
+        ],
+        "protects the data": [
+            "tests/end_to_end/test_examples.py::test_lock_example_rejects_stale_fencing_token",
+        ],
+        "returns a value that was current at some point during the call": [
+            "tests/simulation/cache/test_cache.py::test_cache_reads_are_never_stale_under_faults",
+        ],
+        "Tenths of a second": [
+            "tests/broker/test_failure_guarantees.py::test_crashed_leader_is_replaced_within_tenths_of_a_second",
+        ],
+        "An unresponsive leader is replaced | 1 to 2 s": [
+            "tests/broker/cluster/test_idle.py::test_silent_leader_in_idle_cluster_is_replaced",
+        ],
+        "Clients leave an unresponsive node | 3.5 s": [
+            "tests/broker/client/session/test_wakeups.py::test_client_leaves_silent_node_after_three_and_a_half_seconds",
+            "tests/end_to_end/test_sessions.py::test_in_flight_deliveries_survive_loss_of_clients_node",
+            "tests/end_to_end/test_stalls.py::test_stalled_leader_is_replaced_and_serves_nothing_stale",
+        ],
+        "A crashed client's messages are redelivered | The grace period": [
+            "tests/end_to_end/test_sessions.py::test_messages_are_requeued_on_close_or_after_grace_period",
+            "tests/broker/sessions/test_reconnect_storms.py::test_short_lived_publishers_do_not_extend_grace_period",
+        ],
+        "The same, if its node failed too": [
+            "tests/broker/sessions/test_reconnect_storms.py::test_endless_reconnect_storm_extends_grace_period_only_up_to_limit",
+            "tests/broker/sessions/test_idle.py::test_unresumed_sessions_end_after_node_crash_or_restart",
+        ],
+        "for a suspended client that uses TLS": [
+            "tests/broker/server/test_tls.py::test_cpu_bound_client_keeps_connection_for_limited_time",
+        ],
+        "An unanswered operation is retried | 2 s": [
+            "tests/broker/client/session/test_core.py::test_operation_is_resent_every_two_seconds_until_answered",
+        ],
+        "A client that reaches no node raises an error": [
+            "tests/broker/client/test_client.py::test_client_gives_up_after_reconnect_timeout",
+        ],
+        "A node disconnects a client": [
+            "tests/broker/server/test_router_socket.py::test_silent_connection_is_closed_unless_it_answers_pings",
+            "tests/end_to_end/test_slow_reader.py::test_stalled_consumer_uses_bounded_memory_and_its_messages_are_requeued",
+        ],
+        "Without TLS, the session is at risk only if": [
+            "tests/end_to_end/test_sessions.py::test_plaintext_client_keeps_its_session_while_c_code_holds_the_gil",
+        ],
+        "A disconnected client keeps its session, messages and exclusive queues": [
+            "tests/end_to_end/test_sessions.py::test_in_flight_deliveries_survive_loss_of_clients_node",
+            "tests/end_to_end/test_sessions.py::test_resumed_node_does_not_delete_reply_queue_of_client_that_failed_over",
+        ],
+        "clients have reconnected within the last second": [
+            "tests/broker/sessions/test_reconnect_storms.py::test_last_worker_in_reconnect_storm_keeps_its_message",
+        ],
+        "clients are waiting at one node for a TLS handshake": [
+            "tests/broker/sessions/test_reconnect_storms.py::test_grace_period_pauses_while_any_node_has_handshake_backlog",
+        ],
+        "is stalled, or cannot reach a leader of shard 0": [
+            "tests/broker/sessions/test_reconnect_storms.py::test_grace_period_pauses_while_cluster_cannot_accept_clients",
+        ],
+        "These pauses add up to at most": [
+            "tests/broker/sessions/test_reconnect_storms.py::test_endless_reconnect_storm_extends_grace_period_only_up_to_limit",
+        ],
+        "0 disables them": [
+            "tests/broker/sessions/test_reconnect_storms.py::test_last_worker_in_reconnect_storm_keeps_its_message",
+        ],
+        "timers are checked about once a second": [
+            "tests/broker/sessions/test_reconnect_storms.py::test_short_lived_publishers_do_not_extend_grace_period",
+        ],
+        "Leases do not pause for a reconnect storm": [
+            "tests/broker/sessions/test_reconnect_storms.py::test_lease_expires_on_time_while_grace_period_is_paused",
+        ],
+        "They do pause while their shard's leader is stalled": [
+            "tests/broker/locks/test_leases.py::test_node_pause_does_not_count_against_leases",
+        ],
+        "a new leader restarts the `ttl`": [
+            "tests/broker/locks/test_leases.py::test_new_leader_gives_every_lease_full_ttl",
+        ],
+        "A wrong clock does not affect replication, leases": [
+            "tests/simulation/test_simulation.py::test_faults_never_lose_or_duplicate_messages",
+            "tests/simulation/locks/test_locks.py::test_lock_invariants_hold_under_faults",
+        ],
+        "grace periods or elections": [
+            "tests/broker/test_failure_guarantees.py::test_clock_jump_does_not_affect_grace_period",
+            "tests/broker/test_failure_guarantees.py::test_clock_jump_does_not_affect_elections",
+        ],
+        "A leader is behind": [
+            "tests/broker/test_failure_guarantees.py::test_leader_clock_shifts_etas",
+        ],
+        "`delay` lasts up to a minute longer": [
+            "tests/broker/test_failure_guarantees.py::test_correcting_leader_clock_extends_delay_of_lost_lock",
+        ],
+        "Its countdowns are late or early": [
+            "tests/kombu_transport/test_wrong_clocks.py::test_wrong_clock_shifts_countdown",
+        ],
+        "Tasks with an ETA start up to 5 s early, or late": [
+            "tests/kombu_transport/test_wrong_clocks.py::test_wrong_clock_shifts_countdown",
+        ],
+        "It uses their time and logs that": [
+            "tests/broker/cluster/test_clock.py::test_leader_uses_peer_time_when_its_clock_jumps_ahead",
+        ],
+        "A leader is ahead by less": [
+            "tests/broker/cluster/test_clock.py::test_slightly_fast_leader_clock_is_trusted",
+            "tests/broker/cluster/test_time_entries.py::test_leader_with_slow_clock_continues_from_log_time",
+        ],
+    },
+}
+"""For each page, exact quotations and the pytest IDs of their tests."""

@@ -1,0 +1,35 @@
+"""The generated files are up to date, and every option and route has a description."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import get_args
+
+import pytest
+
+from broker.protocol import AnyOperation
+from tests.project.reference.alerts import FILES
+from tests.project.reference.numbers import answer
+from tests.project.reference.pages import FOLDER, PAGES
+
+
+@pytest.mark.parametrize("name", PAGES)
+def test_generated_page_is_up_to_date(name: str) -> None:
+    assert (FOLDER / name).read_text() == PAGES[name](), "run make docs"
+
+
+@pytest.mark.parametrize("path", FILES, ids=lambda path: path.name)
+def test_generated_monitoring_file_is_up_to_date(path: Path) -> None:
+    assert path.read_text() == FILES[path](), "run make docs"
+
+
+@pytest.mark.parametrize("name", PAGES)
+def test_every_table_row_has_description(name: str) -> None:
+    rows = [line for line in PAGES[name]().splitlines() if re.match(r"\| [`\d]", line)]
+    assert len(rows) > 20
+    assert [row for row in rows if row.endswith("| |")] == []
+
+
+def test_every_operation_documents_its_response() -> None:
+    assert [one for one in get_args(AnyOperation) if not answer(one)] == []

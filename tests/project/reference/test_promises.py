@@ -1,0 +1,41 @@
+"""Every listed promise is still in its page, and names tests that exist."""
+
+from __future__ import annotations
+
+import ast
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+from tests.project.reference.promises import PROMISES
+
+ROOT = Path(__file__).resolve().parents[3]
+
+
+@cache
+def find_tests(path: str) -> set[str]:
+    """Return the pytest IDs of a file's test functions, without importing the file."""
+    file = ROOT / path
+    if not (file.is_file() and file.match("test_*.py")):
+        return set()
+    return {
+        f"{path}::{node.name}"
+        for node in ast.parse(file.read_bytes()).body
+        if isinstance(node, ast.FunctionDef) and node.name.startswith("test_")
+    }
+
+
+@pytest.mark.parametrize("page", PROMISES)
+def test_quoted_promises_are_in_their_page(page: str) -> None:
+    text = (ROOT / page).read_text(encoding="utf-8")
+    missing = [quotation for quotation in PROMISES[page] if quotation not in text]
+    assert missing == [], "check that the tests assert the new wording, then update promises.py"
+
+
+@pytest.mark.parametrize("page", PROMISES)
+def test_promises_name_existing_tests(page: str) -> None:
+    for quotation, tests in PROMISES[page].items():
+        assert tests, f"{quotation!r} names no test"
+        missing = [test for test in tests if test not in find_tests(test.partition("::")[0])]
+        assert missing == [], f"update the tests of {quotation!r} in promises.py"

@@ -1,1 +1,0 @@
-"""Tests of the test suite itself: failures fail the build, and timed tests are marked."""
