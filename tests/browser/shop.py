@@ -37,7 +37,7 @@ class Shop:
             pool="threads",
             concurrency=2,
             application="tests.browser.shop_app",
-            arguments=("--without-mingle", "--without-gossip"),
+            arguments=("--without-gossip",),
             environment={"SHOP_FIXED": str(self.fixed)},
         )
 

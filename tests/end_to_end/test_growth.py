@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 
 
 def test_client_of_first_node_fails_over_to_added_nodes(tmp_path: Path) -> None:
-    with Cluster(tmp_path, nodes=1, shards=2) as cluster:
+    with Cluster(tmp_path, nodes=1, shards=2, grows=True) as cluster:
         cluster.wait_ready()
         first = cluster.node("n1")
         with Client(cluster.url_of(first)) as client:
@@ -31,7 +31,7 @@ def test_client_of_first_node_fails_over_to_added_nodes(tmp_path: Path) -> None:
 
 def test_cluster_grows_from_one_node_to_three_and_back_under_load(tmp_path: Path) -> None:
     """Follow the steps in docs/operations/single-server.md and check that no message is lost."""
-    with Cluster(tmp_path, nodes=1, shards=3) as cluster:
+    with Cluster(tmp_path, nodes=1, shards=3, grows=True) as cluster:
         cluster.wait_ready()
         with Publisher(cluster.url, "growing") as traffic:
             traffic.wait_more(50)
@@ -51,7 +51,7 @@ def test_cluster_grows_from_one_node_to_three_and_back_under_load(tmp_path: Path
 def test_node_added_only_to_node_list_joins_existing_cluster(
     tmp_path: Path,
 ) -> None:
-    with Cluster(tmp_path, nodes=1, shards=2) as cluster:
+    with Cluster(tmp_path, nodes=1, shards=2, grows=True) as cluster:
         cluster.wait_ready()
         node = cluster.join("n2")
         cluster.founders.append(node)
@@ -69,7 +69,7 @@ def test_node_added_only_to_node_list_joins_existing_cluster(
 
 def test_node_exits_when_another_cluster_has_taken_its_name(tmp_path: Path) -> None:
     """The new nodes of an extended node list start while the old node is stopped."""
-    with Cluster(tmp_path, nodes=1, shards=2) as cluster:
+    with Cluster(tmp_path, nodes=1, shards=2, grows=True) as cluster:
         cluster.wait_ready()
         old = cluster.node("n1")
         cluster.terminate(old)
@@ -116,7 +116,7 @@ def test_nodes_with_quorum_keep_running_when_another_cluster_lists_them(
 def test_new_nodes_started_with_existing_node_do_not_form_second_cluster(
     tmp_path: Path,
 ) -> None:
-    with Cluster(tmp_path, nodes=1, shards=2) as cluster:
+    with Cluster(tmp_path, nodes=1, shards=2, grows=True) as cluster:
         cluster.wait_ready()
         cluster.terminate("n1")
         new = [cluster.join(name) for name in ("n2", "n3")]
@@ -130,7 +130,7 @@ def test_new_nodes_started_with_existing_node_do_not_form_second_cluster(
 
 def test_node_keeps_running_when_peer_address_belongs_to_another_cluster(tmp_path: Path) -> None:
     with (
-        Cluster(tmp_path / "shop", nodes=1, shards=2) as shop,
+        Cluster(tmp_path / "shop", nodes=1, shards=2, grows=True) as shop,
         Cluster(tmp_path / "staging", nodes=2, shards=2) as staging,
     ):
         shop.wait_ready()

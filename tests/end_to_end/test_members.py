@@ -73,7 +73,7 @@ def test_joined_node_restarts_without_join_option(tmp_path: Path) -> None:
 def test_node_with_mismatched_settings_neither_joins_nor_starts(
     tmp_path: Path,
 ) -> None:
-    with Cluster(tmp_path, nodes=1, shards=2) as cluster:
+    with Cluster(tmp_path, nodes=1, shards=2, grows=True) as cluster:
         cluster.wait_ready()
         node = cluster.join("n4")
         done(cluster, "add", "n4", f"127.0.0.1:{node.peer_port}")

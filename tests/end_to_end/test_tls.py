@@ -82,7 +82,7 @@ def test_tls_worker_continues_when_node_is_killed(
     url = url_of(cluster, used)
     app = Celery("tests", broker=url, backend=url, set_as_current=False)
     settings = {"task_ignore_result": False, "result_backend": url}
-    with Worker(url, tmp_path, pool="solo", configuration=settings) as worker:
+    with Worker(url, tmp_path, pool="solo", configuration=settings, mingle=True) as worker:
         worker.wait_ready()
         path = str(tmp_path / "lines")
         results = [

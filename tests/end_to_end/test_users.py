@@ -272,7 +272,7 @@ def test_deleted_user_gets_authentication_error(
 
 
 def test_worker_exits_when_login_is_rejected(url: Urls, tmp_path: Path) -> None:
-    with Worker(url("shop:wrong"), tmp_path, pool="solo") as worker:
+    with Worker(url("shop:wrong"), tmp_path, pool="solo", mingle=True) as worker:
         assert worker.process is not None
         assert worker.process.wait(WAIT_S) != 0
         assert "AccessRefused: user 'shop' does not exist, or the password is" in worker.log()
@@ -298,7 +298,7 @@ def test_beat_exits_when_login_is_rejected(url: Urls, tmp_path: Path) -> None:
 def test_worker_exits_when_its_user_is_deleted(
     admin: Client, shop: str, url: Urls, tmp_path: Path, pool: str
 ) -> None:
-    with Worker(url(shop), tmp_path, pool=pool) as worker:
+    with Worker(url(shop), tmp_path, pool=pool, mingle=True) as worker:
         worker.wait_ready()
         admin.delete_user("shop")
         assert worker.process is not None
@@ -314,7 +314,7 @@ def test_worker_continues_after_password_rotation(
     file.write_text(shop.partition(":")[2])
     place = f"{url('shop')}&password_file={file}"
     app = Celery("tests", broker=place, set_as_current=False)
-    with Worker(place, tmp_path, pool="solo") as worker:
+    with Worker(place, tmp_path, pool="solo", mingle=True) as worker:
         worker.wait_ready()
         admin.set_user("shop", password="another one", keep_old=60.0)
         file.write_text("another one")

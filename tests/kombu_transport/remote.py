@@ -32,7 +32,7 @@ class RemoteControl:
         self.url, self.folder, self.queue = cluster.url, folder, f"remote-{uuid.uuid4().hex}"
         self.node = "remote@test"
         self.worker = Worker(
-            self.url, folder, name="remote", queue=self.queue, configuration=SETTINGS
+            self.url, folder, name="remote", queue=self.queue, configuration=SETTINGS, mingle=True
         )
         self.app = Celery("tests", broker=self.url, set_as_current=False)
         self.app.conf.task_ignore_result = True

@@ -38,7 +38,7 @@ STALL_S = 1.0
 
 @pytest.fixture(scope="module", autouse=True)
 def worker(single, tmp_path_factory):
-    options = {"application": tasks.__name__, "arguments": ("--without-mingle",), "concurrency": 2}
+    options = {"application": tasks.__name__, "concurrency": 2}
     with (
         Worker(single.url, tmp_path_factory.mktemp("worker"), **options) as worker,
         use_test_broker(app, single.url),

@@ -123,6 +123,7 @@ def test_two_workers_mingle_and_answer_ping(triple: Cluster, app: Celery, tmp_pa
             pool="solo",
             queue=queue,
             application="patient_app",
+            mingle=True,
             environment={"PYTHONPATH": f"{tmp_path}:{ROOT}"},
         ) as two:
             two.wait_ready()

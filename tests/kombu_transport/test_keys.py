@@ -64,7 +64,7 @@ def worker_of(
         queue=queue,
         application=tasks.__name__,
         configuration={**settings, "task_default_queue": queue},
-        arguments=("--without-mingle", "--without-gossip", "--without-heartbeat"),
+        arguments=("--without-gossip", "--without-heartbeat"),
         environment=python_path(folder / "installed"),
         **more,
     )

@@ -28,6 +28,7 @@ WORKERS = Starter(
     *("celery.worker.request", "celery.events.state", "kombu.matcher"),
     *("kombu_transport.channel", "kombu_transport.results.backend", "kombu_transport.plugin"),
     *("kombu_transport.worker.consumer", "kombu_transport.worker.startup"),
+    "tests.support.worker_wakeup",
 )
 COLD = Starter()
 
@@ -48,8 +49,12 @@ class Worker:
         configuration: dict[str, Any] | None = None,
         arguments: tuple[str, ...] = (),
         environment: dict[str, str] | None = None,
+        mingle: bool = False,
     ) -> None:
-        """`configuration` holds JSON-serializable Celery settings, `arguments` extra options."""
+        """`configuration` holds JSON-serializable Celery settings, `arguments` extra options.
+
+        With `mingle`, the worker starts by waiting a second for other workers, as in production.
+        """
         self.name = name
         self.log_path = directory / f"worker-{name}.log"
         self._environment = python_environment(
@@ -59,6 +64,7 @@ class Worker:
             *(sys.executable, "-m", "celery", "-A", application, "worker"),
             *("--hostname", f"{name}@test", "--pool", pool, "--concurrency", str(concurrency)),
             *("--queues", queue, "--loglevel", "INFO", *arguments),
+            *(() if mingle else ("--without-mingle",)),
         ]
         self._starter = COLD if pool in ("gevent", "eventlet") else WORKERS
         self.process: Process | subprocess.Popen[bytes] | None = None
@@ -117,8 +123,10 @@ class Worker:
         if self.process is None:
             return
         if self.process.poll() is None:
+            self.process.terminate()
+            self.process.send_signal(signal.SIGURG)  # see worker_wakeup.py
             with contextlib.suppress(subprocess.TimeoutExpired):
-                self.stop(5.0)
+                self.process.wait(5.0)
         self.kill()
         print(f"--- worker {self.name} ---")
         print("\n".join(self.log().splitlines()[-LOG_LINES_SHOWN:]))

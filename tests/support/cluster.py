@@ -39,6 +39,8 @@ POLL_S_MAX = 0.25
 """Maximum polling interval. Long waits back off, because a poll may query all nodes."""
 READY_S = 60.0
 """Startup timeout. A node starts in 1 s, or 20 s if ten others share the same two cores."""
+QUICK_ELECTION = {"RAFTMQ_ELECTION_TICKS": "5"}
+"""Saves about a second at each start of a test's single node, which has no peers to wait for."""
 NODES = Starter("broker.cli", "broker.server.node", "broker.http.app", "uvloop")
 _T = TypeVar("_T")
 
@@ -147,13 +149,16 @@ class Cluster:
         shards: int = 4,
         zones: int = 0,
         settings: dict[str, str] | None = None,
+        grows: bool = False,
     ) -> None:
         """Configure the nodes without starting them.
 
         Args:
             zones: The number of zones to spread the nodes over, or 0 for none.
             settings: Additional RAFTMQ_ environment variables for every node.
+            grows: Whether others will join a single node, which then needs the usual timeouts.
         """
+        self._defaults = QUICK_ELECTION if Starter.warm and nodes == 1 and not grows else {}
         self.directory = directory
         self.shards = shards
         self.zones = zones
@@ -219,6 +224,7 @@ class Cluster:
 
     def join(self, id: str) -> ClusterNode:
         """Create a node that joins through the initial nodes once it is started."""
+        assert not self._defaults, "create the cluster with grows=True"
         node = self._new_node(id)
         self.nodes.append(node)
         return node
@@ -400,7 +406,7 @@ class Cluster:
             node.process = NODES.start(
                 self.arguments(node),
                 cwd=node.directory,
-                env=python_environment(**self.settings),
+                env=python_environment(**self._defaults | self.settings),
                 output=log,
             )
 

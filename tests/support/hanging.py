@@ -28,7 +28,7 @@ class HangingShop(Shop):
             concurrency=concurrency,
             application="tests.support.hanging_app",
             configuration=configuration,
-            arguments=("--without-mingle", "--without-gossip"),
+            arguments=("--without-gossip",),
         )
 
     def run_normally(self, queue: str, times: int = 100) -> None:

@@ -176,7 +176,7 @@ class Workers:
         names = [f"w{number + 1}" for number in range(WORKERS)]
         self._workers = [
             stack.enter_context(
-                Worker(url, directory, name=name, pool="solo", application=APPLICATION)
+                Worker(url, directory, name=name, pool="solo", application=APPLICATION, mingle=True)
             )
             for name in names
         ]

@@ -135,6 +135,7 @@ class Workers:
                 self._url,
                 self._directory,
                 name=f"{pool}{self._count}",
+                mingle=True,
                 pool=pool,
                 concurrency=size,
                 queue=self.queues,

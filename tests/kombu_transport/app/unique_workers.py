@@ -13,7 +13,7 @@ SOON_S = 30.0
 
 def worker_of(url, folder, **options):
     environment = python_path(folder / "installed")
-    arguments = ("--without-mingle", "--without-gossip")
+    arguments = ("--without-gossip",)
     return Worker(
         url,
         folder,

@@ -49,7 +49,7 @@ def start_worker(app, single, tmp_path):
                 "result_backend": single.url,
                 "task_ignore_result": False,
             },
-            arguments=("--without-mingle", "--without-gossip", *words),
+            arguments=("--without-gossip", *words),
             environment={LINES: str(tmp_path / "lines")},
         )
         return stack.enter_context(worker)

@@ -18,7 +18,7 @@ def worker_for(url, folder, pool, crash_limit=LIMIT, environment=None, **setting
         environment=environment,
         application="tests.kombu_transport.lifecycle.crashing_app",
         configuration={"broker_transport_options": options, "worker_lost_wait": 0.1, **settings},
-        arguments=("--without-mingle", "--without-gossip"),
+        arguments=("--without-gossip",),
     )
 
 

@@ -631,7 +631,7 @@ def test_worker_sends_tasks_committed_during_outage(single, tmp_path, monkeypatc
         pool=os.environ["OUTBOX_POOL"],
         queue=shop.queue,
         application="tests.kombu_transport.outbox.project",
-        arguments=("--without-mingle", "--without-gossip"),
+        arguments=("--without-gossip",),
         environment={DATABASES: os.environ[DATABASES]},
     ) as worker:
         single.wait_ready()

@@ -58,7 +58,7 @@ class Site:
             queue=self.queue,
             application=application,
             configuration=self.settings,
-            arguments=("--without-mingle", "--without-gossip"),
+            arguments=("--without-gossip",),
             environment={"RELEASE": release, **environment},
         )
         self.stack.enter_context(worker)

@@ -18,6 +18,7 @@ def test_worker_reconnects_after_outage_during_mingle(tmp_path):
             pool="solo",
             configuration={"broker_transport_options": {"reconnect_timeout": 2}},
             arguments=("--include", "tests.kombu_transport.worker.wait_in_mingle"),
+            mingle=True,
             environment={"GATE": str(gate)},
         ) as worker,
     ):

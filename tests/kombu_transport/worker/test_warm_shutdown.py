@@ -21,7 +21,7 @@ def test_task_that_pool_process_has_not_accepted_yet_runs_once(single, tmp_path,
         tmp_path,
         queue=queue,
         configuration={"task_acks_late": acks_late, "worker_prefetch_multiplier": 2},
-        arguments=("--without-mingle", "--without-gossip"),
+        arguments=("--without-gossip",),
     ) as worker:
         worker.wait_ready()
         (child,) = psutil.Process(worker.process.pid).children()
