@@ -44,6 +44,9 @@ from broker.errors import ClientClosed, ConnectFailed, DeadlineExceeded, RaftMQE
 from broker.protocol import ProtocolError, decode_answers, encode_operations
 from broker.system.host_names import RESOLVER, Resolver
 
+_JITTER = random.SystemRandom()
+"""Not the global generator, which the application may have seeded alike in all its processes."""
+
 CONNECT_MS = 500
 """Time allowed for connecting to a node before the next node is tried.
 
@@ -635,10 +638,10 @@ class IoThread:
         self._last_failure = why
         if self.core.in_service:
             self._give_up_at = now + self._reconnect_ms
-            self._dialer.lost(link.node, random.random())
+            self._dialer.lost(link.node, _JITTER.random())
             self._dial_at = now
         else:
-            self._dial_at = now + self._dialer.failed(link.node, random.random())
+            self._dial_at = now + self._dialer.failed(link.node, _JITTER.random())
         self.core.link_lost()
         self._moving = False
         self._unavailable_since = 0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import random
 import select
 import socket
 import subprocess
@@ -183,6 +184,7 @@ def test_get_fetches_single_message(client: Client, node: Loopback) -> None:
     until(lambda: len(node.settled) == 1)
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 def test_client_stays_usable_after_deadline(client: Client, node: Loopback) -> None:
     client.open()
@@ -234,6 +236,7 @@ def test_closed_clients_release_file_descriptors(node: Loopback) -> None:
         gc.enable()
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 def test_closed_port_fails_fast() -> None:
     with Loopback() as gone:
@@ -280,6 +283,7 @@ def test_open_keeps_its_timeout_when_it_joins_a_longer_attempt() -> None:
         client.collect()
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 def test_dead_node_barely_delays_connection(node: Loopback) -> None:
     with Loopback() as gone:
@@ -312,6 +316,7 @@ def stranger() -> Iterator[int]:
         thread.join()
 
 
+@pytest.mark.slow
 def test_port_with_foreign_protocol_is_skipped(
     stranger: int, node: Loopback, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -320,6 +325,14 @@ def test_port_with_foreign_protocol_is_skipped(
     give_up_after(monkeypatch, "_drop_link", 1000)
     with pytest.raises(ConnectFailed, match="not a client port"):
         Client(f"raftmq://127.0.0.1:{stranger}//", connect_timeout=SECONDS).open()
+
+
+def test_connection_attempts_leave_global_random_state_unchanged(stranger, monkeypatch):
+    give_up_after(monkeypatch, "_drop_link", 100)
+    before = random.getstate()
+    with pytest.raises(ConnectFailed):
+        Client(f"raftmq://127.0.0.1:{stranger}//", connect_timeout=SECONDS).open()
+    assert random.getstate() == before
 
 
 def test_session_resumes_after_node_restart() -> None:
@@ -580,6 +593,7 @@ print("fine")
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("library", "script"), [("gevent", GREEN), ("eventlet", EVENTLET)])
 def test_client_works_under_gevent_and_eventlet(node: Loopback, library: str, script: str) -> None:
     if find_spec(library) is None:  # an import would install fork hooks in this process
