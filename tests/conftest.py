@@ -29,6 +29,9 @@ settings.load_profile("repeatable")
 
 Starter.warm = True
 
+# Collection and the simulations allocate many short-lived objects.
+gc.set_threshold(50_000)
+
 # The tests start hundreds of Python processes. Without cached bytecode, each would recompile
 # everything that it imports.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)

@@ -24,11 +24,7 @@ FOLDER = ROOT / "build" / "optimized-python"
 ADDED = ROOT / "build" / "optimized-python-packages"
 """Directory for packages that only the other interpreter needs; kept so that pip runs once."""
 PLACES = os.pathsep.join(("/usr/bin", "/usr/local/bin", "/opt/homebrew/bin"))
-_IS_SLOW = f"""
-import sysconfig
-exec(open({python_build.__file__!r}).read().replace("import click", ""))
-raise SystemExit(is_slow_here())
-"""
+_IS_SLOW = f"import runpy; exit(runpy.run_path({python_build.__file__!r})['is_slow_here']())"
 
 
 def find_optimized() -> str | None:

@@ -20,6 +20,7 @@ def cluster(tmp_path_factory):
         yield running
 
 
+@pytest.mark.slow
 def test_capacity_run_completes_every_task(cluster):
     capacity = measure(cluster, queues=2, producers=4, workers=2, rate=0, seconds=1)
     assert capacity.tasks > 0

@@ -30,6 +30,7 @@ def test_sample_reports_cpu_per_message() -> None:
     assert seen.other_cores == pytest.approx(0.2)
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 def test_meter_reports_same_cpu_time_from_inside_and_outside_process() -> None:
     with Meter([os.getpid()]) as meter:

@@ -95,6 +95,7 @@ def test_broken_link_keeps_exclusive_queue(cluster, client):
     assert depths(client) == {"exclusive": 1, "replicated": 1}
 
 
+@pytest.mark.slow
 def test_full_disk_keeps_exclusive_queue():
     cluster = SmallDisks()
     client = cluster.worker("n1", queues=())
@@ -106,6 +107,7 @@ def test_full_disk_keeps_exclusive_queue():
     assert client.ask(p.DeclareQueue(client.next(), "exclusive", passive=True))[1] == 1
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("ticks_before_publish", [0, 15, 30])
 @pytest.mark.parametrize("is_detected", [True, False], ids=["killed", "frozen"])
 def test_subscriber_lost_with_its_node_blocks_publisher_at_most_five_seconds(
@@ -202,6 +204,7 @@ def test_clock_jump_does_not_affect_grace_period(cluster, client, jump_ms):
     assert 5000 <= ms_until(cluster, lambda: client.session not in sessions) <= 6000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offset_ms", [-4000, 0, 4000])
 def test_leader_clock_shifts_etas(cluster, client, offset_ms):
     cluster.clocks[cluster.leader_of(SHARD)] += offset_ms

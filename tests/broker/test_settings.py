@@ -450,6 +450,7 @@ def test_systemd_unit_makes_node_read_its_env_file(tmp_path: Path, check: Run) -
     assert done.setting("require-security")[0] == "yes"
 
 
+@pytest.mark.slow
 def test_files_from_certificate_script_pass_check(tmp_path: Path, check: Run) -> None:
     """The script runs twice, as it would when certificates are renewed."""
     for _ in range(2):

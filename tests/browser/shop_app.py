@@ -17,7 +17,7 @@ app.conf.broker_transport_options = {"unknown_task_wait": 3600}
 ODD = "<img src=x onerror=\"document.title='run'\"> \u202e\U0001f355 50% #1?&=+/" + "w" * 120
 
 
-@app.task(name="shop.orders.pay")  # type: ignore[untyped-decorator]
+@app.task(name="shop.orders.pay", shared=False)  # type: ignore[untyped-decorator]
 def pay(order: int, currency: str = "") -> str:
     """Fail if `currency` is empty, unless the file named by `SHOP_FIXED` exists."""
     time.sleep(0.004)

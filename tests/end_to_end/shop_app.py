@@ -25,7 +25,7 @@ def _tally(*words: object) -> None:
         tally.write(" ".join(map(str, words)) + "\n")
 
 
-@app.task(name="shop.orders.pay")
+@app.task(name="shop.orders.pay", shared=False)
 def pay(order: int, note: str = "") -> int:
     if _file(f"broken-{order}").exists():
         raise KeyError("currency")

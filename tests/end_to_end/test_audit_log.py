@@ -8,10 +8,14 @@ from base64 import b64encode
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from broker.client.queues import selection
 from tests.end_to_end.http_calls import client_of
 from tests.support.certificates import PASSWORD, Authority, secured_by
 from tests.support.cluster import Cluster, ClusterNode
+
+pytestmark = pytest.mark.slow
 
 FAR = "127.0.0.9"
 LOGIN = b64encode(f"admin:{PASSWORD}".encode()).decode()

@@ -278,6 +278,7 @@ def test_write_waits_for_lease_of_suspended_reader_to_prevent_stale_read(
     assert process.wait(SOON_S) == 0
 
 
+@pytest.mark.smoke
 def test_cached_copies_stay_consistent_across_leader_failover(cluster: Cluster) -> None:
     """A read never returns less than the value of the last completed increment."""
     with Client(cluster.url, timeout=30) as client, Client(cluster.url, timeout=30) as other:

@@ -226,6 +226,7 @@ def test_limits_changed_at_runtime_override_node_settings_after_restart(tmp_path
         assert json.loads(shown.stdout)["queues_max"] == 3
 
 
+@pytest.mark.smoke
 def test_dev_cluster_serves_until_interrupted(tmp_path: Path) -> None:
     port = free_ports(3)
     with (tmp_path / "dev.err").open("w+") as errors:

@@ -17,6 +17,7 @@ TASKS = 300
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.smoke
 def test_demo_loses_no_task_and_runs_none_twice(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "broker.cli", "demo", "--tasks", str(TASKS)],

@@ -26,6 +26,7 @@ STEADY = {"RAFTMQ_LEAVE_MS": str(int(LEAVE_S * 1000)), "RAFTMQ_ELECTION_TICKS": 
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_killed_node_causes_no_loss_or_duplicates(cluster: Cluster, role: str) -> None:
     with Publisher(cluster.url, "work") as publisher:

@@ -17,6 +17,8 @@ import pytest
 from tests.support.cluster import die_with_parent, eventually, python_environment
 from tests.support.ports import free_port
 
+pytestmark = pytest.mark.slow
+
 WAIT_S = 30.0
 
 

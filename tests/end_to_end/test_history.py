@@ -28,6 +28,7 @@ DEATH = {"x-death": [{"queue": "celery", "reason": "rejected", "count": 1}]}
 # --- queries ------------------------------------------------------------------------------
 
 
+@pytest.mark.smoke
 def test_failures_are_filtered_by_deploy_marker(shop: Shop) -> None:
     assert "raftmq deploy mark" in shop.cli_output("task", "failures", "--since", "deploy", code=1)
     shop.failed("deploy")
@@ -145,6 +146,7 @@ def test_invalid_history_query_returns_clear_error(
 # --- retries ------------------------------------------------------------------------------
 
 
+@pytest.mark.smoke
 def test_concurrent_retries_run_each_failed_task_once(shop: Shop) -> None:
     failed = shop.failed("many", 6)
     shop.fix_orders()

@@ -11,6 +11,8 @@ from tests.end_to_end.http_calls import ADMIN, ask, basic, client_of
 from tests.support.certificates import Authority, secured_by
 from tests.support.cluster import Cluster, ClusterNode, eventually
 
+pytestmark = pytest.mark.slow
+
 JOBS, LOCK = "/queues/shop/jobs", "/locks/shop/nightly"
 
 

@@ -560,6 +560,7 @@ def leader(cluster: Cluster, client: Client, name: str) -> str:
     return cluster.leader_of(view.shard).id
 
 
+@pytest.mark.smoke
 def test_holders_and_waiters_survive_leader_failover(cluster: Cluster) -> None:
     with (
         Client(cluster.url, timeout=30, connect_timeout=30, reconnect=60) as client,

@@ -124,6 +124,7 @@ def test_long_task_survives_restart_or_loss_of_node_serving_its_worker(
         long.end(before)
 
 
+@pytest.mark.smoke
 def test_long_task_survives_repeated_leader_failover(cluster: Cluster, tmp_path: Path) -> None:
     with LongTask(cluster, cluster.url, tmp_path, "threads") as long:
         before = long.begin()

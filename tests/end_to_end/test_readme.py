@@ -6,6 +6,7 @@ import shlex
 import subprocess
 import sys
 from pathlib import Path
+from urllib.request import Request, urlopen
 
 import pytest
 
@@ -21,6 +22,7 @@ def command(start):
     return shlex.split(line)
 
 
+@pytest.mark.smoke
 @pytest.mark.timing
 def test_readme_example_prints_the_sum(tmp_path):
     (source,) = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
@@ -35,6 +37,13 @@ def test_readme_example_prints_the_sum(tmp_path):
                 assert subprocess.check_output(command("python"), **terminal) == b"5\n"
             finally:
                 worker.terminate()
+
+
+@pytest.mark.smoke
+def test_every_node_serves_the_dashboard(calm_cluster):
+    for node in calm_cluster.nodes:
+        with urlopen(Request(node.http_url, headers={"Accept": "text/html"}), timeout=30) as page:
+            assert page.read() == (ROOT / "broker" / "page" / "index.html").read_bytes()
 
 
 @pytest.mark.long

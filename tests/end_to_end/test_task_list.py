@@ -28,6 +28,8 @@ from broker.wire.task_ends import TaskEnd, encode_end
 from broker.wire.unique import UNIQUE
 from tests.support.cluster import Cluster, eventually
 
+pytestmark = pytest.mark.slow
+
 HOUR_MS = 3_600_000
 QUEUES = ("a", "b", "c", "d")
 

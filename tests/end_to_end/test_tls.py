@@ -23,6 +23,8 @@ from tests.support.certificates import Authority, settings_of
 from tests.support.cluster import ROOT, Cluster, eventually, python_environment
 from tests.upgrade.earlier import MixedVersionCluster, NoHistory, check_out
 
+pytestmark = pytest.mark.slow
+
 TASKS = 30
 WAIT_S = 30.0
 

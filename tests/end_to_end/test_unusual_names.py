@@ -28,6 +28,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield cluster
 
 
+@pytest.mark.slow
 def test_prompt_escapes_control_characters(node: Cluster) -> None:
     command = [sys.executable, "-m", "broker.cli", "queue", "delete", NAME]
     with Terminal(command, python_environment(RAFTMQ_URL=node.url)) as terminal:

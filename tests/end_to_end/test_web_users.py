@@ -116,6 +116,7 @@ BODIES = {
 }
 
 
+@pytest.mark.slow
 def test_monitor_role_cannot_see_task_results(cluster: Cluster) -> None:
     with client_of(cluster, "shop") as client:
         client.results.put("celery-task-meta-7", b'{"status": "SUCCESS", "result": 5}')
@@ -167,6 +168,7 @@ def test_monitor_role_sees_message_counts_but_no_arguments(cluster: Cluster) -> 
         client.delete_queue("later")
 
 
+@pytest.mark.slow
 def test_each_role_can_use_exactly_its_permitted_paths(cluster: Cluster) -> None:
     """The engine must not reject a user that the HTTP route admits."""
     node = cluster.nodes[1]
@@ -196,6 +198,7 @@ def test_queue_list_is_filtered_by_user_permissions(cluster: Cluster) -> None:
     assert queues("prometheus") >= {"pay", "private"}
 
 
+@pytest.mark.slow
 def test_login_cookie_works_on_all_nodes_until_password_changes(cluster: Cluster) -> None:
     n1, n2, n3 = cluster.nodes
     status, said, cookie = ask(n1, "/login", {}, "POST", {"user": "shop", "password": "right"})
@@ -223,6 +226,7 @@ def test_check_stop_accepts_cluster_secret_instead_of_login(cluster: Cluster) ->
         assert result.exit_code == code, result.output
 
 
+@pytest.mark.slow
 def test_admin_manages_users_without_leaking_passwords(cluster: Cluster) -> None:
     node = cluster.nodes[0]
     told = []

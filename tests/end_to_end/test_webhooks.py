@@ -79,6 +79,7 @@ def cluster(single_node):
     assert "Traceback" not in single_node.nodes[0].log()
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("restart", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_warning_is_reported_once_across_failover_and_restart(tmp_path, restart):
     # Each health check waits a second for a killed node, until its link counts as lost.

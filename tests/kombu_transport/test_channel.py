@@ -296,6 +296,7 @@ def test_cancelling_consumer_delivers_prefetched_messages(
     assert seen == list(range(20))
 
 
+@pytest.mark.slow
 def test_prefetch_limit_is_per_channel_and_changes_immediately(connect: Connect) -> None:
     connection = connect()
     channel = connection.default_channel
@@ -449,6 +450,7 @@ def test_fanout_exchange_delivers_to_every_queue(connection: Connection) -> None
     assert [queue.get(no_ack=True).payload for queue in queues] == ["x"] * 3
 
 
+@pytest.mark.slow
 def test_declare_queues_declares_and_binds_in_bulk(connect: Callable[..., Connection]) -> None:
     connection, name = connect(), uuid.uuid4().hex
     queues = [

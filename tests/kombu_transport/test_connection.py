@@ -44,6 +44,7 @@ def test_connection_can_be_reopened_after_close(connection: Connection) -> None:
         assert not connection.connected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "connect",
     [
@@ -151,6 +152,7 @@ def hub() -> Any:
     hub.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", ["consume", "register"])
 def test_event_loop_delivers_every_message(
     hub: Hub, connection: Connection, queue: Queue, first: str
@@ -179,6 +181,7 @@ def test_event_loop_delivers_every_message(
     assert seen == list(range(250))
 
 
+@pytest.mark.slow
 def test_event_loop_acknowledges_slow_message_before_next_delivery(
     hub: Hub, connection: Connection, queue: Queue
 ) -> None:
@@ -201,6 +204,7 @@ def test_event_loop_acknowledges_slow_message_before_next_delivery(
     assert steps == ["run", "ack"] * 4
 
 
+@pytest.mark.slow
 def test_idle_event_loop_does_not_spin(hub: Hub, connection: Connection) -> None:
     connection.connect()
     connection.register_with_event_loop(hub)
@@ -223,6 +227,7 @@ def test_close_and_collect_unregister_from_event_loop(hub: Hub, connect: Connect
         hub.run_once()
 
 
+@pytest.mark.slow
 def test_event_loop_raises_on_lost_session(hub: Hub, connection: Connection) -> None:
     connection.connect()
     connection.register_with_event_loop(hub)
@@ -256,6 +261,7 @@ def in_child(work: Callable[[], None]) -> int:
     raise AssertionError("the child hangs")
 
 
+@pytest.mark.slow
 def test_forked_child_does_not_disturb_parent_connection(
     hub: Hub, connection: Connection, queue: Queue
 ) -> None:
@@ -284,6 +290,7 @@ def test_forked_child_does_not_disturb_parent_connection(
     run_hub_until(hub, lambda: bool(seen))
 
 
+@pytest.mark.slow
 def test_many_threads_publish_through_one_connection(connection: Connection, queue: Queue) -> None:
     def work(number: int) -> None:
         producer = Producer(connection)
@@ -300,6 +307,7 @@ def test_many_threads_publish_through_one_connection(connection: Connection, que
         assert [body for who, body in got if who == number] == list(range(50))
 
 
+@pytest.mark.slow
 def test_messages_can_be_acknowledged_from_other_threads(
     connection: Connection, queue: Queue
 ) -> None:
@@ -355,6 +363,7 @@ print("fine")
 """
 
 
+@pytest.mark.slow
 def test_drain_events_does_not_block_other_greenlets(single: Cluster) -> None:
     done = subprocess.run(
         [sys.executable, "-c", GREENLETS, single.url, f"green-{uuid.uuid4().hex}"],
@@ -376,6 +385,7 @@ for body in range(300):
 """
 
 
+@pytest.mark.slow
 def test_asynchronous_publishes_are_flushed_at_exit(single: Cluster, queue: Queue) -> None:
     subprocess.run(
         [sys.executable, "-c", PUBLISH_AND_END, single.url, queue.name],
@@ -393,6 +403,7 @@ def test_drain_events_times_out_without_events(connection: Connection) -> None:
             connection.drain_events(timeout=timeout)
 
 
+@pytest.mark.slow
 def test_repeated_connection_failures_are_logged_once(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

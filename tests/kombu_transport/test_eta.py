@@ -58,6 +58,7 @@ def scheduled(cluster: Cluster, queue: str) -> int:
     return cluster.queue(queue).scheduled
 
 
+@pytest.mark.smoke
 def test_scheduled_tasks_use_no_worker_memory_or_prefetch_slot(
     triple: Cluster, app: Celery, queue: str, tmp_path: Path
 ) -> None:

@@ -86,6 +86,7 @@ def key(name: object) -> dict[str, Any]:
     return {"headers": {"x-key": name}}
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("flood", "settings", "lengths"),
     [
@@ -121,6 +122,7 @@ def test_flood_from_one_key_does_not_delay_other_keys(
         client.delete_queue(queue)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("workers", "slots", "rate", "kills", "every", "margin", "least"),
     [

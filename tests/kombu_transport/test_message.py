@@ -87,6 +87,7 @@ PLAIN = st.recursive(
 TAKEN = ("priority", "expiration", "content_encoding", "content_type", "compression")
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.text(), PLAIN), st.dictionaries(st.text(max_size=5), PLAIN))
 def test_headers_and_properties_keep_their_types(
     headers: dict[str, Any], properties: dict[str, Any]

@@ -25,6 +25,7 @@ def run(program: str) -> str:
     return done.stdout.strip()
 
 
+@pytest.mark.slow
 def test_importing_package_registers_transport() -> None:
     program = (
         "import kombu_transport, kombu; "
@@ -33,6 +34,7 @@ def test_importing_package_registers_transport() -> None:
     assert run(program) == "kombu_transport.transport"
 
 
+@pytest.mark.slow
 def test_celery_finds_transport_without_import() -> None:
     if not [one for one in entry_points(group="kombu.serializers") if one.name == SCHEME]:
         pytest.skip("the package is not installed, only on the path")
@@ -72,6 +74,7 @@ def packed(tmp_path: Path) -> Callable[..., str]:
     return run
 
 
+@pytest.mark.slow
 def test_backend_and_scheduler_work_without_entry_points(packed: Callable[..., str]) -> None:
     program = """
 from packed_app import app
@@ -85,6 +88,7 @@ print(len(entry_points(name="raftmq")))
     assert packed("-c", program).split() == ["raftmq://h:1,i:2//", ".", "0"]
 
 
+@pytest.mark.slow
 def test_cli_extensions_work_without_entry_points(packed: Callable[..., str]) -> None:
     """`celery -A` imports the application after resolving commands, but before options."""
     worker = packed("-m", "celery", "-A", "packed_app", "worker", "--help")
@@ -93,6 +97,7 @@ def test_cli_extensions_work_without_entry_points(packed: Callable[..., str]) ->
     assert "Inspect a RaftMQ cluster" in packed("-c", program)
 
 
+@pytest.mark.slow
 def test_atexit_handler_can_publish() -> None:
     """The handler predates the session, and Python 3.12+ can't open a new session at exit."""
     with Loopback() as node:
@@ -117,6 +122,7 @@ def test_entry_point_registers_no_encoder() -> None:
         unregister("raftmq-test")
 
 
+@pytest.mark.slow
 def test_importing_plugin_does_not_load_client() -> None:
     """Celery imports the plugin for every command, regardless of the broker."""
     program = (

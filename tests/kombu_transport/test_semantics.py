@@ -346,6 +346,7 @@ def test_fencing_token_increases_with_each_delivery(single: Cluster, exclusive: 
 # --- ETA ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @needs_batches
 @pytest.mark.timing
 def test_eta_delays_message_in_exclusive_and_durable_queues(

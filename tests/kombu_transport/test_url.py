@@ -202,6 +202,7 @@ def test_result_backend_ignores_ssl_settings_of_other_broker() -> None:
     assert own.backend.link.address.tls
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wish", [False, None, {}])
 def test_falsy_ssl_option_is_accepted(wish: Any) -> None:
     with pytest.raises(BrokerUnavailable):

@@ -33,7 +33,7 @@ def main() -> int:
     parser.add_argument(
         "--slice",
         action="store_true",
-        help="run only seed-based mutants, starting with the seeds that `make test` uses",
+        help="run only seed-based mutants, starting with the seeds that the tests use",
     )
     parser.add_argument("--list", action="store_true", help="list the mutants without running them")
     arguments = parser.parse_args()

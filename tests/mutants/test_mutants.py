@@ -46,6 +46,7 @@ def _users(function: FunctionType) -> list[str]:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CHEAP)
 def test_simulation_detects_mutant(name: str) -> None:
     sentence = hunt(MUTANTS[name], seeds=100)

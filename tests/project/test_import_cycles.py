@@ -67,6 +67,7 @@ def cycle_under(folder: Path, root: Path) -> str:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("folder", FOLDERS)
 def test_package_has_no_import_cycles(folder: str) -> None:
     assert cycle_under(ROOT / folder, ROOT) == ""

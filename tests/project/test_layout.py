@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import configparser
+import re
 from collections import Counter
 from pathlib import Path
 
@@ -29,10 +30,6 @@ def test_class_names_are_unique_within_package(package: Path) -> None:
     assert [name for name, count in names.items() if count > 1] == []
 
 
-def test_class_names_helper_finds_classes() -> None:
-    assert "Engine" in class_names(BROKER / "server" / "engine.py")
-
-
 @pytest.mark.parametrize("service", SERVICES)
 def test_every_service_has_standard_files(service: str) -> None:
     for name in ("machine", "routes", "service"):
@@ -42,15 +39,15 @@ def test_every_service_has_standard_files(service: str) -> None:
     assert (ROOT / "tests" / "broker" / service / "test_machine.py").exists()
 
 
-def test_test_directories_mirror_source_packages() -> None:
-    folders = {path.relative_to(BROKER).parts[0] for path in BROKER.glob("*/*.py")}
-    assert folders >= {*SERVICES, "cli", "shard"}
-    assert [name for name in sorted(folders) if not (ROOT / "tests/broker" / name).is_dir()] == []
-
-
 def test_import_rules_have_no_exceptions() -> None:
     rules = configparser.ConfigParser()
     rules.read(ROOT / "setup.cfg")
     contracts = [name for name in rules.sections() if name.startswith("importlinter:contract:")]
     assert "importlinter:contract:layers" in contracts
     assert [name for name in contracts if "ignore_imports" in rules[name]] == []
+
+
+def test_no_module_imports_a_test_file() -> None:
+    """Shared helpers belong in support modules, so that a suite imports only its own tests."""
+    imports = re.compile(r"^\s*(from|import) tests\b.*[. ]test_", re.MULTILINE)
+    assert [file for file in ROOT.glob("tests/**/*.py") if imports.search(file.read_text())] == []

@@ -55,6 +55,7 @@ def test_source_paths_in_page_exist(page: Path) -> None:
 _FILE = re.compile(r"(?<![\w/.])[a-z_][\w/]*\.py\b")
 
 
+@pytest.mark.slow
 def test_files_mentioned_in_source_exist() -> None:
     """Docstrings and comments refer to a file by the end of its path."""
     files = [*ROOT.glob("*.py"), *ROOT.glob("[a-z]*/**/*.py")]

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 
+import pytest
+
 from tests.support.cluster import ROOT
 
 HARMLESS = [
@@ -41,6 +43,7 @@ def _is_unreserved(word: str) -> bool:
     return address.is_global and address not in FOR_DOCUMENTS
 
 
+@pytest.mark.slow
 def test_sample_ip_addresses_are_reserved() -> None:
     found = {str(page.relative_to(ROOT)): unreserved_addresses(page.read_text()) for page in PAGES}
     assert {page: addresses for page, addresses in found.items() if addresses} == {}

@@ -71,6 +71,7 @@ def _seconds(bound: ast.expr, constants: dict[str, ast.expr]) -> float:
     return 0
 
 
+@pytest.mark.slow
 def test_every_timed_test_is_marked() -> None:
     unmarked = [
         f"{file.relative_to(ROOT)}::{name}"

@@ -74,6 +74,7 @@ def test_empty_configuration_always_has_quorum() -> None:
     assert joint_vote((), (), {}) is VoteResult.WON
 
 
+@pytest.mark.slow
 def test_all_membership_changes_of_four_nodes_match_model() -> None:
     """Covers all reachable memberships, with changes of one or two steps and leaving joint."""
     changes = [Change()]

@@ -19,6 +19,7 @@ def test_deposed_leader_may_lack_entries_that_a_later_leader_commits() -> None:
     run(608, 4000)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("half", [0, 1])
 def test_group_is_safe_and_live_on_faulty_network(half: int) -> None:
     committed = answered = 0

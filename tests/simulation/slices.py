@@ -1,4 +1,4 @@
-"""Seeds that `make test` runs at each level, chosen so that together they detect every known bug.
+"""Seeds that the tests run at each level, chosen so that together they detect every known bug.
 
 The known bugs are the mutants in `tests/mutants` that a simulation or a random walk detects.
 Product changes alter what a seed does, so `make mutants SLICE=yes` checks that each mutant is still

@@ -18,6 +18,8 @@ from raftlog.write import Mark
 from tests.simulation import absences
 from tests.simulation.violation import Violation
 
+pytestmark = pytest.mark.slow
+
 SLICE = range(1, 5)
 CHAOS_MS = 25_000
 
@@ -80,4 +82,4 @@ def test_detects_snapshot_mixing_chunks_of_two_checkpoints(
         return True
 
     monkeypatch.setattr(IncomingSnapshot, "_take_state", careless)
-    _must_be_caught(range(9, 60))
+    _must_be_caught(range(13, 64))

@@ -6,8 +6,12 @@ a premature confirm is detected.
 
 from __future__ import annotations
 
+import pytest
+
 from tests.simulation import fanout
 from tests.simulation.slices import SLICES
+
+pytestmark = pytest.mark.slow
 
 CHAOS_MS = 12_000
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from threading import RLock
 
+import pytest
+
 from broker.client.cache.copies import CacheSettings
 from broker.client.cache.plans import CachePlans
 from broker.client.locks.calls import Acquire, LockSpec
@@ -51,6 +53,7 @@ def test_lock_of_a_suspended_holder_is_released_on_time() -> None:
         assert wanted.error is None and TTL_MS < waited_ms < TTL_MS + LATE_MS
 
 
+@pytest.mark.slow
 def test_write_waits_for_a_suspended_reader_only_until_its_lease_ends() -> None:
     load = SteadyLoad(rate=0, warm_up_ms=7000)
     settings = CacheSettings("cache", lease_ms=TTL_MS)

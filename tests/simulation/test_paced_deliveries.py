@@ -5,6 +5,8 @@ import pytest
 from broker.queues import pacing
 from tests.simulation.rules import scenario as rules
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("seed", [1, 2])
 def test_queue_invariants_hold_with_tiny_delivery_budget(monkeypatch, seed):

@@ -27,12 +27,14 @@ from tests.simulation.slices import SLICES
 from tests.simulation.violation import Violation
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SLICES["cluster"])
 def test_faults_never_lose_or_duplicate_messages(seed: int) -> None:
     outcome = run(seed, 12_000)
     assert outcome.confirmed > 0
 
 
+@pytest.mark.slow
 def test_seed_is_deterministic() -> None:
     first, second = Scenario(7, 2_000), Scenario(7, 2_000)
     assert first.run() == second.run()
@@ -70,6 +72,7 @@ def _must_be_caught(seeds: range) -> Violation:
     return pytest.fail(f"no seed of {seeds} detected the bug")
 
 
+@pytest.mark.slow
 def test_majority_phase_injects_several_kinds_of_node_failure() -> None:
     """Guard against the phase being selected but never breaking a node."""
     ways: set[str] = set()
@@ -97,6 +100,7 @@ def _majority_must_catch(seeds: range) -> None:
     pytest.fail(f"no majority of {seeds} detected the bug")
 
 
+@pytest.mark.slow
 def test_detects_leader_that_does_not_step_down_after_losing_quorum(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -105,6 +109,7 @@ def test_detects_leader_that_does_not_step_down_after_losing_quorum(
     _majority_must_catch(range(19, 60))
 
 
+@pytest.mark.slow
 def test_detects_leader_that_stays_leader_without_receiving_session_updates(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -114,16 +119,19 @@ def test_detects_leader_that_stays_leader_without_receiving_session_updates(
     _majority_must_catch(range(70, 150))
 
 
+@pytest.mark.slow
 def test_detects_missing_deduplication(monkeypatch: pytest.MonkeyPatch) -> None:
     nothing_remembered(monkeypatch)
     _must_be_caught(range(20))
 
 
+@pytest.mark.slow
 def test_detects_commit_without_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leader, "joint_index", lambda voters, outgoing, acked: max(acked.values()))
     _must_be_caught(range(1, 20))
 
 
+@pytest.mark.slow
 def test_detects_lifo_delivery(monkeypatch: pytest.MonkeyPatch) -> None:
     first = ReadyIds.take
 
@@ -140,6 +148,7 @@ def test_detects_lifo_delivery(monkeypatch: pytest.MonkeyPatch) -> None:
     assert _must_be_caught(range(20)).checker == "first come, first served"
 
 
+@pytest.mark.slow
 def test_detects_checkpoint_without_deduplication_state(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -187,6 +196,7 @@ def test_detects_checkpoint_with_wrong_index(
     _must_be_caught(range(20))
 
 
+@pytest.mark.slow
 def test_detects_sweep_that_deletes_bodies_of_in_flight_messages(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -202,6 +212,7 @@ def test_detects_sweep_that_deletes_bodies_of_in_flight_messages(
     )
 
 
+@pytest.mark.slow
 def test_detects_sweep_that_skips_copied_bodies(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Sweeper, "_sweep_survivors", lambda self, low, swept: None)
     assert _must_be_caught(range(20)).checker == "liveness"

@@ -11,6 +11,8 @@ from tests.simulation.steady_load import (
     SteadyLoad,
 )
 
+pytestmark = pytest.mark.slow
+
 TASKS = 300
 
 

@@ -82,6 +82,7 @@ def bodies(client: Client, queue: str) -> list[bytes]:
     return found
 
 
+@pytest.mark.smoke
 def test_messages_are_preserved_in_order(client: Client) -> None:
     assert bodies(client, "plain") == [b"0", b"1", b"2", LARGE]
     assert bodies(client, "urgent") == [b"2", b"1", b"0"]

@@ -39,6 +39,7 @@ def today() -> set[str]:
     return set(taken.stdout.splitlines())
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
 def test_released_api_has_no_breaking_changes(today: set[str], file: Path) -> None:
     released = {line for line in file.read_text().splitlines() if not line.startswith("import ")}

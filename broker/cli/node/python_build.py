@@ -1,12 +1,13 @@
-"""A warning for Python builds without optimizations, which pyenv produces by default."""
+"""A warning for Python builds without optimizations, which pyenv produces by default.
+
+deploy/find_python.sh runs this file before anything is installed, so it has no dependencies.
+"""
 
 from __future__ import annotations
 
 import shlex
 import sys
 import sysconfig
-
-import click
 
 SLOW = (
     "this Python was built without optimization, which makes nodes and clients slower. "
@@ -38,4 +39,4 @@ def is_slow_here() -> bool:
 def warn_if_unoptimized(*, err: bool = False) -> None:
     """Print a warning if the interpreter is unoptimized, to stderr if `err` is true."""
     if is_slow_here():
-        click.echo(f"{sys.base_prefix}: {SLOW}", err=err)
+        print(f"{sys.base_prefix}: {SLOW}", file=sys.stderr if err else sys.stdout, flush=True)

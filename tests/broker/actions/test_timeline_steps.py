@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -16,6 +17,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(VALUES)
 def test_layout_accepts_any_json(value: Any) -> None:
     assert all(stage.tasks for stage in Layout({"chain": [value], "chord": value}).stages)

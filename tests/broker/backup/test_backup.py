@@ -52,6 +52,7 @@ def test_restore_reports_data_directory_it_cannot_create(tmp_path: Path) -> None
     assert f"Error: {where}: Not a directory" in done.output
 
 
+@pytest.mark.slow
 def test_restored_cluster_has_state_of_original(tmp_path: Path) -> None:
     old = LockCluster(shards=SHARDS, replay_commands_max=80)
     ann, bob = old.join("n1"), old.join("n2")
@@ -105,6 +106,7 @@ def test_restored_cluster_has_state_of_original(tmp_path: Path) -> None:
     assert new.engines["n1"].counters.audits_equal and not new.ended
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [14, 21, 34])
 def test_backup_keeps_messages_in_transit_between_shards(seed: int, tmp_path: Path) -> None:
     """No message is lost despite dropped transfer confirmations and skewed leader clocks."""
@@ -224,6 +226,7 @@ def test_failed_backup_leaves_previous_file_intact(tmp_path: Path) -> None:
     assert [*tmp_path.iterdir()] == [file] and file.read_bytes() == whole
 
 
+@pytest.mark.slow
 def test_partial_file_of_killed_backup_is_removed_by_next_backup(tmp_path: Path) -> None:
     path = tmp_path / "shop [1].backup"
     begin = (

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, replace
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
@@ -24,6 +25,8 @@ from broker.wire.cache import OwnedChange
 from broker.wire.commands import command_id
 from broker.wire.placement import cache_key
 from tests.support.long_variants import long_variant
+
+pytestmark = pytest.mark.slow
 
 LIMITS = Limits(
     cache_keys_per_shard_max=5, cache_sessions_per_shard_max=2, cache_rights_per_session_max=3

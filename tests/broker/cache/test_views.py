@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+import pytest
 
 from broker import protocol as p
 from broker.cache.metrics import CacheCounts
@@ -90,6 +91,7 @@ def test_key_view_shows_owner_and_remaining_lease() -> None:
     assert (seen.owner, seen.state, seen.shared) == (None, "quiet", 1)
 
 
+@pytest.mark.slow
 def test_keys_are_counted_by_cache_and_prefix() -> None:
     _, ann, _ = two()
     for key in ("a1", "a2", "b1"):

@@ -104,6 +104,7 @@ def test_proxy_environment_variables_are_ignored(
     assert fetch(f"http://127.0.0.1:{http_port}", "/status")[0] == 200
 
 
+@pytest.mark.slow
 def test_credentials_are_sent_over_plain_http_only_to_localhost(
     http_port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -212,6 +213,7 @@ def test_http_url_lookup_fails_for_older_node(
         http_url_of(f"127.0.0.1:{old_node}")
 
 
+@pytest.mark.slow
 def test_http_port_is_detected_despite_raftmq_scheme(http_port: int) -> None:
     search = NodeSearch([f"raftmq://127.0.0.1:{http_port}//"])
     assert next(search.responses("/status"))[0] == 200

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import subprocess
 
+import pytest
+
 from broker.cli.dev.child_program import child_program, lifeline
+
+pytestmark = pytest.mark.slow
 
 
 def test_child_wrapper_adds_nothing_to_stderr() -> None:

@@ -4,6 +4,10 @@ import os
 import subprocess
 import sys
 
+import pytest
+
+pytestmark = pytest.mark.slow
+
 # Root can access any directory, so the program drops its privileges after its imports.
 PROGRAM = """
 import os

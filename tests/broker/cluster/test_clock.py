@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from broker import protocol as p
 from broker.cluster.clock import AHEAD_MAX_MS
 from tests.broker.three_nodes import NODES, ThreeNodes, hello
@@ -75,6 +77,7 @@ def test_single_slow_clock_does_not_affect_leader_time() -> None:
     assert not [line for line in three_nodes.logs if "clock" in line]
 
 
+@pytest.mark.slow
 def test_clock_far_ahead_at_startup_is_not_trusted() -> None:
     three_nodes = ScheduledTaskCluster()
     leader = three_nodes.leader

@@ -69,6 +69,7 @@ class Worker:
         return all(call.done for _, call in self.published) and len(self.got) >= len(self.published)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", ["to the leader", "from the leader", "both"])
 def test_client_keeps_working_when_link_to_queue_leader_is_down(
     lost: str,

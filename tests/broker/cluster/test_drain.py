@@ -43,6 +43,7 @@ def test_drained_node_leads_no_shards_until_undrained_even_after_restart() -> No
     three_nodes.run_until(lambda: spread(three_nodes) == [2, 2, 2])
 
 
+@pytest.mark.slow
 def test_drained_node_leads_when_no_other_node_can() -> None:
     three_nodes = settled(SHARDS)
     choose(three_nodes, "drain", "n1")
@@ -57,6 +58,7 @@ def test_drained_node_leads_when_no_other_node_can() -> None:
     assert led_by(three_nodes, "n1") | led_by(three_nodes, "n2") == set(range(SHARDS))
 
 
+@pytest.mark.slow
 def test_replicas_can_move_off_node_when_all_other_nodes_are_drained() -> None:
     """The node must first transfer leadership to a drained node, which must keep it."""
     three_nodes = settled(SHARDS)
@@ -71,6 +73,7 @@ def test_replicas_can_move_off_node_when_all_other_nodes_are_drained() -> None:
     assert led_by(three_nodes, "n2") | led_by(three_nodes, "n3") == set()
 
 
+@pytest.mark.slow
 def test_transferred_shard_keeps_its_leader_until_rebalance() -> None:
     three_nodes = settled(3)
     assert choose(three_nodes, "transfer", "n2")[0] == OK  # all shards

@@ -49,6 +49,7 @@ def test_unused_cluster_gets_its_features_when_its_last_node_is_upgraded():
     assert history_after_restart_without_n3(cluster) == ["a"]
 
 
+@pytest.mark.slow
 def test_node_with_stale_node_list_enables_no_feature():
     cluster = ThreeNodes(without=("n3",), older={"n4": Feature.EVEN_START})
     cluster.run(100)

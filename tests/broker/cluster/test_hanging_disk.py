@@ -49,6 +49,7 @@ def test_commands_that_would_depend_on_hung_node_are_rejected() -> None:
     assert ask(three_nodes, "remove", "n3")[0] == OK
 
 
+@pytest.mark.slow
 def test_hung_node_can_be_removed_during_pending_membership_change() -> None:
     three_nodes = cluster()
     assert ask(three_nodes, "add", "n4", 4)[0] == OK
@@ -70,6 +71,7 @@ def test_peers_report_hung_disk_as_critical() -> None:
     assert finding.text.startswith("A disk write on node n1 has been stalled for 3 s")
 
 
+@pytest.mark.slow
 def test_hung_node_hands_leadership_to_peers_that_do_not_report_disk_latency() -> None:
     def as_earlier_versions(source: str, target: str, frame: bytes) -> bytes:
         opened = decode_peer_frame(frame)
@@ -87,6 +89,7 @@ def test_hung_node_hands_leadership_to_peers_that_do_not_report_disk_latency() -
     assert elections(three_nodes) == before
 
 
+@pytest.mark.slow
 def test_session_request_backlog_is_bounded_when_sole_node_hangs() -> None:
     alone = ThreeNodes(nodes=("n1",))
     alone.write_ms["n1"] = math.inf
@@ -128,6 +131,7 @@ def test_new_client_is_asked_to_wait_if_no_node_would_be_faster(
     three_nodes.run_until(lambda: any(isinstance(each, p.Welcome) for each in three_nodes.told))
 
 
+@pytest.mark.slow
 def test_leaders_stay_if_every_quorum_includes_slow_disk() -> None:
     three_nodes = cluster()
     three_nodes.write_ms = {"n2": 2500, "n3": 2500}
@@ -146,6 +150,7 @@ def test_leaders_stay_if_every_quorum_includes_slow_disk() -> None:
     assert spread(three_nodes) == [4, 2, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write_ms", [2500, 4000])
 def test_shard_with_two_slow_disks_elects_leader_in_mostly_fast_cluster(write_ms: int) -> None:
     nodes = ThreeNodes(shards=SHARDS, nodes=("n1", "n2", "n3", "n4", "n5"))

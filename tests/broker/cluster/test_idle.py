@@ -63,6 +63,7 @@ def test_older_node_receives_heartbeats_at_full_rate() -> None:
     )
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("node", NODES)
 def test_silent_leader_in_idle_cluster_is_replaced(node: str) -> None:
     three_nodes = ThreeNodes()

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from broker.wire.peers import AnyRecord, Detour
 from tests.broker.cluster.membership import SHARDS, led_by
 from tests.broker.three_nodes import NODES, ThreeNodes, drop_records
+
+pytestmark = pytest.mark.slow
 
 
 def is_detour(record: AnyRecord) -> bool:

@@ -396,6 +396,7 @@ def test_advertised_address_updates_member_list() -> None:
     three_nodes.run_until(lambda: three_nodes.engines[at].endpoints()[away] == ("there", port))
 
 
+@pytest.mark.slow
 def test_replicas_move_to_new_node_and_back_after_its_removal() -> None:
     """A replica that returns to a node must not inherit its earlier votes and acknowledgments."""
     three_nodes = settled(shards=6)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from broker import protocol as p
 from broker.cluster.members.changes import OK
 from broker.cluster.snapshots.copy_size import copied_bytes
@@ -40,6 +42,7 @@ def last_indexes(three_nodes: ThreeNodes, number: int) -> list[int]:
     return [shard.storage.last_index() for shard in shards if shard is not None]
 
 
+@pytest.mark.slow
 def test_rebalance_survives_leader_restarts_and_keeps_replica_count() -> None:
     three_nodes = four_node_cluster()
     assert replica_counts(three_nodes) == [2, 3, 3, 4]
@@ -88,6 +91,7 @@ def test_growing_cluster_is_balanced_as_soon_as_one_node_is_added() -> None:
     assert replica_counts(four_node_cluster(Feature.EVEN_START)) == [3, 3, 3, 3]
 
 
+@pytest.mark.slow
 def test_cluster_created_by_older_version_is_not_rebalanced_automatically() -> None:
     older = {"n4": Feature.EVEN_START - 1}
     three_nodes = ThreeNodes(shards=6, nodes=("n1", "n2", "n3", "n4", "n5"), older=older)
@@ -111,6 +115,7 @@ def test_rebalance_is_rejected_while_older_node_runs() -> None:
     assert text.startswith("cannot move replicas: node n3 runs an earlier version")
 
 
+@pytest.mark.slow
 def test_replica_size_reflects_live_message_bodies() -> None:
     three_nodes = ThreeNodes(shards=2, replay_commands_max=10, log_bytes_max=1 << 16)
     three_nodes.send(hello())

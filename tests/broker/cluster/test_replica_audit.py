@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from broker import protocol as p
 from broker.config import raft_id
 from broker.errors import StateDiffers
@@ -67,6 +69,7 @@ def audits_in_3_s(three_nodes: ThreeNodes) -> int:
     return audits(three_nodes, "n1")[0] - before
 
 
+@pytest.mark.slow
 def test_large_state_is_audited_less_often() -> None:
     three_nodes = ThreeNodes(audit_ms=200)
     three_nodes.send(hello())

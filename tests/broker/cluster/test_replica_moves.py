@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -84,6 +85,7 @@ def test_change_requires_live_majority_of_future_voters() -> None:
 NODES = st.sets(st.integers(1, 7), min_size=1, max_size=5).map(sorted).map(tuple)
 
 
+@pytest.mark.slow
 @given(before=NODES, after=NODES, learners=st.sets(st.integers(1, 7), max_size=2), data=st.data())
 def test_moves_reach_target_and_always_keep_live_majority(
     before: tuple[int, ...], after: tuple[int, ...], learners: set[int], data: st.DataObject

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 
+import pytest
+
 from broker.cluster.members.changes import OK
 from broker.config import raft_id
 from tests.broker.cluster.membership import ask, promote, settled, start_new
 from tests.broker.three_nodes import ThreeNodes
+
+pytestmark = pytest.mark.slow
 
 SHARDS = 8
 

@@ -224,6 +224,7 @@ def expect(found: SearchResult, states: int) -> None:
     assert found.states == states
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", WALKS)
 def test_invariants_hold_in_every_interleaving(name: str) -> None:
     expect(walked(name)[0], WALKS[name].states)
@@ -243,6 +244,7 @@ def test_scenarios_cover_transition_tables() -> None:
     assert [(state.name, event.name) for state, event in missing] == UNMET
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", NEEDED, ids=lambda rule: rule.name.lower())
 def test_disabling_rule_causes_violation(rule: Rule) -> None:
     found = walk(NEEDED[rule]._replace(without=frozenset([rule])))

@@ -63,6 +63,7 @@ async def request_status(client: TestClient, route: Endpoint, auth: dict[str, st
         return answer.status
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("vhost", "role"),
     [
@@ -163,6 +164,7 @@ def test_audit_log_records_membership_and_limit_changes(party: AuthCluster) -> N
     assert wrong.startswith("refused: 400 address 'h:1'")
 
 
+@pytest.mark.slow
 def test_every_change_is_audited_with_user_and_address(party: AuthCluster) -> None:
     """Routine application operations are audited only when they are denied."""
     update_user(party, "norole", password=hash_password(b"right"), new=True)
@@ -215,6 +217,7 @@ def test_aborted_request_is_audited_only_if_it_is_administrative(
     ]
 
 
+@pytest.mark.slow
 def test_anonymous_client_can_access_only_health_and_ready(party: AuthCluster) -> None:
     async def test(client: TestClient) -> None:
         for path, status in (("/health", 200), ("/ready", 200), ("/", 401), ("/nothing", 401)):
@@ -252,6 +255,7 @@ def test_wrong_password_and_unknown_user_get_same_response(party: AuthCluster) -
     Site(party).run(test)
 
 
+@pytest.mark.slow
 def test_cookie_is_valid_on_all_nodes_until_password_changes(party: AuthCluster) -> None:
     update_user(
         party, "ann", password=hash_password(b"right"), grants={"*": Role.MONITOR}, new=True
@@ -292,6 +296,7 @@ def test_cookie_is_valid_on_all_nodes_until_password_changes(party: AuthCluster)
     assert status(Site(party, "n2"), cookie) == 401
 
 
+@pytest.mark.slow
 def test_cookie_stays_valid_as_long_as_login_password_does() -> None:
     """Changing a role or adding a second password does not log the user out."""
     party = secured_cluster()

@@ -50,6 +50,7 @@ def test_index_serves_html_to_browsers_and_json_to_others() -> None:
         assert "GET /status" in json.loads(body)["paths"]
 
 
+@pytest.mark.slow
 def test_static_files_are_served_with_etags() -> None:
     for name, file in read_files().items():
         answer, body = ask(f"/page/{name}", **{"Accept-Encoding": "identity"})
@@ -130,6 +131,7 @@ def test_vendored_libraries_match_checksums() -> None:
         assert hashlib.sha256(content).hexdigest() == digest, name
 
 
+@pytest.mark.slow
 def test_wheel_contains_all_dashboard_files(tmp_path: Path) -> None:
     pytest.importorskip("setuptools")
     build = ["setup.py", "-q", "build_py", "-d", str(tmp_path)]

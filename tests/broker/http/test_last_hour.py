@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from broker import protocol as p
 from broker.http.last_hour import last_hour
 from broker.sessions.combined_status import GatheredStatus
@@ -49,6 +51,7 @@ def seen_from(three_nodes: ThreeNodes, node: str) -> dict[int, int | None]:
     )
 
 
+@pytest.mark.slow
 def test_rolling_restart_preserves_chart_history() -> None:
     three_nodes = ThreeNodes()
     three_nodes.send(hello())

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import jsonschema_rs
+import pytest
 
 from tests.broker.http.site import DOCUMENT, OPERATIONS, SCHEMAS
 
@@ -49,6 +50,7 @@ def schema_problem(schema: Any, place: str) -> str:
     return ""
 
 
+@pytest.mark.slow
 def test_schemas_use_only_constructs_that_generators_support() -> None:
     assert len(ALL) > 500
     assert {

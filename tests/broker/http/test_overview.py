@@ -52,6 +52,7 @@ def count(pages: ClusterHandlers) -> int:
     return len(json.loads(pages.queues(cast(UserClient, FakeClient()))))
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 def test_concurrent_requests_share_one_fresh_status() -> None:
     async def main() -> None:
@@ -71,6 +72,7 @@ def test_concurrent_requests_share_one_fresh_status() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 def test_expensive_status_is_cached_until_invalidated(
     monkeypatch: Any,

@@ -74,11 +74,13 @@ def minimal_body(route: Endpoint) -> dict[str, Any]:
     }
 
 
+@pytest.mark.slow
 def test_unknown_query_field_is_rejected(party: AuthCluster) -> None:
     requests = [Request(route, "surprise=1", "", "surprise: unknown query") for route in TABLE]
     assert_rejected(party, requests, at_least=100)
 
 
+@pytest.mark.slow
 def test_body_field_in_the_query_is_rejected(party: AuthCluster) -> None:
     requests = [
         Request(route, f"{name}=1", "{}", f"{name}: unknown query")
@@ -88,6 +90,7 @@ def test_body_field_in_the_query_is_rejected(party: AuthCluster) -> None:
     assert_rejected(party, requests, at_least=150)
 
 
+@pytest.mark.slow
 def test_unknown_body_field_is_rejected(party: AuthCluster) -> None:
     # The cluster's limits are the only body with arbitrary keys; the node validates their names.
     assert [route.name for route in TABLE if route.body_fields is None] == ["setLimits"]
@@ -105,6 +108,7 @@ def test_route_that_takes_no_body_rejects_nonempty_body(party: AuthCluster, body
     assert_rejected(party, requests, at_least=60)
 
 
+@pytest.mark.slow
 def test_route_that_takes_no_body_accepts_empty_body(party: AuthCluster) -> None:
     routes = [route for route in TABLE if not route.body and route.needs_client]
     requests = [Request(route, "", body) for route in routes for body in ("", "{ }\n", "null")]

@@ -112,6 +112,7 @@ def test_locks_count_as_lost_when_lease_expires_but_not_when_it_is_closed() -> N
 # --- deadlock detection -------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_deadlock_detection_matches_reference_model() -> None:
     counts: Counter[str] = Counter()
     for seed in WALKS:
@@ -342,6 +343,7 @@ def _turnover(locker: Locker) -> None:
     locker.machine.due_ms()
 
 
+@pytest.mark.slow
 def test_lock_cost_is_independent_of_lock_count() -> None:
     few, many = _filled(0, 0), _filled(20_000, 2_000)
     _turnover(few), _turnover(many)  # warm-up
@@ -380,6 +382,7 @@ def test_deadlock_search_visits_only_reachable_owners() -> None:
     assert _lines(lambda: locker.lock(1, "b", agent=9)) < 500
 
 
+@pytest.mark.slow
 def test_held_lock_stays_within_memory_budget() -> None:
     held = 10_000
     locker = _filled(0, 0)
@@ -417,6 +420,7 @@ def test_checkpoint_size_per_lock_is_small() -> None:
 # --- replicas -----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_state_is_independent_of_hash_seed() -> None:
     code = (
         "from tests.broker.locks.lock_walk import LockWalk\n"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from functools import partial
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -87,6 +88,7 @@ STATEMENT = re.compile(
 )
 
 
+@pytest.mark.slow
 @given(st.text() | st.just(NASTY), st.text() | st.just(NASTY), st.text() | st.just(NASTY))
 def test_quotes_and_control_characters_in_names_are_escaped(
     name: str, domain: str, host: str
@@ -144,6 +146,7 @@ def test_cycle_search_finds_maximal_set_of_disjoint_cycles(pairs: list[tuple[int
         rest = {pair for pair in rest if pair[1] not in ends_}
 
 
+@pytest.mark.slow
 def test_cycle_search_is_linear_in_queue_length() -> None:
     edges = [edge(number + 1, number) for number in range(1, 20_000)]
     assert find_cycles(edges) == []

@@ -18,6 +18,8 @@ from tests.broker.lock_cluster import SHARD, LockClient, LockCluster
 from tests.broker.three_nodes import NODES
 from tests.support.long_variants import long_cases
 
+pytestmark = pytest.mark.slow
+
 TICK_MS = 50
 TTL_MS = 1500
 STEPS = 600

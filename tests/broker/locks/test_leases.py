@@ -514,6 +514,7 @@ def test_number_of_leases_per_session_is_limited() -> None:
     assert ann.open(60_000, 64) == SHARD
 
 
+@pytest.mark.slow
 def test_closed_leases_leave_no_state() -> None:
     cluster = LockCluster()
     ann = cluster.join("n1")

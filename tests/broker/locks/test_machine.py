@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -21,6 +22,8 @@ from broker.wire import effects as e
 from broker.wire.locks import LockOutcome, LocksQuestion, LockView
 from tests.broker.locks.lock_model import Lock, Model, P, S, X
 from tests.support.long_variants import long_variant
+
+pytestmark = pytest.mark.slow
 
 MODES = {"a": (S, X), "b": (S, X), "c": (S, X), "p": (P,), "q": (P,)}
 LIMITS = {"p": 1, "q": 2}

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import msgspec
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -53,6 +54,7 @@ def pages(registry: LockRegistry, question: LocksQuestion, looks: int) -> Iterat
         question = msgspec.structs.replace(question, after=page.next)
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(
     st.dictionaries(KEYS, st.booleans(), max_size=25),
@@ -113,6 +115,7 @@ def test_page_scans_bounded_number_of_locks() -> None:
         lock_views.lock_view = view
 
 
+@pytest.mark.slow
 def test_long_holder_and_waiter_lists_are_truncated_but_counted() -> None:
     registry, lease = LockRegistry(), SessionLease(1, 1, 1000)
     registry.tenant(1).leases[1] = lease

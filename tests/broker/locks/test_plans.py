@@ -106,6 +106,7 @@ def pages(shards: Shards, wish: ListLocks) -> list[LockPage]:
         wish = msgspec.structs.replace(wish, after=told.next)
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(
     st.sets(KEYS, max_size=40),
@@ -127,6 +128,7 @@ def test_merged_pages_contain_all_locks_in_order(
         assert list(shards.asked) == [lock_shard("/", domain, CONFIG)]
 
 
+@pytest.mark.slow
 def test_large_domain_is_paged_without_overfetching() -> None:
     keys = {("", f"{number:05}") for number in range(5000)}
     keys |= {(f"d{number}", "x") for number in range(500)}

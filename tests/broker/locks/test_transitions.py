@@ -242,6 +242,7 @@ def walked(name: str) -> tuple[int, tuple[tuple[OwnerState, OwnerEvent], ...]]:
         return walk((WALKS | FAR)[name]), tuple(recorder.asked)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", WALKS)
 def test_every_interleaving_matches_model(name: str) -> None:
     assert walked(name)[0] == WALKS[name].states

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+import pytest
 
 from broker import protocol as p
 from broker.errors import Code
@@ -105,6 +106,7 @@ def test_long_holder_and_waiter_lists_are_truncated_but_counted() -> None:
     assert not hall.waits("other").cut
 
 
+@pytest.mark.slow
 def test_page_ends_at_size_or_scan_limit() -> None:
     hall = LockCluster()
     note, names = "n" * 250, [f"{'x' * 240}-{number:04}" for number in range(900)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -137,6 +138,7 @@ ALLOWED = {
 }
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(COMMANDS, st.booleans()), max_size=60))
 def test_replicas_agree_and_member_list_invariants_hold(
     steps: list[tuple[AnyCommand, bool]],

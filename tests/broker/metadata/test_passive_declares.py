@@ -137,6 +137,7 @@ def test_passive_declaration_of_expiring_queue_counts_as_use(cluster: DeclaringC
     assert cluster.written() > before
 
 
+@pytest.mark.slow
 def test_new_expiry_policy_does_not_expire_recently_redeclared_queue(
     cluster: DeclaringCluster,
 ) -> None:

@@ -109,6 +109,7 @@ def pieces() -> st.SearchStrategy[str]:
     )
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(st.booleans(), pieces(), st.booleans()), min_size=1, max_size=3),
     st.lists(st.text("abc.d", max_size=8), min_size=1, max_size=8),

@@ -294,6 +294,7 @@ STEPS = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(STEPS, max_size=30), st.lists(WORDS, min_size=1, max_size=3))
 def test_routes_match_flat_list_of_bindings(steps: list[tuple[Any, ...]], keys: list[str]) -> None:
     client = Client(shard0())

@@ -111,6 +111,7 @@ def test_page_size_in_bytes_is_bounded() -> None:
     assert max(len(msgspec.msgpack.encode(page)) for page in pages) < 400_000
 
 
+@pytest.mark.slow
 def test_scheduled_message_shows_due_time() -> None:
     shop = BrowsingCluster()
     due = shop.now_ms + 60_000

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -292,7 +293,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
             assert self.machines[0].state_hash() == self.machines[1].state_hash()
 
 
-TestMachineAgainstModel = MachineAgainstModel.TestCase
+TestMachineAgainstModel = pytest.mark.slow(MachineAgainstModel.TestCase)
 TestMachineAgainstModel.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
 TestMachineAgainstModelAtLength = long_variant(TestMachineAgainstModel)
 

@@ -36,6 +36,7 @@ def test_estimate_includes_fairness_keys(keys):
     assert 0.7 < estimated_to_actual(queue.shard) < 1.6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ids", [100, MESSAGES])
 def test_estimate_includes_unique_tasks(ids):
     queue = UniqueShard()

@@ -14,6 +14,7 @@ from broker.structures.sorted_ids import SortedIds
 STEPS = ["new", "take", "take", "return", "discard", "restore"]
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(st.sampled_from(STEPS), st.integers(0, 1 << 20)), max_size=60),
     st.sampled_from([1, 700, 3000]),

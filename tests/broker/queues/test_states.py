@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -24,6 +25,8 @@ from broker.wire.queues import MessageState as State
 from broker.wire.settings import Overflow, QueueSettings
 from tests.broker.queues.states_model import Consumer, Message, Model
 from tests.support.long_variants import long_variant
+
+pytestmark = pytest.mark.slow
 
 SESSIONS = (8, 9)
 PUBLISHER = 7

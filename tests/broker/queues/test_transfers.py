@@ -187,6 +187,7 @@ def _is_transfer(it: TransferCluster, record: Forward) -> bool:
     return any(session == -it.work - 1 for session, _ in record.commands)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("heard", [False, True])
 @pytest.mark.parametrize("victim", [SOURCE, TARGET])
 @pytest.mark.parametrize("step", STEPS)
@@ -221,6 +222,7 @@ def _has(
     return any(is_step(it, record) for record in decode_peer_frame(frame).records)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after", range(0, 40, 4))
 def test_transfer_survives_leader_crash_at_any_frame(after: int) -> None:
     """The crash comes `after` frames after the rejection, amid writes, elections or transfers."""
@@ -471,6 +473,7 @@ def test_dead_letter_rerouted_to_local_memory_queue_arrives_immediately() -> Non
     assert [type(answer) for answer in told if isinstance(answer, p.Fetched)] == [p.Fetched]
 
 
+@pytest.mark.slow
 def test_transfer_to_queue_missing_from_its_shard_does_not_busy_loop() -> None:
     """The shard has lost the queue and soon recreates it; retries are paced until then."""
     it = transfer_cluster()
@@ -525,6 +528,7 @@ def test_dead_letters_arrive_after_source_queue_is_deleted() -> None:
     assert contents[0].headers["x-death"][0]["queue"] == work
 
 
+@pytest.mark.slow
 def test_expiry_chain_is_not_treated_as_cycle() -> None:
     it = transfer_cluster({"x-message-ttl": 100})
     first, retry = name_on(it.work, "first"), name_on(it.dead, "retry")
@@ -543,6 +547,7 @@ def test_expiry_chain_is_not_treated_as_cycle() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_retry_cycle_continues_while_consumer_rejects() -> None:
     it = transfer_cluster()
     retry, work = name_on(it.dead, "retry"), name_on(it.work, "job")

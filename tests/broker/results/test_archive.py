@@ -102,6 +102,7 @@ def test_archived_chord_stays_completed():
     assert client.call(part) == ended
 
 
+@pytest.mark.slow
 def test_expired_blocks_free_disk_space():
     cluster, client = filled(ttl_ms=HOUR_MS, replay_commands_max=10)
     shard, blocks = cluster.leader_replica(1), list(results(cluster).blocks.by_id)
@@ -141,6 +142,7 @@ def test_eviction_removes_oldest_results_whether_archived_or_in_memory():
     assert_replicas_agree(cluster)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replay_commands_max", [10, 200_000])
 def test_restarted_node_responds_only_once_index_is_complete(replay_commands_max):
     cluster, _ = filled(600, replay_commands_max=replay_commands_max, nodes=("n1",))
@@ -151,6 +153,7 @@ def test_restarted_node_responds_only_once_index_is_complete(replay_commands_max
     assert get(client, 0, 550) == [b"value 0", b"value 550"]
 
 
+@pytest.mark.slow
 def test_node_restored_from_snapshot_serves_archived_results():
     cluster, _ = filled(0, replay_commands_max=10)
     late, other = cluster.followers()
@@ -178,6 +181,7 @@ def test_only_checkpoints_with_blocks_use_new_format():
         assert format_of(filled(count)[0].leader_replica(1).machine.snapshot()) == format
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_pipelined_commands_stay_consistent_during_sealing(seed):
     """Small entries leave commands in the inbox while blocks are proposed."""

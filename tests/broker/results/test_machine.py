@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
@@ -292,7 +293,7 @@ class ResultsAgainstModel(RuleBasedStateMachine):
             assert each.due_ms() == min(filter(None, times), default=None)
 
 
-TestResultsAgainstModel = ResultsAgainstModel.TestCase
+TestResultsAgainstModel = pytest.mark.slow(ResultsAgainstModel.TestCase)
 TestResultsAgainstModel.settings = settings(max_examples=25, stateful_step_count=60, deadline=None)
 TestResultsAgainstModelAtLength = long_variant(TestResultsAgainstModel)
 
@@ -310,6 +311,7 @@ def full_machine(count: int, ttl_ms: int) -> ShardMachine:
     return made
 
 
+@pytest.mark.slow
 def test_results_expiring_together_are_removed_in_bounded_batches() -> None:
     many = full_machine(2 * EXPIRED_MAX + 5, 86_400_000)
     lost, now_ms = [], many.now_ms + 100_000_000

@@ -310,6 +310,7 @@ def test_watch_over_limit_is_rejected_and_existing_watches_remain() -> None:
     assert client.mail.events == [("a", b"1")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_watchers_receive_all_final_values_despite_loss_and_failover(seed: int) -> None:
     chance = random.Random(seed)

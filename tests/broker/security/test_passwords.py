@@ -18,6 +18,7 @@ from broker.security.credentials import (
 TYPED = "Zürich 1291"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["", "\n", "\r\n", " ", "\t \n"])
 @pytest.mark.parametrize("encoding", ["utf-8", "cp1252"])
 def test_trailing_whitespace_and_encoding_do_not_break_login(end: str, encoding: str) -> None:

@@ -101,6 +101,7 @@ def play(steps: list[int], put_off: int) -> list[bytes]:
         return left
 
 
+@pytest.mark.slow
 @settings(max_examples=8, deadline=None)
 @given(st.lists(st.integers(0, 100), min_size=5, max_size=40))
 def test_deferred_and_immediate_apply_reach_same_state(steps: list[int]) -> None:

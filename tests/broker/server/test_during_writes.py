@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 
+import pytest
+
 from broker.cluster.disk_speed import HICCUP_US, WARY_MS, WRITES, DiskSpeed
 from broker.findings import run_health_checks
 from broker.server.iteration import AHEAD_ENTRIES
@@ -85,6 +87,7 @@ def test_stalled_disk_moves_leaders_and_clients_to_other_nodes() -> None:
     assert "n1: the stalled disk write on node n1 has completed" in three_nodes.logs
 
 
+@pytest.mark.slow
 def test_uniformly_slow_disks_cause_no_elections() -> None:
     three_nodes = cluster()
     client, before = Publisher(three_nodes), elections(three_nodes)
@@ -96,6 +99,7 @@ def test_uniformly_slow_disks_cause_no_elections() -> None:
     assert elections(three_nodes) == before
 
 
+@pytest.mark.slow
 def test_election_completes_when_vote_writes_exceed_timeout() -> None:
     three_nodes = cluster()
     client = Publisher(three_nodes)

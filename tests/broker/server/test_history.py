@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from contextlib import ExitStack
 
+import pytest
+
 from broker.server.history import LEVELS, RECENT_ROWS, ROW_MS, ROWS, SUMS, History, open_file_usage
 from tests.broker.three_nodes import ThreeNodes
 
@@ -48,6 +50,7 @@ def test_status_includes_limits_and_health_indicators() -> None:
     assert status.signs.damaged_records == 0
 
 
+@pytest.mark.slow
 def test_leadership_transfer_is_not_counted_as_election() -> None:
     three_nodes = ThreeNodes()
 

@@ -114,6 +114,7 @@ UNFINISHED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 def test_incomplete_request_times_out(run, contexts, impatient, caplog) -> None:
     async def main() -> None:
@@ -155,6 +156,7 @@ def test_connection_with_stalled_tls_handshake_is_closed(run, trust: TlsFiles, i
     run(main)
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 def test_slow_or_idle_connection_stays_open(run, contexts, impatient) -> None:
     async def main() -> None:
@@ -224,6 +226,7 @@ def test_descriptor_exhaustion_evicts_one_connection_per_accept(run, contexts) -
     run(main)
 
 
+@pytest.mark.slow
 def test_client_that_does_not_read_response_is_disconnected(run, contexts, impatient) -> None:
     class Server(asyncio.Protocol):
         def connection_made(self, transport: asyncio.BaseTransport) -> None:

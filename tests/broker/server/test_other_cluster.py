@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 
+import pytest
 import zmq
 
 from broker.cluster.members.identity import (
@@ -17,6 +18,8 @@ from broker.cluster.members.identity import (
 from broker.config import Config, Peer
 from broker.server.other_cluster import OtherCluster, find_other_cluster
 from tests.broker.server.sockets import peer
+
+pytestmark = pytest.mark.slow
 
 N1 = Peer("n1", "127.0.0.1", 7651)
 CONFIG = Config(cluster_nodes=(N1,), cluster_name="shop")

@@ -25,6 +25,7 @@ def saved_starts(folder: Path, now_ms: int = DAY_MS) -> list[int]:
     return [each.start_ms for each in start(folder, now_ms)[0].tiers[0].closed]
 
 
+@pytest.mark.slow
 def test_restart_restores_all_resolutions_and_old_files_are_deleted(tmp_path: Path) -> None:
     history, files = start(tmp_path)
     end_ms = 10 * DAY_MS + 1_000_000

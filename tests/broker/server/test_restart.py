@@ -72,6 +72,7 @@ def test_restarted_node_has_same_state_and_messages() -> None:
     assert deliveries == [b"%d" % number for number in range(10)] + [b"last"]
 
 
+@pytest.mark.slow
 def test_restart_works_at_every_stage_of_checkpoint_and_compaction() -> None:
     node = filled()
     node.send(p.Publish(20, "", "q", False, 0, None, b"last"))

@@ -470,6 +470,7 @@ def test_port_binds_all_local_addresses_of_host_name() -> None:
 # --- outgoing links ------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_peer_link_reconnects_and_reports_reset_and_first_refusal() -> None:
     async def main() -> None:
         watch, number = SocketWatcher(asyncio.get_running_loop()), free_port()

@@ -35,6 +35,7 @@ def stored_results(client, count):
     return [n for n, key in enumerate(keys) if client.call(lambda s, k=key: p.GetResults(s, k))[0]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [("n1",), ("n1", "n2", "n3")])
 def test_consuming_part_of_backlog_frees_its_space(nodes):
     """The sweeper is slowed down so that its full scan cannot be what frees the space."""
@@ -51,6 +52,7 @@ def test_consuming_part_of_backlog_frees_its_space(nodes):
     assert cluster.level() == Level.LOW and not rejection(client, publish())
 
 
+@pytest.mark.slow
 def test_old_results_are_evicted_before_anything_is_rejected():
     cluster = SmallDisks()
     client, count = producer(cluster), 3 * CAPACITY // 2 // len(BODY)
@@ -80,6 +82,7 @@ def test_few_large_results_in_many_shards_are_evicted():
     assert 20 < sum(shard.machine[ResultMachine].evictable_count for shard in shards) < 28
 
 
+@pytest.mark.slow
 def test_results_are_not_evicted_for_large_backlog():
     cluster = SmallDisks()
     client = producer(cluster)
@@ -97,6 +100,7 @@ def test_results_are_not_evicted_for_large_backlog():
     assert stored_results(client, 30) == [28, 29]
 
 
+@pytest.mark.slow
 def test_results_are_not_evicted_when_open_chords_fill_disk():
     cluster = SmallDisks()
     client = producer(cluster)
@@ -116,6 +120,7 @@ def test_memory_pressure_evicts_results_only_if_they_cause_it(level, size, share
     assert shares_to_shed(gauge, [Usage(kind=RESULTS, count=1, bytes=0, memory=size)]) == shares
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("deduplicates", [False, True])
 def test_space_reserved_for_checkpoint_shrinks_after_purge(deduplicates):
     """Deduplication ids outlive their messages."""
@@ -139,6 +144,7 @@ def test_space_reserved_for_checkpoint_shrinks_after_purge(deduplicates):
     assert charged() > 130_000 if deduplicates else charged() < 10_000
 
 
+@pytest.mark.slow
 def test_full_cache_does_not_block_publishes():
     cluster = SmallDisks()
     client = producer(cluster)

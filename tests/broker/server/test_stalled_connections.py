@@ -18,6 +18,8 @@ from tests.broker.server.sockets import until
 from tests.broker.server.tls import NAMES, authority, trust
 from tests.support.ports import free_port
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["authority", "trust"]
 
 READY = encode_handshake(b"DEALER")

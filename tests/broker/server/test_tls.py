@@ -193,6 +193,7 @@ def test_client_timeout_restarts_when_node_begins_handshake(trust: TlsFiles) -> 
             until(link, lambda: link.is_delayed)
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 def test_last_messages_arrive_despite_unread_responses(trust: TlsFiles) -> None:
     heard: list[bytes] = []
@@ -212,6 +213,7 @@ def test_last_messages_arrive_despite_unread_responses(trust: TlsFiles) -> None:
             time.sleep(0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 def test_slow_node_does_not_delay_client_close(trust: TlsFiles) -> None:
     own, other = socket.socketpair()
@@ -266,6 +268,7 @@ def expired(tmp: Path, authority: Authority) -> tuple[TlsFiles, TlsFiles]:
     return authority.issue("old", "127.0.0.1", days=-1), TlsFiles(authority.ca)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "told", "logged"),
     [
@@ -353,6 +356,7 @@ def test_client_tries_next_address_if_one_is_unusable(trust: TlsFiles) -> None:
         link.close()
 
 
+@pytest.mark.slow
 def test_memory_is_released_after_large_message(trust: TlsFiles) -> None:
     """A node may have thousands of connections that each carried a large message once."""
     server, client = server_context(trust, NAMES), client_context(trust, NAMES)
@@ -379,6 +383,7 @@ def handshake_pair(server: ssl.SSLContext, client: ssl.SSLContext) -> tuple[Tls,
     return accepts, connects
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 def test_forked_child_does_not_inherit_connection(trust: TlsFiles) -> None:
     with Echo(server_context(trust, NAMES)) as echo:
@@ -412,6 +417,7 @@ def connections_to(port: int) -> int:
     return count
 
 
+@pytest.mark.slow
 def test_missing_node_certificate_is_explained_on_both_sides(
     authority: Authority, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -422,6 +428,7 @@ def test_missing_node_certificate_is_explained_on_both_sides(
     assert "this node has no certificate: set --tls-cert" in caplog.text
 
 
+@pytest.mark.slow
 def test_client_certificate_is_sent_when_required(authority: Authority, trust: TlsFiles) -> None:
     """A proxy in front of the nodes may require a client certificate."""
     strict = server_context(trust, NAMES)

@@ -121,6 +121,7 @@ def test_many_connections_are_pinged_in_batches() -> None:
     run(main)
 
 
+@pytest.mark.slow
 def test_unknown_connection_uses_bounded_memory() -> None:
     """The bound holds even if the data arrives in tiny chunks."""
     senders = 20
@@ -146,6 +147,7 @@ def test_unknown_connection_uses_bounded_memory() -> None:
     run(main)
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 def test_buffered_input_of_unknown_connection_is_bounded() -> None:
     async def main(watch: SocketWatcher) -> None:
@@ -230,6 +232,7 @@ def test_descriptor_exhaustion_evicts_unknown_connections(caplog: pytest.LogCapt
     assert not caplog.messages
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 def test_http_port_limits_tls_handshakes_per_iteration(trust: TlsFiles) -> None:
     """A burst of simultaneous handshakes must not block the node's loop."""

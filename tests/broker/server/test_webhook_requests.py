@@ -70,6 +70,7 @@ def test_credentials_and_proxy_variables_are_used(receiver, monkeypatch):
     assert request.headers["Authorization"] == "Basic YW5uOnBAc3M="
 
 
+@pytest.mark.slow
 def test_certificate_is_verified_and_deadline_applies_with_tls(tmp_path, monkeypatch):
     monkeypatch.setenv("no_proxy", "*")
     files = Authority(tmp_path / "ca").issue("chat", "127.0.0.1")

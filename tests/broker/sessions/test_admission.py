@@ -58,6 +58,7 @@ def test_more_kinds_of_operation_are_rejected_as_follower_disk_fills(reserves, l
     assert all(text.startswith(f"node {full} has no room") for text in texts.values() if text)
 
 
+@pytest.mark.slow
 def test_error_names_largest_queue_only_to_clients_of_same_virtual_host():
     cluster = SmallDisks()
     client, other = producer(cluster), producer(cluster, vhost="other")
@@ -133,6 +134,7 @@ def test_node_without_replica_counts_what_it_admitted_since_the_last_report():
     assert 1.1 * RESERVE < fill(client, lambda _: publish(queue.name)) * len(BODY) < 1.3 * RESERVE
 
 
+@pytest.mark.slow
 def test_lag_that_fits_on_the_disk_causes_no_rejections():
     cluster = SmallDisks(log_bytes_max=1 << 20)
     slow, follower = cluster.followers()
@@ -160,6 +162,7 @@ def test_node_reports_its_log_positions_only_if_disk_space_is_limited(reserves, 
     assert [shard for shard, _ in cluster.engines["n1"].pressure.report.log_ends] == shards
 
 
+@pytest.mark.slow
 def test_follower_whose_disk_counts_as_stalled_does_not_block_writes():
     cluster = SmallDisks(log_bytes_max=1 << 20)
     hung, follower = cluster.followers()
@@ -171,6 +174,7 @@ def test_follower_whose_disk_counts_as_stalled_does_not_block_writes():
     assert store_results(cluster, [client], ticks=40) == 40 * len(LARGE_BODY)
 
 
+@pytest.mark.slow
 def test_writes_during_downtime_do_not_count_against_restarted_node():
     """The node catches up from a snapshot, which contains only the data that is still needed."""
     cluster = SmallDisks()

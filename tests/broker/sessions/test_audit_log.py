@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from broker import protocol as p
 from broker.wire.access import DeleteUser, Role, SetUser
 from tests.broker.auth_cluster import SHOP, secured_cluster
@@ -12,6 +14,7 @@ def last(party) -> tuple:
     return record.node, record.user, record.address, record.did, record.what, record.outcome
 
 
+@pytest.mark.slow
 def test_administrative_operation_is_audited_with_outcome() -> None:
     party = secured_cluster()
     assert last(party) == (

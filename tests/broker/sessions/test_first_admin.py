@@ -27,6 +27,7 @@ def test_new_cluster_is_secured_whichever_node_has_password(node: str) -> None:
     assert three_nodes.engines["n1"].user("admin") is not None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("user", "age_ms", "is_on"),
     [("", 1000, True), ("", 2 * START_MS, False), (NODE, 2 * START_MS, True)],

@@ -124,6 +124,7 @@ def test_repeated_publishes_are_stored_once_after_snapshot_restore(
     assert absence.get_all(100) == [(b"%d" % number, 1) for number in numbers]
 
 
+@pytest.mark.slow
 def test_publishes_repeated_at_another_node_are_stored_once(absence: RestoredLeaderCluster) -> None:
     """The shard, not the client's node, tracks the completed operations."""
     three_nodes, session = absence.three_nodes, absence.session

@@ -203,6 +203,7 @@ def test_rejected_password_is_accepted_once_it_is_set(party) -> None:
         )
 
 
+@pytest.mark.slow
 def test_password_guessing_is_throttled_with_retry_time(party) -> None:
     for number in range(13):
         party.login(b"thief", "shop", f"guess {number}".encode(), "shop")
@@ -219,6 +220,7 @@ def test_password_guessing_is_throttled_with_retry_time(party) -> None:
     assert isinstance(party.login(b"a", "shop", b"of the shop", "shop"), p.Welcome)
 
 
+@pytest.mark.slow
 def test_login_throttle_does_not_affect_other_addresses(party, monkeypatch) -> None:
     for number in range(13):
         party.login(b"thief", "shop", f"guess {number}".encode(), "shop")
@@ -226,6 +228,7 @@ def test_login_throttle_does_not_affect_other_addresses(party, monkeypatch) -> N
     assert isinstance(party.login(b"far", "shop", b"of the shop", "shop"), p.Welcome)
 
 
+@pytest.mark.slow
 def test_only_one_of_concurrent_guesses_is_checked(party) -> None:
     for number in range(11):
         party.login(b"thief", "shop", f"guess {number}".encode(), "shop")
@@ -304,6 +307,7 @@ def test_enabling_security_requires_admin_user() -> None:
     assert party.ask(b"a", SetSecurity(1, on=True)).code == Code.PRECONDITION_FAILED
 
 
+@pytest.mark.slow
 def test_one_node_can_reset_lost_admin_password(party) -> None:
     new = hash_password(b"a new one")
     party.doors["n3"] = auth(admin=new, resets_admin=True)

@@ -37,6 +37,7 @@ def test_default_hash_is_readable_by_older_nodes() -> None:
     assert msgspec.msgpack.decode(encoded, type=OldHash) == OldHash(SALT, scrypt())
 
 
+@pytest.mark.slow
 def test_hash_uses_and_stores_each_parameter() -> None:
     stored = msgspec.msgpack.encode(hash_password(b"secret", SALT, ScryptCost(1 << 15, 9, 2)))
     assert msgspec.msgpack.decode(stored) == [SALT, scrypt(1 << 15, 9, 2), 0, [1 << 15, 9, 2]]
@@ -61,6 +62,7 @@ def test_scrypt_cost_is_bounded(cost: tuple[int, int, int], is_valid: bool) -> N
     assert (not cost_error(ScryptCost(*cost))) == is_valid
 
 
+@pytest.mark.slow
 def test_higher_cost_is_accepted_once_all_nodes_are_upgraded() -> None:
     stronger = hash_password(b"stronger", cost=HIGHER)
     with pytest.MonkeyPatch.context() as patch:

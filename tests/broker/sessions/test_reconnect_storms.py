@@ -99,6 +99,7 @@ class Workers(LockCluster):
         return self.now_ms - began
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dies", ["leader", "near"])
 @pytest.mark.parametrize("pause_ms_max", [PAUSE_MS_MAX, 0])
 def test_last_worker_in_reconnect_storm_keeps_its_message(dies: str, pause_ms_max: int) -> None:
@@ -163,6 +164,7 @@ def test_short_lived_publishers_do_not_extend_grace_period() -> None:
     assert GRACE_MS <= cluster.ms_until_ended(dead, publishers) <= GRACE_MS + CHECK_INTERVAL_MS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("with_its_node", [False, True])
 def test_endless_reconnect_storm_extends_grace_period_only_up_to_limit(with_its_node: bool) -> None:
     cluster = Workers()
@@ -298,6 +300,7 @@ def test_client_heartbeats_are_sent_each_second_and_spread_over_ticks() -> None:
     assert max(after - before for before, after in itertools.pairwise(so_far)) == BEATS_PER_TICK
 
 
+@pytest.mark.slow
 def test_late_ticks_keep_heartbeats_spread() -> None:
     cluster = Workers()
     for _ in range(20 * BEATS_PER_TICK - 1):
@@ -335,6 +338,7 @@ def cost_among(count: int) -> list[int]:
     return [min(lines_run(lambda: step(name)) for name in names[:5]) for step in steps]  # noqa: B023
 
 
+@pytest.mark.slow
 def test_cost_per_client_is_independent_of_client_count() -> None:
     for few, many in zip(cost_among(10), cost_among(300), strict=True):
         assert many - few < 200, (few, many)

@@ -132,6 +132,7 @@ def test_full_sweep_starts_only_after_enough_messages_are_removed(group: Group) 
     assert sweeper.has_work  # 23 of 90, under load
 
 
+@pytest.mark.slow
 @given(seed=st.integers(0, 1 << 30), entries_max=st.sampled_from([1, 3, 100]))
 @settings(max_examples=60, deadline=None)
 def test_sweeping_keeps_live_bodies_and_eventually_deletes_all_others(

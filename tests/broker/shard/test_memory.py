@@ -114,6 +114,7 @@ def test_bodies_are_released_after_expiry_overflow_and_transfer() -> None:
     assert bodies(shard) == 0
 
 
+@pytest.mark.slow
 def test_bodies_are_bounded_without_explicit_sweep() -> None:
     shard = limited(length_max=3)
     for seq in range(1, 10_000):

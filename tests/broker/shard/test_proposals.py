@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -82,6 +83,7 @@ COMMANDS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(COMMANDS, st.integers(1, 3 * SHARE_BYTES), st.integers(1, 5), st.lists(st.booleans()))
 def test_commands_are_proposed_once_and_in_session_order(
     commands: list[tuple[int, int, int]], bytes_max: int, commands_max: int, refused: list[bool]

@@ -19,6 +19,8 @@ from broker.wire import commands as c
 from broker.wire.queues import AWAITED
 from broker.wire.settings import Overflow, QueueSettings
 
+pytestmark = pytest.mark.slow
+
 QUEUES = (1, 2, 3)
 SESSIONS = (8, 9, 10)
 ENTRIES = 120

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -13,6 +14,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(STEPS, IDS, IDS, DUES, st.integers(0, 5))
 def test_due_times_behave_like_dict(
     steps: list[tuple[str, int, int]], one: int, other: int, due: int, limit: int

@@ -54,6 +54,7 @@ def test_restored_entry_times_behave_like_original(
         assert len(one) <= 64
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pause_ms", "days"), [(50, 0.25), (400, 30), (20_000, 400), (1_000_000, 4000)]
 )

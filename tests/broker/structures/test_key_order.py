@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from itertools import islice
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -14,6 +15,7 @@ from broker.structures.sorted_ids import SortedKeys
 KEYS = st.tuples(st.sampled_from(["", "a", "b"]), st.text("ab\0", max_size=3))
 
 
+@pytest.mark.slow
 @given(
     st.sets(KEYS),
     st.lists(st.tuples(st.booleans(), KEYS), max_size=80),

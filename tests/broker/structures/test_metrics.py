@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from broker.structures.metrics import DurationHistogram
+
+pytestmark = pytest.mark.slow
 
 BOUNDS_MS = (1, 5, 300, 100_000)
 DURATIONS = st.lists(st.integers(0, 200_000) | st.sampled_from(BOUNDS_MS))

@@ -11,6 +11,8 @@ from hypothesis import strategies as st
 from broker.structures import key_table as key_table
 from broker.structures.key_table import KeyEntry, KeyTable
 
+pytestmark = pytest.mark.slow
+
 KEYS = st.text("ab\0\xff", max_size=4).map(lambda text: text.encode("latin-1"))
 NUMBERS = st.none() | st.sampled_from([0, 1, -1, (1 << 63) - 1, 1 - (1 << 63)])
 ENTRIES = st.builds(KeyEntry, st.integers(0, 5), NUMBERS, st.integers(0, 6))

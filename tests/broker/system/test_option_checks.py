@@ -41,6 +41,7 @@ def usage_error(path: str, *words: str) -> str:
     return ""
 
 
+@pytest.mark.slow
 def test_repeated_option_is_rejected_by_every_command() -> None:
     single = [
         (path, option)
@@ -53,6 +54,7 @@ def test_repeated_option_is_rejected_by_every_command() -> None:
         assert "is repeated with different values" in error, (path, option.opts)
 
 
+@pytest.mark.slow
 def test_empty_option_is_rejected_by_every_command() -> None:
     for path, option in OPTIONS:
         has_meaning = option.opts[-1] in EMPTY_OPTIONS or (path, option.name) in EMPTY_PARAMETERS
@@ -170,6 +172,7 @@ def test_deeply_nested_json_is_usage_error(template: str, depth: int) -> None:
         cli.main(words, standalone_mode=False)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has an ASCII file system encoding")
 @pytest.mark.parametrize(
     ("words", "env_file"), [(["--cluster-name", "café"], ""), ([], "RAFTMQ_DATA_DIR=café\n")]

@@ -39,6 +39,7 @@ def task_data(asker: Worker, since_ms: int) -> dict[str, object]:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("back_up", [take_backup, recovered])
 def test_restore_keeps_history_stats_deploys_and_pending_finalizations(
     back_up, tmp_path, monkeypatch

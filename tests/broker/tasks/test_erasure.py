@@ -224,6 +224,7 @@ def test_new_leader_completes_erasure(monkeypatch):
     assert_replicas_agree(cluster)
 
 
+@pytest.mark.slow
 def test_restored_backup_keeps_replaced_blocks_and_completes_pending_erasure(monkeypatch, tmp_path):
     old = TaskCluster(replay_commands_max=200, log_bytes_max=5000)
     worker = old.worker()
@@ -258,6 +259,7 @@ def test_erasures_wait_while_disk_is_nearly_full_and_are_limited(monkeypatch):
     assert not has_ann(cluster) and len(ids(worker)) == 30
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_history_matches_a_model_through_erasures_trims_and_restarts(seed):
     cluster = TaskCluster(hours_ago=24, replay_commands_max=200, log_bytes_max=5000)

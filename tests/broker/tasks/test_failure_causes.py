@@ -62,6 +62,7 @@ def test_cause_masks_nearly_all_random_ids(prefix: str, alphabet: str, length: i
     assert counts[f"E: no {prefix}# here"] >= 980
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.lists(st.tuples(*3 * [st.sampled_from("abcd")]), max_size=40), max_size=4),
     st.integers(0, 5),
@@ -105,6 +106,7 @@ def test_failure_summary_merges_task_names_beyond_limit() -> None:
     assert (found[0].task, found[0].cause, found[0].count) == (OTHER_TASKS, "(other errors)", 50)
 
 
+@pytest.mark.slow
 def test_failure_query_cost_scales_with_blocks_not_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     worker, decoded = TaskCluster(nodes=("n1",)).worker(), []
     for block in range(20):
@@ -125,6 +127,7 @@ def test_failure_query_cost_scales_with_blocks_not_runs(monkeypatch: pytest.Monk
     assert rare.count == 1
 
 
+@pytest.mark.slow
 def test_blocks_from_earlier_releases_yield_same_causes(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = TaskCluster()
     worker = cluster.worker()

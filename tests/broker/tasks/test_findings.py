@@ -51,6 +51,7 @@ def work(cluster: TaskCluster, worker, slices: int, ends) -> None:
         cluster.advance_clock(FINE_MS)
 
 
+@pytest.mark.slow
 def test_failures_after_deploy_are_reported_immediately_until_fixed() -> None:
     cluster = TaskCluster()
     ann = cluster.worker()
@@ -128,6 +129,7 @@ def test_task_slowdown_is_reported() -> None:
     assert texts(cluster) == []
 
 
+@pytest.mark.slow
 def test_lost_workers_are_reported_for_one_hour_even_after_restarts() -> None:
     cluster = TaskCluster()
     ann, bob = cluster.worker("n1", "w1@web1"), cluster.worker("n1", "w2@web2", queues=("other",))
@@ -165,6 +167,7 @@ def test_node_without_replica_reports_task_failures_from_peers() -> None:
         assert "shop.pay has been failing" in seen[0].text and "(100% of runs)" in seen[0].text
 
 
+@pytest.mark.slow
 def test_crash_loop_is_reported_until_it_stops() -> None:
     cluster, crash = TaskCluster(), end(state=EndState.RETRY, error="WorkerLostError")
     ann = cluster.worker()
@@ -261,6 +264,7 @@ def test_failure_warning_omits_job_number_of_dead_process() -> None:
     assert text.endswith(": WorkerLostError: Worker exited prematurely: signal 9 (SIGKILL).")
 
 
+@pytest.mark.slow
 def test_worker_crashes_are_attributed_to_task_that_had_started() -> None:
     cluster = TaskCluster()
     ann = cluster.worker()
@@ -297,6 +301,7 @@ def lose_with_task(cluster: TaskCluster, worker: Worker, queue: str) -> None:
     cluster.run(2)
 
 
+@pytest.mark.slow
 def test_workers_killed_by_deploy_are_a_crash_loop_only_if_their_successors_die_too() -> None:
     cluster = TaskCluster()
     workers = {queue: cluster.worker(queues=(queue,)) for queue in "abc"}

@@ -92,6 +92,7 @@ def test_node_restarted_while_another_is_down_still_records_runs() -> None:
     assert ids(bob) == ["a"]
 
 
+@pytest.mark.slow
 def test_history_and_statistics_survive_failover_and_checkpoints(monkeypatch) -> None:
     monkeypatch.setattr(maintenance, "PAGE_BYTES", 300)
     cluster = TaskCluster(replay_commands_max=200, log_bytes_max=20_000)
@@ -175,6 +176,7 @@ def test_task_data_is_isolated_by_virtual_host() -> None:
     assert bob.tasks.numbers(cluster.unix_ms - HOUR_MS).tasks == []
 
 
+@pytest.mark.slow
 def test_oversized_history_evicts_oldest_blocks_across_shards() -> None:
     cluster, chance = TaskCluster(shards=3), random.Random(1)
     ann = cluster.worker(queues=("q", "q1", "q2", "q3"))

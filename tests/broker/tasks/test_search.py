@@ -126,6 +126,7 @@ def filters(runs: list[TaskRun]):
     return given.map(lambda values: TaskFilter(**values))
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(data=st.data())
 def test_search_results_and_failure_causes_match_reference_implementation(history, data) -> None:

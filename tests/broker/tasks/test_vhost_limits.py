@@ -57,6 +57,7 @@ def flooded() -> tuple[TaskCluster, dict[str, set[str]], dict[str, set[str]]]:
     return cluster, recorded(cluster, quiet), recorded(cluster, busy)
 
 
+@pytest.mark.slow
 def test_busy_vhost_evicts_only_its_own_records(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(status, "DEPLOYS_SHOWN", 2)
     cluster, quiet, busy = flooded()

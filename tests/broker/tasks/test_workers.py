@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -36,6 +37,7 @@ def restored(shard: ShardWorkers) -> ShardWorkers:
     return ShardWorkers(state.present, state.gone)
 
 
+@pytest.mark.slow
 @given(st.lists(GOES | ENDS, max_size=30))
 def test_restored_replica_has_same_pending_finalizations(steps) -> None:
     shard, now_ms, sessions = ShardWorkers(), DAY_MS, itertools.count(1)

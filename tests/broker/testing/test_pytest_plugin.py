@@ -14,6 +14,8 @@ import pytest
 from tests.support.cluster import eventually, python_environment
 from tests.support.entry_points import python_path
 
+pytestmark = pytest.mark.slow
+
 SHOP = """
 from celery import Celery
 
@@ -103,7 +105,6 @@ def run(tmp_path: Path) -> Run:
     return start
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("words", [[], ["-n", "2"]], ids=["alone", "xdist"])
 def test_fixtures_run_tasks_on_real_node(run: Run, tmp_path: Path, words: list[str]) -> None:
     # Celery gives the environment variable precedence over the application's setting.
@@ -114,7 +115,6 @@ def test_fixtures_run_tasks_on_real_node(run: Run, tmp_path: Path, words: list[s
     assert list((tmp_path / "temporary").glob("raftmq-tests-*")) == []
 
 
-@pytest.mark.slow
 def test_node_exits_when_pytest_is_killed(run: Run, tmp_path: Path) -> None:
     process = run(test_hangs=HANGS)
     url = tmp_path / "project" / "url"

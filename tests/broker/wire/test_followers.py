@@ -56,6 +56,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(VALUES, VALUES)
 def test_followers_are_always_encodable(value: Any, other: Any) -> None:
     links = {"chain": [value, signature(str(other), group_index=value)], "chord": other}

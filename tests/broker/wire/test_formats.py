@@ -75,6 +75,7 @@ def test_newer_checkpoint_is_rejected_without_changes() -> None:
     assert machine.snapshot() == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_later", [False, True])
 def test_newer_snapshot_is_not_installed(is_later: bool) -> None:
     """The receiver keeps running and installs the snapshot once the versions match."""

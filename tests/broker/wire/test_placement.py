@@ -55,6 +55,7 @@ def test_placement_is_independent_of_hash_seed() -> None:
     assert told == {f"{shard_of('/', 'celery', 997)} {replicas_of(5, 'abcdef', 3)}\n"}
 
 
+@pytest.mark.slow
 @given(vhost=NAMES, queue=NAMES, shards=st.integers(1, 5000))
 def test_every_queue_maps_to_valid_shard(vhost: str, queue: str, shards: int) -> None:
     assert 0 <= shard_of(vhost, queue, shards) < shards

@@ -64,6 +64,7 @@ def test_values_are_compared_correctly_under_strict_and_numeric_equality(
     assert (equivalent(one, other), equivalent(other, one)) == (is_equivalent, is_equivalent)
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.text(max_size=3), PLAIN, max_size=4))
 def test_any_application_value_is_displayable_as_json(table: dict[str, Any]) -> None:
     sent = msgspec.msgpack.decode(msgspec.msgpack.encode(table), strict=False)

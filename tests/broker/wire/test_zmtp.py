@@ -41,6 +41,7 @@ def command(body: bytes) -> bytes:
     return bytes((COMMAND, len(body))) + body
 
 
+@pytest.mark.slow
 @given(
     messages=st.lists(st.binary(max_size=600), max_size=8),
     cuts=st.lists(st.integers(1, 400), min_size=1, max_size=20),

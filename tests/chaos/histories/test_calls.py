@@ -110,6 +110,7 @@ def test_weak_check_reports_only_reads_of_values_not_yet_written() -> None:
     assert not list(check_unwritten_reads(BAD["resurrected"]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_long_history_is_checked_in_linear_number_of_steps(seed: int) -> None:
     calls = _long(Random(seed), 4_000)

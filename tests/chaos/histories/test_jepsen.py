@@ -115,6 +115,7 @@ def test_invalid_history_stays_invalid_after_export(wrong: Call) -> None:
     assert not is_right(written([*HISTORY, wrong]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", PUBLISHED, ids=lambda path: path.name)
 def test_published_history_is_linearizable(path: Path) -> None:
     text = path.read_text()

@@ -14,6 +14,7 @@ from tests.chaos.histories.reference import BUGS, Run
 from tests.chaos.histories.rules import new_tokens
 
 
+@pytest.mark.slow
 @given(seed=st.integers(0, 1 << 32), clients=st.integers(1, 7), locks=st.integers(1, 3))
 @settings(deadline=None, max_examples=150)
 def test_histories_of_correct_lock_are_accepted(seed: int, clients: int, locks: int) -> None:
@@ -44,6 +45,7 @@ def test_simulation_covers_failures_reentrancy_and_upgrades() -> None:
 # --- mutations of valid histories ---------------------------------------------------------
 
 
+@pytest.mark.slow
 @given(seed=st.integers(0, 1 << 32), pick=st.randoms(use_true_random=False))
 @settings(deadline=None, max_examples=60)
 def test_second_grant_during_exclusive_hold_is_rejected(seed: int, pick: Random) -> None:
@@ -77,6 +79,7 @@ def _released_later(history: History, hold: object) -> bool:
     )
 
 
+@pytest.mark.slow
 @given(seed=st.integers(0, 1 << 32))
 @settings(deadline=None, max_examples=60)
 def test_swapped_tokens_are_rejected(seed: int) -> None:
@@ -97,6 +100,7 @@ def test_swapped_tokens_are_rejected(seed: int) -> None:
     assert check(history._replace(operations=changed)).objections
 
 
+@pytest.mark.slow
 @given(seed=st.integers(0, 1 << 32))
 @settings(deadline=None, max_examples=60)
 def test_wrong_hold_count_is_rejected(seed: int) -> None:

@@ -242,6 +242,7 @@ def test_revoking_newest_call_leaves_the_others(page):
     assert values(*calls[:2]) == ["b", "b"]
 
 
+@pytest.mark.smoke
 def test_chord_parts_with_same_id_run_once_and_both_count(page):
     start_slow_run(tasks.late, page)
     body = chord([tasks.late.s(page, "a"), tasks.late.s(page, "b")])(tasks.echo.s())

@@ -44,6 +44,7 @@ def long_sleeps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(beat_module, "STANDBY_S", 300.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("zone", "change_at", "affected", "minutes"), CHANGES)
 def test_scheduler_stays_on_schedule_across_daylight_saving_change(
     single: Cluster, zone: str, change_at: str, affected: tuple[int, int], minutes: int

@@ -71,6 +71,7 @@ def test_due_times_do_not_depend_on_current_time(late: int, kind: str) -> None:
     assert from_us(to_us(first), UTC) == first
 
 
+@pytest.mark.slow
 @example(every(3601.0), 3600, 0)
 @given(
     st.one_of(

@@ -155,6 +155,7 @@ def test_restart_catches_up_only_within_catch_up_window(triple: Cluster, tmp_pat
             assert later - earlier == step or seen_at[later] - (later - step) >= catch_up
 
 
+@pytest.mark.smoke
 def test_each_run_is_sent_once_despite_node_failure(tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster") as cluster:
         cluster.wait_ready()

@@ -51,6 +51,7 @@ def run_json(url: str, *words: str) -> Any:
     return json.loads(run(url, *words, "--json"))
 
 
+@pytest.mark.slow
 def test_entry_is_set_shown_paused_run_and_deleted(url: str, client: Client) -> None:
     words = ("set", "a/b", "shop.total", "--cron", "30 7 * * *", "--args", "[17]")
     words += ("--queue", "slow", "--priority", "0", "--timezone", "Europe/Berlin", "--spread", "5m")
@@ -142,6 +143,7 @@ def test_held_unique_task_is_not_listed_as_having_an_eta(client: Client) -> None
     assert (len(view.scheduled), view.scheduled_count) == (1, 1)
 
 
+@pytest.mark.slow
 def test_overdue_warning_is_confirmed_against_the_entries(url: str, client: Client) -> None:
     store = store_in_the_past(client, 3630)
     store.set({"recent": HOURLY})
@@ -160,6 +162,7 @@ def test_overdue_warning_is_confirmed_against_the_entries(url: str, client: Clie
     assert ListOverdue().act(client) == []
 
 
+@pytest.mark.slow
 def test_arguments_reach_neither_monitors_nor_the_audit_log(tmp_path: Path) -> None:
     trust = Authority(tmp_path / "ca").issue("node", "127.0.0.1")
     with Cluster(tmp_path, nodes=1, settings=secured_by(trust)) as cluster:

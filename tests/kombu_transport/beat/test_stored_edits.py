@@ -113,6 +113,7 @@ def test_limits_of_an_entry_are_exact(beat):
     assert [each["id"] for each in beat.queued()] == [stored.get(name).last_task_id]
 
 
+@pytest.mark.slow
 def test_manual_runs_are_limited_until_they_are_sent(beat):
     stored = schedules(beat.app)
     waiting = tuple(range(1, REQUESTED_RUNS_MAX))
@@ -141,6 +142,7 @@ def test_full_bucket_rejects_an_entry_until_another_is_deleted(beat):
     assert stored.set(extra, 60, task)
 
 
+@pytest.mark.slow
 def test_concurrent_edits_of_one_bucket_are_all_kept(beat):
     stored, names = schedules(beat.app), names_in_one_bucket(24)
 

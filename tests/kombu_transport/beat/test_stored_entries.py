@@ -43,6 +43,8 @@ def accepted(beat):
     return [(each["task"], datetime.fromisoformat(each["beat_due"])) for each in beat.queued()]
 
 
+@pytest.mark.smoke
+@pytest.mark.slow
 def test_entry_is_sent_in_its_time_zone_until_it_is_paused(beat, stored):
     task = beat.app.signature("report", [17])
     assert stored.set("report-17", crontab(hour=7, minute=0), task, timezone="Europe/Berlin")
@@ -94,6 +96,7 @@ def walk_minutes(zone, start, end, hours, minutes):
     return sorted(due)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("direction", [0, 1], ids=["forward", "back"])
 @pytest.mark.parametrize("name", TRANSITIONS)
 def test_daylight_saving_change_with_failover_matches_the_model(beat, stored, name, direction):
@@ -124,6 +127,7 @@ class Killed(BaseException):
     pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failure", ["killed", "suspended"])
 def test_run_is_queued_once_if_the_scheduler_fails_while_sending(beat, stored, failure):
     class Failing(RaftMQScheduler):
@@ -156,6 +160,7 @@ def test_run_is_queued_once_if_the_scheduler_fails_while_sending(beat, stored, f
     assert stored.get("report").run_count == 2
 
 
+@pytest.mark.slow
 def test_weekly_interval_survives_a_daily_restart_and_equal_set(beat, stored):
     for day in range(15):
         assert stored.set("weekly", 7 * DAY, "weekly") == (day == 0)
@@ -164,6 +169,7 @@ def test_weekly_interval_survives_a_daily_restart_and_equal_set(beat, stored):
     assert beat.sent["weekly"] == [START + 7 * DAY, START + 14 * DAY]
 
 
+@pytest.mark.slow
 def test_starting_deadline_skips_late_crontabs_only(beat, stored):
     beat.app.conf.beat_cron_starting_deadline = 600
     stored.set("late", "49 5 * * *", "late")
@@ -180,6 +186,7 @@ def test_starting_deadline_skips_late_crontabs_only(beat, stored):
 # --- queues -------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outage", [HOUR, pytest.param(DAY, marks=pytest.mark.long)], ids=str)
 def test_one_task_waits_after_an_outage_of_the_workers(beat, stored, outage):
     stored.set("sync", "* * * * *", "sync")
@@ -276,6 +283,7 @@ def test_expression_is_parsed_once_for_all_time_zones(monkeypatch):
 # --- single runs --------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", [START + HOUR, START, START - 30 * DAY], ids=str)
 def test_single_run_is_sent_once_even_if_its_time_has_passed(beat, stored, at):
     for day in range(3):
@@ -291,6 +299,7 @@ def test_single_run_is_sent_once_even_if_its_time_has_passed(beat, stored, at):
     assert len(beat.sent["once"]) == 2
 
 
+@pytest.mark.slow
 def test_overdue_single_run_is_canceled_by_a_pause_but_not_by_new_arguments(beat, stored):
     for name in ("edited", "paused"):
         stored.set(name, START + HOUR, name)
@@ -315,6 +324,7 @@ def test_single_run_that_was_sent_before_its_import_is_not_repeated(beat):
 # --- entries from beat_schedule -----------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_entry_from_code_can_be_paused_and_run_but_not_edited(beat, stored):
     entry = {"task": "code", "schedule": HOUR, "options": {"task_id": "fixed"}}
     beat.app.conf.beat_schedule = {"code": entry}
@@ -351,6 +361,7 @@ def test_stored_entry_can_be_deleted_after_it_has_moved_to_code(beat, stored):
 # --- damaged data -------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fields",
     [{"task": 7}, {"every": 1e-9}, {"every": -5}, {"every": 1e300}, {"cron": "0 0 30 2 *"}],
@@ -370,6 +381,7 @@ def test_unreadable_entry_does_not_stop_the_others(beat, stored, fields):
     assert beat.sent["fixed"] == [START + 2 * HOUR]
 
 
+@pytest.mark.slow
 def test_overwritten_bucket_stops_only_its_entries_until_it_is_restored(beat, stored):
     for name, every in (("hit", 2 * HOUR), ("spared", HOUR)):
         stored.set(name, every, name)

@@ -31,10 +31,12 @@ def crash_warnings(single, client):
     return [each.text.partition(f"'{vhost}' ")[2] for each in found if each.about["vhost"] == vhost]
 
 
+@pytest.mark.smoke
 def test_default_limit_is_twenty_crashes():
     assert Options().crash_limit == 20
 
 
+@pytest.mark.smoke
 def test_task_that_crashes_its_process_becomes_dead_letter(app, url, client, tmp_path):
     poison = app.send_task("crash", (str(tmp_path / "poison"),))
     exiting = app.send_task("exit", (str(tmp_path / "exiting"),))

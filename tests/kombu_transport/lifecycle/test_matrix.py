@@ -1,6 +1,7 @@
 """Tests that every cell of the conformance matrix satisfies the same invariants.
 
-`make test` runs a pairwise cover. `make matrix` runs all cells, or those with the values in CELLS.
+`make test` runs a few cells, and `make test-integration` a pairwise cover. `make matrix` runs all
+cells, or those with the values in CELLS.
 """
 
 from __future__ import annotations
@@ -14,7 +15,13 @@ import pytest
 
 from tests.kombu_transport.lifecycle.backends import backend_settings
 from tests.kombu_transport.lifecycle.expected import expected_for
-from tests.kombu_transport.lifecycle.matrix import DIMENSIONS, Setup, all_cells, pairwise_cover
+from tests.kombu_transport.lifecycle.matrix import (
+    DIMENSIONS,
+    Cell,
+    Setup,
+    all_cells,
+    pairwise_cover,
+)
 from tests.kombu_transport.lifecycle.nested import BODIES_OF_FAILED_CHORDS
 from tests.kombu_transport.lifecycle.workers import python_path_for
 
@@ -84,8 +91,26 @@ def observe(single, tmp_path_factory):
         yield run
 
 
+@pytest.mark.smoke
+@pytest.mark.parametrize(
+    "cell",
+    [
+        Cell("raftmq", "5.5", "solo", "cli", "exception", "early", "chain"),
+        Cell("raftmq", "5.6", "prefork", "cli", "process_killed", "late", "chord"),
+        Cell("raftmq", "5.7", "prefork", "cli", "worker_killed", "early", "chain_in_chord"),
+    ],
+    ids=str,
+)
+def test_failed_and_crashed_tasks_reach_final_state(observe, cell):
+    check_cell(observe, cell)
+
+
 @pytest.mark.parametrize("cell", selected_cells(), ids=str)
 def test_matrix_cell_satisfies_task_lifecycle_invariants(observe, cell):
+    check_cell(observe, cell)
+
+
+def check_cell(observe, cell):
     if python_path_for(cell.celery) is None:
         pytest.skip(f"needs Celery {cell.celery}, which `make venv` installs")
     expected, observed = expected_for(cell), observe(cell)

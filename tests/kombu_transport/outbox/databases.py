@@ -16,13 +16,14 @@ from tests.support.cluster import eventually
 from tests.support.ports import free_port
 
 ALIASES = ("default", "other", "replica")
-psycopg = pytest.importorskip("psycopg")
 
 DATABASES = "OUTBOX_DATABASES"
 """Environment variable that passes the databases to `project.py`, as JSON."""
 
 
-def connect(server: dict[str, Any]) -> psycopg.Connection:
+def connect(server: dict[str, Any]) -> Any:
+    import psycopg  # `make test` uses only SQLite, and does not install this
+
     address = {"host": server["HOST"], "port": server["PORT"], "user": server["USER"]}
     return psycopg.connect(**address, dbname=server["NAME"], autocommit=True)
 
@@ -43,6 +44,8 @@ def create_databases(server: dict[str, Any], prefix: str) -> dict[str, Any]:
 @contextmanager
 def pgbouncer(server: dict[str, Any], folder: Path) -> Iterator[int]:
     """Run PgBouncer in transaction mode in front of `server`, and yield its port."""
+    import psycopg
+
     program = shutil.which("pgbouncer") or pytest.skip("needs pgbouncer")
     port, settings = free_port(), folder / "pgbouncer.ini"
     (folder / "users.txt").write_text(f'"{server["USER"]}" ""\n')

@@ -65,6 +65,12 @@ def run_checks(request, kind, tmp_path):
         yield run
 
 
+@pytest.mark.smoke
+@pytest.mark.parametrize("kind", ["sqlite"])
+def test_outbox_queues_only_committed_tasks(run_checks):
+    run_checks("at_commit or savepoint_rollback", 90)
+
+
 def test_outbox_passes_checks(run_checks, kind):
     # An outage takes as long as all other checks, so the long suite has it for the other kinds.
     run_checks("test" if kind == "postgresql" else "not outage", 90)

@@ -33,7 +33,7 @@ def published(cluster: Cluster, **transport_options: bool) -> tuple[int, float]:
         broker_transport_options=transport_options,
     )
 
-    @app.task(name="groups.nothing")  # type: ignore[untyped-decorator]
+    @app.task(name="groups.nothing", shared=False)  # type: ignore[untyped-decorator]
     def nothing(number: int) -> None: ...
 
     nothing.delay(0)  # declares the queue
@@ -54,6 +54,7 @@ def test_group_is_published_in_few_commits(single: Cluster) -> None:
     assert taken < 0.8 * TASKS, "the batch size depends on the speed of the node"
 
 
+@pytest.mark.slow
 def test_batch_groups_false_publishes_tasks_individually(single: Cluster) -> None:
     count, taken = published(single, batch_groups=False)
     assert count == TASKS
@@ -77,6 +78,7 @@ print("done", flush=True)
 """
 
 
+@pytest.mark.slow
 def test_resumed_process_publishes_group_in_new_session(single: Cluster) -> None:
     """Publishing starts before the client detects that its session has expired."""
     queue = f"group-{uuid.uuid4().hex}"
@@ -113,7 +115,7 @@ def test_oversized_group_raises_operational_error(single: Cluster) -> None:
     app = Celery("groups", broker=single.url, set_as_current=False)
     app.conf.update(task_default_queue=f"group-{uuid.uuid4().hex}", task_ignore_result=True)
 
-    @app.task(name="groups.large")  # type: ignore[untyped-decorator]
+    @app.task(name="groups.large", shared=False)  # type: ignore[untyped-decorator]
     def large(body: str) -> None: ...
 
     with pytest.raises(OperationalError, match="the limit is"):
@@ -132,6 +134,7 @@ def send_block(app: Celery) -> None:
         app.send_task("groups.remote")
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 @pytest.mark.parametrize("send", [send_group, send_block])
 def test_unconfirmed_tasks_are_not_resent_without_retries(single: Cluster, send) -> None:

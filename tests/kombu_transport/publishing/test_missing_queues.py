@@ -31,7 +31,7 @@ class AppWithDeletedQueue:
             broker_transport_options=transport_options,
         )
 
-        @self.app.task(name="missing.nothing")  # type: ignore[untyped-decorator]
+        @self.app.task(name="missing.nothing", shared=False)  # type: ignore[untyped-decorator]
         def nothing() -> None: ...
 
         self.task = nothing

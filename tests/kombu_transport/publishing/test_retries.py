@@ -77,7 +77,7 @@ def test_late_ack_task_is_requeued_if_retry_cannot_be_sent(
     install(InstallPhase.WORKER, app=app)
     app.backend.retry_policy = {"max_retries": 0}
 
-    @app.task(name=f"again.{acks_late}", bind=True, acks_late=acks_late)  # type: ignore[untyped-decorator]
+    @app.task(name=f"again.{acks_late}", bind=True, acks_late=acks_late, shared=False)  # type: ignore[untyped-decorator]
     def again(self: Any) -> None: ...
 
     again.push_request(id="1", called_directly=False, args=(), kwargs={})

@@ -10,6 +10,8 @@ import pytest
 from tests.broker.client.loopback import Loopback
 from tests.support.cluster import ROOT, python_environment
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = """
 import atexit, sys, threading, time
 atexit.register(time.sleep, 1.2)  # done last: time enough to complain

@@ -40,6 +40,7 @@ def test_group_is_ready_only_after_last_member_despite_concurrent_checks() -> No
         assert group.ready
 
 
+@pytest.mark.slow
 def test_rejected_watch_is_retried() -> None:
     """Capacity may have been freed since, and without a retry the result would never arrive."""
     with Loopback() as node:

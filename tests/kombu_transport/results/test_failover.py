@@ -20,6 +20,7 @@ from tests.support.entry_points import entry_points_installed, python_path
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.smoke
 def test_get_and_chord_survive_node_failures(tmp_path: Path) -> None:
     with (
         Cluster(tmp_path / "cluster") as cluster,

@@ -36,6 +36,7 @@ def running(task: Any) -> Iterator[None]:
         task.pop_request()
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 def test_reading_state_fails_fast() -> None:
     app = app_at(free_port())
@@ -45,6 +46,7 @@ def test_reading_state_fails_fast() -> None:
     assert time.monotonic() - began < SOON_S
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 def test_forgetting_result_fails_fast() -> None:
     app = app_at(free_port())
@@ -54,6 +56,7 @@ def test_forgetting_result_fails_fast() -> None:
     assert time.monotonic() - began < SOON_S
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 def test_reading_fails_fast_when_server_is_unresponsive() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
@@ -64,6 +67,7 @@ def test_reading_fails_fast_when_server_is_unresponsive() -> None:
         assert time.monotonic() - began < SOON_S
 
 
+@pytest.mark.slow
 def test_storing_follows_retry_policy() -> None:
     policy = {"max_retries": 2, "interval_step": 0}
     app = app_at(free_port(), connect_timeout=0.2, retry_policy=policy)
@@ -77,7 +81,7 @@ def test_reading_inside_task_follows_retry_policy() -> None:
     policy = {"max_retries": 1, "interval_step": 0}
     app = app_at(free_port(), connect_timeout=0.2, retry_policy=policy)
 
-    @app.task(bind=True)  # type: ignore[untyped-decorator]
+    @app.task(bind=True, shared=False)  # type: ignore[untyped-decorator]
     def read_state(self: Any) -> str:
         return str(app.AsyncResult("some").state)
 
@@ -104,7 +108,7 @@ class FlakyOperation:
 def patient_app(single: Cluster, *, acks_late: bool = False) -> tuple[Celery, Any]:
     app = app_at(single.nodes[0].port, retry_policy={"interval_step": 0})
 
-    @app.task(acks_late=acks_late)  # type: ignore[untyped-decorator]
+    @app.task(acks_late=acks_late, shared=False)  # type: ignore[untyped-decorator]
     def one() -> int:
         return 1
 

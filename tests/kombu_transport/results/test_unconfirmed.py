@@ -143,6 +143,7 @@ def test_pool_process_shutdown_waits_for_unconfirmed_results(app: Celery, node: 
     assert meta(node, id)["result"] == 8
 
 
+@pytest.mark.slow
 def test_process_reads_its_own_unconfirmed_result(app: Celery, node: Loopback) -> None:
     node.still = True
     id = run(app, "double", 4)
@@ -161,6 +162,7 @@ def test_results_are_resent_after_session_loss(app: Celery, node: Loopback) -> N
     assert [meta(node, id)["result"] for id in ids] == [2 * x for x in range(5)]
 
 
+@pytest.mark.slow
 def test_waiting_thread_resends_results_if_new_thread_cannot_start(
     app: Celery, node: Loopback, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -210,6 +212,7 @@ def test_rejected_result_is_stored_as_failure(
     assert "the store is full" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 def test_unconfirmed_results_are_all_abandoned_at_once_if_node_is_unresponsive(
     node: Loopback, caplog: pytest.LogCaptureFixture

@@ -92,7 +92,7 @@ def test_bound_task_has_is_cancelled_method() -> None:
 
 def test_worker_remembers_only_recent_revocations() -> None:
     app = Celery("tests", set_as_current=False)
-    ask = app.task(is_cancelled, name="ask")
+    ask = app.task(is_cancelled, name="ask", shared=False)
     assert not ask.apply(task_id="first").get()
     shared_memory.create()
     mark_revoked("first")
@@ -108,7 +108,7 @@ def test_worker_remembers_only_recent_revocations() -> None:
 def test_revocation_of_running_task_is_not_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
     """When a large group is revoked, the running tasks come first in the list."""
     app = Celery("tests", set_as_current=False)
-    ask = app.task(is_cancelled, name="ask")
+    ask = app.task(is_cancelled, name="ask", shared=False)
     headers = {"id": "runs", "task": "ask"}
     message = Message(body=b"", headers=headers)
     request = Request(message, app=app, body=((), {}, {}), decoded=True)

@@ -133,6 +133,7 @@ def modes(*regular):
     return [pytest.param(*case, marks=() if case in regular else MARKS) for case in cases]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(("pool", "acks_late"), modes(("prefork", False)))
 def test_deploy_and_rollback_with_web_tier_ahead_fail_no_task(site, pool, acks_late):
     """The web tier is upgraded first and rolled back last, so calls must wait both times."""
@@ -212,6 +213,7 @@ def check_pause_and_gradual_resume(site, start_worker):
         client.resume_task("added")
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(("pool", "acks_late"), modes(("prefork", False)))
 def test_paused_task_waits_and_resumes_at_given_rate(site, pool, acks_late):
     site.configure(pool, acks_late=acks_late)

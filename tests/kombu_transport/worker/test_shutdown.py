@@ -42,7 +42,7 @@ def test_other_threads_get_irrecoverable_connection_error() -> None:
 
 def test_running_task_is_not_interrupted() -> None:
     """The solo pool runs tasks in the main thread."""
-    task = Celery(set_as_current=False).task(abort_if_shutting_down, name="task")
+    task = Celery(set_as_current=False).task(abort_if_shutting_down, name="task", shared=False)
     task.push_request(called_directly=False)
     _task_stack.push(task)
     try:

@@ -54,6 +54,7 @@ def test_certificates_pass_strict_verification(tmp_path: Path) -> None:
     assert names_in(tmp_path, "n2/tls.crt") == {"n2", "2001:DB8:0:0:0:0:0:2", "mq.example.com"}
 
 
+@pytest.mark.slow
 def test_nonconforming_ca_is_reissued_and_old_certificates_stay_valid(
     tmp_path: Path,
 ) -> None:

@@ -10,6 +10,8 @@ from __future__ import annotations
 PROMISES: dict[str, dict[str, list[str]]] = {
     "README.md": {
         "a task is on at least two disks when `delay()` returns": [
+            "tests/simulation/test_levels.py::test_invariants_hold_under_faults",
+            "tests/end_to_end/test_failures.py::test_killed_node_causes_no_loss_or_duplicates",
             "tests/simulation/test_simulation.py::test_faults_never_lose_or_duplicate_messages",
             "tests/simulation/test_simulation.py::test_detects_commit_without_quorum",
             "tests/end_to_end/test_disk_error.py::test_disk_error_stops_node_without_confirming_failed_write",
@@ -37,6 +39,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/broker/cluster/test_idle.py::test_silent_leader_in_idle_cluster_is_replaced",
         ],
         "no confirmed task or result is lost": [
+            "tests/kombu_transport/results/test_failover.py::test_get_and_chord_survive_node_failures",
             "tests/end_to_end/test_failures.py::test_killed_node_causes_no_loss_or_duplicates",
             "tests/end_to_end/test_results.py::test_final_results_persist_and_reach_watchers_while_nodes_are_killed",
         ],
@@ -53,10 +56,12 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/end_to_end/test_dead_letters.py::test_etas_and_ttls_survive_full_cluster_restart",
         ],
         "Every task reaches a final state": [
+            "tests/kombu_transport/lifecycle/test_matrix.py::test_failed_and_crashed_tasks_reach_final_state",
             "tests/kombu_transport/lifecycle/test_matrix.py::test_matrix_cell_satisfies_task_lifecycle_invariants",
             "tests/chaos/test_chaos.py::test_every_task_is_finalized_while_workers_and_nodes_are_killed",
         ],
         "`get()` returns, errbacks run and chords do not hang": [
+            "tests/kombu_transport/lifecycle/test_matrix.py::test_failed_and_crashed_tasks_reach_final_state",
             "tests/kombu_transport/lifecycle/test_matrix.py::test_matrix_cell_satisfies_task_lifecycle_invariants",
         ],
         "is marked as failed after about 20 attempts": [
@@ -68,6 +73,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/kombu_transport/test_keys.py::test_flood_from_one_key_does_not_delay_other_keys",
         ],
         "Global rate and concurrency limits": [
+            "tests/kombu_transport/test_keys.py::test_rate_limit_is_enforced_across_leader_failures",
             "tests/simulation/keys/test_keys.py::test_fair_scheduling_and_limits_hold_under_faults",
         ],
         "across all workers, per queue or per tenant": [
@@ -75,12 +81,14 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/simulation/keys/test_keys.py::test_fair_scheduling_and_limits_hold_under_faults",
         ],
         "merge repeated calls": [
+            "tests/kombu_transport/app/test_unique.py::test_chord_parts_with_same_id_run_once_and_both_count",
             "tests/kombu_transport/app/test_unique.py::test_thousand_calls_during_one_run_cause_one_more_run",
         ],
         "can change at run time": [
             "tests/kombu_transport/beat/test_stored_entries.py::test_entry_is_sent_in_its_time_zone_until_it_is_paused",
         ],
         "queues a task only if its database transaction commits": [
+            "tests/kombu_transport/outbox/test_outbox.py::test_outbox_queues_only_committed_tasks",
             "tests/kombu_transport/outbox/test_outbox.py::test_outbox_passes_checks",
         ],
         "goes to a worker that has it": [
@@ -101,6 +109,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/end_to_end/test_history.py::test_concurrent_retries_run_each_failed_task_once",
         ],
         "serves a dashboard": [
+            "tests/end_to_end/test_readme.py::test_every_node_serves_the_dashboard",
             "tests/broker/http/test_files.py::test_index_serves_html_to_browsers_and_json_to_others",
         ],
         "a highly available scheduler": [
@@ -108,10 +117,13 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/kombu_transport/beat/test_failover.py::test_each_run_is_sent_once_despite_node_failure",
         ],
         "distributed locks and a consistent cache": [
+            "tests/end_to_end/test_locks.py::test_holders_and_waiters_survive_leader_failover",
+            "tests/end_to_end/test_cache.py::test_cached_copies_stay_consistent_across_leader_failover",
             "tests/chaos/test_chaos.py::test_locks_stay_safe_while_nodes_and_holders_are_killed_and_stopped",
             "tests/chaos/cache/test_cache.py::test_no_stale_reads_while_nodes_and_clients_are_killed_and_stopped",
         ],
         "It is tested with Celery 5.5 to 5.7": [
+            "tests/kombu_transport/lifecycle/test_matrix.py::test_failed_and_crashed_tasks_reach_final_state",
             "tests/kombu_transport/lifecycle/test_matrix.py::test_matrix_cell_satisfies_task_lifecycle_invariants",
         ],
         "keep the APIs and data formats": [

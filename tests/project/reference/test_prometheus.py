@@ -30,9 +30,12 @@ EXPRESSIONS = [
     for target in panel["targets"]
 ]
 
-pytestmark = pytest.mark.skipif(
-    not shutil.which("promtool"), reason="promtool is in Debian's package prometheus"
-)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(
+        not shutil.which("promtool"), reason="promtool is in Debian's package prometheus"
+    ),
+]
 
 
 def promtool(*words: object, given: bytes | None = None) -> str:
@@ -65,7 +68,6 @@ def node_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         yield cluster.nodes[0].http_url
 
 
-@pytest.mark.slow
 def test_node_metrics_pass_promtool_lint(node_url: str) -> None:
     with urllib.request.urlopen(f"{node_url}/metrics") as answer:
         promtool("check", "metrics", given=answer.read())
@@ -103,7 +105,6 @@ def asked(url: str, path: str, **query: str) -> Any:
         return None
 
 
-@pytest.mark.slow
 def test_prometheus_evaluates_all_alerts_and_panels(prometheus: str) -> None:
     ready = 'raftmq_ready{job="raftmq"} == 1'
     eventually(lambda: (asked(prometheus, "query", query=ready) or {}).get("result"), 30, ready)

@@ -14,16 +14,25 @@ ROOT = Path(__file__).resolve().parents[3]
 
 
 @cache
-def find_tests(path: str) -> set[str]:
-    """Return the pytest IDs of a file's test functions, without importing the file."""
+def find_tests(path: str) -> dict[str, list[str]]:
+    """Return the decorators of a file's test functions by pytest ID, without importing the file."""
     file = ROOT / path
     if not (file.is_file() and file.match("test_*.py")):
-        return set()
+        return {}
     return {
-        f"{path}::{node.name}"
+        f"{path}::{node.name}": [ast.unparse(each) for each in node.decorator_list]
         for node in ast.parse(file.read_bytes()).body
         if isinstance(node, ast.FunctionDef) and node.name.startswith("test_")
     }
+
+
+def test_fast_suite_checks_every_promise_of_readme() -> None:
+    unchecked = [
+        quotation
+        for quotation, tests in PROMISES["README.md"].items()
+        if not any("pytest.mark.smoke" in find_tests(id.partition("::")[0])[id] for id in tests)
+    ]
+    assert unchecked == ["uvx --from git+URL raftmq demo"]  # it downloads packages
 
 
 @pytest.mark.parametrize("page", PROMISES)

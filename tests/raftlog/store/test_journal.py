@@ -136,6 +136,7 @@ def test_journal_is_bypassed_if_map_may_be_full(directory: Path) -> None:
         assert store.journaled == 1
 
 
+@pytest.mark.slow
 def test_journaled_writes_always_fit_into_map(directory: Path) -> None:
     """Journaled writes are acknowledged before LMDB has accepted them."""
     with open_store(directory, map_bytes=6 << 20) as store:
@@ -442,6 +443,7 @@ def next_write(chance: random.Random, twin: MemoryStore, group: int) -> GroupWri
     return GroupWrite(group, state, entries, drop_entries=kept)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_acknowledged_writes_survive_power_loss(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)

@@ -6,6 +6,7 @@ import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
@@ -219,7 +220,7 @@ class TwinMachine(RuleBasedStateMachine):
         self.directory.cleanup()
 
 
-TestTwins = TwinMachine.TestCase
+TestTwins = pytest.mark.slow(TwinMachine.TestCase)
 TestTwins.settings = settings(max_examples=25, stateful_step_count=30, deadline=None)
 TestTwinsAtLength = long_variant(TestTwins)
 

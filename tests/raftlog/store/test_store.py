@@ -616,6 +616,7 @@ def test_write_rejected_by_disk_fails_store(tmp_path: Path, mode: str) -> None:
     assert assert_durable(tmp_path / "data", len(lines)) == len(lines)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["kill", "small"])
 def test_acknowledged_writes_survive_kill(tmp_path: Path, mode: str) -> None:
     written = 0
@@ -630,6 +631,7 @@ def test_acknowledged_writes_survive_kill(tmp_path: Path, mode: str) -> None:
         written = assert_durable(tmp_path / "data", written)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kill_after", [1, 14, 27, 40, 53, 66, 78, 79, 80, 81])
 def test_every_kind_of_write_is_atomic(tmp_path: Path, kill_after: int) -> None:
     """After a kill, the store matches either the last reported write or the next one."""
@@ -772,6 +774,6 @@ class StoreMachine(RuleBasedStateMachine):
             self.directory.cleanup()
 
 
-TestAgainstModel = StoreMachine.TestCase
+TestAgainstModel = pytest.mark.slow(StoreMachine.TestCase)
 TestAgainstModel.settings = settings(max_examples=20, stateful_step_count=25, deadline=None)
 TestAgainstModelAtLength = long_variant(TestAgainstModel)

@@ -13,6 +13,8 @@ from tests.simulation.cache.scenario import CacheScenario, run
 from tests.simulation.schedule import Fault
 from tests.simulation.slices import SLICES
 
+pytestmark = pytest.mark.slow
+
 CHAOS_MS = 12_000
 
 

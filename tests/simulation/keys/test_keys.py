@@ -8,8 +8,12 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
+
 from tests.simulation.keys.scenario import run
 from tests.simulation.slices import SLICES
+
+pytestmark = pytest.mark.slow
 
 CHAOS_MS = 12_000
 

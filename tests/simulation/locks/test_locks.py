@@ -27,6 +27,7 @@ from tests.simulation.slices import SLICES
 CHAOS_MS = 12_000
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_lock_invariants_hold_under_faults() -> None:
     seen: dict[str, int] = {}
@@ -69,6 +70,7 @@ def test_late_response_does_not_revive_lease_that_a_fast_clock_expired(unsound, 
     assert recorder.until == {7: until}
 
 
+@pytest.mark.slow
 def test_seed_is_deterministic() -> None:
     first, second = LocksScenario(6, 3_000), LocksScenario(6, 3_000)
     assert first.run() == second.run()
@@ -85,6 +87,7 @@ EXPECTED_VIOLATIONS = {
 """A sample of the mutants, with the invariant each violates. `make mutants` runs them all."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", EXPECTED_VIOLATIONS)
 def test_simulation_detects_lock_mutant(name: str) -> None:
     assert hunt(MUTANTS[name], seeds=20, innocent_too=False).checker == EXPECTED_VIOLATIONS[name]

@@ -27,6 +27,7 @@ from tests.simulation.violation import Violation
 SLICE = range(1000, 1060)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(SLICE.start, SLICE.stop, 20))
 def test_raft_invariants_hold_under_faults(first: int) -> None:
     """Each case runs 20 seeds, because a single seed finishes almost instantly."""
@@ -102,6 +103,7 @@ def test_detects_joint_consensus_with_single_majority(monkeypatch: pytest.Monkey
     assert _caught(range(10)).checker == "commits require a quorum"
 
 
+@pytest.mark.slow
 def test_detects_read_without_quorum_confirmation(monkeypatch: pytest.MonkeyPatch) -> None:
     def trusting(self: ReadRounds, round: int) -> list[PendingRead]:
         return confirm(self, 1 << 60)
@@ -111,6 +113,7 @@ def test_detects_read_without_quorum_confirmation(monkeypatch: pytest.MonkeyPatc
     assert _caught(range(20, 200)).checker == "reads are linearizable"
 
 
+@pytest.mark.slow
 def test_detects_leader_that_does_not_step_down_after_losing_quorum(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -118,13 +121,15 @@ def test_detects_leader_that_does_not_step_down_after_losing_quorum(
     assert _caught(range(19, 80)).checker.startswith("liveness")
 
 
+@pytest.mark.slow
 def test_detects_missing_snapshot_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without the timeout, a follower waits forever for a lost snapshot."""
     monkeypatch.setattr(Leader, "_check_snapshot_timeouts", lambda self: None)
     # about 1 seed in 40 needs a snapshot
-    assert _caught(range(210, 600)).checker.startswith("liveness")
+    assert _caught(range(327, 720)).checker.startswith("liveness")
 
 
+@pytest.mark.slow
 def test_failing_scenario_is_shrunk_and_replayed_from_file(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

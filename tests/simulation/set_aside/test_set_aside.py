@@ -7,8 +7,12 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
+
 from tests.simulation.set_aside.scenario import run
 from tests.simulation.slices import SLICES
+
+pytestmark = pytest.mark.slow
 
 CHAOS_MS = 12_000
 

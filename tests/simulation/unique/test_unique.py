@@ -5,8 +5,12 @@ To run more seeds, use `python -m tests.simulation run 1-500 --level unique`.
 
 from __future__ import annotations
 
+import pytest
+
 from tests.simulation.slices import SLICES
 from tests.simulation.unique.scenario import run
+
+pytestmark = pytest.mark.slow
 
 CHAOS_MS = 12_000
 

@@ -244,6 +244,7 @@ def act(world: World, count: int) -> None:
         world.succeed()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_reads_never_return_stale_values(seed: int) -> None:
     world = World(seed)
@@ -310,6 +311,7 @@ class Counters:
                     self.observe(key, found.data, known[key])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_volatile_counters_are_monotonic(seed: int) -> None:
     """Each value is also returned only once, unless a lease expires."""

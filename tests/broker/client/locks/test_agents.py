@@ -61,6 +61,7 @@ assert len({current_agent(), *(each.value for each in greenlets)}) == 6
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("early", [False, True])
 def test_greenlets_have_distinct_owner_ids(early: bool) -> None:
     """This also holds if the module was imported before gevent's monkey patching."""

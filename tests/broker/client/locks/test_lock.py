@@ -356,6 +356,7 @@ def test_interrupted_block_leaves_no_untracked_hold() -> None:
     assert at_every_step(scene) > 150
 
 
+@pytest.mark.slow
 def test_garbage_collection_releases_hold_of_interrupted_block() -> None:
     """The interrupt may come just before `__exit__`. A hold from plain `acquire` is kept."""
 

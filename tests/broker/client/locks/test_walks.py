@@ -30,6 +30,8 @@ from broker.wire.effects import LockNotification
 from broker.wire.locks import Mode
 from tests.broker.client.locks.simulated_lock_clients import command
 
+pytestmark = pytest.mark.slow
+
 TTL_MS = 2_000
 SHARD = 1
 STEPS = 150

@@ -68,6 +68,7 @@ def test_no_ack_consumer_on_same_channel_gets_no_read_ahead() -> None:
     check_all_come(broker)
 
 
+@pytest.mark.slow
 def test_order_survives_failovers_reconnects_and_pace_changes() -> None:
     """Queue order holds because nothing is requeued and the prefetch limit is constant."""
     for seed in range(15):

@@ -154,6 +154,7 @@ def test_id_list_larger_than_page_is_fully_processed() -> None:
     assert sorted(fake.messages) == list(range(500))
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 def test_rate_limit_is_respected() -> None:
     fake = FakeQueue([message(id) for id in range(40)])

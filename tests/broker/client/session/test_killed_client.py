@@ -5,8 +5,12 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 from tests.broker.client.loopback import Loopback
 from tests.support.cluster import ROOT, eventually, python_environment
+
+pytestmark = pytest.mark.slow
 
 KILLED = 20
 

@@ -47,6 +47,7 @@ def test_wrong_port_is_not_reported_as_unreachable(
         thread.join()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("url", ["raftmq://127.0.0.1:{}//", "raftmqs://127.0.0.1:{}//"])
 @pytest.mark.parametrize(
     "first", [b"", encode_handshake(b"ROUTER")], ids=["immediately", "after its greeting"]
@@ -106,6 +107,7 @@ def test_deadline_error_names_unreachable_node(monkeypatch: pytest.MonkeyPatch) 
     client.close(0.0)
 
 
+@pytest.mark.slow
 def test_connect_error_blames_busy_machine_if_io_thread_is_starved(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -128,6 +130,7 @@ def test_plaintext_link_skips_stalled_node() -> None:
             assert client.is_open
 
 
+@pytest.mark.slow
 def test_stalled_tls_node_leaves_time_for_next_node(tmp_path: Path) -> None:
     ca = Authority(tmp_path / "ca").issue("here", "127.0.0.1").ca
     with (

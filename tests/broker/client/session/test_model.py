@@ -17,6 +17,8 @@ from broker.queues.machine import QueueMachine
 from broker.wire.commands import Outcome
 from tests.broker.client.model import Broker
 
+pytestmark = pytest.mark.slow
+
 STEPS = 400
 WEIGHTS = {
     "publish": 12,

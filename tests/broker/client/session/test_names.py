@@ -57,6 +57,7 @@ def io_thread(hosts: str, names: Resolver) -> IoThread:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 def test_pending_dns_lookup_barely_delays_connection_to_next_node(node: Loopback) -> None:
     servers = Servers()
@@ -71,6 +72,7 @@ def test_pending_dns_lookup_barely_delays_connection_to_next_node(node: Loopback
     servers.end()
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 def test_link_is_down_immediately_if_lookup_is_overdue() -> None:
     servers = Servers()

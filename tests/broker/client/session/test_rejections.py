@@ -30,6 +30,7 @@ def golden_rejections() -> list[str]:
     return [text for script in scripts for text in rejection.findall(script.read_text())]
 
 
+@pytest.mark.slow
 def test_every_reworded_text_is_sent_by_broker() -> None:
     """Each key is a literal in the source, or ends a text that the broker composes from several."""
     sources = [path for path in (ROOT / "broker").rglob("*.py") if "client" not in path.parts]

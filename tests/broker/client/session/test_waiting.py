@@ -51,6 +51,7 @@ print("fine")
 """
 
 
+@pytest.mark.slow
 def test_sole_greenlet_can_wait_without_timeout() -> None:
     pytest.importorskip("gevent")
     done = subprocess.run(
@@ -74,6 +75,7 @@ print("fine")
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("library", "patch"),
     [

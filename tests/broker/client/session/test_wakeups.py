@@ -56,6 +56,7 @@ def test_publish_takes_two_iterations_and_one_read(monkeypatch: pytest.MonkeyPat
     ) in runs
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 def test_client_leaves_silent_node_after_three_and_a_half_seconds() -> None:
     with Loopback() as node, Client(node.url):  # this node sends no heartbeats

@@ -46,6 +46,7 @@ def depths(asked: ClusterClient, queue: str | None = "q") -> list[int | None]:
     return [each.ready_max for each in steps(asked, queue)]
 
 
+@pytest.mark.slow
 def test_history_has_depth_age_and_rates(asked: ClusterClient) -> None:
     publish(asked, 30)
     run_to(asked, 25)
@@ -67,6 +68,7 @@ def test_history_has_depth_age_and_rates(asked: ClusterClient) -> None:
     assert whole == QueueStep(0, 0.75, 30, sampled[-1].oldest_age_max_s, 1, 0.333333, 3, 1)
 
 
+@pytest.mark.slow
 def test_history_survives_leader_change_and_loss_of_a_copy(asked: ClusterClient) -> None:
     nodes = asked.three_nodes
     name = next(each for each in "abcdefgh" if _leader_of(asked, each) != "n1")
@@ -86,6 +88,7 @@ def _leader_of(asked: ClusterClient, name: str) -> str:
     return asked.three_nodes.leader_of(asked.show(name)["shard"])
 
 
+@pytest.mark.slow
 def test_totals_keep_deleted_queues_and_omit_temporary_ones(asked: ClusterClient) -> None:
     for name in "abcd":
         asked.ask(p.DeclareQueue, name)

@@ -193,6 +193,7 @@ def test_zero_ttl_message_is_delivered_only_within_limits() -> None:
     assert queue.work_off() == "ab-"
 
 
+@pytest.mark.slow
 def test_expired_holds_beyond_batch_limit_are_lifted_in_next_log_entry() -> None:
     queue, names = OneQueue(), [str(n) for n in range(DUE_MAX + 5)]
     queue.apply(*(c.KeyChange(*queue.head(), QUEUE, name, hold_ms=10) for name in names))

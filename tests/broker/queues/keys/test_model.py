@@ -9,6 +9,7 @@ from collections import Counter
 from itertools import count
 from typing import Any
 
+import pytest
 from hypothesis import Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -24,6 +25,8 @@ from broker.wire.settings import QueueSettings
 from tests.broker.queues.keys.model import Message, Model
 from tests.broker.queues.machines import machine
 from tests.support.long_variants import long_variant
+
+pytestmark = pytest.mark.slow
 
 QUEUE, PUBLISHER = 1, 7
 

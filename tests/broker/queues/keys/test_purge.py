@@ -120,6 +120,7 @@ def test_purged_unique_task_can_be_called_again():
     assert queue.running == [again]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_purge_of_random_queue_keeps_all_other_messages(seed):
     queue, rng = PurgedShard(bytes_max=10**6), random.Random(seed)

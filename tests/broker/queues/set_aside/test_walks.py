@@ -16,6 +16,8 @@ from tests.broker.queues.unique.harness import QUEUE
 from tests.broker.queues.unique.walk import WORKER_ARGUMENTS, Walk
 from tests.support.long_variants import long_cases
 
+pytestmark = pytest.mark.slow
+
 RULES = [(), (TaskRule("mail"),), (TaskRule("mail"),), (TaskRule("mail", Rate(20, 1000)),)]
 OTHER_SESSIONS = {1000: 2, 2000: 3}  #: session -> code version; the walk's own worker has version 1
 

@@ -17,6 +17,7 @@ from tests.broker.queues.unique.harness import PUBLISHER, QUEUE, WORKER, UniqueS
 CELERY = {ENDS_TASKS_LOGGED: True}
 
 
+@pytest.mark.slow
 def test_copy_runs_at_position_of_first_call() -> None:
     queue = UniqueShard()
     before, first = queue.call(None), queue.call()
@@ -27,6 +28,7 @@ def test_copy_runs_at_position_of_first_call() -> None:
     assert {queue.fate(id) for id in (first, *calls[:-1])} == {merged_into(calls[-1])}
 
 
+@pytest.mark.slow
 def test_debounced_task_runs_each_minute_and_after_last_call() -> None:
     queue, calls, runs = UniqueShard(), [], {}
     queue.subscribe(1)
@@ -113,6 +115,7 @@ def test_dead_letters_are_merged_only_in_queue_with_workers(has_workers: bool) -
     assert queue.running == (letters[:1] if has_workers else letters)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("excess", [0, 1])
 def test_copy_supersedes_call_beyond_its_limit(excess: int) -> None:
     queue = UniqueShard()

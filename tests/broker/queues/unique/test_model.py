@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
@@ -16,6 +17,8 @@ from broker.wire.unique import CallKind
 from tests.broker.queues.unique.harness import PUBLISHER, QUEUE, UniqueShard
 from tests.broker.queues.unique.model import Model, Terms
 from tests.support.long_variants import long_variant
+
+pytestmark = pytest.mark.slow
 
 UNIQUE_IDS = 3
 picks = st.integers(0, 1000)

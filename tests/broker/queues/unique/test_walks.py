@@ -9,6 +9,8 @@ from tests.broker.queues.unique.harness import QUEUE
 from tests.broker.queues.unique.walk import Walk
 from tests.support.long_variants import long_cases
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("first_seed", [0, *long_cases(range(20, 1000, 20))])
 def test_every_call_runs_or_is_merged_or_finalized(
