@@ -11,15 +11,21 @@ jobs:
   test:
     runs-on: ubuntu-latest
     timeout-minutes: 75
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.10", "3.14"] # the oldest and the newest that setup.cfg lists
+    env:
+      PYTHON: python${{ matrix.python }}
     steps:
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0 # the upgrade tests check out the released commits
       - uses: actions/setup-python@v6
         with:
-          # The last version is the default; `make test-lowest` uses python3.10.
+          # `make test-lowest` always uses python3.10.
           python-version: |
             3.10
-            3.11
+            ${{ matrix.python }}
       - run: sudo apt-get update
       - run: .ci/run

@@ -1,0 +1,47 @@
+# Usage, in bash: source .ci/programs.sh FOLDER
+#
+# Provides the programs without which tests would be skipped. Missing ones are unpacked from the
+# distribution's packages into FOLDER, an absolute path. This needs no root and starts no service.
+
+# unpack FOLDER PACKAGE...: also unpacks the dependencies that are not installed.
+unpack() (
+    mkdir -p "$1" && cd "$1" && shift &&
+        plan="$(apt-get install --simulate --reinstall --no-install-recommends "$@")" &&
+        apt-get download -qq $(awk '/^Inst /{print $2}' <<<"$plan") &&
+        for file in *.deb; do dpkg-deb --extract "$file" . || exit; done
+)
+
+provide_programs() {
+    local root="$1" missing=() folder
+    command -v promtool >/dev/null || missing+=(prometheus)
+    command -v redis-server >/dev/null || missing+=(redis-server)
+    command -v rabbitmq-server >/dev/null || missing+=(rabbitmq-server)
+    command -v pgbouncer >/dev/null || missing+=(pgbouncer)
+    command -v "${CHROMIUM:-chromium}" >/dev/null || missing+=(chromium)
+    command -v initdb >/dev/null || compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null ||
+        missing+=(postgresql)
+    test "${#missing[@]}" -gt 0 || return 0
+
+    echo "Unpacking ${missing[*]}"
+    # The package lists may be outdated, or missing on a new machine.
+    unpack "$root" "${missing[@]}" 2>/dev/null ||
+        { apt-get update -qq && unpack "$root" "${missing[@]}"; } ||
+        { echo "Cannot download these programs. Install them: ${missing[*]}" >&2; return 1; }
+
+    # The wrapper scripts in bin and sbin work only when installed, so those folders come last.
+    for folder in "$root"/usr/{lib/{chromium,postgresql/*/bin,rabbitmq/lib/*/sbin},bin,sbin}; do
+        test ! -d "$folder" || PATH+=":$folder"
+    done
+    for folder in "$root"/{,usr/}lib/*-linux-gnu{,/pulseaudio}; do
+        test ! -d "$folder" || export LD_LIBRARY_PATH="${LD_LIBRARY_PATH:+$LD_LIBRARY_PATH:}$folder"
+    done
+    # Erlang and Fontconfig name the folders in which they would be installed.
+    test ! -f "$root/usr/lib/erlang/bin/erl" ||
+        sed -i "s,=/usr/lib/erlang,=$root/usr/lib/erlang," "$root/usr/lib/erlang/bin/erl"
+    if test -f "$root/etc/fonts/fonts.conf"; then
+        sed -i "s,<dir>/usr/local/share/fonts,<dir>$root/usr/share/fonts," "$root/etc/fonts/fonts.conf"
+        export FONTCONFIG_PATH="$root/etc/fonts"
+    fi
+}
+
+provide_programs "$1"
