@@ -24,6 +24,7 @@ from tests.support.commands import raftmq
 from tests.upgrade import traffic
 from tests.upgrade.deployed import DeployedCluster
 from tests.upgrade.earlier import (
+    FOURTH,
     LATEST,
     RELEASES,
     SECOND,
@@ -40,8 +41,13 @@ __all__ = ["cluster"]
 @pytest.mark.parametrize(
     ("release", "stage_s", "pause_s"),
     [
-        pytest.param(
-            *(LATEST, 0.5, 0.1), id="quick", marks=[pytest.mark.slow, pytest.mark.timeout(600)]
+        *(
+            pytest.param(
+                *(release, 0.5, 0.1),
+                id=f"quick-{release}",
+                marks=[pytest.mark.slow, pytest.mark.timeout(600)],
+            )
+            for release in (FOURTH, LATEST)
         ),
         *(
             pytest.param(
@@ -60,7 +66,7 @@ def test_rolling_upgrade_does_not_lose_duplicate_or_reorder_messages(
     stage_s: float,
     pause_s: float,
 ) -> None:
-    """The quick variant starts from the latest release; the tests below cover the first two.
+    """The quick variants start from recent releases; the tests below cover the first two.
 
     `stage_s` is the delay between node upgrades, and `pause_s` is the delay between a client's
     calls of the same kind.
