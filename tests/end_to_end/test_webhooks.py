@@ -16,6 +16,7 @@ from tests.end_to_end.http_calls import ask, basic, call, client_of, done
 from tests.kombu_transport.beat.support import HOURLY, store_in_the_past
 from tests.support.certificates import Authority, secured_by
 from tests.support.cluster import Cluster, eventually
+from tests.support.hanging import TASK, HangingShop
 from tests.support.receiver import SECRET, Receiver
 
 pytestmark = pytest.mark.slow
@@ -80,6 +81,24 @@ def cluster(single_node):
 
 
 @pytest.mark.smoke
+def test_hung_and_failing_tasks_are_reported(tmp_path):
+    with Receiver() as receiver, Cluster(tmp_path, nodes=1, settings=FAST) as cluster:
+        cluster.wait_ready()
+        set_url(cluster, receiver)
+
+        def reported():
+            return {event["name"] for event in receiver.events(TASK)}
+
+        with HangingShop(cluster.url, tmp_path) as shop, shop.pool_worker("prefork", 2) as worker:
+            shop.run_normally("prefork")
+            shop.hang("prefork", "sleep")
+            eventually(lambda: "RaftMQTaskHung" in reported(), 30, "a report of the hung task")
+            for _ in range(120):
+                shop.send(TASK, "no such function", str(tmp_path / "started"), queue="prefork")
+            eventually(lambda: "RaftMQTasksFail" in reported(), 30, "a report of the failures")
+            worker.kill()
+
+
 @pytest.mark.parametrize("restart", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_warning_is_reported_once_across_failover_and_restart(tmp_path, restart):
     # Each health check waits a second for a killed node, until its link counts as lost.

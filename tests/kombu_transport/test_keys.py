@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from email.utils import formatdate
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -325,3 +326,26 @@ def _running(task: Any) -> None:
 def test_hold_rejects_invalid_duration(wrong: Any) -> None:
     with pytest.raises(InvalidArgument, match="a hold must last between 0 seconds and 31 days"):
         Hold(wrong)
+
+
+@pytest.mark.smoke
+@pytest.mark.parametrize("scope", ["queue", "tenant"])
+def test_concurrency_limit_applies_across_workers(triple, tmp_path, scope):
+    path, queue, length_s = tmp_path / "lines", f"limited-{scope}", 0.2
+    with (
+        at(triple, tmp_path, queue),
+        Client(triple.url) as client,
+        worker_of(triple, tmp_path, queue, {}, name="one", pool="solo") as one,
+        worker_of(triple, tmp_path, queue, {}, name="two", pool="solo") as two,
+    ):
+        one.wait_ready()
+        two.wait_ready()
+        if scope == "queue":
+            client.set_policy(queue, f"^{queue}$", {"running": 1})
+        else:
+            client.set_key(queue, "A", running=1)
+        for tenant in "ABCD" if scope == "queue" else "AAAA":
+            tasks.work.apply_async((str(path), length_s), **key(tenant))
+        eventually(lambda: len(lines_of(path)) == 4, SOON_S, "all tasks to start")
+    starts = [float(started) for _, started in lines_of(path)]
+    assert min(later - earlier for earlier, later in pairwise(starts)) >= length_s

@@ -58,6 +58,21 @@ def start_worker(app, single, tmp_path):
         yield start
 
 
+@pytest.mark.smoke
+def test_running_worker_follows_changes_to_the_schedule(app, start_worker, tmp_path):
+    worker = start_worker("only", "solo", {"in_workers": True, "name": app.main})
+    eventually(lambda: ACTIVE in worker.log(), SOON_S, "the election")
+
+    def notes():
+        return [line[0] for line in lines_of(tmp_path / "lines")]
+
+    schedules(app).set("entry", 1, app.signature("note", ["added"]))
+    eventually(lambda: "added" in notes(), SOON_S, "a run of the new entry")
+    schedules(app).set("entry", 1, app.signature("note", ["changed"]))
+    eventually(lambda: "changed" in notes(), SOON_S, "a run of the changed entry")
+    schedules(app).delete("entry")
+
+
 @pytest.mark.timing
 @pytest.mark.parametrize(
     "pool",

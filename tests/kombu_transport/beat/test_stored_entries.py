@@ -43,7 +43,6 @@ def accepted(beat):
     return [(each["task"], datetime.fromisoformat(each["beat_due"])) for each in beat.queued()]
 
 
-@pytest.mark.smoke
 @pytest.mark.slow
 def test_entry_is_sent_in_its_time_zone_until_it_is_paused(beat, stored):
     task = beat.app.signature("report", [17])

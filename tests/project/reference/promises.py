@@ -73,10 +73,12 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/kombu_transport/test_keys.py::test_flood_from_one_key_does_not_delay_other_keys",
         ],
         "Global rate and concurrency limits": [
+            "tests/kombu_transport/test_keys.py::test_concurrency_limit_applies_across_workers",
             "tests/kombu_transport/test_keys.py::test_rate_limit_is_enforced_across_leader_failures",
             "tests/simulation/keys/test_keys.py::test_fair_scheduling_and_limits_hold_under_faults",
         ],
         "across all workers, per queue or per tenant": [
+            "tests/kombu_transport/test_keys.py::test_concurrency_limit_applies_across_workers",
             "tests/kombu_transport/test_keys.py::test_rate_limit_is_enforced_across_leader_failures",
             "tests/simulation/keys/test_keys.py::test_fair_scheduling_and_limits_hold_under_faults",
         ],
@@ -85,6 +87,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/kombu_transport/app/test_unique.py::test_thousand_calls_during_one_run_cause_one_more_run",
         ],
         "can change at run time": [
+            "tests/kombu_transport/beat/test_in_workers.py::test_running_worker_follows_changes_to_the_schedule",
             "tests/kombu_transport/beat/test_stored_entries.py::test_entry_is_sent_in_its_time_zone_until_it_is_paused",
         ],
         "queues a task only if its database transaction commits": [
@@ -98,6 +101,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/kombu_transport/worker/test_declining.py::test_paused_task_waits_and_resumes_at_given_rate",
         ],
         "reports failing and hung tasks": [
+            "tests/end_to_end/test_webhooks.py::test_hung_and_failing_tasks_are_reported",
             "tests/broker/findings/test_announcements.py::test_every_subject_has_its_own_warning_without_personal_data",
             "tests/broker/findings/test_hung_tasks.py::test_warning_keeps_its_identity_while_runs_change",
             "tests/end_to_end/test_webhooks.py::test_warning_is_reported_once_across_failover_and_restart",
