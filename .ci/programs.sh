@@ -1,7 +1,8 @@
 # Usage, in bash: source .ci/programs.sh FOLDER
 #
 # Provides the programs without which tests would be skipped. Missing ones are unpacked from the
-# distribution's packages into FOLDER, an absolute path. This needs no root and starts no service.
+# distribution's packages into FOLDER, an absolute path. This starts no service, and needs root only
+# if the package lists must be updated.
 
 # unpack FOLDER PACKAGE...: also unpacks the dependencies that are not installed.
 unpack() (
@@ -11,15 +12,19 @@ unpack() (
         for file in *.deb; do dpkg-deb --extract "$file" . || exit; done
 )
 
-provide_programs() {
-    local root="$1" missing=() folder
-    command -v promtool >/dev/null || missing+=(prometheus)
-    command -v redis-server >/dev/null || missing+=(redis-server)
-    command -v rabbitmq-server >/dev/null || missing+=(rabbitmq-server)
-    command -v pgbouncer >/dev/null || missing+=(pgbouncer)
-    command -v "${CHROMIUM:-chromium}" >/dev/null || missing+=(chromium)
+# Prints the package of each program that the tests would not find.
+missing_packages() {
+    command -v promtool >/dev/null || echo prometheus
+    command -v redis-server >/dev/null || echo redis-server
+    command -v rabbitmq-server >/dev/null || echo rabbitmq-server
+    command -v pgbouncer >/dev/null || echo pgbouncer
+    command -v "${CHROMIUM:-chromium}" >/dev/null || echo chromium
     command -v initdb >/dev/null || compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null ||
-        missing+=(postgresql)
+        echo postgresql
+}
+
+provide_programs() {
+    local root="$1" missing=($(missing_packages)) folder
     test "${#missing[@]}" -gt 0 || return 0
 
     echo "Unpacking ${missing[*]}"
@@ -42,6 +47,9 @@ provide_programs() {
         sed -i "s,<dir>/usr/local/share/fonts,<dir>$root/usr/share/fonts," "$root/etc/fonts/fonts.conf"
         export FONTCONFIG_PATH="$root/etc/fonts"
     fi
+
+    missing=($(missing_packages))
+    test "${#missing[@]}" -eq 0 || { echo "Still not found. Install: ${missing[*]}" >&2; return 1; }
 }
 
 provide_programs "$1"
