@@ -59,9 +59,10 @@ PIP := -m pip install --quiet --disable-pip-version-check
 # The conformance matrix also starts workers with these versions.
 OLDER_CELERY := 5.5 5.6
 
-# $(call install,PACKAGE). Stale entry points in raftmq.egg-info would take precedence.
+# $(call install,PACKAGE). Stale entry points in raftmq.egg-info would take precedence, and pip
+# does not need that folder since 21.3.
 define install
-$(if $(wildcard $(BIN)/pip),,$(PYTHON) -m venv $(VENV))
+$(if $(wildcard $(BIN)/pip),,$(PYTHON) -m venv $(VENV) && $(BIN)/python $(PIP) "pip>=21.3")
 $(BIN)/python $(PIP) --editable "$(1)"
 @rm -rf raftmq.egg-info
 endef
@@ -114,7 +115,7 @@ docs: $(DEV_TOOLS)
 
 # Without cached bytecode, every pytest process would compile its plugins again.
 unexport PYTHONDONTWRITEBYTECODE
-PYTEST := -m pytest -q
+PYTEST := -m pytest -q $(if $(CI),--durations=10)
 # Number of test files that run in parallel; 0 runs them serially. tests/conftest.py defines auto.
 AT_ONCE ?= auto
 PARALLEL := -n $(AT_ONCE) --dist loadfile --no-loadscope-reorder
@@ -152,7 +153,7 @@ test-lowest: $(TEST_TOOLS)
 # Needs Chromium (Debian package `chromium`). If it is not on the path, set CHROMIUM.
 # PICTURES=FOLDER saves screenshots, including the page.png of the README.
 test-page: $(DEV_TOOLS)
-	PICTURES="$(abspath $(PICTURES))" $(BIN)/python $(PYTEST) -m browser $(or $(TESTS),tests/browser)
+	PICTURES="$(abspath $(PICTURES))" $(BIN)/python $(PYTEST) $(or $(TESTS),tests/browser)
 
 test-long: $(DEV_TOOLS)
 	$(BIN)/python $(PYTEST) -m long $(TESTS)
@@ -163,7 +164,7 @@ test-containers:
 
 # All 19,000 cells take about 75 minutes on two cores. CELLS="gevent redis terminated" selects some.
 matrix: $(DEV_TOOLS)
-	MATRIX_CELLS="$(CELLS)" $(BIN)/python $(PYTEST) -n $(AT_ONCE) --dist loadgroup \
+	MATRIX_CELLS="$(CELLS)" $(BIN)/python $(PYTEST) -n $(AT_ONCE) --dist loadgroup -m "not smoke" \
 		tests/kombu_transport/lifecycle/test_matrix.py
 
 # Other projects' suites run in environments of their own.

@@ -29,6 +29,17 @@ settings.load_profile("repeatable")
 
 Starter.warm = True
 
+# Show the values of failed assertions in these helpers too. The simulations would run slower.
+pytest.register_assert_rewrite(
+    *("tests.browser", "tests.end_to_end", "tests.kombu_transport", "tests.upgrade"),
+    *(
+        "tests.broker.backup",
+        "tests.broker.cluster",
+        "tests.broker.tasks",
+        "tests.support.commands",
+    ),
+)
+
 # Collection and the simulations allocate many short-lived objects.
 gc.set_threshold(50_000)
 

@@ -9,6 +9,7 @@ C compiler.
 
 from __future__ import annotations
 
+import argparse
 import statistics
 import tempfile
 import time
@@ -157,6 +158,7 @@ def _line(what: str, several: Sequence[Times]) -> list[str]:
 
 def main() -> None:
     """Run the benchmark and print the results."""
+    argparse.ArgumentParser(description=__doc__).parse_args()
     if not can_run():
         raise SystemExit("the slow disk needs a C compiler: install cc or gcc")
     run_optimized()

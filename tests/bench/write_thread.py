@@ -6,6 +6,7 @@ writes in the event loop and the other in a thread. Simulating slow disks requir
 
 from __future__ import annotations
 
+import argparse
 import statistics
 import tempfile
 import time
@@ -36,6 +37,7 @@ def publish(client: Client, queue: str) -> float:
 
 def main() -> None:
     """Run the benchmark and print the results."""
+    argparse.ArgumentParser(description=__doc__).parse_args()
     run_optimized()
     queues = [f"queue{number}" for number in range(CLIENTS)]
     with ExitStack() as stack:

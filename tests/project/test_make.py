@@ -93,7 +93,10 @@ def test_make_test_fails_if_test_fails_once(tmp_path, failing, runs):
 
 def test_demo_installs_only_the_product(tmp_path):
     commands = make("--dry-run", "demo", f"VENV={tmp_path}", "PYTHON=python3").stdout.splitlines()
-    assert [line.split()[-1] for line in commands if "pip install" in line] == ['"."']
+    assert [line.split()[-1] for line in commands if "pip install" in line] == [
+        '"pip>=21.3"',
+        '"."',
+    ]
 
 
 @pytest.mark.parametrize(
