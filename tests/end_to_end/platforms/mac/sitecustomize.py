@@ -100,6 +100,8 @@ def _hide() -> None:
     fcntl.fcntl = fcntl_of_mac
     os.stat = stat
     sys.addaudithook(hide_proc)
+    if hasattr(os, "process_cpu_count"):  # on Linux, it calls sched_getaffinity
+        os.process_cpu_count = os.cpu_count
     sys.platform = "darwin"
 
 

@@ -97,6 +97,9 @@ def _hide() -> None:
     sys.meta_path.insert(0, _Missing())
     zmq.Poller.register = register
     socket.socketpair = socketpair
+    if hasattr(os, "process_cpu_count"):  # on Linux, it calls sched_getaffinity
+        os.process_cpu_count = os.cpu_count
+    ssl.enum_certificates = lambda store: []
     sys.platform = "win32"
     # Unload the RaftMQ modules that Kombu imported before the APIs were hidden.
     for name in list(sys.modules):
