@@ -1,5 +1,5 @@
 # What `promtool test rules` tries with deploy/alerts.yml.
-rule_files: [../../../deploy/alerts.yml]
+rule_files: [../../../../deploy/alerts.yml]
 evaluation_interval: 1m
 
 tests:
