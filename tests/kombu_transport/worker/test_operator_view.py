@@ -51,6 +51,10 @@ class Scene:
     def started(self) -> set[int]:
         return {int(line[0]) for line in lines_of(self.path / "lines")}
 
+    def is_marked_as_started(self, id: str) -> bool:
+        in_flight = self.client.browse("celery", "checked_out", task_id=id).messages
+        return any(message.running for message in in_flight)
+
     def rows(self, state: str, **filters: Any) -> list[tuple[str, str]]:
         page = ListTasks(state=state, **filters).act(self.client)
         return sorted((row.task_id, row.detail) for row in page.tasks)
@@ -139,7 +143,8 @@ def test_lost_task_warning_clears_on_reconnect_and_selects_only_lost_tasks(scene
     with scene.worker(late=False, **options) as worker:
         worker.wait_ready()
         held = scene.hold(0)
-        eventually(lambda: scene.started() and scene.rows("running"), 20, "a running task")
+        # Before its start mark is stored, the task would be redelivered as if it had not started.
+        eventually(lambda: scene.is_marked_as_started(held.id), 20, "the start mark")
         scene.disconnect_worker()
         eventually(lambda: "still running" in worker.log(), 20, "the redelivery")
         eventually(lambda: not scene.lost_warnings(), 10, "the warning to clear")
