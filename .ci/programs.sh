@@ -14,6 +14,7 @@ unpack() (
 
 # Prints the package of each program that the tests would not find.
 missing_packages() {
+    command -v openssl >/dev/null || echo openssl
     command -v promtool >/dev/null || echo prometheus
     command -v redis-server >/dev/null || echo redis-server
     command -v rabbitmq-server >/dev/null || echo rabbitmq-server

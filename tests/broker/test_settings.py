@@ -27,7 +27,7 @@ from broker.cluster.members.membership import NAME
 from broker.config import Config, Peer, option
 from raftlog.store.store import Identity, LmdbStore
 from tests.broker.cli.runner import Run, check, run
-from tests.support.certificates import Authority, settings_of
+from tests.support.certificates import Authority, require_openssl, settings_of
 from tests.support.ports import free_port
 
 __all__ = ["check", "run"]
@@ -454,6 +454,7 @@ def test_systemd_unit_makes_node_read_its_env_file(tmp_path: Path, check: Run) -
 def test_files_from_certificate_script_pass_check(tmp_path: Path, check: Run) -> None:
     """The script runs twice, as it would when certificates are renewed."""
     for _ in range(2):
+        require_openssl()
         script = ROOT / "deploy" / "certificates.sh"
         subprocess.run([script, "n1,127.0.0.1", "n2"], cwd=tmp_path, check=True, timeout=60)
     compose = (ROOT / "deploy" / "compose.secure.yaml").read_text()
@@ -475,6 +476,7 @@ def test_kubernetes_manifest_settings_pass_check(tmp_path: Path, run: Run) -> No
     pods = next(each["spec"] for each in documents if each["kind"] == "StatefulSet")
     (container,) = pods["template"]["spec"]["containers"]
     names = ",".join(["raftmq", *(f"raftmq-{n}.raftmq-nodes" for n in range(pods["replicas"]))])
+    require_openssl()
     script = ROOT / "deploy" / "certificates.sh"
     assert names in (ROOT / "deploy" / "kubernetes.yaml").read_text()
     subprocess.run([script, names], cwd=tmp_path, check=True, timeout=60)

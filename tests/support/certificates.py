@@ -6,13 +6,22 @@ authority.issue("n1", "127.0.0.1", "localhost") --> Trust(ca, cert, key)
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 from ipaddress import ip_address
 from pathlib import Path
 
+import pytest
+
 from broker.security.tls import TlsFiles
 
 _NEW_KEY = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes")
+
+
+def require_openssl() -> None:
+    """Skip the test if the program is missing, because `make test` needs only Python and make."""
+    if not shutil.which("openssl"):
+        pytest.skip("needs openssl")
 
 
 class Authority:
@@ -27,6 +36,7 @@ class Authority:
             root: The CA that signs this CA's certificate. By default it is self-signed.
             names_usage: Whether to add the keyUsage extension, which strict clients require.
         """
+        require_openssl()
         folder.mkdir(parents=True)
         self.folder = folder
         self.ca = str(folder / "ca.crt")

@@ -23,6 +23,7 @@ from typing import Any
 import yaml
 
 from tests.support import celery_app
+from tests.support.certificates import require_openssl
 from tests.support.cluster import NODES, READY_S, ROOT, ClusterNode, eventually, python_environment
 from tests.support.warm_start import Process
 from tests.upgrade.earlier import MixedVersionCluster
@@ -76,6 +77,7 @@ class DeployedCluster(MixedVersionCluster):
         self._service, self._container = service(), container()
         directory.mkdir()
         hosts = ",".join(self.host_of(node) for node in self.nodes)
+        require_openssl()
         script = [DEPLOY / "certificates.sh", f"raftmq,{hosts}"]
         subprocess.run(script, cwd=directory, check=True, timeout=60, capture_output=True)
         self._secrets = f"{directory}/raftmq/"

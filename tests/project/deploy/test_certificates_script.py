@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.certificates import require_openssl
 from tests.support.cluster import ROOT
 
 SCRIPT = ROOT / "deploy" / "certificates.sh"
@@ -17,6 +18,7 @@ NEW_KEY = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes")
 
 def make(folder: Path, *nodes: str, path: str = "") -> subprocess.CompletedProcess[str]:
     """Run the script in `folder`, with the directory `path` prepended to PATH."""
+    require_openssl()
     return subprocess.run(
         [SCRIPT, *nodes],
         cwd=folder,
