@@ -147,7 +147,7 @@ def _take_last(self: ReadyIds) -> int:
 @mutant(CLUSTER)
 def held_messages_not_sent_again(patch: pytest.MonkeyPatch) -> None:
     """A reconnecting client does not receive the deliveries it missed."""
-    edit(patch, QueueMachine, "_attach", "count in missing", "count in ()")
+    edit(patch, QueueMachine, "_attach", "in missing:", "in ():")
 
 
 @mutant(MACHINES)

@@ -26,6 +26,7 @@ import sys
 import types
 from collections.abc import Iterator
 from functools import cache, cached_property
+from types import GenericAlias
 from typing import Any
 
 import msgspec
@@ -99,7 +100,7 @@ def lines() -> Iterator[str]:
         yield from _import_lines(name, thing)
         if name.startswith("broker.testing."):  # the type of a fixture depends on pytest's version
             yield f"fixture {name}"
-        elif isinstance(thing, type):
+        elif isinstance(thing, type) and not isinstance(thing, GenericAlias):  # for Python 3.10
             yield from _class_lines(name, thing, known)
         elif inspect.isroutine(thing):
             yield f"function {name}{arguments_of(thing)}"
