@@ -13,8 +13,8 @@ one_of = $(if $(filter $(2),$(1)),,$(error NAME must be one of: $(2)))
 .PHONY: help help-all
 help:
 	@echo "make demo              run three nodes and a Celery worker, and kill a node"
-	@echo "make test              the fast tests, and the README's promises on real nodes"
-	@echo "make test-integration  the slow tests: crashes, upgrades, Celery's pools and more seeds"
+	@echo "make test              the fast tests, and the main features on real nodes and workers"
+	@echo "make test-integration  the slow tests: disk faults, upgrades and all of Celery's pools"
 	@echo "make check             formatting, lint, types, import rules and make test"
 	@echo "make format            format the code"
 	@echo "make docs              generate docs/reference from the help texts in the code"
@@ -262,8 +262,8 @@ clean:
 
 # --- Aliases -------------------------------------------------------------------------------------
 
-.PHONY: fast-tests walks
+.PHONY: fast-tests tests walks
 bench-%: ; @$(MAKE) --no-print-directory bench NAME=$*
 chaos-%: ; @$(MAKE) --no-print-directory chaos NAME=$*
 walks: ; @$(MAKE) --no-print-directory test-long TESTS=tests/broker
-fast-tests: test
+fast-tests tests: test
