@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 from celery import Celery
 
-from tests.support.celery_app import app as tasks
 from tests.support.celery_app import record
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import ROOT, Cluster, eventually
@@ -36,7 +35,6 @@ def app(triple: Cluster) -> Iterator[Celery]:
     with Celery("tests", broker=triple.url, set_as_current=False) as app:
         app.conf.update(task_ignore_result=True, broker_connection_retry=False)
         yield app
-    tasks.pool.force_close_all()
 
 
 def send(app: Celery, queue: str, path: Path, count: int) -> None:
