@@ -195,8 +195,8 @@ class Config:
     grace_ms_max: int = setting(600_000, "Maximum grace period that a client can request.")
     grace_pause_ms_max: int = setting(
         10_000,
-        "Maximum extension of the grace period while the cluster has no leader or is too busy "
-        "to accept the reconnect.",
+        "Maximum extension of the grace period while the cluster is too busy to accept the "
+        "reconnect.",
     )
     link_lost_ms: int = setting(
         3000, "Time without a heartbeat after which a connection is considered lost."

@@ -284,6 +284,14 @@ groups:
           advice: Find out why the messages were dead-lettered, then requeue or delete them.
           runbook: docs/operations/runbook.md#messages-are-parked
 
+      - alert: RaftMQTasksUnroutable
+        expr: max by (job, vhost, queue) (raftmq_queue_messages{state="ready", queue="celery.unroutable"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Tasks that matched no binding are waiting in queue {{ $labels.queue }}.
+          advice: Fix the routing key or the binding, then run `raftmq queue redrive celery.unroutable`.
+          runbook: docs/operations/runbook.md#tasks-are-unroutable
+
       - alert: RaftMQMessagesCannotLeave
         expr: max by (job, vhost, queue) (raftmq_queue_messages{state="departing"}) > 0 and on (job) min by (job) (max by (job, shard) (raftmq_raft_has_leader)) == 0
         for: 1m

@@ -32,6 +32,7 @@ class SeenSession(msgspec.Struct, frozen=True, kw_only=True):
     connected: bool  #: false while the session is in its grace period
     messages: int | None = None  #: unacknowledged messages; None in other virtual hosts
     locks: int | None = None
+    unresponsive: bool = False  #: disconnected without closing its connection, so it may return
 
 
 def list_session_usage(client: Client) -> list[SeenSession]:
@@ -52,6 +53,7 @@ def list_session_usage(client: Client) -> list[SeenSession]:
             host=each.client.get("hostname", ""),
             pid=each.client.get("pid", ""),
             connected=each.connected,
+            unresponsive=each.unresponsive,
             messages=messages[each.id] if each.vhost == vhost else None,
             locks=locks[each.id] if each.vhost == vhost else None,
         )

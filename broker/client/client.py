@@ -5,6 +5,7 @@ User management is inherited from `AccessCalls`. `ClientCore` holds the per-serv
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from broker.client.access import AccessCalls
@@ -57,6 +58,10 @@ class Client(
             ended the session. Locks are always lost with their session, and a client that has
             consumers fails regardless of this option.
         name: A label that operators see in the list of sessions.
+        silence_grace: A longer `grace` for when the cluster has not seen the connection close, as
+            in a network interruption.
+        keeps_reconnecting: Called with the seconds since the connection was lost. While it returns
+            True, `reconnect` does not expire. It runs in the I/O thread and must not block.
     """
 
     def __init__(
@@ -71,12 +76,23 @@ class Client(
         publish_window_bytes: int = WINDOW_BYTES,
         reopens: bool = False,
         name: str = "",
+        silence_grace: float = 0.0,
+        keeps_reconnecting: Callable[[float], bool] | None = None,
     ) -> None:
         """Create the client without connecting. Raise `ConfigError` if an argument is invalid."""
         super().__init__(
             url,
             ClientCore,
-            SessionSettings(timeout, connect_timeout, grace, reconnect, reopens, name),
+            SessionSettings(
+                timeout,
+                connect_timeout,
+                grace,
+                reconnect,
+                reopens,
+                name,
+                silence_grace,
+                keeps_reconnecting,
+            ),
         )
         check_positive(publish_window=publish_window, publish_window_bytes=publish_window_bytes)
         self._publish_window = publish_window

@@ -18,7 +18,7 @@ from broker.findings.rules import (
     rule,
 )
 from broker.findings.text import is_or_are, queue_link, queue_names
-from broker.wire.queues import FAILED_TASKS
+from broker.wire.queues import OPERATOR_QUEUES, UNROUTABLE_TASKS
 from broker.wire.status import age_text, count_text, percent_text
 
 
@@ -38,7 +38,7 @@ def _check_message_age(seen: CheckInput) -> CheckResults:
         for queue in seen.status.queues
         if (queue.oldest_age_s or 0.0) > WAITS_S
         and not queue.is_paused
-        and queue.name != FAILED_TASKS
+        and queue.name not in OPERATOR_QUEUES
     ]
     if late:
         oldest = age_text(max(queue.oldest_age_s or 0.0 for queue in late))
@@ -67,7 +67,7 @@ def _check_consumers(seen: CheckInput) -> CheckResults:
         and not queue.consumers
         and not queue.is_paused
         and not (queue.exclusive or queue.auto_delete)
-        and queue.name != FAILED_TASKS  # this queue is handled by operators, not workers
+        and queue.name not in OPERATOR_QUEUES
         and (queue.oldest_age_s or 0.0) > UNCONSUMED_S
         # `_check_message_age` takes over, but the webhook must not report this as resolved.
         and (seen.for_webhook or (queue.oldest_age_s or 0.0) <= WAITS_S)
@@ -165,6 +165,23 @@ def _check_dead_letters(seen: CheckInput) -> CheckResults:
     if queues:
         count = count_text(sum(queue.parked for queue in queues), "dead letter")
         yield WARNING, f"There {is_or_are(count)} {count} in {queue_names(queues)}.", "/dead"
+
+
+@rule(
+    "operations/runbook.md#tasks-are-unroutable",
+    f"Fix the routing key or the binding, then run `raftmq queue redrive {UNROUTABLE_TASKS}`.",
+    "RaftMQTasksUnroutable",
+    f'{OF_QUEUE} (raftmq_queue_messages{{state="ready", queue="{UNROUTABLE_TASKS}"}})',
+    "> 0",
+    "Tasks that matched no binding are waiting in queue {{ $labels.queue }}.",
+    scope=Scope.QUEUE,
+)
+def _check_unroutable(seen: CheckInput) -> CheckResults:
+    queues = [each for each in seen.status.queues if each.name == UNROUTABLE_TASKS and each.ready]
+    if queues:
+        count = count_text(sum(queue.ready for queue in queues), "task")
+        text = f"{count} matched no binding and {is_or_are(count)} kept in {queue_names(queues)}."
+        yield WARNING, text, queue_link(queues)
 
 
 @rule(

@@ -10,7 +10,7 @@ import msgspec
 
 from broker.http.client_pool import UserClient
 from broker.http.overview import ClusterHandlers
-from broker.wire.queues import FAILED_TASKS, LIMIT_MAX, STATES, MessageView
+from broker.wire.queues import LIMIT_MAX, OPERATOR_QUEUES, STATES, MessageView
 from broker.wire.status import BindingStatus, QueueStatus
 
 SCANNED_MAX: Final = 10_000
@@ -89,7 +89,7 @@ class QueueGroups:
         queues = self._cluster.visible_queues(client)
         own = [queue for queue in queues if queue.vhost == client.address.vhost]
         places = [(queue.name, "parked") for queue in own if queue.parked]
-        letters = dead_letter_queues(own, _bindings(client, own)) | {FAILED_TASKS}
+        letters = dead_letter_queues(own, _bindings(client, own)) | OPERATOR_QUEUES
         places += [(queue.name, "ready") for queue in own if queue.ready and queue.name in letters]
         seen = _count_groups(client, sorted(places), _fields(by), after, dead=True)
         newest = sorted(seen.groups, key=lambda group: group.newest_ms, reverse=True)

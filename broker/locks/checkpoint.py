@@ -17,6 +17,7 @@ from typing import Any, TypeAlias
 
 import msgspec
 
+from broker.locks.lapses import LapsesState
 from broker.locks.lock import (
     DeadlockRecord,
     Domain,
@@ -58,6 +59,7 @@ class LocksState(msgspec.Struct, frozen=True, array_like=True):
     tenants: list[TenantState] = []
     domains: list[DomainState] = []
     deadlocks: list[DeadlockRecord] = []
+    lapses: LapsesState = []
 
 
 def tenants_of(registry: LockRegistry) -> list[TenantState]:

@@ -11,6 +11,7 @@ and snapshots.
 from __future__ import annotations
 
 from broker.locks.deadlocks import CycleLink, cycle_report, find_cycle, member_of
+from broker.locks.lapses import Lapses
 from broker.locks.lock import (
     TOKEN_SHIFT,
     DeadlockRecord,
@@ -26,6 +27,7 @@ from broker.locks.timers import LockTimers
 from broker.locks.transitions import HOLDING, MOVES, WAITING, OwnerEvent
 from broker.shard.contract import Context
 from broker.wire.effects import LockNotification
+from broker.wire.features import Feature
 from broker.wire.locks import Cycle, LockOutcome, Mode
 
 ENDED_MAX = 64
@@ -58,6 +60,7 @@ class LockGrants:
         self.registry = LockRegistry()
         self.times = LockTimers()
         self.last_token = 0
+        self.lapses = Lapses()
         self.deadlocks: list[DeadlockRecord] = []
         self.tally = LockCounts()
         #: The wait that the current command is creating. Its outcome is returned in the response
@@ -90,6 +93,7 @@ class LockGrants:
     def grant_hold(self, hold: LockHold, mode: Mode) -> LockHold:
         """Grant a lock to an owner that neither holds it nor waits for it."""
         hold.lock.mode, hold.token = mode, self._token()
+        self.lapses.on_granted(hold.lock)
         self.registry.hold(hold)
         return hold
 
@@ -97,6 +101,7 @@ class LockGrants:
         """Upgrade the lock's only holder to exclusive mode, with a new token."""
         hold.lock.mode = Mode.EXCLUSIVE
         hold.token = self._token()
+        self.lapses.on_granted(hold.lock)
         self.registry.reindex_hold(hold, request)
 
     def advance(self, lock: LockEntry) -> None:
@@ -223,6 +228,8 @@ class LockGrants:
                 self.remember(owner[0], hold.request, (outcome, hold.token, None))
                 told = LockNotification(owner[0], hold.request, outcome, hold.token, None)
                 self._notify(told)
+            if event is OwnerEvent.LOSE and self.context.features >= Feature.INTERRUPTIONS:
+                self.lapses.add(hold)
             if event is OwnerEvent.LOSE and hold.delay_ms > 0:
                 self._delay(lock, self.context.now_ms + hold.delay_ms)
         assert lock.state_of(owner) is move.to

@@ -30,6 +30,11 @@ def register_requests(questions: QueryDispatcher) -> None:
     """
     questions.register(routes.ASK, routes.RequestsQuestion, _request_statuses)
     questions.register(bulk_kind(routes.ASK), routes.RequestsQuestion, _request_statuses, 32)
+    questions.register(routes.VERIFY, routes.GrantQuestion, _is_uncontested)
+
+
+def _is_uncontested(view: View, question: routes.GrantQuestion) -> bool:
+    return view.machine[LockMachine].is_uncontested(question.lock, question.token)
 
 
 def _request_statuses(

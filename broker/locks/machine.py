@@ -24,6 +24,7 @@ import msgspec
 from broker.errors import Code
 from broker.locks.checkpoint import LocksState, domains_of, registry_from, tenants_of
 from broker.locks.grants import LockGrants
+from broker.locks.lapses import Lapses, LockKey
 from broker.locks.lock import (
     DeadlockRecord,
     Ended,
@@ -92,6 +93,12 @@ class LockMachine(Machine):
     def lease(self, session: int, lease: int) -> SessionLease | None:
         """Return a lease, or None if it doesn't exist. Callers must not modify it."""
         return self._grants.registry.lease(session, lease)
+
+    def is_uncontested(self, key: LockKey, token: int) -> bool:
+        """Return whether a grant is still held, or has lapsed without any later grant."""
+        lock = self._grants.registry.lock(*key)
+        is_held = lock is not None and any(hold.token == token for hold in lock.holds())
+        return is_held or self._grants.lapses.has(key, token)
 
     def request(self, session: int, request: int) -> Ended:
         """Return (outcome, token, cycle) for a request that had to wait.
@@ -234,6 +241,7 @@ class LockMachine(Machine):
             tenants_of(grants.registry),
             domains_of(grants.registry),
             grants.deadlocks,
+            grants.lapses.state(),
         )
 
     def save(self) -> dict[str, Any]:
@@ -245,6 +253,7 @@ class LockMachine(Machine):
     def restore(self, state: LocksState) -> None:
         """Restore the locks from a checkpoint. The counters are not reset."""
         self._grants.load(state.last_token, registry_from(state), state.deadlocks)
+        self._grants.lapses = Lapses(state.lapses)
 
     def check(self) -> None:
         """Assert the invariants that hold between commands."""

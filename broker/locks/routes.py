@@ -116,6 +116,17 @@ ASK: Final = "lock.ask"
 """Name of the query that returns the status of lock requests (`RequestsQuestion`)."""
 
 
+VERIFY: Final = "lock.verify"
+"""Name of the query that answers a `VerifyLock` (`GrantQuestion`)."""
+
+
+class GrantQuestion(msgspec.Struct, frozen=True, array_like=True):
+    """The query that a `VerifyLock` operation sends to the shard's leader."""
+
+    lock: tuple[str, str, str]  #: (virtual host, domain, name)
+    token: int
+
+
 class LeasesQuestion(msgspec.Struct, frozen=True, array_like=True):
     """The query that a `RenewLeases` operation sends to the shard's leader.
 
@@ -163,6 +174,10 @@ def lock_plan(caller: plans.Caller, operation: wire.LocksOperation, config: Conf
         case p.ShowLock():
             return plans.make_query(
                 shard, wire.SHOW, convert_struct(wire.LockQuestion, operation, caller)
+            )
+        case p.VerifyLock(domain=domain, name=name, token=token):
+            return plans.make_query(
+                shard, VERIFY, GrantQuestion((caller.vhost, domain, name), token)
             )
         case p.RenewLeases(leases=leases):
             question = convert_struct(LeasesQuestion, operation, caller)

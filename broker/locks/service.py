@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, get_args
 
+from broker.errors import Code
 from broker.locks import routes
 from broker.locks.leases import LeaseRenewals, register_requests
 from broker.locks.machine import LockMachine
@@ -16,8 +17,9 @@ from broker.shard.applied_entry import AppliedEntry
 from broker.shard.shard import Shard
 from broker.wire.commands import LeaseExpire
 from broker.wire.effects import LockNotification
-from broker.wire.locks import LeaseClose, LeaseOpen, LockAcquire, LocksOperation
-from broker.wire.plans import Caller, Plan, reject_if
+from broker.wire.features import Feature
+from broker.wire.locks import LeaseClose, LeaseOpen, LockAcquire, LocksOperation, VerifyLock
+from broker.wire.plans import Caller, OperationRefused, Plan, reject_if
 
 
 class LockService(Service):
@@ -38,6 +40,8 @@ class LockService(Service):
     def route(self, caller: Caller, operation: Any, fresh: bool) -> Plan:
         config = self._cluster.config
         reject_if(routes.lock_fault(operation, config))
+        if type(operation) is VerifyLock and (why := self._cluster.lacks(Feature.INTERRUPTIONS)):
+            raise OperationRefused(Code.PRECONDITION_FAILED, why)
         return routes.lock_plan(caller, operation, config)
 
     def register(self, questions: QueryDispatcher) -> None:

@@ -83,6 +83,8 @@ const CHANGES = {
 
 export const phrase = (button, what) => button.replace(" %", what && ` ${what}`);
 
+export const isUnroutable = (queue) => queue.name === "celery.unroutable";
+
 /** Return the actions for a state. came_back: whether there are dead letters to redrive. */
 export const changesOf = (state, came_back) =>
   (CHANGES[state] ?? []).filter(([verb]) => verb !== "redrive" || came_back);
@@ -178,7 +180,7 @@ export function MessageActionDialog({ queue, state, filter, ids, change, note, c
   >
     <p>
       From queue <b><bdi>${queue.name}</bdi></b>${filter.task && html`, task <b><bdi>${filter.task}</bdi></b>`}.
-      ${verb === "redrive" && " Each message returns to the queue that dead-lettered it."}
+      ${verb === "redrive" && (isUnroutable(queue) ? " Each task is routed through its exchange again." : " Each message returns to the queue that dead-lettered it.")}
       ${verb === "requeue" && state === "scheduled" && queue.set_aside?.length > 0 && " Paused tasks, and those that no worker can run, are skipped."}
       ${verb === "delete" && " This cannot be undone."}
     </p>

@@ -7,7 +7,7 @@ import { WAIT_TEXTS, waitLabel } from "./paused_tasks.js";
 import { useHolders } from "./processes.js";
 import { textOf } from "./results.js";
 import { Table } from "./tables.js";
-import { MessageActions } from "./confirm.js";
+import { isUnroutable, MessageActions } from "./confirm.js";
 import { StoredResult } from "./tasks.js";
 
 const PAGE = 100;
@@ -111,7 +111,7 @@ export function Messages({ queue, state }) {
           ${ages(filter.older_than).map(([seconds, text]) => html`<option key=${seconds} value=${seconds}>${text}</option>`)}
         </select>
       </label>
-      <${MessageActions} queue=${queue} state=${state} filter=${filter} chosen=${chosen} came_back=${messages.some((m) => m.deaths.length)} done=${() => setChosen(new Set())} />
+      <${MessageActions} queue=${queue} state=${state} filter=${filter} chosen=${chosen} came_back=${isUnroutable(queue) || messages.some((m) => m.deaths.length)} done=${() => setChosen(new Set())} />
     </div>
     <p class="buttons line">
       ${tasks.filter(({ task }) => alike.includes(task)).slice(0, TASKS).map(({ task, count }) => html`<button
@@ -188,7 +188,7 @@ export function Message({ vhost, name, id }) {
         filter=${{}}
         chosen=${new Set([id])}
         one
-        came_back=${message.deaths.length > 0}
+        came_back=${isUnroutable({ name }) || message.deaths.length > 0}
         done=${() => {}}
       />`}
     <//>

@@ -15,8 +15,9 @@ const isWorker = ({ info, client }) =>
   Boolean(info.worker) || (client.program === "celery worker" && client.name !== OF_CHILDREN);
 
 /**
- * Group sessions into one row per process: {id, name, place, isWorker, info, connected, vhosts, users,
- * nodes, sessions}. The child processes that a worker reports are merged into its row.
+ * Group sessions into one row per process: {id, name, place, isWorker, info, connected,
+ * unresponsive, vhosts, users, nodes, sessions}. The child processes that a worker reports are merged
+ * into its row.
  */
 export function processesOf(sessions) {
   const parents = new Map(); // maps a child's host:pid to its worker's
@@ -39,6 +40,7 @@ export function processesOf(sessions) {
       isWorker: isWorker(first),
       info: first.info,
       connected: own.some((session) => session.connected),
+      unresponsive: first.unresponsive,
       vhosts: each((session) => session.vhost),
       users: each((session) => session.user),
       nodes: each((session) => session.node),

@@ -21,7 +21,9 @@ export function Workers() {
   const workers = found.filter((each) => each.isWorker);
   const others = found.filter((each) => !each.isWorker);
   const state = (each) =>
-    each.connected
+    each.unresponsive
+      ? html`<span class="word warning" title="It keeps its tasks, for 75 s by default, and gets no new ones. If its machine is down, disconnect it.">unresponsive</span>`
+      : each.connected
       ? html`<span class="word good">connected</span>`
       : html`<span class="word warning" title="Its messages are requeued if it does not reconnect within its grace period.">disconnected</span>`;
   const process = { name: "Process", cell: ({ place }) => html`<${Name} of=${place} />`, rank: 2 };

@@ -59,6 +59,7 @@ class Subscription:
     arguments: Arguments | None = None
     held: Held = field(default_factory=dict)
     waiting: bool = False  #: whether the consumer is in its queue's rotation
+    suspended_window: int = 0  #: the window to restore when its unresponsive session returns
 
 
 class ConsumerState(msgspec.Struct, frozen=True, array_like=True):
@@ -72,6 +73,7 @@ class ConsumerState(msgspec.Struct, frozen=True, array_like=True):
     arguments: Arguments | None
     held: list[int]  #: message ids, ascending
     counts: list[int]  #: their `Held` values, in a flat list because there may be a million
+    suspended_window: int = 0
 
 
 def consumer_state(consumer: Subscription) -> ConsumerState:
@@ -84,11 +86,18 @@ def consumer_state(consumer: Subscription) -> ConsumerState:
 
 
 def restore_consumer(state: ConsumerState, queue: int) -> Subscription:
-    session, id, window, exclusive, priority, arguments, ids, counts = msgspec.structs.astuple(
-        state
+    held = dict(zip(state.held, state.counts, strict=True))
+    return Subscription(
+        state.session,
+        state.id,
+        queue,
+        state.window,
+        state.exclusive,
+        state.priority,
+        state.arguments,
+        held,
+        suspended_window=state.suspended_window,
     )
-    held = dict(zip(ids, counts, strict=True))
-    return Subscription(session, id, queue, window, exclusive, priority, arguments, held)
 
 
 @dataclass(slots=True)

@@ -86,6 +86,11 @@ def dead_letter(message: Enqueue, death: Transfer) -> Enqueue:
     return replace(message, options=kept, payload=payload)
 
 
+def without_merging(options: dict[str, Any] | None) -> dict[str, Any] | None:
+    """Mark a unique task like a dead letter, which merges again only once it is redriven."""
+    return _with_call_kind(options, CallKind.DEAD)
+
+
 def is_cycling(message: Enqueue, death: Transfer) -> bool:
     """Return whether the message is cycling between queues without reaching a consumer.
 

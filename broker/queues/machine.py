@@ -94,6 +94,7 @@ class QueueMachine(Machine):
             c.Unsubscribe: self._unsubscribe,
             c.Credit: self._credit,
             c.Attach: self._attach,
+            c.ConsumersSuspend: self._state.suspend_consumers,
             c.Fetch: self._fetch,
             c.Purge: self._purge,
             c.Count: self._count,
@@ -137,6 +138,12 @@ class QueueMachine(Machine):
         transfers = self._state.transfers
         expired, transfers.expired = transfers.expired, 0
         return expired
+
+    def take_unroutable_dropped(self) -> int:
+        """Return how many unroutable tasks have been dropped since the last call."""
+        transfers = self._state.transfers
+        dropped, transfers.unroutable_dropped = transfers.unroutable_dropped, 0
+        return dropped
 
     # --- views ----------------------------------------------------------------------------
 
@@ -425,6 +432,10 @@ class QueueMachine(Machine):
             return []
         return [(holder.queue, holder.id, id) for holder in found.all() for id in holder.held]
 
+    def delivers_to(self, session: int) -> bool:
+        """Return whether a session has a consumer whose prefetch window is open."""
+        return any(each.window for each in self._state.session(session).consumers.values())
+
     def is_current(self, delivery: fx.Deliver) -> bool:
         """Return whether this delivery is still in flight to its session."""
         queue = self._state.queues.get(delivery.queue)
@@ -624,6 +635,11 @@ class QueueMachine(Machine):
         priority = min(max(command.priority, 0), PRIORITY_MAX)
         id, size = self._context.id, len(command.payload)
         task_id, others = "", []
+        resend = options.resend if command.session > 0 else None
+        if resend is not None:
+            if any(self._context.ended.has_applied(*each) for each in resend.attempts):
+                return None
+            queues = [each for each in queues if not each.has_step(resend)]
         relay, relayed = options.relay, queues
         if command.session >= 0:
             if relay is not None:
@@ -652,6 +668,8 @@ class QueueMachine(Machine):
         if options.key is not None and (queues or any(merged)):
             self._state.keys.append(id, options.key)
         for queue in queues:
+            if resend is not None:
+                queue.record_step(resend)
             if command.session >= 0 and options.dedup_hash is not None:
                 queue.record_dedup_id(options.dedup_hash, options.dedup_ms, task_id)
             if options.key_name:
@@ -866,6 +884,7 @@ class QueueMachine(Machine):
             for consumer in command.consumers
             if consumer not in session.consumers
         ]
+        self._state.resume_consumers(session)
         return ReplyAfterEffects(None)
 
     def _fetch(self, command: c.Fetch) -> Answer:

@@ -40,6 +40,7 @@ _HELP_TEXTS: Final = {
     "dead_lettered": "Dead letters that reached all of their destination queues.",
     "parked": "Messages kept in their queue because they could not be routed to another queue.",
     "unroutable": "Published messages that matched no queue.",
+    "unroutable_dropped": "Unroutable tasks dropped because celery.unroutable was full.",
 }
 
 
@@ -71,6 +72,7 @@ class QueueCounts:
     moved: int = 0
     parked: int = 0
     unroutable: int = 0
+    unroutable_dropped: int = 0
     dead_lettered: dict[str, int] = field(default_factory=_zero_dead_letter_counts)
 
     def count_arrived(self, reason: Reason) -> None:

@@ -22,6 +22,7 @@ class PendingTransfers:
     next: int = 1  #: number of the next transfer
     floor: int = 1  #: lowest pending number; `next` if none are pending
     expired: int = 0  #: messages expired since the last `take_expired`; not replicated
+    unroutable_dropped: int = 0  #: the same for tasks dropped from `UNROUTABLE_TASKS`
     by_number: dict[int, Transfer] = field(default_factory=dict)
     """Pending transfers, in ascending order of number."""
     _of_queues: dict[int, SortedPairs] = field(default_factory=dict)

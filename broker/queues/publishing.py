@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import msgspec
 
 from broker import protocol as p
 from broker.cluster.cluster import Cluster
 from broker.errors import Code
+from broker.metadata.records import QueueRecord
+from broker.metadata.routing import Target
 from broker.protocol import content_fault, headers_of
+from broker.queues.dead_letters import without_merging
 from broker.queues.dedup_task_id import with_task_id
 from broker.queues.keys.limited_tasks import LimitedTaskAdjuster
 from broker.queues.keys.routes import KeyPlanner
@@ -15,12 +20,14 @@ from broker.queues.metrics import QueueCounts
 from broker.queues.places import QueueLocator
 from broker.queues.set_aside.routes import with_paused_task
 from broker.queues.unique.planning import UNIQUE_MARKER, with_unique_call
+from broker.queues.unroutable import as_kept, declare_and_keep
 from broker.sessions.checks import NESTING_MAX, check_fields, nests_deeper
 from broker.wire import commands as c
 from broker.wire import plans
 from broker.wire.commands import encode
 from broker.wire.deduplication import RELEASED_IDS, SECOND_ID, with_relay_ids
 from broker.wire.features import Feature
+from broker.wire.resends import RESEND, RESEND_LOGGED, resend_of
 from broker.wire.settings import options_error
 
 _SCALARS = frozenset({int, str, bytes, float, bool, type(None)})
@@ -44,6 +51,7 @@ class PublishPlanner:
             raise plans.OperationRefused(Code.CONTENT_TOO_LARGE, wrong)
         if len(key) + len(operation.exchange) > limits.name_bytes_max // 4:
             check_fields(operation, limits)
+        ended: Sequence[int] = ()
         if operation.options is not None:
             # Hot path: nearly every task has options, and they are not nested.
             flat = _SCALARS.issuperset(map(type, operation.options.values()))
@@ -53,6 +61,10 @@ class PublishPlanner:
                 plans.reject_if(wrong)
             if "dedup_id" in operation.options:
                 operation = self._with_relay_ids(with_task_id(operation))
+            if not flat and RESEND in (operation.options or ()):
+                operation, ended = self._with_resend(caller, operation)
+                if any(session in self._cluster.registry for session in ended):
+                    return []  # the earlier attempt can still be applied; the client retries
         if not 0 <= operation.priority <= 9:
             plans.reject_if(f"priority {operation.priority} is not between 0 and 9")
         exchange, payload = operation.exchange, operation.payload
@@ -63,11 +75,28 @@ class PublishPlanner:
                 raise plans.OperationRefused(Code.ACCESS_REFUSED, text)
         targets = self._topology.route(caller.vhost, exchange, key, lambda: headers_of(payload))
         if not targets:
-            return self._unroutable(caller, operation, targets is not None, fresh)
+            plan = self._unroutable(caller, operation, targets is not None, fresh)
+            return self._after_sessions(ended, plan) if isinstance(plan, list) else plan
+        if not (sends := self._commands(caller, operation, targets)):
+            self._counters.unroutable += 1
+            return p.Confirmed((seq,))
+        return self._after_sessions(ended, sends) if ended else sends
+
+    def _commands(
+        self,
+        caller: plans.Caller,
+        operation: p.Publish,
+        targets: Sequence[Target],
+        is_kept: bool = False,
+    ) -> list[plans.Send]:
+        seq, key, limits = operation.seq, operation.routing_key, self._limits
+        exchange, payload = operation.exchange, operation.payload
         options = self._tasks.adjust(self._keys.logged_options(operation), payload, targets)
         if payload.find(UNIQUE_MARKER, 0, limits.header_bytes_max + 1) >= 0:
             options = with_unique_call(self._cluster, options, payload)
-        if self._paused and (paused := self._paused.get(caller.vhost)):
+            if is_kept:
+                options = without_merging(options)
+        if self._paused and not is_kept and (paused := self._paused.get(caller.vhost)):
             options = with_paused_task(paused, options, payload)
         sends, priority = [], operation.priority
         for place, queues in self._places.group_by_place(targets).items():
@@ -86,10 +115,31 @@ class PublishPlanner:
         if sends and len(sends[0].command) - len(operation.payload) > limits.header_bytes_max:
             most = limits.header_bytes_max
             plans.reject_if(f"message options exceed {most} bytes (header_bytes_max)")
-        if not sends:
-            self._counters.unroutable += 1
-            return p.Confirmed((seq,))
         return sends
+
+    def _with_resend(
+        self, caller: plans.Caller, operation: p.Publish
+    ) -> tuple[p.Publish, list[int]]:
+        """Convert the option `RESEND`, and also return the sessions of the earlier attempts."""
+        options = dict(operation.options or {})
+        if (resend := resend_of(value := options.pop(RESEND))) is None:
+            raise plans.OperationRefused(Code.INVALID_ARGUMENT, f"option '{RESEND}' is invalid")
+        sessions: list[int] = []
+        if self._cluster.use_feature(Feature.INTERRUPTIONS):
+            options[RESEND_LOGGED] = value
+            newest = c.last_id(self._cluster.shard_zero.applied)
+            # Any other ID is from before the cluster was replaced or restored.
+            sessions = [
+                id for id, _ in resend.attempts if 0 < id <= newest and id != caller.session
+            ]
+        return msgspec.structs.replace(operation, options=options or None), sessions
+
+    def _after_sessions(self, ended: Sequence[int], sends: list[plans.Send]) -> list[plans.Send]:
+        """End sessions on the target shards first, so that no leader applies a late original."""
+        applied = self._cluster.shard_zero.applied
+        downs = [encode(c.SessionDown(session, applied)) for session in ended]
+        shards = [send.place for send in sends if type(send.place) is int]
+        return [*(plans.Send(shard, down) for shard in shards for down in downs), *sends]
 
     def _with_relay_ids(self, operation: p.Publish) -> p.Publish:
         """Convert the options of `broker.wire.deduplication`, which accompany a `dedup_id`."""
@@ -119,4 +169,16 @@ class PublishPlanner:
                 f"'{operation.exchange}'; declare and bind a queue first"
             )
             raise plans.OperationRefused(Code.NO_ROUTE, text)
-        return p.Confirmed((operation.seq,))
+        source = self._topology.exchange(caller.vhost, operation.exchange)
+        is_task = "key" in (operation.options or ())
+        if not (is_task and operation.exchange) or source is None or source.kind == "fanout":
+            return p.Confirmed((operation.seq,))
+
+        def enqueue(queue: QueueRecord) -> list[plans.Send]:
+            return self._commands(
+                caller, as_kept(operation), [(queue.shard, queue.id)], is_kept=True
+            )
+
+        if queue := self._topology.queue_named(caller.vhost, c.UNROUTABLE_TASKS):
+            return enqueue(queue)
+        return declare_and_keep(caller, operation.seq, lambda queue: enqueue(queue)[0])

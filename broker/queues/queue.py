@@ -52,7 +52,7 @@ from broker.queues.waiting import (
 from broker.wire.commands import Outcome
 from broker.wire.effects import Deliver, QueueExpired, TransferStarted
 from broker.wire.features import Feature
-from broker.wire.queues import REMOVED, Ending, Reason, Transfer
+from broker.wire.queues import REMOVED, UNROUTABLE_TASKS, Ending, Reason, Transfer
 from broker.wire.settings import PRIORITY_MAX, Overflow, QueueSettings
 
 _ACK, _DROP, _RELEASE = int(Outcome.ACK), int(Outcome.DROP), int(Outcome.RELEASE)
@@ -806,6 +806,8 @@ class Queue(QueueBase):
                 break
             self._remove_dead(self._first_to_drop(), Reason.MAXLEN)
             done += 1
+        if self.name == UNROUTABLE_TASKS:
+            self.transfers.unroutable_dropped += done
         return done
 
     def _first_to_drop(self) -> int:

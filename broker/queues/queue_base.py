@@ -25,6 +25,7 @@ from broker.structures.due_times import NEVER, QueueTimers
 from broker.wire.commands import Arguments, QueueFlag
 from broker.wire.deduplication import RELEASED_WINDOW_MS, SECOND_WINDOW_MS, RelayIds
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS_LOGGED, Ending
+from broker.wire.resends import Resend
 from broker.wire.settings import QueueSettings
 
 LATEST_MS = NEVER - 1
@@ -103,7 +104,7 @@ class QueueBase(WaitingMessages):
 
         Messages in excess of the new window stay in flight.
         """
-        consumer.window = window
+        consumer.window, consumer.suspended_window = window, 0
         free = len(consumer.held) < window
         if free and not consumer.waiting:
             self.rotation.join(consumer)
@@ -187,6 +188,18 @@ class QueueBase(WaitingMessages):
         if window_ms:
             first = FirstCall(self.context.id, task_id) if task_id else None
             self.ensure_attributes().seen.remember(hash, self.context.now_ms, window_ms, first)
+
+    def has_step(self, resend: Resend) -> bool:
+        """Return whether a workflow step was already queued, and if so restart its window."""
+        if not (resend.step and self.is_duplicate(resend.step)):
+            return False
+        self.record_dedup_id(resend.step, resend.step_ms)
+        return True
+
+    def record_step(self, resend: Resend) -> None:
+        """Remember a workflow step, unless that could crowd out the application's own IDs."""
+        if resend.step and self.dedup_id_count < self.context.limits.dedup_ids_per_queue_max // 2:
+            self.record_dedup_id(resend.step, resend.step_ms)
 
     def was_relayed(self, relay: RelayIds) -> bool:
         """Shorten the windows of the released IDs, and return whether the second ID was seen."""

@@ -108,6 +108,8 @@ class QueueReconciler:
             each.settings.delivery_limit is not None for each in queues.all_queues()
         ):
             self._cluster.enable(shard, Feature.REVOKED_AT_LIMIT)
+        if isinstance(shard, Shard) and shard.number != TOPOLOGY:
+            self._cluster.enable(shard, Feature.INTERRUPTIONS)
         self._unused.update(queues.unused_queues())
 
     def reconcile_all(self) -> None:

@@ -25,6 +25,7 @@ from broker.queues.routes import QueueRoutes
 from broker.queues.set_aside.leader import PausedTaskFilter
 from broker.queues.set_aside.waits import LAST_DELIVERY
 from broker.queues.transfers import MemoryTransfers, TransferRoutes, TransferSender
+from broker.queues.unresponsive import UnresponsiveConsumers
 from broker.queues.views import QueueViews
 from broker.sessions.combined_status import Counts, queue_status
 from broker.sessions.queries import WEIGHT_PER_ITERATION, QueryDispatcher
@@ -76,6 +77,7 @@ class QueueService(Service):
         c.EndsWake,
         c.EndsForget,
         c.SetAside,
+        c.ConsumersSuspend,
     )
 
     def __init__(self, host: Host) -> None:
@@ -101,6 +103,7 @@ class QueueService(Service):
         self._know_ends = False  #: all nodes support `Outcome.BEGUN`
         self._know_keys = self._know_declining = False
         self._paused_tasks = PausedTaskFilter()
+        self._unresponsive = UnresponsiveConsumers(host)
 
     def route(self, caller: Caller, operation: Any, fresh: bool) -> Plan:
         if type(operation) is p.Publish:
@@ -243,6 +246,8 @@ class QueueService(Service):
                 counters.requeued += count
         elif type(command) is c.Transferred:
             counters.parked += len(command.unroutable)
+        elif type(command) is c.ConsumersSuspend:
+            self._unresponsive.on_suspended(entry, command)
         elif type(command) is c.SetAside:
             self._paused_tasks.on_applied(entry.shard, command)
         else:
@@ -250,6 +255,7 @@ class QueueService(Service):
 
     def lead(self, shard: Shard) -> None:
         shard.machine[QueueMachine].take_expired()  # previous leaders have counted these
+        shard.machine[QueueMachine].take_unroutable_dropped()
         self.queues.reconcile(shard)
         self._transfers.enter_service(shard)
         self._sorting.lead(shard)
@@ -260,7 +266,11 @@ class QueueService(Service):
         self._paused_tasks.follow(number)
         shard = self._cluster.shards.get(number)
         if shard is not None:  # count the messages that expired since the last tick
-            self._counters.expired += shard.machine[QueueMachine].take_expired()
+            self._count_removed(shard.machine[QueueMachine])
+
+    def _count_removed(self, queues: QueueMachine) -> None:
+        self._counters.expired += queues.take_expired()
+        self._counters.unroutable_dropped += queues.take_unroutable_dropped()
 
     def metadata_changed(self, applied: AppliedEntry) -> None:
         cluster, queues = self._cluster, self.queues
@@ -280,6 +290,8 @@ class QueueService(Service):
                 record = cluster.topology.queue_by_id(command_id(applied.index, offset))
                 if record is not None:
                     queues.create(record)
+                else:
+                    self._unresponsive.release_name(command)
             elif isinstance(command, c.PolicySet | c.PolicyDelete | c.QueuePause | c.TaskPause):
                 queues.configure_all()
 
@@ -298,7 +310,7 @@ class QueueService(Service):
     def tick(self) -> None:
         self._pacer.tick()
         for shard in self._cluster.served_shards():
-            self._counters.expired += shard.machine[QueueMachine].take_expired()
+            self._count_removed(shard.machine[QueueMachine])
         self._counters.overflowed = self._cluster.memory.dropped
         self._rates.tick(self._cluster.now_ms)
         self.recorder.tick()
@@ -324,6 +336,7 @@ class QueueService(Service):
 
     def run_maintenance(self) -> None:
         self.queues.reconcile_all()
+        self._unresponsive.suspend()
         self.recorder.collect()
 
     # --- message counts by state ----------------------------------------------------------

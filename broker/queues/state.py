@@ -27,6 +27,7 @@ from broker.shard.contract import Context, MachineState
 from broker.shard.pieces import defer_binary
 from broker.structures.due_times import QueueTimers
 from broker.wire.key_limits import NO_LIMITS
+from broker.wire.queues import ConsumersSuspend
 
 
 @dataclass(slots=True)
@@ -77,6 +78,20 @@ class ShardQueues:
         not notify this object when a session closes.
         """
         return self.sessions.get(id) or SessionConsumers(id)
+
+    def suspend_consumers(self, command: ConsumersSuspend) -> None:
+        for session in command.sessions:
+            for consumer in self.session(session).consumers.values():
+                if window := consumer.window:
+                    self.queues[consumer.queue].set_window(consumer, 0)
+                    consumer.suspended_window = window
+
+    def resume_consumers(self, session: SessionConsumers) -> None:
+        for consumer in session.consumers.values():
+            if consumer.suspended_window:
+                queue = self.queues[consumer.queue]
+                queue.set_window(consumer, consumer.suspended_window)
+                queue.deliver()
 
     def as_keyed_queue(self, queue: Queue) -> KeyedQueue:
         """Convert a queue to a `KeyedQueue` if needed. The argument must not be used afterward."""

@@ -237,6 +237,11 @@ class Engine:
         """Return whether the client with this identity has a session on this node."""
         return self._clients.serves(identity)
 
+    def client_unresponsive(self, identity: bytes) -> None:
+        """Record that a connection timed out, so that its loss is not treated as a crash."""
+        if (link := self._clients.sessions.by_identity.get(identity)) is not None:
+            link.is_silent = True
+
     def client_lost(self, identity: bytes) -> None:
         """Drop the link to a client that the transport can no longer reach."""
         self._clients.on_connection_lost(identity)

@@ -208,6 +208,7 @@ class Node:
             serves=self.engine.serves,
             cluster=self._charter.cluster,
         )
+        self._transport.clients.on_unresponsive = self.engine.client_unresponsive
         self._update_peers()
         if self._certificates is not None:
             self._watch_certificate(self._certificates)

@@ -162,6 +162,7 @@ class Clients:
                     f"closing the connection of session {link.session}: the client is not reading "
                     "its messages"
                 )
+                link.is_silent = True
                 self.sessions.drop_link(link, cluster.now_ms)
             else:
                 frames.append((link.identity, frame))
@@ -193,8 +194,8 @@ class Clients:
         self.first_admin.run()
         self.audit.record_abandoned()
         self.expiry.remove_closed_sessions()
+        self.expiry.run()  # before the services, which act on unresponsive sessions
         for look_after in self.services.run_maintenance:
             look_after()
         self._cluster.memory.sweep()
-        self.expiry.run()
         self.inspector.expire()

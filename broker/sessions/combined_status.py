@@ -77,6 +77,8 @@ class NodeReport(msgspec.Struct, array_like=True):
     pauses: dict[str, list[PauseDecision]] = {}  #: by node: recent pauses and resumes
     tasks: dict[int, ShardTasks] = {}  #: by shard, for the shards that the node leads
     samples: dict[int, ShardSample] = {}  #: by shard: the latest sample for the queue history
+    unlinked: dict[int, bool] = {}  #: the node's sessions that have no connection; always true
+    unresponsive: dict[int, bool] = {}  #: see `LocalSessions.unresponsive`
 
 
 def queue_status(record: QueueRecord, governed: EffectiveSettings, counts: Counts) -> QueueStatus:
@@ -113,9 +115,13 @@ class GatheredStatus(NamedTuple):
             queues.append(queue)
         queues = with_pauses(queues, known.pauses.values())
         sessions = [
-            msgspec.structs.replace(session, info=known.infos[session.id])
-            if session.id in known.infos
-            else session
+            msgspec.structs.replace(
+                session,
+                info=known.infos.get(session.id, session.info),
+                connected=session.connected
+                and not (session.id in known.unlinked or session.id in known.unresponsive),
+                unresponsive=session.unresponsive or session.id in known.unresponsive,
+            )
             for session in status.sessions
         ]
         tasks = status.tasks | known.tasks

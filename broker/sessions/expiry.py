@@ -4,9 +4,12 @@ Normally the node that hosts a session measures the grace period, starting when 
 lost. A session is *orphaned* if its node is down or has lost its state. The metadata shard's
 leader, or the node itself, then measures the grace period from the time it detects this.
 
-Grace periods are paused while the cluster cannot accept reconnections (see `grace_clock.py`), but
-for at most `grace_pause_ms_max` in total. A dead client's session therefore always expires,
-whatever other clients do.
+A closed connection is evidence of a crash, but silence is not. A client can therefore request a
+longer grace period for when its connection times out or its session is orphaned.
+
+Grace periods are paused while the cluster cannot accept reconnections (see `grace_clock.py`).
+Reconnect storms add at most `grace_pause_ms_max` in total, so a dead client's session always
+expires, whatever other clients do.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ from broker.wire.commands import (
     encode,
     index_of,
 )
+from broker.wire.metadata import SILENCE_GRACE
 from broker.wire.plans import TOPOLOGY
 
 
@@ -32,6 +36,7 @@ class _GraceStart(NamedTuple):
 
     since_ms: int
     paused_ms: int  #: `GraceClock.paused_ms` at that time
+    outage_ms: int  #: `GraceClock.outage_ms` at that time
 
 
 class SessionExpiry:
@@ -43,12 +48,13 @@ class SessionExpiry:
         self._cluster, self._sessions, self._lost, self._clock = cluster, sessions, lost, clock
         self._orphans: dict[int, _GraceStart] = {}  #: sessions that no node is hosting
         self._unlinked: dict[int, _GraceStart] = {}  #: local sessions without a connection
-        self._paused_ms = 0  #: `GraceClock.paused_ms` at the last call to `run`
+        self._last_run = _GraceStart(0, 0, 0)
 
     def cancel_grace_period(self, session: int, *, is_new: bool) -> None:
         """Cancel the grace period of a session that has connected to any node."""
         self._orphans.pop(session, None)
         self._unlinked.pop(session, None)
+        self._sessions.unresponsive.pop(session, None)
         self._lost.on_reconnected(session)
         if not is_new:
             self._clock.record_resume()
@@ -92,15 +98,25 @@ class SessionExpiry:
 
     def run(self) -> None:
         """Close all sessions whose grace period has expired."""
+        now = _GraceStart(self._cluster.now_ms, self._clock.paused_ms, self._clock.outage_ms)
+        self._sessions.unresponsive.clear()
         self._close_local()
         if self._cluster.serving():
-            self._close_orphans()
-        self._paused_ms = self._clock.paused_ms
+            self._close_orphans(now)
+        self._last_run = now
 
-    def _is_expired(self, away: _GraceStart, grace_ms: int) -> bool:
-        cluster = self._cluster
-        paused_ms = min(self._clock.paused_ms - away.paused_ms, cluster.config.grace_pause_ms_max)
-        return cluster.now_ms - away.since_ms - paused_ms >= grace_ms
+    def _check_grace(self, session: int, away: _GraceStart, *, is_silent: bool) -> bool:
+        """Return whether a session's grace period has expired, and note if it is unresponsive."""
+        cluster, clock = self._cluster, self._clock
+        if (record := cluster.registry.get(session)) is None:
+            return False
+        paused_ms = min(clock.paused_ms - away.paused_ms, cluster.config.grace_pause_ms_max)
+        away_ms = cluster.now_ms - away.since_ms - paused_ms - (clock.outage_ms - away.outage_ms)
+        requested = record.client.get(SILENCE_GRACE, "") if is_silent else ""
+        longer_ms = min(int(requested), cluster.config.grace_ms_max) if requested.isdecimal() else 0
+        if longer_ms > record.grace_ms:
+            self._sessions.unresponsive[session] = away_ms >= record.grace_ms
+        return away_ms >= max(record.grace_ms, longer_ms)
 
     def _close_local(self) -> None:
         now, submit = self._cluster.now_ms, self._cluster.submit
@@ -111,20 +127,19 @@ class SessionExpiry:
             elif local.link is None:
                 # If the connection was lost since the last call to `run`, extend the grace period
                 # by all pauses since that call.
-                away = before.get(session) or _GraceStart(local.lost_ms, self._paused_ms)
+                away = before.get(session) or self._last_run._replace(since_ms=local.lost_ms)
                 self._unlinked[session] = away
-                if self._is_expired(away, local.grace_ms):
+                if self._check_grace(session, away, is_silent=local.is_silent):
                     self._lost.track_closing(session, str(local.info.get("worker", "")))
                     reason = f"its client was disconnected for {now - local.lost_ms} ms"
                     submit(TOPOLOGY, encode(SessionClose(session, local.epoch, reason)))
 
-    def _close_orphans(self) -> None:
+    def _close_orphans(self, now: _GraceStart) -> None:
         registry, before = self._cluster.registry, self._orphans
-        now = _GraceStart(self._cluster.now_ms, self._clock.paused_ms)
         self._orphans = {session: before.get(session, now) for session in self._find_orphans()}
         for session, away in self._orphans.items():
             record = registry.get(session)
-            if record is not None and self._is_expired(away, record.grace_ms):
+            if record is not None and self._check_grace(session, away, is_silent=True):
                 self._lost.track_closing(session)
                 reason = f"node {record.node} stopped, and the client did not connect again"
                 close = SessionClose(record.id, record.epoch, reason)

@@ -10,8 +10,8 @@ paused while any of the following is true:
   suspended.
 
 New sessions alone never cause a pause, however many there are, because short-lived publishers
-connect all the time. `SessionExpiry` limits the total pause of each grace period to
-`grace_pause_ms_max`.
+connect all the time. `SessionExpiry` limits the pauses for reconnect storms to
+`grace_pause_ms_max` per grace period. The pause for an outage has no limit.
 """
 
 from __future__ import annotations
@@ -39,7 +39,8 @@ class GraceClock:
     def __init__(self, cluster: Cluster, waiting: Callable[[], int]) -> None:
         """Create the clock. `waiting` returns the number of clients waiting to connect here."""
         self._cluster, self._waiting = cluster, waiting
-        self.paused_ms = 0  #: total pause time since this node started
+        self.paused_ms = 0  #: total pause for reconnect storms since this node started
+        self.outage_ms = 0  #: total time for which this node could not serve clients
         self._ticked_ms = cluster.now_ms
         self._storm_until_ms = 0
         self._resumed_ms: deque[int] = deque(
@@ -51,13 +52,15 @@ class GraceClock:
         self._resumed_ms.append(self._cluster.now_ms)
 
     def tick(self) -> None:
-        """Add the time since the last tick to `paused_ms` if grace periods are paused."""
+        """Add the time since the last tick to a total if grace periods are paused."""
         cluster = self._cluster
         gap_ms, self._ticked_ms = cluster.now_ms - self._ticked_ms, cluster.now_ms
         if self._waiting() >= STORM_CLIENTS:
             self._storm_until_ms = cluster.now_ms + STORM_WINDOW_MS
         cluster.crowded = cluster.now_ms < self._storm_until_ms
-        if gap_ms > PAUSE_MS or not cluster.serving() or self._has_reconnect_storm():
+        if gap_ms > PAUSE_MS or not cluster.serving():
+            self.outage_ms += gap_ms
+        elif self._has_reconnect_storm():
             self.paused_ms += gap_ms
 
     def _has_reconnect_storm(self) -> bool:

@@ -46,6 +46,7 @@ from broker.wire.commands import (
     encode,
 )
 from broker.wire.features import NEWEST
+from broker.wire.metadata import SILENCE_GRACE
 from broker.wire.plans import TOPOLOGY, Caller
 
 SEQ_MAX = 1 << 63
@@ -238,7 +239,7 @@ class Handshakes:
         local = self._attach_session(record, moved, link)
         # Security may have been enabled since this client's login was accepted.
         if link is not None and not self._close_if_denied(local):
-            told = " ".join(record.client.values())
+            told = " ".join(text for name, text in record.client.items() if name != SILENCE_GRACE)
             self._cluster.detail(f"session {session} of user {record.user!r} connected: {told}")
             self._welcome(local, link, record, moved)
 
@@ -356,14 +357,14 @@ class Handshakes:
         if local is None:
             caller = Caller(moved.session, record.vhost, 0, self._cluster.node)
             epoch, due = moved.epoch, self._sessions.due
-            local = LocalSession(caller, epoch, epoch, record.grace_ms, None, now_ms, due=due)
+            local = LocalSession(caller, epoch, epoch, None, now_ms, due=due)
             self._sessions.by_session[moved.session] = local
         elif local.link is not link:
             local.since = moved.epoch
             if local.link is not None:
                 self._sessions.drop_link(local.link, now_ms)
         local.epoch = moved.epoch
-        local.link = link
+        local.link, local.is_silent = link, True
         if link is not None:
             link.session, local.others = moved.session, link.others
             local.rejected.clear()

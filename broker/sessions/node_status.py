@@ -182,6 +182,8 @@ class StatusReporter:
         if what in ("sessions", "status"):
             sessions = self._sessions.by_session.values()
             known.infos = {local.caller.session: local.info for local in sessions if local.info}
+            known.unlinked = {each.caller.session: True for each in sessions if each.link is None}
+            known.unresponsive = dict(self._sessions.unresponsive)
         if what == "security":
             for local in self._sessions.by_session.values():
                 if why := self._handshake.denial_reason(local, on=True):
@@ -245,6 +247,7 @@ class StatusReporter:
         node, records = cluster.node, list(cluster.registry)
         infos = {session: local.info for session, local in sessions.items() if local.info}
         linked = {session for session, local in sessions.items() if local.link is not None}
+        unresponsive = set(self._sessions.unresponsive)
         heard = {name for name, peer in cluster.peers.items() if cluster.is_connected(peer)}
 
         def make() -> list[SessionStatus]:
@@ -254,6 +257,7 @@ class StatusReporter:
                     each,
                     connected=each.id in linked if each.node == node else each.node in heard,
                     info=infos.get(each.id, {}),
+                    unresponsive=each.id in unresponsive,
                 )
                 for each in records
             ]

@@ -34,6 +34,13 @@ in its deliveries.
 """
 
 
+ABANDONED_HELLO_MS = 5_000
+"""Time after a resume within which an unused connection may close without indicating a crash.
+
+During an outage, a client abandons many attempts, and the cluster may still grant one of them.
+"""
+
+
 @dataclass(slots=True)
 class RunningSaga:
     """A saga (multistep operation) in progress, and the step that is awaiting a response."""
@@ -63,6 +70,7 @@ class ClientLink:
     is_safe: bool = False  #: safe from eavesdropping: encrypted or local
     is_own: bool = False  #: opened by this node's HTTP server, which cannot fail over
     others: int = 0  #: operations with a lower sequence number may have been sent on earlier links
+    is_silent: bool = False  #: this node is closing it because the client does not respond
     session: int = 0  #: 0 until the metadata shard has assigned a session
     unread: int = 0  #: bytes sent to the client since it last sent a frame
     nodes: list[str] = field(default_factory=list)
@@ -76,7 +84,6 @@ class LocalSession:
     caller: Caller
     epoch: int
     since: int  #: epoch in which the link was attached; earlier responses are stale
-    grace_ms: int
     link: ClientLink | None  #: None while the client is disconnected
     lost_ms: int = 0  #: when the link was lost
     highest_seq: int = 0
@@ -121,6 +128,8 @@ class LocalSession:
     """Times of the most recent `AttachSession` operations, by shard."""
     due: list[LocalSession] = field(default_factory=list, repr=False, compare=False)
     """The node-wide list of sessions with queued responses; see `LocalSessions.due`."""
+    is_silent: bool = True
+    """Whether the link was lost without any sign that the client's process has ended."""
 
     def may_be_applied(self, seq: int) -> bool:
         """Return whether a shard may have received an earlier copy of operation `seq`."""
@@ -192,6 +201,11 @@ class LocalSessions:
     by_session: dict[int, LocalSession] = field(default_factory=dict)
     due: list[LocalSession] = field(default_factory=list)
     """Sessions with queued responses, so that a loop iteration need not scan idle sessions."""
+    unresponsive: dict[int, bool] = field(default_factory=dict)
+    """The sessions whose longer grace period for silence this node is measuring, on any node.
+
+    The value is true once the session's ordinary grace period has passed.
+    """
     _links: int = 0
 
     def open_link(self, identity: bytes, now_ms: int) -> ClientLink:
@@ -210,6 +224,10 @@ class LocalSessions:
         self.by_number.pop(link.number, None)
         local = self.by_session.get(link.session)
         if local is not None and local.link is link:
+            is_unused = local.epoch > 1 and not local.highest_seq
+            local.is_silent = link.is_silent or (
+                is_unused and now_ms - local.lost_ms < ABANDONED_HELLO_MS
+            )
             local.link = None
             local.lost_ms = now_ms
             local.highest_seq = 0

@@ -10,6 +10,7 @@ from typing import Any, ClassVar, NamedTuple, Protocol, TypeAlias
 
 import msgspec
 
+from broker.shard.ended_sessions import EndedSessions, EndedState
 from broker.shard.limits import Limits
 from broker.shard.sessions import AppliedOperations, SessionState
 from broker.shard.sessions import CachedResponse as Remembered
@@ -148,6 +149,7 @@ class Context:
 
     On shard 0, the service's state machine removes a session from here when it ends.
     """
+    ended: EndedSessions = field(default_factory=EndedSessions)
     freed_bytes: int = 0
     """Total size of the large commands that became garbage since startup. Not replicated."""
     features: int = 0
@@ -203,6 +205,7 @@ class MachineState(msgspec.Struct, frozen=True, array_like=True):
     features: int = 0
     ends: msgspec.Raw = _NOTHING
     webhooks: msgspec.Raw = _NOTHING
+    ended_sessions: EndedState = []
 
 
 class Machine(Protocol):

@@ -38,25 +38,27 @@ from broker.shard.contract import (
     ReplyAfterEffects,
     SpaceOwner,
 )
+from broker.shard.ended_sessions import EndedSessions
 from broker.shard.limits import Limits, with_changes
 from broker.shard.pieces import encode_in_pieces
 from broker.shard.sessions import AppliedOperations, session_from, session_state
 from broker.shard.sessions import CachedResponse as Remembered
 from broker.structures.entry_times import EntryTimes
 from broker.wire.base import Audit, ClientCommand, FeaturesReach, SessionDown, SetLimits, Tick
-from broker.wire.commands import AnyCommand, command_id, index_of
+from broker.wire.commands import SAID_GOODBYE, AnyCommand, command_id, index_of
 from broker.wire.effects import Confirm, Effect, MessageFetched, Misrouted, Refuse, Reply
+from broker.wire.features import Feature
 
 MISROUTED: Final = Misrouted(0, 0)
 """The result of an operation on a queue that is not, or is no longer, in this shard."""
 
-FORMAT = 3
+FORMAT = 4
 """The newest checkpoint format version.
 
 A state machine's `save` returns a `format` field only if it needs more than version 1, so a cluster
 that uses no new features can still be downgraded.
 """
-HASH_FORMAT = 18
+HASH_FORMAT = 19
 """Version of the state layout that `state_hash` covers. Increment it whenever that changes.
 
 Hashes are compared only between equal versions. Otherwise nodes running different releases would
@@ -256,6 +258,8 @@ class ShardMachine:
         fields: dict[str, Any] = {"format": 1}
         for machine in self._machines:
             fields |= machine.save()
+        if self.features >= Feature.INTERRUPTIONS:
+            fields["format"] = 4
         return encode_in_pieces(
             MachineState(
                 shard=self.shard,
@@ -270,6 +274,7 @@ class ShardMachine:
                 limits_index=self.limits_index,
                 entry_times=self._entry_times.packed(),
                 features=self.features,
+                ended_sessions=self._context.ended.state(),
                 **fields,
             )
         )
@@ -304,6 +309,7 @@ class ShardMachine:
         self.topology_index, self.features = state.topology_index, state.features
         context.limits, self.limits_index = state.limits or self._initial_limits, state.limits_index
         self._entry_times = EntryTimes(state.entry_times)
+        context.ended = EndedSessions(state.ended_sessions)
         self._sessions.clear()
         self._sessions.update((each.id, session_from(each)) for each in state.sessions)
         for machine in self._machines:
@@ -405,6 +411,8 @@ class ShardMachine:
         session = self._sessions.pop(command.session, None)
         if session is not None and command.moved:
             self._sessions[session.id] = session.copy_confirms_only()
+        elif session and command.reason != SAID_GOODBYE and self.features >= Feature.INTERRUPTIONS:
+            self._context.ended.add(session)
         self._context.session_end_reason = command.reason
         for machine in self._machines:
             machine.end_session(command.session)

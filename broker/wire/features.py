@@ -42,6 +42,7 @@ class Feature(IntEnum):
     TASK_LIST = 29  #: `ScanTasks`
     CALL_TIMES = 30  #: `UniqueCall.called_ms`
     REVOKED_AT_LIMIT = 31  #: a revoked task that exceeds the delivery limit is still finalized
+    INTERRUPTIONS = 32  #: `ConsumersSuspend`, `RESEND_LOGGED`, `VerifyLock`, checkpoint format 4
 
 
 NEWEST = max(Feature)

@@ -235,6 +235,13 @@ class LockCancel(ToLocks, ClientCommand, frozen=True, tag=76):
     request: int
 
 
+class VerifyLock(OnDomain, frozen=True, tag=161):
+    """Check whether a grant is held, or has lapsed without any later grant. Reply: a boolean."""
+
+    name: str
+    token: int
+
+
 class AskLocks(OnDomain, frozen=True, tag=57):
     """Query the current state of lock requests. Reply: [outcome, token, cycle] for each request."""
 
@@ -471,7 +478,9 @@ class WaitsQuestion(msgspec.Struct, frozen=True, array_like=True):
 
 
 _LeaseOperation: TypeAlias = OpenLease | CloseLease | RenewLeases
-_RequestOperation: TypeAlias = AcquireLock | ConvertLock | ReleaseLock | CancelLock | AskLocks
+_RequestOperation: TypeAlias = (
+    AcquireLock | ConvertLock | ReleaseLock | CancelLock | AskLocks | VerifyLock
+)
 _AdminOperation: TypeAlias = BreakLock | ListLocks | ShowLock | ListWaits
 LocksOperation: TypeAlias = _LeaseOperation | _RequestOperation | _AdminOperation
 LockOperation: TypeAlias = (

@@ -32,6 +32,14 @@ class Hello(Operation, frozen=True, tag=1):
     turn: int = 0  #: the client's connection count, used to detect a stale `Hello`
 
 
+SILENCE_GRACE: Final = "silence_grace_ms"
+"""The key in `Hello.client` that requests a longer grace period for a client that has gone silent.
+
+It applies unless a node saw the client close its connection. As a client property, it is also
+stored for a session that a node of an earlier release opens.
+"""
+
+
 class Welcome(Answer, frozen=True, tag=1):
     """Confirms that the session is established on this connection.
 

@@ -524,6 +524,12 @@ class Transferred(Command, frozen=True, tag=35):
 # --- tasks that await finalization: see queues/finalize/ ----------------------------------
 
 
+class ConsumersSuspend(Command, frozen=True, tag=150):
+    """Stop delivering to the consumers of unresponsive sessions until their next `Attach`."""
+
+    sessions: tuple[int, ...]
+
+
 class EndsBegin(Command, frozen=True, tag=38):
     """Enable finalization of the tasks whose messages are removed from this shard."""
 
@@ -562,8 +568,14 @@ class EndsForget(Command, frozen=True, tag=29):
 
 DEATHS: Final = "x-death"
 """Header or option that lists a message's dead-letter events, in RabbitMQ's format."""
+UNROUTABLE_TASKS: Final = "celery.unroutable"
+"""The queue that keeps the Celery tasks that matched no binding of their exchange."""
+
 FAILED_TASKS: Final = "celery.failed"
 """Queue in which workers store permanently failed Celery tasks. It has no consumers."""
+
+OPERATOR_QUEUES: Final = frozenset({FAILED_TASKS, UNROUTABLE_TASKS})
+"""The queues whose tasks run only if an operator redrives them."""
 
 
 class Reason(str, Enum):
@@ -822,7 +834,7 @@ _SelectionCommand: TypeAlias = Purge | Remove | Wake | Move | Revoke
 _QueueCommand: TypeAlias = QueueCreate | Configure | Count | Retire | QueueDrop | Transferred
 _EndsCommand: TypeAlias = EndsBegin | EndsSort | EndsWake | EndsForget
 MessageCommand: TypeAlias = (
-    Enqueue | _ConsumerCommand | _SelectionCommand | _QueueCommand | _EndsCommand
+    Enqueue | _ConsumerCommand | _SelectionCommand | _QueueCommand | _EndsCommand | ConsumersSuspend
 )
 
 QUEUE_CHANGES: Final[Mapping[type[ClientOperation], type[MessageCommand]]] = {

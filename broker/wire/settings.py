@@ -47,6 +47,7 @@ from broker.wire.base import describe_type
 from broker.wire.deduplication import RELAY_LOGGED, RelayIds, id_digest, relay_ids_of
 from broker.wire.key_limits import KEY_NUMBERS, KEY_SETTINGS, KeyLimits, limits_as_settings
 from broker.wire.keys import EXEMPT, KEY, KEY_LOGGED
+from broker.wire.resends import RESEND_LOGGED, Resend, resend_of
 from broker.wire.set_aside import TASK_LOGGED, TaskRule
 from broker.wire.unique import UNIQUE, UNIQUE_LOGGED, UniqueCall, unique_call_of
 
@@ -318,7 +319,7 @@ def options_error(options: Mapping[str, object], name_bytes_max: int) -> str:
             return f"option '{name}' is the broker's own: put the key into the header {KEY}"
         elif name == UNIQUE_LOGGED:
             return f"option '{name}' is reserved for the broker: use the header {UNIQUE}"
-        elif name in (RELAY_LOGGED, TASK_LOGGED):
+        elif name in (RELAY_LOGGED, RESEND_LOGGED, TASK_LOGGED):
             return f"option '{name}' is reserved for the broker"
     return ""
 
@@ -340,6 +341,7 @@ class MessageOptions(NamedTuple):
     unique: UniqueCall | None = None
     relay: RelayIds | None = None
     task: str = ""  #: the task's name, if it was paused at the time of the publish
+    resend: Resend | None = None
 
 
 NO_OPTIONS = MessageOptions(None, None, None, None, None, None)
@@ -359,6 +361,7 @@ def options_of(options: Mapping[str, object]) -> MessageOptions:
         unique=unique_call_of(options[UNIQUE_LOGGED]) if UNIQUE_LOGGED in options else None,
         relay=relay_ids_of(options[RELAY_LOGGED]) if RELAY_LOGGED in options else None,
         task=task if type(task := options.get(TASK_LOGGED)) is str else "",
+        resend=resend_of(options[RESEND_LOGGED]) if RESEND_LOGGED in options else None,
     )
 
 

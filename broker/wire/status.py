@@ -76,6 +76,7 @@ class SessionStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Information that the client reports at run time. /status includes it only for the node's own
     clients.
     """
+    unresponsive: bool = False  #: disconnected without closing its connection, so it may return
 
 
 class QueueStatus(msgspec.Struct, frozen=True, kw_only=True):

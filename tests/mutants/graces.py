@@ -21,7 +21,7 @@ def grace_counts_in_a_crowd(patch: pytest.MonkeyPatch) -> None:
 @mutant(GRACES)
 def grace_pauses_without_a_limit(patch: pytest.MonkeyPatch) -> None:
     """A dead worker keeps its tasks for as long as other clients keep reconnecting."""
-    edit(patch, SessionExpiry, "_is_expired", "cluster.config.grace_pause_ms_max", "1 << 60")
+    edit(patch, SessionExpiry, "_check_grace", "cluster.config.grace_pause_ms_max", "1 << 60")
 
 
 @mutant(GRACES)

@@ -25,6 +25,8 @@ from broker.protocol import (
     encode_operations,
 )
 from broker.wire.commands import Outcome
+from broker.wire.metadata import SILENCE_GRACE
+from broker.wire.resends import RESEND
 from tests.simulation.network import Network
 from tests.simulation.node import SimNode
 from tests.simulation.shard_model import ShardModel
@@ -95,6 +97,7 @@ class SimClient:
         self._newest: dict[tuple[Consumer, QueueCheckouts], int] = {}
         """Token of each consumer's latest delivery, which is the index of the delivering entry."""
         self._declared: list[Call] = []
+        self._publishes: list[tuple] = []
         self._open_session()
         self._poll()
         self._publish_later()
@@ -106,6 +109,7 @@ class SimClient:
         self.core = ClientCore(
             token=self._chance.randbytes(16),
             grace_ms=5000,
+            about={SILENCE_GRACE: "7000"},
             lease_clock=lambda: int(self._world.now),
         )
         self._acking, self._consumers, self._declared = [], [], []
@@ -158,6 +162,8 @@ class SimClient:
             self._open_session()
         self._keep_link()
         self._consume_declared()
+        if self.may_publish:
+            self._resend_unanswered()
         self._note_acks()
         self._transmit()
         self._world.after(POLL_MS, self._poll)
@@ -186,10 +192,25 @@ class SimClient:
         """Publish one message and return its payload."""
         payload = self._next_payload()
         self.history.published[payload] = queue
+        self._send_publish(queue, priority, payload, [])
+        return payload
+
+    def _send_publish(self, queue: str, priority: int, payload: bytes, attempts: list) -> None:
         call = Call()
         call.waiters.append(ConfirmCallback(self.history, payload, call))
-        self.core.publish(call, "", queue, False, priority, None, payload)
-        return payload
+        options = {RESEND: [attempts]} if attempts else None
+        self.core.publish(call, "", queue, False, priority, options, payload)
+        self._publishes.append((self.core, call, queue, priority, payload, attempts))
+
+    def _resend_unanswered(self) -> None:
+        """Like `delay()`, publish again what an expired session has left unanswered."""
+        publishes, self._publishes = self._publishes, []
+        for each in publishes:
+            core, call, *message, attempts = each
+            if isinstance(call.error, SessionExpired) and core.session:
+                self._send_publish(*message, [*attempts, (core.session, call.seq)])
+            elif core is self.core and not call.done:
+                self._publishes.append(each)
 
     def _next_payload(self) -> bytes:
         self._count += 1

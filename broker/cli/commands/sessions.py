@@ -22,7 +22,7 @@ SESSIONS: Final[Columns] = {
     "USER": lambda each: each.user,
     "VHOST": lambda each: each.vhost,
     "NODE": lambda each: each.node,
-    "CONNECTED": lambda each: each.connected,
+    "CONNECTED": lambda each: "unresponsive" if each.unresponsive else each.connected,
 }
 
 

@@ -14,7 +14,7 @@ from broker.actions.tasks.history_as_text import (
     traceback_lines,
 )
 from broker.tables import Cell, Columns, fields, format_item_table
-from broker.wire.queues import state_label
+from broker.wire.queues import UNROUTABLE_TASKS, state_label
 from broker.wire.status import printable, timestamp_text
 
 if TYPE_CHECKING:
@@ -48,6 +48,8 @@ def task_text(seen: TaskView) -> str:
         state = "FAILURE: it was revoked while running"
     elif seen.revoked_in_flight:
         state += ": revoked, so it will not start, but a run that has started continues"
+    elif state == "DEAD" and any(place.queue == UNROUTABLE_TASKS for place in seen.found):
+        state += ": its routing key matched no binding"
     elif seen.held:
         state += f": {seen.held_text}"
     elif result is not None and result.raftmq_unsent and state == result.status:

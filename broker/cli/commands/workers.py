@@ -32,6 +32,7 @@ class ConnectedWorker(msgspec.Struct, frozen=True, kw_only=True):
     session: int
     node: str
     connected: bool  #: false while the session is in its grace period
+    unresponsive: bool = False  #: disconnected without closing its connection, so it may return
 
 
 WORKERS: Final[Columns] = {
@@ -39,7 +40,7 @@ WORKERS: Final[Columns] = {
     "RUNNING": lambda each: each.running,
     "RESERVED": lambda each: each.reserved,
     "CONCURRENCY": lambda each: each.concurrency,
-    "CONNECTED": lambda each: each.connected,
+    "CONNECTED": lambda each: "unresponsive" if each.unresponsive else each.connected,
     "POOL": lambda each: each.pool,
     "HOST": lambda each: each.host,
     "PID": lambda each: each.pid,
@@ -75,7 +76,8 @@ def list_workers(lost: bool, since: str, died: bool, url: str, as_json: bool) ->
     """List the connected Celery workers, or with --lost those that have disconnected.
 
     The list covers the virtual host of --url. RESERVED counts prefetched tasks that have not
-    started yet.
+    started yet. An unresponsive worker keeps its tasks for 75 s by default. If its machine is down,
+    release them immediately with `raftmq session end SESSION`.
 
     With --lost, each worker is shown with the tasks that it had in flight. Requeued tasks run on
     another worker; lost tasks had already started and count as failed.
@@ -111,6 +113,7 @@ def connected_workers(client: Client) -> list[ConnectedWorker]:
             session=each.id,
             node=each.node,
             connected=each.connected,
+            unresponsive=each.unresponsive,
         )
         for each in sessions
         if each.vhost == client.address.vhost and "worker" in each.info

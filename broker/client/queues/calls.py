@@ -53,6 +53,11 @@ class Pending(Call):
         """
         self._io.wait(self, self._timeout if timeout is None else timeout)
 
+    @property
+    def _attempt(self) -> tuple[int, int]:
+        """The (session, seq) that identifies this publish in the cluster."""
+        return self._io.core.session, self.seq
+
     def withdraw(self) -> None:
         """Stop resending the message. The broker may already have accepted it."""
         self._io.submit(self._io.core.withdraw, self)

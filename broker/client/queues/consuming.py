@@ -78,6 +78,8 @@ class ConsumerManager(SessionComponent):
         self._settling: dict[tuple[Consumer | None, QueueCheckouts, int], list[int]] = {}
         #: `TaskEnd` records for `_settling`
         self._ends: dict[tuple[QueueCheckouts, int], bytes] = {}
+        #: operations to send once a message's final settlement is confirmed
+        self._afterward: dict[tuple[QueueCheckouts, int], Callable[[int], p.AnyOperation]] = {}
         self._flush_at_ms: int | None = None  #: deadline for sending delayed settlements
         #: prefetch windows of the channels that have consumers
         self._windows: dict[ChannelWindow, None] = {}
@@ -173,6 +175,12 @@ class ConsumerManager(SessionComponent):
             self._settling.setdefault((None, checkouts, outcome), []).append(id)
             if delivery.end:
                 self._ends[checkouts, id] = delivery.end
+
+    def send_after_settlement(
+        self, delivery: Delivery, operation: Callable[[int], p.AnyOperation]
+    ) -> None:
+        """Send an operation once the broker has confirmed a message's final acknowledgement."""
+        self._afterward[delivery.checkouts, delivery.message.id] = operation
 
     def start(self, delivery: Delivery) -> None:
         """Report that work on a message has started, for rate limiting."""
@@ -537,6 +545,10 @@ class ConsumerManager(SessionComponent):
                 consumer.window.settle_confirmed(consumer.credit, len(ids))
             if checkouts.lost:
                 return
+            for id in ids if self._afterward and outcome != _BEGUN else ():
+                operation = self._afterward.pop((checkouts, id), None)
+                if operation is not None and outcome in (_ACK, _ENDED):
+                    self._sender.send(operation)
             settling = checkouts.settling
             for id in ids:
                 mark = settling.get(id)

@@ -19,7 +19,7 @@ from typing import NamedTuple, TypeAlias
 from broker.client.queues.messages import Messages, Page
 from broker.client.session.checks import chunked
 from broker.errors import NotFound
-from broker.wire.queues import LIMIT_MAX, MessageView
+from broker.wire.queues import LIMIT_MAX, UNROUTABLE_TASKS, MessageView
 
 Cursor: TypeAlias = "tuple[int, ...] | None"
 Target: TypeAlias = "tuple[str, str | None]"
@@ -226,8 +226,10 @@ def move(
 def redrive(client: Messages, queue: str, *, dry_run: bool = False) -> Action:
     """Return an action that sends dead letters back to their original queues.
 
-    Parked messages become ready in place.
+    Parked messages become ready in place, and unroutable tasks go through their exchange again.
     """
+    if queue == UNROUTABLE_TASKS:
+        return _route_again(client, dry_run=dry_run)
 
     def action(messages: list[MessageView]) -> ActionResult:
         outcome = ActionResult()
@@ -249,6 +251,23 @@ def redrive(client: Messages, queue: str, *, dry_run: bool = False) -> Action:
             except NotFound:
                 why = f"queue '{origin}' no longer exists (use --to to choose a destination)"
                 outcome.add(ActionResult(len(died), skipped={why: len(died)}))
+        return outcome
+
+    return action
+
+
+def _route_again(client: Messages, *, dry_run: bool) -> Action:
+    def action(messages: list[MessageView]) -> ActionResult:
+        outcome = ActionResult()
+        routes: dict[tuple[str, str], list[MessageView]] = {}
+        for message in messages:
+            routes.setdefault((message.exchange, message.routing_key), []).append(message)
+        for (exchange, key), tasks in routes.items():
+            try:
+                outcome.add(move(client, UNROUTABLE_TASKS, exchange, key, dry_run=dry_run)(tasks))
+            except NotFound:
+                why = "the routing key still matches no queue (use --to to choose a destination)"
+                outcome.add(ActionResult(len(tasks), skipped={why: len(tasks)}))
         return outcome
 
     return action

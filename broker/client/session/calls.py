@@ -45,12 +45,13 @@ class PublishGroup:
 class Call:
     """Future for an operation requested by the application."""
 
-    __slots__ = ("done", "error", "group", "value", "waiters")
+    __slots__ = ("done", "error", "group", "seq", "value", "waiters")
 
     def __init__(self, group: PublishGroup | None = None) -> None:
         self.done = False
         self.error: RaftMQError | None = None
         self.group = group
+        self.seq = 0  #: the sequence number of a publish, once it has one
         self.value: Any = None
         self.waiters: list[CallWaiter] = []
 

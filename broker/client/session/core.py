@@ -40,6 +40,7 @@ from broker.wire.features import Feature
 from broker.wire.key_runs import CountKeyRuns
 from broker.wire.keys import HoldKey, ListKeys, PurgeKey, SetKey
 from broker.wire.live_tasks import ScanTasks
+from broker.wire.locks import VerifyLock
 from broker.wire.queue_history import ReadQueueHistory
 from broker.wire.results import ListChords
 from broker.wire.set_aside import PauseTask
@@ -59,6 +60,7 @@ _REQUIRED_FEATURE: Final[Mapping[type, int]] = {
     RecordRun: Feature.RECORDED_RUNS,
     ReadQueueHistory: Feature.QUEUE_HISTORY,
     ListChords: Feature.OPEN_CHORDS,
+    VerifyLock: Feature.INTERRUPTIONS,
 }
 """The feature level that a node needs in order to decode each type of operation."""
 _NEWEST_REQUIRED_FEATURE: Final = max(_REQUIRED_FEATURE.values())
@@ -155,6 +157,7 @@ class SessionCore:
         self.session = 0
         self.node = ""
         self.boot = 0
+        self.shards = 0  #: number of shards in the cluster, or 0 if it is not known
         self.nodes: list[str] = []  #: host:port of every node, as last reported
         self.body_bytes_max: int | None = None
         self.header_bytes_max: int | None = None
@@ -359,7 +362,7 @@ class SessionCore:
         assert not resumed or answer.session == self.session
         self.session = answer.session
         self._hello = replace(self._hello, session=answer.session, token=answer.token)
-        self.node, self.boot = answer.node, answer.boot
+        self.node, self.boot, self.shards = answer.node, answer.boot, answer.shards
         self.nodes, self.body_bytes_max = answer.nodes, answer.body_bytes_max
         self.header_bytes_max, self.feature = answer.header_bytes_max, answer.feature
         self.in_service, self.why = True, ""

@@ -34,11 +34,12 @@ import zmq
 from broker.client.session.calls import Call, NoSignal, PublishGroup
 from broker.client.session.core import SessionCore
 from broker.client.session.dialer import Dialer
+from broker.client.session.former_link import FormerLink
 from broker.client.session.lease_clock import lease_clock
 from broker.client.session.link import GOODBYE_LINGER_MS, READY, SIGNALED, Link, LinkFactory
 from broker.client.session.login import PASSWORD_KEY, LoginData
 from broker.client.session.thread_gate import GateTicket, ThreadGate
-from broker.client.session.waiting import Platform, Waiter
+from broker.client.session.waiting import TIME_LEFT, Platform, Waiter
 from broker.client.session.wake_signal import WakeSignal
 from broker.errors import ClientClosed, ConnectFailed, DeadlineExceeded, RaftMQError, Unavailable
 from broker.protocol import ProtocolError, decode_answers, encode_operations
@@ -77,6 +78,9 @@ SLEEP_MS = 1_200
 
 It is slightly longer than the heartbeat interval, so an idle client wakes only once per heartbeat.
 """
+EXTENSION_MS = 6_000
+"""Time that remains for reconnecting after `keeps_reconnecting` last returned True."""
+
 FRAMES_PER_ITERATION = 64
 
 T = TypeVar("T")
@@ -104,6 +108,7 @@ class IoThread:
         names: Resolver = RESOLVER,
         new_link: LinkFactory = Link,
         login: Callable[[], LoginData] | None = None,
+        keeps_reconnecting: Callable[[float], bool] | None = None,
     ) -> None:
         """Start the thread, which immediately begins to connect.
 
@@ -115,6 +120,7 @@ class IoThread:
             names: The host name resolver.
             new_link: Factory that starts a connection to a node.
             login: Returns the user and credentials for each login. None uses those of `core`.
+            keeps_reconnecting: See `Client`.
         """
         self.core = core
         self.part = core.part
@@ -128,6 +134,9 @@ class IoThread:
         self.asked: deque[Call] = deque()  #: `*_nowait` calls, some possibly completed
         self._send_waiters: list[Call] = []  #: resolved once all earlier operations are sent
         self._reconnect_ms = reconnect_ms
+        self._keeps_reconnecting = keeps_reconnecting
+        self._lost_ms = 0  #: when the session last lost its link
+        self._former = FormerLink()
         self._place = GateTicket(_line)
         self._asleep = False
         self._woken = False
@@ -197,7 +206,13 @@ class IoThread:
         if not call.done:
             waiter = self.platform.waiter()
             call.waiters.append(waiter)
-            if not (call.is_done() or waiter.wait(timeout) or call.is_done()):
+            time_left = TIME_LEFT.get()
+            if time_left is not None and call is not self.opened and call is not self.ended:
+                while not call.is_done():
+                    if (seconds := time_left()) <= 0:
+                        raise timeout_error(None, self.unavailable_reason)
+                    waiter.wait(seconds)
+            elif not (call.is_done() or waiter.wait(timeout) or call.is_done()):
                 raise timeout_error(timeout, self.unavailable_reason)
         if call.error is not None:
             raise_copy(call.error)
@@ -276,9 +291,10 @@ class IoThread:
     def after_fork(self) -> None:
         """Fail all calls in a forked child, leaving the parent's connections intact."""
         self.error = ClientClosed("this client belongs to the parent process")
-        for link in filter(None, (self._link, self._nearer, *self._skipped_links)):
+        links = (self._link, self._nearer, self._former.link, *self._skipped_links)
+        for link in filter(None, links):
             link.after_fork()
-        _inherited.append((self._link, self._nearer, self._zmq, self._wake, self._idle))
+        _inherited.append((links, self._zmq, self._wake, self._idle))
         calls = [args[0] for _, args in self.commands if args and isinstance(args[0], Call)]
         calls += self.core.calls()
         for part in self.core.parts:
@@ -313,6 +329,8 @@ class IoThread:
         self._woken = False
         self._run_commands()
         now = _now_ms()
+        if not core.in_service and core.session:
+            self._continue_resuming(now)
         if self._skipped_links:
             self._check_skipped_links(now)
         link = self._link
@@ -458,10 +476,16 @@ class IoThread:
                 link.close()
         self._link = self._nearer = None
         self._skipped_links = []
+        self._former.close()
         self._wake = NoSignal()  # a caller about to set the old signal still holds a reference
         self.ended.resolve()
 
     # --- connection management ------------------------------------------------------------
+
+    def _continue_resuming(self, now: int) -> None:
+        self._former.poll(now)
+        if self._keeps_reconnecting and self._keeps_reconnecting((now - self._lost_ms) / 1000):
+            self._give_up_at = max(self._give_up_at, now + EXTENSION_MS)
 
     def _dial(self, now: int) -> None:
         if now >= self._give_up_at or self._is_refused(now):
@@ -603,7 +627,8 @@ class IoThread:
             self._give_up_at = now + self._reconnect_ms
             self._moving = True
             core.link_lost()
-            old.close()
+            self._lost_ms = now
+            self._former.keep(old)
             self._send_hello(nearer, now)
             return
         elif nearer.down or now >= self._nearer_ends:
@@ -615,6 +640,7 @@ class IoThread:
 
     def _on_welcome(self, link: Link) -> None:
         link.served = True
+        self._former.close()
         self._dialer.record_success(link.node)
         self._unavailable_since = 0
         if self.opened.done and not self._moving:
@@ -636,8 +662,8 @@ class IoThread:
         link = self._link
         assert link is not None
         self._last_failure = why
-        if self.core.in_service:
-            self._give_up_at = now + self._reconnect_ms
+        if had_session := self.core.in_service:
+            self._lost_ms, self._give_up_at = now, now + self._reconnect_ms
             self._dialer.lost(link.node, _JITTER.random())
             self._dial_at = now
         else:
@@ -647,6 +673,8 @@ class IoThread:
         self._unavailable_since = 0
         if keeps_open:
             self._skipped_links.append(link)
+        elif had_session:
+            self._former.keep(link)
         else:
             link.close()
         self._link = None

@@ -15,6 +15,7 @@ frames from the client. A link may be used only by the thread that created it.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from typing import Any, Protocol
 
 import zmq
@@ -26,7 +27,6 @@ from broker.client.session.write_barrier import WriteBarrier
 from broker.system.host_names import RESOLVER, Lookup, Resolver
 
 HEARTBEAT_MS = 1_000
-SILENCE_MS = 3_000
 GOODBYE_LINGER_MS = 1_000
 
 NOT_REACHABLE = "not reachable"
@@ -36,6 +36,7 @@ CLOSED_EARLY = (
     f"reachable, but closes new connections: the node may be busy. If this persists, {_CHECK_PORT}"
 )
 
+_CONNECTED = int(zmq.EVENT_CONNECTED)
 _UP = int(zmq.EVENT_HANDSHAKE_SUCCEEDED)
 _ENDED = int(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL)
 _NO_ZMTP = int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_AUTH)
@@ -72,6 +73,7 @@ class Link:
         self._socket: Any = None
         self._monitor: Any = None
         self._monitor_was_idle = False  #: as found by the last `wait`; used only once
+        self._descriptor: tuple[int, os.stat_result] | None = None  #: of libzmq's TCP socket
         self._barrier: WriteBarrier | None = None
         self._address = ""  #: the IP address being connected to
         self._left: list[str] = []  #: remaining addresses to try
@@ -122,8 +124,11 @@ class Link:
             self._monitor_was_idle = False
             return
         while self._monitor is not None and self._monitor.get(zmq.EVENTS) & _POLLIN:
-            event = parse_monitor_message(self._monitor.recv_multipart(zmq.NOBLOCK))["event"]
-            if event == _UP:
+            report = parse_monitor_message(self._monitor.recv_multipart(zmq.NOBLOCK))
+            if (event := report["event"]) == _CONNECTED:
+                with suppress(OSError):
+                    self._descriptor = report["value"], os.fstat(report["value"])
+            elif event == _UP:
                 self.up = True
             elif self.up:
                 self._mark_down()
@@ -178,7 +183,7 @@ class Link:
             (zmq.RCVHWM, 0),
             (zmq.RECONNECT_IVL, -1),
             (zmq.HEARTBEAT_IVL, HEARTBEAT_MS),
-            (zmq.HEARTBEAT_TIMEOUT, SILENCE_MS),
+            (zmq.HEARTBEAT_TIMEOUT, 0),  # see `FormerLink`
             (zmq.TCP_KEEPALIVE, 1),
             (zmq.TCP_KEEPALIVE_IDLE, 10),
             (zmq.TCP_KEEPALIVE_INTVL, 5),
@@ -186,7 +191,7 @@ class Link:
             (zmq.IPV6, int(":" in address)),
         ):
             socket.set(option, value)
-        self._monitor = socket.get_monitor_socket(_UP | _DOWN)
+        self._monitor = socket.get_monitor_socket(_CONNECTED | _UP | _DOWN)
         self._monitor.linger = 0
         place = f"[{address}]" if ":" in address else address
         socket.connect(f"tcp://{place}:{self._port}")
@@ -250,7 +255,15 @@ class Link:
             self._barrier = None
 
     def after_fork(self) -> None:
-        """Handle a fork in the child process, without disturbing the parent's connection."""
+        """Handle a fork in the child process, without disturbing the parent's connection.
+
+        The child's copy of the socket would otherwise hide the parent's crash from the node.
+        """
+        if self._descriptor is not None and self.served and not self.down:
+            number, identity = self._descriptor
+            with suppress(OSError):
+                if os.path.samestat(identity, os.fstat(number)):  # libzmq may have closed it
+                    os.close(number)
 
 
 class LinkFactory(Protocol):

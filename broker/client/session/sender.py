@@ -117,7 +117,7 @@ class Sender:
         if group is not None:
             group.unconfirmed += 1
             group.unconfirmed_bytes += len(payload)
-        seq = self.seq
+        seq = call.seq = self.seq
         self.seq = seq + 1
         op = Publish(seq, exchange, routing_key, mandatory, priority, options, payload)
         self._unanswered[seq] = (op, call, None, None)

@@ -38,6 +38,7 @@ from broker.protocol import Inspect
 from broker.system.at_exit import at_exit
 from broker.system.host_names import Resolver
 from broker.version import __version__
+from broker.wire.metadata import SILENCE_GRACE
 
 CLOSE_S = 5.0
 _sessions: weakref.WeakSet[Session] = weakref.WeakSet()
@@ -56,6 +57,8 @@ class SessionSettings(NamedTuple):
     reconnect: float
     reopens: bool
     name: str
+    silence_grace: float = 0.0
+    keeps_reconnecting: Callable[[float], bool] | None = None
 
 
 def check_positive(**settings: float) -> None:
@@ -94,8 +97,8 @@ class Session:
         self.login: Callable[[], LoginData] = Login(self.address)
         """Function that returns the credentials for a login. A client inside a node replaces it."""
         check_positive(timeout=settings.timeout, connect_timeout=settings.connect_timeout)
-        for setting, value in (("grace", settings.grace), ("reconnect", settings.reconnect)):
-            if value < 0:
+        for setting in ("grace", "reconnect", "silence_grace"):
+            if (value := getattr(settings, setting)) < 0:
                 raise ConfigError(f"{setting} is {value}; it cannot be negative")
         self.timeout, self.name, self.reopens = settings.timeout, settings.name, settings.reopens
         self._new_core, self._settings = new_core, settings
@@ -152,6 +155,10 @@ class Session:
     def is_linked(self) -> bool:
         """Whether the session is currently connected to a node. False while reconnecting."""
         return self.is_open and self.io_thread().core.in_service
+
+    @property
+    def _unavailable_reason(self) -> str:
+        return "" if self._io is None else self._io.unavailable_reason
 
     @property
     def resumed(self) -> int:
@@ -297,7 +304,7 @@ class Session:
             raise
 
     def _new_io_thread(self, connect_s: float) -> IoThread:
-        address = self.address
+        address, silence_ms = self.address, int(self._settings.silence_grace * 1000)
         core = self._new_core(
             token=os.urandom(16),
             vhost=address.vhost,
@@ -307,6 +314,7 @@ class Session:
                 "pid": str(os.getpid()),
                 "product": "raftmq",
                 "version": __version__,
+                **({SILENCE_GRACE: str(silence_ms)} if silence_ms else {}),
                 "name": self.name,
                 "program": program_name(sys.argv),
             },
@@ -319,6 +327,7 @@ class Session:
             reconnect_ms=int(self._settings.reconnect * 1000),
             new_link=link_factory(address, self.in_clear, leaves_at_once=self.leaves_at_once),
             login=self.login,
+            keeps_reconnecting=self._settings.keeps_reconnecting,
         )
 
 

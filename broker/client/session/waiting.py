@@ -12,6 +12,7 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from contextvars import ContextVar
 from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
@@ -183,3 +184,10 @@ _WAITERS: dict[str, Callable[[], Waiter]] = {
     "gevent": GeventWaiter,
     "eventlet": EventletWaiter,
 }
+
+
+TIME_LEFT: ContextVar[Callable[[], float] | None] = ContextVar("raftmq_time_left", default=None)
+"""A function that replaces the timeouts of the requests in this context.
+
+It returns the number of seconds to wait before it is called again, or 0 to stop waiting.
+"""

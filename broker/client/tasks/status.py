@@ -20,7 +20,7 @@ from datetime import datetime, timezone
 from enum import Enum
 from typing import Any, Final, NamedTuple
 
-from broker.wire.queues import FAILED_TASKS, Ending, MessageView
+from broker.wire.queues import OPERATOR_QUEUES, Ending, MessageView
 
 
 class Status(Enum):
@@ -200,7 +200,7 @@ def message_evidence(
         status = Status.REVOKED  # the message stays until a worker discards it
     elif status is Status.RESERVED and (eta_ms(message) or 0) > now_ms:
         status = Status.SCHEDULED
-    elif message.queue == FAILED_TASKS:
+    elif message.queue in OPERATOR_QUEUES:
         source, status = Source.COPY, Status.DEAD
     elif status is Status.QUEUED and is_stranded:
         # An expired message may come from a delay queue, and its workers may just be restarting.
@@ -211,7 +211,7 @@ def message_evidence(
 
 def location_evidence(queue: str, state: str) -> Evidence:
     """Return the task status implied by a message when only its queue and state are known."""
-    if queue == FAILED_TASKS:
+    if queue in OPERATOR_QUEUES:
         return Evidence(Source.COPY, Status.DEAD)
     return Evidence(Source.MESSAGE, _BY_MESSAGE_STATE[state])
 

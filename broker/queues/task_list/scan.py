@@ -34,7 +34,7 @@ from broker.wire import live_tasks as wire
 from broker.wire.commands import command_id
 from broker.wire.keys import KEY, KEYS_PER_QUEUE_MAX
 from broker.wire.live_tasks import LiveTask, ScannedTasks, ScanQuestion, ScanStep, Stage
-from broker.wire.queues import DEATHS, FAILED_TASKS, Seen
+from broker.wire.queues import DEATHS, OPERATOR_QUEUES, Seen
 from broker.wire.set_aside import PAUSED
 
 UNITS_MAX: Final = 3500
@@ -134,7 +134,7 @@ class TaskScan:
         """Return a queue's messages in the requested stage, unless the filter rules them out."""
         stage, wanted = self._question.stage, self._question.filter
         record = self._cluster.topology.queue_by_id(queue.id)
-        if record is None or record.vhost != self._question.vhost or record.name == FAILED_TASKS:
+        if record is None or record.vhost != self._question.vhost or record.name in OPERATOR_QUEUES:
             return []
         found: Iterable[Source]
         if stage is Stage.IN_FLIGHT:

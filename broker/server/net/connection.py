@@ -101,6 +101,7 @@ class Connection:
         "fault",
         "heard",
         "identity",
+        "is_unresponsive",
         "messages",
         "number",
         "on_large",
@@ -136,6 +137,7 @@ class Connection:
         self.waiting_bytes = 0  #: total size of `messages`
         self.queued = False  #: waiting to be served; set by the consumer of `messages`
         self.closed = False
+        self.is_unresponsive = False  #: closed because the other side stopped responding
         self.deaf = False  #: sending has failed, so the connection can only receive
         self.heard = True  #: data has arrived since the last heartbeat
         self.silent = 0  #: number of consecutive missed heartbeats
@@ -267,6 +269,7 @@ class Connection:
         if self._tls is not None and not self._tls.ready:
             silent_max = max(silent_max, HANDSHAKE_BEATS)
         if self.silent >= silent_max and not (self.silent < stalled_max and self._is_host_alive()):
+            self.is_unresponsive = not self.deaf
             self.close()
         elif self.wire.ready and not self.deaf:
             self._send_control(PING)

@@ -231,6 +231,8 @@ class Port:
         self._watch: SocketWatcher | None = None
         self._on_messages: Callable[[], None] = lambda: None
         self._knows: TrustCheck | None = None
+        self.on_unresponsive: Callable[[bytes], None] = lambda identity: None
+        """Called when the port closes a connection whose other side is silent or not reading."""
         self._large_bytes_per_s = large_bytes_per_s
         self._large: LargeMessages | None = None
 
@@ -302,6 +304,7 @@ class Port:
             return False
         if connection.backlog >= frames_max:
             connection.close()
+            self.on_unresponsive(identity)
             return False
         return connection.send(message) or connection.has_more
 
@@ -335,6 +338,8 @@ class Port:
             if connection.closed:
                 continue
             connection.heartbeat(silent_max, stalled_max)
+            if connection.is_unresponsive:
+                self.on_unresponsive(connection.identity)
             if self._proofs is not None and connection.identity and not connection.closed:
                 self._admit(connection)
 

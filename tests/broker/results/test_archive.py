@@ -11,6 +11,7 @@ from broker.results.machine import ResultMachine
 from broker.results.routes import DEFERRED_VALUE, group_digest, key_digest
 from broker.shard.machine import format_of
 from broker.wire.commands import ResultsEvict, index_of, last_id
+from broker.wire.features import Feature
 from tests.broker.backup.support import restore_cluster, take_backup
 from tests.broker.tasks.task_cluster import HOUR_MS, TaskCluster
 
@@ -137,7 +138,8 @@ def test_eviction_removes_oldest_results_whether_archived_or_in_memory():
     assert get(client, -1) == [large] and len(results(cluster)) < 2 * RECENT + 2
     cluster.leader_replica(1).submit(ResultsEvict(10))
     cluster.run(2)
-    assert get(client, -1, 0, 13, 14) == [None, None, None, b"value 14"]
+    kept = [value is not None for value in get(client, *range(-1, 100))]
+    assert kept == sorted(kept) and 10 <= kept.count(False) < 20  # whole blocks are evicted
     assert client.call(lambda seq: p.GetResults(seq, ("schedule",))) == [b"kept"]
     assert_replicas_agree(cluster)
 
@@ -178,7 +180,10 @@ def test_backup_includes_archived_results(tmp_path):
 
 def test_only_checkpoints_with_blocks_use_new_format():
     for count, format in ((RECENT, 1), (100, 2)):
-        assert format_of(filled(count)[0].leader_replica(1).machine.snapshot()) == format
+        machine = filled(count)[0].leader_replica(1).machine
+        assert format_of(machine.snapshot()) == 4
+        machine.features = Feature.INTERRUPTIONS - 1
+        assert format_of(machine.snapshot()) == format
 
 
 @pytest.mark.slow

@@ -94,7 +94,7 @@ def has_ann(cluster) -> bool:
 
 
 def test_erased_runs_leave_no_trace_and_counts_are_kept():
-    cluster = TaskCluster()
+    cluster = TaskCluster(older={"n3": Feature.REVOKED_AT_LIMIT})
     began_ms, worker = cluster.unix_ms, cluster.worker()
     others = fill(cluster, worker)
     machine = cluster.machine()

@@ -40,7 +40,7 @@ from raftlog.memory_store import FIRST_INCARNATION, MemoryGroup
 from raftlog.messages import Entry
 from tests.broker.three_nodes import CLIENT, ThreeNodes, hello
 
-HASHES = ["3d8c3517138ea755c1289b33fea91c12", "731c7605ffb5a4ffb9af0caafa519cbc"]
+HASHES = ["08e5e67bbf52d77c6c182f0b130d91b0", "dc1f817875daac7602ff2bb5d62b216b"]
 
 
 class AnotherGroup(MemoryGroup):
@@ -218,4 +218,4 @@ def test_state_hash_is_stable() -> None:
     topology.apply(2, 2000, [QueueDeclare(session.id, 1, 1, "q", 1, False, {"x-a": 1})])
     topology.apply(3, 3000, [Bind(session.id, 2, 1, "q", "amq.topic", "a.*", None)])
     hashes = [machine.state_hash().hex() for machine in (queues, topology)]
-    assert (machines.HASH_FORMAT, hashes) == (18, HASHES)
+    assert (machines.HASH_FORMAT, hashes) == (19, HASHES)

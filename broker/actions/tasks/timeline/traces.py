@@ -14,7 +14,7 @@ from broker.client.tasks import status
 from broker.client.tasks.status import Evidence, Status
 from broker.queues.timeline import REASONS
 from broker.wire.followers import followers_in
-from broker.wire.queues import FAILED_TASKS, MessageView
+from broker.wire.queues import FAILED_TASKS, UNROUTABLE_TASKS, MessageView
 from broker.wire.redaction import redact
 from broker.wire.task_ends import (
     CHORD_ERROR,
@@ -130,6 +130,8 @@ def _note_for(message: MessageView, found: Status) -> str:
         return ""
     if message.state == "parked":
         return REASONS.get(message.reason, message.reason)
+    if message.queue == UNROUTABLE_TASKS:
+        return "it matched no binding and is kept for a redrive"
     if message.queue == FAILED_TASKS:
         return "it failed and is kept for a manual retry"
     return f"dead-lettered from queue {message.deaths[0].get('queue')}"

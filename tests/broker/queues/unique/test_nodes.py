@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partialmethod
 from typing import Any
 
 import pytest
@@ -11,7 +12,7 @@ from broker.errors import Code
 from broker.wire.features import Feature
 from broker.wire.unique import AT_LATEST, CALLED_AT, DELAY_MS_MAX, QUIET, UNIQUE, UNIQUE_LOGGED
 from tests.broker.queues.keys.key_cluster import TaskQueue
-from tests.broker.three_nodes import hello
+from tests.broker.three_nodes import ThreeNodes, hello
 
 
 def publish(queue: TaskQueue, headers: dict[str, Any], options: Any = None) -> Any:
@@ -82,7 +83,9 @@ def test_copy_keeps_its_due_time_and_newest_call_after_leader_restart() -> None:
     assert [each["task"] for each in queue.messages("checked_out")] == ["new"]
 
 
-def test_delivery_limit_enables_finalization_of_revoked_tasks_in_its_shard() -> None:
+def test_delivery_limit_enables_finalization_of_revoked_tasks_in_its_shard(monkeypatch) -> None:
+    older = partialmethod(ThreeNodes.__init__, older={"n3": Feature.REVOKED_AT_LIMIT})
+    monkeypatch.setattr(ThreeNodes, "__init__", older)  # a higher level would imply this one
     queue = TaskQueue()
     queue.policy("p", "^q$", {"delivery-limit": 1})
     queue.three_nodes.run(40)
