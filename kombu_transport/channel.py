@@ -36,7 +36,9 @@ from kombu_transport.options import BEYOND_GRACE_S, Options
 from kombu_transport.publishing.batch import PublishBatch
 from kombu_transport.publishing.missing_queues import MissingQueues, needs_queue
 from kombu_transport.publishing.revocation import is_control, revoked_tasks
-from kombu_transport.publishing.stream import BLOCK, PublishPipeline, SentMessage
+from kombu_transport.publishing.stream import BLOCK, PublishPipeline
+from kombu_transport.publishing.task_call import SentMessage, TaskCall, current_call
+from kombu_transport.reconnection import Reconnection, waiting_until_stopping
 
 logger = logging.getLogger(__name__)
 
@@ -61,6 +63,7 @@ class ChannelConnection(Protocol):
 
     broker: Client
     options: Options
+    reconnection: Reconnection
     eta_lead_ms: int
     channels: dict[int, Any]
     has_consumed: bool
@@ -112,6 +115,7 @@ class Channel(StdChannel):
         self._reads_ahead = connection.options.read_ahead
         self._consumers: dict[str, Consumer] = {}
         self._unsettled: dict[int, Delivery] = {}
+        self._control_queue = ""  #: a worker's exclusive queue for control commands
         self._tags = itertools.count(1)
         self._missing_queues = MissingQueues(connection)
 
@@ -158,17 +162,19 @@ class Channel(StdChannel):
         if connection is None:
             raise BrokerUnavailable("basic_publish: the channel is closed")
         priority, options, payload = encode_message(message, connection.eta_lead_ms)
-        is_task = needs_queue(exchange, options)
+        is_task, call = needs_queue(exchange, options), current_call()
         try:
             if not (connection.options.confirm_publish or mandatory):
                 connection.publish_async(
                     payload, exchange, routing_key or "", priority, options, mandatory=is_task
                 )
-            elif not mandatory and (stream := self._current_stream()) is not None:
+            elif (stream := None if mandatory else self._current_stream()) or call:
                 sent = SentMessage(message, exchange, routing_key or "")
-                stream.publish(self._broker, sent, priority, options, payload)
+                encoded = priority, options, payload
+                self._publish_once(call, stream, sent, encoded, bool(mandatory) or is_task)
             else:
-                self._broker.publish(
+                self._request(
+                    self._broker.publish,
                     payload,
                     exchange,
                     routing_key or "",
@@ -189,6 +195,38 @@ class Channel(StdChannel):
             self._missing_queues.mark_routed(options["key"])
         if is_control(exchange) and isinstance(message, Content):
             self._revoke(message)
+
+    def _publish_once(
+        self,
+        call: TaskCall | None,
+        stream: PublishPipeline | None,
+        sent: SentMessage,
+        encoded: tuple[int, dict[str, Any] | None, bytes],
+        mandatory: bool,
+    ) -> None:
+        """Publish a message as part of a call that deduplicates its retries."""
+        if call is None:  # a Kombu producer in a `publish_together` block
+            from celery import current_app
+
+            call = TaskCall(current_app, {})
+        call.target = call.target or sent.routing_key
+        call.use(connection := self._require_connection())
+        # If a task matches no binding, its queue may have been deleted.
+        may_redeclare = not mandatory and call.queue is not None and "key" in (encoded[1] or ())
+        pending = call.send(sent, *encoded, mandatory=mandatory or may_redeclare)
+        if stream is not None:
+            connection.reconnection.holds_s = connection.options.silence_grace
+            stream.add(call, sent, pending)
+            return
+        try:
+            call.confirm(sent, pending)
+        except NoRoute:
+            if not may_redeclare:
+                raise
+            with contextlib.suppress(ChannelError):
+                call.queue(self).declare()
+            # The broker keeps a task that is still unroutable.
+            call.confirm(sent, call.send(sent, *encoded, mandatory=False))
 
     def _current_stream(self) -> PublishPipeline | None:
         """Return the pipeline of the batch that the caller is publishing, if any."""
@@ -353,7 +391,12 @@ class Channel(StdChannel):
                     raise
                 time.sleep(LOCKED_RETRY_S)
             else:
+                if exclusive and self._is_control_queue(info.name):
+                    self._control_queue = info.name
                 return queue_declare_ok_t(info.name, info.messages, info.consumers)
+
+    def _is_control_queue(self, name: str) -> bool:
+        return self._require_connection().reconnection.is_worker and name.endswith(".pidbox")
 
     def queue_bind(
         self,
@@ -439,7 +482,10 @@ class Channel(StdChannel):
         if type(priority) is not int or abs(priority) > CONSUMER_PRIORITY_MAX:
             text = f"argument 'x-priority' must be a 32-bit integer, not {priority!r}"
             raise refusal(text, Code.PRECONDITION_FAILED)
-        self._require_connection().has_consumed = True
+        connection = self._require_connection()
+        connection.has_consumed = True
+        if not no_ack:
+            connection.reconnection.holds_s = connection.options.silence_grace
 
         def subscribe() -> None:
             self._consumers[tag] = self._call_broker(
@@ -502,6 +548,12 @@ class Channel(StdChannel):
             is_active = self._consumers.pop(tag, None) is not None
             if on_cancel is not None:
                 on_cancel(tag)
+            elif consumer.queue == self._control_queue:
+                # Reconnecting would abandon the running tasks, and then fail for the same reason.
+                logger.error(
+                    "Another worker took this worker's name while it was unreachable. This one "
+                    "still runs tasks, but receives no control commands until it is restarted."
+                )
             elif not (is_active and self._resubscribe(consumer.queue, subscribe)):
                 # This is a recoverable connection error, so Celery redeclares the queue and resumes
                 # consuming.
@@ -703,11 +755,21 @@ class Channel(StdChannel):
         return connection
 
     def _call_broker(self, operation: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        self._require_connection()
         try:
-            return operation(*args, **kwargs)
+            return self._request(operation, *args, **kwargs)
         except RaftMQError as error:
             raise translate_error(error) from error
+
+    def _request(self, operation: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Make a request, and wait for as long as the current call or the worker requires."""
+        connection = self._require_connection()
+        if (call := current_call()) is not None:
+            call.use(connection)
+            return call.run(operation, *args, **kwargs)
+        if not connection.reconnection.is_worker or kwargs.get("timeout") is not None:
+            return operation(*args, **kwargs)
+        with waiting_until_stopping(self._broker.timeout):
+            return operation(*args, **kwargs)
 
 
 def _discard(message: Message) -> None:

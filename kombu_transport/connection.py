@@ -30,6 +30,7 @@ from kombu_transport.channel import Channel
 from kombu_transport.contrib.tracing import channel_class
 from kombu_transport.errors import BrokerUnavailable, PublishFailed, translate_error
 from kombu_transport.options import Options
+from kombu_transport.reconnection import Reconnection
 from kombu_transport.results.link import DAY_S, is_background_thread_at_exit
 from kombu_transport.worker.shutdown import is_handling_signal, is_shutting_down
 
@@ -70,7 +71,14 @@ class Connection:
     The transport creates it from an open client.
     """
 
-    def __init__(self, broker: Client, options: Options, kombu_connection: Any) -> None:
+    def __init__(
+        self,
+        broker: Client,
+        options: Options,
+        kombu_connection: Any,
+        reconnection: Reconnection | None = None,
+    ) -> None:
+        self.reconnection = reconnection or Reconnection()
         self.broker = broker
         self.options = options
         self.eta_lead_ms = int(options.eta_lead * 1000)  #: precomputed for publishing

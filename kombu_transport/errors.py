@@ -68,6 +68,21 @@ class ResultsUnavailable(ConnectionError):
     """
 
 
+class NotQueued(OperationalError):
+    """The broker is unavailable, and the task was not queued. Sending it again is safe."""
+
+
+class MaybeQueued(OperationalError):
+    """The broker became unavailable after a task, or part of a workflow, had been sent.
+
+    The task may run, so sending it again can create a duplicate.
+    """
+
+
+class ChordNotQueued(NotQueued, ResultsUnavailable):
+    """The result backend is unavailable, so a chord was not sent."""
+
+
 _REFUSALS: dict[int, type[amqp.ChannelError]] = {
     Code.CONTENT_TOO_LARGE: amqp.ContentTooLarge,
     Code.ACCESS_REFUSED: amqp.AccessRefused,

@@ -82,6 +82,12 @@ PATCHES: Final = (
         "Secret arguments must not appear in queue listings, events or the runs that nodes record.",
     ),
     Patch(
+        InstallPhase.FIRST_APP,
+        "celery.app.base:Celery.send_task",
+        "publishing.celery_wrappers:sending_once",
+        "Kombu's retries have no overall deadline, and can queue a task twice.",
+    ),
+    Patch(
         InstallPhase.COMMAND_LINE,
         "celery.app.utils:maybe_sanitize_url",
         "app.masked_urls:masking_all_nodes",
@@ -119,6 +125,12 @@ PATCHES: Final = (
     ),
     Patch(
         InstallPhase.TRANSPORT,
+        "celery.result:AsyncResult._get_task_meta",
+        "results.removed_tasks:polling_with_parents",
+        "A chain whose first task was removed would be pending until its queue has a worker.",
+    ),
+    Patch(
+        InstallPhase.TRANSPORT,
         "flower.utils.broker:Broker.__new__",
         "contrib.flower:choosing_raftmq",
         "Flower has a fixed list of URL schemes.",
@@ -128,7 +140,7 @@ PATCHES: Final = (
     Patch(
         InstallPhase.WORKER,
         "celery.app.task:Task.on_replace",
-        "worker.follow_ups:requeuing_if_unsent",
+        "worker.follow_ups:replacing_reliably",
         "A task must not fail because the broker temporarily cannot accept its next message.",
     ),
     Patch(
@@ -155,9 +167,9 @@ PATCHES: Final = (
     Patch(
         InstallPhase.WORKER,
         "celery.backends.base:Backend.mark_as_failure",
-        "worker.workflows:failing_rest_of_chain",
+        "worker.late_runs:failing_unless_claimed",
         "When a chain fails, later groups, chords and tasks that follow an ignored result would "
-        "stay pending.",
+        "stay pending. A run that is interrupted while it sends its successors must not fail.",
     ),
     Patch(
         InstallPhase.WORKER,
@@ -176,6 +188,23 @@ PATCHES: Final = (
         "celery.worker.consumer.mingle:Mingle.send_hello",
         "worker.startup:reconnecting_after_outage",
         "A worker would exit if an outage began just after it had connected.",
+    ),
+    *(
+        Patch(
+            InstallPhase.WORKER,
+            f"celery.concurrency.asynpool:AsynPool._on_{kind}_timeout",
+            "worker.time_limits:postponing_in_outage",
+            "A task that has finished, but cannot reach the broker, would exceed its time limit.",
+            versions="those with this method",
+            only_if_imported=True,
+        )
+        for kind in ("soft", "hard")
+    ),
+    Patch(
+        InstallPhase.CONSUMER,
+        "consumer:ensure_connected",
+        "reconnection:marking_connections",
+        "An error on any of a worker's connections makes Celery abandon the tasks in flight.",
     ),
     Patch(
         InstallPhase.CONSUMER,
@@ -321,6 +350,7 @@ def install_for_apps() -> None:
     signals.import_modules.connect(_on_import_modules, weak=False)
     signals.worker_init.connect(_on_worker_init, weak=False)
     signals.worker_process_init.connect(_on_pool_process_init, weak=False)
+    signals.beat_init.connect(_on_beat_init, weak=False)
 
 
 def _on_import_modules(**_: Any) -> None:
@@ -340,6 +370,10 @@ def _on_import_modules(**_: Any) -> None:
 
 def _on_worker_init(sender: Any, **_: Any) -> None:
     import_module("kombu_transport.worker.startup").add_bootsteps(sender)
+
+
+def _on_beat_init(**_: Any) -> None:
+    import_module("kombu_transport.publishing.celery_wrappers").IS_BEAT.set(True)
 
 
 def _on_pool_process_init(**_: Any) -> None:

@@ -20,8 +20,9 @@ from kombu.compression import decompress
 from kombu.message import Message as KombuMessage
 
 from broker.client import Client, Delivery, Outcome
+from broker.client.queues.consuming import ConsumerManager
 from broker.errors import RaftMQError
-from broker.protocol import UNENCODABLE, Content, ProtocolError, encode_content
+from broker.protocol import UNENCODABLE, Content, DeleteResult, ProtocolError, encode_content
 from broker.wire.queues import Ending
 from broker.wire.set_aside import WaitCause
 from broker.wire.unique import UNIQUE
@@ -249,6 +250,13 @@ class Message(KombuMessage):
         """Return the task to its queue, where it waits for a worker with other code."""
         self._state = "REQUEUED"
         self.channel.decline(self.delivery_tag, name, cause, wait)
+
+    def _delete_when_settled(self, key: str) -> None:
+        """Delete a key from the result store once the broker has removed this message."""
+        with contextlib.suppress(RaftMQError, BrokerUnavailable):
+            io = self.client.io_thread()
+            send_after = io.part(ConsumerManager).send_after_settlement
+            io.submit_later(send_after, self.delivery, lambda seq: DeleteResult(seq, key))
 
     def is_redelivered_as(self, again: Message) -> bool:
         """Return whether `again` is a redelivery of this running task after a lost session."""

@@ -37,6 +37,10 @@ leader, and then pauses the grace period of that node's clients.
 """
 
 
+SILENCE_GRACE_S = 75.0
+"""Covers an interruption of a minute, and the time to reconnect after it."""
+
+
 class Options(msgspec.Struct, frozen=True, kw_only=True):
     """Transport options for one connection. Durations are in seconds."""
 
@@ -52,7 +56,9 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     """Time for which the broker keeps a disconnected session and its unacknowledged messages."""
 
     reconnect_timeout: float = 15.0
-    """Time for which the client tries other nodes after a disconnect before it raises an error."""
+    """Time for which the client tries other nodes after a disconnect before it raises an error.
+    If it is not set, a Celery worker keeps trying, and other consumers try for `silence_grace`.
+    """
 
     publish_window: int = 1000
     """Maximum number of unconfirmed messages. Publishing blocks at this limit."""
@@ -99,8 +105,18 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     connection_name: str = ""
     """Name that identifies the connection in the management tools."""
 
+    silence_grace: float = SILENCE_GRACE_S
+    """The same as `session_grace`, for a client that has gone silent without closing its
+    connection. If unset, it is at most an explicit `session_grace` or `reconnect_timeout`.
+    """
 
-_MAY_BE_ZERO = frozenset({"eta_lead", "crash_limit", "hung_task_after"})
+    publish_timeout: float = 15.0
+    """Deadline for sending a Celery task, including reconnecting and retries. At its default, it
+    adapts to `request_timeout` and the retry policy.
+    """
+
+
+_MAY_BE_ZERO = frozenset({"silence_grace", "eta_lead", "crash_limit", "hung_task_after"})
 """Options that accept 0, in addition to those that default to 0."""
 
 _FOREIGN_OPTIONS = frozenset({"connect_timeout", "ssl"})
@@ -212,7 +228,17 @@ def parse_struct(options: Mapping[str, Any] | None, kind: type[T]) -> T:
             known[field.name] = _validate_option(
                 field.name, field.type, value, may_be_zero=may_be_zero
             )
+    if "silence_grace" in kind.__struct_fields__:
+        limits = (
+            known.get(name, SILENCE_GRACE_S) for name in ("session_grace", "reconnect_timeout")
+        )
+        known.setdefault("silence_grace", min(SILENCE_GRACE_S, *limits))
     return kind(**known)
+
+
+def limits_reconnecting(options: Mapping[str, Any] | None) -> bool:
+    """Return whether the application has chosen when its clients stop reconnecting."""
+    return (options or {}).get("reconnect_timeout") is not None
 
 
 def _validate_option(name: str, kind: Any, value: Any, *, may_be_zero: bool) -> Any:

@@ -25,7 +25,14 @@ from celery import current_app
 from kombu.exceptions import OperationalError
 
 import kombu_transport.require_broker  # noqa: F401
-from kombu_transport.publishing.groups import WINDOW, finish_pipeline, recoverable_errors, republish
+from kombu_transport.errors import NotQueued
+from kombu_transport.publishing.groups import (
+    WINDOW,
+    finish_pipeline,
+    partly_queued,
+    recoverable_errors,
+    republish,
+)
 from kombu_transport.publishing.stream import BLOCK, BlockPipeline
 
 logger = logging.getLogger(__name__)
@@ -83,8 +90,10 @@ def _finish(block: BlockPipeline, app: Any = None) -> None:
     with app.producer_or_acquire() as producer:
         producer.connection.declared_entities.clear()  # a queue may have been deleted
         try:
-            for sent in lost:
-                republish(producer, sent, app, {})
+            for call, sent in lost:
+                republish(producer, call, sent, app, {})
+        except NotQueued as error:
+            raise partly_queued(error) from error
         except recoverable_errors(producer) as error:
             raise OperationalError(str(error)) from error
 

@@ -27,6 +27,8 @@ from kombu_transport.errors import LimitReached, translate_error
 from kombu_transport.install import InstallPhase, install, install_for_apps
 from kombu_transport.publishing import quorum_queues
 from kombu_transport.publishing.missing_queues import QueueMissing
+from kombu_transport.publishing.task_call import current_call
+from kombu_transport.reconnection import WORKER_MARK, Reconnection
 from kombu_transport.worker.shutdown import abort_if_shutting_down
 
 if "celery.app.backends" in sys.modules:
@@ -129,6 +131,10 @@ class Transport(base.Transport):
         url.warn_of_vhost(address.vhost)
         chosen = options.parse(client.transport_options)
         timeout = client.connect_timeout or options.CONNECT_TIMEOUT_S
+        reconnection = Reconnection(
+            is_worker=getattr(client, WORKER_MARK, False),
+            is_limited=options.limits_reconnecting(client.transport_options),
+        )
         broker = Client(
             url.render(address),
             timeout=chosen.request_timeout,
@@ -138,16 +144,22 @@ class Transport(base.Transport):
             publish_window=chosen.publish_window,
             publish_window_bytes=chosen.publish_window_bytes,
             name=chosen.connection_name,
+            silence_grace=chosen.silence_grace,
+            keeps_reconnecting=reconnection,
         )
         try:
-            broker.open(timeout)
+            if (call := current_call()) is None:
+                broker.open(timeout)
+            else:
+                call.transport = chosen
+                call.connect(broker, timeout)
         except RaftMQError as error:
             broker.collect()
             _failures.add(error)
             abort_if_shutting_down()
             raise translate_error(error) from error
         _failures.reset()
-        return Connection(broker, chosen, client)
+        return Connection(broker, chosen, client, reconnection)
 
     def verify_connection(self, connection: Connection) -> bool:
         return connection.connected

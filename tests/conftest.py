@@ -78,6 +78,14 @@ def worker_globals() -> Iterator[None]:
         module.current.revoked[: module.REVOKED_BYTES] = bytes(module.REVOKED_BYTES)
 
 
+@pytest.fixture(autouse=True)
+def known_outages() -> Iterator[None]:
+    """Stop probing a test's clusters, whose ports another test may get."""
+    yield
+    if (outages := sys.modules.get("kombu_transport.outages")) is not None:
+        outages.known.clear()
+
+
 def pytest_xdist_auto_num_workers() -> int:
     """Return the worker count for `-n auto`: two per core.
 

@@ -16,7 +16,9 @@ expires.
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final, NoReturn
 
 from celery import Task, states
@@ -26,19 +28,25 @@ from kombu.exceptions import OperationalError
 
 from broker.client import LockView
 from broker.client.cache.memoized import Key, name_of_call
+from broker.client.locks.errors import BROKEN
 from broker.client.locks.lock import Lock
 from broker.client.session.checks import truncate_with_hash
 from broker.errors import (
     ConfigError,
+    LockLost,
     LockTimeout,
     PreconditionFailed,
+    Refused,
     ResourceExhausted,
     Unavailable,
 )
+from broker.wire.locks import VerifyLock
 from broker.wire.unique import RESENT, UNIQUE
-from kombu_transport.app.locks import get_lock_client
+from kombu_transport.app.locks import get_app_link, get_lock_client
 from kombu_transport.envelope import DEDUPLICATION_ID
 from kombu_transport.message import QUEUE_PROPERTY
+from kombu_transport.options import SILENCE_GRACE_S, limits_reconnecting
+from kombu_transport.reconnection import wait_until_stopping
 from kombu_transport.results.ignored import is_result_ignored
 
 # --- Lock names ---
@@ -70,7 +78,8 @@ def truncate_name(name: str) -> str:
 # - An earlier run of this task holds the lock: the task is republished.
 # - Another task holds the lock: the task is republished, skipped or rejected, as configured.
 # - The cluster has reached its lock limit: the task is republished.
-# - The cluster is unavailable: the task is requeued with `acks_late`, and otherwise fails.
+# - The cluster is unavailable: the task waits. If the worker shuts down meanwhile, the task is
+#   requeued with `acks_late`, and otherwise fails.
 #
 # A task is republished with the same id and a countdown before its current message is acknowledged.
 # A task must never be skipped because of its own earlier run, or it would be lost whenever its
@@ -89,11 +98,16 @@ Another attempt is needed only if a busy lock is released before its holder can 
 """
 
 
-def acquire_or_abort(task: Any, lock: Lock) -> None:
-    """Acquire the task's lock, or raise the Celery exception that aborts this run."""
+def acquire_or_abort(task: Any, lock: Lock, began: float) -> bool:
+    """Acquire the task's lock, or raise the Celery exception that aborts this run.
+
+    Return False if the cluster is unavailable, and the caller should try again with a new lock.
+    """
     try:
         view = _acquire(task, lock)
     except Unavailable as error:
+        if _pause_in_outage(began):
+            return False
         if task.acks_late:
             # The task has not run yet, so it is safe to have it redelivered once the broker is
             # reachable again.
@@ -106,7 +120,7 @@ def acquire_or_abort(task: Any, lock: Lock) -> None:
         if request.headers and TRIES_HEADER in request.headers:
             # Reset the count so that a retry starts from 0.
             request.headers = {k: v for k, v in request.headers.items() if k != TRIES_HEADER}
-        return
+        return True
     holders = [one.note for one in view.holders]
     who = (
         f"lock {view.name} in domain {view.domain} is held by "
@@ -118,7 +132,48 @@ def acquire_or_abort(task: Any, lock: Lock) -> None:
         # Workers running an older version of the task may use a different limit, which must not
         # cause a task to be skipped.
         _republish(task, f"{who}, with a limit of {max(view.limit, 1)}")
-    ON_RUNNING[task.singleton_on_running](task, who)
+    return ON_RUNNING[task.singleton_on_running](task, who)
+
+
+def _pause_in_outage(began: float) -> bool:
+    """Sleep until the next attempt and return True, unless a stopping worker has waited enough."""
+    time.sleep(seconds := wait_until_stopping(began, SILENCE_GRACE_S))
+    return seconds > 0
+
+
+def _release_after_success(app: Any, lock: Lock) -> None:
+    """Release the lock. Raise `LockLost` if another task may have held it during the run."""
+    token = lock.token
+    try:
+        lock.check()
+    except LockLost:
+        # Verify first, because a release leaves no trace of the grant.
+        if not _is_uncontested(app, lock, token):
+            raise
+        with suppress(LockLost, Unavailable):
+            release_lock(lock, None)
+        return
+    try:
+        release_lock(lock, None)
+    except (LockLost, Unavailable) as error:
+        # The lease was valid throughout the run, so only an operator can have ended the hold.
+        if BROKEN in str(error):
+            raise
+
+
+def _is_uncontested(app: Any, lock: Lock, token: int) -> bool:
+    began = time.monotonic()
+    while True:
+        try:
+            client = get_lock_client(app)
+            return bool(
+                client.call(lambda seq: VerifyLock(seq, lock.domain, lock.name, token), None)
+            )
+        except Refused:  # a rolling upgrade is in progress
+            return False
+        except Unavailable:
+            if not _pause_in_outage(began):
+                return False
 
 
 def release_lock(lock: Lock, error: BaseException | None) -> None:
@@ -261,12 +316,13 @@ class SingletonTask(Task):
         run = self._wrapped_call()
         if request.called_directly or request.is_eager or request.get(_LOCK) is not None:
             return run(*args, **kwargs)
-        lock = self._singleton_lock(args, kwargs)
+        lock, began = self._singleton_lock(args, kwargs), time.monotonic()
         try:
-            acquire_or_abort(self, lock)
+            while not acquire_or_abort(self, lock, began):
+                lock = self._singleton_lock(args, kwargs)  # its client may have failed
             setattr(request, _LOCK, lock)
             result = run(*args, **kwargs)
-            release_lock(lock, None)
+            _release_after_success(self.app, lock)
         except BaseException as error:
             # A time limit can interrupt any statement above, and the lock must still be released.
             release_lock(lock, error)
@@ -295,7 +351,9 @@ class SingletonTask(Task):
         note = f"{request.id} {request.hostname}".encode()[:NOTE_BYTES_MAX].decode(
             "utf-8", "ignore"
         )
-        client = get_lock_client(self.app)
+        link = get_app_link(self.app, "locks")
+        link.serves_tasks = not limits_reconnecting(self.app.conf.broker_transport_options)
+        client = link.client()
         how: dict[str, Any] = {
             "ttl": self.singleton_ttl,
             "wait": self.singleton_wait,

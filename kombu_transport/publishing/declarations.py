@@ -10,12 +10,17 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any
 
+from kombu import Queue
+
 from kombu_transport.channel import Channel
+from kombu_transport.publishing.task_call import current_call
 
 
 def checking_cache_first(maybe_declare: Callable[..., Any], _: object) -> Callable[..., Any]:
     @wraps(maybe_declare)
     def declare_unless_cached(self: Any, entity: Any, *args: Any, **options: Any) -> Any:
+        if isinstance(entity, Queue) and (call := current_call()) is not None:
+            call.queue, call.target = entity, entity.name
         if entity and _is_cached(entity, self.channel):
             return False
         return maybe_declare(self, entity, *args, **options)

@@ -11,15 +11,20 @@ connections with `batch_groups = False`, keep Celery's behavior.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
 from kombu.exceptions import OperationalError
 
+from kombu_transport.errors import MaybeQueued, NotQueued
 from kombu_transport.options import parse
+from kombu_transport.publishing.celery_wrappers import Sending
+from kombu_transport.publishing.deadlines import may_retry, retry_policy
 from kombu_transport.publishing.retries import IS_FOLLOW_UP, publish_with_retries
-from kombu_transport.publishing.stream import PublishPipeline, SentMessage
+from kombu_transport.publishing.stream import PublishPipeline
+from kombu_transport.publishing.task_call import SentMessage, TaskCall
 
 WINDOW = 256
 """Maximum number of unconfirmed tasks while a group is being published."""
@@ -33,17 +38,38 @@ def publish_in_batch(
     `results` is Celery's generator, which publishes one task per item. Its items are yielded
     unchanged. `options` are the arguments of the group's `apply_async`.
     """
+    has_sent = False
+    try:
+        for result in _publish(results, producer, app, options):
+            has_sent = True
+            yield result
+    except NotQueued as error:
+        if has_sent:
+            raise partly_queued(error) from error
+        raise
+
+
+def partly_queued(error: Exception) -> MaybeQueued:
+    return MaybeQueued(f"some of the tasks may have been queued; for one of them, {error}")
+
+
+def _publish(
+    results: Iterator[Any], producer: Any, app: Any, options: dict[str, Any]
+) -> Iterator[Any]:
     if not parse(producer.connection.transport_options).batch_groups:
         yield from results
         return
     try:
-        publish_with_retries(app, producer, lambda: producer.channel)  # opens the connection
+        with Sending(app, options):
+            publish_with_retries(app, producer, lambda: producer.channel)  # opens the connection
         with _streaming(producer) as stream:
             yield from results
         if lost := finish_pipeline(stream, app, options):
             producer.connection.declared_entities.clear()  # a queue may have been deleted
-        for sent in lost:
-            republish(producer, sent, app, options)
+        for call, sent in lost:
+            republish(producer, call, sent, app, options)
+    except NotQueued:
+        raise
     except recoverable_errors(producer) as error:
         # Raise the same error as an unbatched publish.
         raise OperationalError(str(error)) from error
@@ -65,23 +91,20 @@ def _streaming(producer: Any) -> Iterator[PublishPipeline]:
 
 def finish_pipeline(
     pipeline: PublishPipeline, app: Any, options: dict[str, Any]
-) -> list[SentMessage]:
+) -> list[tuple[TaskCall, SentMessage]]:
     """Wait for all confirms, and return the messages to republish.
 
-    Raises `OperationalError` if that could duplicate a task and the caller has turned retries off.
+    Raises `MaybeQueued` if the session has ended and the caller has turned retries off.
     """
     lost = pipeline.finish()
-    if pipeline.outage and not (_may_retry(app, options) or IS_FOLLOW_UP.get()):
-        raise OperationalError(str(pipeline.outage)) from pipeline.outage
+    if pipeline.outage and not (may_retry(app, options) or IS_FOLLOW_UP.get()):
+        raise MaybeQueued(f"the tasks may have been queued: {pipeline.outage}") from pipeline.outage
     return lost
 
 
-def _may_retry(app: Any, options: dict[str, Any]) -> bool:
-    retry = options.get("retry")
-    return bool(app.conf.task_publish_retry if retry is None else retry)
-
-
-def republish(producer: Any, sent: SentMessage, app: Any, options: dict[str, Any]) -> None:
+def republish(
+    producer: Any, call: TaskCall, sent: SentMessage, app: Any, options: dict[str, Any]
+) -> None:
     """Republish a message and wait for its confirm, retrying if `task_publish_retry` is on."""
 
     queue = None if sent.exchange else app.amqp.queues.get(sent.routing_key)
@@ -92,13 +115,14 @@ def republish(producer: Any, sent: SentMessage, app: Any, options: dict[str, Any
         producer.channel.basic_publish(*sent)
 
     def publish_or_repeat() -> None:
-        if _may_retry(app, options):
-            policy = {**app.conf.task_publish_retry_policy, **(options.get("retry_policy") or {})}
-            producer.connection.ensure(producer, publish, **policy)()
+        if may_retry(app, options):
+            producer.connection.ensure(producer, publish, **retry_policy(app, options))()
         else:
             publish()
 
-    publish_with_retries(app, producer, publish_or_repeat)
+    call.began = time.monotonic()  # the application may have been busy since the first attempt
+    with Sending(app, options, call):
+        publish_with_retries(app, producer, publish_or_repeat)
 
 
 def recoverable_errors(producer: Any) -> tuple[type[Exception], ...]:

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 from kombu.exceptions import OperationalError
 
-from kombu_transport.errors import ResultsUnavailable, StorageFull
+from kombu_transport.errors import MaybeQueued, NotQueued, ResultsUnavailable, StorageFull
 from kombu_transport.results.retry_policy import SpaceWait, pause_s
 
 IS_FOLLOW_UP: ContextVar[bool] = ContextVar("raftmq_follows", default=False)
@@ -39,6 +39,8 @@ def publish_with_retries(app: Any, producer: Any, send: Callable[[], T]) -> T:
     while True:
         try:
             return send()
+        except (MaybeQueued, NotQueued):  # the call has already waited for as long as it may
+            raise
         except StorageFull as error:
             if not wait.pause(error):
                 raise

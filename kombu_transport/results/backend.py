@@ -14,6 +14,8 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from functools import partial
 from typing import Any, TypeVar
 from uuid import UUID
 
@@ -30,12 +32,14 @@ from broker.client import Client
 from broker.client.session.checks import KEY_BYTES_MAX
 from broker.client.tasks.status import RUN_FIELD, UNSENT_FIELD
 from broker.errors import InvalidArgument, Refused, SessionExpired, StorageFull, Unavailable
+from kombu_transport import outages
 from kombu_transport import url as urls
-from kombu_transport.errors import ResultsUnavailable
+from kombu_transport.errors import ChordNotQueued, NotQueued, ResultsUnavailable
 from kombu_transport.install import install_for_apps
 from kombu_transport.message import RUN_PROPERTY
-from kombu_transport.options import apply_tls_settings, parse_struct
+from kombu_transport.options import apply_tls_settings, limits_reconnecting, parse_struct
 from kombu_transport.publishing.hidden_arguments import REPR_HEADERS
+from kombu_transport.publishing.task_call import TaskCall
 from kombu_transport.results.chords import ChordMixin
 from kombu_transport.results.consumer import ResultConsumer, shared_consumer
 from kombu_transport.results.link import (
@@ -47,6 +51,7 @@ from kombu_transport.results.link import (
     ssl_of_broker,
 )
 from kombu_transport.results.member_states import MemberStates
+from kombu_transport.results.removed_tasks import PolledTasks
 from kombu_transport.results.retry_policy import SpaceWait, pause_s
 from kombu_transport.results.states import to_store_error
 from kombu_transport.results.unconfirmed import UnconfirmedWrites, may_skip_confirm
@@ -133,6 +138,7 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         policy = options.get("retry_policy") or {}
         self.retry_policy = {**Backend.retry_policy, **policy}
         self.has_own_limit = "max_retries" in policy
+        self._may_keep_session = not (self.has_own_limit or limits_reconnecting(options))
         failure_expires = app.conf.get("result_failure_expires")
         self.failure_expires = (
             self.expires
@@ -140,8 +146,9 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
             else self.prepare_expires(failure_expires, type=int)
         )
         self._writer = ResultWriter(self)
-        self.unconfirmed = UnconfirmedWrites(self.link, self.ensured)
+        self.unconfirmed = UnconfirmedWrites(self.link, partial(self.ensured, for_task=True))
         self._member_states = MemberStates(self)
+        self._polled = PolledTasks()
         self.result_consumer = shared_consumer(self)
         waiting = self.result_consumer.waiting
         self._pending_results = type(self._pending_results)(waiting.concrete, waiting.weak)
@@ -163,34 +170,64 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
 
     # --- retries during outages -----------------------------------------------------------
 
-    def asked(self, act: Callable[[Any], T]) -> T:
+    def asked(self, act: Callable[[Any], T], key: str = "") -> T:
         """Run a read or delete operation, `act(client.results)`, and return its result.
 
         The call is retried only once, and only if the session has ended, because a new session may
         open immediately. Inside a worker task, where no caller would retry, this behaves like
         `ensured`. Raises `ResultsUnavailable` if no node is reachable or `request_timeout` expires.
+        That timeout counts from the start of a known outage of the cluster, or of `key`'s shard.
         """
         if get_current_worker_task() is not None:
             return self.ensured(act)
-        again = True
+        again, began = True, time.monotonic()
         while True:
             client = self.link.client()
+            outage = outages.find(client, key)
+            if outage is not None and began - outage.since >= client.timeout:
+                raise ResultsUnavailable(f"cannot read or delete results: {outage.reason}")
             try:
                 return act(client.results)
             except Unavailable as error:
                 if not again or not client.session or client.error is None:
+                    outages.report(client, key, began, str(error))
                     raise ResultsUnavailable(f"cannot read or delete results: {error}") from error
                 again = False
             except Refused as error:
                 raise to_store_error(error) from error
 
-    def ensured(self, act: Callable[[Any], T], *, may_wait: bool | None = None) -> T:
+    def _while_sending(self, key: str, act: Callable[[Any], T]) -> T:
+        """Like `ensured`, but with the deadline for sending a task."""
+        if self.has_own_limit or get_current_worker_task() is not None:
+            return self.ensured(act)
+        call = TaskCall(self.app, {})
+        call.target = key
+        try:
+            while True:
+                client = self.link.client()
+                with suppress(Unavailable):
+                    call.connect(client, self.link.options.connect_timeout)
+                    return call.run(act, client.results)
+        except NotQueued as error:
+            raise ChordNotQueued(str(error)) from None
+        except Refused as error:
+            raise to_store_error(error) from error
+
+    def _keep_session(self) -> None:
+        """Keep reconnecting in an outage, because the claim on a chord ends with the session."""
+        if self._may_keep_session and get_current_worker_task() is not None:
+            self.link.serves_tasks = True
+
+    def ensured(
+        self, act: Callable[[Any], T], *, may_wait: bool | None = None, for_task: bool = False
+    ) -> T:
         """Return `act(client.results)`, retrying under the retry policy during an outage.
 
         Args:
             act: The operation, which must be idempotent.
             may_wait: Whether to wait for free space if the cluster is full. By default, only
                 worker tasks wait.
+            for_task: Whether a background thread acts for a worker task, and retries like one.
 
         Raises:
             ResultsUnavailable: The retries are exhausted.
@@ -212,18 +249,18 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
                 lost += 1
                 if lost == 1 and isinstance(error, SessionExpired):
                     continue  # a new session may open immediately
-                time.sleep(self._pause_in_task(error, lost))
+                time.sleep(self._pause_in_task(error, lost, for_task))
             except Refused as error:
                 raise to_store_error(error) from error
 
-    def _pause_in_task(self, error: Exception, lost: int) -> float:
+    def _pause_in_task(self, error: Exception, lost: int, for_task: bool) -> float:
         task = get_current_worker_task()
-        if task is None or self.has_own_limit:
+        if (task is None and not for_task) or self.has_own_limit:
             return self.pause_s(error, lost)
         try:
             return pause_s(self.retry_policy, error, lost, "the result backend", endless=True)
         except ResultsUnavailable as fault:
-            if task.acks_late:
+            if task is not None and task.acks_late:
                 raise Reject(fault, requeue=True) from error
             raise
 
@@ -242,7 +279,7 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
     def get(self, key: str) -> bytes | None:
         """Return the value of a key, or None if it does not exist."""
         self.unconfirmed.settle_keys((key,))
-        value: bytes | None = self.asked(lambda results: results.get(key))
+        value: bytes | None = self.asked(lambda results: results.get(key), key)
         return value
 
     def mget(self, keys: Iterable[str]) -> list[bytes | None]:
@@ -261,7 +298,7 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
     def delete(self, key: str) -> bool:
         """Delete a key and return whether it existed."""
         self.unconfirmed.settle_keys((key,))
-        return bool(self.asked(lambda results: results.delete(key)))
+        return bool(self.asked(lambda results: results.delete(key), key))
 
     def incr(self, key: str) -> int:
         """Increment a counter and return its value. A retry after a timeout may count twice."""
@@ -398,6 +435,13 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         return super().mark_as_retry(task_id, exc, traceback, request, *args, **options)
 
     def _get_task_meta_for(self, task_id: Any) -> Any:
+        meta = self._read_task_meta(task_id)
+        if meta["status"] not in states.READY_STATES and self._polled.check(self, [task_id]):
+            self.look_again()
+            return self._read_task_meta(task_id)
+        return meta
+
+    def _read_task_meta(self, task_id: Any) -> Any:
         waiting = self._pending_results.weak
         if task_id in waiting and len(waiting) > 1 and (meta := self._member_states.take(task_id)):
             return meta

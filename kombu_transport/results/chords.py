@@ -71,12 +71,16 @@ class ChordMixin:
 
         def ensured(self, act: Callable[[Any], T]) -> T: ...
 
+        def _while_sending(self, key: str, act: Callable[[Any], T]) -> T: ...
+
+        def _keep_session(self) -> None: ...
+
     # --- chord size -----------------------------------------------------------------------
 
     def set_chord_size(self, group_id: Any, chord_size: int) -> None:
         """Store the number of header tasks, which is known once Celery has created them all."""
         key, ttl = self.get_key_for_chord(group_id), self._chord_ttl()
-        self.ensured(lambda results: results.chord_start(key, chord_size, ttl))
+        self._while_sending(key, lambda results: results.chord_start(key, chord_size, ttl))
 
     def add_to_chord(self, chord_id: Any, result: Any) -> None:
         """Add a part to a running chord. Called from one of the chord's header tasks."""
@@ -101,10 +105,12 @@ class ChordMixin:
         but Celery calls it only before the last part, when others may already have finished.
         """
         key = self.get_key_for_chord(group_id)
-        progress = self.ensured(lambda results: results.chord_progress(key))
+        progress = self._while_sending(key, lambda results: results.chord_progress(key))
         if progress is not None and progress.ended:
             ChordRepair(self, group_id).cancel()
-            self.ensured(lambda results: results.chord_start(key, None, self._chord_ttl()))
+            self._while_sending(
+                key, lambda results: results.chord_start(key, None, self._chord_ttl())
+            )
 
     # --- finished parts -------------------------------------------------------------------
 
@@ -115,6 +121,7 @@ class ChordMixin:
         task_id, group_id, index = request.id, request.group, request.group_index
         if not task_id or not group_id:
             return
+        self._keep_session()
         part = f"{task_id}:{index}"  # a header can contain the same task id twice
         key, ttl = self.get_key_for_chord(group_id), self._chord_ttl()
         value = self.encode([{KEY_FIELD: key}, task_id, state, self.encode_result(result, state)])
@@ -196,7 +203,8 @@ class ChordMixin:
 
         The worker can also take over the claim from a worker that has crashed.
         """
-        ends = time.monotonic() + self.link.options.session_grace + CLAIM_BEYOND_S
+        options = self.link.options
+        ends = time.monotonic() + max(options.session_grace, options.silence_grace) + CLAIM_BEYOND_S
         while not progress.claimed and _is_stuck(progress) and time.monotonic() < ends:
             # All parts had already been counted. Either the claim holder is sending the body now,
             # or it crashed and its task was redelivered to this worker.

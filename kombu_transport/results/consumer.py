@@ -41,7 +41,7 @@ from kombu_transport.results.link import (
     is_background_thread_at_exit,
     is_exiting,
 )
-from kombu_transport.results.removed_tasks import RemovedTaskCheck
+from kombu_transport.results.removed_tasks import RemovedTaskCheck, unfinished_ids
 from kombu_transport.results.states import StateListener, StoredState, to_store_error
 
 # --- Pending results by task id ---
@@ -307,6 +307,7 @@ timeouts would never connect.
 class ReadingBackend(Protocol):
     """The subset of `RaftMQBackend` that a result consumer depends on."""
 
+    _polled: Any
     link: SharedClient
     app: Any
     accept: Any
@@ -588,6 +589,7 @@ class ResultConsumer(BaseResultConsumer):
             if on_interval is not None and has_failed(result):
                 on_interval()  # checks the parents, so that the earliest failure is raised
         except TimeoutError as error:
+            self.backend._polled.check(self.backend, unfinished_ids(result))  # for the next poll
             raise CeleryTimeoutError("The operation timed out.") from error
         finally:
             if listener is not None:

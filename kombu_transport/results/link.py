@@ -21,7 +21,8 @@ from broker.client import Client
 from broker.client.session.url import TLS_SCHEME, Address
 from broker.system.at_exit import at_exit
 from kombu_transport import url as urls
-from kombu_transport.options import CONNECT_TIMEOUT_S
+from kombu_transport.options import CONNECT_TIMEOUT_S, SILENCE_GRACE_S
+from kombu_transport.worker.shutdown import is_stopping
 
 DAY_S = 86_400.0
 
@@ -55,6 +56,9 @@ class LinkOptions(msgspec.Struct, frozen=True, kw_only=True):
     connection_name: str = "results"
     """Name that identifies the connection in the management tools."""
 
+    silence_grace: float = SILENCE_GRACE_S
+    """The same as `session_grace`, for a client that has gone silent."""
+
 
 class SharedClient:
     """A wrapper that creates a process-wide client on demand and replaces it after a failure.
@@ -67,6 +71,8 @@ class SharedClient:
         self.address = address
         self.options = options
         self._is_direct = is_direct
+        self.serves_tasks = False
+        """Whether running tasks depend on the session, so that the client keeps reconnecting."""
         self._client: Client | None = None
         self._renewing = threading.Lock()
 
@@ -87,6 +93,8 @@ class SharedClient:
                 grace=options.session_grace,
                 reconnect=options.reconnect_timeout,
                 name=options.connection_name,
+                silence_grace=options.silence_grace,
+                keeps_reconnecting=lambda _: self.serves_tasks and not is_stopping(),
             )
             client.leaves_at_once = self._is_direct
             self._client = client

@@ -1,6 +1,6 @@
 """Detects expired and removed tasks, so that `get()` raises even if no worker is running.
 
-A waiting caller looks up its tasks in the broker every few seconds and stores `REVOKED` itself.
+A caller that waits or polls looks up its tasks in the broker, and stores `REVOKED` itself.
 Errbacks, signals and chords still require a worker.
 """
 
@@ -9,11 +9,13 @@ from __future__ import annotations
 import logging
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import wraps
 from itertools import islice
 from typing import Any, Final
 
 from celery import states
+from celery._state import get_current_task
 from celery.exceptions import BackendStoreError, TaskRevokedError
 
 from broker.client import Client
@@ -30,6 +32,91 @@ CHECK_S: Final = 3.0
 CHECKED_MAX: Final = 256
 """Maximum number of tasks per check. Larger groups are checked round-robin."""
 TIMEOUT_S: Final = 1.0
+
+
+POLL_CHECK_S: Final = 1.0
+"""Minimum time between the lookups that polling causes, for all tasks of a backend together."""
+
+POLLED_MAX: Final = 10_000
+"""Maximum number of polled tasks that await a lookup. Others get their turn in a later poll."""
+
+RECHECK_S: Final = 0.1
+"""Time between the two lookups that must agree, because a message may be moving between queues."""
+
+
+class PolledTasks:
+    """A throttled check for removed tasks, called when a poll finds no final state. Thread-safe.
+
+    One call decides, because a web application's next poll may reach another process.
+    """
+
+    def __init__(self) -> None:
+        self._due = 0.0
+        self._unchecked: dict[str, list[str]] = {}  #: with the earlier tasks of their chains
+
+    def note_chain(self, result: Any) -> None:
+        earlier: list[str] = []
+        parent = result.parent
+        while hasattr(parent, "_cache") and len(earlier) < CHECKED_MAX:  # up to a group
+            earlier.append(str(parent.id))
+            parent = parent.parent
+        if len(self._unchecked) < POLLED_MAX:
+            self._unchecked[str(result.id)] = earlier
+
+    def check(self, backend: Any, task_ids: Iterable[Any]) -> bool:
+        """Note the polled tasks, and return whether the state of any task was stored."""
+        if get_current_task() is not None:  # the finalizer reads states too
+            return False
+        unchecked = self._unchecked
+        for id in islice(task_ids, max(0, POLLED_MAX - len(unchecked))):
+            unchecked.setdefault(str(id), [])
+        if time.monotonic() < self._due or not backend.client.is_linked:
+            return False
+        self._due = time.monotonic() + POLL_CHECK_S + TIMEOUT_S
+        chains, count = {}, 0
+        for id in list(unchecked):
+            chains[id] = unchecked.pop(id, [])
+            if (count := count + 1 + len(chains[id])) >= CHECKED_MAX:
+                break
+        try:
+            return _revoke_removed(backend, chains)
+        except (RaftMQError, ResultsUnavailable, BackendStoreError) as error:
+            logger.debug("cannot check whether polled tasks were removed: %s", error)
+            return False
+        finally:
+            self._due = time.monotonic() + POLL_CHECK_S
+
+
+def polling_with_parents(get_task_meta: Callable[..., Any], _: object) -> Callable[..., Any]:
+    """Wrap `AsyncResult._get_task_meta`, which passes only the task's own ID to the backend."""
+
+    @wraps(get_task_meta)
+    def note_and_get(self: Any, *args: Any, **options: Any) -> Any:
+        if self._cache is None and self.parent is not None and hasattr(self.backend, "_polled"):
+            self.backend._polled.note_chain(self)
+        return get_task_meta(self, *args, **options)
+
+    return note_and_get
+
+
+def _revoke_removed(backend: Any, chains: dict[str, list[str]]) -> bool:
+    ids = list({each for id, earlier in chains.items() for each in (id, *earlier)})
+    if not (suspects := find_removed_tasks(backend.client, ids)):
+        return False
+    # Celery stops polling a group at its first unfinished task, so check the others too.
+    members = list(backend._pending_results.weak)[:POLLED_MAX]
+    values = backend.mget(map(backend.get_key_for_task, members))
+    if pending := [id for id, value in zip(members, values, strict=True) if value is None]:
+        suspects |= find_removed_tasks(backend.client, pending[:CHECKED_MAX])
+    time.sleep(RECHECK_S)
+    removed = find_removed_tasks(backend.client, list(suspects))
+    for id, earlier in chains.items():
+        if causes := [removed[each] for each in earlier if each in removed]:
+            removed.setdefault(id, causes[0])
+    with backend._writer:
+        for id, reason in removed.items():
+            backend.store_result(id, TaskRevokedError(reason), states.REVOKED)
+    return bool(removed)
 
 
 class RemovedTaskCheck:
@@ -56,7 +143,7 @@ class RemovedTaskCheck:
         if not self.is_due:
             return
         if not self._unchecked:
-            self._unchecked.extend(dict.fromkeys(_unfinished_ids(result)))
+            self._unchecked.extend(dict.fromkeys(unfinished_ids(result)))
         count = min(CHECKED_MAX, len(self._unchecked))
         ids = [*self._suspects, *(self._unchecked.popleft() for _ in range(count))]
         try:
@@ -71,7 +158,7 @@ class RemovedTaskCheck:
         self._due = time.monotonic() + CHECK_S
 
 
-def _unfinished_ids(result: Any) -> Iterator[str]:
+def unfinished_ids(result: Any) -> Iterator[str]:
     """Yield the ids of a result's unfinished tasks, including its parents.
 
     Parents are included because `get()` checks them too.

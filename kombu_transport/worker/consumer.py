@@ -28,6 +28,7 @@ from kombu_transport.worker.declining import (
     seconds_until_expiry,
 )
 from kombu_transport.worker.finalizer import Reason, reason_for
+from kombu_transport.worker.late_runs import guard_tracers
 from kombu_transport.worker.lifecycle import Lifecycle
 from kombu_transport.worker.report import report_running
 from kombu_transport.worker.request import extend_requests, request_to_finalize
@@ -50,6 +51,7 @@ def preparing_tasks(update_strategies: Callable[[], None], consumer: Any) -> Cal
             lifecycle.has_connected = True
             declare_for_worker(consumer)
         update_strategies()
+        guard_tracers(consumer.app)
 
     return prepare_and_update
 

@@ -21,6 +21,8 @@ from broker.wire.queues import DEATHS, FAILED_TASKS, Reason
 from kombu_transport.channel import Channel
 from kombu_transport.envelope import DEDUPLICATION_ID, DEDUPLICATION_WINDOW
 from kombu_transport.message import FENCING_TOKEN, Message
+from kombu_transport.publishing.celery_wrappers import Sending
+from kombu_transport.worker.follow_ups import send_follow_up
 
 logger = logging.getLogger(__name__)
 
@@ -65,8 +67,10 @@ def keep(app: Any, message: Any) -> None:
 
 def publish_dead_letter(app: Any, message: Any, reason: Reason = Reason.REJECTED) -> None:
     properties = message.properties
-    with app.producer_pool.acquire(block=True) as producer:
-        producer.publish(
+    with app.producer_pool.acquire(block=True) as producer, Sending(app, {}):
+        send_follow_up(
+            app,
+            producer.publish,
             message.body,
             routing_key=FAILED_TASKS,
             declare=[Queue(FAILED_TASKS, routing_key=FAILED_TASKS)],

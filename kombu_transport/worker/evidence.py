@@ -6,20 +6,27 @@ Task ids can be reused, so a stored result counts only if it came from the same 
 
 from __future__ import annotations
 
+import copy
 import logging
+from contextlib import suppress
 from typing import Any, Final
 
-from celery import states
+from billiard.exceptions import WorkerLostError
+from celery import signature, states
 from celery.backends.rpc import RPCBackend
 from celery.worker import state as worker_state
+from kombu.exceptions import KombuError
 
 from broker.client import Client
 from broker.client.tasks.status import RUN_FIELD, SLACK_MS, result_time_ms
-from broker.wire.queues import DEAD_LETTER, DEATHS, FAILED_TASKS, MessageState
+from broker.wire.queues import DEAD_LETTER, DEATHS, OPERATOR_QUEUES, MessageState
 from broker.wire.task_ends import EndState
 from kombu_transport.message import Message
+from kombu_transport.reconnection import waiting_until_stopping
+from kombu_transport.worker import outcome_claims
 from kombu_transport.worker.dead_letters import retries_on_worker_lost
-from kombu_transport.worker.finalization import Action, Finalization, exception_info
+from kombu_transport.worker.finalization import Action, Finalization, Signal, exception_info
+from kombu_transport.worker.follow_ups import send_follow_up, successor_senders
 from kombu_transport.worker.records import outcome_of_result, record_run
 from kombu_transport.worker.report import reports_run
 from kombu_transport.worker.workflows import counts_parts_once, is_readable
@@ -85,6 +92,52 @@ def check_own_result(job: Finalization) -> Action:
     return Action.STORE
 
 
+def check_lost_run(job: Finalization) -> Action:
+    """Decide how to finalize a task whose last run did not report its outcome."""
+    action = check_own_result(job)
+    return claim_failure(job) if action is Action.STORE else action
+
+
+def claim_failure(job: Finalization) -> Action:
+    """Claim that a run has failed, or else prepare to complete it. See `outcome_claims`."""
+    request = job.request
+    if (winner := claimed_success(request)) is None:
+        return Action.STORE
+    if winner.value is not None:
+        with suppress(KombuError):
+            job.result = outcome_claims.claimed_value(request.app, winner.value)
+            job.claimed = winner.outcome
+            job.state, job.signal = states.SUCCESS, Signal.NONE
+            job.explanation = "its process was lost after the task had returned"
+            return Action.COMPLETE
+    job.result = WorkerLostError("The task succeeded, but its return value was lost.")
+    job.calls_errbacks = False
+    return Action.STORE
+
+
+def claimed_success(request: Any) -> outcome_claims.Claim | None:
+    """Claim a run's failure, and return the claim of success if one came first."""
+    if not outcome_claims.is_contestable(request.task, context := request._context):
+        return None
+    failure = outcome_claims.failure_claim(context)
+    client = request.message.client
+    with waiting_until_stopping(client.timeout):
+        winner = outcome_claims.decide(client, context, failure)
+    return winner if winner is not None and winner.is_success else None
+
+
+def prepare_successors(job: Finalization) -> Action:
+    """Arrange to send all of a run's successors. Queues drop those that they already have."""
+    outcome_claims.deduplicate_successors(job.request._context, outcome_claims.KEEP_S)
+    if job.claimed is not EndState.SUCCESS:
+        app = job.request.app
+        send_follow_up(app, signature(copy.deepcopy(job.result), app=app).apply_async)
+        record_run(job.request, job.claimed)
+        return Action.SETTLE
+    job.unsent = successor_senders(job.request, job.result)
+    return Action.STORE
+
+
 def check_unstored_failure(job: Finalization) -> Action:
     """Decide how to finalize a task whose failure could not be stored.
 
@@ -133,6 +186,8 @@ def check_worker_lost(job: Finalization) -> Action:
     if any(reports_run(each["info"], message) for each in sessions if each["connected"]):
         logger.info("Task %s[%s] is still running in another worker", request.name, request.id)
         return Action.PASS_ON
+    if (action := claim_failure(job)) is not Action.STORE or not job.calls_errbacks:
+        return action
     if _retries_if_lost(request) and request._retry_worker_lost(
         job.result, exception_info(job.result)
     ):
@@ -225,7 +280,7 @@ def _live_messages(client: Client, task_id: str) -> list[Any]:
 
 def is_live(place: Any) -> bool:
     """Return whether a message in the broker can still run, that is, it is not a dead letter."""
-    return bool(place.state != MessageState.PARKED and place.queue != FAILED_TASKS)
+    return bool(place.state != MessageState.PARKED and place.queue not in OPERATOR_QUEUES)
 
 
 def _has_other_message(request: Any) -> bool:

@@ -13,6 +13,8 @@ from typing import Any
 from billiard.einfo import ExceptionInfo
 from celery._state import _task_stack
 
+from broker.wire.task_ends import EndState
+
 logger = logging.getLogger(__name__)
 
 
@@ -20,6 +22,7 @@ class Action(Enum):
     """What the finalizer does with a task after checking whether it already has an outcome."""
 
     STORE = auto()  #: store the final state, run callbacks and acknowledge the message
+    COMPLETE = auto()  #: finish the work of a run that has claimed its success
     SETTLE = auto()  #: only acknowledge the message, because the task already has a state
     REQUEUE = auto()  #: requeue the message, which the broker redelivers after a delay
     PASS_ON = auto()  #: release the message after a delay, so that another worker gets it
@@ -48,6 +51,7 @@ class Finalization:
     traceback: str | None = None
     #: functions that send the callbacks and chain steps that are still unsent
     unsent: list[Callable[[], object]] | None = None
+    claimed: EndState = EndState.SUCCESS  #: for `Action.COMPLETE`: see `Claim.outcome`
 
 
 def exception_info(error: BaseException) -> Any:

@@ -38,6 +38,7 @@ from kombu_transport.worker.finalization import (
     exception_info,
     task_context,
 )
+from kombu_transport.worker.late_runs import is_interruption
 from kombu_transport.worker.records import record_run
 from kombu_transport.worker.workflows import has_many_followers
 
@@ -104,17 +105,25 @@ class Reason(Enum):
     DELIVERY_LIMIT = _lost(  # the broker does the dead-lettering
         "The task was requeued more often than the queue's delivery limit allows.",
         ending=Ending.UNDELIVERABLE,
-        check=evidence.check_own_result,
+        check=evidence.check_lost_run,
     )
     CRASH_LIMIT = _lost(
         "The task crashed its process or worker as often as crash_limit allows.",
-        check=evidence.check_own_result,
+        check=evidence.check_lost_run,
         dead_letter=DeadLetter.ALWAYS,
     )
     RESULT_LOST = _lost(
         "The task has run, but its process died before the result was stored.",
-        check=evidence.check_own_result,
+        check=evidence.check_lost_run,
     )
+    COMPLETED = _lost(
+        "completed",
+        state=states.SUCCESS,
+        outcome=EndState.SUCCESS,
+        signal=Signal.NONE,
+        check=evidence.prepare_successors,
+    )
+    INCOMPLETE = _lost("its successors cannot be sent", calls_errbacks=False)
     # Celery already tried to store a state, in the main process or in its tracer.
     FAILURE_UNSTORED = _unstored("not stored", check=evidence.check_unstored_failure)
     TRACER_ERROR = _unstored("not stored", check=evidence.check_tracer_error)
@@ -201,11 +210,17 @@ class Finalizer:
         with task_context(request):
             try:
                 action = Action.STORE if rule.check is None else rule.check(job)
+                if action is Action.COMPLETE:
+                    reason, rule = Reason.COMPLETED, Reason.COMPLETED.value
+                    action = evidence.prepare_successors(job)
                 if action is Action.STORE:
                     _store(job, rule)
             # Any result backend may raise. Unhandled, the error would crash every worker that
             # receives this message.
-            except Exception:
+            except Exception as error:
+                if reason is Reason.COMPLETED and not is_interruption(request.task.backend, error):
+                    self.finalize(request, Reason.INCOMPLETE, error)
+                    return
                 if message.ending < REMOVED or time.monotonic() < deadline:
                     logger.exception("Cannot finalize task %s[%s] yet", request.name, request.id)
                     delay = RETRY_DELAYS_S[min(failures, len(RETRY_DELAYS_S) - 1)]
@@ -227,6 +242,8 @@ class Finalizer:
             message.reject_log_error(logger, (Exception,), requeue=True)
         elif action is not Action.NOTHING:
             message.lifecycle.crashes.forget(message)
+            if job.state == states.SUCCESS:
+                request.release_claim()
             if job.discard is not None:
                 with _logging_errors(request):
                     job.discard()
@@ -283,7 +300,7 @@ def _announce(job: Finalization, reason: Reason) -> None:
     )
     if rule.outcome is not None and request.message.ending < REMOVED:  # the broker records removals
         error = rule.text if rule.outcome is EndState.REVOKED else job.explanation or job.result
-        name = type(job.result).__name__ if job.explanation else ""
+        name = type(job.result).__name__ if job.explanation and job.state != states.SUCCESS else ""
         record_run(request, rule.outcome, error=error, error_name=name)
     if rule.dead_letter is DeadLetter.WITH_KEEP_FAILED and keeps_failed(request.app):
         keep(request.app, request.message)
@@ -303,7 +320,7 @@ def _announce(job: Finalization, reason: Reason) -> None:
 
 def _describe_result(job: Finalization) -> str:
     if job.state == states.SUCCESS:
-        return "result copied from the original call"
+        return job.explanation or "result copied from the original call"
     return job.explanation or repr(job.result)
 
 

@@ -17,12 +17,14 @@ from collections.abc import Callable
 from functools import partial, wraps
 from typing import Any, TypeVar
 
+from celery import signature
 from celery.exceptions import Reject
 from kombu.exceptions import OperationalError
 
 from kombu_transport.publishing.retries import IS_FOLLOW_UP, publish_with_retries, temporary_errors
 from kombu_transport.publishing.stream import BLOCK
 from kombu_transport.worker.cancellation import is_cancelled
+from kombu_transport.worker.late_runs import claiming_replacement, claiming_retry
 from kombu_transport.worker.retry_state import storing_state_first
 
 T = TypeVar("T")
@@ -57,7 +59,11 @@ def calling_errbacks_once(call_errbacks: Callable[..., Any], _: object) -> Calla
 
 
 def retrying_reliably(retry: Callable[..., Any], root: object) -> Callable[..., Any]:
-    return requeuing_if_unsent(storing_state_first(retry), root)
+    return requeuing_if_unsent(claiming_retry(storing_state_first(retry)), root)
+
+
+def replacing_reliably(on_replace: Callable[..., Any], root: object) -> Callable[..., Any]:
+    return requeuing_if_unsent(claiming_replacement(on_replace), root)
 
 
 def requeuing_if_unsent(method: Callable[..., Any], _: object) -> Callable[..., Any]:
@@ -105,6 +111,23 @@ def send_follow_up(app: Any, publish: Callable[..., T], *args: Any, **options: A
     finally:
         BLOCK.reset(block)
         IS_FOLLOW_UP.reset(follows)
+
+
+def successor_senders(request: Any, value: Any) -> list[Callable[[], object]]:
+    """Return functions that send the task's callbacks and the next step of its chain."""
+    app, context = request.app, request._context
+    options = {"parent_id": request.id, "root_id": request.root_id or request.id}
+    if app.conf.task_inherit_parent_priority:
+        options["priority"] = request.delivery_info.get("priority")
+
+    def sender(task: Any, **more: Any) -> Callable[[], object]:
+        send = signature(task, app=app).apply_async
+        return partial(send_follow_up, app, send, (value,), **options, **more)
+
+    senders = [sender(callback) for callback in context.callbacks or ()]
+    if context.chain:
+        senders.append(sender(context.chain[-1], chain=context.chain[:-1]))
+    return senders
 
 
 class _Sender:

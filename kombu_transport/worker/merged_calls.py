@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
 from typing import Any, Final
 
-from celery import signature, states
+from celery import states
 from celery.exceptions import TaskRevokedError
 from celery.worker import state as worker_state
 
@@ -15,7 +13,8 @@ from broker.client.tasks.status import result_time_ms
 from broker.wire.queues import DEATHS, Ending, removal_reason
 from kombu_transport.worker.evidence import is_live, stored_result
 from kombu_transport.worker.finalization import Action, Finalization, Signal
-from kombu_transport.worker.follow_ups import send_follow_up
+from kombu_transport.worker.follow_ups import successor_senders
+from kombu_transport.worker.workflows import needs_value
 
 CHECKS_MIN: Final = 3
 """Minimum number of times that a deduplicated call checks for the first call's result, which may
@@ -48,16 +47,16 @@ def check_first_call(job: Finalization) -> Action:
         job.state, job.result, job.signal = meta["status"], meta["result"], Signal.NONE
         job.traceback = meta.get("traceback")
         if job.state == states.SUCCESS:
-            job.unsent = _follow_ups(request, job.result)
+            job.unsent = successor_senders(request, job.result)
         return Action.STORE
     if checks < CHECKS_MIN or (may_wait and _is_unfinished(message.client, first)):
         return Action.REQUEUE
     outcome = _last_outcome(message.client, first)
     if outcome == "ignored" and may_wait and not request.ignore_result:
         return Action.REQUEUE  # the task replaced itself, and its replacement stores the result
-    if outcome == "success" and request.ignore_result and not _needs_value(request._context):
+    if outcome == "success" and request.ignore_result and not needs_value(request._context):
         job.state, job.result, job.signal = states.SUCCESS, None, Signal.NONE
-        job.unsent = _follow_ups(request, None)
+        job.unsent = successor_senders(request, None)
     else:
         finished = f"ended as {outcome} but " if outcome else ""
         job.result = TaskRevokedError(f"merged into {first}, which {finished}has no stored result")
@@ -93,26 +92,3 @@ def _is_unfinished(client: Client, task_id: str) -> bool:
         if session["connected"]
         for running, *_ in session["info"].get("tasks", ())
     )
-
-
-def _needs_value(context: Any) -> bool:
-    """Return whether a callback, the next chain step or a chord uses the task's return value."""
-    followers = [*(context.callbacks or ()), *(context.chain or ())[-1:], context.chord]
-    return any(each and not each.get("immutable") for each in followers)
-
-
-def _follow_ups(request: Any, value: Any) -> list[Callable[[], object]]:
-    """Return functions that send the task's callbacks and the next step of its chain."""
-    app, context = request.app, request._context
-    options = {"parent_id": request.id, "root_id": request.root_id or request.id}
-    if app.conf.task_inherit_parent_priority:
-        options["priority"] = request.delivery_info.get("priority")
-
-    def sender(task: Any, **more: Any) -> Callable[[], object]:
-        send = signature(task, app=app).apply_async
-        return partial(send_follow_up, app, send, (value,), **options, **more)
-
-    senders = [sender(callback) for callback in context.callbacks or ()]
-    if context.chain:
-        senders.append(sender(context.chain[-1], chain=context.chain[:-1]))
-    return senders

@@ -24,6 +24,8 @@ from typing import TYPE_CHECKING, Any
 from celery import bootsteps
 from celery.worker import state
 
+from kombu_transport.reconnection import Reconnection, warn_of_outage
+
 if TYPE_CHECKING:
     from broker.client import Client
 
@@ -142,6 +144,8 @@ class Report(bootsteps.StartStopStep):
         if broker.is_linked:
             self._touch()
             self._send_report(broker, worker_info(consumer))
+        elif time.monotonic() - Reconnection.worker_interrupted_at < INTERVAL_S:
+            warn_of_outage()
 
     def _touch(self) -> None:
         path = self._path

@@ -25,12 +25,15 @@ from celery.worker import state as worker_state
 from celery.worker.request import Request
 from kombu.utils.imports import symbol_by_name
 
+from broker.errors import RaftMQError
 from broker.wire.task_ends import CRASH_ERROR, EndState
 from kombu_transport.app.argument_policy import redact_headers
+from kombu_transport.errors import BrokerUnavailable
 from kombu_transport.worker.dead_letters import has_failed_permanently, keep, keeps_failed
 from kombu_transport.worker.declining import check_arguments
 from kombu_transport.worker.evidence import (
     can_read_result,
+    claimed_success,
     count_in_chord,
     is_result_of,
     own_result,
@@ -39,6 +42,7 @@ from kombu_transport.worker.finalization import exception_info, task_context
 from kombu_transport.worker.finalizer import Reason
 from kombu_transport.worker.hold import Hold
 from kombu_transport.worker.lifecycle import Lifecycle
+from kombu_transport.worker.outcome_claims import claim_key, is_contestable
 from kombu_transport.worker.pending_results import when_stored
 from kombu_transport.worker.records import (
     outcome_of_result,
@@ -68,6 +72,7 @@ class TrackedRequest(Request):
     is_readable = True  #: false if the worker cannot decode the arguments and callbacks
     _is_dispatched = False  #: stays false under a custom strategy that bypasses the pool
     _is_interrupted = False  #: Celery has asked the pool to kill the run
+    _is_handed_over = False  #: its process was killed, perhaps after it had claimed success
     _is_skipped = False  #: it was revoked while it waited in the pool
     expires: Any
     _already_revoked: bool
@@ -162,12 +167,38 @@ class TrackedRequest(Request):
             self.on_success(result, **kwargs)
             return
         record_run(self, EndState.SUCCESS, ran_s=runtime)
+        self.release_claim()
         try:
             self.on_success(result, **kwargs)
         finally:
             self._note_outcome(EndState.SUCCESS)
             if not self.task.acks_late:
                 when_stored(self.id, self.message.end, self._on_result_lost)
+
+    def release_claim(self) -> None:
+        """Have the claim of this run's success deleted once no finalizer can need it."""
+        links = self._payload[2]
+        if links and any(links.values()) and is_contestable(self.task, self._context):
+            self.message._delete_when_settled(claim_key(self._context))
+
+    def _hand_over_if_claimed(self, error: BaseException) -> bool:
+        """Pass a killed run to the finalizer if it may have sent successors. Return whether so."""
+        if self.lifecycle is None or self._failure is not None or self._is_requeued_after(error):
+            return False
+        try:
+            if claimed_success(self) is None:
+                return False
+        except (RaftMQError, BrokerUnavailable) as problem:
+            logger.warning("Cannot check the outcome of task %s yet: %s", self.id, problem)
+        worker_state.task_ready(self)
+        self._is_handed_over = True
+        self._finalize(Reason.RESULT_LOST, error)
+        return True
+
+    def _is_requeued_after(self, error: BaseException) -> bool:
+        if isinstance(error, WorkerLostError):
+            return bool(self.task.acks_late and self.task.reject_on_worker_lost)
+        return self.task.acks_late and not self.task.acks_on_failure_or_timeout
 
     def _on_result_lost(self) -> None:
         """Finalize a task that succeeded but whose process died before the result was confirmed."""
@@ -185,6 +216,9 @@ class TrackedRequest(Request):
         if self.killed_with is not None and not return_ok:
             return self._announce_revoked("terminated", True, self.killed_with, False)
         error, handle = unwrap_error(exc_info), super().on_failure
+        is_killed = not return_ok and isinstance(error, WorkerLostError | TimeLimitExceeded)
+        if is_killed and self._hand_over_if_claimed(error):
+            return None
         if keeps_failed(self.app) and has_failed_permanently(self.task, self.message, error):
             keep(self.app, self.message)
         if self.lifecycle is None:
@@ -196,6 +230,8 @@ class TrackedRequest(Request):
         if isinstance(error, Reject) and not (error.requeue and self.task.acks_late):
             worker_state.task_ready(self)
             return self._finalize(Reason.REJECTED, error, self._drop)
+        if return_ok:
+            self.release_claim()
         state, self._failure = record_failure(self, exc_info), error
         if isinstance(error, MemoryError) and self.lifecycle.runs_in_process and return_ok:
             self.acknowledge()  # Celery only re-raises the error, which most pools ignore
@@ -210,11 +246,15 @@ class TrackedRequest(Request):
             self._end(state)
 
     def on_timeout(self, soft: bool, timeout: float) -> None:
+        if not soft and self._is_handed_over:
+            return
         # During a cold shutdown, Celery only kills the task, and the next worker finalizes it.
         if soft or self.lifecycle is None or worker_state.should_terminate or self.is_finalized:
             super().on_timeout(soft, timeout)
             return
         error = TimeLimitExceeded(timeout)
+        if self._hand_over_if_claimed(error):
+            return
         if self._failure is None:
             self._failure = error
             record_run(self, EndState.FAILURE, error=error)

@@ -35,6 +35,13 @@ def is_shutting_down() -> bool:
     return shared_memory.current is not None and shared_memory.current.stop_flag[0] == 1
 
 
+def is_stopping() -> bool:
+    """Return whether this process's worker is shutting down, even one that runs in a thread."""
+    state = sys.modules.get("celery.worker.state")
+    flags = (getattr(state, name, None) for name in ("should_stop", "should_terminate"))
+    return is_shutting_down() or any(flag is not None and flag is not False for flag in flags)
+
+
 class _ShutdownState:
     """Tracks whether `abort_if_shutting_down` has already started this worker's shutdown."""
 

@@ -71,8 +71,10 @@ def prepare_pool_process() -> None:
     memory = shared_memory.current
     # The solo pool sends the same signal in the worker's own process.
     if memory is not None and (is_spawned or memory.pid != os.getpid()) and is_raftmq_app(app):
+        from kombu_transport.worker.late_runs import guard_tracers
         from kombu_transport.worker.stacks import serve_stacks
 
+        guard_tracers(app)
         serve_stacks(memory)
 
 

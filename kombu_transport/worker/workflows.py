@@ -79,6 +79,25 @@ def has_many_followers(request: Any) -> bool:
     return any(itertools.islice(followers, FEW_FOLLOWERS, None))
 
 
+def needs_value(context: Any) -> bool:
+    """Return whether a callback, the next chain step or a chord uses the task's return value."""
+    followers = [*(context.callbacks or ()), *(context.chain or ())[-1:], context.chord]
+    return any(each and not each.get("immutable") for each in followers)
+
+
+def has_errbacks(backend: Any, context: Any) -> bool:
+    """Return whether a task's failure calls errbacks that its success could contradict."""
+    if context.errbacks:
+        return True
+    bodies = [task["options"].get("chord") for task in _tasks_of_chain(context.chain)]
+    # A backend that counts each part once already decides between a chord's body and errbacks.
+    if context.callbacks or not counts_parts_once(backend):
+        bodies.append(context.chord)
+    return any(
+        _errbacks_of(task) for body in filter(None, bodies) for task in (body, *tasks_in(body))
+    )
+
+
 def failing_rest_of_chain(mark_as_failure: Callable[..., Any], _: object) -> Callable[..., Any]:
     """Wrap `mark_as_failure` so that it also fails the groups and chords later in the chain."""
 

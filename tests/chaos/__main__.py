@@ -11,6 +11,7 @@ from tests.chaos.cache.report import CacheReport
 from tests.chaos.cache.run import run as run_cache
 from tests.chaos.combined.run import CombinedReport
 from tests.chaos.combined.run import run as run_combined
+from tests.chaos.interruptions import run as run_interruptions
 from tests.chaos.report import Report
 from tests.chaos.run import run as run_locks
 from tests.chaos.tasks.run import TaskReport
@@ -23,7 +24,7 @@ THREADS = 2
 def main() -> int:
     """Run the selected chaos test and print its report."""
     parser = argparse.ArgumentParser(prog="python -m tests.chaos", description=__doc__)
-    parser.add_argument("what", choices=["locks", "cache", "tasks", "combined"])
+    parser.add_argument("what", choices=["locks", "cache", "tasks", "combined", "interruptions"])
     parser.add_argument("--seconds", type=float, default=600.0, help="duration of the run")
     parser.add_argument("--processes", type=int, default=10, help="number of lock client processes")
     parser.add_argument(
@@ -32,7 +33,7 @@ def main() -> int:
         help="total number of lock clients (50), or of cache client processes (20)",
     )
     parser.add_argument("--rate", type=float, default=10.0, help="tasks per second")
-    parser.add_argument("--nodes", type=int, default=3, help="nodes of the combined workload")
+    parser.add_argument("--nodes", type=int, default=3, help="nodes for combined and interruptions")
     parser.add_argument("--seed", type=int, default=1, help="seed for the workload and faults")
     parser.add_argument("--keep", type=Path, help="directory in which to keep the logs")
     given = parser.parse_args()
@@ -50,6 +51,10 @@ def _run(
         return run_tasks(directory, seconds=seconds, per_s=given.rate, seed=seed)
     if given.what == "combined":
         return run_combined(
+            directory, seconds=seconds, per_s=given.rate, seed=seed, nodes=given.nodes
+        )
+    if given.what == "interruptions":
+        return run_interruptions(
             directory, seconds=seconds, per_s=given.rate, seed=seed, nodes=given.nodes
         )
     if given.what == "cache":

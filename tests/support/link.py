@@ -3,6 +3,7 @@
 with Link(node.address) as link:
     ... Client(f"raftmq://{link.address}//") ...
     link.cut()   # resets all connections and rejects new ones
+    link.stall()  # passes nothing on, not even a close, like a network that drops packets
     link.restore()  # accepts new connections again
 """
 
@@ -30,6 +31,8 @@ class Link:
         self._lock = threading.Lock()
         self._ends: set[socket.socket] = set()
         self._whole = True
+        self._to_target, self._from_target = threading.Event(), threading.Event()
+        self.restore()
         self.opened = 0  #: number of connections so far
         threading.Thread(target=self._listen, daemon=True).start()
 
@@ -54,11 +57,21 @@ class Link:
             ends, self._ends = self._ends, set()
         for end in ends:
             _reset(end)
+        self._to_target.set()
+        self._from_target.set()
+
+    def stall(self, *, requests: bool = True, responses: bool = True) -> None:
+        """Hold back the data of all current and future connections in the given directions."""
+        for is_stalled, flows in ((requests, self._to_target), (responses, self._from_target)):
+            if is_stalled:
+                flows.clear()
 
     def restore(self) -> None:
-        """Accept new connections again."""
+        """Accept new connections again, and pass on what was held back."""
         with self._lock:
             self._whole = True
+        self._to_target.set()
+        self._from_target.set()
 
     def _listen(self) -> None:
         while True:
@@ -81,13 +94,16 @@ class Link:
                 _reset(near)
                 _reset(far)
                 continue
-            for source, sink in ((near, far), (far, near)):
-                threading.Thread(target=self._pass, args=(source, sink), daemon=True).start()
+            for way in ((near, far, self._to_target), (far, near, self._from_target)):
+                threading.Thread(target=self._pass, args=way, daemon=True).start()
 
-    def _pass(self, source: socket.socket, sink: socket.socket) -> None:
+    def _pass(self, source: socket.socket, sink: socket.socket, flows: threading.Event) -> None:
         with contextlib.suppress(OSError):
             while data := source.recv(CHUNK):
-                sink.sendall(data)
+                flows.wait()
+                with contextlib.suppress(OSError):  # the other direction passes the close on
+                    sink.sendall(data)
+        flows.wait()
         with self._lock:
             self._ends -= {source, sink}
         for end in (source, sink):

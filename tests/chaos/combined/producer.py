@@ -17,7 +17,7 @@ from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
 from broker.errors import RaftMQError
-from kombu_transport.errors import StorageFull
+from kombu_transport.errors import NotQueued, StorageFull
 from kombu_transport.outbox import outbox
 from tests.chaos.combined.invariants import Call, Outcome
 
@@ -30,7 +30,6 @@ class Producer:
     """Sends from one thread, so that a higher label always means a later call."""
 
     def __init__(self, app: Celery, engine: Engine, version: Callable[[], int], seed: int) -> None:
-        app.conf.task_publish_retry = False  # a retry after a timeout could publish a duplicate
         self.calls: list[Call] = []
         self.stopping = threading.Event()
         self._app, self._engine, self._version = app, engine, version
@@ -46,6 +45,8 @@ class Producer:
                 outcome = self._random.choice(senders)()
             except StorageFull:  # a chord may have been stored in part
                 outcome = Outcome.REJECTED if len(self.calls) == before + 1 else Outcome.UNKNOWN
+            except NotQueued:
+                outcome = Outcome.REJECTED
             except OUTAGE:
                 outcome = Outcome.UNKNOWN
             for call in self.calls[before:]:

@@ -163,8 +163,7 @@ class Sender:
         while not self._stop.wait(PACE_S):
             self._number += 1
             arguments = (str(self._seen), self._number, 0 if self._number % SLOW_EVERY else SLOW_S)
-            # A retry would publish a duplicate.
-            note.apply_async(arguments, producer=producer, retry=False)
+            note.apply_async(arguments, producer=producer)
             self.confirmed.append(self._number)
 
 

@@ -209,7 +209,6 @@ def run(directory: Path, *, seconds: float, per_s: float, seed: int) -> TaskRepo
 def _application(cluster: Cluster) -> Iterator[None]:
     app = tasks.app
     app.conf.update(broker_url=cluster.url, result_backend=cluster.url)
-    app.conf.task_publish_retry = False  # a retry after a timeout can publish a duplicate
     app.__dict__.pop("amqp", None)  # its producers belong to the cluster of an earlier run
     app._pool, app._backend_cache = None, None
     yield

@@ -43,7 +43,7 @@ def test_task_costs_one_publish_and_waiting_costs_one_watch(node: RecordingNode)
         with pytest.raises(CeleryTimeoutError):
             result.get(timeout=0.01)
         eventually(lambda: node.watched, 20, "the watch")
-        assert node.operations == ["Publish", "WatchResults"]
+        assert node.operations == ["Publish", "WatchResults", "FindTasks"]  # after the timeout
         app.backend.client.close()
         app.pool.force_close_all()
 

@@ -11,10 +11,10 @@ from celery.exceptions import Reject
 from kombu.exceptions import OperationalError
 from kombu.transport.memory import Channel
 
-from broker.client import Client
-from broker.errors import DeadlineExceeded
+from broker.client import Client, Pending
+from broker.client.session.calls import PublishGroup
+from broker.errors import SessionExpired
 from kombu_transport.install import InstallPhase, install
-from kombu_transport.publishing.stream import PublishPipeline
 from kombu_transport.worker import follow_ups
 from tests.support.cluster import Cluster
 
@@ -47,18 +47,17 @@ def test_confirmed_tasks_of_batched_group_are_not_resent(
     single: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Unconfirmed tasks are republished individually."""
-    calls, publish = [], Client.publish
+    calls, publish = [], Client.publish_nowait
 
-    def away_once(self: Any, *args: Any, **options: Any) -> Any:
+    def lose_second_twice(self: Any, *args: Any, **options: Any) -> Any:
         calls.append(args)
-        if len(calls) == 2:
-            raise DeadlineExceeded("away")
-        return publish(self, *args, **options)
+        if len(calls) not in (2, 4):
+            return publish(self, *args, **options)
+        pending = Pending(PublishGroup(), self.io_thread(), 1)
+        pending.fail(SessionExpired("away"))
+        return pending
 
-    monkeypatch.setattr(
-        PublishPipeline, "publish", lambda self, client, sent, *_: self._lost.append(sent)
-    )
-    monkeypatch.setattr(Client, "publish", away_once)
+    monkeypatch.setattr(Client, "publish_nowait", lose_second_twice)
     app = app_at(single.url)
     body = group(app.signature("body", (number,)) for number in range(3))
     follow_ups.send_follow_up(app, body.apply_async)

@@ -9,6 +9,13 @@ from __future__ import annotations
 
 PROMISES: dict[str, dict[str, list[str]]] = {
     "README.md": {
+        "fails no running task and repeats none": [
+            "tests/kombu_transport/interruptions/test_matrix.py::test_silent_worker_outlasts_session_grace",
+            "tests/kombu_transport/interruptions/test_matrix.py::test_interruption_only_delays_tasks",
+        ],
+        "A `delay()` that returns has queued its task once": [
+            "tests/kombu_transport/interruptions/test_producers.py::test_call_that_outlives_its_session_queues_once"
+        ],
         "a task is on at least two disks when `delay()` returns": [
             "tests/simulation/test_levels.py::test_invariants_hold_under_faults",
             "tests/end_to_end/test_failures.py::test_killed_node_causes_no_loss_or_duplicates",
@@ -137,6 +144,32 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         ],
     },
     "docs/reference/guarantees.md": {
+        "fails no running task and repeats none": [
+            "tests/kombu_transport/interruptions/test_matrix.py::test_silent_worker_outlasts_session_grace",
+            "tests/kombu_transport/interruptions/test_matrix.py::test_interruption_only_delays_tasks",
+        ],
+        "A `delay()` that returns has queued its task once": [
+            "tests/kombu_transport/interruptions/test_producers.py::test_call_that_outlives_its_session_queues_once"
+        ],
+        "another task acquired the lock meanwhile": [
+            "tests/kombu_transport/interruptions/test_workers.py::test_singleton_fails_if_its_lock_was_taken_meanwhile"
+        ],
+        "However long the interruption, a run triggers": [
+            "tests/kombu_transport/interruptions/test_one_outcome.py::test_run_that_was_reported_lost_sends_no_successor",
+            "tests/kombu_transport/interruptions/test_one_outcome.py::test_crash_after_claim_continues_workflow_once",
+        ],
+        "its workers get no new tasks": [
+            "tests/kombu_transport/interruptions/test_workers.py::test_replacement_works_beside_unresponsive_worker"
+        ],
+        "the retries, chain steps and chord bodies that workers send": [
+            "tests/kombu_transport/interruptions/test_producers.py::test_follow_up_that_outlives_its_session_queues_once"
+        ],
+        "A task that matches no binding is": [
+            "tests/kombu_transport/interruptions/test_stranded_tasks.py::test_unroutable_task_is_kept_reported_and_redriven"
+        ],
+        "Time without a majority counts against no grace period": [
+            "tests/broker/sessions/test_interruptions.py::test_time_without_majority_does_not_count"
+        ],
         "it survives the loss of any one node": [
             "tests/simulation/test_simulation.py::test_faults_never_lose_or_duplicate_messages",
             "tests/end_to_end/test_failures.py::test_killed_node_causes_no_loss_or_duplicates",
@@ -241,20 +274,12 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/broker/test_failure_guarantees.py::test_subscriber_lost_with_its_node_blocks_publisher_at_most_five_seconds",
             "tests/broker/cluster/test_failover.py::test_publisher_is_asked_to_retry_once_exclusive_queue_has_moved",
         ],
-        "a worker starts no tasks until its old session": [
-            "tests/kombu_transport/worker/test_lost_workers.py::test_tasks_keep_running_after_broker_outage",
-            "tests/broker/sessions/test_reconnect_storms.py::test_restarted_worker_waits_long_enough_for_old_session_to_end",
-        ],
         "the broker stores it once": [
             "tests/broker/sessions/test_idempotency.py::test_publishes_repeated_at_another_node_are_stored_once",
             "tests/kombu_transport/test_failover.py::test_each_message_arrives_once_after_client_node_is_killed",
         ],
         "can create a duplicate unless you use [deduplication]": [
             "tests/kombu_transport/test_semantics.py::test_duplicate_is_confirmed_and_dropped",
-        ],
-        "unless you turn off `task_publish_retry`": [
-            "tests/kombu_transport/publishing/test_groups.py::test_unconfirmed_tasks_are_not_resent_without_retries",
-            "tests/chaos/evidence/test_evidence.py::test_tasks_survive_faults",
         ],
         "An unroutable message is confirmed and dropped, unless": [
             "tests/kombu_transport/test_channel.py::test_unroutable_message_is_dropped_or_returned",
@@ -401,7 +426,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         "clients are waiting at one node for a TLS handshake": [
             "tests/broker/sessions/test_reconnect_storms.py::test_grace_period_pauses_while_any_node_has_handshake_backlog",
         ],
-        "is stalled, or cannot reach a leader of shard 0": [
+        "neither does a stall of the node that runs the timer": [
             "tests/broker/sessions/test_reconnect_storms.py::test_grace_period_pauses_while_cluster_cannot_accept_clients",
         ],
         "These pauses add up to at most": [

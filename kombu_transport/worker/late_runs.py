@@ -1,0 +1,204 @@
+"""Stops a run from continuing its workflow after it was finalized as lost. See `outcome_claims`.
+
+Celery has no hook between a task's return and the sending of its successors, so the function that
+its tracer calls is replaced. The task itself is unchanged, and so are direct and eager calls.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache, partial, wraps
+from typing import Any, Final, NoReturn, TypeVar
+
+from billiard.exceptions import SoftTimeLimitExceeded, WorkerLostError
+from celery import states
+from celery.exceptions import Ignore, Reject, Retry
+
+from broker.client import Client
+from broker.errors import ConfigError, RaftMQError, Unavailable
+from broker.wire.task_ends import WORKER_LOST_TEXT, EndState, build_run_record
+from kombu_transport.app.client import borrow_client
+from kombu_transport.errors import BrokerUnavailable, MaybeQueued, NotQueued
+from kombu_transport.message import QUEUE_PROPERTY, RUN_PROPERTY
+from kombu_transport.publishing.celery_wrappers import RETRY_HOOK, Sending
+from kombu_transport.publishing.task_call import TaskCall
+from kombu_transport.results.ignored import is_result_ignored
+from kombu_transport.worker import outcome_claims as claims
+from kombu_transport.worker.workflows import failing_rest_of_chain, needs_value
+
+logger = logging.getLogger(__name__)
+
+STEP_WINDOW_S: Final = 600
+"""Time for which a queue recognizes a successor, in case the finalizer sends it again."""
+
+FINISHED_LATE: Final = (
+    "The task finished late, after it had been reported as lost. Its workflow was not continued."
+)
+
+_VARIABLE: Final = "fun"
+_MARK: Final = "claims_outcome"
+_HAS_CLAIMED: Final = "raftmq_has_claimed"
+
+T = TypeVar("T")
+
+
+def guard_tracers(app: Any) -> None:
+    """Make the tracers that Celery has built for this process claim each contestable success."""
+    for task in app.tasks.values():
+        if task.__trace__ is None:
+            continue
+        if (cell := _find_cell(task.__trace__)) is None:
+            _warn_unguarded()
+        elif not hasattr(cell.cell_contents, _MARK):
+            cell.cell_contents = _guarded(task, cell.cell_contents)
+
+
+def _find_cell(tracer: Any) -> Any:
+    tracer = inspect.unwrap(tracer)  # monitoring tools wrap it
+    names = tracer.__code__.co_freevars if inspect.isfunction(tracer) else ()
+    return tracer.__closure__[names.index(_VARIABLE)] if _VARIABLE in names else None
+
+
+@cache
+def _warn_unguarded() -> None:
+    logger.warning(
+        "Celery's tracer has been replaced. After a long network interruption, a task may trigger "
+        "both its errbacks and its successors."
+    )
+
+
+def _guarded(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
+    requests = task.request_stack
+
+    def run_task(*args: Any, **kwargs: Any) -> Any:
+        try:
+            value = run(*args, **kwargs)
+        except (Ignore, Reject, Retry):
+            raise
+        except Exception:
+            _abort_if_lost(task)  # the errbacks have already run
+            raise
+        if claims.is_contestable(task, requests.top):
+            _claim_success(task, value)
+        return value
+
+    setattr(run_task, _MARK, True)
+    return run_task
+
+
+def _claim(task: Any, outcome: EndState, value: Any) -> bool:
+    """Claim that the current run continues its workflow, and return whether it may."""
+    context = task.request
+    claim = claims.success_claim(task, context, value, outcome)
+    is_first = not hasattr(context, _HAS_CLAIMED)  # a task can go on after `retry(throw=False)`
+    setattr(context, _HAS_CLAIMED, True)
+    winner = _with_broker(task.app, lambda client: claims.decide(client, context, claim))
+    if is_first:
+        claims.deduplicate_successors(context, STEP_WINDOW_S)
+    return winner is None or winner.is_success
+
+
+def claiming_retry(retry: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `Task.retry`."""
+    parameters = inspect.signature(retry)
+
+    @wraps(retry)
+    def claim_and_retry(task: Any, /, *args: Any, **options: Any) -> Any:
+        if claims.is_contestable(task, context := task.request):
+            _abort_if_lost(task)  # before `RETRY` overwrites the failure
+            limit = parameters.bind(task, *args, **options).arguments.get("max_retries")
+            limit = task.max_retries if limit is None else limit
+            if limit is None or context.retries < limit:
+                setattr(context, RETRY_HOOK, partial(_claim_retry, task))
+        return retry(task, *args, **options)
+
+    return claim_and_retry
+
+
+def _claim_retry(task: Any, signature: Any) -> None:
+    if _claim(task, EndState.RETRY, signature):
+        return
+    if getattr(context := task.request, "is_retry_stored", False):
+        error = WorkerLostError(WORKER_LOST_TEXT)
+        task.backend.store_result(context.id, error, states.FAILURE, request=context)
+    _abort(task)
+
+
+def claiming_replacement(on_replace: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `Task.on_replace`."""
+
+    @wraps(on_replace)
+    def claim_and_replace(task: Any, /, sig: Any, *args: Any, **options: Any) -> Any:
+        if claims.is_contestable(task, task.request) and not _claim(task, EndState.IGNORED, sig):
+            _abort(task)
+        return on_replace(task, sig, *args, **options)
+
+    return claim_and_replace
+
+
+def is_interruption(backend: Any, error: BaseException) -> bool:
+    """Return whether an error may not recur when the finalizer completes the run."""
+    own = (SoftTimeLimitExceeded, WorkerLostError, NotQueued, MaybeQueued, OSError)
+    return isinstance(error, (*own, *getattr(backend, "connection_errors", ())))
+
+
+def failing_unless_claimed(mark_as_failure: Callable[..., Any], root: object) -> Callable[..., Any]:
+    """Wrap `mark_as_failure`, so that a run that is interrupted after its claim counts as lost.
+
+    The error escapes from the tracer, and the main process then looks up the claim.
+    """
+    mark = failing_rest_of_chain(mark_as_failure, root)
+
+    @wraps(mark_as_failure)
+    def mark_or_escape(self: Any, task_id: str, exc: Any, *args: Any, **options: Any) -> Any:
+        if hasattr(options.get("request"), _HAS_CLAIMED) and is_interruption(self, exc):
+            text = f"The task was interrupted while reporting its outcome: {exc!r}"
+            raise exc if isinstance(exc, WorkerLostError) else WorkerLostError(text)
+        return mark(self, task_id, exc, *args, **options)
+
+    return mark_or_escape
+
+
+def _claim_success(task: Any, value: Any) -> None:
+    context = task.request
+    is_needed = needs_value(context) or not is_result_ignored(task)
+    if _claim(task, EndState.SUCCESS, value if is_needed else None):
+        return
+    sent_ms, message = context.properties[RUN_PROPERTY]
+    end = build_run_record(
+        vars(context), EndState.SUCCESS, sent_ms, context.hostname, is_redacted=True
+    )
+    end.message, queue = FINISHED_LATE, context.properties[QUEUE_PROPERTY]
+    with suppress(RaftMQError):
+        _with_broker(task.app, lambda client: client.tasks.record(queue, end, message=message))
+    _abort(task)
+
+
+def _abort_if_lost(task: Any) -> None:
+    """Raise `Ignore` if the current run has been finalized as lost."""
+    if claims.is_contestable(task, context := task.request):
+        winner = _with_broker(task.app, lambda client: claims.decide(client, context, None))
+        if winner is not None and not winner.is_success:
+            _abort(task)
+
+
+def _abort(task: Any) -> NoReturn:
+    logger.warning("Task %s[%s]: %s", task.name, task.request.id, FINISHED_LATE)
+    raise Ignore(FINISHED_LATE)
+
+
+def _with_broker(app: Any, request: Callable[[Client], T]) -> T | None:
+    """Make an idempotent request, waiting through an outage like a task that sends another."""
+    call = TaskCall(app, {})
+    while True:
+        try:
+            with Sending(app, {}, call), borrow_client(app) as client:
+                call.connect(client, client.timeout)
+                return call.run(request, client)
+        except (Unavailable, BrokerUnavailable):
+            continue
+        except ConfigError:  # the application publishes to another kind of broker
+            return None

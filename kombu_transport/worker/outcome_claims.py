@@ -1,0 +1,126 @@
+"""Decides whether a run succeeded or was lost, with one compare-and-set in the cluster.
+
+A worker that is cut off for longer than its grace period can finish a task that another worker is
+finalizing as lost. Each claims the run's outcome before it sends any successor or errback, and the
+first claim wins. A claim of success contains the return value, so that the finalizer can send the
+successors if the worker cannot. A retry or a replacement is claimed in the same way.
+
+Claims are final values in the broker's result store, whichever result backend the application uses.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from contextlib import suppress
+from hashlib import blake2b
+from typing import Any, Final
+from uuid import NAMESPACE_OID, uuid5
+
+import msgspec
+from kombu import serialization
+from kombu.exceptions import EncodeError
+from kombu.utils.encoding import str_to_bytes
+
+from broker.client import Client
+from broker.errors import Refused
+from broker.wire.task_ends import EndState
+from kombu_transport.message import FENCING_TOKEN, QUEUE_PROPERTY, RUN_PROPERTY
+from kombu_transport.publishing.task_call import STEP_NAMER
+from kombu_transport.worker.workflows import has_errbacks
+
+logger = logging.getLogger(__name__)
+
+KEY_PREFIX: Final = "raftmq-outcome-"
+
+KEEP_S: Final = 7 * 86_400
+"""Time for which a claim is kept. A success is deleted as soon as its message is settled."""
+
+
+class Claim(msgspec.Struct, frozen=True, array_like=True):
+    """A claim on the outcome of a run."""
+
+    is_success: bool
+    token: int  #: the fencing token of the claimant's delivery
+    value: tuple[bytes, str, str] | None = None  #: (data, content type, encoding), if it was kept
+    #: `RETRY` or `IGNORED` if `value` is the signature of a retry or replacement
+    outcome: EndState = EndState.SUCCESS
+
+
+def is_contestable(task: Any, context: Any) -> bool:
+    """Return whether a run has both successors and errbacks."""
+    if not (context.chain or context.callbacks or context.chord):
+        return False
+    if RUN_PROPERTY not in (context.properties or ()) or context.get(FENCING_TOKEN) is None:
+        return False
+    return has_errbacks(task.backend, context)
+
+
+def claim_key(context: Any) -> str:
+    run = context.properties[QUEUE_PROPERTY], context.properties[RUN_PROPERTY][1], context.id
+    return KEY_PREFIX + blake2b(ascii(run).encode(), digest_size=16).hexdigest()
+
+
+def failure_claim(context: Any) -> Claim:
+    return Claim(False, context.get(FENCING_TOKEN))
+
+
+def success_claim(task: Any, context: Any, value: Any, outcome: EndState) -> Claim:
+    token = context.get(FENCING_TOKEN)
+    for serializer in (task.serializer, task.app.conf.result_serializer):
+        with suppress(EncodeError):
+            kind, encoding, data = serialization.dumps(value, serializer)
+            return Claim(True, token, (str_to_bytes(data), kind, encoding), outcome)
+    return Claim(True, token, None, outcome)
+
+
+def claimed_value(app: Any, value: tuple[bytes, str, str]) -> Any:
+    """Decode the return value in a claim. Raises a Kombu error if it is not accepted."""
+    names = {*app.conf.accept_content, *(app.conf.result_accept_content or ())}
+    return serialization.loads(*value, accept=serialization.prepare_accept_content(names))
+
+
+def decide(client: Client, context: Any, claim: Claim | None) -> Claim | None:
+    """Make a claim, or with None only read, and return the claim that has won. Idempotent."""
+    key = first = claim_key(context)
+    while True:
+        if claim is not None and _store(client, key, claim):
+            return claim
+        if (stored := client.results.get(key)) is None:
+            return claim
+        winner = msgspec.msgpack.decode(stored, type=Claim)
+        if winner.is_success or winner.token >= context.get(FENCING_TOKEN):
+            return winner
+        # An earlier delivery failed, and the same message has been requeued or redriven since.
+        key = f"{first}-{winner.token}"
+
+
+def _store(client: Client, key: str, claim: Claim) -> bool:
+    try:
+        return client.results.put(key, msgspec.msgpack.encode(claim), ttl=KEEP_S, final=True)
+    except Refused as error:  # the value is too large, or the store is full
+        if claim.value is not None:
+            return _store(client, key, msgspec.structs.replace(claim, value=None))
+        # Waiting for space would stop the workers that free it.
+        logger.warning("Cannot claim the outcome of a run; continuing without: %s", error)
+        return False
+
+
+def deduplicate_successors(context: Any, window_s: int) -> None:
+    """Give each task that the run sends from now on an ID that is the same on every worker.
+
+    The ID depends on the task ID. A linked workflow that has none yet is thus sent again whole,
+    because a chord cannot be completed under another group ID.
+    """
+    key, counts = claim_key(context), Counter[str]()
+    for number, callback in enumerate(context.callbacks or ()):
+        if not callback.get("subtask_type"):
+            task_id = str(uuid5(NAMESPACE_OID, f"{key}/{number}"))
+            callback["options"] = {"task_id": task_id, **(callback.get("options") or {})}
+
+    def name_step(task: str) -> tuple[int, int]:
+        counts[task] += 1
+        digest = blake2b(ascii((key, task, counts[task])).encode(), digest_size=8).digest()
+        return int.from_bytes(digest, "little") >> 1, window_s * 1000
+
+    setattr(context, STEP_NAMER, name_step)

@@ -1,0 +1,81 @@
+"""Tasks that record their starts in a file, and run for a time or until they are released."""
+
+import json
+import os
+import signal
+import time
+from functools import partial
+from pathlib import Path
+
+from celery import Celery, signals
+
+from kombu_transport import singleton, unique
+from tests.support.celery_app import CONFIGURATION, URL, append
+
+FOLDER = "RAFTMQ_TEST_FOLDER"
+
+app = Celery("interruptions", broker=os.environ.get(URL), set_as_current=FOLDER in os.environ)
+app.conf.update(json.loads(os.environ.get(CONFIGURATION, "{}")))
+
+
+def run(name, gate=""):
+    folder = Path(os.environ[FOLDER])
+    append(str(folder / "runs"), name)
+    if isinstance(gate, float):
+        time.sleep(gate)
+        return name
+    while gate and not (folder / gate).exists():
+        time.sleep(0.05)
+    return name
+
+
+app.task(name="early", shared=False)(run)
+app.task(name="late", shared=False, acks_late=True)(run)
+singleton(app.task, key="name", ttl=2, shared=False)(run)
+SINGLETON = f"{__name__}.run"
+
+
+@unique(partial(app.task, name="unique"), shared=False)
+def merged(name, gate=""):
+    return run(name, gate)
+
+
+@app.task(name="after", shared=False)
+def after(value):
+    return run(f"after-{value}")
+
+
+@app.task(name="then", shared=False, bind=True)
+def then(self, name, gate, action):
+    run(name, gate)
+    if action == "retry" and not self.request.retries:
+        raise self.retry(countdown=0)
+    if action == "replace":
+        return self.replace(app.signature("early", (f"{name}-replacement",)))
+    if action == "send":
+        app.send_task("early", (f"{name}-child",))
+    if action == "fork" and not os.fork():
+        run("forked", "never")
+    if action == "fork":
+        run("parent", "never")
+    if action == "raise":
+        raise ValueError(name)
+    return name
+
+
+def crash_at(moment):
+    """Return a handler that kills the worker or its pool process, once, if the test asks for it."""
+
+    def crash(sender, **_):
+        order = Path(os.environ[FOLDER]) / f"crash-{moment}"
+        if order.exists() and sender == order.read_text().split()[0]:
+            victim = order.read_text().split()[1]
+            order.unlink()
+            os.kill(0 if victim == "worker" else os.getpid(), signal.SIGKILL)
+
+    return crash
+
+
+if FOLDER in os.environ:
+    signals.before_task_publish.connect(crash_at("before"), weak=False)
+    signals.after_task_publish.connect(crash_at("after"), weak=False)

@@ -1,0 +1,130 @@
+"""Tests that a run triggers its errbacks or its successors, when it outlasts its session."""
+
+import time
+from collections import Counter
+
+import pytest
+from celery import chord
+
+from broker.actions.tasks.retry_many import ACTIONS
+from broker.client import TaskFilter
+from kombu_transport.worker.late_runs import FINISHED_LATE
+from tests.kombu_transport.interruptions.site import WAIT_S, call, order
+from tests.support.cluster import eventually
+
+pytestmark = pytest.mark.slow
+
+SHORT = {"session_grace": 1}
+
+
+@pytest.mark.parametrize(
+    ("pool", "results"),
+    [("prefork", "raftmq"), ("threads", "redis"), ("gevent", "raftmq")],
+    indirect=["results"],
+)
+def test_run_that_was_reported_lost_sends_no_successor(site, pool, results):
+    app = site.start().producer()
+    cut = site.worker(proxied=True, pool=pool, concurrency=8, options=SHORT)
+    actions = ["return", "retry", "replace", "raise"]
+    chains = [order(app, "then", each, "go", each).delay() for each in actions]
+    part = call(app, "early", "part", "go").on_error(call(app, "early", "undo-part"))
+    chord([part], app.signature("after"), app=app).delay()
+    names = [*actions, "part"]
+    site.wait_marked(len(names))
+    site.worker("w2", pool="solo")
+
+    site.stall()
+    site.release("go")
+    site.wait_for(*(f"undo-{name}" for name in names))
+    site.wait_drained()
+    site.restore()
+
+    eventually(lambda: cut.log().count(f"]: {FINISHED_LATE}") == len(names), WAIT_S, "late runs")
+    site.wait_drained()
+    assert site.runs() == Counter([*names, *(f"undo-{name}" for name in names)])
+    assert {each.state for each in chains} == {"FAILURE"}
+    runs = site.client.tasks.history(TaskFilter(task_id=chains[0].parent.id)).runs
+    assert [run.state for run in runs] == ["success", "lost"]
+    assert runs[0].message == FINISHED_LATE
+    retried = ACTIONS[0](state="lost", dry_run=True).act(site.client)
+    assert retried.succeeded == 2
+
+
+@pytest.mark.parametrize(
+    ("task", "victim", "moment", "results"),
+    [
+        ("early", "worker", "before", "raftmq"),
+        ("early", "worker", "after", "redis"),
+        ("early", "process", "before", "redis"),
+        ("late", "process", "after", "raftmq"),
+    ],
+    indirect=["results"],
+)
+def test_crash_after_claim_continues_workflow_once(site, task, victim, moment, results):
+    app = site.start().producer()
+    site.worker(options=SHORT, queue="first")
+    (site.folder / f"crash-{moment}").write_text(f"after {victim}")
+    workflow = order(app, task, "paid", "go")
+    workflow.tasks[0].set(queue="first").link(call(app, "early", "linked"))
+    result = workflow.delay()
+    site.wait_for("paid")
+    site.worker("w2", pool="solo", queue="first,celery")
+    site.release("go")
+    assert result.parent.get(timeout=WAIT_S) == "paid"
+    site.wait_drained()
+    assert not (site.folder / f"crash-{moment}").exists()
+    assert site.runs() == Counter(["paid", "linked", "after-paid"])
+
+
+@pytest.mark.parametrize("moment", ["before", "after"])
+@pytest.mark.parametrize(
+    ("action", "sent", "second"), [("retry", "then", "x"), ("replace", "early", "x-replacement")]
+)
+def test_crash_around_retry_or_replacement_sends_it_once(site, moment, action, sent, second):
+    app = site.start().producer()
+    site.worker()
+    (site.folder / f"crash-{moment}").write_text(f"{sent} process")
+    assert order(app, "then", "x", "", action).delay().get(timeout=WAIT_S) == f"after-{second}"
+    site.wait_drained()
+    assert not (site.folder / f"crash-{moment}").exists()
+    assert site.runs() == Counter(["x", second, f"after-{second}"])
+
+
+@pytest.mark.parametrize("join", ["link", "chain"])
+def test_partly_sent_chord_is_completed(site, join):
+    app = site.start().producer()
+    site.worker()
+    (site.folder / "crash-after").write_text("late process")
+    first = call(app, "early", "first").on_error(call(app, "early", "undo"))
+    rest = chord([call(app, "late", n) for n in range(3)], call(app, "early", "body"), app=app)
+    (first.set(link=[rest]) if join == "link" else first | rest).delay()
+    site.wait_for("body")
+    site.wait_drained()
+    assert site.runs() == Counter(["first", *("0012" if join == "link" else "012"), "body"])
+
+
+def test_soft_time_limit_after_claim_calls_no_errback(site):
+    app = site.start().producer()
+    site.worker()
+    site.client.declare_queue("full", durable=True, arguments={})
+    site.client.set_policy("full", "^full$", {"max-length": 1, "overflow": "reject-publish"})
+    eventually(lambda: site.cluster.queue("full").policy, 10, "the policy")
+    site.client.publish(b"filler", routing_key="full")
+    workflow = order(app, "early", "paid")
+    workflow.tasks[0].set(soft_time_limit=2).link(call(app, "early", "linked"))
+    workflow.tasks[1].set(queue="full")
+    result = workflow.delay()
+    site.wait_for("paid")
+    time.sleep(3)
+    site.client.purge_queue("full")
+    assert result.parent.get(timeout=WAIT_S) == "paid"
+    site.wait_drained()
+    assert (site.runs(), site.cluster.queue("full").ready) == (Counter(["paid", "linked"]), 1)
+
+
+def test_claim_is_deleted_after_success(site):
+    app = site.start().producer()
+    site.worker()
+    assert order(app, "early", "paid").delay().get(timeout=WAIT_S) == "after-paid"
+    stored = lambda: sum(each.results for each in site.cluster.status("n1").shards)  # noqa: E731
+    eventually(lambda: stored() == 2, 10, "only the two results to remain")
