@@ -289,7 +289,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Tasks that matched no binding are waiting in queue {{ $labels.queue }}.
-          advice: Fix the routing key or the binding, then run `raftmq queue redrive celery.unroutable`.
+          advice: Add a binding and run `raftmq queue redrive celery.unroutable`, or redrive with --to.
           runbook: docs/operations/runbook.md#tasks-are-unroutable
 
       - alert: RaftMQMessagesCannotLeave

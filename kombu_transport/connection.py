@@ -26,6 +26,7 @@ from typing import Any
 from broker.client import Client, Delivery, Pending
 from broker.errors import RaftMQError
 from broker.system.at_exit import at_exit
+from kombu_transport import outages
 from kombu_transport.channel import Channel
 from kombu_transport.contrib.tracing import channel_class
 from kombu_transport.errors import BrokerUnavailable, PublishFailed, translate_error
@@ -291,7 +292,9 @@ class Connection:
         """
         if self._closed:
             return
-        if self._pid != os.getpid():
+        # Kombu's pool closes a connection after a failed publish, which must not take any longer.
+        is_idle = not (self.has_consumed or self._last_pending)
+        if self._pid != os.getpid() or (is_idle and outages.find(self.broker, "")):
             self.collect()
             return
         deadline = time.monotonic() + CLOSE_TIMEOUT_S

@@ -84,7 +84,7 @@ PATCHES: Final = (
     Patch(
         InstallPhase.FIRST_APP,
         "celery.app.base:Celery.send_task",
-        "publishing.celery_wrappers:sending_once",
+        "publishing.sending:sending_once",
         "Kombu's retries have no overall deadline, and can queue a task twice.",
     ),
     Patch(
@@ -373,7 +373,7 @@ def _on_worker_init(sender: Any, **_: Any) -> None:
 
 
 def _on_beat_init(**_: Any) -> None:
-    import_module("kombu_transport.publishing.celery_wrappers").IS_BEAT.set(True)
+    import_module("kombu_transport.publishing.sending").IS_BEAT.set(True)
 
 
 def _on_pool_process_init(**_: Any) -> None:

@@ -18,7 +18,7 @@ from typing import Final
 import kombu_transport.require_broker  # noqa: F401
 from broker.client import Client
 from broker.client.session.url import Address
-from broker.errors import RaftMQError, Unavailable
+from broker.errors import DeadlineExceeded, RaftMQError, Unavailable
 from broker.wire.placement import shard_of
 from kombu_transport import url
 from kombu_transport.results.link import is_exiting
@@ -58,6 +58,13 @@ def find(client: Client, name: str) -> Outage | None:
             outage.used_at = time.monotonic()
             return outage
     return None
+
+
+def reason_for(client: Client, error: Exception | None) -> str:
+    """Describe an outage without the outcome of one request, because other calls repeat it."""
+    if error is None or isinstance(error, DeadlineExceeded):
+        return client._unavailable_reason or "the cluster did not respond"
+    return str(error)
 
 
 def report(client: Client, name: str, since: float, reason: str) -> None:

@@ -81,6 +81,13 @@ def waiting_until_stopping(timeout: float) -> Iterator[None]:
         TIME_LEFT.reset(token)
 
 
+def log_recovery() -> None:
+    """Report the end of an outage that was logged."""
+    if -inf < Reconnection.warned_at <= Reconnection.worker_interrupted_at:
+        Reconnection.warned_at = -inf
+        logger.warning("the broker is reachable again")
+
+
 def warn_of_outage() -> None:
     if (now := time.monotonic()) - Reconnection.warned_at >= WARN_INTERVAL_S:
         Reconnection.warned_at = now

@@ -6,6 +6,7 @@ import msgspec
 
 from broker.actions.shell_words import command_line
 from broker.tables import fields, kind_text
+from broker.wire.queues import OPERATOR_QUEUES
 from broker.wire.set_aside import WAIT_TEXTS
 from broker.wire.status import QueueStatus, age_text, count_text, printable
 
@@ -85,7 +86,9 @@ def _hints(seen: QueueStatus) -> list[str]:
         )
     if seen.is_paused:
         hints.append(f"To resume delivery, run {command('resume')}.")
-    if (seen.ready and not seen.consumers) or (is_awaiting_worker and seen.set_aside):
+    if seen.ready and seen.name in OPERATOR_QUEUES:
+        hints.append(f"To run these tasks once the cause is fixed, run {command('redrive')}.")
+    elif (seen.ready and not seen.consumers) or (is_awaiting_worker and seen.set_aside):
         hints.append("This queue has no consumers: start a worker for it.")
     elif is_awaiting_worker:
         hints.append("Start a worker to record the final state of the removed or lost tasks.")

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 class EndSession(Action):
     """End a session, which requeues its messages and lets its locks expire.
 
+    Running tasks that were acknowledged early fail as lost.
+
     Its locks stay held until their TTL ends, unless you use `raftmq lock break`. The client can
     reconnect immediately, and Celery workers do. To lock a client out, use `raftmq user`.
     """
@@ -43,7 +45,7 @@ class EndSession(Action):
             f"end {what}, which holds {messages} and {locks}",
             {"ended": False},
             Report(
-                f"ended {what}; requeued {messages} and left {locks} to expire", {"ended": True}
+                f"ended {what}; released {messages} and left {locks} to expire", {"ended": True}
             ),
         )
 

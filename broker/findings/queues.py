@@ -169,7 +169,7 @@ def _check_dead_letters(seen: CheckInput) -> CheckResults:
 
 @rule(
     "operations/runbook.md#tasks-are-unroutable",
-    f"Fix the routing key or the binding, then run `raftmq queue redrive {UNROUTABLE_TASKS}`.",
+    f"Add a binding and run `raftmq queue redrive {UNROUTABLE_TASKS}`, or redrive with --to.",
     "RaftMQTasksUnroutable",
     f'{OF_QUEUE} (raftmq_queue_messages{{state="ready", queue="{UNROUTABLE_TASKS}"}})',
     "> 0",

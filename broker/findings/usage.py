@@ -18,7 +18,7 @@ from broker.findings.rules import (
     Scope,
     rule,
 )
-from broker.wire.status import NodeStatus, age_text, count_text
+from broker.wire.status import NodeStatus, SessionStatus, age_text, count_text
 
 
 @rule(
@@ -32,10 +32,19 @@ from broker.wire.status import NodeStatus, age_text, count_text
 )
 def _check_disconnected_clients(seen: CheckInput) -> CheckResults:
     sessions = seen.status.sessions
-    lost = sum(not session.connected for session in sessions)
+    # After an outage, a producer has a new session, and its old one is left to expire.
+    returned = {_process_of(each) for each in sessions if each.connected}
+    lost = sum(
+        not (each.connected or (each.unresponsive and _process_of(each) in returned))
+        for each in sessions
+    )
     if lost > 1 and lost > DISCONNECTED_RATIO * len(sessions) and not seen.is_outdated:
         text = f"{lost} of {count_text(len(sessions), 'client')} have lost their connection."
         yield WARNING, text, "/sessions"
+
+
+def _process_of(session: SessionStatus) -> tuple[str | None, str | None]:
+    return session.client.get("hostname"), session.client.get("pid")
 
 
 @rule(

@@ -143,6 +143,8 @@ export function Messages({ queue, state }) {
 
 function stateText(message, holderText) {
   const [death] = message.deaths;
+  if (message.state === "ready" && isUnroutable({ name: message.queue }))
+    return html`The routing key <bdi>${message.routing_key}</bdi> matched no binding of exchange <bdi>${message.exchange}</bdi>. Add a binding and redrive this task, or move it to a queue.`;
   if (message.state === "ready" && death)
     return html`This message was dead-lettered from queue <bdi>${death.queue}</bdi>. ${reasonText(death.reason)} It stays here until it is consumed, moved or deleted.`;
   switch (message.state) {

@@ -6,7 +6,7 @@ import { Count, Facts, RequestStatus, Field, Heading, Name, Rate, Tabs, exact, s
 import { DepthSpark, HistoryCharts, SampledCharts, useQueueHistory } from "./queue_history.js";
 import { TimeRangeSelector, spanIn, useDeploys } from "./scope.js";
 import { Table } from "./tables.js";
-import { DeleteQueue, PauseQueue } from "./confirm.js";
+import { DeleteQueue, isUnroutable, PauseQueue } from "./confirm.js";
 import { Keys } from "./keys.js";
 import { WaitingTasks, setAsideCount, useWaitingTasks } from "./paused_tasks.js";
 import { Messages, STATES } from "./messages.js";
@@ -136,7 +136,7 @@ export function Queue({ vhost, name }) {
           ["In/s", html`<${Rate} of=${queue.publish_rate} />`],
           ["Out/s", html`<${Rate} of=${queue.ack_rate} />`],
           // Show the warning inline rather than on its own line, so that the messages below do not shift.
-          ["Consumers", queue.ready > 0 && !queue.consumers
+          ["Consumers", queue.ready > 0 && !queue.consumers && !isUnroutable(queue) && queue.name !== "celery.failed"
             ? html`<span class="word warning">none: start a worker with -Q <${Name} of=${queue.name} /></span>`
             : html`<${Count} of=${queue.consumers} />`],
           ["Shard", queue.shard],

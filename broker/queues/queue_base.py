@@ -197,7 +197,7 @@ class QueueBase(WaitingMessages):
         return True
 
     def record_step(self, resend: Resend) -> None:
-        """Remember a workflow step, unless that could crowd out the application's own IDs."""
+        """Remember a workflow step, unless that could displace the application's own IDs."""
         if resend.step and self.dedup_id_count < self.context.limits.dedup_ids_per_queue_max // 2:
             self.record_dedup_id(resend.step, resend.step_ms)
 

@@ -17,6 +17,7 @@ from broker.client.tasks.lookup import TaskLookup
 from broker.client.tasks.status import Status
 from broker.wire.queues import removal_reason
 from kombu_transport.app.client import borrow_client
+from kombu_transport.results.removed_tasks import PolledTasks
 
 QUEUED: Final = "QUEUED"
 SCHEDULED: Final = "SCHEDULED"
@@ -50,8 +51,14 @@ def task_state(app: Any, task_id: str) -> TaskState:
     the task history, unless the task is waiting or on its first run. Raises the same errors as
     `borrow_client`, and any error from the result backend.
     """
-    with borrow_client(app) as client:
-        found = TaskLookup(client, task_id, partial(_stored_result, app, task_id)).read_history()
+    token = PolledTasks.is_off.set(True)
+    try:
+        with borrow_client(app) as client:
+            found = TaskLookup(
+                client, task_id, partial(_stored_result, app, task_id)
+            ).read_history()
+    finally:
+        PolledTasks.is_off.reset(token)
     stored = states.PENDING if found.result is None else str(found.result["status"])
     state = TaskState(id=task_id, state=found.state, result_state=stored)
     message, removed, gone = found.message, found.removed, found.lost_with

@@ -6,15 +6,11 @@ RaftMQ connections and tasks.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from contextvars import ContextVar
+from collections.abc import Callable, Iterator
 from functools import wraps
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from kombu_transport.app.which_broker import is_raftmq_app
-
-if TYPE_CHECKING:
-    from kombu_transport.publishing.task_call import TaskCall
 
 DRIVER: Final = "raftmq"
 _REDACT: Final = "_raftmq_redact"
@@ -22,37 +18,6 @@ _REDACT: Final = "_raftmq_redact"
 
 RETRY_HOOK: Final = "raftmq_on_retry"
 """The request attribute with a function that receives the signature of the run's retry."""
-
-SENDING: Final[ContextVar[Sending | None]] = ContextVar("raftmq_sending", default=None)
-
-IS_BEAT: Final = ContextVar("raftmq_beat", default=False)
-"""Whether this context runs a beat scheduler, which skips a task that it cannot send."""
-
-
-class Sending:
-    """A block whose broker requests belong to one `TaskCall`, which the first of them creates."""
-
-    __slots__ = ("_token", "app", "call", "options")
-
-    def __init__(self, app: Any, options: Mapping[str, Any], call: TaskCall | None = None) -> None:
-        self.app, self.options, self.call = app, options, call
-
-    def __enter__(self) -> None:
-        self._token = SENDING.set(self)
-
-    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
-        SENDING.reset(self._token)
-        if isinstance(error, Exception) and self.call is not None:
-            self.call.explain(error)
-
-
-def sending_once(send_task: Callable[..., Any], _: object) -> Callable[..., Any]:
-    @wraps(send_task)
-    def send_in_one_call(self: Any, /, *args: Any, **options: Any) -> Any:
-        with Sending(self, options):
-            return send_task(self, *args, **options)
-
-    return send_in_one_call
 
 
 def publishing_in_batch(apply_tasks: Callable[..., Iterator[Any]], _: object) -> Callable[..., Any]:

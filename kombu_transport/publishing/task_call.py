@@ -22,9 +22,9 @@ from broker.wire.resends import ATTEMPTS_MAX, RESEND
 from kombu_transport import outages
 from kombu_transport.errors import BrokerUnavailable, MaybeQueued, NotQueued
 from kombu_transport.options import Options, parse
-from kombu_transport.publishing.celery_wrappers import IS_BEAT, SENDING
 from kombu_transport.publishing.deadlines import Deadline, call_deadline, follow_up_deadline
 from kombu_transport.publishing.retries import IS_FOLLOW_UP
+from kombu_transport.publishing.sending import IS_BEAT, SENDING
 from kombu_transport.reconnection import POLL_S, Reconnection, wait_until_stopping
 
 FIRST_WAIT_S: Final = 0.05
@@ -130,7 +130,7 @@ class TaskCall:
         if outage := outages.find(client, self.target):
             reason = outage.reason
         else:
-            reason = str(cause or client._unavailable_reason or "the cluster did not respond")
+            reason = outages.reason_for(client, cause)
             if self._deadline.fails_fast:
                 outages.report(client, self.target, self.began, reason)
         seconds = time.monotonic() - (outage.since if outage else self.began)
@@ -220,4 +220,5 @@ def current_call() -> TaskCall | None:
         return None
     if sending.call is None:
         sending.call = TaskCall(sending.app, sending.options)
-    return sending.call
+    call: TaskCall = sending.call
+    return call

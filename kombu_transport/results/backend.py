@@ -190,7 +190,7 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
                 return act(client.results)
             except Unavailable as error:
                 if not again or not client.session or client.error is None:
-                    outages.report(client, key, began, str(error))
+                    outages.report(client, key, began, outages.reason_for(client, error))
                     raise ResultsUnavailable(f"cannot read or delete results: {error}") from error
                 again = False
             except Refused as error:

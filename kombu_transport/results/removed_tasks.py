@@ -10,6 +10,8 @@ import logging
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from contextvars import ContextVar
 from functools import wraps
 from itertools import islice
 from typing import Any, Final
@@ -22,7 +24,7 @@ from broker.client import Client
 from broker.client.queues.messages import Found, Removed
 from broker.client.tasks import status
 from broker.client.tasks.status import Evidence, Status
-from broker.errors import RaftMQError
+from broker.errors import NotFound, RaftMQError
 from broker.wire.queues import removal_reason
 from kombu_transport.errors import ResultsUnavailable
 
@@ -50,6 +52,9 @@ class PolledTasks:
     One call decides, because a web application's next poll may reach another process.
     """
 
+    is_off: Final = ContextVar("raftmq_reads_only", default=False)
+    """Whether the caller needs the stored state, and makes its own lookup."""
+
     def __init__(self) -> None:
         self._due = 0.0
         self._unchecked: dict[str, list[str]] = {}  #: with the earlier tasks of their chains
@@ -65,7 +70,7 @@ class PolledTasks:
 
     def check(self, backend: Any, task_ids: Iterable[Any]) -> bool:
         """Note the polled tasks, and return whether the state of any task was stored."""
-        if get_current_task() is not None:  # the finalizer reads states too
+        if self.is_off.get() or get_current_task() is not None:  # the finalizer reads states too
             return False
         unchecked = self._unchecked
         for id in islice(task_ids, max(0, POLLED_MAX - len(unchecked))):
@@ -99,9 +104,25 @@ def polling_with_parents(get_task_meta: Callable[..., Any], _: object) -> Callab
     return note_and_get
 
 
+def _find_stranded(client: Client, ids: list[str]) -> dict[str, str]:
+    """Find the removed tasks of queues without workers, because a worker stores a fuller result."""
+    if not (removed := find_removed_tasks(client, ids)):
+        return {}
+    traced, served = client.trace_tasks(list(removed), timeout=TIMEOUT_S), set()
+    for queue in {place.queue for places in traced.values() for place in places}:
+        with suppress(NotFound):
+            if client.declare_queue(queue, passive=True, timeout=TIMEOUT_S).consumers:
+                served.add(queue)
+    return {
+        id: removed[id]
+        for id, places in traced.items()
+        if places and served.isdisjoint(place.queue for place in places)
+    }
+
+
 def _revoke_removed(backend: Any, chains: dict[str, list[str]]) -> bool:
     ids = list({each for id, earlier in chains.items() for each in (id, *earlier)})
-    if not (suspects := find_removed_tasks(backend.client, ids)):
+    if not (suspects := _find_stranded(backend.client, ids)):
         return False
     # Celery stops polling a group at its first unfinished task, so check the others too.
     members = list(backend._pending_results.weak)[:POLLED_MAX]
@@ -109,7 +130,7 @@ def _revoke_removed(backend: Any, chains: dict[str, list[str]]) -> bool:
     if pending := [id for id, value in zip(members, values, strict=True) if value is None]:
         suspects |= find_removed_tasks(backend.client, pending[:CHECKED_MAX])
     time.sleep(RECHECK_S)
-    removed = find_removed_tasks(backend.client, list(suspects))
+    removed = _find_stranded(backend.client, list(suspects))
     for id, earlier in chains.items():
         if causes := [removed[each] for each in earlier if each in removed]:
             removed.setdefault(id, causes[0])

@@ -36,6 +36,7 @@ from kombu_transport.errors import ResultsUnavailable
 from kombu_transport.results.link import SharedClient
 from kombu_transport.results.states import to_store_error
 from kombu_transport.worker.pending_results import mark, result_slot
+from kombu_transport.worker.shutdown import is_shutting_down
 
 logger = logging.getLogger(__name__)
 
@@ -306,6 +307,9 @@ class UnconfirmedWrites:
             while self._lost:
                 lost = self._lost.popleft()
                 logger.critical("a result was lost: %s: %s", lost.key, error)
+                if is_shutting_down():  # leave its mark, so that the task is finalized as lost
+                    with _marking:
+                        mark(lost.place, 1)
                 self._finish(lost)
         except BackendStoreError as error:
             if isinstance(error.__cause__, StorageFull):

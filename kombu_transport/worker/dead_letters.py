@@ -21,7 +21,7 @@ from broker.wire.queues import DEATHS, FAILED_TASKS, Reason
 from kombu_transport.channel import Channel
 from kombu_transport.envelope import DEDUPLICATION_ID, DEDUPLICATION_WINDOW
 from kombu_transport.message import FENCING_TOKEN, Message
-from kombu_transport.publishing.celery_wrappers import Sending
+from kombu_transport.publishing.sending import Sending
 from kombu_transport.worker.follow_ups import send_follow_up
 
 logger = logging.getLogger(__name__)

@@ -23,7 +23,8 @@ from broker.wire.task_ends import WORKER_LOST_TEXT, EndState, build_run_record
 from kombu_transport.app.client import borrow_client
 from kombu_transport.errors import BrokerUnavailable, MaybeQueued, NotQueued
 from kombu_transport.message import QUEUE_PROPERTY, RUN_PROPERTY
-from kombu_transport.publishing.celery_wrappers import RETRY_HOOK, Sending
+from kombu_transport.publishing.celery_wrappers import RETRY_HOOK
+from kombu_transport.publishing.sending import Sending
 from kombu_transport.publishing.task_call import TaskCall
 from kombu_transport.results.ignored import is_result_ignored
 from kombu_transport.worker import outcome_claims as claims
@@ -35,7 +36,8 @@ STEP_WINDOW_S: Final = 600
 """Time for which a queue recognizes a successor, in case the finalizer sends it again."""
 
 FINISHED_LATE: Final = (
-    "The task finished late, after it had been reported as lost. Its workflow was not continued."
+    "The task finished late, after its errbacks had run, so its workflow was not continued. "
+    "To run it again and continue, use `raftmq task retry --force`."
 )
 
 _VARIABLE: Final = "fun"
@@ -93,7 +95,7 @@ def _claim(task: Any, outcome: EndState, value: Any) -> bool:
     """Claim that the current run continues its workflow, and return whether it may."""
     context = task.request
     claim = claims.success_claim(task, context, value, outcome)
-    is_first = not hasattr(context, _HAS_CLAIMED)  # a task can go on after `retry(throw=False)`
+    is_first = not hasattr(context, _HAS_CLAIMED)  # a task can continue after `retry(throw=False)`
     setattr(context, _HAS_CLAIMED, True)
     winner = _with_broker(task.app, lambda client: claims.decide(client, context, claim))
     if is_first:

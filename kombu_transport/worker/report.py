@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any
 from celery import bootsteps
 from celery.worker import state
 
-from kombu_transport.reconnection import Reconnection, warn_of_outage
+from kombu_transport.reconnection import Reconnection, log_recovery, warn_of_outage
 
 if TYPE_CHECKING:
     from broker.client import Client
@@ -142,6 +142,7 @@ class Report(bootsteps.StartStopStep):
             return
         broker = connection.broker
         if broker.is_linked:
+            log_recovery()
             self._touch()
             self._send_report(broker, worker_info(consumer))
         elif time.monotonic() - Reconnection.worker_interrupted_at < INTERVAL_S:

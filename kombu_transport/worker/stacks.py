@@ -30,6 +30,7 @@ from celery.app.trace import TraceInfo
 from broker.system.native_threads import lock, start_thread, thread_ids
 from broker.wire.redaction import redact
 from broker.wire.running_tasks import FRAMES_MAX, TEXT_MAX, Frame
+from kombu_transport.worker.late_runs import guard_tracers
 from kombu_transport.worker.shared_memory import WorkerMemory
 
 POLL_S: Final = 0.5
@@ -100,7 +101,7 @@ def _stack_of(frame: FrameType | None) -> Stack:
 
 def _from_task_inward(places: list[Place]) -> Stack:
     """Drop the frames of the worker and of Celery's tracer, and limit the size of the rest."""
-    in_tracer = [file == _TRACER for file, _, _ in places]
+    in_tracer = [file in (_TRACER, guard_tracers.__code__.co_filename) for file, _, _ in places]
     first = in_tracer.index(True) if True in in_tracer else 0
     while first < len(places) - 1 and in_tracer[first]:
         first += 1

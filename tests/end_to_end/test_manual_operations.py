@@ -66,7 +66,7 @@ def test_cli_sent_task_runs_and_is_redelivered_when_session_is_ended(
         assert holder["messages"] == 1
         ended = ask("session", "end", holder["id"], "--yes")
         assert ended.returncode == 0, ended.stderr
-        assert "requeued 1 message and left 0 locks to expire" in ended.stdout
+        assert "released 1 message and left 0 locks to expire" in ended.stdout
         gone = ask("session", "end", holder["id"], "--yes")
         assert gone.returncode == 1 and "there is no session" in gone.stderr
         until.touch()

@@ -14,14 +14,13 @@ from celery import Celery, chord, group, signature
 from celery._state import get_current_app, task_join_will_block
 from celery.exceptions import TaskRevokedError
 from celery.exceptions import TimeoutError as CeleryTimeoutError
-from kombu.exceptions import OperationalError
 
 from broker.client.result_watches import Watches
 from broker.errors import ConfigError
 from broker.testing.celery_worker import use_test_broker
 from kombu_transport import aio, publish_together
 from kombu_transport.aio import send, wait
-from kombu_transport.errors import ResultsUnavailable
+from kombu_transport.errors import NotQueued, ResultsUnavailable
 from kombu_transport.results import awaiting, removed_tasks
 from kombu_transport.together import TogetherMiddleware
 from tests.kombu_transport import aio_app as tasks
@@ -374,4 +373,4 @@ def test_unresponsive_cluster_does_not_block_the_loop(single):
         errors = run(main())
     finally:
         single.resume(single.nodes[0])
-    assert [type(each) for each in errors] == [OperationalError] + [ResultsUnavailable] * 200
+    assert [type(each) for each in errors] == [NotQueued] + [ResultsUnavailable] * 200

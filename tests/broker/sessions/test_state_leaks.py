@@ -16,6 +16,7 @@ from broker import protocol as p
 from broker.metadata.machine import MetadataMachine
 from broker.queues.checkpoint import QueueState
 from broker.server.engine import Engine
+from broker.shard import ended_sessions
 from broker.shard.contract import MachineState
 from tests.broker.three_nodes import NODES, ThreeNodes
 from tests.support.long_variants import long_cases
@@ -27,6 +28,12 @@ SESSIONS = 100
 
 # Skip the log and pending disk writes, which are bounded by checkpoints, not by sessions.
 _LOG = ("_store", "raft", "storage", "storages", "_batches")
+
+
+@pytest.fixture(autouse=True)
+def few_ended_sessions(monkeypatch):
+    """Let the warm-up reach the limit of the lost sessions that a shard remembers."""
+    monkeypatch.setattr(ended_sessions, "SESSIONS_MAX", 5)
 
 
 def hello(number: int) -> p.Hello:

@@ -14,6 +14,8 @@ app = Celery("chaos", broker=os.environ.get(URL), backend=os.environ.get(URL))
 app.conf.update(
     task_default_queue="chaos",
     task_reject_on_worker_lost=True,
+    broker_transport_options={"silence_grace": 10},  # for workers that die with their node
+    result_backend_transport_options={"silence_grace": 10},
     worker_prefetch_multiplier=2,
     broker_connection_retry_on_startup=True,
 )

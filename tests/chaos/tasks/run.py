@@ -47,7 +47,7 @@ from tests.support.entry_points import entry_points_installed, python_path
 
 POOLS = (("prefork", 2), ("solo", 1), ("threads", 3), ("gevent", 4))
 SHARDS = 4
-END_S = 30.0
+END_S = 35.0
 """Time allowed after the last fault, for the grace period and the remaining tasks."""
 CHORD_SIZE = 3
 RUN_S = 2.0

@@ -49,7 +49,7 @@ def after(value):
 def then(self, name, gate, action):
     run(name, gate)
     if action == "retry" and not self.request.retries:
-        raise self.retry(countdown=0)
+        raise self.retry(countdown=1)  # in Redis, `RETRY` can overwrite an immediate success
     if action == "replace":
         return self.replace(app.signature("early", (f"{name}-replacement",)))
     if action == "send":

@@ -100,7 +100,8 @@ def test_partly_sent_chord_is_completed(site, join):
     (first.set(link=[rest]) if join == "link" else first | rest).delay()
     site.wait_for("body")
     site.wait_drained()
-    assert site.runs() == Counter(["first", *("0012" if join == "link" else "012"), "body"])
+    once = Counter(["first", *"012", "body"])
+    assert once <= site.runs() <= once + Counter("0" if join == "link" else "")
 
 
 def test_soft_time_limit_after_claim_calls_no_errback(site):

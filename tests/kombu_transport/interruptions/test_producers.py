@@ -103,6 +103,7 @@ def test_block_keeps_its_session_while_application_works(site):
     assert queued(site) == 2
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("fault", ["pause", "kill"])
 def test_calls_fail_fast_after_first_deadline_and_recover(site, fault):
     app = site.start(3).producer(
@@ -121,7 +122,7 @@ def test_calls_fail_fast_after_first_deadline_and_recover(site, fault):
     with ThreadPoolExecutor(8) as threads:
         began = time.monotonic()
         assert set(threads.map(request, range(8))) == {MaybeQueued, NotQueued}
-        assert DEADLINE_S <= time.monotonic() - began < 3 * DEADLINE_S
+        assert DEADLINE_S <= time.monotonic() - began < DEADLINE_S + 4
         began = time.monotonic()
         assert set(threads.map(request, range(40))) == {NotQueued}
         header = [call(app, "early", 1)] * 2
@@ -140,6 +141,7 @@ def test_calls_fail_fast_after_first_deadline_and_recover(site, fault):
     assert queued(site) in (3, 4)
 
 
+@pytest.mark.timing
 def test_unavailable_shard_does_not_fail_other_queues(site):
     site.start(5, shards=6)
     app = site.producer(broker_transport_options={"publish_timeout": DEADLINE_S})

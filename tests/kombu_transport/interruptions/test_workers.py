@@ -4,7 +4,7 @@ import time
 from collections import Counter
 
 import pytest
-from celery.exceptions import TimeLimitExceeded
+from celery.exceptions import TimeLimitExceeded, WorkerLostError
 
 from broker.cli.commands.workers import connected_workers
 from broker.errors import LockLost
@@ -102,3 +102,20 @@ def test_forked_child_does_not_hide_crash(site):
     site.wait_for("forked")
     worker.process.kill()
     eventually(site.client.tasks.gone_workers, 30, "the session to expire")
+
+
+def test_result_abandoned_at_shutdown_fails_its_task(site):
+    app = site.start().producer()
+    site.results = site.url(proxied=True)
+    worker = site.worker(options={"retry_policy": {"max_retries": 0}})
+    result = call(app, "early", "plain", "go").delay()
+    site.wait_marked(1)
+    worker.process.terminate()
+    eventually(lambda: "Warm shutdown" in worker.log(), WAIT_S, "the shutdown to start")
+    site.cut()
+    site.release("go")
+    eventually(lambda: "a result was lost" in worker.log(), WAIT_S, "the worker to give up")
+    site.restore()
+    site.worker("w2", pool="solo")
+    with pytest.raises(WorkerLostError):
+        result.get(timeout=WAIT_S)

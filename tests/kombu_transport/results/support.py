@@ -66,7 +66,9 @@ def early_ack_worker(
 ) -> Worker:
     app.conf.task_default_queue = queue
     app.__dict__.pop("amqp", None)
-    return worker_of(cluster.url, folder, queue, configuration=EARLY, **more)
+    return worker_of(
+        cluster.url, folder, queue, configuration=EARLY | more.pop("configuration", {}), **more
+    )
 
 
 def app_at(port: int, **options: Any) -> Celery:

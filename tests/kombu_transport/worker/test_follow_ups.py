@@ -6,11 +6,13 @@ import logging
 import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from math import inf
 from pathlib import Path
 
 import pytest
 from celery import Celery, chain, states
 
+from kombu_transport.reconnection import Reconnection
 from tests.end_to_end.disks import DISK_OF_ONE_BYTES, fill_disk, small
 from tests.kombu_transport.results.support import Request, app_on_cluster, worker_of
 from tests.support import results_app as tasks
@@ -23,7 +25,8 @@ pytestmark = pytest.mark.slow
 def test_chord_body_is_sent_after_broker_recovers(
     single: Cluster, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level(logging.ERROR, "kombu_transport")
+    caplog.set_level(logging.WARNING, "kombu_transport")
+    Reconnection.warned_at = -inf
     with Cluster(tmp_path, nodes=1) as broker, ThreadPoolExecutor(1) as worker:
         broker.wait_ready()
         [node] = broker.nodes
@@ -39,8 +42,10 @@ def test_chord_body_is_sent_after_broker_recovers(
         counted = worker.submit(
             app.backend.on_chord_part_return, Request(group, 0, body), states.SUCCESS, 7
         )
-        eventually(lambda: "cannot reach the broker" in caplog.text, 20, "a first attempt")
-        broker.restart(node)
+        try:
+            eventually(lambda: "still unreachable" in caplog.text, 20, "a first attempt")
+        finally:
+            broker.restart(node)
         counted.result(40)
         assert broker.queue(app.conf.task_default_queue).ready == 1
         assert result.state == states.PENDING
@@ -65,7 +70,7 @@ def test_chain_continues_after_broker_recovers(tmp_path: Path) -> None:
                 eventually(lambda: path.exists(), 20, "the first task to run")
                 cluster.kill(cluster.nodes[0])
                 gate.touch()
-                eventually(lambda: "cannot reach the broker" in worker.log(), 30, "an attempt")
+                eventually(lambda: "waiting for it" in worker.log(), 30, "an attempt")
                 cluster.restart(cluster.nodes[0])
                 assert result.get(timeout=40) == 8
 

@@ -86,7 +86,10 @@ def test_task_keeps_running_after_worker_session_expires(
     """The broker expires the session, and then redelivers the task to the same worker."""
     path, gate, queue = tmp_path / "lines", tmp_path / "gate", "cut-off"
     told = tasks.note_failure.s(str(tmp_path / "told"))
-    with early_ack_worker(single, tmp_path, app, queue, concurrency=2) as worker:
+    brief = {"broker_transport_options": {"session_grace": 5}}
+    with early_ack_worker(
+        single, tmp_path, app, queue, concurrency=2, configuration=brief
+    ) as worker:
         worker.wait_ready()
         result = tasks.hold.apply_async((str(path), 1, str(gate)), link_error=told)
         eventually(lambda: count_running(single, queue) == 1, 20, "a running task")

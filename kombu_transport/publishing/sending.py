@@ -1,0 +1,42 @@
+"""Marks the extent of a call that sends a task. See `task_call` for what such a call does.
+
+Applications on other brokers use this module too, so it must not import the rest of RaftMQ.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextvars import ContextVar
+from functools import wraps
+from typing import Any, Final
+
+SENDING: Final[ContextVar[Sending | None]] = ContextVar("raftmq_sending", default=None)
+
+IS_BEAT: Final = ContextVar("raftmq_beat", default=False)
+"""Whether this context runs a beat scheduler, which skips a task that it cannot send."""
+
+
+class Sending:
+    """A block whose broker requests belong to one `TaskCall`, which the first of them creates."""
+
+    __slots__ = ("_token", "app", "call", "options")
+
+    def __init__(self, app: Any, options: Mapping[str, Any], call: Any = None) -> None:
+        self.app, self.options, self.call = app, options, call
+
+    def __enter__(self) -> None:
+        self._token = SENDING.set(self)
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        SENDING.reset(self._token)
+        if isinstance(error, Exception) and self.call is not None:
+            self.call.explain(error)
+
+
+def sending_once(send_task: Callable[..., Any], _: object) -> Callable[..., Any]:
+    @wraps(send_task)
+    def send_in_one_call(self: Any, /, *args: Any, **options: Any) -> Any:
+        with Sending(self, options):
+            return send_task(self, *args, **options)
+
+    return send_in_one_call
