@@ -5,12 +5,14 @@ import itertools
 import pytest
 
 from broker import protocol as p
+from broker.locks import lapses
 from broker.queues.machine import QueueMachine
 from broker.shard import ended_sessions
 from broker.shard.ended_sessions import EndedSessions
 from broker.shard.sessions import AppliedOperations
 from broker.wire import commands as c
 from broker.wire.features import Feature
+from broker.wire.locks import Mode
 from broker.wire.metadata import SILENCE_GRACE
 from broker.wire.resends import RESEND, RESEND_LOGGED
 from tests.broker.three_nodes import ThreeNodes
@@ -233,3 +235,31 @@ def test_oldest_ended_session_is_forgotten_at_limit(monkeypatch, limit):
         ended.add(AppliedOperations(id, done={5: None}))
     assert [ended.has_applied(id, 5) for id in (1, 2, 3)] == [False, True, True]
     assert not ended.has_applied(3, 4)
+
+
+def acquire(party, name):
+    """Acquire a lock with a lease that is never renewed, and return the token."""
+    lease = len(party.answers)
+    party.send(p.OpenLease, domain="", lease=lease, ttl_ms=2000)
+    party.send(p.AcquireLock, "", lease, name, Mode.EXCLUSIVE, 0, 1, 0)
+    return party.received(p.Replied)[-1].value[1]
+
+
+def is_uncontested(party, name, token):
+    party.send(p.VerifyLock, "", name, token)
+    return party.received(p.Replied)[-1].value
+
+
+@pytest.mark.parametrize("later", ["same", "other"])
+def test_lapsed_lock_is_uncontested_until_granted_or_forgotten(monkeypatch, later):
+    monkeypatch.setattr(lapses, "LAPSES_MAX", 1 if later == "other" else 10)
+    cluster = start()
+    party = Party(cluster, "party")
+    token = acquire(party, "same")
+    assert is_uncontested(party, "same", token) is True
+    wait(cluster, 3)
+    reload_checkpoints(cluster)
+    assert is_uncontested(party, "same", token) is True
+    acquire(Party(cluster, "rival"), later)
+    wait(cluster, 3)
+    assert is_uncontested(party, "same", token) is False

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
-from celery import chord, group
+from celery import chord, group, signals
 
 from broker.wire.placement import shard_of
 from kombu_transport import publish_together
@@ -162,3 +162,20 @@ def test_unavailable_shard_does_not_fail_other_queues(site):
     assert is_accepted(app, queue=healthy)
     cluster.restart(victims[0])
     eventually(lambda: is_accepted(app, queue=names[1]), WAIT_S, "the shard to return")
+
+
+def test_beat_waits_beyond_deadline(site):
+    app = site.start().producer(proxied=True, broker_transport_options={"publish_timeout": 0.5})
+
+    def run_beat():
+        signals.beat_init.send(None)
+        app.send_task("early")
+
+    site.cut()
+    assert not is_accepted(app)
+    with ThreadPoolExecutor() as threads:
+        sending = threads.submit(run_beat)
+        time.sleep(2)
+        site.restore()
+        sending.result(WAIT_S)
+    assert queued(site) == 1

@@ -146,7 +146,7 @@ def test_unconfirmed_tasks_are_not_resent_without_retries(single: Cluster, send)
         resume = threading.Timer(2.8, single.resume, [node])  # in time for a second attempt
         resume.start()
         try:
-            with pytest.raises(OperationalError, match="may or may not"):
+            with pytest.raises(OperationalError, match="may have been queued"):
                 send(app)
         finally:
             resume.join()
