@@ -25,6 +25,7 @@ from broker.metadata.records import QueueRecord
 from broker.protocol import MEMORY_SHARD
 from broker.queues.machine import QueueMachine
 from broker.queues.places import QueueLocator
+from broker.sessions.sessions import LocalSessions
 from broker.shard.memory import MemoryShard
 from broker.shard.shard import Shard
 from broker.wire import commands as c
@@ -37,7 +38,8 @@ from broker.wire.plans import TOPOLOGY
 class QueueReconciler:
     """Keeps the queues that this node leads consistent with the metadata shard."""
 
-    def __init__(self, cluster: Cluster, places: QueueLocator) -> None:
+    def __init__(self, cluster: Cluster, places: QueueLocator, sessions: LocalSessions) -> None:
+        self._sessions = sessions
         self._cluster, self._topology, self._places = cluster, cluster.topology, places
         self._unused: set[int] = set()  #: queues to remove unless they are used again
 
@@ -158,11 +160,13 @@ class QueueReconciler:
         """Advance a queue's removal by one step, or cancel it if the queue is in use again."""
         record = self._topology.queue_by_id(queue)
         shard = None if record is None else self._places.led_shard_of(record)
-        if shard is None:
+        if record is None or shard is None:
             self._unused.discard(queue)
         elif shard.machine[QueueMachine].is_retired(queue):
             self._cluster.submit(TOPOLOGY, encode(c.QueueRemove(0, 0, 0, queue)))
         elif shard.machine[QueueMachine].is_unused(queue):
-            shard.submit(c.Retire(queue))
+            # A memory queue loses its consumers when it moves, until its owner subscribes again.
+            if not (record.owner and self._sessions.is_away(record.owner, self._cluster.now_ms)):
+                shard.submit(c.Retire(queue))
         else:
             self._unused.discard(queue)

@@ -357,7 +357,7 @@ class Handshakes:
         if local is None:
             caller = Caller(moved.session, record.vhost, 0, self._cluster.node)
             epoch, due = moved.epoch, self._sessions.due
-            local = LocalSession(caller, epoch, epoch, None, now_ms, due=due)
+            local = LocalSession(caller, epoch, epoch, None, now_ms, due=due, arrival=epoch)
             self._sessions.by_session[moved.session] = local
         elif local.link is not link:
             local.since = moved.epoch
@@ -387,7 +387,13 @@ class Handshakes:
         link.nodes = []  # the client relies on the node list in the latest `Welcome`
         nodes = self.addresses.take_update(link, self.addresses.current())
         welcome = convert_struct(
-            Welcome, moved, cluster.config, grace_ms=record.grace_ms, nodes=nodes, feature=NEWEST
+            Welcome,
+            moved,
+            cluster.config,
+            grace_ms=record.grace_ms,
+            nodes=nodes,
+            feature=NEWEST,
+            arrival=local.arrival,
         )
         local.respond(welcome)
 

@@ -128,6 +128,7 @@ class LocalSession:
     """Times of the most recent `AttachSession` operations, by shard."""
     due: list[LocalSession] = field(default_factory=list, repr=False, compare=False)
     """The node-wide list of sessions with queued responses; see `LocalSessions.due`."""
+    arrival: int = 0  #: see `Welcome.arrival`
     is_silent: bool = True
     """Whether the link was lost without any sign that the client's process has ended."""
 
@@ -233,6 +234,13 @@ class LocalSessions:
             local.highest_seq = 0
             local.answers.clear()
             local.confirms.clear()
+
+    def is_away(self, session: int, now_ms: int) -> bool:
+        """Return whether a session's client is disconnected, or may not have resumed fully yet."""
+        local = self.by_session.get(session)
+        if local is None or local.link is None:
+            return True
+        return local.epoch > 1 and now_ms - local.lost_ms < ABANDONED_HELLO_MS
 
     def broadcast(self, answer: bytes) -> None:
         """Queue an encoded notification for every client of this node."""

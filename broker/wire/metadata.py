@@ -44,8 +44,8 @@ class Welcome(Answer, frozen=True, tag=1):
     """Confirms that the session is established on this connection.
 
     After resuming, the client resends its pending operations and then sends `AttachSession` for
-    each shard that it consumes from. If (node, boot) has changed, its consumers on memory queues no
-    longer exist and it must subscribe again.
+    each shard that it consumes from. If (node, boot, arrival) has changed, its consumers on memory
+    queues no longer exist and it must subscribe again.
     """
 
     session: int
@@ -59,6 +59,9 @@ class Welcome(Answer, frozen=True, tag=1):
     header_bytes_max: int = 1 << 20
     shards: int = 0  #: number of shards in the cluster, for `placement.cache_shard`
     feature: int = 0  #: this node's newest `Feature`; 0: older than `TASK_RECORDS`
+    #: epoch since which this node has hosted the session; 0: not sent. An attempt that the client
+    #: abandoned may have moved the session away in between.
+    arrival: int = 0
 
 
 class Denied(Answer, frozen=True, tag=2):

@@ -55,6 +55,9 @@ def run(directory, *, seconds, per_s, seed, nodes=3):
         runs = site.runs()
         found = violations(calls, runs)
         found += [f"{each.worker} lost its session" for each in site.client.tasks.gone_workers()]
+        replies = site.producer().control.ping(timeout=30, limit=len(workers))
+        if len(replies) != len(workers):
+            found.append(f"only these workers receive control commands: {replies}")
     outcomes = Counter(outcome.value for outcome, _ in calls)
     return CombinedReport(seconds, faults, outcomes, Counter(tasks=runs.total()), found)
 

@@ -178,6 +178,7 @@ class SessionCore:
         self.withdraw = sender.withdraw
         self.parts = tuple(parts)
         self._hello = hello  #: the most recent `Hello`
+        self._host = "", 0, 0  #: identifies the memory that holds the exclusive queues
         self._repeat_all = False
         self._terms: dict[int, int] = {}  #: shard -> highest term seen in a `Resync`
         self._by_type = {type(part): part for part in self.parts}
@@ -358,7 +359,8 @@ class SessionCore:
 
     def _on_welcome(self, answer: Welcome) -> None:
         resumed = self.session != 0
-        moved = resumed and (answer.node, answer.boot) != (self.node, self.boot)
+        host = answer.node, answer.boot, answer.arrival
+        moved, self._host = resumed and host != self._host, host
         assert not resumed or answer.session == self.session
         self.session = answer.session
         self._hello = replace(self._hello, session=answer.session, token=answer.token)

@@ -5,6 +5,10 @@ import itertools
 import pytest
 
 from broker import protocol as p
+from broker.client import Consumer
+from broker.client.core import ClientCore
+from broker.client.queues.prefetch import ChannelWindow
+from broker.client.session.calls import Call
 from broker.locks import lapses
 from broker.queues.machine import QueueMachine
 from broker.shard import ended_sessions
@@ -263,3 +267,36 @@ def test_lapsed_lock_is_uncontested_until_granted_or_forgotten(monkeypatch, late
     acquire(Party(cluster, "rival"), later)
     wait(cluster, 3)
     assert is_uncontested(party, "same", token) is False
+
+
+@pytest.mark.parametrize(("detour", "subscribes"), [("n1", False), ("n2", True)])
+def test_client_resubscribes_if_session_moved_unnoticed(detour, subscribes):
+    party = Party(start(), "party")
+    party.connect(detour)  # the client abandons this attempt, and misses its response
+    party.connect("n1")
+    first, _, last = party.received(p.Welcome)
+    core = ClientCore(token=b"")
+    core.receive([first])
+    core.consuming.consume(Call(), Consumer(1, "control", None, "1", ChannelWindow()))
+    core.receive([p.Replied(core.take(0)[0].seq, (p.MEMORY_SHARD, 7))])
+    core.link_lost()
+    core.receive([last])
+    core.finish_turn()
+    assert (p.Consume in map(type, core.take(0))) == subscribes
+
+
+def test_exclusive_queue_does_not_expire_while_its_owner_is_away():
+    cluster = start()
+    party = Party(cluster, "party")
+    party.send(p.DeclareQueue, "control", exclusive=True, arguments={"x-expires": 10_000})
+    party.send(p.Consume, 1, "control", 5)
+    party.restart_node()
+    wait(cluster, 30)
+    party.connect("n1")
+    wait(cluster, 2)
+    party.send(p.Consume, 1, "control", 5)
+    wait(cluster, 15)
+    assert not party.received(p.RefusedAnswer | p.Cancelled)
+    party.send(p.Cancel, p.MEMORY_SHARD, 1)
+    wait(cluster, 12)
+    assert not cluster.engines["n1"].status().queues

@@ -4,7 +4,7 @@ import time
 from collections import Counter
 
 import pytest
-from celery import chord
+from celery import VERSION, chord
 
 from broker.actions.tasks.retry_many import ACTIONS
 from broker.client import TaskFilter
@@ -104,6 +104,7 @@ def test_partly_sent_chord_is_completed(site, join):
     assert once <= site.runs() <= once + Counter("0" if join == "link" else "")
 
 
+@pytest.mark.skipif(VERSION < (5, 7), reason="chain steps wait for space only since Celery 5.7")
 def test_soft_time_limit_after_claim_calls_no_errback(site):
     app = site.start().producer()
     site.worker()

@@ -13,7 +13,7 @@ from celery import Celery, group
 from kombu import Connection
 from kombu.exceptions import OperationalError
 
-from kombu_transport import publish_together
+from kombu_transport import outages, publish_together
 from tests.support.cluster import Cluster, eventually, python_environment
 
 TASKS = 300
@@ -150,5 +150,6 @@ def test_unconfirmed_tasks_are_not_resent_without_retries(single: Cluster, send)
                 send(app)
         finally:
             resume.join()
+        eventually(lambda: not outages.known, 20, "the end of the outage")
         app.send_task("groups.remote")
     assert single.queue(queue).ready <= 4
