@@ -83,6 +83,8 @@ def check_own_result(job: Finalization) -> Action:
         if not message.delivery.end:
             record_run(request, outcome, error="" if outcome is EndState.SUCCESS else _SEE_RESULT)
         count_in_chord(request, meta)
+        if outcome is EndState.SUCCESS:
+            request.release_claim()
         return Action.SETTLE
     if (later := _later_run(request)) is not None:  # do not overwrite the later run's result
         is_retry = later[2] > (request._context.retries or 0)
@@ -107,6 +109,8 @@ def claim_failure(job: Finalization) -> Action:
         with suppress(KombuError):
             job.result = outcome_claims.claimed_value(request.app, winner.value)
             job.claimed = winner.outcome
+            request.release_claim()
+            request._context.update(dict.fromkeys(winner.cleared))
             job.state, job.signal = states.SUCCESS, Signal.NONE
             job.explanation = "its process was lost after the task had returned"
             return Action.COMPLETE

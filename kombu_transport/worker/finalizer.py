@@ -242,8 +242,6 @@ class Finalizer:
             message.reject_log_error(logger, (Exception,), requeue=True)
         elif action is not Action.NOTHING:
             message.lifecycle.crashes.forget(message)
-            if job.state == states.SUCCESS:
-                request.release_claim()
             if job.discard is not None:
                 with _logging_errors(request):
                     job.discard()

@@ -80,7 +80,9 @@ def _guarded(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
             value = run(*args, **kwargs)
         except (Ignore, Reject, Retry):
             raise
-        except Exception:
+        except Exception as error:
+            if isinstance(error, OSError):  # its own error after a retry, and not an interruption
+                vars(requests.top).pop(_HAS_CLAIMED, None)
             _abort_if_lost(task)  # the errbacks have already run
             raise
         if claims.is_contestable(task, requests.top):

@@ -45,6 +45,7 @@ class Claim(msgspec.Struct, frozen=True, array_like=True):
     value: tuple[bytes, str, str] | None = None  #: (data, content type, encoding), if it was kept
     #: `RETRY` or `IGNORED` if `value` is the signature of a retry or replacement
     outcome: EndState = EndState.SUCCESS
+    cleared: tuple[str, ...] = ()  #: the successors that are absent, or that the task has removed
 
 
 def is_contestable(task: Any, context: Any) -> bool:
@@ -67,10 +68,11 @@ def failure_claim(context: Any) -> Claim:
 
 def success_claim(task: Any, context: Any, value: Any, outcome: EndState) -> Claim:
     token = context.get(FENCING_TOKEN)
+    cleared = tuple(name for name in ("chain", "callbacks") if not context.get(name))
     for serializer in (task.serializer, task.app.conf.result_serializer):
         with suppress(EncodeError):
             kind, encoding, data = serialization.dumps(value, serializer)
-            return Claim(True, token, (str_to_bytes(data), kind, encoding), outcome)
+            return Claim(True, token, (str_to_bytes(data), kind, encoding), outcome, cleared)
     return Claim(True, token, None, outcome)
 
 

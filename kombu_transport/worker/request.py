@@ -227,11 +227,11 @@ class TrackedRequest(Request):
             return None  # the message is requeued when the worker disconnects
         if isinstance(error, Hold):
             return self._hold(error.seconds)
+        if return_ok:
+            self.release_claim()
         if isinstance(error, Reject) and not (error.requeue and self.task.acks_late):
             worker_state.task_ready(self)
             return self._finalize(Reason.REJECTED, error, self._drop)
-        if return_ok:
-            self.release_claim()
         state, self._failure = record_failure(self, exc_info), error
         if isinstance(error, MemoryError) and self.lifecycle.runs_in_process and return_ok:
             self.acknowledge()  # Celery only re-raises the error, which most pools ignore

@@ -179,7 +179,7 @@ class ConsumerManager(SessionComponent):
     def send_after_settlement(
         self, delivery: Delivery, operation: Callable[[int], p.AnyOperation]
     ) -> None:
-        """Send an operation once the broker has confirmed a message's final acknowledgement."""
+        """Send an operation once the broker has confirmed a message's final settlement."""
         self._afterward[delivery.checkouts, delivery.message.id] = operation
 
     def start(self, delivery: Delivery) -> None:
@@ -547,7 +547,7 @@ class ConsumerManager(SessionComponent):
                 return
             for id in ids if self._afterward and outcome != _BEGUN else ():
                 operation = self._afterward.pop((checkouts, id), None)
-                if operation is not None and outcome in (_ACK, _ENDED):
+                if operation is not None and outcome in (_ACK, _ENDED, Outcome.DROP):
                     self._sender.send(operation)
             settling = checkouts.settling
             for id in ids:

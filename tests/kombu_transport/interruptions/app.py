@@ -58,6 +58,11 @@ def then(self, name, gate, action):
         run("forked", "never")
     if action == "fork":
         run("parent", "never")
+    if action == "stop":
+        self.request.chain = None
+    if action == "retry-and-fail" and not self.request.retries:
+        self.retry(throw=False, countdown=600)
+        raise ConnectionError(name)
     if action == "raise":
         raise ValueError(name)
     return name

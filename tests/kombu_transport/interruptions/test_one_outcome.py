@@ -130,3 +130,22 @@ def test_claim_is_deleted_after_success(site):
     assert order(app, "early", "paid").delay().get(timeout=WAIT_S) == "after-paid"
     stored = lambda: sum(each.results for each in site.cluster.status("n1").shards)  # noqa: E731
     eventually(lambda: stored() == 2, 10, "only the two results to remain")
+
+
+def test_chain_that_task_stopped_is_not_revived(site):
+    app = site.start().producer()
+    site.worker()
+    (site.folder / "crash-before").write_text("early process")
+    workflow = order(app, "then", "x", "", "stop")
+    workflow.tasks[0].link(call(app, "early", "linked"))
+    assert workflow.delay().parent.get(timeout=WAIT_S) == "x"
+    site.wait_drained()
+    assert site.runs() == Counter(["x", "linked"])
+
+
+def test_own_error_after_retry_calls_errback(site):
+    app = site.start().producer()
+    site.worker()
+    with pytest.raises(ConnectionError):
+        order(app, "then", "x", "", "retry-and-fail").delay().get(timeout=WAIT_S)
+    site.wait_for("undo-x")
