@@ -54,7 +54,10 @@ def is_contestable(task: Any, context: Any) -> bool:
         return False
     if RUN_PROPERTY not in (context.properties or ()) or context.get(FENCING_TOKEN) is None:
         return False
-    return has_errbacks(task.backend, context)
+    try:
+        return has_errbacks(task.backend, context)
+    except (AttributeError, LookupError, TypeError, RecursionError):  # invalid signatures
+        return False
 
 
 def claim_key(context: Any) -> str:

@@ -178,7 +178,8 @@ class TrackedRequest(Request):
     def release_claim(self) -> None:
         """Have the claim of this run's success deleted once no finalizer can need it."""
         links = self._payload[2]
-        if links and any(links.values()) and is_contestable(self.task, self._context):
+        has_links = isinstance(links, dict) and any(links.values())  # cheaper than `_context`
+        if has_links and is_contestable(self.task, self._context):
             self.message._delete_when_settled(claim_key(self._context))
 
     def _hand_over_if_claimed(self, error: BaseException) -> bool:
