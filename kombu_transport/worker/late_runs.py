@@ -28,6 +28,7 @@ from kombu_transport.publishing.sending import Sending
 from kombu_transport.publishing.task_call import TaskCall
 from kombu_transport.results.ignored import is_result_ignored
 from kombu_transport.worker import outcome_claims as claims
+from kombu_transport.worker.retry_state import has_retries_left
 from kombu_transport.worker.workflows import failing_rest_of_chain, needs_value
 
 logger = logging.getLogger(__name__)
@@ -114,8 +115,7 @@ def claiming_retry(retry: Callable[..., Any]) -> Callable[..., Any]:
         if claims.is_contestable(task, context := task.request):
             _abort_if_lost(task)  # before `RETRY` overwrites the failure
             limit = parameters.bind(task, *args, **options).arguments.get("max_retries")
-            limit = task.max_retries if limit is None else limit
-            if limit is None or context.retries < limit:
+            if has_retries_left(task, limit):
                 setattr(context, RETRY_HOOK, partial(_claim_retry, task))
         return retry(task, *args, **options)
 

@@ -24,6 +24,7 @@ from kombu.utils.encoding import str_to_bytes
 
 from broker.client import Client
 from broker.errors import Refused
+from broker.wire.deduplication import id_digest
 from broker.wire.task_ends import EndState
 from kombu_transport.message import FENCING_TOKEN, QUEUE_PROPERTY, RUN_PROPERTY
 from kombu_transport.publishing.task_call import STEP_NAMER
@@ -125,7 +126,7 @@ def deduplicate_successors(context: Any, window_s: int) -> None:
 
     def name_step(task: str) -> tuple[int, int]:
         counts[task] += 1
-        digest = blake2b(ascii((key, task, counts[task])).encode(), digest_size=8).digest()
+        digest = id_digest(ascii((key, task, counts[task])))
         return int.from_bytes(digest, "little") >> 1, window_s * 1000
 
     setattr(context, STEP_NAMER, name_step)

@@ -37,12 +37,17 @@ def storing_state_first(retry: Callable[..., Any]) -> Callable[..., Any]:
     return store_and_retry
 
 
+def has_retries_left(task: Any, max_retries: int | None) -> bool:
+    """Return whether the running task may retry, given the argument of `Task.retry`."""
+    limit = task.max_retries if max_retries is None else max_retries
+    return limit is None or task.request.retries < limit
+
+
 def _will_store_retry(task: Any, max_retries: int | None) -> bool:
     request = task.request
-    limit = task.max_retries if max_retries is None else max_retries
     return (
         not (request.called_directly or request.is_eager)
-        and (limit is None or request.retries < limit)
+        and has_retries_left(task, max_retries)
         and (task.store_errors_even_if_ignored or not is_result_ignored(task))
         and hasattr(task.backend, "mark_as_retry_early")
     )
