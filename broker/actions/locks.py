@@ -1,10 +1,12 @@
-"""The action that shows a single lock."""
+"""Finds and shows locks without revealing secret names."""
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import TYPE_CHECKING, Annotated, Final
 
 from msgspec import Meta
+from msgspec.structs import replace
 
 from broker.actions.action import ReadAction
 from broker.actions.fields import InCommand
@@ -12,9 +14,28 @@ from broker.actions.locks_as_text import format_lock
 from broker.actions.shell_words import command_line
 from broker.locks.graph import lock_text
 from broker.wire.locks import LockView
+from broker.wire.secret_locks import HIDDEN, displayed_name
 
 if TYPE_CHECKING:
     from broker.client import Client
+
+SEARCHED_MAX: Final = 100_000
+"""Number of a domain's locks that are searched for a hidden name."""
+
+
+def find_lock(client: Client, name: str, domain: str) -> LockView | None:
+    """Return a lock with its real name, given either that or its `displayed_name`."""
+    if domain and name.startswith(HIDDEN):
+        for lock in islice(client.locks.all(domain), SEARCHED_MAX):
+            if displayed_name(lock) == name:
+                return client.locks.show(lock.name, domain)
+    return client.locks.show(name, domain)
+
+
+def displayed_locks(locks: list[LockView], prefix: str = "") -> list[LockView]:
+    """Hide secret names, and omit the locks for which matching `prefix` would reveal a part."""
+    shown = (replace(lock, name=displayed_name(lock)) for lock in locks)
+    return [lock for lock in shown if lock.name.startswith(prefix)]
 
 
 class ShowLock(ReadAction):
@@ -33,7 +54,8 @@ class ShowLock(ReadAction):
     ] = ""
 
     def act(self, client: Client) -> LockView | None:
-        return client.locks.show(self.name, self.domain)
+        lock = find_lock(client, self.name, self.domain)
+        return lock and displayed_locks([lock])[0]
 
     def text(self, answer: LockView) -> str:
         graph = command_line("lock graph", domain=self.domain)

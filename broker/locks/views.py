@@ -16,6 +16,7 @@ from broker.locks.registry import LockRegistry
 from broker.sessions.queries import WEIGHT_PER_ITERATION, QueryDispatcher, View, client_of
 from broker.wire import locks as wire
 from broker.wire.base import convert_struct
+from broker.wire.secret_locks import masked_name
 
 PAGE_CHARACTERS: Final = 256 << 10
 """Approximate limit on the characters of names and notes in one page."""
@@ -94,6 +95,7 @@ class LockViews:
                 convert_struct(
                     wire.CycleStep,
                     turn,
+                    name=masked_name(turn.domain, turn.name),
                     by=self._party(turn.session, turn.agent),
                     mode=mode_word(turn.mode),
                 )
@@ -239,7 +241,7 @@ def _edge(look: ViewContext, wait: Wait, blocker: LockHold | Wait, token: int) -
         waiter=look.party(*wait.owner),
         blocker=look.party(*blocker.owner),
         domain=wait.lock.domain.name,
-        name=wait.lock.name,
+        name=masked_name(wait.lock.domain.name, wait.lock.name, (wait.note, blocker.note)),
         mode=mode_word(wait.mode),
         waited_ms=look.ago(wait.since_ms),
         token=token,

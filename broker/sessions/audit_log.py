@@ -31,6 +31,7 @@ from broker.wire.base import displayable_table
 from broker.wire.keys import PurgeStep
 from broker.wire.redaction import MASK
 from broker.wire.running_tasks import AUDIT_NAMES, INBOX_KEY, decode_request
+from broker.wire.secret_locks import masked_name
 from broker.wire.task_ends import RESULT_KEY
 
 ADMIN_ACTIONS: Final[Mapping[type, str]] = {
@@ -245,6 +246,11 @@ def _fields(operation: msgspec.Struct) -> dict[str, Any]:
         return {"heartbeat": operation.heartbeat}  # the URL is a secret
     if isinstance(operation, p.PutResult) and (request := decode_request(operation.value)):
         return displayable_table({"id": request.task_id})
+    if isinstance(operation, p.BreakLock):
+        name = MASK if operation.is_secret else masked_name(operation.domain, operation.name)
+        return displayable_table(
+            {"domain": operation.domain, "name": name, "token": operation.token}
+        )
     if isinstance(operation, p.PurgeKey):
         return displayable_table({"queue": operation.queue, "key": operation.key})
     if isinstance(operation, p.DeleteResult):

@@ -266,6 +266,7 @@ class BreakLock(OnDomain, frozen=True, tag=58):
 
     name: str
     token: int = 0
+    is_secret: bool = False  #: the audit log must not record the name
 
 
 class LockBreak(ToLocks, ClientCommand, frozen=True, tag=77):

@@ -17,8 +17,8 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any, Final, NoReturn
 
 from celery import Task, states
@@ -33,6 +33,7 @@ from broker.client.locks.lock import Lock
 from broker.client.session.checks import truncate_with_hash
 from broker.errors import (
     ConfigError,
+    LockError,
     LockLost,
     LockTimeout,
     PreconditionFailed,
@@ -41,8 +42,12 @@ from broker.errors import (
     Unavailable,
 )
 from broker.wire.locks import VerifyLock
+from broker.wire.redaction import MASK
+from broker.wire.secret_locks import SECRET_NOTE, is_secret
 from broker.wire.unique import RESENT, UNIQUE
+from kombu_transport.app.argument_policy import task_policy
 from kombu_transport.app.locks import get_app_link, get_lock_client
+from kombu_transport.app.secret_values import mask_values
 from kombu_transport.envelope import DEDUPLICATION_ID
 from kombu_transport.message import QUEUE_PROPERTY
 from kombu_transport.options import SILENCE_GRACE_S, limits_reconnecting
@@ -69,6 +74,33 @@ def key_of(
 def truncate_name(name: str) -> str:
     """Return a valid lock or domain name, truncating a long name and appending a hash."""
     return truncate_with_hash(name, LOCK_NAME_BYTES_MAX)
+
+
+def _reveals_arguments(task: Any, name: str, args: Any, kwargs: Any) -> bool:
+    """Return whether a lock name contains arguments that the task's policy hides."""
+    policy = task_policy(task)
+    return (
+        (not policy.keeps_arguments and name != "()")
+        or is_secret(task.name, name, names=policy.names)
+        or mask_values(name, policy.secrets_in(args, kwargs)) != name
+    )
+
+
+def _describe(task: Any, lock: Lock) -> str:
+    return f"lock {MASK if task.request.get(_IS_SECRET) else lock.name} in domain {lock.domain}"
+
+
+@contextmanager
+def _hiding_secret_name(request: Any) -> Iterator[None]:
+    """Mask the name in lock errors, because the client applies only the default secret names."""
+    try:
+        yield
+    except LockError as error:
+        if request.get(_IS_SECRET):
+            for each in (error, error.__context__):
+                if isinstance(each, LockError):
+                    each.args = (str(each).replace(repr(each.name), repr(MASK)),)
+        raise
 
 
 # --- Acquiring the lock and applying `singleton_on_running` ---
@@ -122,10 +154,7 @@ def acquire_or_abort(task: Any, lock: Lock, began: float) -> bool:
             request.headers = {k: v for k, v in request.headers.items() if k != TRIES_HEADER}
         return True
     holders = [one.note for one in view.holders]
-    who = (
-        f"lock {view.name} in domain {view.domain} is held by "
-        f"{', '.join(holders) or 'another task'}"
-    )
+    who = f"{_describe(task, lock)} is held by {', '.join(holders) or 'another task'}"
     if any(note.partition(" ")[0] == request.id for note in holders):
         _republish(task, f"an earlier run of this task still holds the lock: {who}")
     if max(view.limit, 1) != task.singleton_limit:
@@ -199,7 +228,7 @@ def _acquire(task: Any, lock: Lock) -> LockView | None:
         view = get_lock_client(task.app).locks.show(lock.name, lock.domain)
         if view is not None and (view.held or view.waiting):
             return view
-    return _republish(task, f"lock {lock.name} in domain {lock.domain} has not been granted yet")
+    return _republish(task, f"{_describe(task, lock)} has not been granted yet")
 
 
 def _republish(task: Any, why: str) -> NoReturn:
@@ -258,6 +287,7 @@ ON_RUNNING: Final[dict[str, Callable[[Any, str], NoReturn]]] = {
 NOTE_BYTES_MAX = 240
 _LOCK = "singleton_lock"
 """Name of the request attribute that stores the lock."""
+_IS_SECRET = "singleton_hides_key"
 
 
 class SingletonTask(Task):
@@ -322,7 +352,8 @@ class SingletonTask(Task):
                 lock = self._singleton_lock(args, kwargs)  # its client may have failed
             setattr(request, _LOCK, lock)
             result = run(*args, **kwargs)
-            _release_after_success(self.app, lock)
+            with _hiding_secret_name(request):
+                _release_after_success(self.app, lock)
         except BaseException as error:
             # A time limit can interrupt any statement above, and the lock must still be released.
             release_lock(lock, error)
@@ -343,7 +374,8 @@ class SingletonTask(Task):
         The check does not block. Call it before each external side effect.
         """
         lock: Lock | None = self.request.get(_LOCK)
-        return 0 if lock is None else lock.check()
+        with _hiding_secret_name(self.request):
+            return 0 if lock is None else lock.check()
 
     def _singleton_lock(self, args: Any, kwargs: Any) -> Lock:
         name = key_of(self.singleton_key, self.run, args, kwargs)
@@ -351,6 +383,9 @@ class SingletonTask(Task):
         note = f"{request.id} {request.hostname}".encode()[:NOTE_BYTES_MAX].decode(
             "utf-8", "ignore"
         )
+        if _reveals_arguments(self, name, args, kwargs):
+            setattr(request, _IS_SECRET, True)
+            note += SECRET_NOTE
         link = get_app_link(self.app, "locks")
         link.serves_tasks = not limits_reconnecting(self.app.conf.broker_transport_options)
         client = link.client()

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
+from broker.actions.locks import displayed_locks, find_lock
 from broker.actions.locks_as_text import LOCKS, holder_text
 from broker.actions.shell_words import command_line
 from broker.cli.action_commands import add_actions
@@ -56,7 +57,7 @@ def list_locks(domain: str | None, prefix: str, waiting: bool, url: str, as_json
         after = None
         while True:
             page = client.locks.list(domain, prefix, waiting=waiting, after=after, limit=LOCKS_MAX)
-            yield page.locks
+            yield displayed_locks(page.locks, prefix)
             after = page.next
             if after is None:
                 return
@@ -117,7 +118,7 @@ def break_lock(
     """
     what = f"lock {lock_text(domain, name)}"
     with connected(url) as client:
-        seen = client.locks.show(name, domain)
+        seen = find_lock(client, name, domain)
         if seen is None or not (seen.held or seen.free_at_ms):
             _print_broken(Broken(freed=0, holders=[]), f"{what} is not held", dry_run, as_json)
             return

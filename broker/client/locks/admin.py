@@ -10,6 +10,7 @@ import msgspec
 from broker.client.session.checks import check_text
 from broker.protocol import AnyOperation, BreakLock, ListLocks, ListWaits, ShowLock
 from broker.wire.locks import LOCKS_MAX, Broken, LockPage, LockView, Waits
+from broker.wire.secret_locks import displayed_name
 
 Build: TypeAlias = Callable[[int], AnyOperation]
 
@@ -120,16 +121,22 @@ class Locks:
         holder with that fencing token. Without a token, if `seen` lists only some of the holders,
         all current holders are removed.
         """
+        name, domain, is_secret = seen.name, seen.domain, displayed_name(seen) != seen.name
+
+        def release(held: int = 0) -> int:
+            return int(
+                self._call(lambda seq: BreakLock(seq, domain, name, held, is_secret), timeout)
+            )
+
         if not token and seen.held > len(seen.holders):
-            freed = self.break_(seen.name, seen.domain, timeout=timeout)
+            freed = release()
             return Broken(freed=freed, holders=seen.holders)
         if not seen.held and seen.free_at_ms is not None:
-            self.break_(seen.name, seen.domain, timeout=timeout)
+            release()
             return Broken(freed=0, holders=[])
         broken = [
             holder
             for holder in seen.holders
-            if token in (0, holder.token)
-            and self.break_(seen.name, seen.domain, token=holder.token, timeout=timeout)
+            if token in (0, holder.token) and release(holder.token)
         ]
         return Broken(freed=len(broken), holders=broken)

@@ -39,6 +39,7 @@ from broker.client.session.lease_clock import lease_clock
 from broker.client.session.session import Session
 from broker.errors import DeadlineExceeded, LockError, LockLost, NotHolder, RaftMQError
 from broker.wire.locks import Mode
+from broker.wire.secret_locks import masked_name
 
 Seconds: TypeAlias = float | None
 SomeBaseLock = TypeVar("SomeBaseLock", bound="BaseLock")
@@ -159,7 +160,8 @@ class BaseLock:
         return None if hold is None else self._bound_to(hold)
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.name!r} {self.mode} {self.state.value}>"
+        name = masked_name(self.domain, self.name)
+        return f"<{type(self).__name__} {name!r} {self.mode} {self.state.value}>"
 
     # --- helpers for blocking methods -----------------------------------------------------
 

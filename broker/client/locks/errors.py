@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 from broker.client.locks.calls import Convert, LockCall
 from broker.errors import Deadlock, LockError, LockLost, LockTimeout, NotHolder, RaftMQError
 from broker.wire.locks import LockOutcome, Mode
+from broker.wire.secret_locks import masked_name
 
 if TYPE_CHECKING:
     from broker.client.locks.calls import Hold, Key
@@ -45,6 +46,7 @@ def session_ended_reason(error: RaftMQError) -> str:
 
 def describe_lock(domain: str, name: str) -> str:
     """Format a lock's name and domain for an error message."""
+    name = masked_name(domain, name)
     return f"lock {name!r} in domain {domain!r}" if domain else f"lock {name!r}"
 
 
@@ -200,7 +202,7 @@ _HINT: Final = " To see the holders, call "
 
 def _holders_hint(domain: str, name: str) -> str:
     where = f", domain={domain!r}" if domain else ""
-    return f"{_HINT}client.locks.show({name!r}{where})".lstrip()
+    return f"{_HINT}client.locks.show({masked_name(domain, name)!r}{where})".lstrip()
 
 
 def without_hint(error: LockTimeout) -> str:

@@ -26,7 +26,15 @@ def test_command_fields_come_from_operation_or_session(operation, command) -> No
     )  # added by the node
     assert wanted <= mine | given | NAMES
     # The remaining fields select the shard, are part of an ID or digest, or are audited.
-    assert mine - wanted <= {"shard", "cache", "domain", "name", "purpose", "is_erasure"}
+    assert mine - wanted <= {
+        "shard",
+        "cache",
+        "domain",
+        "name",
+        "purpose",
+        "is_erasure",
+        "is_secret",
+    }
 
 
 @pytest.mark.parametrize("words", [AnyOperation, AnyCommand])
