@@ -16,13 +16,14 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final
 
-from celery._state import _task_stack, get_current_app, get_current_task
+from celery._state import get_current_app, get_current_task
 from celery.backends.base import DisabledBackend
 from celery.exceptions import TimeoutError as CeleryTimeoutError
 from celery.result import EagerResult, ResultBase, assert_will_not_block
 
 import kombu_transport.require_broker  # noqa: F401
 from broker.errors import ConfigError
+from kombu_transport.app.thread_state import as_current_task
 from kombu_transport.errors import ResultsUnavailable
 from kombu_transport.outbox.capture import current_transaction
 from kombu_transport.results.awaiting import THREADS_MAX, in_thread, receive_results
@@ -74,13 +75,8 @@ def _in_callers_state(call: Callable[[], Any]) -> Callable[[], Any]:
         app.set_current()
         if task is None:
             return call()
-        _task_stack.push(task)
-        task.request_stack.push(request)
-        try:
+        with as_current_task(task, request):
             return call()
-        finally:
-            task.request_stack.pop()
-            _task_stack.pop()
 
     return run
 

@@ -24,6 +24,7 @@ from celery import states
 
 from broker.client.result_watches import Watches
 from broker.errors import RaftMQError, Refused
+from kombu_transport.app.thread_state import renewed_connections
 from kombu_transport.results.consumer import INTERVAL_S
 from kombu_transport.results.removed_tasks import RemovedTaskCheck
 from kombu_transport.results.states import StoredState, to_store_error
@@ -45,7 +46,7 @@ async def in_thread(call: Callable[[], _T], pool: str = "read", size: int = THRE
     threads = _pools.get(pool) or _pools.setdefault(
         pool, ThreadPoolExecutor(size, f"raftmq-{pool}")
     )
-    run = partial(contextvars.copy_context().run, call)
+    run = partial(contextvars.copy_context().run, renewed_connections(reuse=True)(call))
     return await asyncio.get_running_loop().run_in_executor(threads, run)
 
 

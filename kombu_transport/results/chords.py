@@ -20,7 +20,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from celery import maybe_signature, states
-from celery._state import _task_stack, get_current_worker_task
+from celery._state import get_current_worker_task
 from celery.exceptions import ChordError
 from celery.result import GroupResult, allow_join_result, result_from_tuple
 from kombu.utils.encoding import str_to_bytes
@@ -28,6 +28,7 @@ from kombu.utils.encoding import str_to_bytes
 from broker.client.tasks.retry_message import REPAIRS_PART
 from broker.wire.chord_keys import KEY_FIELD
 from broker.wire.queues import DEATHS
+from kombu_transport.app.thread_state import as_current_task
 from kombu_transport.options import BEYOND_GRACE_S
 from kombu_transport.results.chord_repair import ChordRepair
 from kombu_transport.results.unconfirmed import UnconfirmedWrites
@@ -293,13 +294,8 @@ def bind_task_context(task: Any, request: Any) -> Callable[..., None]:
     """
 
     def call(function: Callable[..., None], *args: Any) -> None:
-        _task_stack.push(task)
-        task.request_stack.push(request)
-        try:
+        with as_current_task(task, request):
             function(*args)
-        finally:
-            task.request_stack.pop()
-            _task_stack.pop()
 
     return call
 

@@ -32,6 +32,7 @@ from broker.client.session.waiting import Platform
 from broker.errors import Refused, StorageFull, Unavailable
 from broker.system.at_exit import at_exit
 from broker.system.native_threads import lock as native_lock
+from kombu_transport.app.thread_state import renewed_connections
 from kombu_transport.errors import ResultsUnavailable
 from kombu_transport.results.link import SharedClient
 from kombu_transport.results.states import to_store_error
@@ -284,7 +285,7 @@ class UnconfirmedWrites:
         """Call `run` in a new thread or greenlet."""
         assert self._start is not None
         try:
-            self._start(run)
+            self._start(renewed_connections(reuse=False)(run))
         except RuntimeError:  # cannot start a thread, for example at interpreter shutdown
             self._deferred_work.append(run)
 

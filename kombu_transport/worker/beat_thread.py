@@ -10,6 +10,8 @@ from typing import Any, Final
 from celery import bootsteps
 from celery.utils.imports import load_extension_class_names, symbol_by_name
 
+from kombu_transport.app.thread_state import renewed_connections
+
 logger = logging.getLogger(__name__)
 
 STOP_TIMEOUT_S: Final = 5.0
@@ -65,7 +67,8 @@ class BeatThread(bootsteps.StartStopStep):
         scheduler.app.set_current()
         while not self._stopping.wait(delay):
             try:
-                delay = scheduler.tick()
+                with renewed_connections(reuse=True):
+                    delay = scheduler.tick()
             except Exception:  # the worker must keep running tasks
                 if not self._stopping.is_set():
                     logger.exception("beat: the scheduler failed, and restarts shortly")

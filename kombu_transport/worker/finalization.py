@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import logging
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -11,11 +9,9 @@ from enum import Enum, auto
 from typing import Any
 
 from billiard.einfo import ExceptionInfo
-from celery._state import _task_stack
 
 from broker.wire.task_ends import EndState
-
-logger = logging.getLogger(__name__)
+from kombu_transport.app.thread_state import as_current_task, renewed_connections
 
 
 class Action(Enum):
@@ -65,27 +61,5 @@ def exception_info(error: BaseException) -> Any:
 @contextmanager
 def task_context(request: Any) -> Iterator[None]:
     """Make the request's task the current task, as Celery does for a running task's callbacks."""
-    _task_stack.push(request.task)
-    request.task.request_stack.push(request._context)
-    _close_database_connections()
-    try:
+    with as_current_task(request.task, request._context), renewed_connections(reuse=False):
         yield
-    finally:
-        request.task.request_stack.pop()
-        _task_stack.pop()
-        _close_database_connections()
-
-
-def _close_database_connections() -> None:
-    """Close this thread's Django database connections, as Celery does around each task.
-
-    The main process rarely uses them, so the database server would otherwise time them out.
-    """
-    if (database := sys.modules.get("django.db")) is None:
-        return
-    if not sys.modules["django.conf"].settings.configured:
-        return
-    try:
-        database.connections.close_all()
-    except Exception as error:  # noqa: BLE001  from any driver; Django drops it anyway
-        logger.debug("cannot close a database connection: %s", error)

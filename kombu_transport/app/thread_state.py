@@ -1,0 +1,57 @@
+"""Manages the per-thread state of Celery and Django where RaftMQ runs application code.
+
+Both frameworks do this only around their own tasks and requests.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+logger = logging.getLogger(__name__)
+
+
+@contextmanager
+def as_current_task(task: Any, request: Any) -> Iterator[None]:
+    """Make `task` this thread's current task, so that it is the parent of the tasks it sends."""
+    from celery import _state
+
+    with ExitStack() as undo:
+        # A worker warns at startup if Celery lacks this name; see `install.PRIVATE_NAMES`.
+        if (tasks := getattr(_state, "_task_stack", None)) is not None:
+            tasks.push(task)
+            undo.callback(tasks.pop)
+        task.request_stack.push(request)
+        undo.callback(task.request_stack.pop)
+        yield
+
+
+@contextmanager
+def renewed_connections(*, reuse: bool) -> Iterator[None]:
+    """Close this thread's Django database connections before and after the block.
+
+    Django never reopens a connection that the server has closed, or returns one to its pool, unless
+    this is done. With `reuse`, working connections stay open for `CONN_MAX_AGE`, as in a request.
+    """
+    _close_connections(reuse)
+    try:
+        yield
+    finally:
+        _close_connections(reuse)
+
+
+def _close_connections(reuse: bool) -> None:
+    connections = getattr(sys.modules.get("django.db"), "connections", None)
+    if connections is None or not sys.modules["django.conf"].settings.configured:
+        return
+    try:
+        for connection in connections.all(initialized_only=True):
+            if not reuse:
+                connection.close()
+            elif not connection.in_atomic_block:
+                connection.close_if_unusable_or_obsolete()
+    except Exception as error:  # noqa: BLE001  from any driver; Django drops it anyway
+        logger.debug("cannot close a database connection: %s", error)
