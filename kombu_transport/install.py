@@ -313,8 +313,9 @@ def install(moment: InstallPhase, **roots: Any) -> None:
 
 def missing_names(**roots: Any) -> list[str]:
     """Return the names that a RaftMQ worker needs but the installed Celery lacks."""
-    moments = (InstallPhase.WORKER, InstallPhase.CONSUMER)
-    targets = [each.target for each in PATCHES if each.moment in moments and each.versions == "all"]
+    optional = (InstallPhase.OUTBOX, InstallPhase.DJANGO_OUTBOX)
+    needed = (each for each in PATCHES if each.moment not in optional)
+    targets = [each.target for each in needed if each.versions == "all"]
     missing = []
     for target in (*targets, *PRIVATE_NAMES):
         try:

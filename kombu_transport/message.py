@@ -203,14 +203,14 @@ class Message(KombuMessage):
             return False
         return True
 
-    def ack(self, multiple: bool = False) -> None:
+    def ack(self, multiple: bool = False, *args: Any, **options: Any) -> None:
         """Acknowledge the message, unless RaftMQ's worker code has already done so."""
         if self._begun is None and not (self.lifecycle and self._state == "ACK"):
-            super().ack(multiple)
+            super().ack(multiple, *args, **options)
 
-    def reject(self, requeue: bool = False) -> None:
+    def reject(self, requeue: bool = False, *args: Any, **options: Any) -> None:
         if self._begun is None:
-            super().reject(requeue)
+            super().reject(requeue, *args, **options)
         else:
             self.end(Outcome.REQUEUE if requeue else Outcome.DROP)
 

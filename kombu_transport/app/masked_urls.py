@@ -15,11 +15,11 @@ SCHEMES = ("raftmq", "raftmqs")
 def masking_all_nodes(others: Callable[..., Any], _: object) -> Callable[..., Any]:
     """Wrap Celery's URL sanitizer so that it supports multi-node RaftMQ URLs."""
 
-    def shown(url: Any, mask: str = "**") -> Any:
+    def shown(url: Any, mask: str = "**", *args: Any, **options: Any) -> Any:
         scheme, _, rest = url.partition("://") if isinstance(url, str) else ("", "", "")
         scheme = scheme.rpartition("+")[2]
         if not rest or scheme not in SCHEMES:
-            return others(url, mask=mask)
+            return others(url, mask, *args, **options)
         # Imported lazily because every Celery command loads this module (see `plugin`).
         import kombu_transport.require_broker  # noqa: F401
         from broker.errors import ConfigError

@@ -22,7 +22,9 @@ class DriverType(str):
 
 def without_quorum_queues(detect: Callable[..., Any], _: object) -> Callable[..., Any]:
     @wraps(detect)
-    def detect_quorum_queues(app: Any, driver_type: str) -> Any:
-        return (False, "") if isinstance(driver_type, DriverType) else detect(app, driver_type)
+    def detect_quorum_queues(app: Any, driver_type: str, *args: Any, **options: Any) -> Any:
+        if isinstance(driver_type, DriverType):
+            return False, ""
+        return detect(app, driver_type, *args, **options)
 
     return detect_quorum_queues

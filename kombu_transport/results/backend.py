@@ -311,14 +311,14 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
     def _expires_of(self, state: str) -> float | None:
         return self.failure_expires if state == states.FAILURE else self.expires
 
-    def get_key_for_task(self, task_id: Any, key: str = "") -> str:
+    def get_key_for_task(self, task_id: Any, key: str = "", *args: Any, **options: Any) -> str:
         """Return the key for a task's result. Raises `InvalidArgument` if the id is unusable."""
         if isinstance(task_id, UUID):
             task_id = str(task_id)  # the worker receives the id as a string
         elif task_id and not isinstance(task_id, str | bytes):
             kind = type(task_id).__name__
             raise InvalidArgument(f"task_id is of type {kind}; it must be a str")
-        name = str(super().get_key_for_task(task_id, key))
+        name = str(super().get_key_for_task(task_id, key, *args, **options))
         if len(name) * 4 > KEY_BYTES_MAX:
             size = len(name.encode("utf-8", "surrogatepass"))
             if size > KEY_BYTES_MAX:
@@ -396,6 +396,8 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         request: Any = None,
         store_result: bool = True,
         state: str = states.SUCCESS,
+        *args: Any,
+        **options: Any,
     ) -> None:
         """Store a successful result, and count the task in its chord in the same round trip.
 
@@ -403,13 +405,15 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         cluster confirms it.
         """
         if self.goes_ahead(request, state):
-            super().mark_as_done(task_id, result, request, store_result, state)
+            super().mark_as_done(task_id, result, request, store_result, state, *args, **options)
             self.unconfirmed.wait_until_sent()
         elif request is None or not request.chord:
-            super().mark_as_done(task_id, result, request, store_result, state)
+            super().mark_as_done(task_id, result, request, store_result, state, *args, **options)
         else:
             with self._writer:
-                super().mark_as_done(task_id, result, request, store_result, state)
+                super().mark_as_done(
+                    task_id, result, request, store_result, state, *args, **options
+                )
         self.repair_if_retried(request, result)
 
     def settle(self) -> None:
@@ -434,18 +438,18 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
             return None
         return super().mark_as_retry(task_id, exc, traceback, request, *args, **options)
 
-    def _get_task_meta_for(self, task_id: Any) -> Any:
-        meta = self._read_task_meta(task_id)
+    def _get_task_meta_for(self, task_id: Any, *args: Any, **options: Any) -> Any:
+        meta = self._read_task_meta(task_id, *args, **options)
         if meta["status"] not in states.READY_STATES and self._polled.check(self, [task_id]):
             self.look_again()
-            return self._read_task_meta(task_id)
+            return self._read_task_meta(task_id, *args, **options)
         return meta
 
-    def _read_task_meta(self, task_id: Any) -> Any:
+    def _read_task_meta(self, task_id: Any, *args: Any, **options: Any) -> Any:
         waiting = self._pending_results.weak
         if task_id in waiting and len(waiting) > 1 and (meta := self._member_states.take(task_id)):
             return meta
-        meta = super()._get_task_meta_for(task_id)
+        meta = super()._get_task_meta_for(task_id, *args, **options)
         if meta["status"] in states.READY_STATES:
             self.result_consumer.finished_at = time.monotonic()
         return meta
@@ -457,9 +461,9 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         """
         self._member_states.clear()
 
-    def forget(self, task_id: Any) -> None:
+    def forget(self, task_id: Any, *args: Any, **options: Any) -> None:
         """Delete a result and stop watching it in this process."""
-        super().forget(task_id)
+        super().forget(task_id, *args, **options)
         self._member_states.discard(task_id)
         self.result_consumer.cancel_for(task_id)
 

@@ -37,11 +37,11 @@ from kombu_transport.worker.signatures import code_version
 logger = logging.getLogger(__name__)
 
 
-def preparing_tasks(update_strategies: Callable[[], None], consumer: Any) -> Callable[[], None]:
+def preparing_tasks(update_strategies: Callable[..., None], consumer: Any) -> Callable[..., None]:
     """Wrap `update_strategies` so that task tracking is set up each time the worker connects."""
     lifecycle: Lifecycle = consumer.raftmq
 
-    def prepare_and_update() -> None:
+    def prepare_and_update(*args: Any, **options: Any) -> None:
         extend_requests(consumer.app)
         for task in consumer.app.tasks.values():
             task_policy(task)  # rejects an invalid `keep_arguments` before a message arrives
@@ -50,7 +50,7 @@ def preparing_tasks(update_strategies: Callable[[], None], consumer: Any) -> Cal
         if not lifecycle.has_connected:
             lifecycle.has_connected = True
             declare_for_worker(consumer)
-        update_strategies()
+        update_strategies(*args, **options)
         guard_tracers(consumer.app)
 
     return prepare_and_update
@@ -76,9 +76,9 @@ class TaskConsumer(Consumer):
         if self._lifecycle is not None:
             report_running(self._lifecycle.consumer)
 
-    def consume(self, no_ack: bool | None = None) -> None:
+    def consume(self, no_ack: bool | None = None, *args: Any, **options: Any) -> None:
         if self._lifecycle is None:
-            super().consume(no_ack)
+            super().consume(no_ack, *args, **options)
             return
         name = self._lifecycle.consumer.hostname
         arguments = {ENDS_TASKS: True, ENDS_REMOVED: True, WORKER: name}
@@ -89,7 +89,7 @@ class TaskConsumer(Consumer):
         for queue, original in originals:  # these are copies of the application's queues
             queue.consumer_arguments = {**(original or {}), **arguments}
         try:
-            super().consume(no_ack)
+            super().consume(no_ack, *args, **options)
         finally:  # restore them, because `celery inspect active_queues` displays them
             for queue, original in originals:
                 queue.consumer_arguments = original
@@ -107,17 +107,17 @@ class TaskConsumer(Consumer):
                 return True
         return False
 
-    def _receive_callback(self, message: Message) -> Any:
+    def _receive_callback(self, message: Message, *args: Any, **options: Any) -> Any:
         lifecycle = self._lifecycle
         if lifecycle is None:
-            return super()._receive_callback(message)
+            return super()._receive_callback(message, *args, **options)
         message.assign_to(lifecycle)
         if message.ending:
             reason = reason_for(message.ending)
         elif message.delivery.message.count > 1 and lifecycle.crashes.is_at_limit(message):
             reason = Reason.CRASH_LIMIT
         else:
-            return super()._receive_callback(message)
+            return super()._receive_callback(message, *args, **options)
         if self.accept is not None:
             message.accept = self.accept
         try:
@@ -131,15 +131,15 @@ class TaskConsumer(Consumer):
 
 
 def finalizing_first(discard: Callable[..., Any], consumer: Any) -> Callable[..., Any]:
-    """Wrap a Celery method that discards a message so that the task is declined or finalized.
+    """Wrap a Celery method that discards a message so that the task is declined or finalized."""
 
-    The method's last two arguments must be the message and the error.
-    """
-
-    def finalize_and_discard(*args: Any) -> Any:
-        message, cause = args[-2:]
-        if not (isinstance(message, Message) and message.lifecycle and message.is_task):
-            return discard(*args)
+    def finalize_and_discard(*args: Any, **options: Any) -> Any:
+        given, settle = (*args, *options.values()), partial(discard, *args, **options)
+        message = next((each for each in given if isinstance(each, Message)), None)
+        # The error follows the body, which can be a pickled exception.
+        cause: Any = next((each for each in given[::-1] if isinstance(each, Exception)), None)
+        if message is None or not (message.lifecycle and message.is_task):
+            return settle()
         name = message.headers["task"]
         is_unreadable = name in consumer.strategies and not isinstance(cause, IncompatibleCall)
         has_expired = not is_unreadable and seconds_until_expiry(message) <= 0
@@ -149,8 +149,8 @@ def finalizing_first(discard: Callable[..., Any], consumer: Any) -> Callable[...
             request = request_to_finalize(message)
         except Exception:  # from a custom request class
             logger.exception("Cannot finalize task %s", message.headers["id"])
-            return discard(*args)
-        finalize, settle = consumer.raftmq.finalizer.finalize, partial(discard, *args)
+            return settle()
+        finalize = consumer.raftmq.finalizer.finalize
         if has_expired:
             return finalize(request, Reason.EXPIRED)
         if is_unreadable:

@@ -40,7 +40,7 @@ class PacedDispatcher:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._dispatcher, name)
 
-    def send(self, event: str, **fields: Any) -> Any:
+    def send(self, event: str, *args: Any, **fields: Any) -> Any:
         if event == "worker-heartbeat":
             now_s = self._clock()
             if now_s < self._due_s:
@@ -48,7 +48,7 @@ class PacedDispatcher:
             interval_s = fields["freq"] = heartbeat_interval_s(self._count_workers())
             # Use the timer's last tick within the interval, so that a heartbeat is never late.
             self._due_s = now_s + interval_s - CELERY_INTERVAL_S
-        return self._dispatcher.send(event, **fields)
+        return self._dispatcher.send(event, *args, **fields)
 
 
 def pace_heartbeats(consumer: Any, clock: Callable[[], float] = time.monotonic) -> None:

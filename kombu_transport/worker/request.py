@@ -28,6 +28,7 @@ from kombu.utils.imports import symbol_by_name
 from broker.errors import RaftMQError
 from broker.wire.task_ends import CRASH_ERROR, EndState
 from kombu_transport.app.argument_policy import redact_headers
+from kombu_transport.app.thread_state import renewed_connections
 from kombu_transport.errors import BrokerUnavailable
 from kombu_transport.worker.dead_letters import has_failed_permanently, keep, keeps_failed
 from kombu_transport.worker.declining import check_arguments
@@ -107,14 +108,14 @@ class TrackedRequest(Request):
             and datetime.now(self.expires.tzinfo) > self.expires
         )
 
-    def revoked(self) -> Any:
+    def revoked(self, *args: Any, **kwargs: Any) -> Any:
         """Apply the broker's revocations, and return an expired unique task to its queue.
 
         The queue has the expiry of all of a unique task's calls.
         """
         adopt_revocation(self.id)
         if self._already_revoked or not self._is_overdue_unique_task():
-            return super().revoked()
+            return super().revoked(*args, **kwargs)
         _returned.append((self.id, self.message.run_id))
         worker_state.task_ready(self)
         self.message.release()
@@ -206,7 +207,12 @@ class TrackedRequest(Request):
         self._finalize(Reason.RESULT_LOST)
 
     def on_failure(
-        self, exc_info: Any, send_failed_event: Any = True, return_ok: Any = False
+        self,
+        exc_info: Any,
+        send_failed_event: Any = True,
+        return_ok: Any = False,
+        *args: Any,
+        **kwargs: Any,
     ) -> Any:
         """Handle a failed run.
 
@@ -216,14 +222,17 @@ class TrackedRequest(Request):
             return None
         if self.killed_with is not None and not return_ok:
             return self._announce_revoked("terminated", True, self.killed_with, False)
-        error, handle = unwrap_error(exc_info), super().on_failure
+        error = unwrap_error(exc_info)
+        handle = partial(
+            super().on_failure, exc_info, send_failed_event, return_ok, *args, **kwargs
+        )
         is_killed = not return_ok and isinstance(error, WorkerLostError | TimeLimitExceeded)
         if is_killed and self._hand_over_if_claimed(error):
             return None
         if keeps_failed(self.app) and has_failed_permanently(self.task, self.message, error):
             keep(self.app, self.message)
         if self.lifecycle is None:
-            return handle(exc_info, send_failed_event, return_ok)
+            return handle()
         if self._already_cancelled and not return_ok:
             return None  # the message is requeued when the worker disconnects
         if isinstance(error, Hold):
@@ -238,20 +247,21 @@ class TrackedRequest(Request):
             self.acknowledge()  # Celery only re-raises the error, which most pools ignore
         try:
             if not return_ok:
-                return self._fail_in_main_process(error, handle, exc_info, send_failed_event)
-            handle(exc_info, send_failed_event, return_ok)
+                return self._fail_in_main_process(error, handle)
+            handle()
             if exc_info.internal and state is EndState.FAILURE and can_read_result(self):
                 self._finalize(Reason.TRACER_ERROR, error)
             return None
         finally:
             self._end(state)
 
-    def on_timeout(self, soft: bool, timeout: float) -> None:
+    def on_timeout(self, soft: bool, timeout: float, *args: Any, **kwargs: Any) -> None:
+        handle = partial(super().on_timeout, soft, timeout, *args, **kwargs)
         if not soft and self._is_handed_over:
             return
         # During a cold shutdown, Celery only kills the task, and the next worker finalizes it.
         if soft or self.lifecycle is None or worker_state.should_terminate or self.is_finalized:
-            super().on_timeout(soft, timeout)
+            handle()
             return
         error = TimeLimitExceeded(timeout)
         if self._hand_over_if_claimed(error):
@@ -264,15 +274,15 @@ class TrackedRequest(Request):
         else:  # the prefork pool also called `on_failure`, and a chord part must count only once
             self._context.update(chord=None, chain=None)
         try:
-            self._fail_in_main_process(error, super().on_timeout, soft, timeout)
+            self._fail_in_main_process(error, handle)
         finally:
             self._end(EndState.FAILURE)
 
-    def _fail_in_main_process(self, error: BaseException, handle: Any, *args: Any) -> None:
+    def _fail_in_main_process(self, error: BaseException, handle: Callable[[], object]) -> None:
         """Have Celery store a failure, falling back to the finalizer if the backend raises."""
         try:
             with task_context(self):
-                handle(*args)
+                handle()
         except MemoryError:
             raise
         except Exception:
@@ -306,10 +316,10 @@ class TrackedRequest(Request):
 
     # --- acknowledgments ------------------------------------------------------------------
 
-    def acknowledge(self) -> None:
+    def acknowledge(self, *args: Any, **kwargs: Any) -> None:
         if self.lifecycle is not None and not self._is_dispatched and self.task.acks_late:
             self._record_from_result()
-        super().acknowledge()
+        super().acknowledge(*args, **kwargs)
 
     def _record_from_result(self) -> None:
         """Add a run to the task history from its stored result, if the run bypassed the pool.
@@ -317,7 +327,8 @@ class TrackedRequest(Request):
         Custom strategies, such as batching, run tasks outside the worker's pool.
         """
         try:
-            meta = own_result(self)
+            with renewed_connections(reuse=True):
+                meta = own_result(self)
         except Exception:  # from the result backend; the message must still be acknowledged
             logger.exception("Cannot read the result of task %s[%s]", self.name, self.id)
             return
@@ -325,7 +336,7 @@ class TrackedRequest(Request):
             error = "" if meta["status"] == states.SUCCESS else meta["result"]
             record_run(self, outcome_of_result(meta), error=error)
 
-    def reject(self, requeue: bool = False) -> None:
+    def reject(self, requeue: bool = False, *args: Any, **kwargs: Any) -> None:
         lifecycle, message = self.lifecycle, self.message
         if lifecycle is not None and not self.acknowledged:
             if not requeue:
@@ -338,7 +349,7 @@ class TrackedRequest(Request):
                 if self._failure is not None:
                     record_run(self, EndState.RETRY, error=self._failure)
                 lifecycle.crashes.uncount_run(message)
-        super().reject(requeue=requeue)
+        super().reject(requeue, *args, **kwargs)
 
     def _drop(self) -> None:
         """Reject the message immediately, so that it is routed to the dead-letter exchange."""
@@ -365,9 +376,11 @@ class TrackedRequest(Request):
         if self.lifecycle is not None:
             self.lifecycle.crashes.uncount_run(self.message)
 
-    def _announce_revoked(self, reason: str, terminated: bool, signum: Any, expired: bool) -> None:
+    def _announce_revoked(
+        self, reason: str, terminated: bool, signum: Any, *args: Any, **kwargs: Any
+    ) -> None:
         if self.lifecycle is None:
-            super()._announce_revoked(reason, terminated, signum, expired)
+            super()._announce_revoked(reason, terminated, signum, *args, **kwargs)
         elif not self.is_finalized:
             worker_state.task_ready(self)
             self._already_revoked, self.signum = True, signum
@@ -379,8 +392,8 @@ class TrackedRequest(Request):
 
     # --- recovery from a pool process crash (Celery 5.7 and later) ------------------------
 
-    def _success_was_stored(self) -> Any:
-        meta = super()._success_was_stored()
+    def _success_was_stored(self, *args: Any, **kwargs: Any) -> Any:
+        meta = super()._success_was_stored(*args, **kwargs)
         if not meta or self.lifecycle is None:
             return meta
         if not is_result_of(meta, self.message):
@@ -394,10 +407,10 @@ class TrackedRequest(Request):
             )
         return meta
 
-    def _retry_worker_lost(self, error: BaseException, exc_info: Any) -> Any:
-        record_run(self, EndState.RETRY, error=error)
-        if not (is_retried := super()._retry_worker_lost(error, exc_info)):
-            record_run(self, EndState.LOST, error=error)
+    def _retry_worker_lost(self, exc: BaseException, *args: Any, **kwargs: Any) -> Any:
+        record_run(self, EndState.RETRY, error=exc)
+        if not (is_retried := super()._retry_worker_lost(exc, *args, **kwargs)):
+            record_run(self, EndState.LOST, error=exc)
         return is_retried
 
 

@@ -71,14 +71,14 @@ def abort_if_shutting_down() -> None:
             raise
 
 
-def keeping_sent_jobs(flush: Callable[[], None] | None, _: object) -> Callable[[], None]:
+def keeping_sent_jobs(flush: Callable[..., None] | None, _: object) -> Callable[..., None]:
     """Wrap the prefork pool's `flush` so that a warm shutdown waits for every task that runs.
 
     Celery forgets a job that a pool process has been sent but has not accepted yet. The process
     runs it anyway and waits 30 s for its result to be read, and the task is then redelivered.
     """
 
-    def flush_unsent() -> None:
+    def flush_unsent(*args: Any, **options: Any) -> None:
         state, pool = sys.modules["celery.worker.state"], getattr(flush, "__self__", None)
         is_warm = state.should_stop is not None and state.should_terminate is None
         jobs: list[Any] = list(getattr(pool, "_cache", {}).values()) if is_warm else []
@@ -87,7 +87,7 @@ def keeping_sent_jobs(flush: Callable[[], None] | None, _: object) -> Callable[[
             job._accepted = True
         try:
             if flush is not None:
-                flush()
+                flush(*args, **options)
         finally:
             for job in sent:
                 job._accepted = job._time_accepted is not None

@@ -89,11 +89,11 @@ def reconnecting_after_outage(send_hello: Any, _module: Any) -> Any:
     """Wrap `Mingle.send_hello`, so that an outage raises an error after which Celery reconnects."""
 
     @wraps(send_hello)
-    def wrapper(step: Any, consumer: Any) -> Any:
+    def wrapper(step: Any, c: Any, *args: Any, **options: Any) -> Any:
         try:
-            return send_hello(step, consumer)
+            return send_hello(step, c, *args, **options)
         except OperationalError as error:
-            if not uses_raftmq(consumer):
+            if not uses_raftmq(c):
                 raise
             raise ConnectionError(str(error)) from error
 

@@ -23,11 +23,13 @@ RECHECK_S: Final = 1.0
 
 def postponing_in_outage(on_timeout: Callable[..., None], _: object) -> Callable[..., None]:
     @wraps(on_timeout)
-    def enforce(pool: Any, job: int, *args: Any) -> None:
+    def enforce(pool: Any, job: int, *args: Any, **options: Any) -> None:
         hub = get_event_loop()
         if hub is None or time.monotonic() - Reconnection.worker_interrupted_at > RECOVERY_S:
-            on_timeout(pool, job, *args)
+            on_timeout(pool, job, *args, **options)
         else:
-            pool._tref_for_id[job] = hub.call_later(RECHECK_S, enforce, pool, job, *args)
+            pool._tref_for_id[job] = hub.call_later(
+                RECHECK_S, lambda: enforce(pool, job, *args, **options)
+            )
 
     return enforce

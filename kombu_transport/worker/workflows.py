@@ -111,13 +111,14 @@ def failing_rest_of_chain(mark_as_failure: Callable[..., Any], _: object) -> Cal
         store_result: bool = True,
         call_errbacks: bool = True,
         state: str = states.FAILURE,
+        *args: Any,
         **options: Any,
     ) -> Any:
         arguments = (self, task_id, exc, traceback, request, store_result, call_errbacks, state)
         chain = getattr(request, "chain", None)
         steps = chain if isinstance(chain, list | tuple) else ()
         if not steps or not _applies_to(self):
-            return mark_as_failure(*arguments, **options)
+            return mark_as_failure(*arguments, *args, **options)
         # Handle groups and chords here, because Celery would count a group as one chord part.
         if store_result:
             delegated = [step for step in steps if not step.get("subtask_type")]
@@ -127,7 +128,7 @@ def failing_rest_of_chain(mark_as_failure: Callable[..., Any], _: object) -> Cal
             unsent = [task for task in _tasks_of_chain(steps) if _needs_state(self.app, task)]
         request.chain = delegated
         try:
-            marked = mark_as_failure(*arguments, **options)
+            marked = mark_as_failure(*arguments, *args, **options)
         finally:
             request.chain = chain
         _fail(self, unsent, exc, state)
@@ -153,15 +154,17 @@ def failing_whole_body(fail_chord: Callable[..., Any], _: object) -> Callable[..
     """Wrap `chord_error_from_stack` so that it fails the whole body and the tasks after it."""
 
     @wraps(fail_chord)
-    def fail_with_body(self: Any, callback: Any, exc: BaseException | None = None) -> Any:
+    def fail_with_body(
+        self: Any, callback: Any, exc: BaseException | None = None, *args: Any, **kwargs: Any
+    ) -> Any:
         if exc is None or not _applies_to(self):
-            return fail_chord(self, callback, exc)
+            return fail_chord(self, callback, exc, *args, **kwargs)
         body, options = list(_own_tasks(callback)), callback["options"]
         if body:  # record it first, so that it is in the history when `get()` raises
             _record_body(self.app, body[0], exc)
         callback["options"] = {**options, "chain": None, "link_error": _own_errbacks(callback)}
         try:
-            failed = fail_chord(self, callback, exc)
+            failed = fail_chord(self, callback, exc, *args, **kwargs)
         finally:
             callback["options"] = options
         # Celery has stored a state for some of the body's tasks, but counted none in a chord.
