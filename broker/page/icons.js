@@ -51,7 +51,7 @@ export function StateIcon({ of }) {
 }
 
 /** The task list's words for the states that the API names differently. */
-const WORDS = new Map([["success", "succeeded"], ["failure", "failed"], ["retry", "retried"], ["waiting", "queued"], ["held", "reserved"]]);
+const WORDS = new Map([["success", "succeeded"], ["failure", "failed"], ["expected", "expected error"], ["retry", "retried"], ["waiting", "queued"], ["held", "reserved"]]);
 
 export const wordOf = (state) => WORDS.get(state) ?? state.replace("_", " ");
 

@@ -29,6 +29,7 @@ function stepsOf(numbers) {
 export const STATES = {
   success: "succeeded",
   failure: "failed",
+  expected: "expected error",
   retry: "retried",
   crashed: "crashed",
   rejected: "rejected",

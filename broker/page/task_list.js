@@ -17,7 +17,7 @@ const FIELDS = { task: "Task", queue: "Queue", key: "Fairness key", worker: "Wor
 /** Filters that are set only by links from other pages. */
 const LINKED = { exact_task: "Task", cause: "Cause", task_id: "ID", root_id: "Workflow", group_id: "Group" };
 const CHOICES = [["", "any"], ["failed", "failed, rejected or lost"], ...Object.entries(STATES)];
-const FAILED = /^((failed|failure|rejected|lost),?)+$/;
+const FAILED = /^((failed|failure|rejected|lost|expected),?)+$/;
 const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
 
 /** Return the tab that shows a `state` value. Other outcomes of a run are under "finished". */

@@ -37,6 +37,7 @@ export function TaskName({ vhost, name, since }) {
       of=${[
         ["Runs", html`<${Count} of=${total.runs} />`],
         ["Failed", html`<${Failed} of=${total} />`],
+        ["Expected errors", total.states.expected && html`<${Count} of=${total.states.expected} />`],
         ["Retried", html`<${Count} of=${total.states.retry ?? 0} />`],
         ["Lost", html`<${Count} of=${total.states.lost ?? 0} />`],
         ["Median run time", duration(total.ran_median_s)],

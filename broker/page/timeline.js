@@ -11,7 +11,7 @@ const LISTED = 200;
 const LISTED_MAX = 10000;
 const MEMBERS = 4; // tasks of a later group that are shown before it is expanded
 const UNFINISHED = ["waiting", "scheduled", "held", "running"];
-const UNSUCCESSFUL = ["failure", "lost", "revoked", "rejected"];
+const UNSUCCESSFUL = ["failure", "lost", "revoked", "rejected", "expected"];
 
 const colorOf = (state) => lookOf(state)[0];
 export const taskLink = (id, vhost) => linkTo(["tasks"], { id, vhost });

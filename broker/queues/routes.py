@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from broker import protocol as p
+from broker.cluster.run_records import logged_run_record
 from broker.errors import Code
 from broker.metadata.records import QueueRecord
 from broker.protocol import MEMORY_SHARD
@@ -34,7 +35,7 @@ from broker.wire.peers import ConfirmRecord, ReplyRecord
 from broker.wire.queues import ENDS_TASKS, ENDS_TASKS_LOGGED, WORKER, WORKER_LOGGED
 from broker.wire.rate_spellings import canonical_rate, with_canonical_rates
 from broker.wire.settings import with_ignored_from, without_unlimited
-from broker.wire.task_ends import NAME_MAX, decode_end
+from broker.wire.task_ends import NAME_MAX
 
 _WORKER_ARGUMENTS = frozenset({ENDS_TASKS, WORKER, WORKER_LOGGED})
 """Consumer arguments that are rewritten before they reach the log."""
@@ -220,7 +221,7 @@ class QueueRoutes:
         if operation.shard == MEMORY_SHARD or not self._cluster.use_feature(Feature.TASK_RECORDS):
             return ()
         ends = operation.ends[: len(operation.ids)]
-        return tuple([end if decode_end(end) is not None else b"" for end in ends])
+        return tuple([logged_run_record(self._cluster, end) for end in ends])
 
     def _is_noop_declaration(self, caller: plans.Caller, operation: p.DeclareQueue) -> bool:
         """Return whether a declaration is a no-op, so that only the queue's counts are needed."""

@@ -23,6 +23,7 @@ from broker.tasks.search import NEWEST, UNITS_MAX
 from broker.tasks.statistics import ByName
 from broker.tasks.summaries import SummaryCache, block_of
 from broker.wire.erasure import Erasable, ErasableQuestion, ErasableStep
+from broker.wire.expected_errors import as_failure
 from broker.wire.phrases import Phrase
 from broker.wire.search_words import searchable_text
 from broker.wire.task_counts import decode_pages, unpack_page
@@ -126,7 +127,7 @@ class ErasableSearch:
         return self._filter.matches(row) and (self._phrase is None or _has(row.end, self._phrase))
 
     def _erasable(self, row: EndedTask, number: int = 0) -> Erasable:
-        end = row.end
+        end = as_failure(row.end)  # erased like one, by clients of every version
         long_id = _stored_id(end.kept) if end.kept and len(end.task_id) == NAME_MAX else ""
         shard = self._shard.number
         return Erasable(

@@ -9,6 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.cluster.cluster import Cluster
+from broker.cluster.run_records import logged_run_record
 from broker.errors import Code
 from broker.tasks.search import NEWEST, HistoryQuestion, Step
 from broker.tasks.views import NumbersQuestion, VhostQuestion
@@ -16,10 +17,17 @@ from broker.wire import erasure, plans
 from broker.wire import tasks as wire
 from broker.wire.base import Confirmed, Replied, convert_struct
 from broker.wire.commands import encode
+from broker.wire.expected_errors import as_failure, without_expected
 from broker.wire.failure_folding import is_fold_label
 from broker.wire.features import Feature
 from broker.wire.key_runs import CountKeyRuns, FoundKeyRuns, KeyRuns
-from broker.wire.task_ends import FAILED, MESSAGE_MAX, NAME_MAX, decode_end, sanitize_name
+from broker.wire.task_ends import (
+    FAILED,
+    MESSAGE_MAX,
+    NAME_MAX,
+    RETRIABLE,
+    sanitize_name,
+)
 
 ROWS: Final = "task.rows"
 CAUSES: Final = "task.causes"
@@ -61,7 +69,7 @@ class TaskRoutes:
     ) -> plans.Plan:
         """Validate an operation, and return the command or the shard queries that carry it out."""
         if isinstance(operation, wire.SearchHistory | wire.ListFailures | erasure.FindErasable):
-            operation = replace(operation, filter=_with_recorded_ids(operation.filter))
+            operation = replace(operation, filter=self._shard_filter(operation.filter))
             if is_fold_label(operation.filter.cause):
                 plans.reject_if(
                     "this `cause` value combines several failure causes; filter by task and error "
@@ -105,6 +113,11 @@ class TaskRoutes:
                 command = convert_struct(wire.HistoryKeep, operation, caller)
         return [plans.Send(plans.TOPOLOGY, encode(command))]
 
+    def _shard_filter(self, wanted: wire.TaskFilter) -> wire.TaskFilter:
+        if self._cluster.lacks(Feature.EXPECTED_ERRORS):
+            wanted = without_expected(wanted)
+        return _with_recorded_ids(wanted)
+
     def _record(self, caller: plans.Caller, operation: wire.RecordRun) -> plans.Plan:
         """Plan the command that adds a run to the history.
 
@@ -112,12 +125,14 @@ class TaskRoutes:
         same clock.
         """
         cluster = self._cluster
-        if decode_end(operation.end) is None:
+        if not (end := logged_run_record(cluster, operation.end)):
             plans.reject_if("`end` is not a valid run record or exceeds a limit")
         self._require(Feature.RECORDED_RUNS)
         queue = cluster.topology.queue_named(caller.vhost, operation.queue)
         shard = queue.shard if queue and queue.shard in self._shards else self._shards[0]
-        return [plans.Send(shard, encode(convert_struct(wire.RunRecord, operation, caller)))]
+        return [
+            plans.Send(shard, encode(convert_struct(wire.RunRecord, operation, caller, end=end)))
+        ]
 
     def _require(self, feature: Feature) -> None:
         if not self._cluster.use_feature(feature):
@@ -197,10 +212,17 @@ class TaskRoutes:
             for _, shard, number, _ in reversed(found[count:]):
                 cursors[shard] = number + 1
             left = sum(step.left for step in steps.values()) + len(found) - count
-            return wire.FoundTasks([each[3] for each in found[:count]], self._next(cursors), left)
+            rows = [each[3] for each in found[:count]]
+            if not operation.knows_expected:
+                rows = [replace(row, end=as_failure(row.end)) for row in rows]
+            return wire.FoundTasks(rows, self._next(cursors), left)
 
+        wanted = operation.filter
+        if not operation.knows_expected and wanted.task_id and wanted.states == FAILED:
+            # An older client reads the message of a run that it received as a failure.
+            wanted = self._shard_filter(replace(wanted, states=RETRIABLE))
         asked = {
-            shard: convert_struct(HistoryQuestion, operation, caller, before=before)
+            shard: convert_struct(HistoryQuestion, operation, caller, before=before, filter=wanted)
             for shard, before in self._cursors(operation.after).items()
         }
         return _gather(operation.seq, ROWS, asked, Step, join)

@@ -98,7 +98,7 @@ def _status(
     return TaskStatus(
         vhost=vhost,
         task=task,
-        states=dict(zip(STATE_NAMES, trend.states, strict=True)),
+        states=dict(zip(STATE_NAMES, trend.states, strict=False)),
         ran_total_s=trend.ran_us / 1e6,
         ended=counted.ended,
         failed=counted.failed,

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from broker.wire.status import FAILING_SHARE, RECENT_MS
-from broker.wire.task_counts import TaskCounts
+from broker.wire.task_counts import NO_RUNS, TaskCounts, add_states
 from broker.wire.task_ends import EndState
 from broker.wire.tasks import DAY_MS
 
@@ -34,7 +34,7 @@ class Runs(NamedTuple):
     """
 
     at_ms: int = 0  #: start of the period
-    ended: int = 0  #: runs that succeeded or failed permanently
+    ended: int = 0  #: runs that succeeded, raised an expected error or failed permanently
     failed: int = 0
     timed: int = 0  #: runs that have a duration
     ran_us: int = 0
@@ -48,7 +48,7 @@ class Runs(NamedTuple):
 class Trend(msgspec.Struct, frozen=True, array_like=True):
     """Cumulative statistics of one task name, which outlive the time slices they came from."""
 
-    states: tuple[int, ...] = (0,) * len(EndState)
+    states: tuple[int, ...] = NO_RUNS
     ran_us: int = 0
     last_ms: int = 0  #: start of the most recent slice with a run
     minutes: tuple[Runs, ...] = ()  #: per-minute totals for the last few minutes that had runs
@@ -80,13 +80,13 @@ class Trend(msgspec.Struct, frozen=True, array_like=True):
 
     def plus(self, counts: TaskCounts, start_ms: int) -> Trend:
         """Return this trend updated with the runs of one more slice."""
-        succeeded, failed = counts.states[EndState.SUCCESS], counts.failed
+        succeeded, failed = counts.states[EndState.SUCCESS] + counts.expected, counts.failed
         runs = Runs(start_ms, succeeded + failed, failed, sum(counts.ran.values()), counts.ran_us)
         minutes, usual = self._minutes_with(runs)
         well = 0 if failed else self.well + succeeded
         last: Trend | TaskCounts = counts if failed else self
         return Trend(
-            states=tuple(map(int.__add__, self.states, counts.states)),
+            states=tuple(add_states(self.states, counts.states)),
             ran_us=min(self.ran_us + counts.ran_us, 1 << 62),
             last_ms=start_ms,
             minutes=minutes,

@@ -43,6 +43,7 @@ class Feature(IntEnum):
     CALL_TIMES = 30  #: `UniqueCall.called_ms`
     REVOKED_AT_LIMIT = 31  #: a revoked task that exceeds the delivery limit is still finalized
     INTERRUPTIONS = 32  #: `ConsumersSuspend`, `RESEND_LOGGED`, `VerifyLock`, checkpoint format 4
+    EXPECTED_ERRORS = 33  #: `EndState.EXPECTED`
 
 
 NEWEST = max(Feature)

@@ -10,7 +10,7 @@ Slices are stored in pages. A page is a zlib-compressed msgpack list of [start t
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -18,13 +18,17 @@ import msgspec
 from broker.wire.task_ends import FAILED, EndState, TaskEnd
 
 _FAILED: Final = frozenset(FAILED)
+NO_RUNS: Final = (0,) * EndState.EXPECTED
+"""Initial counts by state. The count of `EXPECTED` is appended by the first such run, so that the
+replicated state equals that of older nodes until then.
+"""
 
 
 class TaskCounts(msgspec.Struct, array_like=True):
     """Statistics for the runs of one task name."""
 
-    states: list[int] = msgspec.field(default_factory=lambda: [0] * len(EndState))
-    """Number of runs for each `EndState`."""
+    states: list[int] = msgspec.field(default_factory=lambda: list(NO_RUNS))
+    """Number of runs for each `EndState`; see `NO_RUNS`."""
     ran_us: int = 0  #: total run time
     ran: dict[int, int] = {}  #: run time histogram: bucket of microseconds -> runs
     waited: dict[int, int] = {}  #: wait time histogram: bucket of milliseconds -> runs
@@ -38,9 +42,16 @@ class TaskCounts(msgspec.Struct, array_like=True):
         """Number of runs that failed permanently."""
         return sum(self.states[state] for state in FAILED)
 
+    @property
+    def expected(self) -> int:
+        """Number of runs that raised an expected error."""
+        return sum(self.states[EndState.EXPECTED : EndState.EXPECTED + 1])
+
     def count(self, end: TaskEnd, now_ms: int) -> None:
         """Count one run. This is a hot path, because every replica calls it for every task."""
         state, ran_us, waited_ms = end.state, end.ran_us, end.waited_ms
+        if state == len(self.states):
+            self.states.append(0)
         self.states[state] += 1
         if ran_us >= 0:
             self.ran_us = min(self.ran_us + ran_us, 1 << 62)
@@ -55,7 +66,7 @@ class TaskCounts(msgspec.Struct, array_like=True):
 
     def add(self, other: TaskCounts) -> None:
         """Merge in the statistics of another slice or shard."""
-        self.states = list(map(int.__add__, self.states, other.states))
+        self.states = add_states(self.states, other.states)
         self.ran_us = min(self.ran_us + other.ran_us, 1 << 62)
         for own, more in ((self.ran, other.ran), (self.waited, other.waited)):
             for bucket, runs in more.items():
@@ -63,6 +74,11 @@ class TaskCounts(msgspec.Struct, array_like=True):
         if other.failed_ms and other.failed_ms >= self.failed_ms:
             self.failed_ms, self.failed_id = other.failed_ms, other.failed_id
             self.error, self.message = other.error, other.message
+
+
+def add_states(own: Sequence[int], more: Sequence[int]) -> list[int]:
+    """Add two lists of counts by state, which may differ in length."""
+    return [*map(int.__add__, own, more), *own[len(more) :], *more[len(own) :]]
 
 
 def add_counts(into: dict[str, TaskCounts], more: Mapping[str, TaskCounts]) -> None:

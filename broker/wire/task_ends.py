@@ -45,12 +45,16 @@ class EndState(IntEnum):
     LOST = 5  #: its worker was lost, or it exceeded the delivery limit
     IGNORED = 6  #: it raised `Ignore`, as a task does when it replaces itself
     MERGED = 7  #: merged into another call by deduplication
+    EXPECTED = 8  #: it raised an exception that its `throws` declares; see `expected_errors.py`
 
 
 STATE_NAMES: Final = tuple(state.name.lower() for state in EndState)
 """State names for display and JSON, indexed by state number."""
 FAILED: Final = (EndState.FAILURE, EndState.REJECTED, EndState.LOST)
 """The states of a permanently failed task."""
+RETRIABLE: Final = (*FAILED, EndState.EXPECTED)
+"""The states of a run whose traceback and message are kept, so that it can be retried."""
+EXPECTED: Final = STATE_NAMES[EndState.EXPECTED]
 
 _Name = Annotated[str, Meta(max_length=NAME_MAX)]
 _Number = Annotated[int, Meta(ge=UNKNOWN, le=1 << 53)]
@@ -102,6 +106,7 @@ class TaskEnd(msgspec.Struct, array_like=True, gc=False):
     kept: KeptMessage | None = None
     group_index: _Number = UNKNOWN  #: zero-based position in its group
     followers: Annotated[tuple[Follower, ...], Meta(max_length=FOLLOWERS_MAX)] = ()
+    # The next position is taken by the flag of `expected_errors.encode_report`.
 
 
 CRASHED: Final = "crashed"

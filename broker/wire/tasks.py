@@ -91,6 +91,7 @@ class SearchHistory(ClientOperation, frozen=True, tag=100):
     limit: int = 100
     tracebacks: bool = False
     messages: bool = False  #: if false, the payload of each `KeptMessage` is empty
+    knows_expected: bool = False  #: if false, `EndState.EXPECTED` is returned as `FAILURE`
 
 
 class FoundTasks(msgspec.Struct, frozen=True, array_like=True):

@@ -79,7 +79,7 @@ def check_own_result(job: Finalization) -> Action:
         meta = own_result(request)  # the retry may have finished in the meantime
     if meta is not None and meta["status"] in states.READY_STATES:
         logger.info("Task %s[%s] already finished as %s", request.name, request.id, meta["status"])
-        outcome = outcome_of_result(meta)
+        outcome = outcome_of_result(request.task, meta)
         if not message.delivery.end:
             record_run(request, outcome, error="" if outcome is EndState.SUCCESS else _SEE_RESULT)
         count_in_chord(request, meta)

@@ -17,24 +17,25 @@ from celery.exceptions import Ignore, Reject, Retry, TaskRevokedError
 from celery.utils.serialization import UnpickleableExceptionWrapper, get_pickled_exception
 from kombu.utils.encoding import safe_str
 
+from broker.wire.expected_errors import encode_report
 from broker.wire.followers import followers_in
 from broker.wire.redaction import redact
 from broker.wire.secret_arguments import NOT_KEPT
 from broker.wire.task_ends import (
-    FAILED,
     KEPT_BYTES_MAX,
     MESSAGE_MAX,
+    RETRIABLE,
     TRACEBACK_MAX,
     UNKNOWN,
     EndState,
     KeptMessage,
     TaskEnd,
     build_run_record,
-    encode_end,
     sanitize_name,
     truncate_text,
 )
 from kombu_transport.app.secret_values import mask_values
+from kombu_transport.worker.expected_errors import declares
 from kombu_transport.worker.run_privacy import carries_unkept_call, frames_only, secrets_of
 
 logger = logging.getLogger(__name__)
@@ -59,6 +60,13 @@ def unwrap_error(info: Any) -> BaseException:
     return found
 
 
+def is_expected(task: Any, info: Any) -> bool:
+    """Return whether a Celery `ExceptionInfo` has an exception that the task declares."""
+    # Either class may have been replaced by a base class on its way from a pool process.
+    raised = info.type, type(unwrap_error(info))
+    return not info.internal and any(declares(task, each) for each in raised)
+
+
 def record_failure(request: Any, info: Any) -> EndState:
     """Record a run that raised an exception, and return its outcome."""
     error = unwrap_error(info)
@@ -66,12 +74,16 @@ def record_failure(request: Any, info: Any) -> EndState:
     # Celery replaces an unpicklable exception with an instance of one of its base classes.
     raised = info.type if isinstance(info.type, type) else type(error)
     name = raised.__name__ if state is EndState.FAILURE and issubclass(raised, type(error)) else ""
+    if state is EndState.FAILURE and is_expected(request.task, info):
+        state = EndState.EXPECTED
     record_run(request, state, error=error, traceback=str(info.traceback or ""), error_name=name)
     return state
 
 
-def outcome_of_result(meta: dict[str, Any]) -> EndState:
+def outcome_of_result(task: Any, meta: dict[str, Any]) -> EndState:
     """Return the outcome of a run for which only the final state in the result backend is known."""
+    if meta["status"] == "FAILURE" and declares(task, type(meta["result"])):
+        return EndState.EXPECTED
     is_lost = isinstance(meta["result"], WorkerLostError)  # its pool process died
     return EndState.LOST if is_lost else EndState[meta["status"]]
 
@@ -102,12 +114,12 @@ def record_run(
         end = _build_record(request, delivery.message.sent_ms, state, ran_s)
         if isinstance(error, BaseException) or error:  # an exception object can be falsy
             end = _with_error(end, request, error, traceback, error_name)
-        delivery.end = encode_end(end)
+        delivery.end = encode_report(end)
     # An application object may raise here, but Celery must still settle the message.
     except Exception:
         logger.exception("Cannot build the history record for task %s", request.id)
         end = build_run_record(request.request_dict, state, delivery.message.sent_ms)
-        delivery.end = encode_end(end)
+        delivery.end = encode_report(end)
 
 
 def _build_record(request: Any, sent_ms: int, state: EndState, ran_s: float | None) -> TaskEnd:
@@ -145,7 +157,7 @@ def _with_error(
             vars(error)["exc_cls_name"] if is_wrapped else type(error).__name__
         )
     end.error = sanitize_name(error_name) or end.error
-    message, has_failed = _error_message(error), end.state in FAILED
+    message, has_failed = _error_message(error), end.state in RETRIABLE
     if has_failed and carries_unkept_call(request):
         end.arguments = NOT_KEPT
     is_kept = end.arguments != NOT_KEPT

@@ -46,6 +46,7 @@ from kombu_transport.worker.lifecycle import Lifecycle
 from kombu_transport.worker.outcome_claims import claim_key, is_contestable
 from kombu_transport.worker.pending_results import when_stored
 from kombu_transport.worker.records import (
+    is_expected,
     outcome_of_result,
     record_failure,
     record_run,
@@ -229,7 +230,11 @@ class TrackedRequest(Request):
         is_killed = not return_ok and isinstance(error, WorkerLostError | TimeLimitExceeded)
         if is_killed and self._hand_over_if_claimed(error):
             return None
-        if keeps_failed(self.app) and has_failed_permanently(self.task, self.message, error):
+        if (
+            keeps_failed(self.app)
+            and has_failed_permanently(self.task, self.message, error)
+            and not is_expected(self.task, exc_info)
+        ):
             keep(self.app, self.message)
         if self.lifecycle is None:
             return handle()
@@ -334,7 +339,7 @@ class TrackedRequest(Request):
             return
         if meta is not None and meta["status"] in states.READY_STATES:
             error = "" if meta["status"] == states.SUCCESS else meta["result"]
-            record_run(self, outcome_of_result(meta), error=error)
+            record_run(self, outcome_of_result(self.task, meta), error=error)
 
     def reject(self, requeue: bool = False, *args: Any, **kwargs: Any) -> None:
         lifecycle, message = self.lifecycle, self.message

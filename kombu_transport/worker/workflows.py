@@ -33,6 +33,7 @@ from broker.wire.task_ends import (
 )
 from kombu_transport.app.client import borrow_client
 from kombu_transport.app.which_broker import is_raftmq_app
+from kombu_transport.worker.expected_errors import is_expected_chord_error
 
 logger = logging.getLogger(__name__)
 
@@ -244,6 +245,8 @@ def _record_body(app: Any, body: Mapping[str, Any], error: BaseException) -> Non
         cause = redact(without_part_error(str(error)))
         end.error, end.message = CHORD_ERROR, truncate_text(cause, MESSAGE_MAX)
         with borrow_client(app) as client:
+            if is_expected_chord_error(app, client, error, RECORD_TIMEOUT_S):
+                end.state = EndState.EXPECTED
             client.tasks.record(_queue_of(app, body), end, timeout=RECORD_TIMEOUT_S)
     except Exception as problem:  # noqa: BLE001  routers can raise; the chord must still fail
         logger.warning("Cannot add failed chord body %s to the history: %s", headers["id"], problem)

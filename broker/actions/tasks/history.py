@@ -199,7 +199,9 @@ class ListFailures(RunSearch, kw_only=True):
         return "\n".join(lines)
 
     def note(self, client: Client, answer: list[CauseOutcome]) -> str:
-        return "" if answer else self._empty_result_hint(client)
+        return (
+            "" if answer else self._expected_errors_hint(client) or self._empty_result_hint(client)
+        )
 
 
 class ShowTaskStats(ReadAction, kw_only=True):

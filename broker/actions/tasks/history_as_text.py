@@ -12,7 +12,7 @@ from broker.tables import Columns, fields, format_item_table
 from broker.wire.pressure import bytes_text
 from broker.wire.retry_outcomes import CauseOutcome
 from broker.wire.status import count_text, printable, timestamp_text
-from broker.wire.task_ends import CRASH_ERROR
+from broker.wire.task_ends import CRASH_ERROR, EXPECTED
 from broker.wire.tasks import DAY_MS, HistorySize
 
 if TYPE_CHECKING:
@@ -174,9 +174,13 @@ def stats_text(numbers: TaskNumbers, until: str, task: str = "") -> str:
     failed = f"{total.failed:,} failed ({_failure_rate(total)})" if total.failed else "none failed"
     if crashed := sum(each.crashed or 0 for each in numbers.tasks):
         failed += f", {crashed:,} crashed"
+    columns = STATS_COLUMNS
+    if expected := total.states.get(EXPECTED):
+        failed += f", {count_text(expected, 'expected error')}"
+        columns = {**columns, "EXPECTED": lambda each: each.states.get(EXPECTED, 0)}
     return (
         f"{count_text(total.runs, 'run')} {span}; {failed}\n\n"
-        f"{format_item_table(numbers.tasks, STATS_COLUMNS)}"
+        f"{format_item_table(numbers.tasks, columns)}"
     )
 
 

@@ -38,7 +38,7 @@ from broker.wire.keys import KEY
 from broker.wire.plain_values import escape_surrogates
 from broker.wire.queues import PREVIEW_MAX
 from broker.wire.secret_arguments import NOT_KEPT
-from broker.wire.task_ends import FAILED, KEPT_BYTES_MAX, RESULT_KEY, is_failed_body
+from broker.wire.task_ends import KEPT_BYTES_MAX, RESULT_KEY, RETRIABLE, is_failed_body
 
 if TYPE_CHECKING:
     from broker.client import Client
@@ -136,7 +136,7 @@ def _check_no_steps_lost(client: Client, id: str, letters: Iterable[Found]) -> N
 def _kept_message(client: Client, run: TaskRun) -> tuple[Content, int] | None:
     """Return a failed run's message and priority, if the history has them."""
     at_ms = run.ended_ms
-    wanted = TaskFilter(task_id=run.task_id, states=FAILED, since_ms=at_ms, until_ms=at_ms + 1)
+    wanted = TaskFilter(task_id=run.task_id, states=RETRIABLE, since_ms=at_ms, until_ms=at_ms + 1)
     for _, kept in client.tasks.kept(wanted):
         if kept is not None and (content := decode_kept_message(kept)) is not None:
             return content, kept.priority

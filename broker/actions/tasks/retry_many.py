@@ -60,7 +60,7 @@ class RunAgain(RunFilters, kw_only=True):
     Select tasks with filters, or give a single TASK_ID. Each retry is sent to the queue in which
     the task failed. It has a new ID, the failed task as its parent, a reset retry count, and the
     original chain and callbacks. Tasks that were already retried or have since succeeded are
-    skipped.
+    skipped. Errors that a task declares in `throws` are retried only with `--state expected`.
 
     With a TASK_ID, the command prints the new ID without asking for confirmation. Rerunning a task
     that has not failed requires RaftMQ's result backend and result_extended=True.
@@ -88,7 +88,9 @@ class RunAgain(RunFilters, kw_only=True):
                 "selects all failed tasks in the history"
             )
         if not self.selects_only_failures():
-            raise ConfigError("state: only failed tasks can be retried (failure, rejected or lost)")
+            raise ConfigError(
+                "state: only failed tasks can be retried (failure, rejected, lost or expected)"
+            )
 
     def _select(self, client: Client) -> Selection:
         from broker.client.tasks.again import select_retries
@@ -109,6 +111,8 @@ class RunAgain(RunFilters, kw_only=True):
                     "; --since deploy means the latest deploy, so run `raftmq deploy list` to find "
                     "earlier ones"
                 )
+            if hint := self._expected_errors_hint(client):
+                text += f"; {hint}"
             return Plan(text, shown, is_noop=True)
         # Pin the period, so that tasks that fail during the confirmation prompt are not included.
         self.since, self.until = str(seen.since_ms), str(seen.until_ms)

@@ -13,7 +13,7 @@ from broker.actions.shell_words import command_line
 from broker.actions.times import check_time, resolve_time_ms
 from broker.errors import ConfigError
 from broker.wire.status import excerpt, timestamp_text
-from broker.wire.task_ends import CRASH_ERROR, CRASHED, FAILED, STATE_NAMES, EndState
+from broker.wire.task_ends import CRASH_ERROR, CRASHED, FAILED, RETRIABLE, STATE_NAMES, EndState
 from broker.wire.tasks import TaskFilter
 
 if TYPE_CHECKING:
@@ -132,7 +132,15 @@ class RunFilters(Action, kw_only=True):
 
     def selects_only_failures(self) -> bool:
         """Return whether `state` contains only failure states."""
-        return set(parse_states(self.state)) <= set(FAILED)
+        return set(parse_states(self.state)) <= set(RETRIABLE)
+
+    def _expected_errors_hint(self, client: Client) -> str:
+        """Return how to select the expected errors that match the other filters, or ""."""
+        if self.state:
+            return ""
+        wanted = msgspec.structs.replace(self.task_filter(client), states=(EndState.EXPECTED,))
+        found = any(self.selects_task(run.task) for run in client.tasks.history(wanted).runs)
+        return "use --state expected for errors that tasks declare in `throws`" if found else ""
 
     def filters(self) -> dict[str, str]:
         """Return the non-empty filters, keyed by their HTTP parameter names."""

@@ -46,6 +46,8 @@ def task_text(seen: TaskView) -> str:
     )
     if state == "FAILURE" and run is not None and run.state == "revoked":
         state = "FAILURE: it was revoked while running"
+    elif state == "FAILURE" and run is not None and run.state == "expected":
+        state = "FAILURE: an expected error, declared in `throws`"
     elif seen.revoked_in_flight:
         state += ": revoked, so it will not start, but a run that has started continues"
     elif state == "DEAD" and any(place.queue == UNROUTABLE_TASKS for place in seen.found):

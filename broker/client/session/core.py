@@ -36,6 +36,8 @@ from broker.protocol import (
     Resync,
     Welcome,
 )
+from broker.wire.erasure import FindErasable
+from broker.wire.expected_errors import without_expected
 from broker.wire.features import Feature
 from broker.wire.key_runs import CountKeyRuns
 from broker.wire.keys import HoldKey, ListKeys, PurgeKey, SetKey
@@ -44,7 +46,7 @@ from broker.wire.locks import VerifyLock
 from broker.wire.queue_history import ReadQueueHistory
 from broker.wire.results import ListChords
 from broker.wire.set_aside import PauseTask
-from broker.wire.tasks import RecordRun, TaskOperation
+from broker.wire.tasks import ListFailures, RecordRun, SearchHistory, TaskOperation
 from broker.wire.webhooks import WebhookOperation
 
 _LINK_ONLY_CODES = (Code.COMMAND_INVALID, Code.INTERNAL_ERROR, Code.MALFORMED_FRAME)
@@ -63,7 +65,7 @@ _REQUIRED_FEATURE: Final[Mapping[type, int]] = {
     VerifyLock: Feature.INTERRUPTIONS,
 }
 """The feature level that a node needs in order to decode each type of operation."""
-_NEWEST_REQUIRED_FEATURE: Final = max(_REQUIRED_FEATURE.values())
+_NEWEST_REQUIRED_FEATURE: Final = max(*_REQUIRED_FEATURE.values(), Feature.EXPECTED_ERRORS)
 
 MessageHandlers: TypeAlias = "Mapping[type[Any], Callable[[Any], None]]"
 SomeComponent = TypeVar("SomeComponent", bound="SessionComponent")
@@ -304,6 +306,13 @@ class SessionCore:
         operations = self.sender.take(now_ms)
         if self.feature is None or self.feature >= _NEWEST_REQUIRED_FEATURE or not operations:
             return operations
+        if self.feature < Feature.EXPECTED_ERRORS:
+            operations = [
+                replace(each, filter=without_expected(each.filter))
+                if isinstance(each, (SearchHistory, ListFailures, FindErasable))
+                else each
+                for each in operations
+            ]
         return list(filter(self._check_supported, operations)) or self.take(now_ms)
 
     def _check_supported(self, operation: Any) -> bool:

@@ -35,7 +35,7 @@ from broker.client.tasks.runs import TaskRun
 from broker.errors import InvalidArgument, NotFound, Refused, ResourceLocked
 from broker.protocol import Content, task_key
 from broker.wire.secret_arguments import NOT_KEPT
-from broker.wire.task_ends import FAILED, RESULT_KEY, STATE_NAMES, EndState
+from broker.wire.task_ends import FAILED, RESULT_KEY, RETRIABLE, STATE_NAMES, EndState
 from broker.wire.task_json import UNREADABLE, decode_task_json
 from broker.wire.tasks import DAY_MS, AnnounceAgain, TaskFilter
 from broker.wire.unique import CALLED_AT, UNIQUE
@@ -57,7 +57,7 @@ SENT_KEY: Final = "raftmq-again-sent-"
 Each prefix is followed by the id of the new task.
 """
 
-FINAL_STATES: Final = (EndState.SUCCESS, EndState.REVOKED, EndState.IGNORED, *FAILED)
+FINAL_STATES: Final = (EndState.SUCCESS, EndState.REVOKED, EndState.IGNORED, *RETRIABLE)
 """The final states of a task."""
 
 T = TypeVar("T")
@@ -146,7 +146,7 @@ def run_again(client: Client, wanted: TaskFilter, *, dry_run: bool = False) -> d
 
     Args:
         client: The client to use.
-        wanted: Selects the failed runs.
+        wanted: Selects the failed runs. Expected errors are retried only if `states` has them.
         dry_run: Count the runs without sending anything.
 
     Returns:
@@ -170,8 +170,10 @@ def select_retries(
     `say` is called with a progress message after each step.
     """
     wanted = replace(wanted, states=wanted.states or FAILED)
-    if not set(wanted.states) <= set(FAILED):
-        raise InvalidArgument("only tasks whose state is failure, rejected or lost can be retried")
+    if not set(wanted.states) <= set(RETRIABLE):
+        raise InvalidArgument(
+            "only tasks whose state is failure, rejected, lost or expected can be retried"
+        )
     began_ms = int(time.time() * 1000)
     kept = client.tasks.kept(wanted, progress=lambda left: say(f"searching: {left:,} runs left"))
     contents = ((run, decode_kept_message(message)) for run, message in islice(kept, RUNS_MAX + 1))

@@ -14,10 +14,11 @@ from broker.client.tasks.runs import RunPage, TaskRun, to_task_run
 from broker.client.tasks.stats import TaskNumbers, aggregate_stats
 from broker.errors import InvalidArgument
 from broker.wire import tasks as wire
+from broker.wire.expected_errors import encode_report
 from broker.wire.failure_folding import EXACT_CAUSES_MAX, fold_causes
 from broker.wire.key_runs import CountKeyRuns, FoundKeyRuns
 from broker.wire.live_tasks import LiveFilter, ScannedTasks, ScanTasks, Stage
-from broker.wire.task_ends import KeptMessage, TaskEnd, encode_end
+from broker.wire.task_ends import KeptMessage, TaskEnd
 from broker.wire.tasks import COARSE_MS, FINE_MS, SPANS_MS, TaskFilter
 
 ALL: Final = TaskFilter()
@@ -99,7 +100,7 @@ class Tasks:
         Raises:
             PreconditionFailed: A node's version does not support this operation.
         """
-        self._call(_builder(wire.RecordRun, queue, encode_end(end), message), timeout)
+        self._call(_builder(wire.RecordRun, queue, encode_report(end), message), timeout)
 
     def kept(
         self,
@@ -142,7 +143,10 @@ class Tasks:
     ) -> wire.FoundTasks:
         begin = tuple(after or ())
         value = self._call(
-            lambda seq: wire.SearchHistory(seq, wanted, begin, limit, tracebacks, messages), timeout
+            lambda seq: wire.SearchHistory(
+                seq, wanted, begin, limit, tracebacks, messages, knows_expected=True
+            ),
+            timeout,
         )
         return msgspec.convert(value, wire.FoundTasks)
 

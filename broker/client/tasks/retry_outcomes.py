@@ -26,7 +26,7 @@ from broker.client.tasks.retry_message import retry_id
 from broker.client.tasks.runs import TaskRun
 from broker.wire.failure_causes import cause_from
 from broker.wire.retry_outcomes import CauseOutcome, RetryCounts
-from broker.wire.task_ends import FAILED, is_failed_body
+from broker.wire.task_ends import EXPECTED, FAILED, RETRIABLE, is_failed_body
 from broker.wire.tasks import FailureCause, TaskFilter
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ def add_retry_outcomes(
         check_all: Check as many runs as one bulk retry can cover.
     """
     listed = {(each.task, each.cause): each for each in causes if not each.folded}
-    if not listed or not set(wanted.states) <= set(FAILED):
+    if not listed or not set(wanted.states) <= set(RETRIABLE):
         return [CauseOutcome(**asdict(each)) for each in causes]
     wanted = replace(
         wanted,
@@ -196,4 +196,6 @@ class _OutcomeFinder:
 def _outcome_of(retry: TaskRun) -> Outcome:
     if retry.state == "success":
         return Outcome.SUCCEEDED
-    return Outcome.FAILED_AGAIN if has_failed(retry) else Outcome.DROPPED
+    return (
+        Outcome.FAILED_AGAIN if has_failed(retry) and retry.state != EXPECTED else Outcome.DROPPED
+    )

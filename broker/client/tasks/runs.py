@@ -16,7 +16,9 @@ class TaskRun(msgspec.Struct, frozen=True, kw_only=True):
 
     task_id: str
     task: str  #: task name
-    state: str  #: success, failure, retry, crashed, rejected, revoked, lost, ignored, merged
+    state: (
+        str  #: success, failure, expected, retry, crashed, rejected, revoked, lost, ignored, merged
+    )
     arguments: str  #: from Celery's `argsrepr` and `kwargsrepr`
     queue: str
     worker: str  #: the worker that ran the task or was lost with it, or ""

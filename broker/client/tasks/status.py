@@ -1,7 +1,7 @@
 """Derives the status of a task. All interfaces show this status, each with its own names.
 
     SCHEDULED --due--> QUEUED --delivered--> RESERVED --started--> RUNNING --> SUCCEEDED
-        |               |  ^                    |                   |  |       FAILED
+        |               |  ^                    |                   |  |       FAILED, EXPECTED
         |               |  '---- RETRYING, CRASHED <----------------'  '-----> REJECTED
         |               |                       |                              IGNORED
         '---------------+-----------------------+--> REVOKED, MERGED           LOST
@@ -35,6 +35,7 @@ class Status(Enum):
     CRASHED = "crashed"  #: like RETRYING, but because the last run's process crashed
     SUCCEEDED = "success"
     FAILED = "failure"
+    EXPECTED = "expected"  #: failed with an exception that the task declares in `throws`
     REJECTED = "rejected"  #: raised `Reject`, or the worker cannot find or decode the task
     LOST = "lost"  #: its process or worker was lost
     REVOKED = "revoked"  #: also covers expired, purged, deleted and dropped tasks
@@ -150,7 +151,7 @@ def _explains(run: Evidence | None, result: Evidence) -> bool:
     """Return whether a run describes the same outcome as a result, with a more precise state."""
     if run is None:
         return False
-    reasons = (Status.LOST, Status.REJECTED, Status.REVOKED)
+    reasons = (Status.EXPECTED, Status.LOST, Status.REJECTED, Status.REVOKED)
     is_reason = result.status is Status.FAILED and run.status in reasons
     return is_reason or run.status in (result.status, Status.MERGED)
 
@@ -289,6 +290,7 @@ _CELERY_STYLE: Final = {
     Status.RUNNING: "STARTED",
     Status.RESERVED: "CHECKED_OUT",
     Status.QUEUED: "QUEUED",
+    Status.EXPECTED: "FAILURE",
 }
 _STORED_AS: Final = {
     Status.LOST: ("FAILURE",),

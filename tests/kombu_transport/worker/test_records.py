@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from billiard.exceptions import WorkerLostError
-from celery import Celery
+from celery import Celery, Task
 from celery.worker.request import Request
 
 from broker.client import Client, TaskFilter, TaskRun
@@ -172,4 +172,6 @@ def test_outcome_is_derived_from_result_if_record_was_lost(app, single, state, r
     with Celery(backend=single.url, set_as_current=False) as reader:
         reader.backend.store_result(outcome.name, result, state)
         meta = reader.backend.get_task_meta(outcome.name, cache=False)
-    assert outcome_of_result(meta) is outcome
+    assert outcome_of_result(Task, meta) is outcome
+    declared = EndState.EXPECTED if outcome is EndState.FAILURE else outcome
+    assert outcome_of_result(type("Lenient", (Task,), {"throws": (Exception,)}), meta) is declared

@@ -217,6 +217,12 @@ class FinalizationChecker:
             )
         kept = self.machine[TaskMachine].numbers
         totals = with_slice(kept.trends, kept.fine.open, kept.fine.start_ms).values()
-        numbers = Counter({state: sum(each.states[state] for each in totals) for state in EndState})
+        numbers = Counter(
+            {
+                state: sum(each.states[state] for each in totals)
+                for state in EndState
+                if state < EndState.EXPECTED
+            }
+        )
         if +numbers != +self.counted:
             raise Violation(_ONCE, f"the statistics have {+numbers}, the history {self.counted}")

@@ -16,7 +16,7 @@ from broker.client.tasks.again import read_retry_note
 from broker.client.tasks.retry_message import decode_kept_message, retry_id
 from broker.wire.chord_keys import REPAIR
 from broker.wire.secret_arguments import NOT_KEPT
-from broker.wire.task_ends import FAILED, KEPT_BYTES_MAX, Follower
+from broker.wire.task_ends import KEPT_BYTES_MAX, RETRIABLE, Follower
 from broker.wire.tasks import TaskFilter
 
 _STOPPED: Final = (*views.UNSUCCESSFUL, views.DEAD)
@@ -83,7 +83,7 @@ class RemainderReader:
         """Return a task's last failed run, or None if the history has none."""
         if not self._past.is_kept:
             return None
-        for run, kept in self._client.tasks.kept(TaskFilter(task_id=id, states=FAILED)):
+        for run, kept in self._client.tasks.kept(TaskFilter(task_id=id, states=RETRIABLE)):
             content, note = decode_kept_message(kept), read_retry_note(self._client, retry_id(run))
             body = json_of(content.body if content else None, tuple[Any, Any, Any])
             return _Failure(content is not None, body and body[2], note.task_id if note else "")

@@ -27,6 +27,7 @@ ERROR_MAX: Final = 120
 _ENDS: Final = {
     "success": ("succeeded", "succeeded"),
     "failure": ("failed", "failed"),
+    "expected": ("failed as expected", "failed as expected"),
     "retry": ("requested a retry", "requested a retry"),
     "crashed": ("crashed", "crashed"),
     "rejected": ("was rejected", "were rejected"),

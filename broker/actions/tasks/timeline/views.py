@@ -21,7 +21,7 @@ RETRYING: Final = ("retry", CRASHED)
 IN_PROGRESS: Final = (RUNNING, HELD, WAITING, SCHEDULED)
 IN_QUEUES: Final = (*IN_PROGRESS, DEAD)
 FINAL_STATES: Final = tuple(name for name in STATE_NAMES if name != "retry")
-UNSUCCESSFUL: Final = ("failure", "lost", "revoked", "rejected")
+UNSUCCESSFUL: Final = ("failure", "lost", "revoked", "rejected", "expected")
 """Final states that fail a task's chord and stop its chain."""
 IGNORED: Final = "ignored"
 """Celery does not count an ignored task toward its chord."""

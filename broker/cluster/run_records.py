@@ -1,0 +1,19 @@
+"""Prepares the run records that clients send for the log."""
+
+from __future__ import annotations
+
+from broker.cluster.cluster import Cluster
+from broker.wire.expected_errors import reports_expected
+from broker.wire.features import Feature
+from broker.wire.task_ends import EndState, decode_end, encode_end
+
+
+def logged_run_record(cluster: Cluster, data: bytes) -> bytes:
+    """Return a run record in a form that every replica can apply, or b"" if it is invalid."""
+    if (end := decode_end(data)) is None:
+        return b""
+    if not reports_expected(data, end):
+        return data
+    is_supported = cluster.use_feature(Feature.EXPECTED_ERRORS)
+    end.state = EndState.EXPECTED if is_supported else EndState.FAILURE
+    return encode_end(end)
