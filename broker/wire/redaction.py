@@ -23,8 +23,16 @@ The password extends to the last `@`, because people often leave `@` and `/` in 
 before a path are a port rather than a password, as in `https://example.org:8443/@name`.
 """
 
+_URL_TOKEN: Final = re.compile(
+    r"((?:http|ws)s?://)[^\s:/?#@'\"]+(?::(?:x-oauth-basic|x)?)?(?=@)(?![^\s/:]*:[^\s/]*@)",
+    re.IGNORECASE,
+)
+"""Matches a user name without a real password, which for a web service is a token."""
+
 _QUERY_PASSWORD: Final = re.compile(
-    r"([?&;][\w-]{0,32}(?:password|passwd|pwd|secret|token|api[_-]?key)=)[^\s&#'\"]+", re.IGNORECASE
+    r"([?&;](?:key|sig|auth|jwt|[\w-]{0,32}(?:password|passwd|pwd|secret|token|signature|"
+    r"credential|(?:api|access|account|auth|private|secret|subscription)[_-]?key))=)[^\s&#'\"]+",
+    re.IGNORECASE,
 )
 
 _PART_ERROR: Final = re.compile(r"(Dependency \S+ raised \w+)\(.*", re.DOTALL)
@@ -39,10 +47,11 @@ def without_part_error(text: str) -> str:
 
 
 def redact(text: str) -> str:
-    """Mask passwords in URLs and remove the arguments from `MaxRetriesExceededError` messages.
+    """Mask secrets in URLs and remove the arguments from `MaxRetriesExceededError` messages.
 
     Call this before truncating the text, which could cut off a URL's `@`.
     """
     text = _RETRY_ARGUMENTS.sub(r"\1", text)
+    text = _URL_TOKEN.sub(rf"\1{MASK}", text)
     text = _URL_PASSWORD.sub(rf"\1{MASK}", text)
     return _QUERY_PASSWORD.sub(rf"\1{MASK}", text)

@@ -139,5 +139,5 @@ def _end_of_value(text: str, start: int) -> int:
 
 def is_redacted(arguments: str) -> bool:
     """Return whether displayed arguments were masked or left out."""
-    masks = MASKED, f":{MASK}@", f"={MASK}"
+    masks = MASKED, f":{MASK}@", f"/{MASK}@", f"={MASK}"
     return any(mask in arguments for mask in masks) or arguments.startswith(NOT_KEPT)

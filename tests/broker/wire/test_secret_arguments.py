@@ -86,3 +86,7 @@ def test_secret_is_masked_despite_quotes_and_truncation(
 def test_record_built_by_node_masks_default_names() -> None:
     headers = {"argsrepr": "(1,)", "kwargsrepr": "{'token': 'x'}"}
     assert build_run_record(headers, EndState.REVOKED, 1).arguments == "(1,) {'token': '***'}"
+
+
+def test_token_in_url_counts_as_redacted() -> None:
+    assert is_redacted(DEFAULT_SECRET_NAMES.mask_named("('https://TOKEN@host',)"))
