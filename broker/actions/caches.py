@@ -11,10 +11,10 @@ from broker.actions.action import Action, DoneView, Plan, ReadAction, Report
 from broker.actions.caches_as_text import format_cached_key, totals_lines
 from broker.actions.fields import InCommand
 from broker.cache.totals import CacheTotals, totals
-from broker.errors import NotFound
+from broker.errors import Code, NotFound, refusal
 from broker.tables import table
 from broker.wire.access import Role
-from broker.wire.cache import CachedView, CacheView
+from broker.wire.cache import CachedView, CacheView, deletion_error
 from broker.wire.status import printable
 
 if TYPE_CHECKING:
@@ -103,6 +103,7 @@ class FlushCache(Action):
     prefix: Annotated[str, Meta(description="Only keys that start with this prefix.")] = ""
 
     def plan(self, client: Client) -> Plan:
+        _check_deletable(self.cache)
         seen = client.caches.count(self.cache, self.prefix)
         shown = {"matched": seen.keys, "cut": seen.cut, "done": 0}
         return Plan(f"remove {keys_text(seen, self.prefix)}", shown)
@@ -136,6 +137,7 @@ class DeleteKey(Action):
     cache: CacheName
 
     def plan(self, client: Client) -> Plan:
+        _check_deletable(self.cache, self.key)
         seen = client.caches.show(self.key, self.cache)
         # A key without a version may still have a value in its owner's memory.
         if seen is None or not (seen.version or seen.owner):
@@ -152,6 +154,12 @@ class DeleteKey(Action):
 
     def _text(self) -> str:
         return f"key '{printable(self.key)}' in cache '{printable(self.cache)}'"
+
+
+def _check_deletable(cache: str, key: str | None = None) -> None:
+    """Raise the node's rejection already in a dry run, and before asking for confirmation."""
+    if text := deletion_error(cache, key):
+        raise refusal(Code.ACCESS_REFUSED, text)
 
 
 def keys_text(seen: CacheView, prefix: str) -> str:

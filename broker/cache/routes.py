@@ -21,7 +21,7 @@ from broker.errors import Code
 from broker.wire import commands as c
 from broker.wire import plans
 from broker.wire.base import convert_struct
-from broker.wire.cache import CacheView, OwnedChange
+from broker.wire.cache import CacheView, OwnedChange, deletion_error
 from broker.wire.peers import ReplyRecord
 from broker.wire.placement import cache_key, cache_shard
 
@@ -128,6 +128,10 @@ def check_fields(caller: plans.Caller, operation: CacheOperation, config: Config
                 text = f"value has {len(value)} bytes; the limit is {most} ({limit})"
                 raise plans.OperationRefused(Code.CONTENT_TOO_LARGE, text)
     plans.reject_if(_names_fault(caller, operation, config) or _numbers_fault(operation, config))
+    if isinstance(operation, p.FlushCache | p.DeleteCached) and (
+        text := deletion_error(operation.cache, getattr(operation, "key", None))
+    ):
+        raise plans.OperationRefused(Code.ACCESS_REFUSED, text)
 
 
 def _names_fault(caller: plans.Caller, operation: CacheOperation, config: Config) -> str:

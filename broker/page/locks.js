@@ -139,6 +139,8 @@ function Deadlocks({ vhost }) {
 
 // --- Caches ----------------------------------------------------------------------------------
 
+const SCHEDULE_CACHES = ["raftmq.schedules", "raftmq.schedule-runs"];
+
 function Caches({ vhost }) {
   const [flushing, setFlushing] = useState(null);
   const { data, fault } = useLive(pathOf(["caches"], { vhost }));
@@ -147,7 +149,7 @@ function Caches({ vhost }) {
   const columns = [
     { name: "Cache", cell: (each) => html`<${Name} of=${each.cache} />` },
     { name: "Keys", cell: (each) => html`<${Count} of=${each.keys} />${each.cut && " or more"}`, number: true },
-    { name: "", cell: (each) => hasRole(vhost, "app") && html`<button class="danger" onClick=${() => setFlushing(each)}>Delete keys…</button>`, number: true },
+    { name: "", cell: (each) => hasRole(vhost, "app") && !SCHEDULE_CACHES.includes(each.cache) && html`<button class="danger" onClick=${() => setFlushing(each)}>Delete keys…</button>`, number: true },
   ];
   return html`
     <div class="card"><${Facts} of=${[

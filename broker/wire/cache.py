@@ -389,6 +389,20 @@ class ReadCache(OnCache, frozen=True, tag=74):
     newest: bool = False
 
 
+ENTRIES_CACHE: Final = "raftmq.schedules"
+RUNS_CACHE: Final = "raftmq.schedule-runs"
+APPLICATIONS_KEY: Final = "applications"
+"""The key of `ENTRIES_CACHE` through which schedulers find all other keys."""
+
+
+def deletion_error(cache: str, key: str | None = None) -> str:
+    """Return why a key, or a whole cache if `key` is None, must not be deleted, or ""."""
+    is_flush = key is None and cache in (ENTRIES_CACHE, RUNS_CACHE)
+    if is_flush or (cache, key) == (ENTRIES_CACHE, APPLICATIONS_KEY):
+        return f"cache '{cache}' stores periodic tasks: remove them with `raftmq schedule delete`"
+    return ""
+
+
 class ScheduleEdit(NamedTuple):
     """Describes a write that changes a stored schedule entry, for the audit log."""
 
