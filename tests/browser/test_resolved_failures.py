@@ -7,9 +7,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from broker.client import Content
+from broker.client import Client, Content
+from broker.protocol import encode_content
 from broker.wire.queues import FAILED_TASKS, task_key
-from broker.wire.task_ends import EndState, TaskEnd
+from broker.wire.task_ends import EndState, KeptMessage, TaskEnd
 from tests.browser.conftest import sync_api
 from tests.browser.pages import PACK, PAY, accessibility_violations, headline, rows
 from tests.browser.shop import Shop
@@ -43,6 +44,24 @@ def capture(open_page, pictures, name, text):
         assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
         assert not accessibility_violations(page, ("#/",), phone)
         page.close()
+
+
+def test_expected_errors_are_listed_but_raise_no_warning(cluster, open_page, pictures):
+    with Client(cluster.url) as client:
+        client.declare_queue("q")
+        for id in map(str, range(12)):
+            content = encode_content(Content({}, {"task": PAY, "id": id}, b"[[], {}, {}]"))
+            kept = KeptMessage("", "q", 0, content)
+            end = TaskEnd(PAY, id, EndState.EXPECTED, error="SoldOut", kept=kept)
+            client.tasks.record("q", end)
+    page = open_page()
+    expect(page.get_by_text("with no failures")).to_be_visible()
+    page.evaluate("location.hash = '#/tasks?state=expected'")
+    expect(page.locator(".word.plain", has_text="expected error")).to_have_count(12)
+    page.screenshot(path=pictures / "expected-errors.png", full_page=True)
+    page.get_by_role("button", name="Retry all…").click()
+    page.get_by_role("button", name="Retry 12", exact=True).click()
+    expect(page.get_by_text("12 tasks were retried")).to_be_visible()
 
 
 def retry(page, count):

@@ -1,0 +1,37 @@
+"""Tests of how a cluster counts expected errors."""
+
+from __future__ import annotations
+
+import pytest
+
+from broker.findings.task_checks import failing_share
+from broker.tasks.shard_status import snapshot_status
+from broker.wire.expected_errors import encode_report
+from broker.wire.features import Feature
+from broker.wire.task_ends import EndState, encode_end
+from broker.wire.tasks import TaskFilter
+from tests.broker.tasks.task_cluster import TaskCluster, end
+
+SOLD_OUT = end(state=EndState.EXPECTED, error="SoldOut")
+
+
+@pytest.mark.parametrize(
+    ("expected", "failed", "share"), [(600, 0, 0), (600, 10, 0), (30, 10, 0.25)]
+)
+def test_expected_errors_count_as_healthy_runs(expected, failed, share):
+    cluster = TaskCluster()
+    worker = cluster.worker()
+    worker.run([encode_report(SOLD_OUT)] * expected + [end(state=EndState.FAILURE)] * failed)
+    (task,) = snapshot_status(cluster.leader_replica(1), cluster.unix_ms)().tasks
+    assert (task.states["expected"], task.states["failure"]) == (expected, failed)
+    assert failing_share(task, cluster.unix_ms) == share
+    assert sum(each.count for each in worker.tasks.failures()) == failed
+    (cause,) = worker.tasks.failures(TaskFilter(states=(EndState.EXPECTED,)))
+    assert (cause.error, cause.count) == ("SoldOut", expected)
+
+
+@pytest.mark.parametrize("encode", [encode_report, encode_end])
+def test_expected_error_is_logged_as_failure_beside_older_node(encode):
+    worker = TaskCluster(older={"n3": Feature.INTERRUPTIONS}).worker()
+    worker.run([encode(SOLD_OUT)])
+    assert [run.state for run in worker.tasks.runs()] == ["failure"]
