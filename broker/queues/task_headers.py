@@ -6,11 +6,14 @@ from typing import Any
 
 import msgspec
 
+from broker.wire.mapped_tasks import MAPPED
+
 
 class TaskHeaders(msgspec.Struct):
     task: str
     eta: Any = None
     shadow: Any = None
+    mapped: Any = msgspec.field(default=None, name=MAPPED)
 
 
 class _TaskContent(msgspec.Struct, array_like=True):

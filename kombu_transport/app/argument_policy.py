@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from broker.errors import ConfigError
+from broker.wire.mapped_tasks import mapped_calls
 from broker.wire.secret_arguments import MASKED, NOT_KEPT, SecretNames, mask_positions
 from kombu_transport.app.secret_values import displayed_secret_values, mask_values, secret_values
 from kombu_transport.options import parse
@@ -126,6 +127,15 @@ def resolve_call(
     """
     if task is None:
         return app_policy(app), args, kwargs
+    name, calls = mapped_calls(task.name, kwargs)
+    if name and (mapped := app._tasks.get(name)) is not None:
+        policy = task_policy(mapped)
+        if not policy.positions:
+            return policy, (), kwargs
+        # The items are one keyword argument, in which positions cannot be masked separately.
+        secret = [policy._secret_arguments(call, {}) for call in calls]
+        hidden = ArgumentPolicy(policy.names, policy.keeps_arguments, has_secret_kwargs=True)
+        return hidden, calls, {"it": secret}
     resolve = getattr(task, "raftmq_resolve_call", None)
     return (resolve and resolve(args)) or (task_policy(task), args, kwargs)
 

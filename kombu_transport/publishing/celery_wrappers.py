@@ -47,11 +47,20 @@ def redacting_arguments(as_task_v2: Callable[..., Any], _: object) -> Callable[.
         if (redact := vars(self)[_REDACT]) is not None:
             # `app.tasks` would finalize the application, which `send_task` must not do.
             task, headers = self.app._tasks.get(name), message.headers
+            if str(headers["task"]).startswith("celery."):
+                _name_mapped_task(headers, message.body[1])
             if redact(self.app, task, headers, *message.body[:2]) and message.sent_event:
                 message.sent_event.update(args=headers["argsrepr"], kwargs=headers["kwargsrepr"])
         return message
 
     return as_redacted_task
+
+
+def _name_mapped_task(headers: dict[str, Any], kwargs: object) -> None:
+    from broker.wire.mapped_tasks import MAPPED, mapped_calls
+
+    if name := mapped_calls(headers["task"], kwargs)[0]:
+        headers[MAPPED] = name
 
 
 def _redaction_for(app: Any) -> Callable[..., bool] | None:

@@ -10,6 +10,7 @@ from typing import Any
 from celery.exceptions import InvalidTaskError
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 
+from broker.wire.mapped_tasks import mapped_calls, mapped_task_name
 from broker.wire.set_aside import WaitCause
 from broker.wire.task_ends import listed_task_name
 from kombu_transport.worker.signatures import call_check
@@ -34,6 +35,11 @@ def check_arguments(request: Any) -> None:
     check = call_check(request.task).check
     try:
         check(*request.args, **request.kwargs)
+        name, calls = mapped_calls(request.task.name, request.kwargs)
+        if name and name not in request.task.app.tasks:
+            raise UnknownFunction(f"{name} is not registered")
+        for arguments in calls:
+            call_check(request.task.app.tasks[name]).check(*arguments)
     except TypeError as error:
         raise UnfitArguments(str(error)) from None
 
@@ -52,7 +58,8 @@ def decline(message: Any, error: BaseException) -> bool:
         cause, why = WaitCause.UNREGISTERED, "has not registered it"
     else:
         return False
-    name, wait_s = listed_task_name(headers), lifecycle.unknown_task_wait
+    name = mapped_task_name(headers) or listed_task_name(headers)
+    wait_s = lifecycle.unknown_task_wait
     if (left_s := seconds_until_expiry(message)) < wait_s:
         # Only a worker reports an expiry, so the queue must deliver the task again by then. Powers
         # of two keep the number of the queue's wait lists small.

@@ -19,6 +19,7 @@ from broker.findings.set_aside import WaitingTask, waiting_tasks
 from broker.tables import Columns, format_item_table
 from broker.wire.access import Role
 from broker.wire.key_limits import rate_of
+from broker.wire.mapped_tasks import mapped_task_name
 from broker.wire.queues import LIMIT_MAX, MessageView
 from broker.wire.rate_spellings import canonical_rate
 from broker.wire.set_aside import PAUSED, WAIT_TEXTS, PausedTask
@@ -324,7 +325,7 @@ def _queued_task_names(client: Client) -> set[str]:
     for _, queue, state in sorted(sizes, reverse=True)[:SAMPLED_MAX]:
         with suppress(NotFound):  # the queue was deleted in the meantime
             page = client.browse(queue, state, limit=LIMIT_MAX, preview=0)
-            names.update(_name_of(each) for each in page.messages if each.task)
+            names.update(name for each in page.messages for name in _names_of(each))
     return names
 
 
@@ -334,14 +335,21 @@ def _set_aside_messages(
     """Yield (queue, messages) for the calls of a task that are set aside, page by page."""
     from broker.client.queues.selection import Selection, pages
 
+    waiting = {task, *(each.task for each in _waiting_tasks(client) if each.count)}
+
+    def is_call(message: MessageView) -> bool:
+        return next((name for name in _names_of(message) if name in waiting), "") == task
+
     for queue in queues:
         for page in pages(client, Selection(queue, "scheduled")):
-            if messages := [e for e in page.messages if e.set_aside and _name_of(e) == task]:
+            if messages := [e for e in page.messages if e.set_aside and is_call(e)]:
                 yield queue, messages
 
 
-def _name_of(message: MessageView) -> str:
-    return listed_task_name({**message.headers, "task": message.task})
+def _names_of(message: MessageView) -> list[str]:
+    """Return the names under which a message can be set aside, in order of precedence."""
+    headers = {**message.headers, "task": message.task}
+    return [name for name in (mapped_task_name(headers), listed_task_name(headers)) if name]
 
 
 def _calls_text(found: TaskDiscarded) -> str:

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from broker.queues.machine import QueueMachine
-from broker.queues.set_aside.task_names import find_task_name
+from broker.queues.set_aside.task_names import find_task_names
 from broker.queues.set_aside.waits import SetAsideTasks
 from broker.shard.shard import Shard
 from broker.wire.effects import Deliver
@@ -50,10 +50,11 @@ class PausedTaskFilter:
         """Return whether a delivery must not be sent, and if so propose to set it aside."""
         if self.withheld and _key(shard, delivery) in self.withheld:
             return True
-        if aside is None or delivery.ending or not (task := find_task_name(payload, aside.pauses)):
+        if aside is None or delivery.ending:
             return False
+        task = _withheld_name(aside, delivery.id, payload)
         # A delivery from before the pause may have reached the worker, even if it is being resent.
-        if not aside.withholds(task, delivery.id) or delivery.token < aside.pauses[task].since:
+        if not task or delivery.token < aside.pauses[task].since:
             return False
         self._scan_ahead(shard, aside, delivery)
         shard.submit(SetAside(delivery.queue, task, (delivery.id,), delivery.token))
@@ -72,7 +73,7 @@ class PausedTaskFilter:
         for priority, id in shard.machine[QueueMachine].ready_after(queue, scan.after, SCAN_MAX):
             payload = shard.message(id).payload
             scan.after[priority], size = id, size + len(payload)
-            if aside.withholds(task := find_task_name(payload, aside.pauses), id):
+            if task := _withheld_name(aside, id, payload):
                 found[task].append(id)
             if size >= SCAN_BYTES_MAX:
                 break
@@ -88,6 +89,13 @@ class PausedTaskFilter:
 
     def forget(self, queue: int) -> None:
         self._scans.pop(queue, None)
+
+
+def _withheld_name(aside: SetAsideTasks, id: int, payload: bytes) -> str:
+    for name in find_task_names(payload, aside.pauses):
+        if aside.withholds(name, id):
+            return name
+    return ""
 
 
 def _key(shard: Shard, delivery: Deliver) -> tuple[int, int, int, int]:

@@ -6,7 +6,7 @@ from typing import Any
 
 from broker.cluster.cluster import Cluster
 from broker.errors import Code
-from broker.queues.set_aside.task_names import find_task_name
+from broker.queues.set_aside.task_names import find_task_names
 from broker.wire import commands as c
 from broker.wire import plans
 from broker.wire import set_aside as wire
@@ -54,7 +54,7 @@ def with_paused_task(
     paused: dict[str, wire.PausedTask], options: dict[str, Any] | None, payload: bytes
 ) -> dict[str, Any] | None:
     """Return a message's options, with its task name added if that name is paused."""
-    record = paused.get(find_task_name(payload, paused))
-    if record is None or record.rate is not None:
-        return options
-    return {**(options or {}), wire.TASK_LOGGED: record.name}
+    for name in find_task_names(payload, paused):
+        if paused[name].rate is None:
+            return {**(options or {}), wire.TASK_LOGGED: name}
+    return options

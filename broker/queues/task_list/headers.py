@@ -11,6 +11,7 @@ import msgspec
 
 from broker.wire.keys import KEY
 from broker.wire.live_tasks import LiveFilter
+from broker.wire.mapped_tasks import mapped_task_name
 from broker.wire.search_words import searchable_text, words_of
 from broker.wire.task_ends import (
     EndState,
@@ -95,8 +96,9 @@ class HeaderFilter:
         for name, value in self._equal:
             if string_in(headers, name) != value:
                 return False
-        if (wanted.task or wanted.exact_task) and not self._has_name(
-            listed_task_name(_plain(headers))
+        if (wanted.task or wanted.exact_task) and not (
+            self._has_name(listed_task_name(_plain(headers)))
+            or ((mapped := mapped_task_name(headers)) and self._has_name(mapped))
         ):
             return False
         if wanted.root_id and wanted.root_id not in (headers.get("root_id"), headers.get("id")):

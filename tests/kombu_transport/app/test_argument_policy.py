@@ -13,7 +13,7 @@ from celery import Celery
 from celery.utils.saferepr import saferepr
 
 from broker.wire.secret_arguments import DEFAULT_SECRET_NAMES
-from kombu_transport.app.argument_policy import ArgumentPolicy, task_policy
+from kombu_transport.app.argument_policy import ArgumentPolicy, resolve_call, task_policy
 from kombu_transport.app.secret_values import NODES_MAX, VALUES_MAX, mask_values
 
 SECRET = "hunter22-xyz"
@@ -56,6 +56,20 @@ def test_truncated_copy_of_secret_is_masked(secret: str) -> None:
     assert "hunt" not in displayed(link, token=secret)
     assert "hunt" not in displayed(a=link, b=1, token=secret)
     assert "hunt" not in displayed(link, 1, secret, policy=third)
+
+
+@pytest.mark.parametrize("keep_arguments", [True, False])
+def test_chunk_has_policy_of_its_task(keep_arguments: bool) -> None:
+    app = Celery(set_as_current=False)
+
+    @app.task(shared=False, keep_arguments=keep_arguments)
+    def log_in(user: str, password: str) -> None: ...
+
+    kwargs = {"task": log_in.s(), "it": [("ann@example.org", SECRET)]}
+    policy, args, named = resolve_call(app, app.tasks["celery.starmap"], (), kwargs)
+    assert policy.keeps_arguments is keep_arguments
+    assert policy.secrets_in(args, named) == {SECRET}
+    assert SECRET not in displayed(policy=policy, **kwargs)
 
 
 def test_search_for_displayed_secrets_is_limited() -> None:

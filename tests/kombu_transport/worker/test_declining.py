@@ -10,7 +10,7 @@ import uuid
 from collections import Counter
 
 import pytest
-from celery import Celery, chain, chord
+from celery import Celery, chain, chord, chunks, xmap, xstarmap
 from celery.exceptions import ChordError, NotRegistered
 
 from broker.client import Client
@@ -218,6 +218,45 @@ def check_pause_and_gradual_resume(site, start_worker):
 def test_paused_task_waits_and_resumes_at_given_rate(site, pool, acks_late):
     site.configure(pool, acks_late=acks_late)
     check_pause_and_gradual_resume(site, lambda: site.start("new"))
+
+
+def send_mapped(site, name, *arguments):
+    """Send a starmap and two chunks, and return their results."""
+    call, app = site.call(name), site.app
+    parts = chunks(call, [arguments] * 2, 1, app=app).group().apply_async()
+    return [xstarmap(call, [arguments], app=app).delay(), *parts.results]
+
+
+def test_pause_and_discard_cover_chunks_and_maps(site):
+    results = send_mapped(site, "added", 1)
+    run(site.cluster, "task pause added")
+    worker = site.start("new")
+    results.append(xmap(site.call("added"), [1], app=site.app).delay())
+    assert [each.get(TIMEOUT_S) for each in send_mapped(site, "stable", 2)] == [[2]] * 3
+    eventually(lambda: site.set_aside() == {"paused": 4}, TIMEOUT_S, "the paused calls")
+    assert results[0].id in run(site.cluster, "task list --state queued --task added --json")
+    run(site.cluster, "task resume added")
+    assert [each.get(TIMEOUT_S) for each in results] == [[1]] * 4
+
+    worker.stop()
+    for paused, mapped in (("added", "added"), ("celery.starmap", "stable")):
+        run(site.cluster, f"task pause {paused} --force")
+        send_mapped(site, mapped, 1)
+    site.start("new")
+    eventually(lambda: site.set_aside() == {"paused": 6}, TIMEOUT_S, "the paused calls")
+    for name in ("celery.starmap", "added"):
+        assert "discarded 3 " in run(site.cluster, f"task discard {name} --yes")
+        run(site.cluster, f"task resume {name}")
+
+
+def test_chunks_wait_for_worker_that_can_run_their_task(site):
+    site.configure("prefork", unknown_task_wait=3600)
+    site.start("old")
+    results = send_mapped(site, "added", 3) + send_mapped(site, "changed", 1, 2)
+    site.wait_for("unregistered", "arguments")
+    assert {each.task for each in site.cluster.queue(site.queue).set_aside} == {"added", "changed"}
+    site.start("new")
+    assert [each.get(TIMEOUT_S) for each in results] == [[3]] * 6
 
 
 @pytest.mark.parametrize("release", long_cases([FOURTH]))
