@@ -99,7 +99,8 @@ def test_expected_error_is_listed_and_retried_only_on_request(app, client, singl
         assert [each["error"] for each in page["tasks"]] == errors
     assert "SoldOut" not in run(single, f"task failures --key {key}")
     assert "expected errors" in run(single, "task stats")
-    assert "FAILURE: an expected error" in run(single, f"task show {first}")
+    shown = run(single, f"task show {first}")
+    assert "FAILURE: an expected error" in shown and "reserve failed as expected" in shown
     assert "--state expected" in run(single, f"task retry --key {key} --error SoldOut --yes")
     assert retried("") == {bug}
     again = run(single, f"task retry {first}").strip()

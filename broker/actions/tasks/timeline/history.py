@@ -89,7 +89,8 @@ class HistoryReader:
         self, wanted: TaskFilter, after: tuple[int, ...], limit: int, tracebacks: bool
     ) -> FoundTasks:
         value = self._client.call(
-            lambda seq: SearchHistory(seq, wanted, after, limit, tracebacks), None
+            lambda seq: SearchHistory(seq, wanted, after, limit, tracebacks, knows_expected=True),
+            None,
         )
         return msgspec.convert(value, FoundTasks)
 
