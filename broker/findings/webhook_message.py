@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 import msgspec
@@ -10,6 +10,9 @@ import msgspec
 from broker.findings.observations import RULES_BY_NAME
 from broker.wire.status import excerpt, printable
 from broker.wire.webhooks import WarningEvent
+
+TEXT_MAX: Final = 2000
+"""Maximum length of a message's text in UTF-16 code units, which is the limit of Discord."""
 
 _INERT: Final = str.maketrans({"`": "'", "<": "\u2039", ">": "\u203a", "@": "@\u200b"})
 
@@ -42,10 +45,20 @@ class WebhookMessage(msgspec.Struct, frozen=True, kw_only=True):
 def encode_message(cluster: str, id: str, at_ms: int, events: Sequence[WarningEvent]) -> bytes:
     """Return the JSON of a message. One without events is a test message."""
     views = [_view(f"{id}-{number}", event) for number, event in enumerate(events, 1)]
-    lines = [_line(view) for view in views] or ["This is a test message."]
-    text = "\n".join([f"RaftMQ cluster {_literal(excerpt(cluster))}", *lines])
+    texts = _texts(f"RaftMQ cluster {_literal(excerpt(cluster))}", views)
+    text = next(each for each in texts if len(each.encode("utf-16-le")) <= 2 * TEXT_MAX)
     message = WebhookMessage(text=text, id=id, cluster=cluster, at_ms=at_ms, events=views)
     return msgspec.json.encode(message)
+
+
+def _texts(title: str, views: list[EventView]) -> Iterator[str]:
+    """Yield ever shorter texts. Lines stay whole, because a cut could leave a code span open."""
+    yield "\n".join([title, *(map(_line, views) if views else ["This is a test message."])])
+    lines = [_line(msgspec.structs.replace(view, advice="")).rstrip() for view in views]
+    yield "\n".join([title, *lines])
+    for shown in reversed(range(len(lines))):
+        rest = f"{len(lines) - shown} more not shown; run `raftmq doctor` for the open warnings."
+        yield "\n".join([title, *lines[:shown], rest])
 
 
 def _view(id: str, event: WarningEvent) -> EventView:

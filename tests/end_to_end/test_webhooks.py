@@ -80,6 +80,25 @@ def cluster(single_node):
     assert "Traceback" not in single_node.nodes[0].log()
 
 
+def test_rejected_message_is_dropped_and_later_ones_are_sent(cluster):
+    with Receiver() as receiver:
+        receiver.behavior = 400
+        park_message(cluster, "rejected")
+        set_url(cluster, receiver)
+        eventually(lambda: receiver.requests, 30, "the first message")
+        park_message(cluster, "later")
+
+        def ids():
+            return [each.message["id"] for each in receiver.requests]
+
+        eventually(lambda: len(set(ids())) > 1, 30, "the next message")
+        assert ids().count(ids()[0]) == 3
+        assert "HTTP 400" in raftmq(cluster, "webhook", "show")[1]
+    with Client(cluster.url) as client:
+        for queue in ("rejected", "later"):
+            client.delete_queue(queue)
+
+
 @pytest.mark.smoke
 def test_hung_and_failing_tasks_are_reported(tmp_path):
     with Receiver() as receiver, Cluster(tmp_path, nodes=1, settings=FAST) as cluster:

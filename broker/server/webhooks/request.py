@@ -23,6 +23,7 @@ from broker.wire.status import excerpt
 
 RESPONSE_BYTES_MAX: Final = 4096
 RETRY_AFTER_S_MAX: Final = 3600.0
+_UNRELATED_TO_BODY: Final = (401, 404, 407, 408, 429)
 
 
 class RequestOutcome(NamedTuple):
@@ -32,6 +33,7 @@ class RequestOutcome(NamedTuple):
     summary: str  #: the status code, or why there is none
     body: str = ""  #: the start of the response, without the parts of the URL
     retry_after_s: float = 0.0
+    is_rejected: bool = False  #: the receiver may never accept this body
 
 
 def timed_out(timeout_s: float) -> RequestOutcome:
@@ -123,7 +125,8 @@ def _read_response(response: HTTPResponse, secret_text: str) -> RequestOutcome:
     note = " (redirects are not followed)" if 300 <= status < 400 else ""
     wait_s = _retry_after_s(response.headers.get("Retry-After", ""))
     body = excerpt(" ".join(text.split()), 200)
-    return RequestOutcome(200 <= status < 300, f"HTTP {status}{note}", body, wait_s)
+    is_rejected = 400 <= status < 500 and status not in _UNRELATED_TO_BODY
+    return RequestOutcome(200 <= status < 300, f"HTTP {status}{note}", body, wait_s, is_rejected)
 
 
 def _retry_after_s(header: str) -> float:

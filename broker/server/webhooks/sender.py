@@ -19,6 +19,8 @@ from broker.wire.webhooks import WebhookOutcome, webhook_name
 
 FAILURES_REPORTED: Final = 3
 """Number of consecutive failed requests that causes a health warning."""
+REJECTIONS_MAX: Final = 3
+"""Number of rejections after which a message is dropped, because it blocks all later ones."""
 BACKOFF_CHECKS_MAX: Final = 5 * MINUTE
 
 log = logging.getLogger("raftmq.node")
@@ -31,6 +33,7 @@ class WebhookSender:
         self._config, self._engine, self._heartbeat = config, engine, heartbeat
         self.healthy_until = 0.0  #: monotonic time until which heartbeats may be sent
         self._id = self._failures = 0
+        self._message, self._rejections = "", 0  #: the latest message's ID, and its rejections
         self._next = 0.0  #: monotonic time before which only tests are sent
         self._unrecorded: WebhookOutcome | None = None
         self._request: asyncio.Future[RequestOutcome] | None = None
@@ -73,7 +76,13 @@ class WebhookSender:
         checks = wait_in_checks(self._failures, heartbeat=self._heartbeat)
         wait_s = max(checks * self._config.webhook_check_ms / 1000, outcome.retry_after_s)
         self._next = time.monotonic() + wait_s
-        if not outcome.is_accepted:
+        if id != self._message:
+            self._message, self._rejections = id, 0
+        self._rejections += outcome.is_rejected
+        if record.undelivered and outcome.is_rejected and self._rejections >= REJECTIONS_MAX:
+            log.warning("dropped message %s, which the webhook rejects: %s", id, outcome.summary)
+            self._record(WebhookOutcome(record.id, outcome.summary, delivered=record.messages))
+        elif not outcome.is_accepted:
             name = webhook_name(self._heartbeat)
             log.warning("a request to the %s failed and will be retried: %s", name, outcome.summary)
             if self._failures >= FAILURES_REPORTED and outcome.summary != record.failure:

@@ -16,6 +16,7 @@ from broker.shard.opening import new_machine
 from broker.wire import webhooks as wire
 from broker.wire.keys import KeyCount
 from broker.wire.status import NodeStatus, PeerStatus, QueueStatus, ShardTasks, Signs, TaskStatus
+from broker.wire.webhooks import WarningEvent, WarningKey
 
 
 def queue(name, vhost="/", **counts):
@@ -219,3 +220,13 @@ def test_resolved_event_does_not_present_old_figures_as_current():
     summary = f"RaftMQTasksFail for pay has cleared. The earlier report was: {event.text}"
     assert message["events"][0]["summary"] == summary
     assert message["text"].endswith(f"\nResolved: `{summary}`")
+
+
+@pytest.mark.parametrize(("summary", "shown"), [("x" * 80, 20), ("x" * 300, 6), ("🔥" * 300, 3)])
+def test_long_text_is_shortened_by_whole_lines(summary, shown):
+    key = WarningKey(check="RaftMQTaskHung", subject="s", vhost="/")
+    events = [WarningEvent(key=key, severity="warning", text=summary)] * 20
+    message = json.loads(encode_message("c", "id", 1, events))
+    assert len(message["text"].encode("utf-16-le")) <= 4000
+    assert (message["text"].count(f"`{summary}`"), len(message["events"])) == (shown, 20)
+    assert (f"{20 - shown} more not shown" in message["text"]) == (shown < 20)
