@@ -44,6 +44,7 @@ class Feature(IntEnum):
     REVOKED_AT_LIMIT = 31  #: a revoked task that exceeds the delivery limit is still finalized
     INTERRUPTIONS = 32  #: `ConsumersSuspend`, `RESEND_LOGGED`, `VerifyLock`, checkpoint format 4
     EXPECTED_ERRORS = 33  #: `EndState.EXPECTED`
+    UNIQUE_SCOPES = 34  #: a unique ID applies per tenant, and `UniqueCall.joins_when_due`
 
 
 NEWEST = max(Feature)
