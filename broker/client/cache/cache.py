@@ -223,7 +223,13 @@ class Cache(CacheCalls):
         """
         ttl = checked_seconds("ttl", ttl, 0.0)
         wait = checked_wait(wait)
-        return lambda function: Memoized(self, function, ttl, wait, CallKeys(function, key, name))
+        return lambda function: Memoized(
+            self, function, ttl, wait, CallKeys(function, key, name, self._memoization_key)
+        )
+
+    def _memoization_key(self, key: str) -> str:
+        """Return the key under which a call's result is stored. A subclass may add a tenant."""
+        return key
 
     # --- statistics -----------------------------------------------------------------------
 

@@ -144,9 +144,11 @@ _BOUND: Final = ("self", "cls")
 class CallKeys:
     """Builds cache keys for a function's calls, such as "module.function(argument=1)"."""
 
-    def __init__(self, function: Callable[..., Any], key: Key, name: str) -> None:
+    def __init__(
+        self, function: Callable[..., Any], key: Key, name: str, qualify: Callable[[str], str] = str
+    ) -> None:
         """Prefix the keys with `name`, or with the function's qualified name if it is empty."""
-        self._function, self._key = function, key
+        self._function, self._key, self._qualify = function, key, qualify
         check_text("name", name)
         self.name = name or _unique_name(function)
         first = next(iter(inspect.signature(function).parameters), "")
@@ -155,7 +157,7 @@ class CallKeys:
     def key_for(self, *args: Any, **kwargs: Any) -> str:
         """Return the cache key for a call, truncated and hashed if it is too long."""
         call = name_of_call("key", self._key, self._function, args, kwargs, without=self._without)
-        return truncate_with_hash(self.name + call, KEY_BYTES_MAX)
+        return self._qualify(truncate_with_hash(self.name + call, KEY_BYTES_MAX))
 
 
 def _unique_name(function: Callable[..., Any]) -> str:
