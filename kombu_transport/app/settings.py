@@ -18,6 +18,9 @@ SAFE_SETTINGS: dict[str, Any] = {
 }
 """Celery settings applied by `safe_defaults`, which also enables `confirm_publish`."""
 
+SAFE_TASK_WAIT_S = 3600.0
+"""The default of `unknown_task_wait` with `safe_defaults`. It covers a deploy and its rollback."""
+
 _OPTIONS = "broker_transport_options"
 _UNSET = object()
 
@@ -28,7 +31,8 @@ def safe_defaults(app: Any, *, keep_failed: bool = False) -> None:
     Workers acknowledge a task only after it finishes and reserve one task at a time. If the process
     that runs a task dies, the task is redelivered. Every publish waits for its confirm. A poison
     task is therefore redelivered until it reaches the `crash_limit` transport option or its queue's
-    delivery limit.
+    delivery limit. A task that no worker can run waits an hour for a deploy, unless the
+    `unknown_task_wait` transport option is set.
 
     Values in the application's configuration source, such as Django's `CELERY_*` settings, take
     precedence, as do values assigned to `app.conf` after this call. A conflicting value assigned to
@@ -48,6 +52,8 @@ def safe_defaults(app: Any, *, keep_failed: bool = False) -> None:
     def apply(**_: Any) -> None:
         _apply_defaults(app.conf, defaults)
 
+    # Kept apart from the transport options, which applications often replace after this call.
+    app.raftmq_default_task_wait = SAFE_TASK_WAIT_S
     app.conf.finalize()
     apply()
     # A later `config_from_object` call rebuilds the configuration.

@@ -22,7 +22,10 @@ class Lifecycle:
         """Create the state for a Celery consumer, which stores it as its `raftmq` attribute."""
         self.consumer, pool = consumer, consumer.pool
         self.finalizer = Finalizer()
-        options = parse(consumer.app.conf.broker_transport_options)
+        given = dict(consumer.app.conf.broker_transport_options or {})
+        if given.get("unknown_task_wait") is None:  # `safe_defaults` sets another default
+            given["unknown_task_wait"] = getattr(consumer.app, "raftmq_default_task_wait", None)
+        options = parse(given)
         self.crashes = CrashCounter(options.crash_limit)
         self.unknown_task_wait = options.unknown_task_wait
         self.monitor = TaskMonitor(consumer, options.hung_task_after)
