@@ -32,19 +32,16 @@ from broker.client.schedules import (
 )
 from broker.client.session.checks import truncate_with_hash
 from broker.errors import Code, ContentTooLarge, DeadlineExceeded, refusal
-from broker.wire.cache import ScheduleEdit
+from broker.wire.cache import APPLICATIONS_KEY, ENTRIES_CACHE, RUNS_CACHE, ScheduleEdit
 
 if TYPE_CHECKING:
     from broker.client.cache.cache import Cache
     from broker.client.client import Client
 
-ENTRIES_CACHE: Final = "raftmq.schedules"
-RUNS_CACHE: Final = "raftmq.schedule-runs"
 BUCKETS: Final = 1024
 REQUESTED_RUNS_MAX: Final = 100
 """Maximum number of manual runs of one entry that wait for the scheduler."""
 
-_APPLICATIONS: Final = "applications"
 _APPLICATION_BYTES_MAX: Final = 200
 _BUCKETS_PER_READ: Final = 64
 _KEYS_PER_CALL: Final = 1000
@@ -61,7 +58,7 @@ _decode_entry = msgspec.json.Decoder(Entry).decode
 
 def applications(client: Client) -> list[str]:
     """Return the names of the applications that have ever stored an entry."""
-    return _names(_cache(client, ENTRIES_CACHE).get(_APPLICATIONS))
+    return _names(_cache(client, ENTRIES_CACHE).get(APPLICATIONS_KEY))
 
 
 def _cache(client: Client, name: str, capacity_bytes: int = 0) -> Cache:
@@ -88,6 +85,13 @@ def _parse_entry(raw: Raw) -> Stored:
 
 def bucket_of(name: str) -> int:
     return int.from_bytes(blake2b(name.encode(), digest_size=4).digest(), "little") % BUCKETS
+
+
+def _times(entry: Entry) -> tuple[object, ...]:
+    """Return the fields whose change cancels an overdue run."""
+    if entry.at_us:
+        return (entry.at_us,)
+    return (entry.cron, entry.timezone, entry.spread) if entry.cron else (entry.every, entry.spread)
 
 
 def _now_us() -> int:
@@ -147,7 +151,7 @@ class ScheduleStore:
         If none has changed, this makes no network call.
         """
         if not self._seen:
-            if self.application not in _names(self._entries.get(_APPLICATIONS)):
+            if self.application not in _names(self._entries.get(APPLICATIONS_KEY)):
                 return {}
             for _ in self._read_buckets():
                 pass  # fills the local cache in bulk
@@ -182,9 +186,9 @@ class ScheduleStore:
     def set(self, entries: Mapping[str, Entry]) -> list[str]:
         """Create or replace entries, and return the names of those that changed.
 
-        A replaced entry stays paused, and is not sent for times before the change. An interval
-        keeps its phase unless its length changes. `paused`, `start_us` and `since_us` of the given
-        entries are stored only for entries that do not exist yet.
+        A replaced entry stays paused. If its times change, it is not sent for times before the
+        change. An interval keeps its phase unless its length changes. `paused`, `start_us` and
+        `since_us` of the given entries are stored only for entries that do not exist yet.
 
         A single run whose time has passed is due immediately, unless it has a later `since_us`.
         """
@@ -203,8 +207,7 @@ class ScheduleStore:
             )
             if encode_entry(new) == encode_entry(old):
                 return old
-            # Changing the arguments of an overdue single run must not cancel it.
-            return new if new.at_us and has_same_times else replace(new, since_us=now)
+            return new if _times(new) == _times(old) else replace(new, since_us=now)
 
         return self._update("set", entries, change)
 
@@ -298,10 +301,10 @@ class ScheduleStore:
     def _register(self) -> None:
         """List the application, which must precede its first entry so that the entry is found."""
         for _ in () if self._is_registered else self._attempts():
-            data, version = self._entries.look(_APPLICATIONS) or (None, 0)
+            data, version = self._entries.look(APPLICATIONS_KEY) or (None, 0)
             names = _names(data)
             if self.application in names or self._entries.compare_and_set(
-                _APPLICATIONS, msgspec.json.encode([*names, self.application]), version
+                APPLICATIONS_KEY, msgspec.json.encode([*names, self.application]), version
             ):
                 self._is_registered = True
                 return

@@ -12,9 +12,10 @@ from celery.result import AsyncResult
 from celery.schedules import crontab
 from msgspec.structs import replace
 
-from broker.client.schedule_store import ENTRIES_CACHE, ScheduleStore, bucket_of
+from broker.client.schedule_store import ScheduleStore, bucket_of
 from broker.client.schedules import Entry
 from broker.errors import ConfigError, NotFound, PreconditionFailed
+from broker.wire.cache import ENTRIES_CACHE
 from kombu_transport import schedules
 from kombu_transport.beat import RaftMQScheduler, agenda, timing
 from kombu_transport.beat.due import to_us
@@ -64,6 +65,28 @@ def test_entry_is_sent_in_its_time_zone_until_it_is_paused(beat, stored):
     assert stored.delete("report-17")
     beat.run_until(START + 7 * DAY)
     assert (len(beat.sent["report"]), stored.list()) == (4, [])
+
+
+def test_edit_keeps_an_overdue_run_unless_it_changes_the_times(beat, stored):
+    edits = {
+        "cron": ("0 * * * *", {}),
+        "interval": (HOUR, {"timezone": "Asia/Tokyo"}),
+        "new cron": ("0 * * * *", {"schedule": "5 * * * *"}),
+        "new interval": (HOUR, {"schedule": 30 * MINUTE}),
+        "new zone": ("0 * * * *", {"timezone": "Asia/Kolkata"}),
+        "new spread": (HOUR, {"spread": 60}),
+    }
+    for name, (schedule, _) in edits.items():
+        stored.set(name, schedule, name)
+    beat.now += 70 * MINUTE
+    beat.start()
+    for version in (1, 2):  # the second edit must not repeat the run
+        for name, (schedule, edit) in edits.items():
+            task = beat.app.signature(name, [version])
+            assert stored.set(name, task=task, **{"schedule": schedule, **edit})
+        beat.run_until(beat.now)
+    assert beat.sent == {"cron": [beat.now], "interval": [beat.now]}
+    assert accepted(beat) == [("cron", START + HOUR), ("interval", START + HOUR)]
 
 
 # --- daylight saving time -----------------------------------------------------------------
