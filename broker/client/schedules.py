@@ -13,13 +13,16 @@ Entries that are set at run time are `Entry` values, which `schedule_store.py` s
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID, uuid5
 
 import msgspec
 
 from broker.client.results import Results
 from broker.client.session.checks import KEY_BYTES_MAX, truncate_with_hash
+
+if TYPE_CHECKING:
+    from broker.client.client import Client
 
 DOMAIN: Final = "celery-beat"
 NAMES_KEY: Final = "celery-beat:names"
@@ -150,6 +153,15 @@ def described_names(results: Results) -> dict[str, int]:
     numbers = range(max(1, last - NAMES_MAX + 1), last + 1)
     names = zip(results.get_many(map(_name_key, numbers)), numbers, strict=True)
     return {name.decode(errors="replace"): number for name, number in names if name is not None}
+
+
+def read_description(client: Client, application: str) -> Description | None:
+    """Return the `beat_schedule` entries that an application's scheduler has published."""
+    data = client.results.get(description_key(application))
+    try:
+        return msgspec.json.decode(data, type=Description) if data else None
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return None
 
 
 def describe(results: Results, name: str, description: Description) -> None:

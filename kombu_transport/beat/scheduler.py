@@ -15,6 +15,7 @@ The active scheduler also stores a description of its entries for `raftmq schedu
 
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import datetime, timedelta, timezone
 from typing import Any
 
@@ -45,6 +46,7 @@ from kombu_transport.beat.sender import (
     RunSender,
     missed_deadline,
 )
+from kombu_transport.beat.standby import StandbyCheck
 from kombu_transport.beat.stored_runs import StoredRuns
 
 logger = get_logger(__name__)
@@ -78,6 +80,7 @@ class RaftMQScheduler(Scheduler):
         self.records = Records(self.options.name)
         self._queue = DueQueue(self._wakeup_time)
         self._sender = RunSender(self)
+        self._standby = StandbyCheck(self.options.name)
         self._agenda: Agenda | None = None  #: loaded after each election
         #: entries whose custom `is_due` returned false at the estimated due time
         self._declined: set[str] = set()
@@ -113,6 +116,8 @@ class RaftMQScheduler(Scheduler):
             state = self.duties.state(min(STANDBY_S, self.max_interval))
             if state is BeatState.STANDBY:
                 self._agenda = None
+                with suppress(RaftMQError):  # the election reports an outage
+                    self._standby.warn(self.duties.client, dict(self.schedule))
                 return 0.0
             if state is BeatState.UNSURE:
                 return PAUSE_S / 2

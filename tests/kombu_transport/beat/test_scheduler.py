@@ -89,6 +89,21 @@ def test_unrecorded_runs_are_resent_and_deduplicated(
     assert len(due) == 9
 
 
+def test_standby_warns_once_about_entries_that_the_active_scheduler_lacks(
+    app: Celery, caplog: pytest.LogCaptureFixture
+) -> None:
+    active, standby = scheduler_of(app), scheduler_of(app)
+    standby.add(name="extra", task="extra", schedule=60)
+    standby.add(name="nightly", task="nightly", schedule=crontab("0", "5"))
+    for scheduler in (active, standby, standby):
+        scheduler.tick()
+    standby.close()
+    active.close()
+    changed, missing = (each for each in caplog.messages if "is not sent" in each)
+    assert "'nightly'" in changed and "sends nightly at 04:00 every day (UTC) instead" in changed
+    assert "'extra'" in missing and "does not have it" in missing
+
+
 def test_successor_resumes_from_last_recorded_run(app: Celery) -> None:
     first, second = scheduler_of(app), scheduler_of(app)
     fire(first, 3)
