@@ -86,7 +86,8 @@ function EntryForm({ vhost, initial, isNew, apps, close }) {
     const body = { ...rest, [kind]: values[kind] };
     for (const field of ["args", "kwargs", "options", "timezone", "spread"]) if (body[field] === "") delete body[field];
     if (isNew) await checkUnused(vhost, name, values.app);
-    return outcome(`Entry ${name} was saved.`, await request(entryPath(vhost, name), { method: "PUT", body }));
+    const reply = await request(entryPath(vhost, name), { method: "PUT", body });
+    return outcome(`Entry ${name} was saved${reply.schedule ? `: ${reply.schedule}` : ""}.`, reply);
   };
   const change = (field) => (value) => setValues((before) => ({ ...before, [field]: value }));
   const input = (field, label, more = {}) => html`<div class=${more.wide ? "wide" : ""}><${Entry}

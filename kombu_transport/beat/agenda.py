@@ -13,7 +13,8 @@ from celery.utils.log import get_logger
 from broker.client.schedule_store import BUCKETS, ScheduleStore, Stored
 from broker.client.schedules import Entry, Record, Summary
 from broker.errors import ConfigError, PreconditionFailed
-from kombu_transport.beat.timing import next_due_us
+from kombu_transport.beat.spellings import canonical_cron
+from kombu_transport.beat.timing import entry_text, next_due_us
 
 logger = get_logger(__name__)
 
@@ -103,6 +104,12 @@ class Agenda:
             return
         slot.entry = stored
         self._reschedule(slot)
+        if stored.cron and slot.next_us:
+            try:
+                canonical_cron(stored.cron)
+            except ConfigError as error:  # stored by an earlier version
+                text = "beat: entry %r runs %s, which may be unintended; set it again (%s)"
+                logger.warning(text, name, entry_text(stored), error)
 
     def _reschedule(self, slot: Slot) -> None:
         try:

@@ -47,13 +47,19 @@ def parse_cron(expression: str, zone: str) -> Any:
     return parsed
 
 
-def _new_crontab(expression: str) -> Any:
+def split_cron(expression: str) -> list[str]:
+    """Return the five fields of an expression or macro. Raises `ConfigError` otherwise."""
     fields = _MACROS.get(expression, expression).split()
     if len(fields) != len(CRON_FIELDS):
         raise ConfigError(
             f"cron: {expression!r} must have five fields: minute, hour, day of month, month and "
             "day of week"
         )
+    return fields
+
+
+def _new_crontab(expression: str) -> Any:
+    fields = split_cron(expression)
     try:
         return crontab(**dict(zip(CRON_FIELDS, fields, strict=True)))
     except (ValueError, ParseException) as error:
@@ -116,6 +122,15 @@ def next_due_us(name: str, entry: Entry, record: Record) -> int:
         return 0  # even if a new `spread` has moved the time
     due = next_time(name, entry, from_us(max(entry.since_us, record.due_us), timezone.utc))
     return 0 if due == NEVER else to_us(due)
+
+
+def upcoming_us(name: str, entry: Entry, record: Record, now_us: int, count: int) -> list[int]:
+    """Return up to `count` next due times. Overdue runs are represented by one at `now_us`."""
+    times: list[int] = []
+    while len(times) < count and (due_us := next_due_us(name, entry, record)):
+        times.append(max(due_us, now_us))
+        record = Record(times[-1])
+    return times
 
 
 def due_to_send(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from datetime import datetime, timedelta
 from datetime import timezone as fixed_zone
 from typing import Any, Final
@@ -23,6 +23,7 @@ from broker.client.schedules import (
 from broker.errors import ConfigError
 from broker.wire.task_ends import NAME_MAX
 from kombu_transport.beat.due import to_us
+from kombu_transport.beat.spellings import canonical_cron, canonical_zone, join_cron
 from kombu_transport.beat.timing import CRON_FIELDS, EVERY_MIN_S, next_time, zone_named
 from kombu_transport.envelope import envelope_options, node_headers_error
 
@@ -81,6 +82,7 @@ def build_entry(
         raise ConfigError(f"kwargs must be a mapping, not {type(kwargs).__name__}")
     if not isinstance(overlap, str) or overlap not in OVERLAPS:
         raise ConfigError(f"overlap is {overlap!r}; it must be one of {', '.join(OVERLAPS)}")
+    timezone = canonical_zone(timezone)
     zone = zone_named(timezone)
     entry = Entry(
         task=task,
@@ -104,9 +106,7 @@ def build_entry(
 def _timing(schedule: Any, zone: Any) -> dict[str, Any]:
     """Return the `Entry` field that represents a schedule."""
     if isinstance(schedule, str):
-        if not schedule.split():
-            raise ConfigError("cron: the expression is empty")
-        return {"cron": " ".join(schedule.split())}
+        return {"cron": canonical_cron(schedule)}
     if isinstance(schedule, datetime):
         if not 1971 <= schedule.year <= YEAR_MAX:
             raise ConfigError(f"the time {schedule} is not between the years 1971 and {YEAR_MAX}")
@@ -114,8 +114,8 @@ def _timing(schedule: Any, zone: Any) -> dict[str, Any]:
     if isinstance(schedule, int | float | timedelta):
         return {"every": _seconds("the interval", schedule, EVERY_MIN_S)}
     if type(schedule) is crontab and schedule.nowfun is None:
-        fields = (_cron_field(getattr(schedule, f"_orig_{name}")) for name in CRON_FIELDS)
-        return {"cron": " ".join(fields)}
+        fields = (getattr(schedule, f"_orig_{name}") for name in CRON_FIELDS)
+        return {"cron": canonical_cron(join_cron(fields))}
     if type(schedule) is interval and schedule.nowfun is None and not schedule.relative:
         return {"every": _seconds("the interval", schedule.run_every, EVERY_MIN_S)}
     raise ConfigError(
@@ -123,12 +123,6 @@ def _timing(schedule: Any, zone: Any) -> dict[str, Any]:
         "a datetime. Solar, relative and custom schedules, and those with nowfun, belong in "
         "beat_schedule"
     )
-
-
-def _cron_field(value: str | int | Iterable[int]) -> str:
-    if isinstance(value, str | int):
-        return "".join(str(value).split())
-    return ",".join(map(str, sorted(value)))
 
 
 def _seconds(what: str, value: object, least: float) -> float:

@@ -29,8 +29,9 @@ def test_entry_is_created_edited_paused_run_and_deleted(
         page.get_by_role("link", name="Periodic tasks of shop are more than a minute").click()
         dialog, row = page.get_by_role("dialog"), page.get_by_role("row").filter(has_text=NAME)
 
-        def submit(button: str) -> None:
+        def submit(button: str, outcome: str = " was ") -> None:
             confirm(page, button)
+            dialog.get_by_text(outcome).wait_for()
             dialog.get_by_text("No scheduler is active for shop").wait_for()
             confirm(page, "Close")
 
@@ -46,7 +47,7 @@ def test_entry_is_created_edited_paused_run_and_deleted(
         dialog.get_by_role("alert").get_by_text("cron: '0 7 30 2 *'").wait_for()
         page.screenshot(path=pictures / "schedule-form.png")
         dialog.get_by_label("Cron expression").fill("0 7 * * *")
-        submit("Save entry")
+        submit("Save entry", "was saved: at 07:00 every day (UTC).")
 
         row.get_by_role("button", name="Edit…").click()
         dialog.get_by_label("Kind of schedule").select_option("every")

@@ -11,10 +11,10 @@ from msgspec import Meta
 
 from broker.actions.action import Action, Plan, ReadAction, Report
 from broker.actions.fields import InCommand, Name
-from broker.actions.tasks.schedule.views import ChangeView, EntryDetails
+from broker.actions.tasks.schedule.views import ChangeView, EntryDetails, SetView
 from broker.errors import ConfigError
 from broker.wire.access import Role
-from broker.wire.status import excerpt, printable
+from broker.wire.status import printable
 
 if TYPE_CHECKING:
     from broker.actions.tasks.schedule.target import Target
@@ -35,12 +35,12 @@ def _target(client: Client, application: str, name: str) -> Target:
     return Target(client, application, name)
 
 
-def _report(answer: ChangeView, changed: str, unchanged: str = "") -> Report:
+def _report(answer: ChangeView, changed: str, unchanged: str = "", *details: str) -> Report:
     what = f"entry '{printable(answer.name)}' of {printable(answer.app)}"
     text = f"{changed} {what}" if answer.done else f"{what} {unchanged}"
     if answer.task_id:
         text += f"; the task ID is {answer.task_id}"
-    lines = [text, *map(printable, answer.warnings)]
+    lines = [text, *details, *map(printable, answer.warnings)]
     return Report("\n".join(lines), msgspec.structs.asdict(answer))
 
 
@@ -149,16 +149,26 @@ class SetEntry(Action, kw_only=True):
     def __post_init__(self) -> None:
         self._entry()
 
-    def act(self, client: Client) -> ChangeView:
+    def act(self, client: Client) -> SetView:
+        from kombu_transport.beat.timing import entry_text
+
         target, entry = _target(client, self.app, self.name), self._entry()
         target.check_not_in_code("changed")
         is_changed = bool(target.store.set({self.name: entry}))
         is_past = is_changed and 0 < entry.at_us / 1e6 + entry.spread < time.time()
         note = "The time has passed, so the task is sent immediately." if is_past else ""
-        return target.outcome(is_changed, note=note)
+        outcome = msgspec.structs.asdict(target.outcome(is_changed, note=note))
+        return SetView(**outcome, schedule=entry_text(entry), next_runs_ms=target.next_runs_ms())
 
-    def report(self, client: Client, answer: ChangeView) -> Report:
-        return _report(answer, "set", "is unchanged")
+    def report(self, client: Client, answer: SetView) -> Report:
+        from kombu_transport.beat.timing import zone_named
+
+        zone = zone_named(self._entry().timezone)
+        times = (datetime.fromtimestamp(each // 1000, zone) for each in answer.next_runs_ms)
+        runs = "\n           ".join(f"{each:%a} {each}" for each in times)
+        runs = runs or "none, because the entry is paused or finished"
+        details = f"schedule:  {answer.schedule}", f"next runs: {runs}"
+        return _report(answer, "set", "is unchanged", *details)
 
     def _entry(self) -> Entry:
         from kombu_transport.beat.validation import build_entry
@@ -179,15 +189,11 @@ class SetEntry(Action, kw_only=True):
         )
 
     def _schedule(self) -> str | float | datetime:
+        from kombu_transport.beat.spellings import parse_datetime
+
         if sum(each != "" for each in (self.cron, self.every, self.at)) != 1:
             raise ConfigError("specify exactly one of cron, every and at")
-        if not self.at:
-            return self.cron or _seconds("every", self.every)
-        try:
-            return datetime.fromisoformat(self.at.strip().upper().replace("Z", "+00:00"))
-        except ValueError:
-            text = f"at: {excerpt(self.at)!r} is not a time such as 2030-01-31T08:00"
-            raise ConfigError(text) from None
+        return parse_datetime(self.at) if self.at else self.cron or _seconds("every", self.every)
 
 
 def _from_json(field: str, value: object, kind: type) -> Any:

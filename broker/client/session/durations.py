@@ -22,6 +22,8 @@ _THOUSANDS: Final = re.compile(r"[1-9][0-9]{0,2}\.[0-9]{3}")
 
 Fractional milliseconds and bytes are never intended, so these units reject such a number.
 """
+_MONTHS: Final = re.compile(r" y\w* m\b| m [wd]")
+"""Matches the units of durations such as 1y6m and 1m15d, where `m` is in the position of months."""
 _NUMBER_MAX: Final = 1e30
 """Largest accepted number, chosen so that converting it to a smaller unit cannot overflow."""
 
@@ -45,6 +47,8 @@ def parse_duration(text: str, unit_s: float = 1.0) -> float:
         raise ValueError("not a duration: use a value such as 90s, 15m, 1h30m, 2h or 1d")
     if any(length_ms == 1 and _THOUSANDS.fullmatch(digits) for digits, length_ms in parts):
         raise _ambiguous("milliseconds", "60000ms or 60s")
+    if _MONTHS.search("".join(f" {unit.lower()}" for _, unit in found)):
+        raise ValueError("ambiguous: m means minutes, so write months as days, or minutes as min")
     return sum(float(digits) * (length_ms / 1000) for digits, length_ms in parts)
 
 

@@ -16,10 +16,11 @@ from msgspec.structs import replace
 from broker.actions.tasks.list_schedules import ListOverdue, ListSchedule
 from broker.cli import cli
 from broker.client import Client
-from broker.client.schedule_store import ENTRIES_CACHE, ScheduleStore, bucket_of
+from broker.client.schedule_store import ScheduleStore, bucket_of
 from broker.client.schedules import Entry, Record, Summary
+from broker.errors import AccessRefused
 from broker.protocol import Content
-from broker.wire.cache import OnKey, PutCached, ScheduleEdit
+from broker.wire.cache import ENTRIES_CACHE, RUNS_CACHE, OnKey, PutCached, ScheduleEdit
 from broker.wire.unique import UNIQUE
 from tests.end_to_end.http_calls import ask, basic, client_of
 from tests.end_to_end.operations import publish
@@ -95,6 +96,9 @@ def test_entry_is_set_shown_paused_run_and_deleted(url: str, client: Client) -> 
         ("--every 5 --cron @daily", "exactly one of"),
         ("--every soon", "every: not a duration"),
         ("--every 0", "must be from 1 seconds"),
+        ("--at 2030-01-31T08.30", "is not a time"),
+        ("--every 1y6m", "m means minutes"),
+        ("--every 1m15d", "m means minutes"),
         ("--at noon", "is not a time"),
         ("--every 5 --args {}", "args must be a JSON array"),
         ("--every 5 --kwargs {", "kwargs: "),
@@ -103,6 +107,47 @@ def test_entry_is_set_shown_paused_run_and_deleted(url: str, client: Client) -> 
 )
 def test_set_rejects_invalid_input(url: str, words: str, error: str) -> None:
     assert error in run(url, "set", "a", "t", "--app", "shop", *words.split(), fails=True)
+
+
+def test_set_prints_its_interpretation_and_the_next_runs(url: str) -> None:
+    words = ("set", "a", "t", "--app", "shop")
+    assert (
+        "schedule: once at 2130-01-31 08:00:00 (Asia/Tokyo) "
+        "next runs: Tue 2130-01-31 08:00:00+09:00 No scheduler"
+    ) in run(url, *words, "--at", "2130-01-31 8:00", "--timezone", "asia/tokyo")
+    assert run_json(url, *words, "--every", "1d30m")["schedule"] == "every 1470 minutes"
+    words += ("--cron", "0 9 * * 7", "--timezone", "utc")
+    before, answer, week = time.time(), run_json(url, *words), 7 * 86_400
+    assert answer["schedule"] == "at 09:00 on Sunday (UTC)"
+    first, *later = (each / 1000 for each in answer["next_runs_ms"])
+    assert time.strftime("%w %T", time.gmtime(first)) == "0 09:00:00"
+    assert before < first <= time.time() + week and later == [first + week, first + 2 * week]
+    run(url, "pause", "a")
+    assert "next runs: none" in run(url, *words)
+
+
+def test_caches_of_the_schedule_cannot_be_flushed(
+    single: Cluster, url: str, client: Client, tmp_path: Path
+) -> None:
+    store = ScheduleStore(client, "shop")
+    store.set({"a": HOURLY})
+    store.save_records({"a": Record(1, 7)})
+    with Client(url) as other:
+        for cache in (ENTRIES_CACHE, RUNS_CACHE):
+            for prefix in ("", "shop/"):
+                with pytest.raises(AccessRefused, match="raftmq schedule delete"):
+                    other.cache(cache).flush(prefix)
+            assert ask(single.nodes[0], f"/caches/{tmp_path.name}/{cache}", {}, "DELETE")[0] == 403
+            words = ["cache", "flush", "--cache", cache, "--dry-run", "--url", url]
+            done = CliRunner().invoke(cli, words)
+            assert done.exit_code and "stores periodic tasks" in f"{done.output}{done.exception}"
+        with pytest.raises(AccessRefused):
+            other.cache(ENTRIES_CACHE).delete("applications")
+        assert [(each.name, each.count) for each in ListSchedule().act(client).entries] == [
+            ("a", 7)
+        ]
+        # This is the remedy for a damaged bucket.
+        assert other.cache(ENTRIES_CACHE).delete(f"shop/{bucket_of('a')}")
 
 
 def test_entry_from_code_can_be_paused_but_not_changed(url: str) -> None:

@@ -8,11 +8,11 @@ from contextlib import suppress
 from itertools import islice
 from typing import Final
 
-from broker.actions.tasks.schedule.stored import read_description, scheduler_locks
+from broker.actions.tasks.schedule.stored import scheduler_locks
 from broker.actions.tasks.schedule.views import OverdueView
 from broker.client import Client
 from broker.client.schedule_store import ScheduleStore, applications
-from broker.client.schedules import Entry, Record
+from broker.client.schedules import Entry, Record, read_description
 from broker.errors import ConfigError, PreconditionFailed
 from broker.findings.schedules import ADVICE, OVERDUE_S, overdue_text
 

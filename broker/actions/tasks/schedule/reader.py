@@ -13,7 +13,6 @@ from msgspec.structs import replace
 
 from broker.actions.tasks.schedule.stored import (
     Selection,
-    read_description,
     scheduler_locks,
     select_entries,
     stored_entry_view,
@@ -31,6 +30,7 @@ from broker.client.schedules import (
     Entry,
     Record,
     described_names,
+    read_description,
     record_key,
 )
 from broker.errors import NotFound, PreconditionFailed
@@ -235,6 +235,7 @@ def _entry(
         next_us = record.due_us + entry.every_us
     if pause.paused or next_us < pause.since_us:  # runs that were due during a pause are not sent
         next_us = 0
+    last_us = min(record.due_us, record.sent_us or record.due_us)  # `due_us` advances in a pause
     return EntryView(
         scheduler=name,
         name=entry.name,
@@ -243,7 +244,7 @@ def _entry(
         next_ms=next_us // 1000 or None,
         is_overdue=0 < next_us // 1000 < overdue_ms,
         count=record.count,
-        last_ms=record.due_us // 1000 if record.count else None,
+        last_ms=last_us // 1000 if record.count else None,
         last=None,
         fault=record.fault,
         paused=pause.paused,

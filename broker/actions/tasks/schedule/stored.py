@@ -11,10 +11,9 @@ from heapq import nsmallest
 from typing import NamedTuple
 
 from broker.actions.tasks.schedule.views import EntryView
-from broker.actions.tasks.timeline.traces import json_of
 from broker.client import Client
 from broker.client.schedule_store import ScheduleStore, Stored
-from broker.client.schedules import DOMAIN, Description, Entry, Record, description_key
+from broker.client.schedules import DOMAIN, Entry, Record
 from broker.errors import ConfigError
 from broker.wire.locks import LOCKS_MAX, LockView
 
@@ -30,13 +29,6 @@ class Selection(NamedTuple):
 def scheduler_locks(client: Client) -> dict[str, LockView]:
     """Return the lock of each application that has a scheduler."""
     return {each.name: each for each in client.locks.list(DOMAIN, limit=LOCKS_MAX).locks}
-
-
-def read_description(client: Client, application: str) -> Description | None:
-    """Return the `beat_schedule` entries that an application's scheduler has published."""
-    data = client.results.get(description_key(application))
-    description: Description | None = json_of(data, Description)
-    return description
 
 
 def select_entries(store: ScheduleStore, prefix: str, limit: int, in_code: set[str]) -> Selection:

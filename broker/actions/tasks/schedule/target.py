@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import json
+import time
 from datetime import datetime, timedelta, timezone
 from typing import Final
 
 from broker.actions.tasks.schedule.reader import ScheduleReader
-from broker.actions.tasks.schedule.stored import read_description, scheduler_locks
+from broker.actions.tasks.schedule.stored import scheduler_locks
 from broker.actions.tasks.schedule.views import ChangeView, Definition, EntryDetails
 from broker.client import Client
 from broker.client.schedule_store import ScheduleStore, applications
-from broker.client.schedules import Entry, described_names
+from broker.client.schedules import Entry, Record, described_names, read_description
 from broker.errors import Code, ConfigError, refusal
 from broker.findings.text import list_text
 from broker.wire.status import excerpt
 
+NEXT_RUNS: Final = 3
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=timezone.utc)
 
 
@@ -58,6 +60,17 @@ class Target:
                 "sent. Start one with `celery -A app beat -S raftmq`."
             )
         return ChangeView(self.application, self.name, int(is_changed), task_id, warnings)
+
+    def next_runs_ms(self) -> list[int]:
+        """Return the next `NEXT_RUNS` times at which the stored entry is sent."""
+        from kombu_transport.beat.timing import upcoming_us
+
+        entry = self.store.get(self.name)
+        if not isinstance(entry, Entry):
+            return []
+        record = self.store.records([self.name]).get(self.name, Record(0))
+        times = upcoming_us(self.name, entry, record, time.time_ns() // 1000, NEXT_RUNS)
+        return [each // 1000 for each in times]
 
     def details(self) -> EntryDetails | None:
         """Return the entry with its definition and last run, or None if it does not exist."""

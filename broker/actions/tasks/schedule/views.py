@@ -84,6 +84,13 @@ class ChangeView(msgspec.Struct, frozen=True):
     warnings: list[str] = []  #: reasons why the entry's task will not be sent
 
 
+class SetView(ChangeView, frozen=True):
+    """The outcome of setting a schedule entry, with the interpretation of its schedule."""
+
+    schedule: str = ""  #: human-readable description
+    next_runs_ms: list[int] = []  #: up to three; empty if the entry is paused or finished
+
+
 class OverdueView(msgspec.Struct, frozen=True):
     """An application whose stored entries are overdue."""
 
