@@ -17,6 +17,8 @@ from broker.errors import ConfigError
 from kombu_transport.beat.due import to_us
 from kombu_transport.beat.extensions import has_django_celery_beat
 from kombu_transport.beat.options import beat_options
+from kombu_transport.beat.records import Record, Records
+from kombu_transport.beat.spellings import join_cron
 from kombu_transport.beat.timing import CRON_FIELDS
 from kombu_transport.beat.validation import build_entry, check_entry_name
 
@@ -43,7 +45,7 @@ class RowOutcome(NamedTuple):
 
     name: str
     action: Action
-    reason: str = ""  #: why the row was skipped or rejected
+    reason: str = ""  #: why the row has no entry of its own
 
 
 def import_periodic_tasks(app: Any, client: Client, *, dry_run: bool = False) -> list[RowOutcome]:
@@ -66,8 +68,7 @@ def import_periodic_tasks(app: Any, client: Client, *, dry_run: bool = False) ->
         name, old = row.name, stored.get(row.name)
         unsent = old if _is_imported(old) and name not in sent else None
         if name == _CLEANUP or name in (app.conf.beat_schedule or ()):
-            source = "Celery" if name == _CLEANUP else "beat_schedule"
-            outcomes.append(RowOutcome(name, Action.SKIPPED, f"{source} defines it"))
+            outcomes.append(_import_state(client, store, row, old, dry_run))
             continue
         if _is_finished(row, app.now()):
             outcomes.append(RowOutcome(name, Action.SKIPPED, "its only run is in the past"))
@@ -97,6 +98,26 @@ def import_periodic_tasks(app: Any, client: Client, *, dry_run: bool = False) ->
             if entry.paused and name in stored:
                 store.set_paused(name, True)
     return outcomes
+
+
+def _import_state(
+    client: Client, store: ScheduleStore, row: Any, old: Stored | None, dry_run: bool
+) -> RowOutcome:
+    """Import the pause and the last run of a row whose entry is defined in code."""
+    name, last_us, records = row.name, _us(row.last_run_at), Records(store.application)
+    reason = f"{'Celery' if name == _CLEANUP else 'beat_schedule'} defines it"
+    pauses = not row.enabled and not (isinstance(old, Entry) and old.paused)
+    advances = last_us > records.load(client, [name]).get(name, Record(0)).due_us
+    if pauses:
+        reason += "; it is paused because the row is disabled"
+        if not dry_run:
+            store.set_paused(name, True, is_in_code=True)
+    if advances:
+        reason += "; its last run is kept"
+        if not dry_run:
+            records.save(client, name, Record(last_us, row.total_run_count or 1, sent_us=last_us))
+            records.flush(client)
+    return RowOutcome(name, Action.UPDATED if pauses or advances else Action.SKIPPED, reason)
 
 
 def _read_rows() -> list[Any]:
@@ -169,7 +190,7 @@ def _schedule_of(row: Any) -> str | timedelta | datetime:
         except TypeError:
             raise ConfigError(f"the period {row.interval.period!r} is unknown") from None
     if row.crontab:
-        return " ".join("".join(getattr(row.crontab, name).split()) for name in CRON_FIELDS)
+        return join_cron(getattr(row.crontab, name) for name in CRON_FIELDS)
     if row.solar_id:
         raise ConfigError("a solar schedule cannot be stored; move it to beat_schedule")
     if not row.clocked:

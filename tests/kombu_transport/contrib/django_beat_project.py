@@ -15,7 +15,8 @@ app = Celery("simulated", broker=os.environ["BROKER"])
 
 @app.on_after_finalize.connect
 def add_entry(sender, **_):
-    sender.add_periodic_task(60, sender.signature("coded"), name="coded")
+    for name in ("coded", "coded off", "coded phase"):
+        sender.add_periodic_task(3600, sender.signature(name), name=name)
 
 
 def save(rows):

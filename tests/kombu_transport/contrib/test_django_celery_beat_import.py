@@ -12,6 +12,7 @@ from importlib.util import find_spec
 
 import pytest
 
+from broker.actions.tasks.list_schedules import ListSchedule
 from kombu_transport import schedules
 from tests.kombu_transport.beat.simulated_beat import SimulatedBeat
 from tests.support.cluster import python_environment
@@ -45,6 +46,10 @@ IMPORTED = {
     "raced once": {"clocked": {"clocked_time": at(-5)}, "one_off": True},
     "off": HOURLY | CALL | ROUTE | {"enabled": False, "expire_seconds": 30},
 }
+IN_CODE = {
+    "coded off": HOURLY | {"enabled": False},
+    "coded phase": HOURLY | {"last_run_at": at(-25)},
+}
 SKIPPED = {
     "coded": HOURLY,
     "celery.backend_cleanup": HOURLY,
@@ -56,6 +61,8 @@ REJECTED = {
     "expiry": HOURLY | {"expires": at(500)},
     "JSON": HOURLY | {"args": "[1,"},
     "headers": HOURLY | {"headers": "[1]"},
+    "mon#1": {"crontab": {"day_of_week": "mon#1"}},
+    "1 2": {"crontab": {"hour": "1 2"}},
     "Mars": {"crontab": {"timezone": "Asia/Tokyo"}},
 }
 
@@ -80,16 +87,19 @@ def test_import_continues_each_schedule_and_lists_rejected_rows(single, tmp_path
         with closing(sqlite3.connect(tmp_path / "beat.sqlite3")) as database, database:
             database.execute(statement.replace("@", "django_celery_beat_"), values)
 
-    with SimulatedBeat(single.url, START, {}) as beat:
+    with SimulatedBeat(single.url, START, dict.fromkeys(IN_CODE, 3600)) as beat:
         stored = schedules(beat.app)
-        saved = python(PROJECT, json.dumps(IMPORTED | SKIPPED | REJECTED, default=str))
+        saved = python(PROJECT, json.dumps(IMPORTED | IN_CODE | SKIPPED | REJECTED, default=str))
         assert saved.returncode == 0, saved.stderr
         execute("UPDATE @crontabschedule SET timezone = 'Mars' WHERE timezone = 'Asia/Tokyo'")
+        execute(
+            "UPDATE @periodictask SET last_run_at = ? WHERE name = 'coded off'", f"{at(-9):%F %T}"
+        )
 
         status, lines = run_import("--dry-run")
         assert (status, stored.list()) == (1, []) and "created 'phase'" in lines
         status, lines = run_import()
-        assert (status, lines[-1]) == (1, "8 created, 3 skipped, 6 rejected")
+        assert (status, lines[-1]) == (1, "8 created, 2 updated, 3 skipped, 8 rejected")
         reasons = dict(line.split(": ", 1) for line in lines[:-1])
         assert all(name in reasons[f"rejected '{name}'"] for name in REJECTED)
         off = stored.get("off")
@@ -100,9 +110,9 @@ def test_import_continues_each_schedule_and_lists_rejected_rows(single, tmp_path
         # The old scheduler was still running, and sent two tasks after the first import.
         sent = "UPDATE @periodictask SET last_run_at = ?, total_run_count = 1 WHERE name LIKE ?"
         execute(sent, f"{at(-5):%F %T}", "raced%")
-        execute(f"DELETE FROM @periodictask WHERE id > {len(IMPORTED | SKIPPED)}")
+        execute(f"DELETE FROM @periodictask WHERE id > {len(IMPORTED | IN_CODE | SKIPPED)}")
         status, lines = run_import()
-        assert (status, lines[-1]) == (0, "1 updated, 6 unchanged, 4 skipped")
+        assert (status, lines[-1]) == (0, "1 updated, 6 unchanged, 6 skipped")
 
         beat.sent.update({name: [] for name in IMPORTED})
         beat.start()
@@ -116,4 +126,9 @@ def test_import_continues_each_schedule_and_lists_rejected_rows(single, tmp_path
             "once": [at(15)],
             "raced once": [],
             "off": [],
+            "coded off": [],
+            "coded phase": [at(35), at(95)],
         }
+        with beat.client() as client:
+            (shown,) = ListSchedule(prefix="coded off").act(client).entries
+        assert (shown.paused, shown.last_ms) == (True, at(-9).timestamp() * 1000)
