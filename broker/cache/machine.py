@@ -109,6 +109,11 @@ class CacheMachine(Machine):
         found = takewhile(lambda key: key.startswith(prefix), self._table.keys_from(start))
         return list(islice((key for key in found if self.stored_value(key) is not None), limit))
 
+    def scan(self, prefix: bytes, after: bytes, limit: int) -> list[bytes]:
+        """Like `keys`, but include the keys that have an owner and no stored value."""
+        found = self._table.keys_from(max(prefix, after + b"\0"))
+        return list(islice(takewhile(lambda key: key.startswith(prefix), found), limit))
+
     def counts(self, vhost: str) -> dict[str, int]:
         """Return the number of keys in each cache of a virtual host, including valueless keys."""
         own, counts = f"{vhost}\0".encode(), self._table.count_by(_cache_of)

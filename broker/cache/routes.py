@@ -5,7 +5,8 @@
   of the key have been invalidated.
 - `FlushCache` flushes the shards one at a time.
 - `JoinCache` becomes one command to the specified shard.
-- `RenewCache`, `LeaveCache`, `SeeInvalidated`, `ShowCached` and `CountCaches` are queries.
+- `RenewCache`, `LeaveCache`, `SeeInvalidated`, `ShowCached`, `CountCaches` and `ListCached` are
+  queries.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from broker.errors import Code
 from broker.wire import commands as c
 from broker.wire import plans
 from broker.wire.base import convert_struct
-from broker.wire.cache import CacheView, OwnedChange, deletion_error
+from broker.wire.cache import CacheView, KeyPage, OwnedChange, deletion_error
 from broker.wire.peers import ReplyRecord
 from broker.wire.placement import cache_key, cache_shard
 
@@ -30,7 +31,7 @@ CacheChange: TypeAlias = (
 )
 OfShard: TypeAlias = p.JoinCache | p.RenewCache | p.LeaveCache | p.SeeInvalidated
 CacheOperation: TypeAlias = (
-    CacheChange | OfShard | p.ReadCache | p.FlushCache | p.ShowCached | p.CountCaches
+    CacheChange | OfShard | p.ReadCache | p.FlushCache | p.ShowCached | p.CountCaches | p.ListCached
 )
 
 READ: Final = "cache.read"
@@ -41,6 +42,7 @@ LEAVE: Final = "cache.leave"
 SEE: Final = "cache.see"
 SHOW: Final = "cache.show"
 COUNT: Final = "cache.count"
+LIST: Final = "cache.list"
 
 NUMBER_MAX: Final = (1 << 63) - 1
 TTL_MS_MAX: Final = 1 << 40
@@ -53,7 +55,12 @@ BOUNDS: Final = (
 )
 COUNTED_MAX: Final = 5_000
 """Maximum number of keys that a shard scans to count them. Each takes 1 to 2 microseconds."""
+SHARD_PAGE_KEYS: Final = 200
+"""Maximum number of keys that one shard examines for a `KeyPage`, about 100 KiB at most."""
+PAGE_KEYS: Final = 1_000
+"""Maximum number of keys in the `KeyPage` that a client receives."""
 
+_page = msgspec.msgpack.Decoder(KeyPage)
 _counts = msgspec.msgpack.Decoder(dict[str, int])
 
 
@@ -113,6 +120,15 @@ class CountKeysQuestion(msgspec.Struct, frozen=True, array_like=True):
     prefix: str = ""
 
 
+class ListQuestion(msgspec.Struct, frozen=True, array_like=True):
+    """The query that `ListCached` sends to one shard. The response is a `KeyPage`."""
+
+    vhost: str
+    cache: str
+    prefix: str
+    after: str
+
+
 # --- validation ---------------------------------------------------------------------------
 
 
@@ -146,8 +162,9 @@ def _names_fault(caller: plans.Caller, operation: CacheOperation, config: Config
         return fault
     if isinstance(operation, p.ReadCache):
         keys = [(f"keys[{at}]", key) for at, key in enumerate(operation.keys)]
-    elif isinstance(operation, p.FlushCache | p.CountCaches):
-        return config.length_error("prefix", operation.prefix, "key_bytes_max")
+    elif isinstance(operation, p.FlushCache | p.CountCaches | p.ListCached):
+        fault = config.length_error("after", getattr(operation, "after", ""), "key_bytes_max")
+        return fault or config.length_error("prefix", operation.prefix, "key_bytes_max")
     else:
         keys = [("key", getattr(operation, "key", ""))]
     for field, key in keys:
@@ -202,6 +219,8 @@ def cache_plan(caller: plans.Caller, operation: CacheOperation, config: Config) 
             return plans.make_query(shard, SHOW, convert_struct(ShowQuestion, operation, caller))
         case p.CountCaches(seq=seq):
             return _count_plan(seq, convert_struct(CountKeysQuestion, operation, caller), config)
+        case p.ListCached(seq=seq):
+            return _list_plan(seq, convert_struct(ListQuestion, operation, caller), config)
         case _:
             shard = cache_shard(caller.vhost, operation.cache, operation.key, config.shards)
             name = cache_key(caller.vhost, operation.cache, operation.key)
@@ -262,4 +281,19 @@ def _count_plan(seq: int, question: CountKeysQuestion, config: Config) -> plans.
 
     return plans.Gather(
         [plans.make_query(shard, COUNT, question) for shard in range(1, config.shards)], join
+    )
+
+
+def _list_plan(seq: int, question: ListQuestion, config: Config) -> plans.Gather:
+    def join(answers: list[msgspec.Raw]) -> p.AnyAnswer:
+        pages = [_page.decode(answer) for answer in answers]
+        # The list is complete only up to the earliest key at which a shard stopped.
+        after = min((page.after for page in pages if page.after), default="")
+        keys = sorted(key for page in pages for key in page.keys if not after or key <= after)
+        if len(keys) > PAGE_KEYS:
+            keys, after = keys[:PAGE_KEYS], keys[PAGE_KEYS - 1]
+        return p.Replied(seq, KeyPage(keys, after))
+
+    return plans.Gather(
+        [plans.make_query(shard, LIST, question) for shard in range(1, config.shards)], join
     )

@@ -27,7 +27,8 @@ from broker.cache.directory import NO_ROOM, KeyDirectory
 from broker.cache.machine import CacheMachine
 from broker.cache.metrics import CacheCounts
 from broker.cache.views import CacheViews
-from broker.protocol import Confirmed, TellCopies
+from broker.errors import Code
+from broker.protocol import Confirmed, ListCached, TellCopies
 from broker.sessions.queries import DeferredAnswer, QueryDispatcher, View
 from broker.sessions.service import Host, Service
 from broker.shard.applied_entry import AppliedEntry
@@ -35,7 +36,8 @@ from broker.shard.shard import Shard
 from broker.wire.base import SessionDown
 from broker.wire.cache import CacheCommand, CacheOperation, CacheWrite, Read, Renewed
 from broker.wire.commands import decode
-from broker.wire.plans import TOPOLOGY, Caller, Plan, bulk_kind
+from broker.wire.features import Feature
+from broker.wire.plans import TOPOLOGY, Caller, OperationRefused, Plan, bulk_kind
 
 
 class CacheService(Service):
@@ -56,6 +58,12 @@ class CacheService(Service):
             self._cluster.counters.of(CacheCounts).add_client_counts(operation.counts)
             return Confirmed((operation.seq,))
         routes.check_fields(caller, operation, self._cluster.config)
+        if type(operation) is ListCached:
+            # Listing writes nothing to the log, so it also works while an upgrade is held.
+            level = Feature.CACHE_KEYS
+            if why := self._cluster.lacks(level) and self._cluster.outdated_node(level):
+                text = f"cache keys cannot be listed yet: {why}"
+                raise OperationRefused(Code.PRECONDITION_FAILED, text)
         return routes.cache_plan(caller, operation, self._cluster.config)
 
     def register(self, questions: QueryDispatcher) -> None:

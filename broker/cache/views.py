@@ -8,7 +8,16 @@ from typing import Final
 from broker.cache.directory import KeyDirectory
 from broker.cache.machine import CacheMachine
 from broker.cache.metrics import SUMS, CacheCounts
-from broker.cache.routes import COUNT, COUNTED_MAX, SHOW, CountKeysQuestion, ShowQuestion
+from broker.cache.routes import (
+    COUNT,
+    COUNTED_MAX,
+    LIST,
+    SHARD_PAGE_KEYS,
+    SHOW,
+    CountKeysQuestion,
+    ListQuestion,
+    ShowQuestion,
+)
 from broker.cluster.cluster import Cluster
 from broker.sessions.queries import (
     WEIGHT_PER_ITERATION,
@@ -17,7 +26,7 @@ from broker.sessions.queries import (
     View,
     client_of,
 )
-from broker.wire.cache import CachedView, CacheParty, CacheWaiter, Copier, DirectoryView
+from broker.wire.cache import CachedView, CacheParty, CacheWaiter, Copier, DirectoryView, KeyPage
 from broker.wire.placement import cache_key
 
 SHOWN_MAX: Final = 500
@@ -25,7 +34,7 @@ SHOWN_MAX: Final = 500
 
 
 class CacheViews:
-    """Serves the queries for the state of one key and for the number of keys in each cache."""
+    """Serves the queries for the state of one key and for the keys in each cache."""
 
     def __init__(
         self,
@@ -44,6 +53,7 @@ class CacheViews:
         """Register the queries. They read the latest state, so users see their own writes."""
         questions.register(SHOW, ShowQuestion, self._show, 4)
         questions.register(COUNT, CountKeysQuestion, self._count, WEIGHT_PER_ITERATION)
+        questions.register(LIST, ListQuestion, self._list, WEIGHT_PER_ITERATION)
 
     def directory(self) -> DirectoryView:
         """Return the cache statistics for the shards that this node leads."""
@@ -108,6 +118,18 @@ class CacheViews:
         prefix = cache_key(question.vhost, question.cache, question.prefix)
         # A count above `COUNTED_MAX` signals that there are more keys.
         return {question.cache: len(cache.keys(prefix, None, COUNTED_MAX + 1))}
+
+    def _list(self, view: View, question: ListQuestion) -> KeyPage:
+        cache, now_ms = view.machine[CacheMachine], self._cluster.unix_ms
+        base = cache_key(question.vhost, question.cache, "")
+        prefix, after = base + question.prefix.encode(), base + question.after.encode()
+        scanned, names, name = cache.scan(prefix, after, SHARD_PAGE_KEYS), [], ""
+        for key in scanned:
+            name, value = key[len(base) :].decode(), cache.stored_value(key)
+            is_live = value is not None and not 0 < value.expires_ms <= now_ms
+            if is_live or cache.owner(key) is not None:
+                names.append(name)
+        return KeyPage(names, name if len(scanned) == SHARD_PAGE_KEYS else "")
 
     def _party(self, session: int) -> CacheParty:
         return CacheParty(session=session, **client_of(self._cluster, session))

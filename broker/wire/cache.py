@@ -546,6 +546,24 @@ class CountCaches(OnCache, frozen=True, tag=83):
     prefix: str = ""  #: count only keys with this prefix; applies when `cache` is set
 
 
+class ListCached(OnCache, frozen=True, tag=85):
+    """List a cache's keys in order. Reply: a `KeyPage`.
+
+    A key that a session owns is always listed, because only that session has its current value.
+    """
+
+    cache: str
+    prefix: str = ""
+    after: str = ""  #: `KeyPage.after` of the previous page
+
+
+class KeyPage(NamedTuple):
+    """One page of a cache's keys. It can be empty even if more pages follow."""
+
+    keys: list[str]
+    after: str  #: the last key that was examined; "": this is the last page
+
+
 class TellCopies(ClientOperation, frozen=True, tag=84):
     """Report the session's cache statistics since its last report. Confirmed.
 
@@ -660,7 +678,7 @@ class DirectoryView(msgspec.Struct, frozen=True, kw_only=True):
 _CopyOperation: TypeAlias = JoinCache | RenewCache | LeaveCache | SeeInvalidated | TellCopies
 _KeyOperation: TypeAlias = PutCached | DeleteCached | AddCached | TouchCached | FlushCache
 _OwnerOperation: TypeAlias = OwnCached | ReturnCached
-_CacheRead: TypeAlias = ReadCache | ShowCached | CountCaches
+_CacheRead: TypeAlias = ReadCache | ShowCached | CountCaches | ListCached
 CacheOperation: TypeAlias = _CopyOperation | _KeyOperation | _OwnerOperation | _CacheRead
 CacheChange: TypeAlias = CachePut | CacheDelete | CacheAdd | CacheTouch
 CacheWrite: TypeAlias = CacheChange | CacheFlush | CacheOwn | CacheReturn

@@ -45,6 +45,7 @@ class Feature(IntEnum):
     INTERRUPTIONS = 32  #: `ConsumersSuspend`, `RESEND_LOGGED`, `VerifyLock`, checkpoint format 4
     EXPECTED_ERRORS = 33  #: `EndState.EXPECTED`
     UNIQUE_SCOPES = 34  #: a unique ID applies per tenant, and `UniqueCall.joins_when_due`
+    CACHE_KEYS = 35  #: `ListCached`
 
 
 NEWEST = max(Feature)

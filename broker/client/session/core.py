@@ -36,6 +36,7 @@ from broker.protocol import (
     Resync,
     Welcome,
 )
+from broker.wire.cache import ListCached
 from broker.wire.erasure import FindErasable
 from broker.wire.expected_errors import without_expected
 from broker.wire.features import Feature
@@ -63,6 +64,7 @@ _REQUIRED_FEATURE: Final[Mapping[type, int]] = {
     ReadQueueHistory: Feature.QUEUE_HISTORY,
     ListChords: Feature.OPEN_CHORDS,
     VerifyLock: Feature.INTERRUPTIONS,
+    ListCached: Feature.CACHE_KEYS,
 }
 """The feature level that a node needs in order to decode each type of operation."""
 _NEWEST_REQUIRED_FEATURE: Final = max(*_REQUIRED_FEATURE.values(), Feature.EXPECTED_ERRORS)

@@ -16,6 +16,7 @@ from broker.cache.totals import CacheTotals, totals
 from broker.cache.views import SHOWN_MAX
 from broker.errors import Code
 from broker.wire.cache import CachedView, CacheView, DirectoryView, KeyState
+from broker.wire.features import Feature
 from tests.broker.cache.cache_cluster import TICK_MS, TTL_MS, CacheCluster, Reader, own, two
 from tests.broker.three_nodes import service_of
 
@@ -165,3 +166,20 @@ def test_client_reports_are_summed_and_invalid_entries_ignored() -> None:
     ann.three_nodes.settle()
     assert isinstance(ann.answers[ann.seq], p.Confirmed)
     assert total(ann).clients == {"hits": 7, "gone.evict": 1}
+
+
+def test_key_list_is_limited_to_cache_and_prefix() -> None:
+    _, ann, _ = two()
+    for cache, key in ("c", "a1"), ("c", "a2"), ("c", "b"), ("ca", "a3"):
+        ann.ask(p.PutCached(ann.next(), cache, key, 1))
+    assert ann.ask(p.ListCached(ann.next(), "c"))[0] == ["a1", "a2", "b"]
+    assert ann.ask(p.ListCached(ann.next(), "c", "a", "a1"))[0] == ["a2"]
+    assert ann.ask(p.ListCached(ann.next(), "c", "", "x" * 600)) is None
+    assert ann.last_rejection()[0] == Code.INVALID_ARGUMENT
+
+
+def test_key_list_is_rejected_while_a_node_is_too_old(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("broker.cluster.peers.NEWEST", Feature.CACHE_KEYS - 1)
+    _, ann, _ = two()
+    assert ann.ask(p.ListCached(ann.next(), "c")) is None
+    assert ann.last_rejection()[0] == Code.PRECONDITION_FAILED
