@@ -54,6 +54,7 @@ class Report(NamedTuple):
 
     text: str
     shown: Mapping[str, Any] = {}  #: output for --json
+    is_incomplete: bool = False  #: work remains, so the command exits with 1
 
 
 class Plan(NamedTuple):
@@ -66,6 +67,7 @@ class Plan(NamedTuple):
     is_harmless: bool = False  #: no data is lost, so the command skips the prompt
     is_noop: bool = False  #: there is nothing to do; `text` gives the reason
     notes: tuple[str, ...] = ()  #: lines that follow `text` in a dry run, or if `is_noop`
+    is_incomplete: bool = False  #: with `is_noop`: work remains, so the command exits with 1
 
 
 class ActionDefinition(msgspec.Struct, kw_only=True):

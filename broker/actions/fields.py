@@ -6,13 +6,30 @@ and `Annotated[bool, ONLY_HTTP]` leaves a field out of the command.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Annotated, Any, Final, NamedTuple, get_args
 
 from msgspec import Meta
 
+from broker.errors import ConfigError
+
 Seconds = Annotated[float, Meta(ge=0, le=1e9)]
 Name = Annotated[str, Meta(max_length=255)]
 Priority = Annotated[int, Meta(ge=0, le=9)]
+
+TEXT_CHARS_MAX: Final = 4096
+"""Maximum length of any string parameter of an action. Most have a lower limit of their own."""
+_JSON_FIELDS: Final = ("args", "kwargs", "options")  #: limited by the size of a schedule entry
+
+
+def check_lengths(given: Mapping[str, Any]) -> None:
+    """Raise `ConfigError` for an overlong parameter, before an action parses or searches for it."""
+    for name, value in given.items():
+        for each in value if isinstance(value, tuple | list) else (value,):
+            if isinstance(each, str) and len(each) > TEXT_CHARS_MAX and name not in _JSON_FIELDS:
+                raise ConfigError(
+                    f"{name} has {len(each):,} characters; none may exceed {TEXT_CHARS_MAX:,}"
+                )
 
 
 class InCommand(NamedTuple):

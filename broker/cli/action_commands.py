@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import UnionType
-from typing import Any, Final, Literal, get_args, get_origin
+from typing import TYPE_CHECKING, Any, Final, Literal, get_args, get_origin, get_type_hints
+from urllib.parse import urlencode
 
 import click
 import msgspec
@@ -18,7 +19,7 @@ from msgspec import Meta
 
 from broker.actions.action import Action, ActionDefinition, Arguments, ReadAction, Settings
 from broker.actions.catalog import actions_of
-from broker.actions.fields import split_annotation
+from broker.actions.fields import check_lengths, split_annotation
 from broker.actions.progress import progress_listener
 from broker.cli.commands.completion import exchange_names, node_names, queue_names
 from broker.cli.confirmation import confirm, dry_run_option, yes_option
@@ -27,6 +28,10 @@ from broker.cli.named_values import arguments_from, settings_from
 from broker.cli.output import RepeatableCommand
 from broker.cli.progress import ProgressLine
 from broker.cli.terminal import echo
+from broker.errors import AccessRefused
+
+if TYPE_CHECKING:
+    from broker.client import Client
 
 Decorator = Callable[[Callable[..., None]], Callable[..., None]]
 
@@ -60,6 +65,7 @@ def _command(action: type[Action], verb: str) -> click.Command:
             given["arguments"] = arguments_from(given["arguments"]) or {}
         if "settings" in given:
             given["settings"] = settings_from(given["settings"])
+        check_lengths(given)
         wanted = action(**field_names(action, given))
         if isinstance(wanted, ReadAction):
             show_action(wanted, url, as_json)
@@ -77,10 +83,30 @@ def _command(action: type[Action], verb: str) -> click.Command:
     return click.command(verb, cls=kind, help=action.help())(run)
 
 
+def read_answer(action: ReadAction, client: Client, url: str) -> Any:
+    """Run a read-only action. A node computes a summary of data that the user may not read."""
+    try:
+        return action.act_for_cli(client)
+    except AccessRefused:
+        if not action.is_summary:
+            raise
+    from broker.cli.node_requests import request_any_node
+
+    query = {"vhost": client.address.vhost} | {
+        each.encode_name: value
+        for each in msgspec.structs.fields(action)
+        if (value := getattr(action, each.name)) != each.default
+    }
+    view = get_type_hints(action.act, localns={"Client": type(client)})["return"]
+    return msgspec.json.decode(
+        request_any_node(url, f"{action.path}?{urlencode(query)}"), type=view
+    )
+
+
 def show_action(action: ReadAction, url: str, as_json: bool) -> None:
     """Run a read-only action and print its result."""
     with connected(url) as client, progress_of_actions():
-        answer = action.act_for_cli(client)
+        answer = read_answer(action, client, url)
         fault = f"{action.missing(client)}; {action.hint()}" if answer is None else ""
         note = "" if fault or as_json else action.note(client, answer)
     if fault and action.ends_if_missing:
@@ -110,6 +136,8 @@ def run_action(action: Action, url: str, as_json: bool, *, dry_run: bool, yes: b
         if plan is not None and plan.is_noop:
             text = "\n".join((plan.text, *plan.notes))
             print_result({**plan.shown, "dry_run": dry_run}, as_json, text)
+            if plan.is_incomplete and not dry_run:
+                raise SystemExit(1)
             return
         if plan is not None and dry_run:
             text = "\n".join((f"would {plan.text}; nothing was changed", *plan.notes))
@@ -124,6 +152,8 @@ def run_action(action: Action, url: str, as_json: bool, *, dry_run: bool, yes: b
         report = known or action.report(client, answer)
     shown = report.shown if plan is None else {**plan.shown, **report.shown, "dry_run": False}
     print_result(shown, as_json, report.text)
+    if report.is_incomplete:
+        raise SystemExit(1)
 
 
 def parameters(action: type[ActionDefinition]) -> list[Decorator]:

@@ -43,7 +43,8 @@ def find_erasable(shard: Shard, question: ErasableQuestion) -> ErasableStep:
     Results move forward in the log when they are archived, so this order cannot miss one. The
     cursor is the distance from the next command ID to the highest possible one.
     """
-    machine, phrase = shard.machine[ResultMachine], Phrase(question.filter.text.strip())
+    machine, text = shard.machine[ResultMachine], question.filter.text.strip()
+    phrase, whole = Phrase(text, embedded=question.embedded), Phrase(text)
     highest, end = (1 << 63) - 1, c.last_id(shard.applied)
     low, high = highest - question.before, end
     while machine.count_between(low, high) > STEP_RESULTS:
@@ -52,16 +53,19 @@ def find_erasable(shard: Shard, question: ErasableQuestion) -> ErasableStep:
     read_max, size = shard.bytes_read + STEP_BYTES, 0
     for id in machine.ids_between(low, high):
         if size > STEP_BYTES or shard.bytes_read > read_max:
-            return ErasableStep(found, highest - id)
+            return ErasableStep(found, highest - id, embedded=question.embedded)
         for key, value in _values(shard, id):
             size += len(value)
             if not phrase.is_in_serialized(value):
                 continue
+            is_embedded = question.embedded and not whole.is_in_serialized(value)
             if chord := _chord_copy(question.vhost, key, value):
-                found.append(Erasable(shard.number, "", copy=chord[0], key=chord[1]))
+                found.append(
+                    Erasable(shard.number, "", copy=chord[0], key=chord[1], is_embedded=is_embedded)
+                )
             elif task_id := _task_id(question.vhost, key, value):
-                found.append(Erasable(shard.number, task_id))
-    return ErasableStep(found, highest - high - 1 if high < end else 0)
+                found.append(Erasable(shard.number, task_id, is_embedded=is_embedded))
+    return ErasableStep(found, highest - high - 1 if high < end else 0, embedded=question.embedded)
 
 
 def _values(shard: Shard, id: int) -> Iterator[tuple[bytes, bytes]]:

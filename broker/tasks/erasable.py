@@ -39,7 +39,8 @@ class ErasableSearch:
     def __init__(self, shard: Shard, question: ErasableQuestion) -> None:
         self._shard, self._machine, self._question = shard, shard.machine[TaskMachine], question
         text = question.filter.text.strip()
-        self._phrase = Phrase(text) if text else None
+        self._phrase = Phrase(text, embedded=question.embedded) if text else None
+        self._whole = Phrase(text) if text and question.embedded else None
         # Expired runs are included, because blocks may still contain them.
         self._filter = RowFilter(question.vhost, replace(question.filter, text=""), 0)
 
@@ -63,7 +64,12 @@ class ErasableSearch:
             found += [self._erasable(row, number) for number, row in numbered if self._matches(row)]
             units += 5 * len(rows)
             before = first
-        return ErasableStep(found, before if before > lowest else 0, max(0, before - lowest))
+        return ErasableStep(
+            found,
+            before if before > lowest else 0,
+            max(0, before - lowest),
+            self._question.embedded,
+        )
 
     def _candidates_in_block(self, at: int, summaries: SummaryCache) -> tuple[list[EndedTask], int]:
         """Return a block's rows, or [] if none can match, and the units of work that this took."""
@@ -109,7 +115,8 @@ class ErasableSearch:
         self._filter = RowFilter(vhost, wanted, 0)
         is_wanted = not states or set(FAILED) <= set(states)  # the exact state is not stored
         found = [self._erasable(row) for row in rows if is_wanted and self._matches(row)]
-        return ErasableStep(found, pages[-PAGES_PER_STEP][0] if len(pages) > PAGES_PER_STEP else 0)
+        before = pages[-PAGES_PER_STEP][0] if len(pages) > PAGES_PER_STEP else 0
+        return ErasableStep(found, before, embedded=self._question.embedded)
 
     def _failures_in(self, slices: Iterable[ByName]) -> Iterator[EndedTask]:
         for counts in slices:
@@ -131,7 +138,15 @@ class ErasableSearch:
         long_id = _stored_id(end.kept) if end.kept and len(end.task_id) == NAME_MAX else ""
         shard = self._shard.number
         return Erasable(
-            shard, end.task_id, end.task, row.ended_ms, end.state, row.queue, number, long_id
+            shard,
+            end.task_id,
+            end.task,
+            row.ended_ms,
+            end.state,
+            row.queue,
+            number,
+            long_id,
+            is_embedded=self._whole is not None and not _has(end, self._whole),
         )
 
 

@@ -144,6 +144,7 @@ class TaskRoutes:
                 [each for step in steps.values() for each in step.found],
                 self._next({shard: step.before for shard, step in steps.items()}),
                 sum(step.left for step in steps.values()),
+                all(step.embedded for step in steps.values()),
             )
 
         if why := self._cluster.lacks(Feature.ERASURE):
@@ -151,7 +152,9 @@ class TaskRoutes:
         if operation.source is erasure.Source.RESULTS and not operation.filter.text.strip():
             plans.reject_if("a search of the results requires `text`")
         asked = {
-            shard: erasure.ErasableQuestion(caller.vhost, operation.filter, before)
+            shard: erasure.ErasableQuestion(
+                caller.vhost, operation.filter, before, operation.embedded
+            )
             for shard, before in self._cursors(operation.after).items()
         }
         kind = (ERASABLE_RUNS, ERASABLE_ERRORS, erasure.FIND_RESULTS)[operation.source]

@@ -57,6 +57,7 @@ class FindErasable(ClientOperation, frozen=True, tag=121):
     source: Source
     filter: TaskFilter
     after: Cursor = ()
+    embedded: bool = False  #: also find an address within a longer name; see `Phrase`
 
 
 class Erasable(msgspec.Struct, frozen=True, array_like=True):
@@ -72,6 +73,7 @@ class Erasable(msgspec.Struct, frozen=True, array_like=True):
     long_id: str = ""  #: the full task id, if `task_id` was shortened and the message is stored
     copy: ChordCopy = ChordCopy.NONE  #: set for chord data, which has no `task_id`
     key: str = ""  #: the key of that chord, repair chord or offer
+    is_embedded: bool = False  #: it matches only because of `FindErasable.embedded`
 
 
 class FoundErasable(msgspec.Struct, frozen=True, array_like=True):
@@ -80,6 +82,7 @@ class FoundErasable(msgspec.Struct, frozen=True, array_like=True):
     found: list[Erasable]
     next: tuple[int, ...] | None
     left: int = 0  #: number of runs still to be scanned
+    embedded: bool = False  #: every node applied `FindErasable.embedded`; older ones ignore it
 
 
 class ErasableQuestion(msgspec.Struct, frozen=True, array_like=True):
@@ -88,6 +91,7 @@ class ErasableQuestion(msgspec.Struct, frozen=True, array_like=True):
     vhost: str
     filter: TaskFilter
     before: int
+    embedded: bool = False
 
 
 class ErasableStep(msgspec.Struct, frozen=True, array_like=True):
@@ -96,6 +100,7 @@ class ErasableStep(msgspec.Struct, frozen=True, array_like=True):
     found: list[Erasable]
     before: int  #: cursor for the next step; 0 if the search is complete
     left: int = 0
+    embedded: bool = False  #: the question's `embedded` was applied
 
 
 class EraseRuns(ClientOperation, frozen=True, tag=122):
@@ -132,7 +137,8 @@ ErasureCommand: TypeAlias = RunsErase | ErasureFinish
 class Remaining(msgspec.Struct, kw_only=True):
     """Data that an erasure does not delete, and that can bring the erased data back.
 
-    Except for `unfinalized_tasks`, it is searched only if a phrase is the only filter.
+    Except for `unfinalized_tasks` and `embedded`, it is searched only if a phrase is the only
+    filter.
     """
 
     unfinalized_tasks: int = 0  #: removed or lost tasks, whether or not they match
@@ -142,3 +148,6 @@ class Remaining(msgspec.Struct, kw_only=True):
     schedule_names: dict[str, list[str]] = {}  #: up to 100 of those entries, by application
     incomplete_queues: list[str] = []  #: not fully searched: too many or too large messages
     incomplete_schedules: list[str] = []  #: applications with entries that cannot be read
+    task_ids: list[str] = []  #: up to 1,000 task IDs of `messages`
+    embedded: int = 0  #: records that contain the address only within a longer name
+    embedded_task_ids: list[str] = []  #: up to 1,000 task IDs of those records

@@ -40,16 +40,17 @@ class Phrase:
     """A phrase that must occur whole, in any letter case.
 
     `ann@example.com` is found in `to=Ann%40example.com`, but not in `joann@example.com` or
-    `mary.ann@example.com`, which belong to other people.
+    `mary.ann@example.com`, which belong to other people. With `embedded`, an address may be
+    continued by punctuation, as in the latter and in `ann@example.com.csv`.
     """
 
-    def __init__(self, text: str) -> None:
+    def __init__(self, text: str, *, embedded: bool = False) -> None:
         cases = dict.fromkeys((text, text.lower(), text.upper(), text.title(), text.capitalize()))
         self._forms = tuple({form.lower(): None for each in cases for form in _escaped(each)})
         self._start = _WORD_START if re.match(_LETTER, text[:1]) else ""
         self._end = _WORD_END if re.match(_LETTER, text[-1:]) else ""
         self._is_generated = _GENERATED.search(text.lower()) is not None
-        if "@" in text:
+        if "@" in text and not embedded:
             self._start += _ADDRESS_START if self._start else ""
             self._end += r"(?![.-]\w)" if self._end else ""
 

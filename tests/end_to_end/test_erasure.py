@@ -162,7 +162,10 @@ def test_dead_letters_are_erased_and_waiting_tasks_are_not(cluster, client, tmp_
         client.flush()
     assert [place.state for place in client.find_tasks([failed])[failed]] == ["parked"]
     client.tasks.record("doomed", TaskEnd("doomed", failed, EndState.LOST, arguments=ANN))
-    assert "erased 1 run (1 doomed), 1 dead letter\n" in run(cluster, f"task erase {ANN} --yes")
+    assert waiting in run(cluster, f"task erase {ANN} --dry-run")
+    for outcome in ("erased 1 run (1 doomed), 1 dead letter\n", "nothing to erase"):
+        output = error_of(cluster, f"task erase {ANN} --yes")
+        assert outcome in output and waiting in output and failed not in output
     places = client.find_tasks([failed, waiting])
     assert not places[failed] and places[waiting]
     assert not list(client.tasks.runs(TaskFilter(task="doomed")))
@@ -201,6 +204,27 @@ def test_unfinished_work_and_schedule_entries_are_reported_and_kept(cluster, mon
         assert (remaining.messages, remaining.incomplete_queues) == ({"q": 1}, ["q"])
         assert (remaining.running_chords, remaining.schedule_entries) == (2, 1)
         erase_runs(client, TaskFilter(task=PAY))  # other tests count the runs of all virtual hosts
+
+
+def test_address_within_a_longer_name_is_reported_and_erased_on_request(cluster, client):
+    gil, path = "gil@example.org", "exports/gil@example.org.csv"
+    for id, arguments in (("whole", gil), ("file", path), ("other", f"vir{gil}")):
+        client.tasks.record("q", TaskEnd("export", id, EndState.SUCCESS, arguments=arguments))
+    for id in ("whole", "result"):
+        client.results.put(RESULT_KEY + id, json.dumps({"result": path, "task_id": id}).encode())
+    client.declare_queue("exports", arguments={"x-delivery-limit": 1})
+    message = Content({}, {"id": "dead", "task": "export"}, path.encode())
+    client.publish(encode_content(message), routing_key="exports")
+    while (delivery := client.channel().get("exports")) is not None:
+        delivery.requeue()
+        client.flush()
+
+    output = error_of(cluster, f"task erase {gil} --yes")
+    assert "erased 1 run (1 export), 1 result\nnot erased: 3 records" in output
+    assert "--task-id\n  task dead\n  task file\n  task result\nto remove" in output
+    output = run(cluster, f"task erase {gil} --embedded --yes")
+    assert "erased 1 run (1 export), 1 result, 1 dead letter\nto remove" in output
+    assert [each.task_id for each in client.tasks.runs(TaskFilter(task="export"))] == ["other"]
 
 
 def test_result_of_a_run_that_was_not_selected_is_kept(cluster, client):
@@ -277,6 +301,7 @@ def test_audit_records_do_not_repeat_the_search(cluster, client):
         ("", "select runs with a phrase or a filter"),
         ("' '", "the phrase is blank"),
         ("@", "the phrase must contain a letter or a digit"),
+        ("ann --embedded", "only to a phrase with an email address"),
         ("a --text b", "either as WORDS or with --text"),
         ("--until 30 days", "until"),
         ("x" * 501, "at most 500"),

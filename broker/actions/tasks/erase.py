@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
+from msgspec import Meta
 
 from broker.actions.action import Plan, Report
 from broker.actions.fields import ONLY_COMMAND, ONLY_HTTP
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from broker.client import Client
 
 NAMES_SHOWN: Final = 3
+IDS_SHOWN: Final = 20
 
 
 class ErasureView(msgspec.Struct, frozen=True, kw_only=True):
@@ -47,7 +49,8 @@ class EraseRuns(RunFilters, kw_only=True):
 
     Matching last errors are removed from the statistics, but run counts are kept. Tasks that have
     not finished are not affected. To remove the deleted bytes from a node's files, run `raftmq node
-    compact --erase-deleted` afterward.
+    compact --erase-deleted` afterward. Exits with 1 if matching data may remain, except in a
+    dry run.
     """
 
     command = "task erase"
@@ -62,6 +65,13 @@ class EraseRuns(RunFilters, kw_only=True):
     masked = ("text", "cause", "key", "task_id", "root_id", "group_id")
 
     words: Annotated[tuple[str, ...], ONLY_COMMAND] = ()
+    embedded: Annotated[
+        bool,
+        Meta(
+            description="Also erase an email address within a longer name, such as "
+            "ann@example.org.csv or another person's mary.ann@example.org."
+        ),
+    ] = False
     vhost: Annotated[str, ONLY_HTTP] = "/"
     dry_run: Annotated[bool, ONLY_HTTP] = False
 
@@ -76,6 +86,8 @@ class EraseRuns(RunFilters, kw_only=True):
         self.containing, self.words = self.containing or " ".join(self.words), ()
         if self.containing and not any(map(str.isalnum, self.containing)):
             raise ConfigError("the phrase must contain a letter or a digit")
+        if self.embedded and "@" not in self.containing:
+            raise ConfigError("embedded applies only to a phrase with an email address")
         if not self.filters():
             raise ConfigError(
                 "select runs with a phrase or a filter such as task or until; until 0s selects the "
@@ -91,6 +103,7 @@ class EraseRuns(RunFilters, kw_only=True):
             dry_run=dry_run,
             selects_task=self.selects_task,
             progress=report_progress,
+            embedded=self.embedded,
         )
         erased.names = dict(Counter(erased.names).most_common())
         return ErasureView(**msgspec.structs.asdict(erased), dry_run=dry_run)
@@ -112,7 +125,9 @@ class EraseRuns(RunFilters, kw_only=True):
         text = "nothing to erase: no finished task matches"
         if self.containing:
             text += f" the phrase {self.containing!r} (one phrase, whole words, no wildcards)"
-        return Plan(text, shown, is_noop=True, notes=notes)
+        return Plan(
+            text, shown, is_noop=True, notes=notes, is_incomplete=seen.remaining != Remaining()
+        )
 
     def act(self, client: Client) -> ErasureView:
         return self._erase(client, dry_run=self.dry_run)
@@ -123,7 +138,11 @@ class EraseRuns(RunFilters, kw_only=True):
             *self._notes(answer),
             "to remove the bytes from disk too, see `raftmq manual personal-data`",
         )
-        return Report("\n".join(lines), msgspec.to_builtins(answer))
+        return Report(
+            "\n".join(lines),
+            msgspec.to_builtins(answer),
+            is_incomplete=answer.remaining != Remaining(),
+        )
 
 
 def _describe_remaining(remaining: Remaining) -> Iterator[str]:
@@ -134,6 +153,14 @@ def _describe_remaining(remaining: Remaining) -> Iterator[str]:
             f"{_names_text(list(remaining.messages))}. Wait for the tasks or revoke them, and "
             "erase again"
         )
+        yield from _id_lines(remaining.task_ids)
+    if remaining.embedded:
+        yield (
+            f"not erased: {count_text(remaining.embedded, 'record')} with the address inside a "
+            "longer name, such as a file name or another person's address. Include all with "
+            "--embedded, or erase single tasks with --task-id"
+        )
+        yield from _id_lines(remaining.embedded_task_ids)
     if remaining.running_chords:
         yield (
             f"not erased: results in {count_text(remaining.running_chords, 'running chord')}. "
@@ -163,6 +190,12 @@ def _describe_remaining(remaining: Remaining) -> Iterator[str]:
             f"not searched: unreadable schedule entries of "
             f"{_names_text(remaining.incomplete_schedules)}. See `raftmq schedule list`"
         )
+
+
+def _id_lines(ids: Sequence[str]) -> Iterator[str]:
+    yield from (f"  task {printable(id)}" for id in ids[:IDS_SHOWN])
+    if ids[IDS_SHOWN:]:
+        yield "  and more, which --json lists"
 
 
 def _names_text(names: Sequence[str]) -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -43,6 +43,7 @@ if TYPE_CHECKING:
 STALLED_S: Final = 120.0
 """Maximum time to wait for the cluster to complete one batch."""
 ENTRIES_NAMED_MAX: Final = 100
+TASKS_NAMED_MAX: Final = 1000
 _UNSUCCESSFUL: Final = (*FAILED, EndState.REVOKED)  # expired and dropped tasks are revoked
 
 
@@ -65,6 +66,7 @@ def erase_runs(
     dry_run: bool = False,
     selects_task: Callable[[str], bool] = lambda name: True,
     progress: ProgressReporter = lambda text: None,
+    embedded: bool = False,
 ) -> Erased:
     """Delete the runs that match a filter, with their last errors, results and dead letters.
 
@@ -78,6 +80,8 @@ def erase_runs(
         dry_run: Count the matches without deleting anything.
         selects_task: Restricts the erasure to some task names.
         progress: Receives a status message after each step.
+        embedded: Also erase an address within a longer name, such as `ann@example.org.csv` or
+            another person's `mary.ann@example.org`. Otherwise it is reported in `remaining`.
 
     Raises:
         InvalidArgument: The filter is empty.
@@ -89,21 +93,29 @@ def erase_runs(
         raise InvalidArgument("the filter is empty: to erase all runs, set until_ms to now")
     if wanted.text and not any(map(str.isalnum, wanted.text)):
         raise InvalidArgument("text must contain a letter or a digit")
-    erasure = _Erasure(client, ",".join(filters), dry_run=dry_run)
+    erasure = _Erasure(client, ",".join(filters), dry_run=dry_run, embedded=embedded)
     remaining = erasure.erased.remaining
     if filters == ["text"]:
-        phrase = Phrase(wanted.text.strip())
-        erasure.add_queues(phrase, progress)
-        _find_schedule_entries(client, phrase, remaining)
-        for found in _search(client, Source.RESULTS, wanted, progress):
-            erasure.add_results(found)
+        text = wanted.text.strip()
+        wider = Phrase(text, embedded=True)
+        erasure.add_queues(Phrase(text, embedded=embedded), wider, progress)
+        _find_schedule_entries(client, wider, remaining)
+        for found in _search(client, Source.RESULTS, wanted, progress, embedded):
+            erasure.add_results(erasure.select(Source.RESULTS, found))
     for source, add in ((Source.LAST_ERRORS, erasure.add_errors), (Source.RUNS, erasure.add_runs)):
-        for found in _search(client, source, wanted, progress):
-            add([each for each in found if selects_task(each.task)])
+        for found in _search(client, source, wanted, progress, embedded):
+            add(erasure.select(source, [each for each in found if selects_task(each.task)]))
     erasure.flush()
     remaining.messages = dict(Counter(sorted(each.queue for each in erasure.live_messages)))
     remaining.unfinalized_tasks = sum(queue.unfinalized for queue in own_queues(client))
+    remaining.task_ids = _first_ids(erasure.live_messages.values())
+    remaining.embedded = len(erasure.embedded)
+    remaining.embedded_task_ids = _first_ids(erasure.embedded.values())
     return erasure.erased
+
+
+def _first_ids(ids: Iterable[str]) -> list[str]:
+    return sorted(set(ids) - {""})[:TASKS_NAMED_MAX]
 
 
 def _find_schedule_entries(client: Client, phrase: Phrase, remaining: Remaining) -> None:
@@ -124,13 +136,22 @@ def _find_schedule_entries(client: Client, phrase: Phrase, remaining: Remaining)
 
 
 def _search(
-    client: Client, source: Source, wanted: TaskFilter, progress: ProgressReporter
+    client: Client,
+    source: Source,
+    wanted: TaskFilter,
+    progress: ProgressReporter,
+    erases_embedded: bool,
 ) -> Iterator[list[Erasable]]:
     after: tuple[int, ...] | None = ()
+    is_address = "@" in wanted.text
     while after is not None:
-        build = partial(wire.FindErasable, source=source, filter=wanted, after=after)
+        build = partial(
+            wire.FindErasable, source=source, filter=wanted, after=after, embedded=is_address
+        )
         check_sendable(build(0))
         step = msgspec.convert(client.call(build, None), wire.FoundErasable)
+        if erases_embedded and is_address and not step.embedded:
+            raise PreconditionFailed("upgrade all nodes to erase an address within longer names")
         what = source.name.lower().replace("_", " ")
         progress(f"searching {what}" + (f": {step.left:,} left" if step.left else ""))
         yield step.found
@@ -140,11 +161,14 @@ def _search(
 class _Erasure:
     """Counts the matches, and deletes them in batches unless this is a dry run."""
 
-    def __init__(self, client: Client, filters: str, *, dry_run: bool) -> None:
+    def __init__(self, client: Client, filters: str, *, dry_run: bool, embedded: bool) -> None:
         self._client, self._filters, self._dry_run = client, filters, dry_run
         self.erased = Erased()
         #: Matches that are kept, unless a matching run shows that they are dead letters.
-        self.live_messages: set[Found] = set()
+        self.live_messages: dict[Found, str] = {}
+        #: The task ID of each record that is kept because the address is part of a longer name.
+        self.embedded: dict[object, str] = {}
+        self._erases_embedded = embedded
         self._runs: list[tuple[int, int]] = []
         self._errors: dict[tuple[int, str, int], None] = {}
         self._counted_errors: set[tuple[int, str, int]] = set()
@@ -153,6 +177,20 @@ class _Erasure:
         self._counted_chord_keys: set[str] = set()
         self._is_unrecorded = False  #: data has been deleted since the last audit record
 
+    def select(self, source: Source, found: list[Erasable]) -> list[Erasable]:
+        """Return the matches to erase, and record the others as kept."""
+        if self._erases_embedded:
+            return found
+        for each in found:
+            if each.is_embedded and each.key not in self._counted_chord_keys:
+                record = {
+                    Source.RUNS: (each.shard, each.number),
+                    Source.LAST_ERRORS: (each.shard, each.task, each.ended_ms),
+                    Source.RESULTS: each.key or each.task_id,
+                }[source]
+                self.embedded[record] = each.task_id
+        return [each for each in found if not each.is_embedded]
+
     def add_results(self, found: Sequence[Erasable]) -> None:
         ids = {each.task_id for each in found if not each.copy}
         self._delete_results(ids)
@@ -160,6 +198,7 @@ class _Erasure:
         for each in found:
             if each.copy and each.key not in self._counted_chord_keys:
                 self._counted_chord_keys.add(each.key)
+                self.embedded.pop(each.key, None)
                 self._add_chord_copy(each.copy, each.key)
 
     def _add_chord_copy(self, copy: ChordCopy, key: str) -> None:
@@ -179,20 +218,23 @@ class _Erasure:
             else:
                 self.erased.chords += 1
 
-    def add_queues(self, phrase: Phrase, progress: ProgressReporter) -> None:
+    def add_queues(self, phrase: Phrase, wider: Phrase, progress: ProgressReporter) -> None:
         """Delete the dead letters that contain the phrase, and count the other such messages."""
         remaining = self.erased.remaining
         for queue in own_queues(self._client):
             is_complete = True
-            for page in search_queue(self._client, queue, phrase, progress):
+            for page in search_queue(self._client, queue, phrase, wider, progress):
                 self._delete_dead_letters(page.dead_letters)
                 self.live_messages |= page.live_messages
+                self.embedded.update(page.embedded.items())
                 is_complete &= page.is_complete
             if not is_complete:
                 remaining.incomplete_queues.append(queue.name)
 
     def _delete_dead_letters(self, letters: set[Found]) -> None:
-        self.live_messages -= letters
+        for letter in letters:
+            self.live_messages.pop(letter, None)
+            self.embedded.pop(letter, None)
         self.erased.dead_letters += len(letters - self._counted_letters)
         if self._dry_run:
             self._counted_letters |= letters
@@ -223,6 +265,7 @@ class _Erasure:
         if len(self._errors) == ERASED_MAX:
             self.flush()
         self._errors[failure.shard, failure.task, failure.ended_ms] = None
+        self.embedded.pop((failure.shard, failure.task, failure.ended_ms), None)
 
     def _delete_leftovers(self, runs: Sequence[Erasable]) -> None:
         """Delete the results and dead letters of these runs, but not those of other runs."""
@@ -246,6 +289,8 @@ class _Erasure:
         self._delete_results(ids)
 
     def _delete_results(self, ids: set[str]) -> None:
+        for id in ids:
+            self.embedded.pop(id, None)
         keys = [prefix + id for id in ids - self._counted_results for prefix in wire.RESULT_KEYS]
         self._delete_keys([key for key in keys if len(key.encode()) <= KEY_BYTES_MAX])
 

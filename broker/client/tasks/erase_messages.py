@@ -31,10 +31,11 @@ _ESCAPED_BYTE: Final = re.compile(rb"\\x([89a-f][0-9a-f])")
 
 
 class PageMatches(NamedTuple):
-    """The messages on one page that contain the phrase."""
+    """The messages on one page that contain the phrase. Those that stay have their task IDs."""
 
     dead_letters: set[Found]
-    live_messages: set[Found]
+    live_messages: dict[Found, str]
+    embedded: dict[Found, str]  #: messages that match only the wider phrase
     is_complete: bool  #: false if a body was too long, or messages were skipped
 
 
@@ -45,29 +46,34 @@ def own_queues(client: Client) -> list[QueueStatus]:
 
 
 def search_queue(
-    client: Client, queue: QueueStatus, phrase: Phrase, progress: ProgressReporter
+    client: Client, queue: QueueStatus, phrase: Phrase, wider: Phrase, progress: ProgressReporter
 ) -> Iterator[PageMatches]:
     """Yield the matches of each page. The caller may delete them before it takes the next page."""
     live = 0
     try:
         for messages, lists_all_calls in _pages(client, queue.name):
             if live >= LIVE_MESSAGES_MAX:
-                yield PageMatches(set(), set(), is_complete=False)
+                yield PageMatches(set(), {}, {}, is_complete=False)
                 return
             progress(f"searching queue {queue.name!r}")
             dead = {each.id for each in messages if _is_dead_letter(each, queue)}
             live += len(messages) - len(dead)
-            found = {each.id: each.state for each in messages if _contains(each, phrase)}
+            near = [each for each in messages if _contains(each, wider)]
+            found = {each.id: each.state for each in near if _contains(each, phrase)}
             letters = {Found(queue.name, id, found[id]) for id in dead & found.keys()}
             is_complete = lists_all_calls and all(
                 each.id in found or each.body_bytes <= BODY_CHARS_MAX for each in messages
             )
-            others = {Found(queue.name, id, found[id]) for id in found.keys() - dead}
-            yield PageMatches(letters, others, is_complete)
+            page = PageMatches(letters, {}, {}, is_complete)
+            for each in near:
+                if (place := Found(queue.name, each.id, each.state)) not in letters:
+                    kept = page.live_messages if each.id in found else page.embedded
+                    kept[place] = each.task_id or ""
+            yield page
     except NotFound:
         return  # deleted in the meantime
     except ResourceLocked:
-        yield PageMatches(set(), set(), is_complete=False)
+        yield PageMatches(set(), {}, {}, is_complete=False)
 
 
 def _pages(client: Client, queue: str) -> Iterator[tuple[list[MessageView], bool]]:
