@@ -29,7 +29,7 @@ from broker.cli.http_client import is_http_url
 from broker.cli.output import Group, RepeatableCommand, json_option, print_result
 from broker.errors import ConfigError
 from broker.system.json_errors import json_fault
-from broker.system.text_files import decode_text
+from broker.system.text_files import SETTINGS_BYTES_MAX, decode_text, read_limited
 from broker.tables import Columns, fields, format_item_table
 
 VARIABLE: Final = "RAFTMQ_CONTEXT"
@@ -70,7 +70,7 @@ def read() -> Contexts:
     """Read the contexts file. Raise `ConfigError` with the path and line if it is invalid."""
     path = file_path()
     try:
-        data = path.read_bytes()
+        data = read_limited(path)
     except (FileNotFoundError, NotADirectoryError):
         return Contexts()
     except OSError as error:
@@ -273,7 +273,10 @@ def add(name: str, url: str) -> None:
         hint = "use up to 64 letters, digits, and any of . _ @ -"
         raise click.BadParameter(hint, param_hint="NAME")
     if url == "-":
-        lines = decode_text(Path("standard input"), sys.stdin.buffer.readline()).splitlines()
+        line = sys.stdin.buffer.readline(SETTINGS_BYTES_MAX + 1)
+        if len(line) > SETTINGS_BYTES_MAX:
+            raise ConfigError(f"the URL is too long; the limit is {SETTINGS_BYTES_MAX:,} bytes")
+        lines = decode_text(Path("standard input"), line).splitlines()
         url = "".join(lines[:1]).strip()
     _check(url)
     contexts = read()

@@ -13,7 +13,7 @@ import msgspec
 from aiohttp import web
 
 from broker.actions.action import Action, ReadAction
-from broker.actions.fields import split_annotation
+from broker.actions.fields import check_lengths, split_annotation
 from broker.actions.nodes import LeaderChange, NodeAction, NodeChange
 from broker.actions.tasks.run_filters import FILTER_NAMES, RunFilters
 from broker.client.tasks.runs import RunPage
@@ -74,7 +74,9 @@ def endpoint(
     def act(client: UserClient, body: msgspec.Struct | None = None, **given: Any) -> Any:
         given = {names.get(name, name): value for name, value in given.items()}
         given |= {name: _NUMBER.read(name, given[name]) for name in numbers}
-        wanted = action(**given, **({} if body is None else msgspec.structs.asdict(body)))
+        given |= {} if body is None else msgspec.structs.asdict(body)
+        check_lengths({each.encode_name: given.get(each.name) for each in told})
+        wanted = action(**given)
         if shared is not None:
             question = client.address.vhost, msgspec.json.encode(wanted)
             return shared.get(question, lambda: msgspec.json.encode(wanted.act(client)))

@@ -1,14 +1,18 @@
-"""Decodes text files in the encodings that common editors and shells produce."""
+"""Reads and decodes text files in the encodings that common editors and shells produce."""
 
 from __future__ import annotations
 
 import codecs
 import os
-from contextlib import suppress
+import sys
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Final
 
 from broker.errors import ConfigError
+
+SETTINGS_BYTES_MAX: Final = 1 << 20
+"""Maximum size of a file with settings, a URL or a password."""
 
 _MARKS: Final = (
     (codecs.BOM_UTF8, "utf-8"),
@@ -24,6 +28,17 @@ def expand_home(path: str) -> str:
     if path.startswith("~/") and not os.path.exists(path):
         return os.path.expanduser(path)
     return path
+
+
+def read_limited(path: Path | None, bytes_max: int = SETTINGS_BYTES_MAX) -> bytes:
+    """Read a file, or standard input for None. Raise `ConfigError` if it exceeds `bytes_max`."""
+    with nullcontext(sys.stdin.buffer) if path is None else path.open("rb") as file:
+        data = file.read(bytes_max + 1)
+    if len(data) > bytes_max:
+        raise ConfigError(
+            f"{path or 'standard input'} is too large; the limit is {bytes_max:,} bytes"
+        )
+    return data
 
 
 def decode_text(path: Path, data: bytes) -> str:

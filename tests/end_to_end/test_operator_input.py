@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shlex
 import subprocess
+import sys
 from collections.abc import Iterator
 
 import pytest
@@ -216,3 +218,46 @@ def test_suggested_retry_command_selects_only_its_failure_cause(
     assert paste("retry the tasks", "--yes")["names"] == {task: 2}
     queued = done(cluster.nodes[0], "GET", f"/queues/%2F/{queue}/messages")["messages"]
     assert [each["task"] for each in queued] == [task, task]
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body", "error"),
+    [
+        ("POST", "/tasks/pause", {"name": "a" * 255}, "no task named"),
+        ("POST", "/tasks/pause", {"name": "a" * 256}, "the limit is 255"),
+        ("POST", "/tasks/resume", {"name": "a" * 256}, "the limit is 255"),
+        ("POST", "/tasks/discard", {"name": "a" * 20_000}, "name has 20,000 characters"),
+        ("POST", "/history/erase", {"text": "a" * 4097}, "text has 4,097 characters"),
+        ("GET", "/task-counts?task=" + "a" * 4097, None, "task has 4,097 characters"),
+    ],
+    ids=range(6),
+)
+def test_overlong_parameter_is_rejected_before_any_search(cluster, method, path, body, error):
+    assert error in call(cluster.nodes[0], method, path, body)[1]["error"]
+
+
+@pytest.mark.parametrize(
+    ("words", "limit_mib"),
+    [
+        ("webhook set huge", 1),
+        ("definitions import huge", 128),
+        ("publish q -", 16),
+        ("user add ann --password-file -", 1),
+        ("context add big -", 1),
+    ],
+)
+def test_huge_input_is_rejected_without_reading_it(cluster, tmp_path, words, limit_mib):
+    command = f"ulimit -d 1000000; {shlex.quote(sys.executable)} -m broker.cli {words} < huge"
+    with (tmp_path / "huge").open("wb") as file:
+        file.truncate(2 << 30)  # sparse
+    environment = {**os.environ, "RAFTMQ_URL": cluster.url, "XDG_CONFIG_HOME": str(tmp_path)}
+    result = subprocess.run(
+        ["sh", "-c", command],
+        cwd=tmp_path,
+        env=environment,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert f"the limit is {limit_mib << 20:,} bytes" in result.stderr
+    assert result.returncode == 2 and "Traceback" not in result.stderr

@@ -24,7 +24,7 @@ from broker.wire.queues import LIMIT_MAX, MessageView
 from broker.wire.rate_spellings import canonical_rate
 from broker.wire.set_aside import PAUSED, WAIT_TEXTS, PausedTask
 from broker.wire.status import QueueStatus, count_text, printable, timestamp_text
-from broker.wire.task_ends import listed_task_name
+from broker.wire.task_ends import NAME_MAX, listed_task_name
 from broker.wire.tasks import matches_task_name
 
 if TYPE_CHECKING:
@@ -202,7 +202,7 @@ class DiscardTask(Action):
     command = "task discard"
     method = "POST"
     path = "/tasks/discard"
-    role = Role.OPERATOR
+    role = Role.APP  # as for any other removal of messages
     asks = True
     record = "delete messages"
     counted = ("calls",)
@@ -359,6 +359,8 @@ def _calls_text(found: TaskDiscarded) -> str:
 def _checked_name(name: str) -> str:
     if not name.strip():
         raise ConfigError("the task name must not be empty")
+    if (length := len(name.strip())) > NAME_MAX:
+        raise ConfigError(f"the task name has {length:,} characters; the limit is {NAME_MAX}")
     return name.strip()
 
 
@@ -380,6 +382,8 @@ def _suggestion(name: str, known: Collection[str]) -> str:
 
 def similar_task_name(name: str, known: Collection[str]) -> str:
     """Return the known name that a full or short `name` may be a misspelling of, or ""."""
+    if len(name) > NAME_MAX:  # the search below is quadratic
+        return ""
     parts = name.count(".") + 1
     by_end = {".".join(each.split(".")[-parts:]): each for each in known}
     if name in by_end:

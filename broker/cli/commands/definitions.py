@@ -29,7 +29,7 @@ from broker.definitions.schedules import ScheduleDefinition, definition_of, entr
 from broker.errors import AccessRefused, InvalidArgument, Refused
 from broker.metadata.policy_conflicts import Resource
 from broker.metadata.routing import PREDECLARED
-from broker.system.text_files import decode_text
+from broker.system.text_files import decode_text, read_limited
 from broker.wire.base import convert_struct
 from broker.wire.rate_spellings import with_canonical_rates
 from broker.wire.settings import with_ignored_from
@@ -367,11 +367,13 @@ def with_vhost(url: str, vhost: str) -> str:
 
 # --- reading definitions ------------------------------------------------------------------
 
+FILE_BYTES_MAX = 128 << 20
+
 
 def _read(file: str, vhost: str) -> files.FileContents:
     path = Path("standard input" if file == "-" else file)
     try:
-        data = sys.stdin.buffer.read() if file == "-" else path.read_bytes()
+        data = read_limited(None if file == "-" else path, FILE_BYTES_MAX)
         return files.read(decode_text(path, data), vhost)
     except OSError as error:
         raise click.UsageError(f"cannot read {path}: {error.strerror}") from error

@@ -25,6 +25,7 @@ from msgspec.structs import replace
 
 from broker.actions.policy_effects import current_conflicts
 from broker.actions.tasks.list_schedules import ListOverdue
+from broker.cli.action_commands import read_answer
 from broker.cli.addresses import NodeSearch, client_url, split_urls, with_nodes
 from broker.cli.commands.status import format_finding
 from broker.cli.connection import NoResponse, connected, json_option, print_result, url_option
@@ -143,17 +144,17 @@ def _examine_as_client(url: str) -> tuple[float | None, list[PolicyConflict], li
     try:
         with connected(url) as client:
             conflicts = current_conflicts(client)
-            return _write_ms(client), conflicts, _overdue_schedules(client)
+            return _write_ms(client), conflicts, _overdue_schedules(client, url)
     except click.ClickException as error:
         if isinstance(error, NoResponse) or isinstance(error.__cause__, ResourceExhausted):
             return None, conflicts, []
         raise
 
 
-def _overdue_schedules(client: Client) -> list[str]:
+def _overdue_schedules(client: Client, url: str) -> list[str]:
     try:
-        return [each.text for each in ListOverdue().act(client)]
-    except AccessRefused:  # reading the entries requires the app role
+        return [each.text for each in read_answer(ListOverdue(), client, url)]
+    except click.ClickException:  # an older node lacks the route
         return []
 
 

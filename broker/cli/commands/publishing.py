@@ -11,6 +11,7 @@ import msgspec
 
 from broker.cli.commands.completion import queue_names
 from broker.cli.connection import connected, json_option, options, print_result, seconds, url_option
+from broker.system.text_files import read_limited
 from broker.wire.settings import PRIORITY_MAX
 
 if TYPE_CHECKING:
@@ -68,9 +69,12 @@ def publish(
     table = dict(word.split("=", 1) for word in headers)
     lasts = seconds(ttl, "--ttl")
     how = None if lasts is None else {"ttl_ms": round(lasts * 1000)}
-    data = sys.stdin.buffer.read() if body == "-" else body.encode("utf-8", "surrogateescape")
     properties = {"content_type": content_type, "delivery_mode": 2, "priority": priority}
     with connected(url) as client:
+        data = body.encode("utf-8", "surrogateescape")
+        if body == "-":
+            assert client.body_bytes_max is not None
+            data = read_limited(None, client.body_bytes_max)
         client.publish(
             Content(properties, table, data),
             exchange,

@@ -22,7 +22,7 @@ from broker.security.credentials import (
     read_password,
     strip_trailing_blanks,
 )
-from broker.system.text_files import decode_text
+from broker.system.text_files import decode_text, read_limited
 from broker.wire.access import ALL_VHOSTS, ROLES
 
 role_option = click.option(
@@ -145,7 +145,7 @@ def _password_from(file: str | None) -> str | None:
         given = prompt("Password", hide_input=True, confirmation_prompt=True)
     elif file == "-":
         place = "standard input"
-        found = password_in(decode_text(Path(place), sys.stdin.buffer.read()), place)
+        found = password_in(decode_text(Path(place), read_limited(None)), place)
         given = strip_trailing_blanks(found.decode("utf-8", "surrogateescape"))
     else:
         found = read_password(file, "--password-file")

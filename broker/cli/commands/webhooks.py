@@ -13,7 +13,7 @@ from broker.cli.confirmation import prompt
 from broker.cli.connection import json_option, options, url_option
 from broker.cli.output import Group
 from broker.errors import ConfigError
-from broker.system.text_files import decode_text
+from broker.system.text_files import decode_text, read_limited
 
 
 @click.group("webhook", cls=Group)
@@ -39,7 +39,7 @@ def _read_url(source: str) -> str:
     if source == "-" and sys.stdin.isatty():
         return prompt("URL", hide_input=True)
     try:
-        data = sys.stdin.buffer.read() if source == "-" else Path(source).read_bytes()
+        data = read_limited(None if source == "-" else Path(source))
     except OSError as error:
         # The argument is not quoted, because it may be a URL without its scheme.
         text = f"the argument is neither an https:// URL nor a readable file ({error.strerror})"

@@ -17,7 +17,7 @@ from dotenv.parser import Binding, parse_stream
 from dotenv.variables import Atom, Literal, Variable, parse_variables
 
 from broker.errors import ConfigError
-from broker.system.text_files import decode_text
+from broker.system.text_files import decode_text, read_limited
 
 PREFIX = "RAFTMQ_"
 _OURS = re.compile(r"(?<![A-Z0-9_])RAFT_?MQ[_-]?[A-Z0-9][A-Z0-9_-]*", re.IGNORECASE)
@@ -55,7 +55,7 @@ def read_env_file(path: Path, environment: Mapping[str, str]) -> EnvFile:
         ConfigError: If the file or the value of a setting cannot be read.
     """
     try:
-        data = path.read_bytes()
+        data = read_limited(path)
     except OSError as error:
         raise ConfigError(
             f"cannot read {path} ({error.strerror}): make it readable, or set RAFTMQ_ENV_FILE= "
