@@ -1,17 +1,13 @@
 """Types, defaults and validation for `transport_options`.
 
-Unknown options are ignored, because Kombu also stores retry policy arguments in this dictionary and
-an application may have options for another transport there. A name that resembles a RaftMQ option
-triggers a warning.
+Parsing skips unknown options, because Kombu also stores retry policy arguments in this dictionary.
+`kombu_transport.check` reports those that have no effect.
 """
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from datetime import timedelta
-from difflib import get_close_matches
-from functools import cache
 from importlib import import_module
 from typing import Any, TypeVar
 
@@ -23,8 +19,6 @@ from broker.errors import ConfigError
 from broker.wire.plain_values import plain
 from broker.wire.secret_arguments import SECRET_NAMES, words_of
 from broker.wire.set_aside import WAIT_MS_MAX
-
-logger = logging.getLogger(__name__)
 
 CONNECT_TIMEOUT_S = 4.0
 """Default connection timeout in seconds."""
@@ -119,22 +113,11 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
 _MAY_BE_ZERO = frozenset({"silence_grace", "eta_lead", "crash_limit", "hung_task_after"})
 """Options that accept 0, in addition to those that default to 0."""
 
-_FOREIGN_OPTIONS = frozenset({"connect_timeout", "ssl"})
-"""Options of the result backend and other transports that must not be reported as typos."""
-_TYPO_SIMILARITY = 0.85
-_REDIS_PRIORITY_OPTIONS = frozenset({"priority_steps", "queue_order_strategy"})
-
 T = TypeVar("T", bound=msgspec.Struct)
 
 
 def parse(options: Mapping[str, Any] | None) -> Options:
-    """Parse transport options, warning about likely typos and Redis priority options.
-
-    See `parse_struct` for errors.
-    """
-    for name in options or ():
-        if name not in Options.__struct_fields__ and name not in _FOREIGN_OPTIONS:
-            _warn_if_mistyped(str(name))
+    """Parse transport options. See `parse_struct` for errors."""
     parsed = parse_struct(options, Options)
     if parsed.unknown_task_wait * 1000 > WAIT_MS_MAX:
         most, wait = WAIT_MS_MAX // 1000, parsed.unknown_task_wait
@@ -155,19 +138,6 @@ def with_seconds(options: Mapping[str, Any]) -> dict[str, Any]:
         else value
         for name, value in options.items()
     }
-
-
-@cache  # warn once per name, not once per connection
-def _warn_if_mistyped(name: str) -> None:
-    if name in _REDIS_PRIORITY_OPTIONS:
-        logger.warning(
-            "the transport option %r is for Redis, where 0 is the highest priority. In "
-            "RaftMQ, 9 is the highest: reverse your task priorities and remove the option",
-            name,
-        )
-    typed = name.lower().replace("-", "_")
-    for meant in get_close_matches(typed, Options.__struct_fields__, 1, _TYPO_SIMILARITY):
-        logger.warning("unknown transport option %r is ignored; did you mean %r?", name, meant)
 
 
 _FILES = {"ca_certs": "ca", "ca_path": "ca", "certfile": "cert", "keyfile": "key"}
@@ -206,6 +176,12 @@ def apply_tls_settings(address: Address, wish: object) -> Address:
                 f"certfile and keyfile, or True"
             )
     return msgspec.structs.replace(address, tls=True, **files)
+
+
+def ignored_tls_keys(wish: object) -> list[str]:
+    """Return the keys that `apply_tls_settings` accepts, but does not apply."""
+    names = [str(name) for name in wish if wish[name]] if isinstance(wish, Mapping) else []
+    return [name for name in names if name.removeprefix("ssl_") in _IGNORED_TLS_KEYS]
 
 
 def _is_off(value: object) -> bool:

@@ -7,7 +7,7 @@
     dead        list dead letters and their reasons
     purge       remove the waiting messages of one task
 
-`import-schedules` is defined in `contrib.import_schedules_command`.
+`import-schedules` is defined in `contrib.import_schedules_command`, and `check` in `check.command`.
 
 This module also adds options to `celery worker`. Celery loads it whenever its command line starts,
 for any broker, and reports an error in it as a broken command. The commands therefore import
@@ -35,6 +35,7 @@ from celery.bin.base import (
 from celery.bin.worker import worker
 from kombu.exceptions import KombuError
 
+from kombu_transport.check.command import check
 from kombu_transport.contrib.import_schedules_command import import_schedules
 from kombu_transport.install import InstallPhase, install, install_for_apps
 from kombu_transport.name_collision import collision_message
@@ -429,6 +430,7 @@ def purge(
 
 
 _command(name="import-schedules")(import_schedules)
+raftmq.add_command(check)
 
 
 # --- broker requests ----------------------------------------------------------------------

@@ -22,6 +22,8 @@ from broker.client.session.url import TLS_SCHEME
 from broker.errors import RaftMQError
 from kombu_transport import options, url
 from kombu_transport.channel import EXCHANGE_TYPES, Channel
+from kombu_transport.check.connection import check_broker_options
+from kombu_transport.check.findings import log_findings
 from kombu_transport.connection import Connection
 from kombu_transport.errors import LimitReached, translate_error
 from kombu_transport.install import InstallPhase, install, install_for_apps
@@ -129,6 +131,7 @@ class Transport(base.Transport):
         client = self.client
         address = url.address_of(client)
         url.warn_of_vhost(address.vhost)
+        log_findings(check_broker_options(client.transport_options))
         chosen = options.parse(client.transport_options)
         timeout = client.connect_timeout or options.CONNECT_TIMEOUT_S
         reconnection = Reconnection(

@@ -14,10 +14,8 @@ TLS is enabled by `raftmqs://` or by Kombu's `ssl` argument (`broker_use_ssl` in
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable
 from contextlib import suppress
-from functools import cache
 from ipaddress import IPv6Address
 from typing import Any
 from urllib.parse import quote
@@ -26,14 +24,14 @@ from msgspec import structs
 
 from broker.client.session.url import PORT, TLS_SCHEME, Address, parse_url
 from broker.errors import ConfigError
+from kombu_transport.check.connection import check_vhost
+from kombu_transport.check.findings import log_findings
 from kombu_transport.options import apply_tls_settings
 
 SCHEME = "raftmq"
 LOCAL = "127.0.0.1"
 
 __all__ = ["LOCAL", "PORT", "SCHEME", "address_of", "hide_login", "render", "tidy"]
-
-logger = logging.getLogger(__name__)
 
 
 def address_of(connection: Any, *, password: str | None = None) -> Address:
@@ -94,23 +92,9 @@ def merge_urls(urls: Iterable[str]) -> Address:
     return structs.replace(address, nodes=tuple(nodes))
 
 
-@cache  # warn once per name, not once per connection
 def warn_of_vhost(vhost: str) -> None:
     """Warn if the virtual host looks like a Redis database number or a misplaced node list."""
-    if vhost.isdecimal() and len(vhost) <= 2:
-        logger.warning(
-            "the URL selects virtual host %r. RaftMQ has no numbered databases; for the default "
-            "virtual host, end the URL with // (%s://HOST//)",
-            vhost,
-            SCHEME,
-        )
-    elif "," in vhost:
-        logger.warning(
-            "the URL selects virtual host %r, which contains a comma. List all nodes before the "
-            "path: %s://HOST1,HOST2//",
-            vhost,
-            SCHEME,
-        )
+    log_findings(check_vhost(vhost))
 
 
 def render(address: Address, *, safe: str = "") -> str:

@@ -34,6 +34,8 @@ from broker.client.tasks.status import RUN_FIELD, UNSENT_FIELD
 from broker.errors import InvalidArgument, Refused, SessionExpired, StorageFull, Unavailable
 from kombu_transport import outages
 from kombu_transport import url as urls
+from kombu_transport.check.connection import check_backend_options
+from kombu_transport.check.findings import log_findings
 from kombu_transport.errors import ChordNotQueued, NotQueued, ResultsUnavailable
 from kombu_transport.install import install_for_apps
 from kombu_transport.message import RUN_PROPERTY
@@ -134,6 +136,8 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         self.thread_safe = True
         options = app.conf.get("result_backend_transport_options") or {}
         address = apply_tls_settings(address_of(url), options.get("ssl") or ssl_of_broker(app.conf))
+        urls.warn_of_vhost(address.vhost)
+        log_findings(check_backend_options(options, LinkOptions.__struct_fields__))
         self.link = get_shared_client(address, parse_struct(options, LinkOptions))
         policy = options.get("retry_policy") or {}
         self.retry_policy = {**Backend.retry_policy, **policy}

@@ -123,12 +123,10 @@ class ExtendWorker(bootsteps.StartStopStep):
         if not is_raftmq:
             return
         install(InstallPhase.TRANSPORT)  # must run before the pool forks
+        from kombu_transport.check.application import log_at_startup
+
+        log_at_startup(app)
         enable_read_ahead(app, consumer.prefetch_multiplier)
-        if app.conf.task_protocol == 1:
-            logger.warning(
-                "task_protocol is 1, so RaftMQ cannot recognize tasks. Final states, the crash "
-                "limit, pausing tasks and revoking queued tasks need task_protocol=2."
-            )
         if missing := missing_names(app=app, consumer=consumer):
             logger.warning(
                 "Celery %s lacks %s. This worker will run tasks, but will not record their "

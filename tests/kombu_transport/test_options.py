@@ -20,32 +20,6 @@ def test_options_of_other_transports_are_ignored() -> None:
     assert parse({**others, "confirm_publish": False}) == Options(confirm_publish=False)
 
 
-def test_warning_is_logged_once_for_misspelled_option_but_not_for_unrelated_ones(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    caplog.set_level(
-        "WARNING", "kombu_transport.options"
-    )  # another test's worker may set the root level
-    others = {"max_retries": 3, "connect_timeout": 4, "socket_connect_timeout": 1, "region": "x"}
-    for _ in range(2):
-        assert parse({**others, "confirm_publsh": False, "SessionGrace": 9}) == Options()
-    assert [record.getMessage() for record in caplog.records] == [
-        "unknown transport option 'confirm_publsh' is ignored; did you mean 'confirm_publish'?",
-        "unknown transport option 'SessionGrace' is ignored; did you mean 'session_grace'?",
-    ]
-
-
-@pytest.mark.parametrize("name", ["priority_steps", "queue_order_strategy"])
-def test_redis_priority_options_warn_about_reversed_order(
-    name: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    caplog.set_level("WARNING", "kombu_transport.options")
-    for _ in range(2):
-        parse({name: "priority"})
-    (warning,) = caplog.records
-    assert "reverse your task priorities" in warning.getMessage()
-
-
 def test_timeout_accepts_integer() -> None:
     assert parse({"request_timeout": 3}).request_timeout == 3.0
 

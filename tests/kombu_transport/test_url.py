@@ -16,6 +16,7 @@ from broker.errors import ConfigError
 from kombu_transport import url
 from kombu_transport.app.client import address_of_app
 from kombu_transport.app.which_broker import is_raftmq_app
+from kombu_transport.check import findings
 from kombu_transport.errors import BrokerUnavailable
 from kombu_transport.results import link as results_link
 from tests.support.ports import free_port
@@ -231,7 +232,7 @@ def test_hostname_may_be_ipv6_address(host: str, port: int | None, nodes: tuple[
 def test_suspicious_virtual_host_logs_warning(
     path: str, text: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    url.warn_of_vhost.cache_clear()
+    findings._logged.clear()
     connection = Connection(f"raftmq://127.0.0.1:{free_port()}{path}", connect_timeout=0.1)
     with pytest.raises(OperationalError):
         connection.ensure_connection(max_retries=0, timeout=0.1)

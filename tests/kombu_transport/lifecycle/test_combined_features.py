@@ -352,10 +352,39 @@ def test_waiting_singleton_is_not_copied_to_other_queues(app, client, start_work
     assert len(client.browse("audit").messages) == 1
 
 
+@pytest.mark.parametrize(
+    ("options", "wait_s"), [({"eta_lead": 1}, 3600), ({"unknown_task_wait": 0}, 0)]
+)
+def test_safe_defaults_lets_unknown_task_wait_unless_set(
+    app, client, start_worker, options, wait_s
+):
+    app.conf.broker_transport_options = options
+    start_worker()
+    result = app.send_task("next release")
+    if not wait_s:
+        assert type(result.get(timeout=WAIT_S, propagate=False)).__name__ == "NotRegistered"
+        return
+    eventually(
+        lambda: result.ready() or client.browse("celery", "scheduled").messages, WAIT_S, "a decline"
+    )
+    assert result.state == "PENDING"
+
+
+def test_worker_logs_only_serious_settings(app, start_worker, caplog):
+    options = {"global_keyprefix": "test:", "visibility_timeout": 60}
+    app.conf.update(broker_transport_options=options, task_default_priority=3)
+    app.conf.worker_hijack_root_logger = False
+    caplog.set_level("INFO", "kombu_transport.check")
+    start_worker()
+    assert "raftmq://HOST/test." in caplog.text
+    assert caplog.text.count("reverse your task priorities") == 1
+    assert "visibility_timeout" not in caplog.text
+
+
 @pytest.mark.parametrize(("protocol", "warnings"), [(1, 1), (2, 0)])
 def test_worker_warns_about_protocol_1(app, start_worker, caplog, protocol, warnings):
     app.conf.update(task_protocol=protocol, worker_hijack_root_logger=False)
-    caplog.set_level("WARNING", "kombu_transport.worker.startup")
+    caplog.set_level("WARNING", "kombu_transport.check")
     start_worker()
     assert caplog.text.count("need task_protocol=2") == warnings
 

@@ -1,6 +1,7 @@
 """Generates the pages of `docs/reference` that are derived from the source.
 
 settings.md   the fields of `Config`
+celery-settings.md   the rules of `celery raftmq check`
 commands.md   the help of each command
 metrics.md    the metric families that a node exports
 alerts.md     the alerting rules, see `alerts.py`
@@ -33,6 +34,8 @@ from broker.http.routes import routes
 from broker.sessions.roles import MINIMUM_ROLE
 from broker.wire.access import Role
 from broker.wire.status import NodeStatus
+from kombu_transport.check.findings import SUBJECTS_SHOWN_MAX
+from kombu_transport.check.rules import Level, Rule
 from kombu_transport.plugin import raftmq as celery_raftmq
 from tests.project.reference import alerts
 from tests.project.reference.bodies import bodies
@@ -259,6 +262,29 @@ def numbers() -> str:
     )
 
 
+def celery_settings() -> str:
+    introduction = (
+        "These settings, transport options and task options behave differently than on Redis or "
+        "RabbitMQ. `celery -A app raftmq check` lists those that your application uses; see "
+        "[Migrating](../guides/migrating.md). Workers log the errors and warnings at startup, and "
+        "other clients log those about transport options. Notes are usually harmless, and are not "
+        "logged.\n\n"
+        "The check does not see options in calls, router functions or command-line flags. If the "
+        "broker is RaftMQ and results stay in Redis, findings about the result backend are only "
+        f"notes. A message names at most {SUBJECTS_SHOWN_MAX} settings, whereas `--json` lists "
+        "all of them.\n"
+    )
+    parts = ["# Celery settings that differ\n", MADE, introduction]
+    for level in Level:
+        rows = []
+        for each in (rule.value for rule in Rule if rule.value.level is level):
+            names = dict.fromkeys(f"`{name}`" for name in f"{each.settings} {each.options}".split())
+            subject = ", ".join(filter(None, (*names, each.case)))
+            rows.append((subject[0].upper() + subject[1:], re.sub("[{}]", "", each.advice)))
+        parts.append(f"## {level.name.title()}s\n" + _table("setting | message", rows))
+    return "\n".join(parts)
+
+
 def _table(heading: str, rows: Any) -> str:
     columns = heading.count("|") + 1
     heading = " | ".join(cell[0].upper() + cell[1:] for cell in heading.split(" | "))
@@ -283,6 +309,7 @@ def _prose(text: str) -> str:
 _CONFIG = {field.name for field in fields(Config)}
 PAGES = {
     "settings.md": settings,
+    "celery-settings.md": celery_settings,
     "commands.md": commands,
     "metrics.md": metrics,
     "alerts.md": alert_rules,

@@ -1,0 +1,1 @@
+"""Finds the settings of a Celery application that behave differently on RaftMQ."""

@@ -1,0 +1,183 @@
+"""Checks a Celery application's configuration, without connecting or loading its transport."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from celery.app.defaults import DEFAULTS
+
+from broker.client.session.url import SCHEME, TLS_SCHEME, parse_url
+from broker.errors import ConfigError
+from kombu_transport.check.connection import (
+    BACKEND_OPTIONS,
+    BROKER_OPTIONS,
+    check_backend_options,
+    check_broker_options,
+    check_tls,
+    check_vhost,
+)
+from kombu_transport.check.findings import (
+    Finding,
+    closest_name,
+    log_findings,
+    report,
+    report_invalid,
+)
+from kombu_transport.check.routing import check_routing
+from kombu_transport.check.rules import BY_SETTING, Level, Rule
+from kombu_transport.options import apply_tls_settings, parse, parse_struct
+from kombu_transport.results.link import LinkOptions, address_of
+from kombu_transport.url import LOCAL
+
+logger = logging.getLogger(__name__)
+
+OWN_SETTINGS: Final = ("raftmq_beat", "raftmq_outbox", "raftmq_scope")
+_OWN_SCHEMES: Final = (SCHEME, TLS_SCHEME)
+_REDIS_SCHEMES: Final = ("redis", "rediss", "redis+socket", "socket", "sentinel")
+
+
+def check_app(app: Any) -> list[Finding]:
+    """Return all findings for an application whose tasks have been imported."""
+    return [*_check_celery(app), *_check_features(app)]
+
+
+def log_at_startup(app: Any) -> None:
+    """Log a worker's errors and warnings."""
+    found: list[Finding] = []
+    try:
+        found.extend(_check_celery(app))
+    except Exception:  # an unusual value must not keep the worker from starting
+        logger.exception("cannot check the application's settings")
+    # An earlier connection may have logged some before Celery opened the worker's log.
+    log_findings(found, repeat=True)
+
+
+def _check_celery(app: Any) -> Iterator[Finding]:
+    conf = app.conf
+    for name in (BROKER_OPTIONS, BACKEND_OPTIONS):
+        if not isinstance(conf[name] or {}, Mapping):
+            yield report(Rule.INVALID, name, REASON="it must be a dictionary")
+            return
+    backend_url = app.backend_cls or conf.result_backend
+    broker, backend = _scheme(conf.broker_read_url), _scheme(backend_url)
+    keeps_redis = backend in _REDIS_SCHEMES and broker in _OWN_SCHEMES
+    yield from _check_broker(conf)
+    if backend in _OWN_SCHEMES:
+        yield from _check_backend(conf, backend_url)
+    elif backend in _REDIS_SCHEMES:
+        for each in _check_backend(conf, backend_url):
+            yield each._replace(
+                level=Level.NOTE if keeps_redis else each.level,
+                advice=f"If results move to RaftMQ too: {each.advice}",
+            )
+    yield from check_routing(app, uses_redis=broker in _REDIS_SCHEMES)
+    yield from _check_own_names(conf)
+    if "redbeat" in str(conf.beat_scheduler).lower() and not conf.get("redbeat_redis_url"):
+        yield report(Rule.REDBEAT, "beat_scheduler")
+    if not (keeps_redis or conf.get("singleton_backend_url")):
+        for name, task in app.tasks.items():
+            if any(each.__module__.startswith("celery_singleton.") for each in type(task).__mro__):
+                yield report(Rule.CELERY_SINGLETON, f"task {name!r}")
+
+
+def _check_broker(conf: Any) -> Iterator[Finding]:
+    yield from _check_url("broker_url", conf.broker_url)
+    if _scheme(conf.broker_url) in _REDIS_SCHEMES:
+        yield report(Rule.PRIORITY_ORDER, "broker_url")
+    for name in ("broker_read_url", "broker_write_url"):
+        if (url := getattr(conf, name)) != conf.broker_url or conf.get(name):
+            yield from _check_url(name, url)
+            if _scheme(url) not in _OWN_SCHEMES:
+                yield report(Rule.OTHER_BROKER, name)
+    if conf.broker_transport and not _is_own(conf.broker_transport):
+        yield report(Rule.OTHER_BROKER, "broker_transport")
+    options = conf.broker_transport_options or {}
+    yield from check_broker_options(options)
+    yield from report_invalid(BROKER_OPTIONS, parse, options)
+    yield from _validate_tls(BROKER_OPTIONS, options.get("ssl"))
+    yield from _validate_tls("broker_use_ssl", conf.broker_use_ssl)
+    yield from check_tls("broker_use_ssl", conf.broker_use_ssl)
+    yield from _check_settings(conf, of_backend=False)
+
+
+def _check_backend(conf: Any, url: object) -> Iterator[Finding]:
+    yield from _check_url("result_backend", url)
+    options = conf.result_backend_transport_options or {}
+    yield from check_backend_options(options, LinkOptions.__struct_fields__)
+    yield from report_invalid(BACKEND_OPTIONS, parse_struct, options, LinkOptions)
+    yield from _validate_tls(BACKEND_OPTIONS, options.get("ssl"))
+    yield from _check_settings(conf, of_backend=True)
+
+
+def _check_settings(conf: Any, *, of_backend: bool) -> Iterator[Finding]:
+    for name, rule in BY_SETTING.items():
+        # `get` resolves namespaces and old names.
+        value, default = conf.get(name), DEFAULTS.get(name)
+        is_changed = value != default and (value or default)
+        if is_changed and name.startswith(("redis_", "result_")) == of_backend:
+            yield report(rule, name)
+
+
+def _validate_tls(subject: str, settings: object) -> Iterator[Finding]:
+    return report_invalid(subject, apply_tls_settings, parse_url(LOCAL), settings)
+
+
+def _check_url(name: str, value: object) -> Iterator[Finding]:
+    url, scheme = _join_urls(value), _scheme(value)
+    if scheme in _OWN_SCHEMES:
+        try:
+            yield from check_vhost(address_of(url).vhost)
+        except ConfigError as error:
+            yield report(Rule.INVALID, name, REASON=str(error))
+        return
+    location = url.rpartition("@")[2]
+    if scheme in _REDIS_SCHEMES and re.search(
+        r"(/|db=|virtual_host=)[1-9]\d*/?($|[?;&])", location
+    ):
+        yield report(Rule.DATABASE_NUMBER, name)
+    if scheme in ("rediss", "amqps"):
+        yield report(Rule.TLS, name)
+    if scheme == "sentinel":
+        yield report(Rule.FAILOVER, name)
+    if "?" in location:
+        yield report(Rule.URL_QUERY, name)
+
+
+def _check_own_names(conf: Any) -> Iterator[Finding]:
+    """Report RaftMQ's settings if they are misspelled or lack the application's namespace."""
+    for key in conf:
+        meant = closest_name(str(key).removeprefix(conf.prefix or "CELERY_"), OWN_SETTINGS)
+        if meant and meant not in conf:
+            name = f"{conf.prefix}{meant.upper()}" if conf.prefix else meant
+            yield report(Rule.MISSPELLED, key, NAME=name)
+
+
+def _check_features(app: Any) -> Iterator[Finding]:
+    """Check RaftMQ's optional features, each of which reports the same problems when it starts."""
+    # Imported lazily, because workers load only the features that they use.
+    from kombu_transport.beat.extensions import has_django_celery_beat
+    from kombu_transport.beat.options import beat_options
+    from kombu_transport.outbox.options import outbox_options
+
+    yield from report_invalid("raftmq_outbox", outbox_options, app)
+    if invalid := list(report_invalid("raftmq_beat", beat_options, app)):
+        yield from invalid
+    elif has_django_celery_beat() and (
+        _is_own(app.conf.beat_scheduler) or beat_options(app).in_workers
+    ):
+        yield report(Rule.BEAT_DATABASE, "INSTALLED_APPS")
+
+
+def _is_own(alias_or_class: object) -> bool:
+    return re.search(r"raftmq|kombu_transport\.", str(alias_or_class), re.IGNORECASE) is not None
+
+
+def _join_urls(value: object) -> str:
+    return ";".join(value) if isinstance(value, list | tuple) else str(value or "")
+
+
+def _scheme(value: object) -> str:
+    return _join_urls(value).strip().partition(":")[0].lower()

@@ -1,0 +1,77 @@
+"""Checks of virtual hosts and transport options, which every client runs before it connects."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any, Final
+from urllib.parse import quote
+
+from kombu_transport.check.findings import Finding, report, report_unknown
+from kombu_transport.check.rules import BY_OPTION, Rule
+from kombu_transport.options import Options, ignored_tls_keys
+
+BROKER_OPTIONS: Final = "broker_transport_options"
+BACKEND_OPTIONS: Final = "result_backend_transport_options"
+
+_RETRY_KEYS: Final = ("max_retries", "interval_start", "interval_step", "interval_max")
+_BROKER_NAMES: Final = (*Options.__struct_fields__, *_RETRY_KEYS, "errback", "callback", "ssl")
+"""The options that RaftMQ's transport or Kombu itself reads."""
+
+
+def check_vhost(vhost: str) -> Iterator[Finding]:
+    subject = f"the URL selects virtual host {vhost!r}"
+    if vhost.isdecimal() and len(vhost) <= 2:
+        yield report(Rule.DATABASE_NUMBER, subject)
+    elif "," in vhost:
+        yield report(Rule.NODES_IN_PATH, subject)
+
+
+def check_tls(subject: str, settings: object) -> Iterator[Finding]:
+    for name in ignored_tls_keys(settings):
+        yield report(Rule.TLS_TUNING, f"{subject}[{name!r}]")
+
+
+def check_broker_options(options: Mapping[str, Any]) -> Iterator[Finding]:
+    for name, value in options.items():
+        subject = f"{BROKER_OPTIONS}[{name!r}]"
+        if name == "global_keyprefix" and value:
+            vhost = str(value).strip("{}:._-/ ") or str(value)
+            yield report(Rule.KEY_PREFIX, subject, VHOST=quote(vhost, safe=""))
+        elif name == "priority_steps":
+            yield report(Rule.PRIORITY_REVERSED, subject)
+        elif name == "queue_order_strategy" and value != "round_robin":
+            yield report(Rule.QUEUE_ORDER, subject)
+        elif name in ("max_retries", "connect_retries_timeout"):
+            yield report(Rule.PUBLISH_RETRIES, subject)
+        else:
+            yield from _check_option(subject, name, value, _BROKER_NAMES)
+
+
+def check_backend_options(options: Mapping[str, Any], fields: Collection[str]) -> Iterator[Finding]:
+    """Check the options of the result backend, whose connection reads those in `fields`."""
+    known = (*fields, "global_keyprefix", "retry_policy", "ssl")
+    for name, value in options.items():
+        subject = f"{BACKEND_OPTIONS}[{name!r}]"
+        if name == "global_keyprefix" and value:
+            yield report(Rule.RESULT_PREFIX, subject)
+        elif name == "retry_policy" and isinstance(value, Mapping):
+            for key in value:
+                if key not in _RETRY_KEYS:
+                    yield report(Rule.RESULT_RETRIES, f"{subject}[{key!r}]")
+        else:
+            yield from _check_option(subject, name, value, known)
+
+
+def _check_option(
+    subject: str, name: str, value: object, known: Collection[str]
+) -> Iterator[Finding]:
+    if name == "ssl":
+        yield from check_tls(subject, value)
+    elif name in known or value is None:
+        return
+    elif name in BY_OPTION:
+        yield report(BY_OPTION[name], subject)
+    elif name in ("global_keyprefix", "priority_steps", "queue_order_strategy"):
+        yield report(Rule.UNNEEDED, subject)  # here, it has no effect with Redis either
+    else:
+        yield report_unknown(subject, name, known)

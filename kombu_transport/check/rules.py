@@ -1,0 +1,310 @@
+"""The table of settings and options that behave differently than on Redis or RabbitMQ.
+
+`celery raftmq check`, the logs of workers and clients, and docs/reference/celery-settings.md all
+take their texts from here.
+"""
+
+from __future__ import annotations
+
+import logging
+from enum import Enum, IntEnum
+from typing import NamedTuple
+
+from broker.client.schedules import DATABASE_IGNORED
+
+
+class Level(IntEnum):
+    ERROR = logging.ERROR  #: the application fails, or receives another application's tasks
+    WARNING = logging.WARNING  #: the application runs, but not as configured
+    NOTE = logging.INFO  #: usually harmless, and never logged
+
+
+class Difference(NamedTuple):
+    level: Level
+    advice: str
+    settings: str = ""
+    """Space-separated Celery settings, which are reported unless they have their default value."""
+    options: str = ""
+    """Space-separated transport options of the broker or the result backend."""
+    case: str = ""
+    """The manual's description of any other case, which the code that reports it detects."""
+
+
+class Rule(Enum):
+    # --- addresses and credentials --------------------------------------------------------
+
+    KEY_PREFIX = Difference(
+        Level.ERROR,
+        "The broker ignores this prefix, so applications that differ only in it run each other's "
+        "tasks. Replace it with a virtual host in the URL: `raftmq://HOST/{VHOST}`.",
+        case="`global_keyprefix` in `broker_transport_options`",
+    )
+    RESULT_PREFIX = Difference(
+        Level.NOTE,
+        "The prefix works, but hides results and chords from the CLI, the dashboard and erasure. "
+        "Prefer a virtual host.",
+        case="`global_keyprefix` in `result_backend_transport_options`",
+    )
+    DATABASE_NUMBER = Difference(
+        Level.WARNING,
+        "RaftMQ has no numbered databases. Give each application one virtual host for both its "
+        "broker and its results, such as `raftmq://HOST/shop`, or the default, `raftmq://HOST//`.",
+        settings="redis_db",
+        case="a database number in a URL",
+    )
+    NODES_IN_PATH = Difference(
+        Level.WARNING,
+        "List all nodes before the URL's path: `raftmq://HOST1,HOST2//`.",
+        case="a comma in a virtual host",
+    )
+    URL_QUERY = Difference(
+        Level.WARNING,
+        "RaftMQ's URLs accept only the parameters `ca`, `cert`, `key` and `password_file`. Use "
+        "transport options for anything else.",
+        case="a query string in another broker's URL",
+    )
+    OTHER_BROKER = Difference(
+        Level.ERROR,
+        "This setting takes precedence over `broker_url` and selects another broker. Remove it or "
+        "change it along with that URL.",
+        case="`broker_transport`, `broker_read_url` or `broker_write_url` for another broker",
+    )
+    FAILOVER = Difference(
+        Level.NOTE,
+        "The client fails over by itself. List all nodes in the URL instead: "
+        "`raftmq://HOST1:PORT,HOST2:PORT,HOST3:PORT//`.",
+        settings="broker_failover_strategy broker_port redis_host redis_port",
+        options="host master_name min_other_sentinels sentinel_kwargs",
+        case="`sentinel://`",
+    )
+    LOGIN = Difference(
+        Level.WARNING,
+        "Ignored. Put the credentials and the virtual host in the URL: "
+        "`raftmq://USER@HOST/VHOST?password_file=FILE`.",
+        settings="broker_login_method redis_username redis_password "
+        "redis_backend_credential_provider",
+        options="userid password virtual_host authentication login_method login_response",
+    )
+    TLS = Difference(
+        Level.WARNING,
+        "To keep the connection encrypted, use `raftmqs://HOST//?ca=FILE` instead.",
+        settings="redis_backend_use_ssl",
+        case="`rediss://`, `amqps://`",
+    )
+    TLS_TUNING = Difference(
+        Level.WARNING,
+        "Ignored. RaftMQ chooses the TLS version and ciphers, and verifies the host name in the "
+        "URL. Keep only `ca_certs`, `certfile` and `keyfile`.",
+        case="a version, ciphers or `server_hostname` in `broker_use_ssl` or `ssl`",
+    )
+
+    # --- order of tasks -------------------------------------------------------------------
+
+    PRIORITY_REVERSED = Difference(
+        Level.WARNING,
+        "The highest priority is 0 in Redis, but 9 in RaftMQ. When you switch, reverse your task "
+        "priorities and remove Redis's transport options. A task without a priority runs last.",
+        case="`priority_steps`, or a priority together with Redis's URL or options",
+    )
+    PRIORITY_ORDER = Difference(
+        Level.NOTE,
+        "Every queue honors priorities, even without `x-max-priority`. They range from 0, the "
+        "default, to 9, the highest. Reverse any `priority=` that was written for Redis.",
+        settings="task_queue_max_priority",
+        case="`x-max-priority`, `redis://`, any other priority",
+    )
+    PRIORITY_RANGE = Difference(
+        Level.WARNING,
+        "Priorities above 9 count as 9. Scale yours to the range from 0 to 9.",
+        case="a priority above 9",
+    )
+    QUEUE_ORDER = Difference(
+        Level.WARNING,
+        "Ignored, so a worker does not prefer its first queue. Give urgent queues their own "
+        "workers, or use priorities in one queue, where 9 is the highest and not 0 as in Redis.",
+        case="`queue_order_strategy` other than `round_robin`",
+    )
+    PREFETCH = Difference(
+        Level.WARNING,
+        "Ignored, so tasks can wait in a busy worker. Replace it with "
+        "`worker_prefetch_multiplier=1` and `task_acks_late=True`.",
+        settings="worker_disable_prefetch",
+    )
+
+    # --- delivery -------------------------------------------------------------------------
+
+    PROTOCOL = Difference(
+        Level.WARNING,
+        "RaftMQ cannot recognize tasks in protocol 1. Final states, the crash limit, pausing tasks "
+        "and revoking queued tasks need `task_protocol=2`.",
+        settings="task_protocol",
+    )
+    VISIBILITY = Difference(
+        Level.NOTE,
+        "Ignored. A task stays with its worker however long it runs, and a lost worker's tasks are "
+        "redelivered after `session_grace` or `silence_grace`. Set `task_time_limit` for tasks "
+        "that can hang.",
+        settings="visibility_timeout",
+        options="visibility_timeout ack_emulation unacked_key unacked_index_key unacked_mutex_key "
+        "unacked_mutex_expire unacked_restore_limit unacked_restore_interval "
+        "unacked_restore_throttle",
+        case="`x-consumer-timeout`",
+    )
+    DELAYS = Difference(
+        Level.NOTE,
+        "Not needed, because a task with an ETA waits in the broker until `eta_lead` seconds "
+        "before it is due.",
+        settings="broker_native_delayed_delivery_queue_type worker_detect_quorum_queues "
+        "worker_eta_task_limit",
+    )
+    STORAGE = Difference(
+        Level.NOTE,
+        "Ignored, so you can remove it. All queues except exclusive ones are replicated and on "
+        "disk.",
+        settings="task_default_delivery_mode task_default_queue_type "
+        "task_create_missing_queue_type",
+        case="`delivery_mode`, `durable=False`, and queue arguments such as `x-queue-type`",
+    )
+    QUEUE_LIMITS = Difference(
+        Level.WARNING,
+        "Unlike Redis, RaftMQ applies all queue limits, which can drop or delay tasks. "
+        "Remove the argument unless you want that.",
+        case="a queue argument such as `x-message-ttl` or `x-max-length`, with Redis's URL",
+    )
+    STREAM = Difference(
+        Level.ERROR,
+        "RaftMQ has no streams, so each message would reach only one consumer. Use a fanout "
+        "exchange with a queue for each consumer.",
+        case="`x-queue-type` set to `stream`",
+    )
+    EXCHANGE_TYPE = Difference(
+        Level.ERROR,
+        "Only direct, fanout, topic and headers exchanges exist. Use `countdown` instead of "
+        "`x-delayed-message`, and fairness keys instead of `x-consistent-hash`.",
+        case="an exchange type from a RabbitMQ plugin",
+    )
+    UNROUTABLE = Difference(
+        Level.WARNING,
+        "Ignored. Unroutable tasks go to the queue `celery.unroutable`, unless their exchange has "
+        "an `alternate-exchange`.",
+        options="deadletter_queue",
+    )
+    CHORDS = Difference(
+        Level.NOTE,
+        "Ignored, so you can remove it. Chords do not poll, and their results are always in order.",
+        settings="result_chord_retry_interval",
+        options="result_chord_ordered",
+    )
+
+    # --- connections ----------------------------------------------------------------------
+
+    RECONNECTING = Difference(
+        Level.NOTE,
+        "In an outage, a running worker keeps its tasks and reconnects without an error, so this "
+        "applies only after its session has ended. Set `reconnect_timeout` to limit the wait.",
+        settings="broker_connection_retry broker_connection_max_retries "
+        "worker_cancel_long_running_tasks_on_connection_loss",
+    )
+    PUBLISH_RETRIES = Difference(
+        Level.NOTE,
+        "To control how long `delay()` waits in an outage, set the transport option "
+        "`publish_timeout`.",
+        settings="task_publish_retry_policy",
+        case="the broker's `max_retries` and `connect_retries_timeout`",
+    )
+    RESULT_RETRIES = Difference(
+        Level.WARNING,
+        "Ignored. Use `max_retries`, `interval_start`, `interval_step` and `interval_max`, and "
+        "limit each attempt with the transport option `request_timeout`.",
+        case="other keys, such as `timeout`, in the result backend's `retry_policy`",
+    )
+    TIMEOUTS = Difference(
+        Level.NOTE,
+        "Ignored. Use the transport option `request_timeout`.",
+        settings="redis_socket_timeout redis_retry_on_timeout",
+        options="socket_timeout read_timeout write_timeout retry_on_timeout",
+    )
+    CONNECT_TIMEOUT = Difference(
+        Level.NOTE,
+        "Use `broker_connection_timeout` for the broker, and the transport option "
+        "`connect_timeout` for the result backend.",
+        settings="redis_socket_connect_timeout",
+        options="socket_connect_timeout connect_timeout",
+    )
+    HEARTBEATS = Difference(
+        Level.NOTE,
+        "Ignored, because a background thread monitors the connection. The transport option "
+        "`silence_grace` sets how long a silent worker keeps its tasks.",
+        settings="broker_heartbeat broker_heartbeat_checkrate redis_socket_keepalive "
+        "redis_backend_health_check_interval",
+        options="heartbeat health_check_interval socket_keepalive socket_keepalive_options "
+        "socket_settings",
+    )
+    POOL = Difference(
+        Level.NOTE,
+        "Ignored. Use `broker_pool_limit`; results need only one connection per process.",
+        settings="redis_max_connections",
+        options="max_connections",
+    )
+    CLIENT_NAME = Difference(
+        Level.NOTE,
+        "Ignored. Use the transport option `connection_name`.",
+        settings="redis_client_name",
+        options="client_name client_properties",
+    )
+    CALLBACKS = Difference(
+        Level.WARNING,
+        "This function is never called. To detect a full cluster, catch "
+        "`kombu_transport.errors.StorageFull` when you publish.",
+        options="on_blocked on_unblocked on_open on_tune_ok",
+    )
+    UNNEEDED = Difference(
+        Level.NOTE,
+        "Ignored, and needs no replacement. Remove it.",
+        options="additional_connection_errors body_encoding channel_max fanout_patterns "
+        "fanout_prefix frame_handler frame_max frame_writer locale polling_interval "
+        "reauth_check_interval sentinel_fanout_compat sep",
+        case="the task option `immediate`",
+    )
+
+    # --- extensions -----------------------------------------------------------------------
+
+    REDBEAT = Difference(
+        Level.ERROR,
+        'RedBeat needs Redis, and uses the broker URL by default. Set `beat_scheduler="raftmq"`, '
+        "or keep Redis and set `redbeat_redis_url`.",
+        case="RedBeat without its own URL",
+    )
+    CELERY_SINGLETON = Difference(
+        Level.ERROR,
+        "celery-singleton needs Redis, and uses Celery's URLs by default. Use RaftMQ's `@unique` "
+        "or `@singleton`, or keep Redis and set `singleton_backend_url`.",
+        case="a task of celery-singleton without its own URL",
+    )
+    BEAT_DATABASE = Difference(
+        Level.WARNING,
+        f"RaftMQ's scheduler {DATABASE_IGNORED}",
+        case="django-celery-beat together with RaftMQ's scheduler",
+    )
+
+    # --- mistakes -------------------------------------------------------------------------
+
+    MISSPELLED = Difference(
+        Level.WARNING,
+        "This name is unknown and ignored. Did you mean `{NAME}`?",
+        case="a misspelled transport option, queue argument or `raftmq_*` setting",
+    )
+    UNKNOWN = Difference(
+        Level.WARNING,
+        "This name is unknown here and ignored. Remove it, or use one of these: {NAMES}.",
+        case="any other transport option or queue argument",
+    )
+    INVALID = Difference(
+        Level.ERROR,
+        "RaftMQ rejects this value: {REASON}.",
+        case="an invalid URL, option, priority or queue argument",
+    )
+
+
+BY_SETTING = {name: rule for rule in Rule for name in rule.value.settings.split()}
+BY_OPTION = {name: rule for rule in Rule for name in rule.value.options.split()}

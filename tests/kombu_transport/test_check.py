@@ -1,0 +1,281 @@
+"""Tests of `celery raftmq check`, and of the warnings that workers and clients log."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import re
+import select
+import socket
+import subprocess
+import sys
+from types import SimpleNamespace
+
+import amqp
+import kombu
+import pytest
+from celery import Celery, Task
+from celery.app.defaults import DEFAULTS
+from celery.app.task import extract_exec_options
+from celery.backends import redis as redis_backend
+from kombu import Exchange, Queue, binding
+from kombu.exceptions import OperationalError
+from kombu.transport import redis, virtual
+
+from kombu_transport import safe_defaults
+from kombu_transport.check import findings
+from kombu_transport.check.application import check_app, log_at_startup
+from kombu_transport.check.routing import TASK_OPTIONS
+from kombu_transport.check.rules import BY_SETTING, Level, Rule
+from tests.kombu_transport import unaffected_settings as names
+from tests.support.cluster import python_environment
+
+RAFTMQ, REDIS, AMQP = "raftmq://127.0.0.1:1//", "redis://127.0.0.1:1/0", "amqp://127.0.0.1:1//"
+BROKER, BACKEND = "broker_transport_options", "result_backend_transport_options"
+
+
+@pytest.fixture(autouse=True)
+def fresh_log(caplog):
+    findings._logged.clear()
+    caplog.set_level("INFO", findings.logger.name)
+
+
+def make_app(url=RAFTMQ, **settings):
+    app = Celery(set_as_current=False)
+    app.conf.update({"broker_url": url, "result_backend": RAFTMQ, **settings})
+    return without_shared_tasks(app)
+
+
+def without_shared_tasks(app):
+    app.finalized = True  # otherwise, the application gets the tasks of other tests
+    return app
+
+
+def serious(app):
+    return [each for each in findings.merge_findings(check_app(app)) if each.level > Level.NOTE]
+
+
+def queue(**options):
+    return {"task_queues": [Queue("q", **options)]}
+
+
+def test_every_celery_setting_is_classified_once():
+    classified = [*BY_SETTING, *names.INSPECTED.split(), *names.UNAFFECTED.split()]
+    assert len(classified) == len(set(classified))
+    undeclared = re.findall(r"_get\('(\w+)'", inspect.getsource(redis_backend))
+    assert "redis_backend_health_check_interval" in undeclared
+    others = tuple(names.OTHER_BACKENDS.split())
+    settings = {name for name in (*DEFAULTS, *undeclared) if not name.startswith(others)}
+    assert settings - set(classified) == set()
+
+
+def test_every_task_option_is_classified():
+    options = {*re.findall(r"^    ([a-zA-Z]\w*) = ", inspect.getsource(Task), re.MULTILINE)}
+    options = {name for name in options if not callable(vars(Task)[name])}
+    options |= {*dict(Task.from_config), *extract_exec_options(Task)}
+    classified = {*TASK_OPTIONS, *names.UNAFFECTED_TASK_OPTIONS.split()}
+    assert options - classified == set()
+
+
+def options_read_by(*modules):
+    source = "".join(map(inspect.getsource, modules))
+    return re.findall(r"""transport_opt\w*(?:\.get\(|\[)\s*['"](\w+)""", source)
+
+
+def test_every_redis_and_rabbitmq_transport_option_is_classified():
+    of_broker = {
+        *redis.SentinelChannel.from_transport_options,
+        *inspect.getfullargspec(amqp.Connection).args[1:],
+        *options_read_by(redis, virtual.base, kombu.connection),
+    }
+    of_backend = options_read_by(redis_backend)
+    assert "polling_interval" in of_broker and "result_chord_ordered" in of_backend
+    options = {BROKER: dict.fromkeys(of_broker, True), BACKEND: dict.fromkeys(of_backend, True)}
+    found = check_app(make_app(**options))
+    assert [each for each in found if each.rule in (Rule.UNKNOWN, Rule.MISSPELLED)] == []
+    assert len({each.subjects for each in found}) == len(found), "one message for each option"
+
+
+@pytest.mark.parametrize("url", [RAFTMQ, AMQP])
+def test_recommended_settings_have_no_findings(url):
+    app = make_app(url, raftmq_beat={"in_workers": True}, raftmq_scope="os:getpid")
+    safe_defaults(app, keep_failed=True)
+    assert check_app(app) == []
+
+
+@pytest.mark.parametrize(
+    ("url", "settings", "rule"),
+    [
+        (REDIS, {}, None),
+        ("redis://127.0.0.1/3", {}, Rule.DATABASE_NUMBER),
+        (["sentinel://127.0.0.1/3", "sentinel://127.0.0.2/3"], {}, Rule.DATABASE_NUMBER),
+        ("raftmq://127.0.0.1/0", {}, Rule.DATABASE_NUMBER),
+        ("raftmq://127.0.0.1//?heartbeat=3", {}, Rule.INVALID),
+        ("amqp://127.0.0.1//?heartbeat=3", {}, Rule.URL_QUERY),
+        ("amqps://127.0.0.1", {}, Rule.TLS),
+        (RAFTMQ, {"broker_write_url": REDIS}, Rule.OTHER_BROKER),
+        (RAFTMQ, {"broker_write_url": RAFTMQ, "broker_transport": "raftmq"}, None),
+        (RAFTMQ, {"broker_transport": "redis"}, Rule.OTHER_BROKER),
+        (AMQP, {"broker_use_ssl": {"cert_reqs": 0}}, Rule.INVALID),
+        (AMQP, {"broker_use_ssl": {"server_hostname": "mq"}}, Rule.TLS_TUNING),
+        (AMQP, {"broker_login_method": "EXTERNAL"}, Rule.LOGIN),
+        (REDIS, {BROKER: {"global_keyprefix": "staging:"}}, Rule.KEY_PREFIX),
+        (REDIS, {BROKER: {"global_keyprefix": "", "visibility_timeout": 9}}, None),
+        (REDIS, {BROKER: {"priority_steps": [0, 1]}}, Rule.PRIORITY_REVERSED),
+        (REDIS, {BROKER: {"queue_order_strategy": "priority"}}, Rule.QUEUE_ORDER),
+        (REDIS, {BROKER: {"queue_order_strategy": "round_robin"}}, None),
+        (REDIS, {BROKER: {"wait_for_deploy": 60}}, Rule.UNKNOWN),
+        (REDIS, {BROKER: {"crash_limit": "3"}}, Rule.INVALID),
+        (REDIS, {BROKER: "{}"}, Rule.INVALID),
+        (REDIS, {"worker_disable_prefetch": True}, Rule.PREFETCH),
+        (REDIS, {"worker_disable_prefetch": False}, None),
+        (RAFTMQ, {BACKEND: {"global_keyprefix": "a", "connect_timeout": 1}}, None),
+        (RAFTMQ, {BACKEND: {"retry_policy": {"timeout": 5}}}, Rule.RESULT_RETRIES),
+        (REDIS, {"result_backend": REDIS, "redis_backend_use_ssl": {"a": 1}}, Rule.TLS),
+        (RAFTMQ, {"result_backend": REDIS, "redis_backend_use_ssl": {"a": 1}}, None),
+        (REDIS, {"result_backend": "django-db", BACKEND: {"other": 1}}, None),
+        (REDIS, {"task_default_priority": 0}, Rule.PRIORITY_REVERSED),
+        (RAFTMQ, {"task_default_priority": 3, BROKER: {"sep": ":"}}, Rule.PRIORITY_REVERSED),
+        (RAFTMQ, {"task_default_priority": 9}, None),
+        (AMQP, {"task_default_priority": 10}, Rule.PRIORITY_RANGE),
+        (REDIS, {"task_default_priority": "3"}, Rule.INVALID),
+        (REDIS, queue(message_ttl=1.5), Rule.QUEUE_LIMITS),
+        (AMQP, queue(message_ttl=1.5, queue_arguments={"x-delivery-limit": -1}), None),
+        (AMQP, queue(max_priority=10, queue_arguments={"x-queue-type": "quorum"}), None),
+        (AMQP, queue(queue_arguments={"x-queue-type": "stream"}), Rule.STREAM),
+        (AMQP, queue(queue_arguments={"x-max-lenght": 1}), Rule.MISSPELLED),
+        (AMQP, queue(queue_arguments={"x-max-length": "1"}), Rule.INVALID),
+        (AMQP, queue(bindings=[binding(Exchange("e", "x-random"))]), Rule.EXCHANGE_TYPE),
+        (AMQP, {"task_default_exchange_type": "x-delayed-message"}, Rule.EXCHANGE_TYPE),
+        (AMQP, {"task_queues": {"q": {"exchange": "e", "routing_key": "k"}}}, None),
+        (REDIS, {"beat_scheduler": "redbeat.RedBeatScheduler"}, Rule.REDBEAT),
+        (REDIS, {"beat_scheduler": "redbeat.RedBeatScheduler", "redbeat_redis_url": REDIS}, None),
+        (RAFTMQ, {"raftmq_beat": {"in_worker": True}}, Rule.INVALID),
+        (RAFTMQ, {"raftmq_outbox": {"database": []}}, Rule.INVALID),
+        (RAFTMQ, {"raftmq_scopes": print}, Rule.MISSPELLED),
+    ],
+)
+def test_setting_is_serious_only_if_it_changes_behavior(url, settings, rule):
+    assert [each.rule for each in serious(make_app(url, **settings))] == ([rule] if rule else [])
+
+
+def test_priorities_from_all_sources_share_one_message():
+    app = make_app(
+        REDIS,
+        task_default_priority=5,
+        task_annotations={"annotated": {"priority": 1}},
+        task_routes=(print, "not.imported", {"a": "queue"}, [("b.*", {"priority": 2})]),
+        beat_schedule={"nightly": {"task": "a", "schedule": 1, "options": {"priority": 9}}},
+    )
+    for name, options in {"annotated": {}, "plain": {}, "urgent": {"priority": 0}}.items():
+        app.task(name=name, shared=False, **options)(make_app)
+    (finding,) = serious(app)
+    assert [each.removeprefix("priority in ") for each in finding.subjects] == [
+        *("task_default_priority", "task 'annotated'", "task 'urgent'"),
+        *("task_routes", "beat_schedule['nightly']"),
+    ]
+
+
+@pytest.mark.parametrize(("count", "end"), [(10, "['9']"), (11, "['9'] and 1 more")])
+def test_message_names_at_most_ten_settings(count, end):
+    (finding,) = serious(make_app(**{BROKER: {str(number): 1 for number in range(count)}}))
+    assert finding.summarize_subjects().endswith(end)
+
+
+@pytest.mark.parametrize(("namespace", "prefix"), [("CELERY", "CELERY_"), (None, "")])
+def test_namespaced_and_old_setting_names_are_checked(namespace, prefix):
+    app = without_shared_tasks(Celery(set_as_current=False))
+    source = {"URL": AMQP, "HEARTBEAT": 0, "TRANSPORT_OPTIONS": {"global_keyprefix": "a"}}
+    source = {f"{prefix}BROKER_{name}": value for name, value in source.items()}
+    app.config_from_object(SimpleNamespace(**source), namespace=namespace)
+    assert [each.rule for each in check_app(app)] == [Rule.KEY_PREFIX, Rule.HEARTBEATS]
+
+
+def test_client_logs_each_serious_option_once(caplog):
+    options = {"global_keyprefix": "{staging}:", "SessionGrace": 9, "visibility_timeout": 1}
+    for _ in range(2):
+        app = make_app(**{BROKER: options, BACKEND: {"confirm_result": True}})
+        with pytest.raises(OperationalError):
+            app.connection(connect_timeout=0.01).ensure_connection(max_retries=0)
+        app.backend.as_uri()
+    records = [each for each in caplog.records if each.name == findings.logger.name]
+    assert [(each.levelname, each.getMessage().split()[-1]) for each in records] == [
+        ("ERROR", "raftmq://HOST/staging."),
+        ("WARNING", "session_grace?"),
+        ("WARNING", "confirm_results?"),
+    ]
+
+
+def test_unreadable_setting_does_not_stop_worker(caplog):
+    log_at_startup(make_app(beat_schedule=["nightly"], task_protocol=1))
+    assert "cannot check the application's settings" in caplog.text
+    assert "need task_protocol=2" in caplog.text
+
+
+APPLICATION = """
+from celery import Celery
+app = Celery("shop", include=["shop_tasks"])
+app.config_from_object("django.conf:settings", namespace="CELERY")
+"""
+TASKS = """
+from celery import shared_task
+print("importing tasks")
+@shared_task(priority=0)
+def urgent(): pass
+"""
+
+
+def run_check(folder, *arguments, **settings):
+    (folder / "shop.py").write_text(APPLICATION)
+    (folder / "shop_tasks.py").write_text(TASKS)
+    (folder / "settings.py").write_text(f"globals().update({settings!r})")
+    return subprocess.run(
+        [sys.executable, "-m", "celery", "-A", "shop", "raftmq", "check", *arguments],
+        cwd=folder,
+        env=python_environment(DJANGO_SETTINGS_MODULE="settings"),
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+
+
+@pytest.mark.slow
+def test_command_checks_django_project_without_connecting_or_printing_passwords(tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        url = f"redis://:hunter2@127.0.0.1:{server.getsockname()[1]}/2?password=hunter2"
+        options = {"global_keyprefix": "staging:", "sentinel_kwargs": {"password": "hunter2"}}
+        done = run_check(
+            tmp_path,
+            CELERY_BROKER_URL=url,
+            CELERY_RESULT_BACKEND=url,
+            CELERY_BROKER_WRITE_URL="raftmq://shop:hunter2/hunter2@127.0.0.1//",
+            CELERY_REDIS_PASSWORD="hunter2",
+            CELERY_BROKER_TRANSPORT_OPTIONS=options,
+            RAFTMQ_BEAT={"in_workers": True},
+        )
+        assert select.select([server], [], [], 0)[0] == []
+    assert done.returncode == 1
+    assert "ERROR: broker_transport_options['global_keyprefix']\n" in done.stdout, done.stderr
+    assert "WARNING: priority in task 'shop_tasks.urgent'\n" in done.stdout
+    assert "Did you mean CELERY_RAFTMQ_BEAT?" in done.stdout
+    assert "hunter2" not in done.stdout + done.stderr
+
+
+@pytest.mark.slow
+def test_command_succeeds_with_only_notes(tmp_path):
+    done = run_check(tmp_path, "--json", CELERY_BROKER_URL=AMQP, RAFTMQ_URL=RAFTMQ)
+    assert done.returncode == 0, done.stderr
+    (row,) = json.loads(done.stdout)
+    assert (row["level"], row["rule"]) == ("note", "priority_order")
+    assert row["subjects"] == ["priority in task 'shop_tasks.urgent'"]
+
+
+@pytest.mark.slow
+def test_command_reports_periodic_tasks_left_in_database(tmp_path):
+    pytest.importorskip("django_celery_beat")
+    done = run_check(
+        tmp_path, INSTALLED_APPS=["django_celery_beat"], CELERY_BEAT_SCHEDULER="raftmq"
+    )
+    assert done.returncode == 1
+    assert "import-schedules" in done.stdout, done.stderr

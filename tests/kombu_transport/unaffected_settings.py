@@ -1,0 +1,60 @@
+"""Celery's settings and task options that `kombu_transport.check.rules` does not list by name.
+
+When Celery adds one, read how Celery uses it, and then add it here or to a rule.
+"""
+
+OTHER_BACKENDS = """
+arangodb_ azureblockblob_ cache_ cassandra_ cosmosdbsql_ couchbase_ database_ elasticsearch_ gcs_
+mongodb_ s3_
+"""
+"""Prefixes of the settings of result backends that do not depend on the broker."""
+
+INSPECTED = """
+beat_schedule beat_scheduler broker_host broker_read_url broker_transport broker_transport_options
+broker_url broker_use_ssl broker_write_url result_backend result_backend_transport_options
+task_annotations task_create_missing_queue_exchange_type task_default_exchange_type
+task_default_priority task_queues task_routes
+"""
+"""Settings whose value decides whether they are reported."""
+
+UNAFFECTED = """
+accept_content beat_cron_starting_deadline beat_enable_remote_control beat_max_loop_interval
+beat_remote_control_max_tick_age beat_schedule_filename beat_sync_every broker_channel_error_retry
+broker_connection_retry_on_startup broker_connection_timeout broker_password
+broker_pool_acquire_timeout broker_pool_limit broker_user broker_vhost control_exchange
+control_queue_durable control_queue_exclusive control_queue_expires control_queue_ttl enable_utc
+event_exchange event_queue_durable event_queue_exclusive event_queue_expires event_queue_prefix
+event_queue_ttl event_serializer imports include result_accept_content result_backend_always_retry
+result_backend_base_sleep_between_retries_ms result_backend_max_retries
+result_backend_max_sleep_between_retries_ms result_cache_max result_chord_expires
+result_chord_join_timeout result_compression result_exchange result_exchange_type result_expires
+result_extended result_failure_expires result_persistent result_serializer security_cert_store
+security_certificate security_digest security_key security_key_password task_acks_late
+task_acks_on_failure task_acks_on_failure_or_timeout task_acks_on_timeout
+task_allow_error_cb_on_chord_header task_always_eager task_compression task_create_missing_queues
+task_default_exchange task_default_queue task_default_rate_limit task_default_routing_key
+task_eager_propagates task_ignore_result task_inherit_parent_priority task_publish_retry
+task_reject_on_worker_lost task_remote_tracebacks task_repr_maxlevels task_retry_on_worker_lost
+task_send_sent_event task_serializer task_soft_time_limit task_store_eager_result
+task_store_errors_even_if_ignored task_time_limit task_track_started timezone worker_agent
+worker_autoscaler worker_concurrency worker_consumer worker_deduplicate_successful_tasks
+worker_direct worker_disable_rate_limits worker_enable_prefetch_count_reduction
+worker_enable_remote_control worker_enable_soft_shutdown_on_idle worker_hijack_root_logger
+worker_log_color worker_log_datefmt worker_log_format worker_lost_wait worker_max_memory_per_child
+worker_max_tasks_per_child worker_pool worker_pool_putlocks worker_pool_restarts
+worker_pool_start_method worker_prefetch_multiplier worker_proc_alive_timeout
+worker_redirect_stdouts worker_redirect_stdouts_level worker_send_task_events
+worker_soft_shutdown_timeout worker_state_db worker_task_log_datefmt worker_task_log_format
+worker_timer worker_timer_precision
+"""
+"""Settings that Celery implements for any broker, or that RaftMQ honors."""
+
+UNAFFECTED_TASK_OPTIONS = """
+Request Strategy abstract acks_late acks_on_failure acks_on_failure_or_timeout acks_on_timeout app
+compression default_retry_delay exchange expires from_config ignore_result mandatory max_retries
+name rate_limit reject_on_worker_lost request_stack resultrepr_maxsize retry_on_worker_lost
+routing_key send_events serializer soft_time_limit store_eager_result store_errors_even_if_ignored
+throws time_limit track_started trail typing
+backend request
+"""
+"""Task options that Celery implements for any broker, or that RaftMQ honors."""
