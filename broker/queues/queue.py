@@ -725,7 +725,7 @@ class Queue(QueueBase):
         """Process up to `limit` messages that are due or expired, and return the count."""
         now, attributes, done = self.context.now_ms, self.attributes, 0
         if attributes is not None:
-            for priority, id, due in attributes.pop_due(now, limit):
+            for priority, id, due in self._in_admission_order(attributes.pop_due(now, limit)):
                 expires = attributes.expiries.due_of(id)
                 attributes.expiries.remove(id)
                 if expires is not None and due < expires <= now:
@@ -750,6 +750,10 @@ class Queue(QueueBase):
             self.told = True
             self.context.effects.append(QueueExpired(self.id))
         return done
+
+    def _in_admission_order(self, due: list[tuple[int, int, int]]) -> list[tuple[int, int, int]]:
+        """Order the (priority, id, due time) of messages that became due; see `UniqueQueue`."""
+        return due
 
     def retire(self) -> None:
         """Reject all further use of the queue, as if it had been deleted."""

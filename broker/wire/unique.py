@@ -20,7 +20,9 @@ from broker.wire.base import describe_type
 
 UNIQUE_PREFIX: Final = "x-unique-"
 UNIQUE: Final = "x-unique-task"
-"""Header with the unique ID. Calls with the same ID in the same queue are merged."""
+"""Header with the unique ID. Calls with the same ID, tenant and queue are merged."""
+ACROSS_TENANTS: Final = "*:"
+"""Prefix of a unique ID that applies to all tenants together."""
 QUIET: Final = "x-unique-quiet"
 """Header with the milliseconds without further calls after which the task becomes due."""
 AT_LATEST: Final = "x-unique-at-latest"
@@ -76,6 +78,7 @@ class UniqueCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
     quiet_ms: _U64 = 0
     at_latest_ms: _U64 = 0
     called_ms: _U64 = 0  #: see `CALLED_AT`; 0 if unknown
+    joins_when_due: bool = False  #: its due time is the caller's own, and not a retry's delay
 
 
 def unique_call_of(value: object) -> UniqueCall | None:

@@ -16,7 +16,14 @@ from typing import Any
 from broker.client.cache.memoized import Key, name_of_call
 from broker.client.session.checks import truncate_with_hash
 from broker.errors import ConfigError
-from broker.wire.unique import CALLED_AT, ID_BYTES_MAX, QUIET, UNIQUE, unique_headers
+from broker.wire.unique import (
+    ACROSS_TENANTS,
+    CALLED_AT,
+    ID_BYTES_MAX,
+    QUIET,
+    UNIQUE,
+    unique_headers,
+)
 from kombu_transport.publishing.router_headers import with_headers
 
 
@@ -27,12 +34,13 @@ def unique(
     name: str = "",
     quiet: float | timedelta | None = None,
     at_latest: float | timedelta | None = None,
+    across_tenants: bool = False,
     **options: Any,
 ) -> Callable[[Callable[..., Any]], Any]:
     """Return a decorator that defines a unique task.
 
-    Use `@unique(app.task, key="page")` in place of `@app.task`. Per key and queue, at most one
-    task runs and one waits. Further calls join the waiting one, which runs with the newest
+    Use `@unique(app.task, key="page")` in place of `@app.task`. Per key, tenant and queue, at
+    most one task runs and one waits. Further calls join the waiting one, which runs with the newest
     arguments and gives its result to all of them.
 
     Args:
@@ -42,6 +50,7 @@ def unique(
         name: Tasks with the same name are merged with each other. Defaults to the task's name.
         quiet: Debounce the task: run it once no call has arrived for this many seconds.
         at_latest: The most seconds by which `quiet` delays a call. Defaults to ten times `quiet`.
+        across_tenants: Also merge calls whose fairness key, schema or `raftmq_scope` differs.
         **options: Additional arguments for `task`.
 
     Raises:
@@ -51,20 +60,23 @@ def unique(
         raise ConfigError("write @unique(app.task, ...) or @unique(shared_task, ...)")
     if type(name) is not str:
         raise ConfigError(f"name is {name!r}; it must be a string")
+    if type(across_tenants) is not bool:
+        raise ConfigError(f"across_tenants is {across_tenants!r}; it must be True or False")
+    prefix = ACROSS_TENANTS if across_tenants else ""
     delays = unique_headers("any", quiet, at_latest)
 
     def unique_id(self: Any, /, *args: Any, **kwargs: Any) -> str:
         """Return the unique ID of a call with these arguments."""
         call = name_of_call("key", key, self.run, args, kwargs)
         separator = ":" if callable(key) else ""
-        return truncate_with_hash(f"{name or self.name}{separator}{call}", ID_BYTES_MAX)
+        return truncate_with_hash(f"{prefix}{name or self.name}{separator}{call}", ID_BYTES_MAX)
 
     def apply_async(
         self: Any, args: Any = None, kwargs: Any = None, *more: Any, **given: Any
     ) -> Any:
         headers = given.get("headers") or {}
         is_retry = given.get("retries") and given.get("task_id") == self.request.id
-        is_derived = str(headers.get(UNIQUE)).startswith(name or self.name)
+        is_derived = str(headers.get(UNIQUE)).startswith(prefix + (name or self.name))
         if UNIQUE not in headers or (is_retry and is_derived and _changes_key(self, args, kwargs)):
             headers = {**headers, UNIQUE: unique_id(self, *(args or ()), **(kwargs or {}))}
         if headers[UNIQUE] is not None:

@@ -10,10 +10,17 @@ from typing import Any
 
 def with_headers(app: Any, options: dict[str, Any], headers: dict[str, Any]) -> dict[str, Any]:
     """Return a call's options with `headers`, which must include the call's own, if it has any."""
-    router = options.get("router")
-    if options.get("headers") is None and (router or app.conf.task_routes):
-        options = {**options, "router": _MergingRouter(router or app.amqp.router)}
+    if options.get("headers") is None:
+        options = keeping_route_headers(app, options)
     return {**options, "headers": headers}
+
+
+def keeping_route_headers(app: Any, options: dict[str, Any]) -> dict[str, Any]:
+    """Return a call's options, such that its headers are added to those of its route."""
+    router = options.get("router")
+    if isinstance(router, _MergingRouter) or not (router or app.conf.task_routes):
+        return options
+    return {**options, "router": _MergingRouter(router or app.amqp.router)}
 
 
 class _MergingRouter:

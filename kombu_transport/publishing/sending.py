@@ -10,6 +10,8 @@ from contextvars import ContextVar
 from functools import wraps
 from typing import Any, Final
 
+from kombu_transport.publishing.router_headers import keeping_route_headers
+
 SENDING: Final[ContextVar[Sending | None]] = ContextVar("raftmq_sending", default=None)
 
 IS_BEAT: Final = ContextVar("raftmq_beat", default=False)
@@ -36,6 +38,8 @@ class Sending:
 def sending_once(send_task: Callable[..., Any], _: object) -> Callable[..., Any]:
     @wraps(send_task)
     def send_in_one_call(self: Any, /, *args: Any, **options: Any) -> Any:
+        if "x-unique-task" in (options.get("headers") or ()):  # the route may name its tenant
+            options = keeping_route_headers(self, options)
         with Sending(self, options):
             return send_task(self, *args, **options)
 

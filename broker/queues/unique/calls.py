@@ -2,7 +2,8 @@
 
 The waiting calls of a unique ID form its *copy*. The copy's oldest message is its *anchor*, which
 is the only one among the queue's ready or scheduled messages and thus holds the copy's position.
-The other calls have *joined*.
+The other calls have *joined*. A call that waits for its caller's ETA is *deferred*, and is not part
+of a copy yet.
 
 Most copies have a single call, so those are stored in packed arrays, at 80 bytes each.
 """
@@ -41,6 +42,9 @@ class UniqueCalls:
 
     A repeat is a call that was retried, requeued, redriven or moved.
     """
+    deferred: SortedPairs = field(default_factory=SortedPairs)  #: message ID -> `quiet_ms`
+    deferred_limits: SortedPairs = field(default_factory=SortedPairs)
+    """Message ID -> `at_latest_ms`, for the deferred calls that are debounced."""
 
     def __bool__(self) -> bool:
         return bool(len(self.hashes))
@@ -55,6 +59,19 @@ class UniqueCalls:
         """Stop treating a message as a unique task. It must not be part of a copy."""
         self._untrack(id)
         self.times.pop(id)
+        self.end_deferral(id)
+
+    def defer(self, id: int, quiet_ms: int, at_latest_ms: int) -> None:
+        self.deferred.add(id, quiet_ms)
+        if quiet_ms:
+            self.deferred_limits.add(id, at_latest_ms)
+
+    def is_deferred(self, id: int) -> bool:
+        return self.deferred.second_of(id) is not None
+
+    def end_deferral(self, id: int) -> tuple[int, int]:
+        """Stop deferring a call, and return its `quiet_ms` and `at_latest_ms`."""
+        return self.deferred.pop(id) or 0, self.deferred_limits.pop(id) or 0
 
     def _untrack(self, id: int) -> None:
         if self.hashes.pop(id) is not None:
@@ -79,12 +96,14 @@ class UniqueCalls:
         del self.running[hash]
         self.record_time(id, (self.times.pop(id) or 0) >> 1, is_repeat=True)
 
-    def is_newer(self, id: int, hash: int, anchor: int) -> bool:
-        """Return whether the newest call of a copy is a repeat of a call that preceded `id`."""
+    def is_newer(self, id: int, hash: int, anchor: int, *, was_deferred: bool) -> bool:
+        """Return whether a repeat or a deferred call is more recent than a copy's newest call."""
         newest = next(reversed(self.copies.get(hash) or (anchor,)))
         newest_ms, is_repeat = divmod(self.times.second_of(newest) or 0, 2)
-        called_ms = (self.times.second_of(id) or 0) >> 1
-        return bool(is_repeat) and (called_ms, id) > (newest_ms, newest)
+        called_ms, repeats = divmod(self.times.second_of(id) or 0, 2)
+        if is_repeat:
+            return (called_ms, id) > (newest_ms, newest)
+        return was_deferred and not repeats and id > newest
 
     def join(self, hash: int, id: int, *, is_newest: bool) -> int:
         """Add a tracked message to an existing copy, and return the copy's anchor."""
@@ -148,6 +167,8 @@ class UniqueCalls:
                 left.track(id, hash, self.task_ids.get(id))
                 if (time := self.times.second_of(id)) is not None:
                     left.times.add(id, time)
+                if (quiet_ms := self.deferred.second_of(id)) is not None:
+                    left.defer(id, quiet_ms, self.deferred_limits.second_of(id) or 0)
                 if self.running.get(hash) == id:
                     left.running[hash] = id
         return left
@@ -161,6 +182,7 @@ class UniqueCalls:
         assert all(len(calls) > 1 and min(calls) == anchors[h] for h, calls in self.copies.items())
         assert self.joined == _joined(self.copies)
         assert all(id in hashes or id in self.joined for id, _ in self.times)
+        assert all(id in hashes and self.copy_of(id) is None for id, _ in self.deferred)
         assert not self.joined.keys() & hashes.keys()
         assert len(self.task_ids) == sum(bool(self.task_ids.get(id)) for id in hashes)
 
@@ -169,9 +191,10 @@ class UniqueCallsState(msgspec.Struct, frozen=True, array_like=True):
     """The checkpoint state of `UniqueCalls`."""
 
     pairs: list[tuple[bytes, bytes]]
-    """Hashes, anchors, deadlines, the halves of the task IDs, and the times if there are any.
+    """Hashes, anchors, deadlines, the halves of the task IDs, the times and the deferred calls.
 
-    Without times, the state is thus identical on replicas that predate `Feature.CALL_TIMES`.
+    Trailing items that are unused are omitted, so that the state is identical on replicas that
+    predate `Feature.CALL_TIMES` or `Feature.UNIQUE_SCOPES`.
     """
     other_task_ids: list[tuple[int, str]]
     copies: dict[int, Calls]  #: in insertion order, which is the same on all replicas
@@ -180,6 +203,8 @@ class UniqueCallsState(msgspec.Struct, frozen=True, array_like=True):
 
 def unique_calls_state(calls: UniqueCalls) -> UniqueCallsState:
     ids, times = calls.task_ids, [calls.times] if len(calls.times) else []
+    if len(calls.deferred):
+        times = [calls.times, calls.deferred, calls.deferred_limits]
     return UniqueCallsState(
         [
             each.packed()

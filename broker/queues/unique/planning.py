@@ -16,6 +16,7 @@ from broker.wire.deduplication import id_digest
 from broker.wire.features import Feature
 from broker.wire.queues import DEATHS
 from broker.wire.task_ends import NAME_MAX
+from broker.wire.tenants import tenant_of
 
 UNIQUE_MARKER: Final = wire.UNIQUE_PREFIX.encode()
 """A payload without these bytes has no header of a unique task."""
@@ -37,6 +38,9 @@ def with_unique_call(
     if headers.get(wire.UNIQUE) is None or not cluster.use_feature(Feature.UNIQUE_TASKS):
         return options
     call = _call_of(headers)
+    if cluster.use_feature(Feature.UNIQUE_SCOPES):
+        is_new = call.kind is wire.CallKind.NEW
+        call = msgspec.structs.replace(call, hash=_hash(_tenant_id(headers)), joins_when_due=is_new)
     if cluster.use_feature(Feature.CALL_TIMES):
         # New calls and dead letters arrive in the order of the calls, whereas retries do not.
         default_ms = 0 if call.kind is wire.CallKind.RESENT else cluster.unix_ms
@@ -51,8 +55,18 @@ def with_unique_call(
     return logged
 
 
+def _tenant_id(headers: dict[str, Any]) -> str:
+    """Return the unique ID, qualified by the call's tenant if it has one."""
+    id: str = headers[wire.UNIQUE]
+    tenant = {} if id.startswith(wire.ACROSS_TENANTS) else tenant_of(headers)
+    return ascii((id, tenant)) if tenant else id
+
+
+def _hash(id: str) -> int:
+    return int.from_bytes(id_digest(id), "little") >> 1
+
+
 def _call_of(headers: dict[str, Any]) -> wire.UniqueCall:
-    digest = id_digest(headers[wire.UNIQUE])
     task_id = headers.get("id") if "task" in headers else None
     if type(task_id) is not str or len(task_id) > NAME_MAX:
         task_id = ""
@@ -65,6 +79,4 @@ def _call_of(headers: dict[str, Any]) -> wire.UniqueCall:
     quiet_ms, at_latest_ms = headers.get(wire.QUIET) or 0, headers.get(wire.AT_LATEST)
     if at_latest_ms is None:
         at_latest_ms = wire.AT_LATEST_FACTOR * quiet_ms
-    return wire.UniqueCall(
-        int.from_bytes(digest, "little") >> 1, task_id, kind, quiet_ms, at_latest_ms
-    )
+    return wire.UniqueCall(_hash(headers[wire.UNIQUE]), task_id, kind, quiet_ms, at_latest_ms)

@@ -4,7 +4,8 @@ A queue is converted to a `UniqueQueue` by its first unique task, and converted 
 one has left, so other queues pay no overhead. `calls.py` defines *copy* and *anchor*.
 
 1. A new call joins the waiting copy as its newest call, or becomes the copy. A retry and a requeued
-   or redriven message join as the oldest call, unless the newest is an even older repeat.
+   or redriven message join as the oldest call, unless the newest is an even older repeat. A call
+   with its caller's own ETA joins only when it is due, and replaces only earlier calls' arguments.
 2. The copy has the position and fairness key of its anchor, and the earliest due time, the highest
    priority and the latest expiry of its calls.
 3. A copy that is due is *held* while another message with its ID is in flight. It is then stored as
@@ -46,6 +47,12 @@ At either limit, each further call displaces a recent one, which is revoked inst
 copy always keeps its anchor and its two newest calls, so it runs in time with the last arguments.
 """
 _BYTES_PER_CALL: Final = 170
+
+
+def _debounce(start_ms: int, quiet_ms: int, at_latest_ms: int) -> tuple[int, int | None]:
+    """Return a call's due time, and the latest time to which further calls may postpone it."""
+    deadline = min(start_ms + at_latest_ms, HELD_MS - 1) if quiet_ms else None
+    return min(start_ms + quiet_ms, HELD_MS - 1), deadline
 
 
 class UniqueQueue(KeyedQueue):
@@ -107,17 +114,18 @@ class UniqueQueue(KeyedQueue):
         size: int,
     ) -> None:
         """Add a call of a unique task. The other arguments are those of `enqueue`."""
-        due, deadline = max(self.context.now_ms, due_ms or 0), None
-        is_newest = call.kind is CallKind.NEW
-        if is_newest and call.quiet_ms:
-            due, deadline = due + call.quiet_ms, min(due + call.at_latest_ms, HELD_MS - 1)
-        due = min(due, HELD_MS - 1)
+        start, is_newest = max(self.context.now_ms, due_ms or 0), call.kind is CallKind.NEW
+        quiet_ms = call.quiet_ms if is_newest else 0
+        due, deadline = _debounce(start, quiet_ms, call.at_latest_ms)
         if self.settings.bytes_max is not None:
             self.ensure_attributes().sizes.add(id, size)
         self.calls.track(id, call.hash, call.task_id)
         self.calls.record_time(id, call.called_ms, is_repeat=not is_newest)
         priority = min(priority, self.settings.priority_max)
         placement = Placement(priority, 0, due, self._expiry(due, ttl_ms))
+        if call.joins_when_due and start > self.context.now_ms:
+            self.calls.defer(id, quiet_ms, call.at_latest_ms)
+            placement = placement._replace(due_ms=min(start, due))
         self._admit(id, placement, may_deliver=True, is_newest=is_newest, deadline=deadline)
         self.drop_beyond_limits()
 
@@ -135,6 +143,10 @@ class UniqueQueue(KeyedQueue):
         self, id: int, priority: int, deliveries: int, expires: int | None
     ) -> None:
         self._admit(id, Placement(priority, deliveries, None, expires), may_deliver=True)
+
+    def _in_admission_order(self, due: list[tuple[int, int, int]]) -> list[tuple[int, int, int]]:
+        """Put deferred calls last, because an anchor must be back in place before they join it."""
+        return sorted(due, key=lambda each: self.calls.is_deferred(each[1]))
 
     def _admit(
         self,
@@ -159,6 +171,12 @@ class UniqueQueue(KeyedQueue):
             self._place(id, new, may_deliver=may_deliver)
             return
         self._changed[self.id] = None
+        if was_deferred := calls.is_deferred(id):
+            if (new.due_ms or 0) > self.context.now_ms:
+                self._place(id, new)
+                return
+            due, deadline = _debounce(self.context.now_ms, *calls.end_deferral(id))
+            new = new._replace(due_ms=due)
         if calls.running.get(hash) == id:
             calls.record_requeue(id, hash)
         anchor = calls.anchors.second_of(hash)
@@ -174,7 +192,7 @@ class UniqueQueue(KeyedQueue):
         self._make_room(hash, anchor)
         if self.attributes is not None:
             self.attributes.forget_size(id)  # a copy has the size of its first call
-        is_newest = is_newest or calls.is_newer(id, hash, anchor)
+        is_newest = is_newest or calls.is_newer(id, hash, anchor, was_deferred=was_deferred)
         successor = calls.join(hash, id, is_newest=is_newest)
         if successor != anchor or combined[:3] != old[:3]:
             self._replace(anchor, successor, combined, may_deliver=may_deliver)
@@ -358,6 +376,8 @@ class UniqueQueue(KeyedQueue):
         """Turn a call into an ordinary waiting message, leaving the rest of its copy in place."""
         calls = self.calls
         if (copy := calls.copy_of(id)) is None:
+            if calls.is_deferred(id):
+                calls.forget(id)
             return id
         hash, anchor = copy
         if hash not in calls.copies:
@@ -376,6 +396,9 @@ class UniqueQueue(KeyedQueue):
         for id in dict.fromkeys(map(self._anchor_of, ids)):
             if (copy := self.calls.copy_of(id)) is not None:
                 self.calls.deadlines.pop(copy[0])
+            elif self.calls.is_deferred(id):  # skip its quiet period too
+                self.calls.end_deferral(id)
+                self.calls.defer(id, 0, 0)
             count += super().wake([id])
         return count
 

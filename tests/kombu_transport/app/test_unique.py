@@ -30,6 +30,7 @@ from tests.support.entry_points import entry_points_installed
 
 pytestmark = pytest.mark.slow
 
+DEBOUNCED = {QUIET: 3_600_000}
 both_acknowledgement_modes = pytest.mark.parametrize("name", ["early", "late"])
 
 
@@ -118,9 +119,14 @@ def test_call_with_countdown_does_not_postpone_a_due_call(single, page, tmp_path
     due = tasks.late.apply_async((page, "v1"), queue="idle")
     postponed = tasks.late.apply_async((page, "v2"), queue="idle", countdown=3600)
     with worker_of(single.url, tmp_path, name="idle", queue="idle", pool="solo") as started:
-        assert values(due, postponed) == ["v2", "v2"]
+        assert values(due) == ["v1"]
         started.kill()
-    assert runs(page) == ["v2"]
+    assert (runs(page), task_state(tasks.app, postponed.id).state) == (["v1"], "SCHEDULED")
+
+
+def test_immediate_call_leaves_the_run_at_a_deadline(page):
+    deadline = tasks.late.apply_async((page, "deadline"), countdown=3)
+    assert values(tasks.late.delay(page, "now"), deadline) == runs(page) == ["now", "deadline"]
 
 
 def call_and_await_expiry(page, version, **options):
@@ -162,7 +168,7 @@ def test_expiry_in_prefetch_buffer_considers_all_calls(single, client, page, tmp
     queue = {"queue": f"prefetched-{pool}"}
     with worker_of(single.url, tmp_path, name=pool, pool=pool, concurrency=1, **queue) as busy:
         start_slow_run(tasks.late, page, **queue)
-        old = tasks.late.apply_async((f"{page}-a", "old"), countdown=3600, **queue)
+        old = tasks.late.apply_async((f"{page}-a", "old"), headers=DEBOUNCED, **queue)
         new = tasks.late.apply_async((f"{page}-a", "new"), expires=1, **queue)
         alone = call_and_await_expiry(f"{page}-b", "alone", **queue)
         assert len(client.browse(queue["queue"], "checked_out").messages) == 3
@@ -254,7 +260,7 @@ def test_chord_parts_with_same_id_run_once_and_both_count(page):
 def test_later_chain_steps_are_merged_and_both_chains_continue(page, client):
     chains = []
     for version in "ab":
-        step = tasks.follow.s(page).set(countdown=3600)
+        step = tasks.follow.s(page).set(headers=DEBOUNCED)
         chains.append(result := (tasks.echo.s(version) | step | tasks.echo.s()).delay())
         eventually(partial(client.trace_task, result.parent.id), SOON_S, "the second step")
     tasks.follow.delay("c", page)
@@ -276,7 +282,7 @@ def test_call_that_waits_for_singleton_lock_is_replaced_by_newer_call(page, work
 def test_retry_command_does_not_replace_newer_arguments(page, client, raftmq):
     failed = tasks.late.delay(page, "failing")
     eventually(lambda: client.tasks.history(TaskFilter(task_id=failed.id)).runs, SOON_S, "a run")
-    new = tasks.late.apply_async((page, "new"), countdown=3600)
+    new = tasks.late.apply_async((page, "new"), headers=DEBOUNCED)
     raftmq("task", "retry", failed.id)
     assert values(new) == ["new"]
     assert runs(page) == ["failing", "new"]

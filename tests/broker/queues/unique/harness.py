@@ -71,6 +71,7 @@ class UniqueShard:
         kind: CallKind = CallKind.NEW,
         debounce: tuple[int, int] = (0, 0),
         called_ms: int = 0,
+        joins_when_due: bool = False,
         size: int = 0,
         is_awaited: bool = False,
         **options: Any,
@@ -78,7 +79,14 @@ class UniqueShard:
         """Return the command for a call, or for an ordinary task if `hash` is None."""
         options["key"] = id | (AWAITED if is_awaited else 0)
         if hash is not None:
-            options[UNIQUE_LOGGED] = [hash, str(id), int(kind), *debounce, called_ms]
+            options[UNIQUE_LOGGED] = [
+                hash,
+                str(id),
+                int(kind),
+                *debounce,
+                called_ms,
+                joins_when_due,
+            ]
         return c.Enqueue(*self.head(PUBLISHER), (QUEUE,), "", "", priority, options, bytes(size))
 
     def call_many(self, hashes: list[Any], **how: Any) -> list[int]:

@@ -55,6 +55,23 @@ def test_every_call_runs_until_all_nodes_are_upgraded() -> None:
     assert queue.fetch_all() == 4
 
 
+@pytest.mark.parametrize("header", ["x-key", "_schema_name", "raftmq_scope"])
+@pytest.mark.parametrize(("id", "runs"), [("a", 3), ("*:a", 1)])
+def test_calls_of_different_tenants_merge_only_on_request(header, id, runs) -> None:
+    queue = TaskQueue()
+    for tenant in ("north", 7, None, "north", "7", ""):
+        queue.send_task(headers={UNIQUE: id, header: tenant})
+    assert queue.fetch_all() == runs
+
+
+def test_tenants_and_etas_apply_once_all_nodes_are_upgraded(monkeypatch) -> None:
+    monkeypatch.setattr("broker.cluster.peers.NEWEST", Feature.UNIQUE_SCOPES - 1)
+    queue = TaskQueue()
+    queue.send_task(headers={UNIQUE: "a", "x-key": "north"}, not_before_ms=queue.now_ms + 10**6)
+    queue.send_task(headers={UNIQUE: "a", "x-key": "south"})
+    assert (queue.fetch_all(), queue.messages("scheduled")) == (1, [])
+
+
 def test_dead_letters_stay_apart_in_queue_without_workers() -> None:
     queue = TaskQueue()
     queue.ask(p.DeclareQueue, "dead")

@@ -58,6 +58,7 @@ class Walk:
             kind=choice([CallKind.NEW, CallKind.NEW, *CallKind]),
             debounce=choice([(0, 0), (0, 0), (40, 100)]),
             called_ms=choice([0, 1, 2]),
+            joins_when_due=choice([False, True]),
             size=choice([1, 10]),
             is_awaited=choice([False, True]),
             **{name: value for name, value in options.items() if value is not None},
