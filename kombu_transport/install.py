@@ -251,6 +251,12 @@ PATCHES: Final = (
         "outbox.capture:rejecting_chords",
         "A chord writes to the result backend, which cannot be rolled back.",
     ),
+    Patch(
+        InstallPhase.OUTBOX,
+        "kombu.messaging:Producer.publish",
+        "outbox.capture:rejecting_direct_tasks",
+        "If Celery used another producer, the task of a rolled-back transaction would run.",
+    ),
     *(
         Patch(
             InstallPhase.DJANGO_OUTBOX,
@@ -309,6 +315,11 @@ def install(moment: InstallPhase, **roots: Any) -> None:
                 setattr(owner, name, replacement)
         if isinstance(root, ModuleType):
             _installed.add(patch.target)
+
+
+def missing_patches(moment: InstallPhase) -> list[str]:
+    """Return the module-level targets of a phase that `install` has not patched."""
+    return [x.target for x in PATCHES if x.moment is moment and x.target not in _installed]
 
 
 def missing_names(**roots: Any) -> list[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import wraps
 from typing import Any
 
@@ -10,9 +11,9 @@ from celery.utils import uuid
 from django.apps import AppConfig
 
 from kombu_transport.app.which_broker import is_raftmq_app
-from kombu_transport.install import InstallPhase, install
+from kombu_transport.install import InstallPhase
 from kombu_transport.outbox import outbox
-from kombu_transport.outbox.capture import current_transaction
+from kombu_transport.outbox.capture import current_transaction, require_patches
 
 
 class OutboxConfig(AppConfig):
@@ -21,31 +22,53 @@ class OutboxConfig(AppConfig):
     verbose_name = "RaftMQ outbox"
 
     def ready(self) -> None:
-        install(InstallPhase.DJANGO_OUTBOX)
+        require_patches(InstallPhase.DJANGO_OUTBOX)
 
 
 def applying_through_outbox(on_commit: Callable[..., Any], _: object) -> Callable[..., Any]:
-    @wraps(on_commit)
-    def apply_async_on_commit(task: Any, *args: Any, **options: Any) -> Any:
-        if task.app.conf.task_always_eager or not is_raftmq_app(task.app):
-            # `task_id` is the third parameter of `apply_async`.
-            id = (args[2] if len(args) > 2 else options.get("task_id")) or uuid()
-            if len(args) > 2:
-                on_commit(task, *args[:2], id, *args[3:], **options)
-            else:
-                on_commit(task, *args, **{**options, "task_id": id})
-            return task.AsyncResult(id)
-        if current_transaction() is not None:
-            return task.apply_async(*args, **options)
-        with outbox():
-            return task.apply_async(*args, **options)
-
-    return apply_async_on_commit
+    return _through_outbox(on_commit, "apply_async")
 
 
 def delaying_through_outbox(on_commit: Callable[..., Any], _: object) -> Callable[..., Any]:
-    @wraps(on_commit)
-    def delay_on_commit(task: Any, /, *args: Any, **kwargs: Any) -> Any:
-        return task.apply_async_on_commit(args, kwargs)
+    return _through_outbox(on_commit, "delay")
 
-    return delay_on_commit
+
+def _through_outbox(on_commit: Callable[..., Any], method: str) -> Callable[..., Any]:
+    """Wrap Celery's function that calls the task's `method` after the commit."""
+
+    @wraps(on_commit)
+    def send_on_commit(task: Any, /, *args: Any, **kwargs: Any) -> Any:
+        app, send = task.app, getattr(task, method)
+        is_mocked = any(map(_is_mock, (send, task.apply_async, app.send_task)))
+        if not (is_mocked or app.conf.task_always_eager) and is_raftmq_app(app):
+            with outbox() if current_transaction() is None else nullcontext():
+                return send(*args, **kwargs)
+        id = (method == "apply_async" and _given_id(args, kwargs)) or uuid()
+        on_commit(task if is_mocked else _with_next_id(task, id), *args, **kwargs)
+        return task.AsyncResult(id)
+
+    return send_on_commit
+
+
+def _is_mock(method: object) -> bool:
+    """Return whether a test has mocked a method, and thus expects a call only after the commit."""
+    return hasattr(method, "assert_called")
+
+
+def _given_id(args: tuple[Any, ...], options: dict[str, Any]) -> Any:
+    return args[2] if len(args) > 2 else options.get("task_id")  # of `apply_async`
+
+
+def _with_next_id(task: Any, id: str) -> Any:
+    """Return a copy of a task whose next call has a given ID, which `delay` cannot pass on."""
+    ids = iter([id])
+
+    def apply_async(*args: Any, **options: Any) -> Any:
+        task_id = _given_id(args, options) or next(ids, None)
+        if len(args) > 2:
+            return task.apply_async(*args[:2], task_id, *args[3:], **options)
+        return task.apply_async(*args, **{**options, "task_id": task_id})
+
+    copy = object.__new__(type(task))
+    vars(copy).update(vars(task), apply_async=apply_async)
+    return copy

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
-from functools import wraps
+from functools import cache, wraps
 from typing import Any, Final, Protocol
 from weakref import WeakKeyDictionary
 
@@ -28,11 +28,12 @@ from kombu_transport import options as transport_options
 from kombu_transport.app.locks import get_app_link
 from kombu_transport.envelope import node_headers_error
 from kombu_transport.errors import refusal, translate_error
-from kombu_transport.install import InstallPhase, install
+from kombu_transport.install import InstallPhase, install, missing_patches
 from kombu_transport.message import encode_message, to_content
 from kombu_transport.outbox.options import application_name, outbox_options
 from kombu_transport.outbox.rows import Declaration, Row, StoredMessage, now_us
 from kombu_transport.publishing.retries import IS_FOLLOW_UP
+from kombu_transport.publishing.sending import SENDING
 
 SWEEP_DELAY_US: Final = 2_000_000
 """Age at which the sweeper takes a row. Until then, the process that wrote it probably will."""
@@ -68,10 +69,20 @@ def current_transaction() -> Transaction | None:
     return block.transaction
 
 
+@cache
+def require_patches(phase: InstallPhase) -> None:
+    """Install patches without which tasks would bypass the outbox, or raise `ConfigError`."""
+    install(phase)
+    if missing := missing_patches(phase):
+        raise ConfigError(
+            f"the outbox does not support this version of Celery, which lacks {missing[0]}"
+        )
+
+
 @contextmanager
 def capturing(transaction: Transaction) -> Iterator[None]:
     """Add the messages that are published inside the block to `transaction`."""
-    install(InstallPhase.OUTBOX)
+    require_patches(InstallPhase.OUTBOX)
     block = _Block(transaction, IS_FOLLOW_UP.get())
     token = _BLOCK.set(block)
     try:
@@ -83,10 +94,10 @@ def capturing(transaction: Transaction) -> Iterator[None]:
 
 def capturing_in_outbox(producer_or_acquire: Callable[..., Any], _: object) -> Callable[..., Any]:
     @wraps(producer_or_acquire)
-    def producer_for_block(app: Any, producer: Any = None) -> Any:
+    def producer_for_block(app: Any, /, *args: Any, **options: Any) -> Any:
         transaction = current_transaction()
         if transaction is None or app.conf.task_always_eager:
-            return producer_or_acquire(app, producer)
+            return producer_or_acquire(app, *args, **options)
         return nullcontext(
             _RecordingProducer(RecordingChannel(app, transaction), auto_declare=False)
         )
@@ -105,6 +116,29 @@ def rejecting_chords(run: Callable[..., Any], _: object) -> Callable[..., Any]:
         return run(*args, **kwargs)
 
     return run_outside_outbox
+
+
+def rejecting_direct_tasks(publish: Callable[..., Any], _: object) -> Callable[..., Any]:
+    @wraps(publish)
+    def publish_unless_task(producer: Any, /, body: Any, *args: Any, **options: Any) -> Any:
+        is_direct = current_transaction() is not None and type(producer) is not _RecordingProducer
+        if is_direct and _is_transactional(options.get("headers"), body):
+            raise ConfigError(
+                "the task was not sent, because it would bypass the outbox; use delay() or "
+                "send_task(), and a version of Celery that RaftMQ supports"
+            )
+        return publish(producer, body, *args, **options)
+
+    return publish_unless_task
+
+
+def _is_transactional(*parts: object) -> bool:
+    """Return whether a message's headers or body are those of a task that belongs in the outbox."""
+    if (sending := SENDING.get()) is not None and sending.app.conf.task_always_eager:
+        return False
+    return any(
+        isinstance(each, dict) and {"task", "id", "retries"} <= each.keys() for each in parts
+    )
 
 
 class _OfflineConnection:

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any, Final
 
 from broker.errors import ConfigError
+from kombu_transport.outbox import location
 from kombu_transport.outbox.options import SETTING, outbox_options
 from kombu_transport.outbox.relay import relay_of
 from kombu_transport.outbox.rows import BATCH_MAX, TABLE_NAME, Row
@@ -15,6 +16,9 @@ DJANGO_APP: Final = "kombu_transport.outbox"
 _COLUMNS: Final = ", ".join(Row._fields)
 _UNSENT: Final = "_raftmq_unsent"
 """Attribute of a Django connection with the IDs of its transaction's rows, by application."""
+
+_swept_names: dict[tuple[object, ...], str] = {}
+"""The qualified name of the table that workers sweep, by PostgreSQL database."""
 
 
 class DjangoTable:
@@ -37,15 +41,48 @@ class DjangoTable:
             raise ConfigError(f"DATABASES has no alias {alias!r}")
         self.alias, self.connections = alias, connections
         self._model = apps.get_model("raftmq_outbox", "OutboxMessage")
+        self._name = TABLE_NAME
 
     @property
     def rows(self) -> Any:
         return self._model.objects.using(self.alias)
 
+    def _qualify(self) -> None:
+        """Use the table that workers sweep, whichever schema is selected. Raises `ConfigError`."""
+        connection = self.connections[self.alias]
+        if connection.vendor != "postgresql":
+            return
+        key = (self.alias, *map(connection.settings_dict.get, ("HOST", "PORT", "NAME")))
+        if key not in _swept_names:
+            _swept_names[key] = f"{_quote(self._swept_schema())}.{TABLE_NAME}"
+        self._name = _swept_names[key]
+
+    def _swept_schema(self) -> str:
+        if location.is_only_in_public(self._query):
+            return "public"
+        if schema := location.probe(repr(self.alias), self._locate).schema:
+            return schema
+        raise ConfigError(
+            f"workers cannot find the table {TABLE_NAME} in the database {self.alias!r}; run the "
+            f"migrations, and with django-tenants first add {DJANGO_APP!r} to SHARED_APPS"
+        )
+
+    def _locate(self) -> location.Location:
+        _bypass_pool(self.connections[self.alias])
+        try:
+            return location.Location(None, location.visible_schema(self._query))
+        finally:
+            self.close()
+
+    def _query(self, statement: str) -> list[Any]:
+        with self.connections[self.alias].cursor() as cursor:
+            cursor.execute(statement)
+            return list(cursor.fetchall())
+
     def by_id(self, ids: Sequence[str]) -> list[Row]:
         with self.connections[self.alias].cursor() as cursor:
             cursor.execute(
-                f"SELECT {_COLUMNS} FROM {TABLE_NAME} WHERE id IN ({_placeholders(ids)}) "
+                f"SELECT {_COLUMNS} FROM {self._name} WHERE id IN ({_placeholders(ids)}) "
                 "ORDER BY due_us",
                 ids,
             )
@@ -53,10 +90,11 @@ class DjangoTable:
 
     def insert(self, row: Row) -> None:
         """Insert a row in the calling thread's current transaction."""
+        self._qualify()
         values = [*row, ""]
         with self.connections[self.alias].cursor() as cursor:
             cursor.execute(
-                f"INSERT INTO {TABLE_NAME} ({_COLUMNS}, error) VALUES ({_placeholders(values)})",
+                f"INSERT INTO {self._name} ({_COLUMNS}, error) VALUES ({_placeholders(values)})",
                 values,
             )
 
@@ -72,12 +110,20 @@ class DjangoTable:
         old = self.rows.filter(due_us__lt=due_before_us)
         return list(old.values_list("application", flat=True).distinct())
 
+    def stranded_tables(self, due_before_us: int) -> list[str]:
+        if self.connections[self.alias].vendor != "postgresql":
+            return []
+        swept = location.visible_schema(self._query)
+        return location.stranded_tables(self._query, swept, due_before_us)
+
     def delete(self, ids: Sequence[str]) -> None:
         with self.connections[self.alias].cursor() as cursor:
-            cursor.execute(f"DELETE FROM {TABLE_NAME} WHERE id IN ({_placeholders(ids)})", ids)
+            cursor.execute(f"DELETE FROM {self._name} WHERE id IN ({_placeholders(ids)})", ids)
 
     def postpone(self, id: str, due_us: int, error: str) -> None:
-        self.rows.filter(id=id).update(due_us=due_us, error=error)
+        with self.connections[self.alias].cursor() as cursor:
+            update = f"UPDATE {self._name} SET due_us = %s, error = %s WHERE id = %s"
+            cursor.execute(update, [due_us, error, id])
 
     def close(self) -> None:
         self.connections[self.alias].close()
@@ -97,6 +143,11 @@ def _bypass_pool(connection: Any) -> None:
 
 def _commits_manually(connection: Any) -> bool:
     return not (connection.in_atomic_block or connection.get_autocommit())
+
+
+def _quote(name: str) -> str:
+    """Quote an identifier for a statement with parameters. `quote_name` does not escape it."""
+    return '"{}"'.format(name.replace('"', '""').replace("%", "%%"))
 
 
 def _placeholders(values: Sized) -> str:
@@ -130,9 +181,11 @@ class DjangoTransaction:
         unsent.setdefault(app, []).append(row.id)
         # Every row needs a hook, because a rolled-back savepoint discards its hooks. The first one
         # that runs sends all rows.
-        connection.on_commit(partial(self._send, unsent))
+        connection.on_commit(partial(self._send, unsent, app, row.id))
 
-    def _send(self, unsent: dict[Any, list[str]]) -> None:
+    def _send(self, unsent: dict[Any, list[str]], app: Any, id: str) -> None:
+        if self._table.connections[self._table.alias].in_atomic_block:
+            unsent = {app: [id]}  # a test runs the hooks that it has captured, without a commit
         while unsent:
             app, ids = unsent.popitem()
             relay_of(app).send_committed(self._table, ids)

@@ -57,6 +57,9 @@ class Table(Protocol):
     def applications(self, due_before_us: int) -> list[str]:
         """Return the applications that have a row that was due before the given time."""
 
+    def stranded_tables(self, due_before_us: int) -> list[str]:
+        """Return the outbox tables of other schemas that have such a row."""
+
     def delete(self, ids: Sequence[str]) -> None: ...
 
     def postpone(self, id: str, due_us: int, error: str) -> None:

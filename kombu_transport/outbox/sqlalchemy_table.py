@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final
 
 import sqlalchemy as sql
@@ -11,9 +12,11 @@ from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.orm import SessionTransaction as OrmTransaction
 
 from broker.errors import ConfigError
-from kombu_transport.outbox.options import SETTING, is_django_alias, outbox_options
+from kombu_transport.outbox import location
+from kombu_transport.outbox.options import outbox_options
 from kombu_transport.outbox.relay import relay_of
 from kombu_transport.outbox.rows import APPLICATION_CHARS_MAX, BATCH_MAX, TABLE_NAME, Row
+from kombu_transport.outbox.sqlalchemy_engines import run_query, schema_of, swept_schema
 
 _UNSENT: Final = "raftmq_unsent"
 """Key of the `_Unsent` value in `Session.info`."""
@@ -41,33 +44,18 @@ _TABLE: Final = define_table(sql.MetaData())
 _INSERT: Final = _TABLE.insert()
 
 
-def engine_of(database: object) -> sql.Engine:
-    """Return an engine for an item of the `databases` option. Raises `ConfigError` if invalid.
-
-    The engine has a pool of its own. Otherwise, a pool process that the worker forks later would
-    find the sweeper's connection in the application's pool, and both would use the same socket.
-    """
-    if isinstance(database, sql.Engine):
-        pool, options = database.pool.recreate(), database.get_execution_options()
-        return sql.Engine(pool, database.dialect, database.url, execution_options=options)
-    if not isinstance(database, str | sql.URL):
-        raise ConfigError(
-            f"{SETTING}: a database must be a Django alias, or a synchronous SQLAlchemy engine or "
-            f"URL, not {type(database).__name__}"
-        )
-    try:
-        return sql.create_engine(database)
-    except (sql.exc.ArgumentError, ImportError) as error:
-        raise ConfigError(
-            f"{SETTING}: cannot use a database URL: {type(error).__name__}"
-        ) from error
-
-
 class EngineTable:
     """The outbox table of an engine's database."""
 
     def __init__(self, engine: sql.Engine) -> None:
         self._engine = engine
+
+    def stranded_tables(self, due_before_us: int) -> list[str]:
+        if self._engine.dialect.name != "postgresql":
+            return []
+        with self._engine.connect() as connection:
+            query = partial(run_query, connection)
+            return location.stranded_tables(query, schema_of(connection), due_before_us)
 
     def by_id(self, ids: Sequence[str]) -> list[Row]:
         return self._read(_TABLE.c.id.in_(ids))
@@ -103,7 +91,8 @@ class EngineTable:
 class _Unsent:
     """The rows of a session's current transaction."""
 
-    ids: dict[tuple[Any, sql.Engine], list[str]] = field(default_factory=dict)  #: by app and engine
+    #: by application, engine and schema
+    ids: dict[tuple[Any, sql.Engine, str], list[str]] = field(default_factory=dict)
     has_committed: bool = False  #: may be true after only a savepoint was released
 
     def on_commit(self, session: Session) -> None:
@@ -115,19 +104,30 @@ class _Unsent:
             return
         ids, has_committed = self.ids, self.has_committed
         self.ids, self.has_committed = {}, False
-        for (app, engine), own in ids.items() if has_committed else ():
-            relay_of(app).send_committed(EngineTable(engine), own)
+        for (app, engine, schema), own in ids.items() if has_committed else ():
+            table = EngineTable(engine.execution_options(**_in_schema(schema)))
+            relay_of(app).send_committed(table, own)
 
 
-def _is_swept(url: sql.URL, databases: list[Any]) -> bool:
-    """Return whether a database is listed. The driver and address may differ, as with a pooler."""
-    listed = (
-        each.url if isinstance(each, sql.Engine) else sql.make_url(each)
-        for each in databases
-        if isinstance(each, sql.Engine | sql.URL | str) and not is_django_alias(each)
-    )
-    kind = url.get_backend_name()
-    return any(each.get_backend_name() == kind and each.database == url.database for each in listed)
+def _in_schema(schema: str) -> dict[str, Any]:
+    return {"schema_translate_map": {None: schema}}
+
+
+def _bind_of(session: Session) -> sql.Engine | sql.Connection:
+    """Return the bind of the outbox table, or else the session's default or only bind."""
+    binds = getattr(session, "binds", None) or getattr(session, "_Session__binds", {})  # before 2.1
+    own = [each for each in binds if isinstance(each, sql.Table) and each.name == TABLE_NAME]
+    try:
+        # A session that routes reads to a replica chooses the database by the statement.
+        return session.get_bind(clause=own[0].insert() if own else _INSERT)
+    except sql.exc.UnboundExecutionError:
+        distinct: set[sql.Engine | sql.Connection] = set(binds.values())
+        if len(distinct) == 1:
+            return distinct.pop()
+        raise ConfigError(
+            "the session has no database for the outbox; add the result of outbox_table() to its "
+            "binds"
+        ) from None
 
 
 class SessionTransaction:
@@ -144,19 +144,15 @@ class SessionTransaction:
 
     def add(self, app: Any, row: Row) -> None:
         session = self._session
-        # A session that routes reads to a replica chooses the database by the statement.
-        connection = session.connection(bind_arguments={"clause": _INSERT})
-        if not _is_swept(connection.engine.url, outbox_options(app).databases or []):
-            raise ConfigError(
-                f"workers do not sweep this database; list its engine or URL in the 'databases' "
-                f"option of Celery's {SETTING} setting"
-            )
-        connection.execute(_INSERT, row._asdict())
+        bind = _bind_of(session)
+        connection = session.connection(bind_arguments={"bind": bind})
+        schema = swept_schema(connection, outbox_options(app).databases or [])
+        connection.execute(_INSERT, row._asdict(), execution_options=_in_schema(schema))
         unsent = session.info.get(_UNSENT)
         if unsent is None:
             unsent = session.info[_UNSENT] = _Unsent()
             sql.event.listen(session, "after_commit", unsent.on_commit)
             sql.event.listen(session, "after_transaction_end", unsent.on_transaction_end)
         # A session that joined an outer transaction does not commit it, so its rows are swept.
-        if not isinstance(session.bind, sql.Connection):
-            unsent.ids.setdefault((app, connection.engine), []).append(row.id)
+        if not isinstance(bind, sql.Connection):
+            unsent.ids.setdefault((app, connection.engine, schema), []).append(row.id)

@@ -30,6 +30,8 @@ UNSWEPT_AGE_S: Final = 300
 """Age at which a row of another application suggests that no worker has that application's name."""
 UNSWEPT_INTERVAL_S: Final = 60.0
 """Time between two searches for such rows, each of which scans the table."""
+STRANDED_INTERVAL_S: Final = 3600.0
+"""Time between two searches for old rows in other schemas, of which there may be thousands."""
 
 
 def tables_of(app: Any) -> dict[str, Table]:
@@ -42,10 +44,13 @@ def tables_of(app: Any) -> dict[str, Table]:
 
             tables[database] = DjangoTable(database)
         else:
-            from kombu_transport.outbox.sqlalchemy_table import EngineTable, engine_of
+            from kombu_transport.outbox.sqlalchemy_engines import engine_of
+            from kombu_transport.outbox.sqlalchemy_table import EngineTable
 
             engine = engine_of(database)
-            tables[repr(engine.url)] = EngineTable(engine)  # `repr` masks the password
+            name = repr(engine.url)  # masks the password
+            # Engines with the same URL can use different schemas or servers.
+            tables[f"{name} ({len(tables) + 1})" if name in tables else name] = EngineTable(engine)
     return tables
 
 
@@ -60,6 +65,7 @@ class Sweeper:
         self._errors: dict[str, str] = {}  #: the last logged error of each table
         self._unswept: dict[str, set[str]] = {}  #: the reported applications of each table
         self._next_search: dict[str, float] = {}
+        self._next_schema_search: dict[str, float] = {}
 
     def run(self) -> None:
         """Sweep until `stop` is called."""
@@ -103,6 +109,7 @@ class Sweeper:
                     has_more = True
                 else:
                     self._report_unswept(name, table)
+                    self._report_stranded(name, table)
                 self._errors.pop(name, None)
             except Exception as error:  # noqa: BLE001  from any driver; the next sweep retries
                 if self._errors.get(name) != str(error):
@@ -125,6 +132,19 @@ class Sweeper:
                 *(name, application, UNSWEPT_AGE_S, self._name, application),
             )
         self._unswept[name] = found
+
+    def _report_stranded(self, name: str, table: Table) -> None:
+        """Log the rows that 0.2.0 wrote to a tenant's own table."""
+        if time.monotonic() < self._next_schema_search.get(name, 0.0):
+            return
+        self._next_schema_search[name] = time.monotonic() + STRANDED_INTERVAL_S
+        for other in table.stranded_tables(now_us() - UNSWEPT_AGE_S * 1_000_000):
+            logger.error(
+                "outbox: database %s has unsent tasks in a schema that this worker does not sweep. "
+                "If they belong to this installation, send them with: WITH moved AS (DELETE FROM "
+                "%s RETURNING *) INSERT INTO raftmq_outbox SELECT * FROM moved",
+                *(name, other),
+            )
 
     def _close_tables(self) -> None:
         for table in self._tables.values():

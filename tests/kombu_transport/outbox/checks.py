@@ -15,6 +15,7 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import datetime
+from unittest import mock
 
 import psutil
 import pytest
@@ -527,6 +528,68 @@ class TestAnyDatabase:
             assert len(rows()) == 1
             raise Rollback
         assert (shop.received(), rows()) == ([1], [])
+
+    def test_captured_hooks_send_only_their_own_tasks(self, shop):
+        with suppress(Rollback), transaction.atomic():
+            shop.echo.delay_on_commit("from setUp")
+            with DjangoTestCase.captureOnCommitCallbacks() as hooks:
+                shop.echo.delay_on_commit(1)
+                shop.echo.delay_on_commit(2)
+            assert [(hook(), shop.received())[1] for hook in hooks] == [[1], [2]]
+            raise Rollback
+
+    @pytest.mark.parametrize("is_eager", [False, True])
+    def test_overridden_delay_is_called(self, single, is_eager):
+        shop, ran = Shop(single.url, task_always_eager=is_eager), []
+
+        class TenantTask(shop.app.Task):
+            def delay(self, order):
+                return super().delay(f"north/{order}")
+
+        @shop.app.task(base=TenantTask, bind=True, shared=False)
+        def invoice(self, order):
+            ran.append((self.request.id, order))
+
+        with transaction.atomic():
+            result = invoice.delay_on_commit(17)
+            assert (ran, len(rows())) == ([], 0 if is_eager else 1)
+        ran += [(each.headers["id"], each.decode()[0][0]) for each in shop.messages()]
+        assert ran == [(result.id, "north/17")]
+
+    @pytest.mark.parametrize("autospec", [None, True])
+    @pytest.mark.parametrize(("method", "args"), [("delay", (2,)), ("apply_async", ((2,), {}))])
+    def test_mocked_method_is_called_only_at_commit(self, shop, method, args, autospec):
+        with mock.patch.object(shop.echo, method, autospec=autospec) as mocked:
+            with suppress(Rollback), transaction.atomic():
+                shop.echo.delay_on_commit(1)
+                raise Rollback
+            with transaction.atomic():
+                shop.echo.delay_on_commit(2)
+                mocked.assert_not_called()
+        mocked.assert_called_once_with(*args)
+        assert (shop.received(), rows()) == ([], [])
+
+    @pytest.mark.parametrize("protocol", [1, 2])
+    def test_task_that_would_bypass_the_outbox_is_rejected(self, orm, single, protocol):
+        shop = Shop(single.url, task_protocol=protocol)
+        shop.app.producer_or_acquire = lambda _: shop.app.producer_pool.acquire()
+        with orm.transaction(), pytest.raises(ConfigError, match="bypass the outbox"):
+            shop.echo.delay(1)
+        assert (shop.received(), rows()) == ([], [])
+
+    def test_session_with_binds_uses_the_only_or_the_listed_database(self, shop):
+        metadata, replica = sql.MetaData(), create_engine("replica")
+        orders, reports = (sql.Table(name, metadata) for name in ("orders", "reports"))
+
+        def send_with(binds):
+            with Session(binds=binds) as session, session.begin(), outbox(session):
+                shop.echo.delay(len(binds))
+
+        send_with({orders: engine})
+        with pytest.raises(ConfigError, match="add the result of outbox_table"):
+            send_with({orders: engine, reports: replica})
+        send_with({orders: engine, reports: replica, outbox_table(metadata): engine})
+        assert (shop.received(), rows()) == ([1, 3], [])
 
     def test_database_error_after_commit_is_only_logged(self, orm, shop, monkeypatch, caplog):
         with monkeypatch.context() as patch, orm.transaction():
