@@ -14,6 +14,7 @@ from broker.wire.mapped_tasks import mapped_calls, mapped_task_name
 from broker.wire.set_aside import WaitCause
 from broker.wire.task_ends import listed_task_name
 from kombu_transport.worker.signatures import call_check
+from kombu_transport.worker.trial_runs import start_trial
 
 logger = logging.getLogger(__name__)
 
@@ -32,9 +33,8 @@ class UnknownFunction(IncompatibleCall):
 
 def check_arguments(request: Any) -> None:
     """Raise `IncompatibleCall` if this worker's code cannot run a request."""
-    check = call_check(request.task).check
     try:
-        check(*request.args, **request.kwargs)
+        _check_or_start_trial(request)
         name, calls = mapped_calls(request.task.name, request.kwargs)
         if name and name not in request.task.app.tasks:
             raise UnknownFunction(f"{name} is not registered")
@@ -42,6 +42,14 @@ def check_arguments(request: Any) -> None:
             call_check(request.task.app.tasks[name]).check(*arguments)
     except TypeError as error:
         raise UnfitArguments(str(error)) from None
+
+
+def _check_or_start_trial(request: Any) -> None:
+    try:
+        call_check(request.task).check(*request.args, **request.kwargs)
+    except TypeError:
+        if not start_trial(request):
+            raise
 
 
 def decline(message: Any, error: BaseException) -> bool:

@@ -29,6 +29,7 @@ from kombu_transport.publishing.task_call import TaskCall
 from kombu_transport.results.ignored import is_result_ignored
 from kombu_transport.worker import outcome_claims as claims
 from kombu_transport.worker.retry_state import has_retries_left
+from kombu_transport.worker.trial_runs import ON_TRIAL, run_trial
 from kombu_transport.worker.workflows import failing_rest_of_chain, needs_value
 
 logger = logging.getLogger(__name__)
@@ -78,7 +79,10 @@ def _guarded(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
 
     def run_task(*args: Any, **kwargs: Any) -> Any:
         try:
-            value = run(*args, **kwargs)
+            if ON_TRIAL in (requests.top.properties or ()):
+                value = run_trial(task, run, args, kwargs)
+            else:
+                value = run(*args, **kwargs)
         except (Ignore, Reject, Retry):
             raise
         except Exception as error:

@@ -53,6 +53,7 @@ from kombu_transport.worker.records import (
     unwrap_error,
 )
 from kombu_transport.worker.revocations import adopt_revocation, is_revoked
+from kombu_transport.worker.trial_runs import FailedTrial, record_failed_trial
 
 logger = logging.getLogger(__name__)
 
@@ -240,6 +241,8 @@ class TrackedRequest(Request):
             return handle()
         if self._already_cancelled and not return_ok:
             return None  # the message is requeued when the worker disconnects
+        if isinstance(error, FailedTrial):
+            return self._return_unfit()
         if isinstance(error, Hold):
             return self._hold(error.seconds)
         if return_ok:
@@ -293,6 +296,15 @@ class TrackedRequest(Request):
         except Exception:
             logger.exception("Cannot handle the failure of task %s[%s]", self.name, self.id)
             self._finalize(Reason.FAILURE_UNSTORED, error)
+
+    def _return_unfit(self) -> None:
+        assert self.lifecycle is not None
+        worker_state.task_ready(self)
+        record_failed_trial(self.message)
+        self.lifecycle.crashes.uncount_run(self.message)
+        self.message.release()
+        self.acknowledged = True
+        self.send_event("task-rejected", requeue=True)
 
     def _hold(self, seconds: float) -> None:
         assert self.lifecycle is not None

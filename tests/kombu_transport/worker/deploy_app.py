@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 
-from celery import Celery
+from celery import Celery, signals
 from celery.worker.request import Request
 
 import kombu_transport  # noqa: F401  (registers the scheme)
@@ -21,6 +21,26 @@ class CustomRequest(Request):
     def __init__(self, *args, **kwargs):
         super().__init__(*args, **kwargs)
         self.is_custom = True
+
+
+if "HOOKS" in os.environ:
+
+    @signals.task_prerun.connect
+    def remove_tenant(kwargs, **_):
+        kwargs.pop("tenant", None)
+
+    class HookedTask(app.Task):
+        autoretry_for = (Exception,)
+
+        def before_start(self, task_id, args, kwargs):
+            kwargs.pop("user", None)
+
+        if os.environ["HOOKS"] == "call":
+
+            def __call__(self, *args, language=None, **kwargs):
+                return super().__call__(*args, **kwargs)
+
+    app.Task = HookedTask
 
 
 @app.task(name="stable")

@@ -275,3 +275,27 @@ def test_pause_applies_to_released_worker(site, release, tmp_path, monkeypatch):
         assert f"transport: {code}" in site.start("new", "deploy_app", PYTHONPATH=str(code)).log()
 
     check_pause_and_gradual_resume(site, start_released)
+
+
+@pytest.mark.parametrize(
+    ("pool", "acks_late", "hooks"),
+    [
+        ("prefork", False, "call"),
+        ("threads", True, "signal"),
+        pytest.param("solo", False, "signal", marks=MARKS),
+        pytest.param("gevent", False, "call", marks=MARKS),
+        pytest.param("prefork", True, "signal", marks=MARKS),
+    ],
+)
+def test_arguments_are_checked_after_hooks_have_removed_theirs(site, pool, acks_late, hooks):
+    site.configure(pool, acks_late=acks_late, unknown_task_wait=3600)
+    added = {"tenant": "north", "user": 7} | ({"language": "de"} if hooks == "call" else {})
+    site.start("old", HOOKS=hooks)
+    unfit = [site.app.send_task("changed", [number], {"plus": 1, **added}) for number in range(3)]
+    eventually(lambda: site.set_aside() == {"arguments": 3}, TIMEOUT_S, "the declined calls")
+    assert site.app.send_task("changed", [5], added).get(TIMEOUT_S) == 5
+    site.start("new", HOOKS=hooks)
+    assert [each.get(TIMEOUT_S) for each in unfit] == [1, 2, 3]
+    with Client(site.cluster.url) as client:
+        ids = {each.id for each in unfit}
+        assert {run.state for run in client.tasks.runs() if run.task_id in ids} <= {"success"}
