@@ -10,6 +10,7 @@ application, because some frameworks await any awaitable that a function returns
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Callable, Generator
 from contextlib import suppress
 from contextvars import ContextVar
@@ -57,12 +58,28 @@ async def send(task: Any, /, **options: Any) -> Any:
             "send() cannot be used in an outbox block, because it runs in a thread outside the "
             "transaction; call delay() in the synchronous code that has the transaction"
         )
-    call = _in_callers_state(partial(task.apply_async, **options))
+    call = await _in_callers_schema(_in_callers_state(partial(task.apply_async, **options)))
     # Celery saves and restores a global flag around an eager task. If two of them overlap, the flag
     # stays set and every later `get()` raises. A nested send must not wait for its own thread.
     if not _IS_SENDING.get() and getattr(task, "app", get_current_app()).conf.task_always_eager:
         return await in_thread(call, "eager", 1)
     return await in_thread(call, "send", THREADS_MAX)
+
+
+async def _in_callers_schema(call: Callable[[], Any]) -> Callable[[], Any]:
+    """Wrap `call` so that another thread runs it with the caller's django-tenants tenant.
+
+    That is the tenant of the thread in which Django runs the caller's queries.
+    """
+    if "django_tenants.postgresql_backend.base" not in sys.modules:
+        return call
+    from asgiref.sync import sync_to_async
+    from django.db import connections
+    from django_tenants.utils import get_tenant_database_alias, tenant_context
+
+    tenant = await sync_to_async(lambda: connections[get_tenant_database_alias()].tenant)()
+    in_schema: Callable[[], Any] = tenant_context(tenant)(call)
+    return in_schema
 
 
 def _in_callers_state(call: Callable[[], Any]) -> Callable[[], Any]:
@@ -141,7 +158,7 @@ async def _receive(members: list[Any], parents: list[Any], *, until_failure: boo
         await receive_results(backend, members, parents, until_failure=until_failure)
     else:
         while True:
-            await in_thread(partial(_read_states, members + parents))
+            await in_thread(await _in_callers_schema(partial(_read_states, members + parents)))
             failed = until_failure and any(map(has_failed, members + parents))
             if failed or not _unfinished(members):
                 break
@@ -149,7 +166,7 @@ async def _receive(members: list[Any], parents: list[Any], *, until_failure: boo
     if _unfinished(parents) and any(map(has_failed, members + parents)):
         # The failure that caused this one is stored already, but may not have arrived yet.
         with suppress(ResultsUnavailable):
-            await in_thread(partial(_read_states, parents))
+            await in_thread(await _in_callers_schema(partial(_read_states, parents)))
 
 
 def _read_states(results: list[Any]) -> None:

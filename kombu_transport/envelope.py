@@ -7,7 +7,7 @@
                  group (Celery)            marks the key as awaited by other tasks
                  eta (Celery)              not_before_ms: shortly before the ETA, or exactly
                                            the ETA if the message has an `x-key`
-                 x-deduplication-id        dedup_id
+                 x-deduplication-id        dedup_id, combined with `raftmq_scope`
                  x-deduplication-window    dedup_ms
 
 The payload is not modified, so the worker sees the headers that the application set.
@@ -24,7 +24,9 @@ from broker.errors import Code
 from broker.protocol import task_key
 from broker.wire.keys import KEY, key_error
 from broker.wire.plain_values import plain
-from broker.wire.unique import unique_headers_error
+from broker.wire.tenants import SCOPE
+from broker.wire.unique import ID_BYTES_MAX, unique_headers_error
+from kombu_transport.app.tenants import scoped_name
 from kombu_transport.errors import refusal
 
 PRIORITY_MAX = 9
@@ -151,7 +153,7 @@ def _deduplicate(headers: dict[str, Any], options: Options) -> None:
     if type(id) is not str or not id:
         text = f"header {DEDUPLICATION_ID} must be a string, not {id!r}"
         raise refusal(text, Code.PRECONDITION_FAILED)
-    options["dedup_id"] = id
+    options["dedup_id"] = scoped_name(id, headers.get(SCOPE), ID_BYTES_MAX)
     if window_ms is not None:
         if type(window_ms) is not int or not 0 <= window_ms <= MS_MAX:
             text = f"header {DEDUPLICATION_WINDOW} must be a number of milliseconds: {window_ms!r}"

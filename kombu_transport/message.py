@@ -32,6 +32,7 @@ from kombu_transport.publishing.fairness_key import with_key
 from kombu_transport.publishing.header_values import ESCAPED, encodable_headers, restore_headers
 from kombu_transport.publishing.hidden_arguments import CHORD_UNLOCK, without_chord_arguments
 from kombu_transport.publishing.revocation import mark_revoked_in_worker
+from kombu_transport.publishing.scope_header import with_scope
 
 logger = logging.getLogger(__name__)
 
@@ -326,7 +327,7 @@ def encode_message(
     if not isinstance(message, Content):
         message = to_content(message, None, None, None, None, None)
     properties = message.properties
-    headers = with_key(properties, message.headers)
+    headers = with_scope(with_key(properties, message.headers))
     if headers.get("task") == CHORD_UNLOCK:
         headers = without_chord_arguments(headers)
     if headers is not message.headers:

@@ -19,11 +19,20 @@ from msgspec.structs import asdict
 
 from broker.client import Cache, Client
 from broker.client.cache.cache import checked_options
+from broker.client.session.checks import KEY_BYTES_MAX
 from kombu_transport.app.client import address_of_app
 from kombu_transport.app.shared_caches import CacheLink, CacheOptions, get_shared_cache
+from kombu_transport.app.tenants import current_scope, scoped_name
 from kombu_transport.options import parse_struct
 
-_caches: dict[tuple[Any, CacheOptions], Cache] = {}
+_caches: dict[tuple[Any, CacheOptions], _AppCache] = {}
+
+
+class _AppCache(Cache):
+    _app: Any
+
+    def _memoization_key(self, key: str) -> str:
+        return scoped_name(key, current_scope(self._app), KEY_BYTES_MAX)
 
 
 def app_cache(app: Any, name: str, **options: Any) -> Cache:
@@ -31,7 +40,7 @@ def app_cache(app: Any, name: str, **options: Any) -> Cache:
 
     The broker URL and `broker_transport_options` are read on the first cache operation, so the
     application can be configured later. That operation raises `ConfigError` if the broker is not
-    RaftMQ.
+    RaftMQ. If `raftmq_scope` is set, memoized functions keep separate results for each scope.
 
     Args:
         app: The Celery application.
@@ -44,7 +53,7 @@ def app_cache(app: Any, name: str, **options: Any) -> Cache:
     said = CacheOptions(name=name, **options)
     cache = _caches.get((app, said))
     if cache is None:
-        cache = _caches.setdefault((app, said), _initialize(Cache.__new__(Cache), app, said))
+        cache = _caches.setdefault((app, said), _initialize(Cache.__new__(_AppCache), app, said))
     return cache
 
 
@@ -58,7 +67,8 @@ def reset_app_caches(app: Any) -> None:
             _initialize(cache, app, options)
 
 
-def _initialize(cache: Cache, app: Any, options: CacheOptions) -> Cache:
+def _initialize(cache: _AppCache, app: Any, options: CacheOptions) -> _AppCache:
+    cache._app = app
     settings = asdict(options)
     fallback = settings.pop("fallback")
     client = once(lambda: _cache_client(app, options))

@@ -48,6 +48,7 @@ from broker.wire.unique import RESENT, UNIQUE
 from kombu_transport.app.argument_policy import task_policy
 from kombu_transport.app.locks import get_app_link, get_lock_client
 from kombu_transport.app.secret_values import mask_values
+from kombu_transport.app.tenants import scope_of_call, scoped_name
 from kombu_transport.envelope import DEDUPLICATION_ID
 from kombu_transport.message import QUEUE_PROPERTY
 from kombu_transport.options import SILENCE_GRACE_S, limits_reconnecting
@@ -307,6 +308,9 @@ class SingletonTask(Task):
     singleton_name: str = ""
     """Lock domain, by default the task name. Tasks in the same domain share their locks."""
 
+    singleton_across_tenants: bool = False
+    """Whether all tenants share the locks, even if the application sets `raftmq_scope`."""
+
     singleton_limit: int = 1
     """Maximum number of concurrent runs per key. Tasks that share a lock must use the same
     limit.
@@ -386,6 +390,9 @@ class SingletonTask(Task):
         if _reveals_arguments(self, name, args, kwargs):
             setattr(request, _IS_SECRET, True)
             note += SECRET_NOTE
+        if not self.singleton_across_tenants:
+            scope = scope_of_call(self.app, request.headers or {})
+            name = scoped_name(name, scope, LOCK_NAME_BYTES_MAX)
         link = get_app_link(self.app, "locks")
         link.serves_tasks = not limits_reconnecting(self.app.conf.broker_transport_options)
         client = link.client()
@@ -429,13 +436,14 @@ def singleton(
     countdown: float = 1.0,
     countdown_max: float = 30.0,
     ttl: float = 10.0,
+    across_tenants: bool = False,
     base: type[Task] | None = None,
     **options: Any,
 ) -> Any:
     """Return a decorator that defines a singleton task.
 
     Use `@singleton(app.task, key="user", on_running="skip")` in place of `@app.task`. The arguments
-    from `key` to `ttl` set the corresponding `singleton_*` attributes of `SingletonTask`.
+    from `key` to `across_tenants` set the `singleton_*` attributes of `SingletonTask`.
 
     Args:
         task: `app.task` or `shared_task`.
@@ -456,6 +464,7 @@ def singleton(
         singleton_countdown=countdown,
         singleton_countdown_max=countdown_max,
         singleton_ttl=ttl,
+        singleton_across_tenants=across_tenants,
         **options,
     )
 
@@ -473,6 +482,8 @@ def _validate_options(kind: type[SingletonTask]) -> None:
         raise ConfigError(
             f"singleton_on_running is {kind.singleton_on_running!r}; it must be one of {known}"
         )
+    if type(shared := kind.singleton_across_tenants) is not bool:
+        raise ConfigError(f"singleton_across_tenants is {shared!r}; it must be True or False")
     limit: object = kind.singleton_limit
     if isinstance(limit, bool) or not isinstance(limit, int) or limit < 1:
         raise ConfigError(f"singleton_limit is {limit!r}; it must be an integer of at least 1")

@@ -14,7 +14,9 @@ import kombu_transport.require_broker  # noqa: F401
 from broker.client.schedule_store import ScheduleStore, Stored
 from broker.client.schedules import Entry, Record
 from broker.errors import ConfigError
+from broker.wire.tenants import SCOPE
 from kombu_transport.app.locks import get_app_link
+from kombu_transport.app.tenants import schema_headers, scope_function, scope_of_call
 from kombu_transport.beat.due import from_us, to_us, to_utc
 from kombu_transport.beat.options import beat_options
 from kombu_transport.beat.timing import entry_text, next_due_us
@@ -75,7 +77,8 @@ class Schedules:
     ) -> bool:
         """Create or replace an entry, and return whether anything changed.
 
-        Setting equal content changes nothing, and a paused entry stays paused.
+        Setting equal content changes nothing, and a paused entry stays paused. With
+        `raftmq_scope`, the task runs for the current tenant, and cannot replace another tenant's.
 
         Args:
             name: Identifies the entry within the application.
@@ -94,7 +97,7 @@ class Schedules:
             task_name,
             args,
             kwargs,
-            options,
+            self._with_tenant(name, options),
             timezone=self._zone_name(timezone),
             spread=spread,
             overlap=overlap,
@@ -145,6 +148,21 @@ class Schedules:
         return ScheduleStore(
             client, beat_options(app).name, now_us=lambda: to_us(to_utc(app.now()))
         )
+
+    def _with_tenant(self, name: str, options: Any) -> Any:
+        """Add the headers that `delay()` would add now, because the scheduler has no tenant."""
+        headers = (options or {}).get("headers") or {}
+        if scope_function(self._app) is None or not isinstance(headers, Mapping):
+            return options
+        if (scope := scope_of_call(self._app, headers)) is None:
+            return options
+        stored = self.get(name)
+        owner = stored and (stored.options.get("headers") or {}).get(SCOPE)
+        if owner not in (None, scope):
+            raise ConfigError(
+                f"entry {name!r} belongs to another tenant; put the tenant in the name"
+            )
+        return {**(options or {}), "headers": {**schema_headers(), **headers, SCOPE: scope}}
 
     def _is_in_code(self, name: str) -> bool:
         return check_entry_name(name) in (self._app.conf.beat_schedule or ())

@@ -21,10 +21,16 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from celery import Task, states
+from celery import Celery, Task, states
 from celery._state import get_current_worker_task
+from celery.app.routes import MapRoute
 from celery.exceptions import BackendStoreError
-from celery.signals import task_success, worker_process_shutdown, worker_shutdown
+from celery.signals import (
+    before_task_publish,
+    task_success,
+    worker_process_shutdown,
+    worker_shutdown,
+)
 
 from broker.client.results import Asked
 from broker.client.session.calls import Call
@@ -32,6 +38,7 @@ from broker.client.session.waiting import Platform
 from broker.errors import Refused, StorageFull, Unavailable
 from broker.system.at_exit import at_exit
 from broker.system.native_threads import lock as native_lock
+from kombu_transport.app.tenants import scope_function
 from kombu_transport.app.thread_state import renewed_connections
 from kombu_transport.errors import ResultsUnavailable
 from kombu_transport.results.link import SharedClient
@@ -68,13 +75,16 @@ def may_skip_confirm(request: Any, state: str) -> bool:
     acknowledged, because a late acknowledgment must wait until the result is durable. Failures are
     always stored synchronously, because errbacks run after them. A success is also stored
     synchronously if the application has handlers that run after it, because they may prompt other
-    processes to read the result.
+    processes to read the result, or if another thread would send its chord body or errbacks without
+    the state that the application's hooks read, such as the current tenant.
     """
     if request is None or state not in _ASYNC_STATES:
         return False
     task = get_current_worker_task()
     if task is None or task.acks_late or task.request is not request or request.is_eager:
         return False
+    if (request.chord or request.errbacks) and _has_sending_hooks(task.app):
+        return bool(state == states.STARTED)
     return state == states.STARTED or not (task_success.receivers or _has_handler(type(task)))
 
 
@@ -83,6 +93,20 @@ _ASYNC_STATES = frozenset({states.STARTED, states.SUCCESS})
 
 def _has_handler(kind: Any) -> bool:
     return kind.on_success is not Task.on_success or kind.after_return is not Task.after_return
+
+
+def _has_sending_hooks(app: Any) -> bool:
+    if "_raftmq_hooks" not in vars(app):  # a worker's tasks and routers do not change
+        vars(app)["_raftmq_hooks"] = (
+            type(app).send_task is not Celery.send_task
+            or not all(isinstance(each, MapRoute) for each in app.amqp.routes)
+            or any(
+                getattr(type(task), name) is not getattr(Task, name)
+                for task in app.tasks.values()
+                for name in ("delay", "apply_async")
+            )
+        )
+    return bool(vars(app)["_raftmq_hooks"] or before_task_publish.receivers or scope_function(app))
 
 
 class PendingWrite(Call):

@@ -11,6 +11,7 @@ from typing import Any
 from billiard.einfo import ExceptionInfo
 
 from broker.wire.task_ends import EndState
+from kombu_transport.app.tenants import in_schema_of
 from kombu_transport.app.thread_state import as_current_task, renewed_connections
 
 
@@ -61,5 +62,10 @@ def exception_info(error: BaseException) -> Any:
 @contextmanager
 def task_context(request: Any) -> Iterator[None]:
     """Make the request's task the current task, as Celery does for a running task's callbacks."""
-    with as_current_task(request.task, request._context), renewed_connections(reuse=False):
+    task, context = request.task, request._context
+    with (
+        as_current_task(task, context),
+        renewed_connections(reuse=False),
+        in_schema_of(vars(context), task),
+    ):
         yield

@@ -1,0 +1,39 @@
+"""Adds the `raftmq_scope` header to outgoing tasks."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from broker.wire.tenants import SCOPE
+from broker.wire.unique import UNIQUE_PREFIX
+from kombu_transport.app.tenants import request_with, scope_function, scope_of_call
+from kombu_transport.publishing.sending import SENDING
+
+_OF_ONE_CALL: Final = (UNIQUE_PREFIX, "x-deduplication-", "x-singleton-", "fencing_token")
+
+
+def with_scope(headers: dict[str, Any]) -> dict[str, Any]:
+    """Return the headers of a message with its scope added. The argument is not modified."""
+    sending = SENDING.get()
+    if sending is None or SCOPE in headers or scope_function(sending.app) is None:
+        return headers
+    request = request_with(SCOPE)
+    if request is not None and request.called_directly:  # see `finalization.task_context`
+        return {**headers, **_tenant_headers(request.headers)}
+    scope = scope_of_call(sending.app, headers)
+    return headers if scope is None else {**headers, SCOPE: scope}
+
+
+def _tenant_headers(headers: dict[str, Any]) -> dict[str, Any]:
+    """Return a finalized task's scope, and the application's headers that have the same value.
+
+    No hook has selected the task's tenant in the worker's main process, so the application would
+    send its follow-ups without a tenant, or with that of the last task that ran there.
+    """
+    return {
+        name: value
+        for name, value in headers.items()
+        if value is not None
+        and str(value) == str(headers[SCOPE])
+        and not name.startswith(_OF_ONE_CALL)
+    }

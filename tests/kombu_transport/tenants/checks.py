@@ -1,0 +1,219 @@
+"""Uses each task feature for two tenants whose record IDs collide. See `test_django_tenants.py`."""
+
+from __future__ import annotations
+
+import math
+import os
+from contextlib import suppress
+
+import pytest
+from asgiref.sync import async_to_sync
+from celery import chord, group
+from click.testing import CliRunner
+from django.apps import apps
+from django.conf import settings
+from django.core.cache import cache
+from django.core.management import call_command
+from django.db import connection, transaction
+from django_tenants.utils import schema_context
+
+from broker.cli import cli
+from broker.client import Client, TaskFilter
+from broker.client.tasks.retry_message import retry_id
+from broker.errors import ConfigError
+from kombu_transport import publish_together, schedules
+from kombu_transport.aio import send, wait
+from kombu_transport.outbox import django_table, outbox
+from kombu_transport.outbox.relay import relay_of
+from tests.kombu_transport.tenants import tasks
+from tests.kombu_transport.tenants.tasks import Invoice, Note, app, append, read, render, stumble
+from tests.support.celery_worker import Worker
+from tests.support.cluster import eventually
+
+TENANTS = ["north", "south"]
+SOON_S = 30
+NOW = {"x-unique-quiet": 0}
+
+
+def for_each(call):
+    """Call a function in each tenant's schema, and return the results."""
+    return [schema_context(tenant)(call)() for tenant in TENANTS]
+
+
+def values(results):
+    return [each.get(SOON_S) for each in results]
+
+
+def wait_for_notes(*patterns):
+    expected = [{each.format(tenant) for each in patterns} for tenant in TENANTS]
+
+    def are_present():
+        found = for_each(lambda: set(Note.objects.values_list("text", flat=True)))
+        return all(map(set.issubset, expected, found))
+
+    eventually(are_present, SOON_S, f"the notes {expected}")
+
+
+def raftmq(*words):
+    done = CliRunner().invoke(cli, [*words, "--url", settings.URL])
+    assert done.exit_code == 0, done.output
+
+
+@pytest.fixture(scope="module", autouse=True)
+def worker(tmp_path_factory):
+    call_command("migrate_schemas", "--shared", "--run-syncdb", verbosity=0)
+    for tenant in TENANTS:
+        apps.get_model("customers.Customer").objects.create(schema_name=tenant)
+        connection.cursor().execute(f"CREATE SCHEMA {tenant}")
+    call_command("migrate_schemas", "--tenant", "--run-syncdb", verbosity=0)
+    assert for_each(lambda: Invoice.objects.create(owner=connection.schema_name).pk) == [1, 1]
+    names = ("DJANGO_SETTINGS_MODULE", "TENANTS_DATABASE")
+    with Worker(
+        settings.URL,
+        tmp_path_factory.mktemp("worker"),
+        concurrency=3,
+        application=tasks.__name__,
+        environment={name: os.environ[name] for name in names},
+    ) as worker:
+        worker.wait_ready()
+        yield worker
+        worker.kill()
+
+
+@pytest.fixture(autouse=True)
+def no_notes():
+    for_each(lambda: Note.objects.all().delete())
+
+
+CALLS = {
+    "delay": lambda: read.delay(1),
+    "by name": lambda: app.send_task(read.name, [1]),
+    "countdown": lambda: read.apply_async([1], countdown=0.2, priority=5),
+    "deduplication": lambda: read.apply_async([1], headers={"x-deduplication-id": "invoice-1"}),
+    "memoization": lambda: tasks.read_memoized.delay(1),
+    "retry": lambda: stumble.delay(1, "retry"),
+    "replace": lambda: stumble.delay(1, "replace"),
+    "hold": lambda: stumble.delay(1, "hold"),
+}
+
+
+@pytest.mark.parametrize("feature", CALLS)
+def test_each_tenant_receives_its_own_result(feature):
+    assert values(for_each(CALLS[feature])) == TENANTS
+
+
+def test_workflows_stay_in_their_schema():
+    def start():
+        parts = [read.s(1), read.s(1) | append.s(1), read.starmap([(1,)])]
+        return chord(parts, append.s(1)).delay()
+
+    assert values(for_each(start)) == [[[t, [t, t], [t]], t] for t in TENANTS]
+    assert values(for_each(lambda: read.chunks([(1,)] * 2, 1)())) == [[[t]] * 2 for t in TENANTS]
+
+
+def test_one_batch_serves_both_tenants():
+    with publish_together(app):
+        results = for_each(lambda: group(read.s(1), read.s(1)).delay())
+    assert values(results) == [[t, t] for t in TENANTS]
+
+
+def test_schema_header_selects_the_scope():
+    headers = [{"_schema_name": t, "x-deduplication-id": "from-public"} for t in TENANTS]
+    assert values([read.apply_async([1], headers=each) for each in headers]) == TENANTS
+
+
+def test_unique_calls_merge_within_a_tenant_and_their_chains_continue():
+    chains = for_each(lambda: (render.s(1, "old") | append.s(1)).delay())
+    headers = {"x-unique-task": render.unique_id(1, ""), **NOW}
+    newest = for_each(lambda: app.send_task(render.name, [1, "new"], headers=headers))
+    assert values(newest) == ["north new", "south new"]
+    assert values(chains) == [["north new", "north"], ["south new", "south"]]
+
+
+def test_singleton_excludes_only_the_same_tenant():
+    running = for_each(lambda: tasks.export.delay(1))
+    wait_for_notes("exporting")
+    for skipped in for_each(lambda: tasks.export.delay(1)):
+        assert "skipped" in str(skipped.get(SOON_S, propagate=False))
+    for_each(lambda: Note.objects.all().delete())
+    assert values(running) == TENANTS
+
+
+@pytest.mark.parametrize(
+    ("how", "options"),
+    [("raise", {}), ("kill", {}), ("hang", {"time_limit": 1}), ("expire", {"expires": -1})],
+)
+def test_errbacks_run_for_the_failed_tenant(how, options):
+    def start():
+        errbacks = [tasks.queued_errback.s(), tasks.inline_errback.s()]
+        headers = {"x-key": f"key-{connection.schema_name}"}
+        stumble.apply_async([1, how], link_error=errbacks, headers=headers, **options)
+
+    for_each(start)
+    wait_for_notes("inline", "queued key-{0} {0}")
+
+
+def test_operator_retry_keeps_the_tenant():
+    def retry(result):
+        with Client(settings.URL) as client:
+            wanted = TaskFilter(task_id=result.id)
+            (run,) = eventually(lambda: client.tasks.history(wanted).runs, SOON_S, "the failure")
+        raftmq("task", "retry", result.id)
+        return app.AsyncResult(retry_id(run))
+
+    assert values(map(retry, for_each(lambda: stumble.delay(1, "raise")))) == TENANTS
+
+
+def test_paused_calls_resume_for_their_tenant():
+    raftmq("task", "pause", render.name)
+    results = for_each(lambda: render.apply_async([1, "paused"], headers=NOW))
+    raftmq("task", "resume", render.name)
+    assert values(results) == ["north paused", "south paused"]
+
+
+@pytest.mark.parametrize("is_swept", [False, True])
+def test_outbox_sends_committed_tasks(is_swept, monkeypatch):
+    monkeypatch.setattr(relay_of(app), "_paused_until", math.inf if is_swept else 0)
+    with suppress(KeyError), transaction.atomic(), outbox():
+        undone = for_each(lambda: read.delay(1))
+        raise KeyError
+    with transaction.atomic():  # commits in the public schema
+        results = for_each(lambda: read.delay_on_commit(1))
+    assert values(results) == TENANTS
+    assert [each.state for each in undone] == ["PENDING"] * 2
+
+
+def test_outbox_only_in_tenant_apps_is_rejected(monkeypatch):
+    monkeypatch.setattr(django_table, "_swept_names", {})
+    connection.cursor().execute("ALTER TABLE public.raftmq_outbox RENAME TO hidden")
+    try:
+        with pytest.raises(ConfigError, match="SHARED_APPS"), transaction.atomic():
+            for_each(lambda: read.delay_on_commit(1))
+    finally:
+        connection.cursor().execute("ALTER TABLE public.hidden RENAME TO raftmq_outbox")
+
+
+def test_async_view_sends_for_its_tenant():
+    async def view():
+        return await wait(await send(read.s(1)), SOON_S)
+
+    assert for_each(lambda: async_to_sync(view)()) == TENANTS
+
+
+def test_django_task_runs_for_its_tenant():
+    results = for_each(lambda: tasks.read_in_django.enqueue(1))
+    eventually(lambda: all(x.refresh() or x.is_finished for x in results), SOON_S, "the tasks")
+    assert [each.return_value for each in results] == TENANTS
+
+
+def test_schedule_entry_runs_for_the_tenant_that_set_it():
+    entries = schedules(app)
+    for_each(lambda: entries.set(f"{connection.schema_name}:1", 3600, read.s(1)))
+    with schema_context("south"), pytest.raises(ConfigError, match="another tenant"):
+        entries.set("north:1", 3600, read.s(1))
+    assert values([entries.run(f"{tenant}:1") for tenant in TENANTS]) == TENANTS
+
+
+def test_caches_are_separate():
+    assert for_each(lambda: tasks.memoized_owner(1)) == TENANTS
+    assert for_each(lambda: cache.get_or_set("invoice-1", tasks.owner_of(1))) == TENANTS

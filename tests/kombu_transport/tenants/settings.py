@@ -1,0 +1,35 @@
+"""Settings of a django-tenants project, which has a PostgreSQL schema for each tenant."""
+
+import json
+import os
+
+URL = os.environ["RAFTMQ_TEST_URL"]
+
+SHARED_APPS = [
+    "django_tenants",
+    "django.contrib.contenttypes",
+    "kombu_transport.outbox",
+    f"{__package__}.customers",
+]
+# The outbox is listed here too, so that each tenant has a table that no worker sweeps.
+TENANT_APPS = ["kombu_transport.outbox", f"{__package__}.billing"]
+INSTALLED_APPS = list(dict.fromkeys(SHARED_APPS + TENANT_APPS))
+TENANT_MODEL, TENANT_DOMAIN_MODEL = "customers.Customer", "customers.Domain"
+DATABASES = {
+    "default": json.loads(os.environ["TENANTS_DATABASE"])
+    | {"ENGINE": "django_tenants.postgresql_backend"}
+}
+DATABASE_ROUTERS = ["django_tenants.routers.TenantSyncRouter"]
+DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
+TASKS = {"default": {"BACKEND": "kombu_transport.django_tasks.RaftMQBackend"}}
+CACHES = {
+    "default": {
+        "BACKEND": "kombu_transport.django_cache.RaftMQCache",
+        "LOCATION": URL,
+        "KEY_FUNCTION": "django_tenants.cache.make_key",
+    }
+}
+
+CELERY_BROKER_URL = CELERY_RESULT_BACKEND = URL
+CELERY_RAFTMQ_BEAT = {"in_workers": True}
+CELERY_RAFTMQ_SCOPE = f"{__package__}.tasks.current_schema"

@@ -1,0 +1,29 @@
+"""Runs `checks.py` on PostgreSQL, in a subprocess because it configures Django."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.kombu_transport.lifecycle.backends import postgresql
+from tests.support.cluster import ROOT, die_with_parent, python_environment
+
+
+@pytest.mark.slow
+def test_two_tenants_use_every_task_feature(single, tmp_path):
+    with postgresql(tmp_path) as server:
+        environment = python_environment(
+            DJANGO_SETTINGS_MODULE=f"{__package__}.settings",
+            RAFTMQ_TEST_URL=single.url,
+            TENANTS_DATABASE=json.dumps(server),
+        )
+        environment["PYTHONPATH"] = os.pathsep.join(sys.path)  # may select a version of Celery
+        command = [sys.executable, "-m", "pytest", Path(__file__).with_name("checks.py"), "-q"]
+        command += ["--tb=short", "--basetemp", tmp_path / "checks", "-p", "no:cacheprovider"]
+        done = subprocess.run(command, cwd=ROOT, env=environment, preexec_fn=die_with_parent)
+    assert done.returncode == 0, "a check failed; see the captured output"
