@@ -190,10 +190,11 @@ class QueueBase(WaitingMessages):
             self.ensure_attributes().seen.remember(hash, self.context.now_ms, window_ms, first)
 
     def has_step(self, resend: Resend) -> bool:
-        """Return whether a workflow step was already queued, and if so restart its window."""
+        """Return whether a workflow step was already queued, and if so extend its window."""
         if not (resend.step and self.is_duplicate(resend.step)):
             return False
-        self.record_dedup_id(resend.step, resend.step_ms)
+        until = self.ensure_attributes().seen.times.due_of(resend.step) or 0
+        self.record_dedup_id(resend.step, max(resend.step_ms, until - self.context.now_ms))
         return True
 
     def record_step(self, resend: Resend) -> None:

@@ -215,11 +215,11 @@ def test_workflow_step_is_queued_once_within_its_window():
     party = Party(cluster, "party")
     party.send(p.DeclareQueue, "tasks")
     counts = []
-    for window_ms, pause_s in ((1000, 0), (3000, 2), (1000, 2), (1000, 0)):
+    for window_ms, pause_s in ((1000, 0), (3000, 0), (1000, 2), (1000, 2), (1000, 0)):
         party.publish({RESEND: [[], 7, window_ms]})
         counts.append(ready(cluster))
         wait(cluster, pause_s)
-    assert counts == [1, 1, 1, 2]
+    assert counts == [1, 1, 1, 1, 2]
 
 
 @pytest.mark.parametrize(
