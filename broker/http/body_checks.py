@@ -11,7 +11,7 @@ from broker.http.responses import BadRequest
 from broker.wire.status import excerpt
 
 _EMPTY_VALUES: Final = ("", ())
-_LATER_FIELDS: Final = frozenset({"exact_task"})
+_LATER_FIELDS: Final = frozenset({"embedded", "exact_task"})
 """Request fields that were added in a later release, so older generated clients omit them."""
 
 
