@@ -152,6 +152,7 @@ def test_recommended_settings_have_no_findings(url):
         (REDIS, {"beat_scheduler": "redbeat.RedBeatScheduler", "redbeat_redis_url": REDIS}, None),
         (RAFTMQ, {"raftmq_beat": {"in_worker": True}}, Rule.INVALID),
         (RAFTMQ, {"raftmq_outbox": {"database": []}}, Rule.INVALID),
+        (RAFTMQ, {"raftmq_scope": "os:missing"}, Rule.INVALID),
         (RAFTMQ, {"raftmq_scopes": print}, Rule.MISSPELLED),
     ],
 )
