@@ -13,7 +13,7 @@ from typing import Any
 from amqp.exceptions import AMQPError
 from billiard.exceptions import Terminated, WorkerLostError
 from celery.app.task import Task
-from celery.exceptions import Ignore, Reject, Retry
+from celery.exceptions import Ignore, Reject, Retry, TimeLimitExceeded
 from kombu import Queue
 from kombu.exceptions import KombuError
 
@@ -44,8 +44,16 @@ def retries_on_worker_lost(task: Any) -> bool:
     return hasattr(Task, "retry_on_worker_lost") and bool(task.retry_on_worker_lost)
 
 
+def requeues_on_timeout(task: Any) -> bool:
+    """Return whether Celery requeues a task that exceeds its hard time limit."""
+    option = "acks_on_timeout" if hasattr(Task, "acks_on_timeout") else "acks_on_failure_or_timeout"
+    return bool(task.acks_late) and not getattr(task, option)
+
+
 def has_failed_permanently(task: Any, message: Any, error: BaseException) -> bool:
     """Return whether an error is final, meaning that Celery will not run the task again."""
+    if isinstance(error, TimeLimitExceeded):
+        return not requeues_on_timeout(task)
     if not isinstance(error, WorkerLostError):
         return not isinstance(error, UNFINISHED)
     if retries_on_worker_lost(task):

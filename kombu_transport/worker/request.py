@@ -30,7 +30,12 @@ from broker.wire.task_ends import CRASH_ERROR, EndState
 from kombu_transport.app.argument_policy import redact_headers
 from kombu_transport.app.thread_state import renewed_connections
 from kombu_transport.errors import BrokerUnavailable
-from kombu_transport.worker.dead_letters import has_failed_permanently, keep, keeps_failed
+from kombu_transport.worker.dead_letters import (
+    has_failed_permanently,
+    keep,
+    keeps_failed,
+    requeues_on_timeout,
+)
 from kombu_transport.worker.declining import check_arguments
 from kombu_transport.worker.evidence import (
     can_read_result,
@@ -202,7 +207,7 @@ class TrackedRequest(Request):
     def _is_requeued_after(self, error: BaseException) -> bool:
         if isinstance(error, WorkerLostError):
             return bool(self.task.acks_late and self.task.reject_on_worker_lost)
-        return self.task.acks_late and not self.task.acks_on_failure_or_timeout
+        return requeues_on_timeout(self.task)
 
     def _on_result_lost(self) -> None:
         """Finalize a task that succeeded but whose process died before the result was confirmed."""
@@ -277,7 +282,7 @@ class TrackedRequest(Request):
         if self._failure is None:
             self._failure = error
             record_run(self, EndState.FAILURE, error=error)
-            if keeps_failed(self.app):
+            if keeps_failed(self.app) and not requeues_on_timeout(self.task):
                 keep(self.app, self.message)
         else:  # the prefork pool also called `on_failure`, and a chord part must count only once
             self._context.update(chord=None, chain=None)

@@ -104,6 +104,14 @@ def test_task_is_dead_lettered_only_after_last_retry(client: Client, tmp_path: P
 
 
 @slow
+def test_task_requeued_after_time_limit_is_not_dead_lettered(
+    client: Client, tmp_path: Path
+) -> None:
+    wait_for_success(tasks.time_out_once.delay(str(tmp_path / "started")).id)
+    assert letters(client) == []
+
+
+@slow
 def test_successful_task_is_not_dead_lettered(client: Client) -> None:
     assert tasks.succeed_later.delay().get(timeout=SOON_S) == 1
     assert tasks.total.delay([1, 2]).get(timeout=SOON_S) == 3
