@@ -93,8 +93,8 @@ class RaftMQScheduler(Scheduler):
     def info(self) -> str:
         return f"    . lock -> {self.options.name} (domain {DOMAIN})"
 
-    def setup_schedule(self) -> None:
-        super().setup_schedule()
+    def setup_schedule(self, *args: Any, **options: Any) -> None:
+        super().setup_schedule(*args, **options)
         if has_django_celery_beat():
             logger.warning("beat: this scheduler %s", DATABASE_IGNORED)
 
@@ -135,7 +135,7 @@ class RaftMQScheduler(Scheduler):
             self._disconnect()
             return PAUSE_S
 
-    def close(self) -> None:
+    def close(self, *args: Any, **options: Any) -> None:
         """Write any unsaved records and resign, so that another scheduler can take over."""
         if self.duties.is_active():
             try:
@@ -149,7 +149,7 @@ class RaftMQScheduler(Scheduler):
                     error,
                 )
         self.duties.resign()
-        super().close()
+        super().close(*args, **options)
 
     @cached_property  # type: ignore[untyped-decorator]
     def connection(self) -> Any:

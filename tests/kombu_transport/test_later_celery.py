@@ -1,0 +1,100 @@
+"""Tests that RaftMQ tolerates changes to the Celery functions that it wraps or overrides."""
+
+import inspect
+import os
+import shutil
+from importlib import import_module
+from pathlib import Path
+from types import SimpleNamespace
+
+import celery
+import pytest
+
+from kombu_transport.beat import RaftMQScheduler
+from kombu_transport.install import PATCHES
+from kombu_transport.message import Message
+from kombu_transport.results.backend import RaftMQBackend
+from kombu_transport.worker.consumer import TaskConsumer
+from kombu_transport.worker.request import TrackedRequest
+from tests.support.celery_worker import Worker
+from tests.support.cluster import eventually, python_environment
+
+
+def accepts_any_arguments(function):
+    parameters = inspect.signature(function, follow_wrapped=False).parameters.values()
+    return {each.kind.name for each in parameters} >= {"VAR_POSITIONAL", "VAR_KEYWORD"}
+
+
+@pytest.mark.parametrize("wrapper", sorted({patch.wrapper for patch in PATCHES}))
+def test_wrapper_accepts_new_arguments(wrapper):
+    module, _, name = wrapper.partition(":")
+    wrap = getattr(import_module(f"kombu_transport.{module}"), name)
+    original = object if name == "with_task_consumer" else lambda: None
+    assert accepts_any_arguments(wrap(original, SimpleNamespace(raftmq=None)))
+
+
+@pytest.mark.parametrize(
+    "kind", [TrackedRequest, TaskConsumer, Message, RaftMQBackend, RaftMQScheduler]
+)
+def test_delegating_overrides_accept_new_arguments(kind):
+    overrides = [
+        method
+        for name, method in vars(kind).items()
+        if inspect.isfunction(method) and name[:2] != "__" and "super" in method.__code__.co_names
+    ]
+    assert overrides
+    assert [each.__name__ for each in overrides if not accepts_any_arguments(each)] == []
+
+
+def later_worker(cluster, folder, edits):
+    """Return a worker that runs a copy of Celery in which the given strings are replaced."""
+    copy, unused = folder / "later" / "celery", set(edits)
+    shutil.copytree(Path(celery.__file__).parent, copy)
+    for path in copy.rglob("*.py"):
+        for old, new in edits.items():
+            if old in (text := path.read_text()):
+                path.write_text(text.replace(old, new))
+                unused.discard(old)
+    assert not unused
+    search = os.pathsep.join([str(copy.parent), python_environment()["PYTHONPATH"]])
+    return Worker(
+        cluster.url,
+        folder,
+        pool="prefork",
+        mingle=True,
+        configuration={"result_backend": cluster.url, "task_ignore_result": False},
+        environment={"PYTHONPATH": search},
+    )
+
+
+@pytest.fixture
+def app(single):
+    with celery.Celery(broker=single.url, backend=single.url, set_as_current=False) as app:
+        yield app
+
+
+@pytest.mark.slow
+def test_worker_forwards_new_arguments(single, app, tmp_path):
+    edits = {
+        "def send_hello(self, c": "def send_hello(self, c, added",
+        "self.send_hello(c": "self.send_hello(c=c, added=1",
+        "def update_strategies(self": "def update_strategies(self, added",
+        ".update_strategies(": ".update_strategies(1",
+        "unknown_task(self, body, message, exc": "unknown_task(self, body, message, added, exc",
+        "on_unknown_task(None, message, exc": "on_unknown_task(None, message, exc=exc, added=1",
+    }
+    with later_worker(single, tmp_path, edits) as worker:
+        worker.wait_ready()
+        last = (app.signature("unknown") | app.signature("celery.accumulate")).delay()
+        eventually(last.failed, 30, "the rest of the chain to fail")
+        eventually(lambda: "Received unregistered task" in worker.log(), 30, "Celery's handler")
+
+
+@pytest.mark.slow
+def test_worker_warns_about_missing_names_and_runs_tasks(single, app, tmp_path):
+    edits = {"_task_stack": "_running", "as_task_v2": "as_task"}
+    with later_worker(single, tmp_path, edits) as worker:
+        worker.wait_ready()
+        echo = app.signature("celery.accumulate", kwargs={"index": 0})
+        assert celery.chord([echo.clone([1]), echo.clone([2])], echo).delay().get(30) == [1, 2]
+        assert "lacks celery.app.amqp:AMQP.as_task_v2, celery._state:_task_stack" in worker.log()
