@@ -17,6 +17,7 @@ RaftMQError
     SessionExpired 320     the broker ended the session and requeued its deliveries
     ClientClosed           the client was closed
     CacheUnavailable       the current value of a cache key could not be determined
+      CacheUnreachable     no node could be reached; also a ConnectFailed
   LockError                an error about the lock identified by `name` and `domain`
     LockTimeout            the lock was not granted in time; the request was withdrawn
     Deadlock               waiting would deadlock; `cycle` lists the owners involved
@@ -183,6 +184,10 @@ class ClientClosed(Unavailable):
 
 class CacheUnavailable(Unavailable):
     """The current value of a cache key could not be determined in time."""
+
+
+class CacheUnreachable(CacheUnavailable, ConnectFailed):
+    """A cache call failed because no node of the cluster was reachable."""
 
 
 class LockError(RaftMQError):

@@ -13,34 +13,77 @@ copies.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import Any, Final
+import logging
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from datetime import timedelta
+from functools import wraps
+from typing import Any, Final, TypeVar, cast
 
 from asgiref.sync import sync_to_async
-from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+from django.conf import settings
+from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, default_key_func
 from django.core.exceptions import ImproperlyConfigured
-from msgspec.structs import fields
 
 import kombu_transport.require_broker  # noqa: F401
 from broker.client import Cache
 from broker.client.cache.calls import UNKNOWN
+from broker.client.cache.key_queries import key_pages, seconds_to_live
 from broker.client.session.checks import KEY_BYTES_MAX, SECONDS_MAX, truncate_with_hash
-from broker.errors import ConfigError, InvalidArgument, NotFound, PreconditionFailed
-from kombu_transport.app.shared_caches import CacheLink, CacheOptions, cache_from_settings
+from broker.errors import (
+    ConfigError,
+    ContentTooLarge,
+    InvalidArgument,
+    NotFound,
+    PreconditionFailed,
+    ResourceExhausted,
+    Unavailable,
+)
+from kombu_transport.app.shared_caches import (
+    OPTION_NAMES,
+    cache_from_settings,
+    log_oversized,
+    put_or_evict,
+)
 from kombu_transport.contrib.django_lock import CacheLock
+from kombu_transport.contrib.key_pattern import KeyPattern
 from kombu_transport.results.link import address_of
 
-OPTIONS: Final = frozenset(
-    {field.name for kind in (CacheLink, CacheOptions) for field in fields(kind)}
-    | {"MAX_ENTRIES", "CULL_FREQUENCY"}  # standard Django options; ignored
-)
+logger = logging.getLogger(__name__)
+
+# The last two are standard Django options, and have no effect.
+OPTIONS: Final = OPTION_NAMES | {"IGNORE_EXCEPTIONS", "MAX_ENTRIES", "CULL_FREQUENCY"}
+
+_IGNORABLE: Final = (Unavailable, ResourceExhausted)
+_END_MARK: Final = "raftmq0end0of0pattern"
+_Method = TypeVar("_Method", bound=Callable[..., Any])
+
+
+def _ignorable(fallback: Callable[[], object] = lambda: None) -> Callable[[_Method], _Method]:
+    """Make a method return `fallback()` after an error that `IGNORE_EXCEPTIONS` covers."""
+
+    def decorate(method: _Method) -> _Method:
+        @wraps(method)
+        def call(self: RaftMQCache, *args: Any, **kwargs: Any) -> Any:
+            try:
+                return method(self, *args, **kwargs)
+            except _IGNORABLE as error:
+                self._raise_unless_ignored(error)
+                return fallback()
+
+        return cast(_Method, call)
+
+    return decorate
+
+
+def _redis_setting(name: str) -> Any:
+    return settings.configured and getattr(settings, f"DJANGO_REDIS_{name}", False)
 
 
 class RaftMQCache(BaseCache):
     """An implementation of Django's cache API.
 
-    Methods raise `broker.client.Client` errors if the cluster is unavailable. Incrementing a value
-    that is not a number raises `TypeError`.
+    Methods raise `broker.client.Cache` errors if the cluster is unavailable, unless the option
+    `IGNORE_EXCEPTIONS` is set. Incrementing a value that is not a number raises `TypeError`.
 
     All values except integers are pickled, so anyone with write access to the cluster can execute
     code in this process.
@@ -62,36 +105,67 @@ class RaftMQCache(BaseCache):
             raise ImproperlyConfigured(f"CACHES: {error}") from error
         self.raftmq: Cache = cache
         """The underlying cache, which also has `get_or_compute`, `compare_and_set` and `stats`."""
+        self._ignores_errors = options.get("IGNORE_EXCEPTIONS", _redis_setting("IGNORE_EXCEPTIONS"))
+        if self._ignores_errors not in (True, False):
+            text = f"IGNORE_EXCEPTIONS is {self._ignores_errors!r}; it must be True or False"
+            raise ImproperlyConfigured(f"CACHES: {text}")
+
+    def _raise_unless_ignored(self, error: Exception) -> None:
+        if not self._ignores_errors:
+            raise error
+        if _redis_setting("LOG_IGNORED_EXCEPTIONS"):
+            logger.error("ignoring a cache error: %s", error)
 
     # --- single keys ----------------------------------------------------------------------
 
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
-        return self.raftmq.get(self.key_of(key, version), default)
+        try:  # a decorator would slow down local hits
+            return self.raftmq.get(self.key_of(key, version), default)
+        except _IGNORABLE as error:
+            self._raise_unless_ignored(error)
+            return default
 
+    @_ignorable()
     def set(
-        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
-    ) -> None:
+        self,
+        key: Any,
+        value: Any,
+        timeout: Any = DEFAULT_TIMEOUT,
+        version: int | None = None,
+        *,
+        nx: bool = False,
+    ) -> bool:
+        """Store a value, with `nx` only if the key is missing. Return whether it was stored."""
+        if nx:
+            return self.add(key, value, timeout, version)
         name, ttl = self.key_of(key, version), self.ttl_of(timeout)
         if ttl is None:
-            self.raftmq.delete(name)
-        else:
-            self.raftmq.put(name, value, ttl)
+            return self.raftmq.delete(name)
+        return not put_or_evict(self.raftmq, {name: value}, ttl)
 
+    @_ignorable()
     def add(
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
         name, ttl = self.key_of(key, version), self.ttl_of(timeout)
         if ttl is None:
             return self.raftmq.look(name) is None
-        return self.raftmq.add(name, value, ttl)
+        try:
+            return self.raftmq.add(name, value, ttl)
+        except ContentTooLarge as error:
+            log_oversized(self.raftmq, name, error)
+            return False
 
+    @_ignorable()
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         name, ttl = self.key_of(key, version), self.ttl_of(timeout)
         return self.raftmq.delete(name) if ttl is None else self.raftmq.touch(name, ttl)
 
+    @_ignorable()
     def delete(self, key: Any, version: int | None = None) -> bool:
         return self.raftmq.delete(self.key_of(key, version))
 
+    @_ignorable()
     def incr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         """Increment a value atomically and return the new value."""
         try:
@@ -103,10 +177,12 @@ class RaftMQCache(BaseCache):
 
     # --- multiple keys --------------------------------------------------------------------
 
+    @_ignorable(dict)
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         names = {self.key_of(key, version): key for key in keys}
         return {names[name]: value for name, value in self.raftmq.get_many(names).items()}
 
+    @_ignorable()
     def set_many(
         self,
         data: Mapping[Any, Any],
@@ -117,16 +193,79 @@ class RaftMQCache(BaseCache):
         ttl = self.ttl_of(timeout)
         if ttl is None:
             self.raftmq.delete_many(values)
-        else:
-            self.raftmq.put_many(values, ttl)
-        return []
+            return []
+        failed = put_or_evict(self.raftmq, values, ttl)
+        return [key for key in data if failed and self.key_of(key, version) in failed]
 
+    @_ignorable()
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         self.raftmq.delete_many([self.key_of(key, version) for key in keys])
 
+    @_ignorable()
     def clear(self) -> None:
         """Delete every key in the cache, regardless of prefix and version."""
         self.raftmq.flush()
+
+    # --- django-redis extensions ----------------------------------------------------------
+
+    @_ignorable()
+    def ttl(self, key: Any, version: int | None = None) -> int | None:
+        """Return the seconds until a key expires, 0 if it is missing, or None for no expiry."""
+        seconds = seconds_to_live(self.raftmq, self.key_of(key, version))
+        return None if seconds is None else round(seconds)
+
+    def expire(self, key: Any, timeout: float | timedelta, version: int | None = None) -> bool:
+        """Make a key expire after `timeout` seconds, and return whether it exists."""
+        seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+        return self.touch(key, seconds, version)
+
+    @_ignorable()
+    def persist(self, key: Any, version: int | None = None) -> bool:
+        """Remove a key's expiry, and return whether it had one."""
+        name = self.key_of(key, version)
+        return bool(seconds_to_live(self.raftmq, name)) and self.raftmq.touch(name, 0)
+
+    @_ignorable(list)
+    def keys(self, search: str, version: int | None = None) -> list[str]:
+        """Return the keys that match a Redis glob pattern."""
+        keys: list[str] = []
+        for page in self._matching_pages(search, version, None):
+            names = self.raftmq.find(page) if self.raftmq.options.volatile else page
+            keys += (page[name] for name in names)
+        return keys
+
+    @_ignorable()
+    def delete_pattern(
+        self,
+        pattern: str,
+        version: int | None = None,
+        prefix: str | None = None,
+        itersize: int | None = None,
+    ) -> int:
+        """Delete the keys that match a Redis glob pattern, and return their number.
+
+        `prefix` replaces `KEY_PREFIX`. `itersize` is ignored, because the cluster sizes the pages.
+        """
+        return sum(map(self.raftmq.delete_many, self._matching_pages(pattern, version, prefix)))
+
+    def _matching_pages(
+        self, search: str, version: int | None, prefix: str | None
+    ) -> Iterator[dict[str, str]]:
+        """Yield the matching keys in pages, as mappings from cluster keys to cache keys."""
+        pattern, marked = KeyPattern(search), search + _END_MARK
+        prefix = self.key_prefix if prefix is None else prefix
+        made = self.key_func(marked, prefix, self.version if version is None else version)
+        # The text that the key function adds, such as a tenant's name, must match literally.
+        head, found, tail = made.partition(marked)
+        if not found:
+            raise ImproperlyConfigured(
+                "CACHES: keys cannot be matched against a pattern, because KEY_FUNCTION alters it"
+            )
+        for names in key_pages(self.raftmq, head + pattern.prefix):
+            keys = {
+                n: n[len(head) :].removesuffix(tail) for n in names if n.endswith(tail, len(head))
+            }
+            yield {name: key for name, key in keys.items() if pattern.matches(key)}
 
     def lock(
         self,
@@ -160,7 +299,10 @@ class RaftMQCache(BaseCache):
     # --- async methods that Django would run in several steps or in a thread ----------------
 
     async def aget(self, key: Any, default: Any = None, version: int | None = None) -> Any:
-        value = self.raftmq.held(self.key_of(key, version), default)
+        value = UNKNOWN
+        # A custom key function can depend on the thread, as that of django-tenants does.
+        if self.key_func is default_key_func:
+            value = self.raftmq.held(self.key_of(key, version), default)
         return await super().aget(key, default, version) if value is UNKNOWN else value
 
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> int:

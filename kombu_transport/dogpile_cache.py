@@ -10,6 +10,7 @@ A region holds a cluster lock while it computes a value, so only one process doe
 from __future__ import annotations
 
 import itertools
+import logging
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -25,9 +26,11 @@ from broker.client import Cache, Lock
 from broker.client.cache.calls import compute_lock_arguments
 from broker.client.session.checks import KEY_BYTES_MAX, truncate_with_hash
 from broker.errors import ConfigError, LockError, LockTimeout, Unavailable
-from kombu_transport.app.shared_caches import cache_from_settings
+from kombu_transport.app.shared_caches import OPTION_NAMES, cache_from_settings, put_or_evict
 from kombu_transport.options import parse_struct
 from kombu_transport.results.link import address_of
+
+logger = logging.getLogger(__name__)
 
 OWNERS: Final = 1 << 31
 """Exclusive upper bound for lock owner numbers."""
@@ -60,6 +63,10 @@ class RaftMQBackend(BytesBackend):
 
     def __init__(self, arguments: Mapping[str, Any]) -> None:
         self.options = parse_struct(arguments, BackendOptions)
+        known = {*OPTION_NAMES, *BackendOptions.__struct_fields__, "ssl"}
+        for name in sorted(set(arguments) - known):
+            hint = "; use 'ttl'" if name == "redis_expiration_time" else ""
+            logger.warning("the raftmq cache backend ignores the argument %r%s", name, hint)
         said = {**arguments, "serializer": "bytes"}
         self.cache: Cache = cache_from_settings(address_of(self.options.url), said, name="dogpile")
 
@@ -76,11 +83,11 @@ class RaftMQBackend(BytesBackend):
         return [found.get(name, NO_VALUE) for name in names]
 
     def set_serialized(self, key: str, value: bytes) -> None:
-        self.cache.put(key_of(key), value, self.options.ttl)
+        put_or_evict(self.cache, {key_of(key): value}, self.options.ttl)
 
     def set_serialized_multi(self, mapping: Mapping[str, bytes]) -> None:
         values = {key_of(key): value for key, value in mapping.items()}
-        self.cache.put_many(values, self.options.ttl)
+        put_or_evict(self.cache, values, self.options.ttl)
 
     def delete(self, key: str) -> None:
         self.cache.delete(key_of(key))

@@ -9,17 +9,22 @@ copies. If a session is lost, the next call opens a new one.
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from broker.client import Cache, Client
+from broker.client.cache.circuit_breaker import FAILOVER_S, CircuitBreaker
 from broker.client.session.url import Address
+from broker.errors import ContentTooLarge
 from kombu_transport import url as urls
 from kombu_transport.options import apply_tls_settings, parse_struct
 from kombu_transport.results.link import LinkOptions
+
+logger = logging.getLogger(__name__)
 
 
 class CacheLink(LinkOptions, frozen=True, kw_only=True):
@@ -39,6 +44,9 @@ class CacheOptions(msgspec.Struct, frozen=True, kw_only=True):
     write_back: float = 1.0
     serializer: str = "msgpack"
     fallback: bool = False
+
+
+OPTION_NAMES: Final = frozenset(CacheLink.__struct_fields__ + CacheOptions.__struct_fields__)
 
 
 class _ClientCaches(NamedTuple):
@@ -68,8 +76,34 @@ def get_shared_cache(address: Address, link: CacheLink, options: CacheOptions) -
 def cache_from_settings(address: Address, said: Mapping[str, Any], **defaults: Any) -> Cache:
     """Return the cache for a mapping of connection and cache options, ignoring other keys."""
     options = parse_struct({**defaults, **said}, CacheOptions)
-    return get_shared_cache(
-        apply_tls_settings(address, said.get("ssl")), parse_struct(said, CacheLink), options
+    link = parse_struct(said, CacheLink)
+    cache = get_shared_cache(apply_tls_settings(address, said.get("ssl")), link, options)
+    if not isinstance(cache.waits, CircuitBreaker):
+        failover_s = link.request_timeout if said.get("request_timeout") else FAILOVER_S
+        cache.waits = CircuitBreaker(cache.client, failover_s)
+    return cache
+
+
+def put_or_evict(cache: Cache, values: Mapping[str, Any], ttl: float) -> list[str]:
+    """Store values. Return the keys of those that are too large, and delete their old values."""
+    try:
+        cache.put_many(values, ttl)
+    except ContentTooLarge as error:
+        if len(values) > 1:  # the error does not name the key
+            items, half = list(values.items()), len(values) // 2
+            parts = dict(items[:half]), dict(items[half:])
+            return [key for part in parts for key in put_or_evict(cache, part, ttl)]
+        (key,) = values
+        log_oversized(cache, key, error)
+        cache.delete(key)
+        return [key]
+    return []
+
+
+def log_oversized(cache: Cache, key: str, error: ContentTooLarge) -> None:
+    # The rest of a key can be a secret, such as a session ID.
+    logger.warning(
+        "cache %r: not storing the key that starts with %r: %s", cache.name, key[:32], error
     )
 
 

@@ -187,3 +187,17 @@ def test_invalid_arguments_raise_config_error(url: str) -> None:
     memory = make_region().configure("dogpile.cache.memory")
     with pytest.raises(ConfigError, match="MemoryBackend"):
         SharedInvalidation(memory).invalidate()
+
+
+def test_oversized_value_evicts_old_value(url: str) -> None:
+    region = make_region().configure("raftmq", arguments={"url": url, "name": "oversized"})
+    region.set_multi({"a": 1, "b": 1})
+    region.set("a", bytes(1_200_000))
+    region.set_multi({"b": bytes(1_200_000), "c": 2})
+    assert region.get_multi("abc") == [NO_VALUE, NO_VALUE, 2]
+
+
+def test_unknown_argument_is_logged(url: str, caplog: pytest.LogCaptureFixture) -> None:
+    RaftMQBackend({"url": url, "name": "unknown", "redis_expiration_time": 60})
+    (message,) = (each for each in caplog.messages if "ignores" in each)
+    assert message.endswith("'redis_expiration_time'; use 'ttl'")

@@ -41,6 +41,8 @@ from broker.client.session.io_thread import IoThread
 from broker.client.session.lease_clock import lease_clock
 from broker.errors import (
     CacheUnavailable,
+    CacheUnreachable,
+    ConnectFailed,
     DeadlineExceeded,
     LockError,
     LockTimeout,
@@ -189,7 +191,12 @@ class CacheCalls:
         edited = self.try_local_edit(plan)
         if edited is not None:
             return plan.answer((edited.answer,))
-        seconds = self.seconds(timeout)
+        try:
+            return await self._send_plan(plan, self.seconds(timeout))
+        except ConnectFailed as error:
+            raise CacheUnreachable(str(error)) from error.__cause__
+
+    async def _send_plan(self, plan: Plan[T], seconds: float) -> T:
         ends = time.monotonic() + seconds
         io = await self.waits.io_thread(self.client, seconds)
         coherence, asks = io.part(CacheCoherence), plan.asks(self.bind(io))

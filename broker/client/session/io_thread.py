@@ -234,6 +234,11 @@ class IoThread:
         return "" if link is None else link.node
 
     @property
+    def disconnected_s(self) -> float:
+        """Seconds since the open session lost its link, or 0 while it has one."""
+        return 0.0 if self.core.in_service else (_now_ms() - self._lost_ms) / 1000
+
+    @property
     def unavailable_reason(self) -> str:
         """The reason that the cluster is not responding to calls, or "" if none is known."""
         return self.core.why or ("" if self.core.in_service else self._last_failure)
