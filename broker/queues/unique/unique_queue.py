@@ -376,7 +376,7 @@ class UniqueQueue(KeyedQueue):
         """Turn a call into an ordinary waiting message, leaving the rest of its copy in place."""
         calls = self.calls
         if (copy := calls.copy_of(id)) is None:
-            if calls.is_deferred(id):
+            if calls.is_deferred(id) and self.is_waiting(id):  # it may be departing instead
                 calls.forget(id)
             return id
         hash, anchor = copy
@@ -396,7 +396,7 @@ class UniqueQueue(KeyedQueue):
         for id in dict.fromkeys(map(self._anchor_of, ids)):
             if (copy := self.calls.copy_of(id)) is not None:
                 self.calls.deadlines.pop(copy[0])
-            elif self.calls.is_deferred(id):  # skip its quiet period too
+            elif self.calls.is_deferred(id) and self.is_waiting(id):  # skip its quiet period too
                 self.calls.end_deferral(id)
                 self.calls.defer(id, 0, 0)
             count += super().wake([id])

@@ -76,6 +76,15 @@ def test_revoked_call_leaves_the_others(queue):
     assert queue.fate(revoked) == (Ending.WITHDRAWN, "")
 
 
+def test_requests_do_not_affect_a_call_that_is_being_moved(queue):
+    later = call_in(queue, 20, debounce=(30, 50))
+    queue.apply(c.Move(*queue.head(PUBLISHER), QUEUE, (later,), "", "missing"))
+    queue.apply(c.Revoke(*queue.head(PUBLISHER), (later,)))
+    queue.apply(c.Wake(*queue.head(PUBLISHER), QUEUE, (later,)))
+    queue.apply(c.Transferred((), (1,)))
+    assert runs_by_time(queue, 60) == {50: later}
+
+
 def test_call_from_an_older_log_joins_immediately(queue):
     later, now = queue.call(not_before_ms=queue.now_ms + 50), queue.call()
     assert runs_by_time(queue, 50) == {0: now}
