@@ -34,6 +34,7 @@ from broker.client.tasks.status import RUN_FIELD, UNSENT_FIELD
 from broker.errors import InvalidArgument, Refused, SessionExpired, StorageFull, Unavailable
 from kombu_transport import outages
 from kombu_transport import url as urls
+from kombu_transport.app.thread_state import as_current_task
 from kombu_transport.check.connection import check_backend_options
 from kombu_transport.check.findings import log_findings
 from kombu_transport.errors import ChordNotQueued, NotQueued, ResultsUnavailable
@@ -42,7 +43,7 @@ from kombu_transport.message import RUN_PROPERTY
 from kombu_transport.options import apply_tls_settings, limits_reconnecting, parse_struct
 from kombu_transport.publishing.hidden_arguments import REPR_HEADERS
 from kombu_transport.publishing.task_call import TaskCall
-from kombu_transport.results.chords import ChordMixin
+from kombu_transport.results.chords import CHORD_OPTIONS, ChordMixin
 from kombu_transport.results.consumer import ResultConsumer, shared_consumer
 from kombu_transport.results.link import (
     LinkOptions,
@@ -204,7 +205,7 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         """Like `ensured`, but with the deadline for sending a task."""
         if self.has_own_limit or get_current_worker_task() is not None:
             return self.ensured(act)
-        call = TaskCall(self.app, {})
+        call = TaskCall(self.app, CHORD_OPTIONS.get({}))
         call.target = key
         try:
             while True:
@@ -381,9 +382,12 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         return not self.link.options.confirm_results and may_skip_confirm(request, state)
 
     def _send(self, key: str, data: bytes, how: dict[str, Any], request: Any) -> None:
+        task = get_current_worker_task()
+
         def on_refusal(error: BackendStoreError) -> None:
             logger.error("cannot store the result of task %s: %s", request.id, error)
-            self.mark_as_failure(request.id, error, request=request)
+            with as_current_task(task, request):  # errbacks inherit its fairness key
+                self.mark_as_failure(request.id, error, request=request)
 
         self.unconfirmed.send(
             key,

@@ -16,6 +16,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
+from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -42,6 +43,9 @@ CLAIM_RETRY_S = 0.5
 
 CLAIM_BEYOND_S = BEYOND_GRACE_S
 """Seconds beyond the session grace period for which a crashed worker may still claim a chord."""
+
+CHORD_OPTIONS: ContextVar[dict[str, Any]] = ContextVar("raftmq_chord_options")
+"""The options of the chord being sent, such as its retry policy. `set_chord_size` receives none."""
 
 T = TypeVar("T")
 
@@ -91,6 +95,7 @@ class ChordMixin:
     def apply_chord(self, header_result_args: Any, body: Any, **kwargs: Any) -> None:
         """Prepare the stored state of a chord before its header is sent."""
         group_id, parts = header_result_args
+        CHORD_OPTIONS.set(getattr(body, "options", {}))
         self._restart_if_ended(group_id)
         # Save a header that contains groups, because the body must receive nested lists. Skip
         # generator headers, because iterating over one would create all of its tasks now.

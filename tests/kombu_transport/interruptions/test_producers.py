@@ -2,7 +2,7 @@
 
 import os
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 
 import pytest
@@ -134,11 +134,15 @@ def test_calls_fail_fast_after_first_deadline_and_recover(site, fault):
         assert time.monotonic() - began < DEADLINE_S
 
         patient = threads.submit(app.send_task, "early", retry_policy={"max_retries": None})
+        workflow = chord([call(app, "early", 1)], call(app, "early", 2), app=app)
+        patient_chord = threads.submit(workflow.apply_async, retry_policy={"max_retries": None})
+        assert not wait([patient, patient_chord], 0.5).done
         for node in ("n2", "n3"):
             (cluster.resume if fault == "pause" else cluster.restart)(node)
         patient.result(WAIT_S)
+        patient_chord.result(WAIT_S)
     eventually(lambda: is_accepted(app), WAIT_S, "calls to succeed again")
-    assert queued(site) in (3, 4)
+    assert queued(site) in (4, 5)
 
 
 @pytest.mark.timing

@@ -47,6 +47,12 @@ def test_get_raises_for_removed_tasks(app):
     assert purged.state == "REVOKED"
 
 
+def test_deleted_dead_letter_is_not_reported_as_removed(app, client):
+    result = app.send_task(WORK, queue="celery.failed")
+    client.purge_queue("celery.failed")
+    assert client.trace_task(result.id) and find_removed_tasks(client, [result.id]) == {}
+
+
 def test_runnable_tasks_are_not_reported_as_removed(app, client):
     same = {"headers": {"x-deduplication-id": "once"}}
     waiting = [
