@@ -11,7 +11,7 @@ from celery.app.defaults import DEFAULTS
 
 from broker.client.session.url import SCHEME, TLS_SCHEME, parse_url
 from broker.errors import ConfigError
-from kombu_transport.app.tenants import scope_function
+from kombu_transport.app.tenants import scope_function, uses_schemas
 from kombu_transport.check.connection import (
     BACKEND_OPTIONS,
     BROKER_OPTIONS,
@@ -77,6 +77,8 @@ def _check_celery(app: Any) -> Iterator[Finding]:
     yield from check_routing(app, uses_redis=broker in _REDIS_SCHEMES)
     yield from _check_own_names(conf)
     yield from report_invalid("raftmq_scope", scope_function, app)
+    if uses_schemas() and not conf.get("raftmq_scope"):
+        yield report(Rule.TENANT_SCHEMAS, "raftmq_scope")
     if "redbeat" in str(conf.beat_scheduler).lower() and not conf.get("redbeat_redis_url"):
         yield report(Rule.REDBEAT, "beat_scheduler")
     if not (keeps_redis or conf.get("singleton_backend_url")):

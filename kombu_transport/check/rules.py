@@ -281,6 +281,12 @@ class Rule(Enum):
         "or `@singleton`, or keep Redis and set `singleton_backend_url`.",
         case="a task of celery-singleton without its own URL",
     )
+    TENANT_SCHEMAS = Difference(
+        Level.WARNING,
+        "Tenants share singleton locks, deduplication IDs and memoized results. Set "
+        "`app.conf.raftmq_scope = lambda: connection.schema_name`.",
+        case="tenant-schemas-celery without `raftmq_scope`",
+    )
     BEAT_DATABASE = Difference(
         Level.WARNING,
         f"RaftMQ's scheduler {DATABASE_IGNORED}",

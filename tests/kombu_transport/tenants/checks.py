@@ -23,6 +23,8 @@ from broker.client.tasks.retry_message import retry_id
 from broker.errors import ConfigError
 from kombu_transport import publish_together, schedules
 from kombu_transport.aio import send, wait
+from kombu_transport.check.application import check_app
+from kombu_transport.check.rules import Level, Rule
 from kombu_transport.outbox import django_table, outbox
 from kombu_transport.outbox.relay import relay_of
 from tests.kombu_transport.tenants import tasks
@@ -217,3 +219,13 @@ def test_schedule_entry_runs_for_the_tenant_that_set_it():
 def test_caches_are_separate():
     assert for_each(lambda: tasks.memoized_owner(1)) == TENANTS
     assert for_each(lambda: cache.get_or_set("invoice-1", tasks.owner_of(1))) == TENANTS
+    assert for_each(lambda: async_to_sync(cache.aget)("invoice-1")) == TENANTS
+    assert for_each(lambda: cache.delete_pattern("invoice-*")) == [1, 1]
+
+
+def test_check_warns_only_without_a_scope():
+    def rules(checked):
+        return [each.rule for each in check_app(checked) if each.level > Level.NOTE]
+
+    unscoped = type(app)(broker=settings.URL, set_as_current=False)
+    assert (rules(app), rules(unscoped)) == ([], [Rule.TENANT_SCHEMAS])
