@@ -13,7 +13,7 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 from broker.wire.mapped_tasks import mapped_calls, mapped_task_name
 from broker.wire.set_aside import WaitCause
 from broker.wire.task_ends import listed_task_name
-from kombu_transport.worker.signatures import call_check
+from kombu_transport.worker.signatures import call_check, overrides_call
 from kombu_transport.worker.trial_runs import start_trial
 
 logger = logging.getLogger(__name__)
@@ -36,10 +36,14 @@ def check_arguments(request: Any) -> None:
     try:
         _check_or_start_trial(request)
         name, calls = mapped_calls(request.task.name, request.kwargs)
-        if name and name not in request.task.app.tasks:
+        if not name:
+            return
+        if (mapped := request.task.app.tasks.get(name)) is None:
             raise UnknownFunction(f"{name} is not registered")
-        for arguments in calls:
-            call_check(request.task.app.tasks[name]).check(*arguments)
+        # `__call__` may change the arguments, and a failed trial would repeat earlier items.
+        if not overrides_call(mapped):
+            for arguments in calls:
+                call_check(mapped).check(*arguments)
     except TypeError as error:
         raise UnfitArguments(str(error)) from None
 

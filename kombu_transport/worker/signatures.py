@@ -8,7 +8,7 @@ from hashlib import blake2b
 from types import MethodType
 from typing import Any, Final, NamedTuple
 
-from celery.app.trace import task_has_custom
+from celery import Task
 
 _DEFAULT_STRATEGY: Final = "celery.worker.strategy:default"
 _CACHED: Final = "_raftmq_call_check"
@@ -48,6 +48,11 @@ def signature_check(function: Any) -> CallCheck:
     return CallCheck(signature.bind, _describe(signature))
 
 
+def overrides_call(task: Any) -> bool:
+    """Unlike Celery's `task_has_custom`, this ignores the `__call__` that a worker patches in."""
+    return type(task).__call__ is not Task.__call__
+
+
 def _build_check(task: Any) -> CallCheck:
     if hasattr(task, "raftmq_call_check"):
         own: CallCheck = task.raftmq_call_check()
@@ -59,7 +64,7 @@ def _build_check(task: Any) -> CallCheck:
     if validated is None and (header := getattr(task, "__header__", None)) is not None:
         # `apply_async` has made the same check, which is faster than binding a signature.
         return CallCheck(header, signature_check(header).version)
-    if task_has_custom(task, "__call__"):  # it may pass other arguments to `run`
+    if overrides_call(task):  # it may pass other arguments to `run`
         return signature_check(task.__call__)
     return signature_check(validated or run)
 

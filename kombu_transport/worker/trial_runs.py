@@ -2,8 +2,9 @@
 
 A signal handler or a task class often removes an argument that the sender has added, such as a
 tenant. A call that seems not to fit is therefore passed to the pool *on trial*. If it still does
-not fit just before the task's function would run, it is released, and the worker declines such
-calls from then on. It cannot be declined directly, because it may have been acknowledged early.
+not fit just before the task's function would run, it is released, and the worker declines it
+when it returns. It cannot be declined directly, because it may have been acknowledged early.
+Each call gets its own trial, because a hook can fail for one tenant, or only temporarily.
 """
 
 from __future__ import annotations
@@ -17,13 +18,13 @@ from celery import signals
 from celery.app.trace import task_has_custom
 from celery.exceptions import Ignore
 
-from kombu_transport.worker.signatures import call_check
+from kombu_transport.worker.signatures import call_check, overrides_call
 
 ON_TRIAL: Final = "raftmq_on_trial"
-"""The message property that marks such a call, with a hash of its argument and header names."""
+"""The message property that marks such a call."""
 
 _MARK: Final = "ends_trial"
-_unfit: Final[deque[int]] = deque(maxlen=1000)
+_unfit: Final[deque[str]] = deque(maxlen=1000)  #: task IDs of the latest failed trials
 
 
 class FailedTrial(Ignore):
@@ -36,22 +37,21 @@ def start_trial(request: Any) -> bool:
     has_hooks = (
         signals.task_prerun.has_listeners(task)
         or signals.task_received.receivers
-        or any(task_has_custom(task, name) for name in ("before_start", "__call__"))
+        or task_has_custom(task, "before_start")
+        or overrides_call(task)
     )
     if not (
         has_hooks and isinstance(request.args, list | tuple) and isinstance(request.kwargs, dict)
     ):
         return False
-    shape = hash((task.name, len(request.args), *map(frozenset, (request.kwargs, message.headers))))
-    if shape in _unfit:
+    if request.id in _unfit:
         return False
-    message.properties[ON_TRIAL] = shape
+    message.properties[ON_TRIAL] = True
     return True
 
 
 def record_failed_trial(message: Any) -> None:
-    if (shape := message.properties[ON_TRIAL]) not in _unfit:
-        _unfit.append(shape)
+    _unfit.append(message.headers["id"])
 
 
 def run_trial(task: Any, run: Any, args: Any, kwargs: Any) -> Any:

@@ -27,6 +27,8 @@ if "HOOKS" in os.environ:
 
     @signals.task_prerun.connect
     def remove_tenant(kwargs, **_):
+        if kwargs.get("tenant") == "deleted":
+            raise LookupError("no such tenant")
         kwargs.pop("tenant", None)
 
     class HookedTask(app.Task):
@@ -46,6 +48,16 @@ if "HOOKS" in os.environ:
 @app.task(name="stable")
 def stable(value):
     return value
+
+
+class InjectingTask(app.Task):
+    def __call__(self, *args):
+        return super().__call__(*args, factor=2)
+
+
+@app.task(name="injected", base=InjectingTask)
+def injected(value, factor):
+    return value * factor
 
 
 if RELEASE == "old":

@@ -252,6 +252,7 @@ def test_pause_and_discard_cover_chunks_and_maps(site):
 def test_chunks_wait_for_worker_that_can_run_their_task(site):
     site.configure("prefork", unknown_task_wait=3600)
     site.start("old")
+    assert [each.get(TIMEOUT_S) for each in send_mapped(site, "injected", 4)] == [[8]] * 3
     results = send_mapped(site, "added", 3) + send_mapped(site, "changed", 1, 2)
     site.wait_for("unregistered", "arguments")
     assert {each.task for each in site.cluster.queue(site.queue).set_aside} == {"added", "changed"}
@@ -293,6 +294,8 @@ def test_arguments_are_checked_after_hooks_have_removed_theirs(site, pool, acks_
     site.start("old", HOOKS=hooks)
     unfit = [site.app.send_task("changed", [number], {"plus": 1, **added}) for number in range(3)]
     eventually(lambda: site.set_aside() == {"arguments": 3}, TIMEOUT_S, "the declined calls")
+    site.app.send_task("changed", [5], added | {"tenant": "deleted"})
+    eventually(lambda: site.set_aside() == {"arguments": 4}, TIMEOUT_S, "the failed hook's call")
     assert site.app.send_task("changed", [5], added).get(TIMEOUT_S) == 5
     site.start("new", HOOKS=hooks)
     assert [each.get(TIMEOUT_S) for each in unfit] == [1, 2, 3]
