@@ -390,9 +390,21 @@ class _Reader:
             given = {key: value for key, value in entry.items() if value is not None}
             try:
                 each = msgspec.convert({"vhost": self._vhost, **given}, ScheduleDefinition)
+                each = self._with_supported_cron(each)
                 yield definition_of(each.vhost, each.application, each.name, entry_of(each))
             except (msgspec.ValidationError, ConfigError, UnicodeError) as error:
                 raise _invalid_entry(place, entry, error) from error
+
+    def _with_supported_cron(self, schedule: ScheduleDefinition) -> ScheduleDefinition:
+        """Keep the times of an exported entry that an earlier version has stored."""
+        from kombu_transport.beat.spellings import upgraded_cron  # loads Celery
+
+        if (cron := upgraded_cron(schedule.cron)) != schedule.cron:
+            self._skip(
+                f"cron {schedule.cron!r} of schedule entry {schedule.name!r}",
+                f"rewritten as '{cron}', which is how Celery reads it; check that this is intended",
+            )
+        return msgspec.structs.replace(schedule, cron=cron)
 
     # --- Users ----------------------------------------------------------------------------
 

@@ -20,7 +20,7 @@ from broker.client.schedules import ENTRY_BYTES_MAX
 from broker.errors import ConfigError
 from broker.wire.status import excerpt
 from kombu_transport.beat.descriptions import DAYS, MONTHS
-from kombu_transport.beat.timing import split_cron
+from kombu_transport.beat.timing import CRON_FIELDS, parse_cron, split_cron
 
 
 class _Field(NamedTuple):
@@ -81,6 +81,27 @@ def canonical_cron(expression: str) -> str:
     except ValueError as error:
         raise ConfigError(f"cron: {excerpt(text)!r} is invalid: {error}") from None
     return text if text.startswith("@") else rewritten
+
+
+def upgraded_cron(expression: str) -> str:
+    """Replace the fields that only earlier versions accepted with the values that they stood for.
+
+    Any other expression is returned unchanged, even if it is invalid.
+    """
+    if len(expression) > ENTRY_BYTES_MAX:
+        return expression
+    try:
+        parsed, texts = parse_cron(expression, "UTC"), split_cron(expression)
+    except ConfigError:
+        return expression
+    fields: list[str | set[int]] = list(texts)
+    for at, field in enumerate(_FIELDS):
+        try:
+            for part in texts[at].split(","):
+                _canonical_part(part, field)
+        except ValueError:
+            fields[at] = getattr(parsed, CRON_FIELDS[at])
+    return expression if fields == texts else join_cron(fields)
 
 
 def _canonical_part(part: str, field: _Field) -> str:

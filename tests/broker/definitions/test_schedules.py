@@ -23,6 +23,7 @@ ENTRY = {"application": "shop", "name": "report", "task": "shop.report", "cron":
     ("change", "reason"),
     [
         ({"cron": "0 0 30 2 *"}, "0 0 30 2"),
+        ({"cron": "0 0 L * *"}, "'L' is not supported"),
         ({"cron": None}, "exactly one of"),
         ({"every": 60}, "exactly one of"),
         ({"timezone": "Mars/Olympus"}, "is unknown"),
@@ -34,6 +35,16 @@ ENTRY = {"application": "shop", "name": "report", "task": "shop.report", "cron":
 def test_invalid_schedule_is_rejected_with_its_location(change, reason):
     with pytest.raises(InvalidDefinitions, match=rf"schedules, entry 2 \('report'\): .*{reason}"):
         read(json.dumps({"schedules": [ENTRY, ENTRY | change]}), "/")
+
+
+@pytest.mark.parametrize(
+    ("stored", "meaning"),
+    [("0 9 * * MON#1", "0 9 * * 1"), ("*/90 */2 9 JAN/3 *", "0 */2 9 1 *")],
+)
+def test_export_with_misread_cron_expression_is_imported_with_its_times(stored, meaning):
+    found, remarks = read(json.dumps({"schedules": [ENTRY | {"cron": stored}]}), "/")
+    assert [each.cron for each in found.schedules] == [meaning]
+    assert len(remarks) == 1 and stored in remarks[0] and meaning in remarks[0]
 
 
 def test_explicit_defaults_are_not_a_change():
