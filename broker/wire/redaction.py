@@ -24,7 +24,7 @@ before a path are a port rather than a password, as in `https://example.org:8443
 """
 
 _URL_TOKEN: Final = re.compile(
-    r"((?:http|ws)s?://)[^\s:/?#@'\"]+(?::(?:x-oauth-basic|x)?)?(?=@)(?![^\s/:]*:[^\s/]*@)",
+    r"((?:http|ws)s?://)[^\s:/?#@'\"]+(?::(?:x-oauth-basic|x)?)?(?=@)(?![^\s/:'\"]*:[^\s/]*@)",
     re.IGNORECASE,
 )
 """Matches a user name without a real password, which for a web service is a token."""

@@ -65,6 +65,7 @@ def test_rerun_is_detached_from_chord_even_if_body_contains_surrogate() -> None:
         ("/f?access_key=a&subscription-key=b", "/f?access_key=***&subscription-key=***"),
         ("git+https://TOKEN@host:8443/a@v1", "git+https://***@host:8443/a@v1"),
         ("https://TOKEN:@a https://TOKEN:x-oauth-basic@b", "https://***@a https://***@b"),
+        ("['https://TOKEN@a','b:c@d']", "['https://***@a','b:***@d']"),
         ("https://me@mail.test:pw@host", "https://me@mail.test:***@host"),
         ("url: /pay?id=7&api_key=abc&n=1", "url: /pay?id=7&api_key=***&n=1"),
         ("'db://host/shop?password=abc'", "'db://host/shop?password=***'"),
