@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import wraps
@@ -39,7 +40,7 @@ def _through_outbox(on_commit: Callable[..., Any], method: str) -> Callable[...,
     @wraps(on_commit)
     def send_on_commit(task: Any, /, *args: Any, **kwargs: Any) -> Any:
         app, send = task.app, getattr(task, method)
-        is_mocked = any(map(_is_mock, (send, task.apply_async, app.send_task)))
+        is_mocked = any(map(_is_mocked, (task, task, app), (method, "apply_async", "send_task")))
         if not (is_mocked or app.conf.task_always_eager) and is_raftmq_app(app):
             with outbox() if current_transaction() is None else nullcontext():
                 return send(*args, **kwargs)
@@ -50,9 +51,16 @@ def _through_outbox(on_commit: Callable[..., Any], method: str) -> Callable[...,
     return send_on_commit
 
 
-def _is_mock(method: object) -> bool:
+def _is_mocked(owner: object, name: str) -> bool:
     """Return whether a test has mocked a method, and thus expects a call only after the commit."""
-    return hasattr(method, "assert_called")
+    methods = [vars(each).get(name) for each in (owner, *type(owner).__mro__)]
+    if any(hasattr(each, "assert_called") for each in methods):
+        return True
+    # Outside tests, a plain replacement is instrumentation, which must not disable the outbox.
+    is_replaced = methods[0] is not None and getattr(methods[0], "__self__", None) is not owner
+    return is_replaced and hasattr(
+        sys.modules.get("django.core.mail"), "outbox"
+    )  # set by test runners
 
 
 def _given_id(args: tuple[Any, ...], options: dict[str, Any]) -> Any:

@@ -569,6 +569,23 @@ class TestAnyDatabase:
         mocked.assert_called_once_with(*args)
         assert (shop.received(), rows()) == ([], [])
 
+    def test_mocked_base_class_is_called_only_at_commit(self, shop):
+        task = unique(shop.app.task, shared=False)(die)
+        with mock.patch("celery.app.task.Task.apply_async") as mocked, transaction.atomic():
+            task.delay_on_commit()
+            mocked.assert_not_called()
+        mocked.assert_called_once()
+
+    @pytest.mark.parametrize("is_test", [True, False])
+    def test_plain_replacement_is_a_mock_only_in_django_tests(self, shop, monkeypatch, is_test):
+        if is_test:
+            monkeypatch.setattr("django.core.mail.outbox", [], raising=False)
+        monkeypatch.setattr(shop.echo, "delay", (calls := []).append)
+        with transaction.atomic():
+            shop.echo.delay_on_commit(1)
+            assert calls == ([] if is_test else [1])
+        assert calls == [1]
+
     @pytest.mark.parametrize("protocol", [1, 2])
     def test_task_that_would_bypass_the_outbox_is_rejected(self, orm, single, protocol):
         shop = Shop(single.url, task_protocol=protocol)
