@@ -30,7 +30,7 @@ _URL_TOKEN: Final = re.compile(
 """Matches a user name without a real password, which for a web service is a token."""
 
 _QUERY_PASSWORD: Final = re.compile(
-    r"([?&;](?:key|sig|auth|jwt|[\w-]{0,32}(?:password|passwd|pwd|secret|token|signature|"
+    r"([?&;#](?:key|sig|auth|jwt|[\w-]{0,32}(?:password|passwd|pwd|secret|token|signature|"
     r"credential|(?:api|access|account|auth|private|secret|subscription)[_-]?key))=)[^\s&#'\"]+",
     re.IGNORECASE,
 )

@@ -60,6 +60,7 @@ def test_rerun_is_detached_from_chord_even_if_body_contains_surrogate() -> None:
         ("amqp://a:1234@x;amqp://b:pw@y", "amqp://a:***@x;amqp://b:***@y"),
         ("postgres://u:1234#ab@h/d", "postgres://u:***@h/d"),
         ("smtp://me@mail.test:pw@relay", "smtp://me@mail.test:***@relay"),
+        ("/back#access_token=a&state=1", "/back#access_token=***&state=1"),
         ("/map?key=abc&sv=1&sig=a%2Fb", "/map?key=***&sv=1&sig=***"),
         ("/f?X-Amz-Credential=a&X-Amz-Signature=b", "/f?X-Amz-Credential=***&X-Amz-Signature=***"),
         ("/f?access_key=a&subscription-key=b", "/f?access_key=***&subscription-key=***"),
