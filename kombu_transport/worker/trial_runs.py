@@ -24,7 +24,7 @@ ON_TRIAL: Final = "raftmq_on_trial"
 """The message property that marks such a call."""
 
 _MARK: Final = "ends_trial"
-_unfit: Final[deque[str]] = deque(maxlen=1000)  #: task IDs of the latest failed trials
+_unfit: Final[deque[str]] = deque(maxlen=10_000)  #: task IDs of the latest failed trials
 
 
 class FailedTrial(Ignore):
