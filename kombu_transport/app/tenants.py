@@ -92,9 +92,23 @@ def in_schema_of(headers: Mapping[str, Any], task: Any = None) -> Iterator[None]
     with ExitStack() as stack:
         if (schema := headers.get(SCHEMA)) and uses_schemas():
             from django.db import connections
-            from django_tenants.utils import schema_context
+            from django_tenants.utils import tenant_context
 
             for alias in getattr(task, "get_tenant_databases", lambda: ["default"])():
                 if connections[alias].schema_name != schema:
-                    stack.enter_context(schema_context(schema, database=alias))
+                    stack.enter_context(tenant_context(_lazy_tenant(schema), database=alias))
         yield
+
+
+def _lazy_tenant(schema: str) -> Any:
+    """Return a schema's tenant, which is loaded only if more than its name is read."""
+    from django.utils.functional import SimpleLazyObject
+    from django_tenants.postgresql_backend.base import FakeTenant
+    from django_tenants.utils import get_tenant_model
+
+    tenants = get_tenant_model().objects
+    tenant = SimpleLazyObject(
+        lambda: tenants.filter(schema_name=schema).first() or FakeTenant(schema)
+    )
+    vars(tenant)["schema_name"] = schema
+    return tenant

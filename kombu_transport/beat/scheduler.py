@@ -98,14 +98,15 @@ class RaftMQScheduler(Scheduler):
         if has_django_celery_beat():
             logger.warning("beat: this scheduler %s", DATABASE_IGNORED)
 
-    def apply_async(self, *args: Any, **kwargs: Any) -> Any:
+    def apply_async(self, entry: Any, *args: Any, **kwargs: Any) -> Any:
         """Send an entry's task and record the outcome, which `apply_entry` would only log."""
         try:
-            self._sender.outcome = super().apply_async(*args, **kwargs)
+            result = super().apply_async(self._sender.with_own_ids(entry), *args, **kwargs)
         except SchedulingError as error:
-            self._sender.outcome = error.__context__ or error
+            self._sender.record(error.__context__ or error)
             raise
-        return self._sender.outcome
+        self._sender.record(result)
+        return result
 
     def tick(self, *_: Any, **__: Any) -> float:
         """Send at most one due task, and return the number of seconds until the next tick.

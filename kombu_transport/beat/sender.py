@@ -7,9 +7,11 @@ the run again, and the broker drops the duplicate.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from datetime import datetime, timedelta
 from typing import Any, Final, NamedTuple
+from uuid import NAMESPACE_OID, uuid5
 
 from celery.utils.log import get_logger
 from kombu.exceptions import ChannelError, OperationalError
@@ -19,6 +21,8 @@ from broker.client.session.checks import truncate_with_hash
 from broker.errors import Unavailable
 from broker.wire.queues import BEAT_DUE
 from broker.wire.task_ends import MESSAGE_MAX, sanitize_name, truncate_text
+from broker.wire.tenants import SCHEMA
+from kombu_transport.app.tenants import schema_headers
 from kombu_transport.beat.due import to_us, to_utc
 from kombu_transport.envelope import DEDUPLICATION_ID, DEDUPLICATION_WINDOW
 from kombu_transport.publishing.router_headers import with_headers
@@ -77,12 +81,41 @@ def missed_deadline(app: Any, name: str, due: datetime, now: datetime) -> Firing
     return Firing(fault="beat_cron_starting_deadline had passed")
 
 
+def _selected_schema() -> str:
+    """Return the current django-tenants schema, or "" for the public one."""
+    if not (schema := schema_headers().get(SCHEMA, "")):
+        return ""
+    from django_tenants.utils import get_public_schema_name
+
+    return "" if schema == get_public_schema_name() else schema
+
+
 class RunSender:
     """Publishes runs through the `apply_entry` method of a `RaftMQScheduler`."""
 
     def __init__(self, scheduler: Any) -> None:
         self._scheduler = scheduler
         self.outcome: Any = None  #: result or exception of the scheduler's last `apply_async`
+        self._sent: Counter[str] = Counter()  #: the tasks of the current run, by schema
+
+    def with_own_ids(self, entry: Any) -> Any:
+        """Return an entry to send. A subclass may send several per run, such as one per tenant."""
+        options, schema = entry.options, _selected_schema()
+        headers = options.get("headers") or {}
+        if not (schema or self._sent[schema]) or not {BEAT_DUE, DEDUPLICATION_ID} <= headers.keys():
+            return entry
+        task_id, id = (
+            str(uuid5(NAMESPACE_OID, ascii((each, schema, self._sent[schema]))))
+            for each in (options["task_id"], headers[DEDUPLICATION_ID])
+        )
+        options = {**options, "task_id": task_id, "headers": {**headers, DEDUPLICATION_ID: id}}
+        return type(entry)(**dict(entry, options=options))
+
+    def record(self, outcome: object) -> None:
+        """Record the outcome of one task. A run has failed if any of its tasks has."""
+        self._sent[_selected_schema()] += not isinstance(outcome, Exception)
+        if not isinstance(self.outcome, Exception):
+            self.outcome = outcome
 
     def send(self, run: Run) -> Firing | None:
         """Publish a run. Return None if the scheduler is no longer active.
@@ -96,7 +129,7 @@ class RunSender:
             return None
         now = to_utc(scheduler.app.now())
         sent = type(entry)(**dict(entry, options=self._options(run, now)))
-        self.outcome = None
+        self.outcome, self._sent = None, Counter()
         try:
             # Monitoring tools such as Sentry wrap this method and expect `producer` as a keyword.
             scheduler.apply_entry(sent, producer=producer)

@@ -169,10 +169,14 @@ def _check_features(app: Any) -> Iterator[Finding]:
     yield from report_invalid("raftmq_outbox", outbox_options, app)
     if invalid := list(report_invalid("raftmq_beat", beat_options, app)):
         yield from invalid
-    elif has_django_celery_beat() and (
-        _is_own(app.conf.beat_scheduler) or beat_options(app).in_workers
-    ):
-        yield report(Rule.BEAT_DATABASE, "INSTALLED_APPS")
+    elif _is_own(app.conf.beat_scheduler) or beat_options(app).in_workers:
+        if has_django_celery_beat():
+            yield report(Rule.BEAT_DATABASE, "INSTALLED_APPS")
+        if "TenantAware" in str(app.conf.beat_scheduler):
+            yield report(Rule.TENANT_SCHEDULE, "beat_scheduler")
+        for name, entry in (app.conf.beat_schedule or {}).items():
+            if "tenant_schemas" in entry:
+                yield report(Rule.TENANT_SCHEDULE, f"beat_schedule[{name!r}]")
 
 
 def _is_own(alias_or_class: object) -> bool:

@@ -284,8 +284,14 @@ class Rule(Enum):
     TENANT_SCHEMAS = Difference(
         Level.WARNING,
         "Tenants share singleton locks, deduplication IDs and memoized results. Set "
-        "`app.conf.raftmq_scope = lambda: connection.schema_name`.",
+        "`raftmq_scope` to a function that returns `connection.schema_name`.",
         case="tenant-schemas-celery without `raftmq_scope`",
+    )
+    TENANT_SCHEDULE = Difference(
+        Level.ERROR,
+        "RaftMQ's scheduler sends each entry once, and not to each tenant. Keep the tenant-aware "
+        "scheduler without `in_workers`, or give each tenant an entry with `schedules(app).set`.",
+        case="`tenant_schemas` or a tenant-aware scheduler together with RaftMQ's scheduler",
     )
     BEAT_DATABASE = Difference(
         Level.WARNING,

@@ -97,7 +97,26 @@ def import_periodic_tasks(app: Any, client: Client, *, dry_run: bool = False) ->
         for name, entry in changed.items():
             if entry.paused and name in stored:
                 store.set_paused(name, True)
-    return outcomes
+    return sorted([*outcomes, *_rows_of_tenants()])
+
+
+def _rows_of_tenants() -> Iterator[RowOutcome]:
+    """Reject the rows in django-tenants' schemas, which only a tenant-aware scheduler reads."""
+    from django.apps import apps
+    from django.db import connection
+    from django_celery_beat.models import PeriodicTask
+
+    if not apps.is_installed("django_tenants"):
+        return
+    from django_tenants.utils import get_tenant_model, schema_context
+
+    others = get_tenant_model().objects.exclude(schema_name=connection.schema_name)
+    for schema in others.values_list("schema_name", flat=True):
+        with schema_context(schema):
+            has_table = PeriodicTask._meta.db_table in connection.introspection.table_names()
+            names = list(PeriodicTask.objects.values_list("name", flat=True)) if has_table else []
+        reason = f"it belongs to the tenant {schema!r}; create it there with schedules(app).set"
+        yield from (RowOutcome(name, Action.REJECTED, reason) for name in names)
 
 
 def _import_state(

@@ -153,6 +153,12 @@ def test_recommended_settings_have_no_findings(url):
         (RAFTMQ, {"raftmq_beat": {"in_worker": True}}, Rule.INVALID),
         (RAFTMQ, {"raftmq_outbox": {"database": []}}, Rule.INVALID),
         (RAFTMQ, {"raftmq_scope": "os:missing"}, Rule.INVALID),
+        (RAFTMQ, {"beat_schedule": {"a": {"tenant_schemas": []}}}, None),
+        (
+            RAFTMQ,
+            {"beat_scheduler": "raftmq", "beat_schedule": {"a": {"tenant_schemas": []}}},
+            Rule.TENANT_SCHEDULE,
+        ),
         (RAFTMQ, {"raftmq_scopes": print}, Rule.MISSPELLED),
     ],
 )

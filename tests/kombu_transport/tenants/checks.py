@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import os
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -23,8 +23,11 @@ from broker.client.tasks.retry_message import retry_id
 from broker.errors import ConfigError
 from kombu_transport import publish_together, schedules
 from kombu_transport.aio import send, wait
+from kombu_transport.beat import RaftMQScheduler
+from kombu_transport.beat.sender import Run
 from kombu_transport.check.application import check_app
-from kombu_transport.check.rules import Level, Rule
+from kombu_transport.check.rules import Rule
+from kombu_transport.contrib.django_celery_beat_import import import_periodic_tasks
 from kombu_transport.outbox import django_table, outbox
 from kombu_transport.outbox.relay import relay_of
 from tests.kombu_transport.tenants import tasks
@@ -152,7 +155,7 @@ def test_errbacks_run_for_the_failed_tenant(how, options):
         stumble.apply_async([1, how], link_error=errbacks, headers=headers, **options)
 
     for_each(start)
-    wait_for_notes("inline", "queued key-{0} {0}")
+    wait_for_notes("inline {0}", "queued key-{0} {0}")
 
 
 def test_operator_retry_keeps_the_tenant():
@@ -216,6 +219,41 @@ def test_schedule_entry_runs_for_the_tenant_that_set_it():
     assert values([entries.run(f"{tenant}:1") for tenant in TENANTS]) == TENANTS
 
 
+def test_tenant_aware_scheduler_sends_one_task_per_tenant_even_if_it_repeats_a_run():
+    from tenant_schemas_celery.scheduler import TenantAwareSchedulerMixin
+
+    sent = []
+
+    class Scheduler(TenantAwareSchedulerMixin, RaftMQScheduler):
+        def apply_async(self, *args, **options):
+            sent.append(super().apply_async(*args, **options))
+            return sent[-1]
+
+    other = type(app)("other", broker=settings.URL, backend=settings.URL, set_as_current=False)
+    with closing(Scheduler(other)) as scheduler:
+        eventually(lambda: (scheduler.tick(), scheduler.duties.is_active())[1], SOON_S, "the lock")
+        options = {"headers": {"_all_tenants_only": True}}
+        entry = scheduler.Entry("all", read.name, schedule=60, args=[1], options=options, app=other)
+        for _ in range(2):
+            scheduler._sender.send(Run(entry, other.now(), "run", other.now()))
+    assert sorted(values(set(sent))) == TENANTS
+
+
+def test_import_lists_the_periodic_tasks_of_tenants():
+    models = pytest.importorskip("django_celery_beat.models")
+
+    def create():
+        hourly = models.IntervalSchedule.objects.create(every=1, period="hours")
+        models.PeriodicTask.objects.create(name="report", task=read.name, interval=hourly)
+
+    for_each(create)
+    with Client(settings.URL) as client:
+        outcomes = import_periodic_tasks(app, client, dry_run=True)
+    assert [(x.action.value, x.reason.split("'")[1]) for x in outcomes] == [
+        ("rejected", t) for t in TENANTS
+    ]
+
+
 def test_caches_are_separate():
     assert for_each(lambda: tasks.memoized_owner(1)) == TENANTS
     assert for_each(lambda: cache.get_or_set("invoice-1", tasks.owner_of(1))) == TENANTS
@@ -225,7 +263,7 @@ def test_caches_are_separate():
 
 def test_check_warns_only_without_a_scope():
     def rules(checked):
-        return [each.rule for each in check_app(checked) if each.level > Level.NOTE]
+        return [each.rule for each in check_app(checked) if "raftmq_scope" in each.subjects]
 
     unscoped = type(app)(broker=settings.URL, set_as_current=False)
     assert (rules(app), rules(unscoped)) == ([], [Rule.TENANT_SCHEMAS])

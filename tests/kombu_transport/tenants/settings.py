@@ -2,6 +2,7 @@
 
 import json
 import os
+from importlib.util import find_spec
 
 URL = os.environ["RAFTMQ_TEST_URL"]
 
@@ -13,6 +14,10 @@ SHARED_APPS = [
 ]
 # The outbox is listed here too, so that each tenant has a table that no worker sweeps.
 TENANT_APPS = ["kombu_transport.outbox", f"{__package__}.billing"]
+if find_spec("django_celery_beat"):
+    SHARED_APPS.append("django_celery_beat")
+    TENANT_APPS.append("django_celery_beat")
+    MIGRATION_MODULES = {"django_celery_beat": None}  # creating its tables directly is faster
 INSTALLED_APPS = list(dict.fromkeys(SHARED_APPS + TENANT_APPS))
 TENANT_MODEL, TENANT_DOMAIN_MODEL = "customers.Customer", "customers.Domain"
 DATABASES = {

@@ -97,4 +97,4 @@ def queued_errback(self, task_id):
 
 @app.task
 def inline_errback(request, error, traceback):
-    Note.objects.create(text="inline")
+    Note.objects.create(text=f"inline {connection.tenant.pk and connection.schema_name}")
