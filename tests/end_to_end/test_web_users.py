@@ -153,7 +153,7 @@ def test_monitor_role_sees_message_counts_but_no_arguments(cluster: Cluster) -> 
     node = cluster.nodes[2]
     with client_of(cluster, "shop") as client:
         client.declare_queue("later")
-        wish = NewTask("mail", [SECRET], queue="later", countdown=3600, unique="mail")
+        wish = NewTask("mail", [SECRET], queue="later", quiet=3600, unique="mail")
         for _ in range(2):  # several calls also have `newest_arguments`
             _, content, how = build_task_message(wish, "test")
             client.publish(content, "", "later", options=how)

@@ -9,18 +9,17 @@ import select
 import socket
 import subprocess
 import sys
+from importlib.util import find_spec
 from types import SimpleNamespace
 
 import amqp
-import kombu
 import pytest
 from celery import Celery, Task
 from celery.app.defaults import DEFAULTS
 from celery.app.task import extract_exec_options
-from celery.backends import redis as redis_backend
 from kombu import Exchange, Queue, binding
 from kombu.exceptions import OperationalError
-from kombu.transport import redis, virtual
+from kombu.transport import redis
 
 from kombu_transport import safe_defaults
 from kombu_transport.check import findings
@@ -32,6 +31,12 @@ from tests.support.cluster import python_environment
 
 RAFTMQ, REDIS, AMQP = "raftmq://127.0.0.1:1//", "redis://127.0.0.1:1/0", "amqp://127.0.0.1:1//"
 BROKER, BACKEND = "broker_transport_options", "result_backend_transport_options"
+REDIS_BACKEND = "celery.backends.redis"
+
+
+def source_of(module):
+    """Read a module without importing it, which may need the `redis` package."""
+    return find_spec(module).loader.get_source(module)
 
 
 @pytest.fixture(autouse=True)
@@ -62,7 +67,7 @@ def queue(**options):
 def test_every_celery_setting_is_classified_once():
     classified = [*BY_SETTING, *names.INSPECTED.split(), *names.UNAFFECTED.split()]
     assert len(classified) == len(set(classified))
-    undeclared = re.findall(r"_get\('(\w+)'", inspect.getsource(redis_backend))
+    undeclared = re.findall(r"_get\('(\w+)'", source_of(REDIS_BACKEND))
     assert "redis_backend_health_check_interval" in undeclared
     others = tuple(names.OTHER_BACKENDS.split())
     settings = {name for name in (*DEFAULTS, *undeclared) if not name.startswith(others)}
@@ -78,7 +83,7 @@ def test_every_task_option_is_classified():
 
 
 def options_read_by(*modules):
-    source = "".join(map(inspect.getsource, modules))
+    source = "".join(map(source_of, modules))
     return re.findall(r"""transport_opt\w*(?:\.get\(|\[)\s*['"](\w+)""", source)
 
 
@@ -86,9 +91,9 @@ def test_every_redis_and_rabbitmq_transport_option_is_classified():
     of_broker = {
         *redis.SentinelChannel.from_transport_options,
         *inspect.getfullargspec(amqp.Connection).args[1:],
-        *options_read_by(redis, virtual.base, kombu.connection),
+        *options_read_by(redis.__name__, "kombu.transport.virtual.base", "kombu.connection"),
     }
-    of_backend = options_read_by(redis_backend)
+    of_backend = options_read_by(REDIS_BACKEND)
     assert "polling_interval" in of_broker and "result_chord_ordered" in of_backend
     options = {BROKER: dict.fromkeys(of_broker, True), BACKEND: dict.fromkeys(of_backend, True)}
     found = check_app(make_app(**options))
@@ -166,6 +171,7 @@ def test_setting_is_serious_only_if_it_changes_behavior(url, settings, rule):
     assert [each.rule for each in serious(make_app(url, **settings))] == ([rule] if rule else [])
 
 
+@pytest.mark.filterwarnings(r"ignore:\s*The 'priority' task attribute is deprecated")
 def test_priorities_from_all_sources_share_one_message():
     app = make_app(
         REDIS,
