@@ -40,7 +40,8 @@ class UniqueCalls:
     times: SortedPairs = field(default_factory=SortedPairs)
     """Message ID -> twice the time of the original call, plus 1 for a repeat.
 
-    A repeat is a call that was retried, requeued, redriven or moved.
+    A repeat is a call that was retried, requeued, redriven or moved. A deferred call becomes one
+    when it is due, because newer calls may have been delivered meanwhile.
     """
     deferred: SortedPairs = field(default_factory=SortedPairs)  #: message ID -> `quiet_ms`
     deferred_limits: SortedPairs = field(default_factory=SortedPairs)
@@ -94,16 +95,22 @@ class UniqueCalls:
     def record_requeue(self, id: int, hash: int) -> None:
         """Record that the call in flight is waiting again, which makes it a repeat."""
         del self.running[hash]
+        self.mark_as_repeat(id)
+
+    def is_repeat(self, id: int) -> bool:
+        return bool((self.times.second_of(id) or 0) & 1)
+
+    def mark_as_repeat(self, id: int) -> None:
         self.record_time(id, (self.times.pop(id) or 0) >> 1, is_repeat=True)
 
     def is_newer(self, id: int, hash: int, anchor: int, *, was_deferred: bool) -> bool:
         """Return whether a repeat or a deferred call is more recent than a copy's newest call."""
         newest = next(reversed(self.copies.get(hash) or (anchor,)))
         newest_ms, is_repeat = divmod(self.times.second_of(newest) or 0, 2)
-        called_ms, repeats = divmod(self.times.second_of(id) or 0, 2)
+        called_ms = (self.times.second_of(id) or 0) >> 1
         if is_repeat:
             return (called_ms, id) > (newest_ms, newest)
-        return was_deferred and not repeats and id > newest
+        return was_deferred and id > newest
 
     def join(self, hash: int, id: int, *, is_newest: bool) -> int:
         """Add a tracked message to an existing copy, and return the copy's anchor."""

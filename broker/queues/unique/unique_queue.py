@@ -177,6 +177,8 @@ class UniqueQueue(KeyedQueue):
                 return
             due, deadline = _debounce(self.context.now_ms, *calls.end_deferral(id))
             new = new._replace(due_ms=due)
+            was_deferred = not calls.is_repeat(id)  # a moved call's ID does not show its age
+            calls.mark_as_repeat(id)
         if calls.running.get(hash) == id:
             calls.record_requeue(id, hash)
         anchor = calls.anchors.second_of(hash)

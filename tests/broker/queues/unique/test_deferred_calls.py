@@ -58,6 +58,15 @@ def test_call_joins_a_copy_that_becomes_due_in_the_same_step(queue):
     assert queue.fate(later) == merged_into(debounced)
 
 
+@pytest.mark.parametrize("delays", [(50, 0), (0, 50)])
+def test_requeued_call_and_due_call_run_with_the_newer_arguments(queue, delays):
+    queue.subscribe(2)
+    older, newer = (call_in(queue, delay, called_ms=at) for at, delay in enumerate(delays, 1))
+    queue.wait(50)
+    queue.settle(c.Outcome.REQUEUE)
+    assert (queue.running, queue.fate(older)) == ([newer], merged_into(newer))
+
+
 def test_calls_are_debounced_from_their_eta(queue):
     calls = [call_in(queue, delay, debounce=(30, 50)) for delay in (20, 40, 60, 80)]
     assert runs_by_time(queue, 150) == {70: calls[2], 110: calls[3]}
