@@ -59,6 +59,7 @@ class TaskService(Service):
         self._routes, self._views = routes.TaskRoutes(cluster), TaskViews(cluster)
         self._relay = host.relay
         self._led: dict[int, _LeaderState] = {}
+        self._limits_index = 0
 
     def route(self, caller: Caller, operation: Any, fresh: bool) -> Plan:
         if type(operation) is CountKeyRuns:
@@ -201,6 +202,10 @@ class TaskService(Service):
         return {"tasks": {each.number: snapshot_status(each, cluster.unix_ms)() for each in shards}}
 
     def tick(self) -> None:
+        index = self._cluster.shard_zero.machine[TaskMachine].limits.index
+        if index != self._limits_index:  # a shard drops runs until it learns that the history is on
+            self._limits_index = index
+            trim(self._cluster)
         for led in self._led.values():
             if led.shard.in_service and led.summaries.read_ahead(led.shard):
                 return

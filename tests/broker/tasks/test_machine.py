@@ -233,7 +233,7 @@ def test_runs_are_counted_while_history_is_disabled() -> None:
         2,
     )
     ann.tasks.keep(keep_ms=DAY_MS)
-    cluster.run(25)
+    cluster.run(2)
     ann.run([end(id="on")])
     assert ids(ann) == ["on"]
 
