@@ -19,7 +19,6 @@ from celery.app.defaults import DEFAULTS
 from celery.app.task import extract_exec_options
 from kombu import Exchange, Queue, binding
 from kombu.exceptions import OperationalError
-from kombu.transport import redis
 
 from kombu_transport import safe_defaults
 from kombu_transport.check import findings
@@ -87,7 +86,10 @@ def options_read_by(*modules):
     return re.findall(r"""transport_opt\w*(?:\.get\(|\[)\s*['"](\w+)""", source)
 
 
+@pytest.mark.slow
 def test_every_redis_and_rabbitmq_transport_option_is_classified():
+    from kombu.transport import redis  # needs a package that `make test` does not install
+
     of_broker = {
         *redis.SentinelChannel.from_transport_options,
         *inspect.getfullargspec(amqp.Connection).args[1:],
