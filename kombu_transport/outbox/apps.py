@@ -58,9 +58,8 @@ def _is_mocked(owner: object, name: str) -> bool:
         return True
     # Outside tests, a plain replacement is instrumentation, which must not disable the outbox.
     is_replaced = methods[0] is not None and getattr(methods[0], "__self__", None) is not owner
-    return is_replaced and hasattr(
-        sys.modules.get("django.core.mail"), "outbox"
-    )  # set by test runners
+    is_test = hasattr(sys.modules.get("django.core.mail"), "outbox")  # set by test runners
+    return is_replaced and is_test
 
 
 def _given_id(args: tuple[Any, ...], options: dict[str, Any]) -> Any:
