@@ -98,10 +98,11 @@ class RaftMQScheduler(Scheduler):
         if has_django_celery_beat():
             logger.warning("beat: this scheduler %s", DATABASE_IGNORED)
 
-    def apply_async(self, entry: Any, *args: Any, **kwargs: Any) -> Any:
+    def apply_async(self, *args: Any, **kwargs: Any) -> Any:
         """Send an entry's task and record the outcome, which `apply_entry` would only log."""
+        entry = self._sender.with_own_ids(args[0] if args else kwargs.pop("entry"))
         try:
-            result = super().apply_async(self._sender.with_own_ids(entry), *args, **kwargs)
+            result = super().apply_async(entry, *args[1:], **kwargs)
         except SchedulingError as error:
             self._sender.record(error.__context__ or error)
             raise
