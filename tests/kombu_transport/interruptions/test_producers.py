@@ -71,6 +71,7 @@ def test_follow_up_that_outlives_its_session_queues_once(site, action):
     site.results = site.url()  # only the broker connections are interrupted
     worker = site.worker(proxied=True, queue="first")
     call(app, "then", "warm", "", "send").apply_async(queue="first").get(timeout=WAIT_S)
+    eventually(lambda: not site.cluster.queue("first").checked_out, WAIT_S, "the warm-up to settle")
     task = call(app, "then", "one", "go", action).set(queue="first")
     workflows = {
         "return": task | app.signature("after"),
