@@ -91,7 +91,7 @@ def rebuild_cluster(backup: Backup) -> RestoredCluster:
             f"this version cannot read the backup ({error}): use version {version} or a later one"
         ) from error
     closed = _close_sessions(replays, backup.end.until_ms)
-    queues = [replay.machine[QueueMachine] for replay in replays]
+    queues = [replay.machine[QueueMachine].view for replay in replays]
     transfers = {-1 - number: each.transfer_numbers for number, each in enumerate(queues)}
     shards = [
         RestoredShard(
@@ -156,7 +156,7 @@ def _close_sessions(replays: Sequence[ReplayedShard], now_ms: int) -> list[int]:
         if number != TOPOLOGY:
             # Otherwise each closing session would pass its messages to the next one, and these
             # deliveries would count toward the delivery limit.
-            for queue in replay.machine[QueueMachine].all_queues():
+            for queue in replay.machine[QueueMachine].view.all_queues():
                 for consumer in queue.consumers.values():
                     queue.set_window(consumer, 0)
             sessions = [session for session in replay.machine.sessions if session > 0]

@@ -131,7 +131,7 @@ class DeliveryPacer:
         waiting, shard = self._waiting[target], self._cluster.shards[target[0]]
         if not shard.in_service:
             return
-        queues = shard.machine[QueueMachine]
+        queues = shard.machine[QueueMachine].view
         entry = AppliedEntry(shard.number, shard.raft.term, 0, [], [], True, shard.message)
         done = []
         for key, effect in waiting.items():

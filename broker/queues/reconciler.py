@@ -65,7 +65,7 @@ class QueueReconciler:
 
     def _enable_finalization(self, shard: Shard | MemoryShard) -> None:
         """Enable finalization of removed tasks on a shard, once all nodes support it."""
-        if shard.number == MEMORY_SHARD or shard.machine[QueueMachine].finalization_enabled:
+        if shard.number == MEMORY_SHARD or shard.machine[QueueMachine].view.finalization_enabled:
             return
         if self._cluster.use_feature(Feature.ALL_ENDS):
             shard.submit(c.EndsBegin())
@@ -75,7 +75,7 @@ class QueueReconciler:
         self._unused.discard(queue)
         memory, shard = self._cluster.memory, self._cluster.shards.get(number)
         if number == MEMORY_SHARD:
-            if memory.waiting or memory.machine[QueueMachine].has_queue(queue):
+            if memory.waiting or memory.machine[QueueMachine].view.has_queue(queue):
                 memory.submit(c.QueueDrop(0, 0, 0, queue))
         elif shard is not None and shard.in_service:
             shard.submit(c.QueueDrop(0, 0, 0, queue))
@@ -94,7 +94,7 @@ class QueueReconciler:
         A queue that is missing from the topology has been removed, unless it is newer than this
         node's replica of the metadata shard.
         """
-        queues, newest = shard.machine[QueueMachine], self._cluster.shard_zero.applied
+        queues, newest = shard.machine[QueueMachine].view, self._cluster.shard_zero.applied
         if next(queues.queues(), None) is not None:
             self._enable_finalization(shard)
         for queue in list(queues.queues()):
@@ -137,7 +137,7 @@ class QueueReconciler:
         topology, newest = self._topology, self._topology.policies_index
         if not newest:
             return  # no policy has ever existed, so no settings have changed
-        queues = shard.machine[QueueMachine]
+        queues = shard.machine[QueueMachine].view
         for record in topology.queues():
             if record.shard != shard.number or self._places.led_shard_of(record) is not shard:
                 continue
@@ -162,9 +162,9 @@ class QueueReconciler:
         shard = None if record is None else self._places.led_shard_of(record)
         if record is None or shard is None:
             self._unused.discard(queue)
-        elif shard.machine[QueueMachine].is_retired(queue):
+        elif shard.machine[QueueMachine].view.is_retired(queue):
             self._cluster.submit(TOPOLOGY, encode(c.QueueRemove(0, 0, 0, queue)))
-        elif shard.machine[QueueMachine].is_unused(queue):
+        elif shard.machine[QueueMachine].view.is_unused(queue):
             # A memory queue loses its consumers when it moves, until its owner subscribes again.
             if not (record.owner and self._sessions.is_away(record.owner, self._cluster.now_ms)):
                 shard.submit(c.Retire(queue))

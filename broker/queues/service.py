@@ -24,6 +24,7 @@ from broker.queues.reconciler import QueueReconciler
 from broker.queues.routes import QueueRoutes
 from broker.queues.set_aside.leader import PausedTaskFilter
 from broker.queues.set_aside.waits import LAST_DELIVERY
+from broker.queues.state_view import QueueStateView
 from broker.queues.transfers import MemoryTransfers, TransferRoutes, TransferSender
 from broker.queues.unresponsive import UnresponsiveConsumers
 from broker.queues.views import QueueViews
@@ -119,7 +120,7 @@ class QueueService(Service):
         questions.register(
             PURGE_PREVIEW,
             PurgeQuestion,
-            lambda view, question: view.machine[QueueMachine].preview_key_purge(question),
+            lambda view, question: view.machine[QueueMachine].view.preview_key_purge(question),
             WEIGHT_PER_ITERATION,
         )
 
@@ -179,7 +180,7 @@ class QueueService(Service):
             return 0
         message, is_stored = entry.message(effect.id), entry.shard != MEMORY_SHARD
         shard = self._cluster.shards[entry.shard] if is_stored else self._cluster.memory
-        queues, may_decline = shard.machine[QueueMachine], self._know_declining and is_stored
+        queues, may_decline = shard.machine[QueueMachine].view, self._know_declining and is_stored
         aside, paused = queues.set_aside_in(effect.queue), self._paused_tasks
         if (aside is not None or paused.withheld) and isinstance(shard, Shard):
             if paused.intercept(shard, aside, effect, message.payload):
@@ -323,7 +324,7 @@ class QueueService(Service):
 
     def pins_session(self, session: int) -> bool:
         """Return whether the session's exclusive queues have messages in this node's memory."""
-        counts = self._cluster.memory.machine[QueueMachine].counts
+        counts = self._cluster.memory.machine[QueueMachine].view.counts
         owned = self._cluster.topology.owned_by(session)
         return any(any(counts(record.id)[:2]) for record in owned)
 
@@ -332,7 +333,7 @@ class QueueService(Service):
         return [
             each
             for shard in shards
-            for each in shard.machine[QueueMachine].in_flight_counts(session)
+            for each in shard.machine[QueueMachine].view.in_flight_counts(session)
         ]
 
     def run_maintenance(self) -> None:
@@ -366,15 +367,16 @@ class QueueService(Service):
         if shard is None and not in_memory:
             return Counts()
         machine = self._cluster.memory.machine if shard is None else shard.machine
-        tally, rate = machine[QueueMachine].tally(record.id), self._rates.rate_of_queue(record.id)
+        view = machine[QueueMachine].view
+        tally, rate = view.tally(record.id), self._rates.rate_of_queue(record.id)
         age_s = None
         if tally.oldest_id:
             age_s = max(0, self._cluster.unix_ms - machine.time_of(tally.oldest_id)) / 1000
-        scheduler = machine[QueueMachine].scheduler_of(record.id)
-        aside = machine[QueueMachine].set_aside_in(record.id)
+        scheduler = view.scheduler_of(record.id)
+        aside = view.set_aside_in(record.id)
         joined: dict[int, int] = {}
         if aside is not None and aside.lists:
-            queues = machine[QueueMachine].all_queues()
+            queues = view.all_queues()
             joined = joined_calls_set_aside(next(each for each in queues if each.id == record.id))
         return convert_struct(
             Counts,
@@ -389,13 +391,13 @@ class QueueService(Service):
             largest_keys=[]
             if scheduler is None
             else largest_keys(scheduler, self._cluster.unix_ms),
-            demand=machine[QueueMachine].demand(record.id, self._cluster.unix_ms),
+            demand=view.demand(record.id, self._cluster.unix_ms),
             unfinalized=tally.unended,
             set_aside=[] if aside is None else aside.summaries(joined),
         )
 
 
-def _needs_start_report(queues: QueueMachine, effect: fx.Deliver) -> bool:
+def _needs_start_report(queues: QueueStateView, effect: fx.Deliver) -> bool:
     """Return whether a rate limit needs to be notified when this delivery's task starts."""
     scheduler = queues.scheduler_of(effect.queue)
     running = None if scheduler is None else scheduler.running.get(effect.id)

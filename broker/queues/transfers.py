@@ -90,7 +90,7 @@ class MemoryTransfers:
 
     def __init__(self, cluster: Cluster, routes: TransferRoutes) -> None:
         self._cluster, self._routes = cluster, routes
-        self._queues = cluster.memory.machine[QueueMachine]
+        self._queues = cluster.memory.machine[QueueMachine].view
 
     def run(self) -> None:
         """Send a batch of pending transfers, without waiting for confirmation."""
@@ -180,7 +180,7 @@ class TransferSender:
 
     def enter_service(self, shard: Shard) -> None:
         """Start sending all pending transfers of a shard that this node now leads."""
-        floor = shard.machine[QueueMachine].transfer_floor
+        floor = shard.machine[QueueMachine].view.transfer_floor
         self._by_shard[shard.number] = _Progress(shard.raft.term, floor - 1)
         self._schedule_run(shard.number)
 
@@ -270,9 +270,9 @@ class TransferSender:
 
     def _fill_window(self, shard: Shard, progress: _Progress) -> None:
         machine = shard.machine
-        span = machine[QueueMachine].transfer_floor + SPAN_MAX
+        span = machine[QueueMachine].view.transfer_floor + SPAN_MAX
         while (room := WINDOW - len(progress.under_way)) > 0:
-            transfers = machine[QueueMachine].pending_transfers(progress.started, room)
+            transfers = machine[QueueMachine].view.pending_transfers(progress.started, room)
             for transfer in transfers:
                 if progress.size >= WINDOW_BYTES or transfer.number >= span:
                     return
@@ -348,5 +348,5 @@ class TransferSender:
             shard.message(transfer.id),
             session=-shard.number - 1,
             seq=transfer.number,
-            floor=shard.machine[QueueMachine].transfer_floor,
+            floor=shard.machine[QueueMachine].view.transfer_floor,
         )

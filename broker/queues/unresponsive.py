@@ -31,7 +31,7 @@ class UnresponsiveConsumers:
         for number in range(1, cluster.config.shards):
             sessions = tuple(self._unresponsive)
             if (replica := cluster.shards.get(number)) is not None:
-                sessions = tuple(filter(replica.machine[QueueMachine].delivers_to, sessions))
+                sessions = tuple(filter(replica.machine[QueueMachine].view.delivers_to, sessions))
             if sessions and cluster.use_feature(Feature.INTERRUPTIONS):
                 cluster.submit(number, c.encode(c.ConsumersSuspend(sessions)))
 

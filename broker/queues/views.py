@@ -85,7 +85,7 @@ class QueueViews:
             # Any batch of in-flight or parked messages needs a full scan, so use one large batch.
             batch_max = BATCH if state in _ORDERED else wire.SCANNED_MAX
             count = min(batch_max, wire.SCANNED_MAX - page.looked)
-            batch, following = view.machine[QueueMachine].browse(
+            batch, following = view.machine[QueueMachine].view.browse(
                 question.queue, state, cursor, count, question.key
             )
             for place, seen in enumerate(batch, start=1):
@@ -107,7 +107,7 @@ class QueueViews:
 
         For a removed message, the queue is 0, and the queue name, `Ending` and detail are appended.
         """
-        queues, vhost = view.machine[QueueMachine], question.removed_in
+        queues, vhost = view.machine[QueueMachine].view, question.removed_in
         found: list[tuple[int | str, ...]] = []
         for key in question.keys:
             found += [(key, queue, id, state.value) for queue, id, state in queues.find(key)]
@@ -117,14 +117,14 @@ class QueueViews:
 
     def count(self, view: View, question: wire.CountQuestion) -> tuple[str, int, int] | Refusal:
         """Return (name, ready, consumers), or a `Refusal` if a `Count` command is needed."""
-        counted = view.machine[QueueMachine].count(question.queue, self._cluster.unix_ms)
+        counted = view.machine[QueueMachine].view.count(question.queue, self._cluster.unix_ms)
         if counted is None:
             return Refusal(Code.NOT_FOUND, f"counting queue '{question.name}' requires a command")
         return question.name, *counted
 
     def keys(self, view: View, question: KeysQuestion) -> KeysView:
         """Return a view of a queue's fairness keys."""
-        scheduler = view.machine[QueueMachine].scheduler_of(question.queue)
+        scheduler = view.machine[QueueMachine].view.scheduler_of(question.queue)
         if scheduler is None:
             return KeysView()
         now_ms = max(self._cluster.unix_ms, view.machine.now_ms)
@@ -133,7 +133,7 @@ class QueueViews:
     def _browse_by_id(self, view: View, question: wire.BrowseQuestion) -> wire.PageView:
         page = _PageBuilder(view, len(question.ids))
         for id in question.ids:
-            seen = view.machine[QueueMachine].message_state(question.queue, id)
+            seen = view.machine[QueueMachine].view.message_state(question.queue, id)
             page.add_scanned(self._message_view(view, question, seen) if seen is not None else None)
             if page.is_full():
                 break

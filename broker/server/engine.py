@@ -133,7 +133,7 @@ class Engine:
             boot=boot,
             now_ms=now_ms,
             shards=self.shards,
-            memory=MemoryShard(memory, memory[QueueMachine], config.volatile_messages_max),
+            memory=MemoryShard(memory, memory[QueueMachine].view, config.volatile_messages_max),
             leaders=Leaders(homes.broadcast),
             log=log,
             detail=detail,

@@ -150,7 +150,7 @@ def _may_delete_data(entry: Entry) -> bool:
 def _find_remainder(shard: Shard) -> Remainder:
     storage, last = shard.storage, c.last_id(shard.applied)
     tail = range(shard.applied + 1, storage.last_index() + 1)
-    pending = shard.machine[QueueMachine].pending_finalizations.values()
+    pending = shard.machine[QueueMachine].view.pending_finalizations.values()
     # `removed_between` has only the tasks that wait for a worker.
     others = sum(len(each.unsorted) + len(each.out) for each in pending)
     return Remainder(

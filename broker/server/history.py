@@ -201,9 +201,9 @@ def _totals(cluster: Cluster) -> dict[str, int]:
         "tasks_lost": queues.lost,
         "throttled_ms": int(1000 * counters.cpu_throttled_seconds),
         "ready": sum(
-            machine[QueueMachine].counts(queue)[0]
+            machine[QueueMachine].view.counts(queue)[0]
             for machine in led
-            for queue in machine[QueueMachine].queues()
+            for queue in machine[QueueMachine].view.queues()
         ),
         "lock_waiters": sum(machine.sizes().get("lock_waiters", 0) for machine in led),
     }

@@ -221,7 +221,7 @@ def _apportioned(share: float, counts: dict[int, int]) -> Iterator[tuple[int, in
 
 
 def _forget_removed(shard: Shard) -> None:
-    for name, unended in shard.machine[QueueMachine].pending_finalizations.items():
+    for name, unended in shard.machine[QueueMachine].view.pending_finalizations.items():
         if unended.waiting:
             until_ms = max(cause.until_ms for cause, _ in unended.waiting.groups)
             shard.submit(EndsForget(*name, until_ms))

@@ -93,7 +93,7 @@ class QueueUnused(_Effect, frozen=True):
 
 
 class TransferStarted(_Effect, frozen=True):
-    """A message must be published to other queues; see `QueueMachine.pending_transfers`."""
+    """A message must be published to other queues; see `QueueStateView.pending_transfers`."""
 
     number: int
 

@@ -90,7 +90,10 @@ def domain_led_by(cluster: LockCluster, node: str) -> tuple[str, int]:
 
 def ready_count(cluster: LockCluster, shard: int) -> int:
     machine = cluster.leader_replica(shard).machine
-    return sum(machine[QueueMachine].tally(queue).ready for queue in machine[QueueMachine].queues())
+    return sum(
+        machine[QueueMachine].view.tally(queue).ready
+        for queue in machine[QueueMachine].view.queues()
+    )
 
 
 def reconnect(party: LockClient, node: str) -> None:

@@ -102,8 +102,8 @@ def all_that_waits_is_woken_by_a_new_leader(patch: pytest.MonkeyPatch) -> None:
 
     def hasty(self: TransferSender, shard: object) -> None:
         enter(self, shard)  # type: ignore[arg-type]
-        for queue in shard.machine[QueueMachine].queues():  # type: ignore[attr-defined]
-            ids = tuple(shard.machine[QueueMachine].messages(queue))  # type: ignore[attr-defined]
+        for queue in shard.machine[QueueMachine].view.queues():  # type: ignore[attr-defined]
+            ids = tuple(shard.machine[QueueMachine].view.messages(queue))  # type: ignore[attr-defined]
             shard.inbox.add_first(encode(Wake(0, 0, 0, queue, ids)))  # type: ignore[attr-defined]
 
     patch.setattr(TransferSender, "enter_service", hasty)

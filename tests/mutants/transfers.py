@@ -33,7 +33,7 @@ def transfer_floor_too_high(patch: pytest.MonkeyPatch) -> None:
         patch,
         TransferSender,
         "_route",
-        "shard.machine[QueueMachine].transfer_floor",
+        "shard.machine[QueueMachine].view.transfer_floor",
         "transfer.number",
     )
 

@@ -160,12 +160,12 @@ def _live_ids(machine: ShardMachine) -> set[int]:
     """Return the IDs of live messages, results and cached values, independently of the sweeper."""
     messages = {
         id
-        for queue in machine[QueueMachine].queues()
-        for id in machine[QueueMachine].messages(queue)
+        for queue in machine[QueueMachine].view.queues()
+        for id in machine[QueueMachine].view.messages(queue)
     }
     for each in machine[
         QueueMachine
-    ].pending_finalizations.values():  # these can outlive a deleted queue by days
+    ].view.pending_finalizations.values():  # these can outlive a deleted queue by days
         messages.update(each.unsorted, each.waiting, each.following, each.out, each.marked)
     results = machine[ResultMachine]
     records = [

@@ -130,7 +130,7 @@ class ShardModel:
 
     def _put(self, id: int, command: Enqueue) -> None:
         for queue in command.queues:
-            if not self.machine[QueueMachine].holds(queue, id):
+            if not self.machine[QueueMachine].view.holds(queue, id):
                 continue  # duplicate, late, rejected or misrouted
             first = self.payloads.setdefault(command.payload, id)
             if first != id:
@@ -158,7 +158,7 @@ class ShardModel:
         for command in settles:
             present = self.present.get(command.queue, {})
             for id in command.ids:
-                if id not in present or self.machine[QueueMachine].holds(command.queue, id):
+                if id not in present or self.machine[QueueMachine].view.holds(command.queue, id):
                     continue
                 if (command.queue, id) not in removed:
                     text = f"message {id} of queue {command.queue} vanished by {command}"
@@ -167,7 +167,7 @@ class ShardModel:
                 self.settled[id] = self.index
 
     def _record_purge(self, command: Purge | QueueDrop) -> None:
-        left = set(self.machine[QueueMachine].messages(command.queue))
+        left = set(self.machine[QueueMachine].view.messages(command.queue))
         present = self.present.get(command.queue, {})
         for id in [id for id in present if id not in left]:
             del present[id]
@@ -215,13 +215,13 @@ class ShardModel:
         """
         self._counted = self.index
         self.machine.check()
-        for queue in self.machine[QueueMachine].queues():
+        for queue in self.machine[QueueMachine].view.queues():
             put = self.present.get(queue, {})
-            ready, out, _ = self.machine[QueueMachine].counts(queue)
+            ready, out, _ = self.machine[QueueMachine].view.counts(queue)
             if ready + out != len(put):
                 text = f"{ready} ready and {out} out in queue {queue}, {len(put)} not settled"
                 raise Violation("conservation", text)
-            there = set(self.machine[QueueMachine].messages(queue))
+            there = set(self.machine[QueueMachine].view.messages(queue))
             if there != put.keys():
                 text = f"queue {queue} lacks {put.keys() - there}, has also {there - put.keys()}"
                 raise Violation("conservation", text)

@@ -95,7 +95,7 @@ class FinalizationProposer:
                 return
 
     def _next_command(self, led: _LeaderState) -> c.AnyCommand | None:
-        by_name = led.shard.machine[QueueMachine].pending_finalizations
+        by_name = led.shard.machine[QueueMachine].view.pending_finalizations
         if not led.names:
             led.names = list(by_name)
             led.following = {name: ids for name, ids in led.following.items() if name in by_name}
@@ -133,7 +133,8 @@ class FinalizationProposer:
         if not pending.following:
             return None
         left = led.following[name] = led.following.get(name) or list(reversed(pending.following))
-        queues, record = led.shard.machine[QueueMachine], self._cluster.topology.queue_named(*name)
+        queues = led.shard.machine[QueueMachine].view
+        record = self._cluster.topology.queue_named(*name)
         due: list[int] = []
         for _ in range(min(len(left), EXAMINED_MAX)):
             id = left.pop()
@@ -202,7 +203,7 @@ class FinalizationProposer:
         Return False if the task already has a final state or will reach a worker through another
         queue.
         """
-        queues, headers = shard.machine[QueueMachine], task.headers
+        queues, headers = shard.machine[QueueMachine].view, task.headers
         if cause.ending == Ending.MERGED or cause.by == SUPERSEDED:
             # No caller waits for a periodic task, and a duplicate is often the same call, sent by
             # two schedulers.
@@ -238,7 +239,7 @@ class FinalizationProposer:
         # because a task that will run must not be marked as revoked.
         if shard is None:
             return not is_over
-        queues = shard.machine[QueueMachine]
+        queues = shard.machine[QueueMachine].view
         if queues.has_workers(target.id):
             return True
         settings = self._cluster.topology.effective_settings(target).settings

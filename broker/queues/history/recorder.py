@@ -84,7 +84,7 @@ class HistoryRecorder:
     def _sample(self, shard: Shard) -> int:
         """Sample a shard, and return the number of queues that have messages or traffic."""
         cluster, machine, counts = self._cluster, shard.machine, self._counts
-        active = machine[QueueMachine].backlogs(counts)
+        active = machine[QueueMachine].view.backlogs(counts)
         rows: dict[int, Row] = {}
         by_vhost: dict[str, list[Row]] = defaultdict(list)
         for id, ready, oldest_id in active:

@@ -70,7 +70,8 @@ class PausedTaskFilter:
             return
         scan.token, size = delivery.token, 0
         found: dict[str, list[int]] = defaultdict(list)
-        for priority, id in shard.machine[QueueMachine].ready_after(queue, scan.after, SCAN_MAX):
+        queues = shard.machine[QueueMachine].view
+        for priority, id in queues.ready_after(queue, scan.after, SCAN_MAX):
             payload = shard.message(id).payload
             scan.after[priority], size = id, size + len(payload)
             if task := _withheld_name(aside, id, payload):

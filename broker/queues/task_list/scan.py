@@ -67,7 +67,7 @@ class TaskScan:
         """Prepare the step. `indexes` are the shard's, by queue id, and outlive it."""
         self._indexes = indexes
         self._cluster, self._view, self._question = cluster, view, question
-        self._machine = view.machine[QueueMachine]
+        self._machine = view.machine[QueueMachine].view
         self._filter = HeaderFilter(question.filter)
         self._queues: dict[int, tuple[Queue, str]] = {}
         self._units = self._samples = 0

@@ -92,8 +92,8 @@ def test_no_tick_is_proposed_when_other_entries_advance_time() -> None:
         three_nodes.now_ms += TICK_MS
         three_nodes.send(p.Publish(4 + number, "", "q", True, 0, None, CONTENT))
     assert ticks(three_nodes.leader_replica(1)) == 0
-    (queue,) = three_nodes.leader_replica(1).machine[QueueMachine].queues()
-    assert three_nodes.leader_replica(1).machine[QueueMachine].tally(queue).scheduled == 0
+    (queue,) = three_nodes.leader_replica(1).machine[QueueMachine].view.queues()
+    assert three_nodes.leader_replica(1).machine[QueueMachine].view.tally(queue).scheduled == 0
 
 
 def test_at_most_one_tick_is_uncommitted() -> None:
@@ -118,13 +118,13 @@ def test_leader_with_slow_clock_continues_from_log_time(
     for number in range(9):
         options = {"not_before_ms": three_nodes.now_ms + 10_000}
         three_nodes.send(p.Publish(3 + number, "", "q", True, 0, options, CONTENT))
-    (queue,) = three_nodes.leader_replica(1).machine[QueueMachine].queues()
+    (queue,) = three_nodes.leader_replica(1).machine[QueueMachine].view.queues()
     three_nodes.now_ms += 20_000
     three_nodes.send(p.Publish(30, "", "q", True, 0, None, CONTENT))
-    assert three_nodes.leader_replica(1).machine[QueueMachine].tally(queue).scheduled == 7
+    assert three_nodes.leader_replica(1).machine[QueueMachine].view.tally(queue).scheduled == 7
     three_nodes.now_ms -= 20_000
     three_nodes.run(8)
-    assert three_nodes.leader_replica(1).machine[QueueMachine].tally(queue).scheduled == 0
+    assert three_nodes.leader_replica(1).machine[QueueMachine].view.tally(queue).scheduled == 0
 
 
 def test_queue_expires_only_when_unused() -> None:
@@ -140,7 +140,7 @@ def test_queue_expires_only_when_unused() -> None:
     three_nodes.send(p.Cancel(21, 1, 1))
     three_nodes.run(30)
     assert topology.queue_named("/", "q") is None
-    assert not list(three_nodes.leader_replica(1).machine[QueueMachine].queues())
+    assert not list(three_nodes.leader_replica(1).machine[QueueMachine].view.queues())
 
 
 @pytest.mark.parametrize("renewed", [False, True])
@@ -223,7 +223,7 @@ def test_declaration_waits_for_pending_removal_of_expired_queue(
         three_nodes.engines[target].peer_frame(frame)
     three_nodes.run(8)
     assert topology.queue_named("/", name) == second
-    assert three_nodes.leader_replica(number).machine[QueueMachine].tally(second.id).ready == 1
+    assert three_nodes.leader_replica(number).machine[QueueMachine].view.tally(second.id).ready == 1
 
 
 def test_memory_queue_expires_messages() -> None:
@@ -231,7 +231,7 @@ def test_memory_queue_expires_messages() -> None:
     three_nodes.send(p.Publish(2, "", "q", True, 0, None, CONTENT))
     three_nodes.run(8)
     memory = three_nodes.engines["n1"]._cluster.memory
-    (queue,) = memory.machine[QueueMachine].queues()
-    assert memory.machine[QueueMachine].tally(queue).ready == 0
+    (queue,) = memory.machine[QueueMachine].view.queues()
+    assert memory.machine[QueueMachine].view.tally(queue).ready == 0
     three_nodes.run(25)
     assert not memory._bodies

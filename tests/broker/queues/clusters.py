@@ -9,6 +9,7 @@ import msgspec
 
 from broker import protocol as p
 from broker.queues.machine import QueueMachine
+from broker.queues.state_view import QueueStateView
 from broker.wire.commands import Outcome
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS, MessageView, PageView, QueueTally
 from broker.wire.settings import QueueSettings
@@ -127,8 +128,8 @@ class RemovalCluster:
         return sorted((run.task_id, run.state, run.message) for run in runs)
 
     @property
-    def queues(self) -> QueueMachine:
-        return self.cluster.leader_replica(1).machine[QueueMachine]
+    def queues(self) -> QueueStateView:
+        return self.cluster.leader_replica(1).machine[QueueMachine].view
 
     def tally(self) -> QueueTally:
         record = self.cluster.engines["n1"]._cluster.topology.queue_named("/", "q")
@@ -143,7 +144,7 @@ class RemovalCluster:
             each.restore(state)
             each.check()
             assert each.snapshot() == state
-        return len(self.queues.ids_between(0, 1 << 62))
+        return len(self.cluster.leader_replica(1).machine[QueueMachine].ids_between(0, 1 << 62))
 
 
 def message_id(shop: RemovalCluster, task: str) -> int:
@@ -188,8 +189,8 @@ class ClusterClient:
             record = engine._cluster.topology.queue_named("/", queue)
             assert record is not None
             shard = engine.shards[record.shard]
-            if shard.machine[QueueMachine].has_queue(record.id):
-                found.append(shard.machine[QueueMachine].settings(record.id)[0])
+            if shard.machine[QueueMachine].view.has_queue(record.id):
+                found.append(shard.machine[QueueMachine].view.settings(record.id)[0])
         return found
 
     def show(self, queue: str) -> Any:

@@ -8,6 +8,7 @@ import pytest
 
 from broker import protocol as p
 from broker.queues.machine import QueueMachine
+from broker.queues.state_view import QueueStateView
 from broker.wire.features import Feature
 from tests.broker.lock_cluster import SHARD, LockClient, LockCluster
 from tests.broker.three_nodes import NODES
@@ -38,8 +39,8 @@ def entries(ann: LockClient) -> tuple[int, int]:
     return ann.three_nodes.leader_replica(0).applied, ann.three_nodes.leader_replica(SHARD).applied
 
 
-def machine(ann: LockClient) -> QueueMachine:
-    return ann.three_nodes.leader_replica(SHARD).machine[QueueMachine]
+def machine(ann: LockClient) -> QueueStateView:
+    return ann.three_nodes.leader_replica(SHARD).machine[QueueMachine].view
 
 
 def test_new_queues_are_created_together_in_one_data_shard_entry(

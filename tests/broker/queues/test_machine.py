@@ -274,18 +274,18 @@ class MachineAgainstModel(RuleBasedStateMachine):
         this.check()
         total = 0
         for queue in QUEUES:
-            ready, out, consumers = this[QueueMachine].counts(queue)
+            ready, out, consumers = this[QueueMachine].view.counts(queue)
             assert ready == len(model.ready(queue))
             assert out == sum(m.queue == queue and m.holder is not None for m in model.messages)
             assert consumers == sum(of == queue for of, _ in model.windows.values())
             ids = sorted(m.id for m in model.messages if m.queue == queue)
-            assert sorted(this[QueueMachine].messages(queue)) == ids
-            assert all(this[QueueMachine].holds(queue, id) for id in ids)
+            assert sorted(this[QueueMachine].view.messages(queue)) == ids
+            assert all(this[QueueMachine].view.holds(queue, id) for id in ids)
             total += ready + out
         assert model.enqueued == total + model.settled
         for session in SESSIONS:
             held = sorted((m.queue, m.holder[1], m.id) for m in model.held_by(session) if m.holder)
-            assert sorted(this[QueueMachine].in_flight_messages(session)) == held
+            assert sorted(this[QueueMachine].view.in_flight_messages(session)) == held
 
     @invariant()
     def replicas_agree(self) -> None:

@@ -60,10 +60,10 @@ def test_policies_apply_to_memory_queues(asked: ClusterClient) -> None:
     record = n1._cluster.topology.queue_named("/", "mine")
     assert record is not None and record.shard == MEMORY_SHARD
     machine = n1._cluster.memory.machine
-    assert machine[QueueMachine].settings(record.id) == (QueueSettings(), 0)
+    assert machine[QueueMachine].view.settings(record.id) == (QueueSettings(), 0)
     asked.policy("all", "", {"max-length": 3})
     asked.three_nodes.run(2)
-    assert machine[QueueMachine].settings(record.id)[0] == QueueSettings(length_max=3)
+    assert machine[QueueMachine].view.settings(record.id)[0] == QueueSettings(length_max=3)
 
 
 @pytest.mark.parametrize("lost", ["n2", "n3"])

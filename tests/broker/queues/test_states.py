@@ -262,7 +262,7 @@ class StatesAgainstModel(RuleBasedStateMachine):
             model.appoint(queue)
         mine = [m for m in model.messages if m.holder is not None and m.holder[0] == session]
         # Follow the state machine's order of holders, which affects only transfer numbers.
-        numbers = self.machines[0][QueueMachine].in_flight_messages(session)
+        numbers = self.machines[0][QueueMachine].view.in_flight_messages(session)
         order = {(q, id): (consumer, id) for q, consumer, id in numbers}
         held = dict.fromkeys((q, consumer) for q, consumer, _ in numbers)
         rank = {holder: at for at, holder in enumerate(held)}
@@ -430,7 +430,7 @@ class StatesAgainstModel(RuleBasedStateMachine):
 
     def view(self) -> list[Any]:
         return [
-            self.machines[0][QueueMachine].browse(queue, state, None, 1000)[0]
+            self.machines[0][QueueMachine].view.browse(queue, state, None, 1000)[0]
             for queue in QUEUES
             for state in State
         ]
@@ -444,9 +444,9 @@ class StatesAgainstModel(RuleBasedStateMachine):
         for queue in QUEUES:
             for state in State:
                 wanted = model.of(queue, state)
-                seen, after = this[QueueMachine].browse(queue, state, None, 2)
+                seen, after = this[QueueMachine].view.browse(queue, state, None, 2)
                 while after is not None:
-                    more, after = this[QueueMachine].browse(queue, state, after, 2)
+                    more, after = this[QueueMachine].view.browse(queue, state, after, 2)
                     seen += more
                 assert [
                     (s.id, s.priority, s.count, s.reason, s.expires_ms, s.since) for s in seen
@@ -462,7 +462,7 @@ class StatesAgainstModel(RuleBasedStateMachine):
                     for m in wanted
                 ], (queue, state)
             tally, messages = (
-                this[QueueMachine].tally(queue),
+                this[QueueMachine].view.tally(queue),
                 [m for m in model.messages if m.queue == queue],
             )
             counts = (
@@ -473,13 +473,13 @@ class StatesAgainstModel(RuleBasedStateMachine):
             assert tally.oldest_id == min((m.id for m in ready), default=0)
             if tally.ready_bytes is not None:
                 assert tally.ready_bytes == sum(m.size for m in ready)
-            assert sorted(this[QueueMachine].messages(queue)) == sorted(m.id for m in messages)
-            assert all(this[QueueMachine].holds(queue, m.id) for m in messages)
-            assert this[QueueMachine].is_unused(queue) == (
-                queue in this[QueueMachine].unused_queues()
+            assert sorted(this[QueueMachine].view.messages(queue)) == sorted(m.id for m in messages)
+            assert all(this[QueueMachine].view.holds(queue, m.id) for m in messages)
+            assert this[QueueMachine].view.is_unused(queue) == (
+                queue in this[QueueMachine].view.unused_queues()
             )
         for key in (1, 2):
-            found = [(q, id, state) for q, id, state in this[QueueMachine].find(key)]
+            found = [(q, id, state) for q, id, state in this[QueueMachine].view.find(key)]
             assert sorted(found) == sorted(
                 (m.queue, m.id, m.state) for m in model.messages if m.key == key
             )
@@ -492,14 +492,15 @@ class StatesAgainstModel(RuleBasedStateMachine):
             return
         this = self.machines[0]
         gone = {m.number: m for m in self.model.messages if m.state is State.DEPARTING}
-        out: list[Transfer] = this[QueueMachine].pending_transfers(0, 1000)
+        out: list[Transfer] = this[QueueMachine].view.pending_transfers(0, 1000)
         assert [each.number for each in out] == sorted(gone)
         for each in out:
             m = gone[each.number]
             assert (each.queue, each.id, each.reason) == (m.queue, m.id, m.reason)
-        assert this[QueueMachine].transfer_floor == min(gone, default=self.model.next)
+        assert this[QueueMachine].view.transfer_floor == min(gone, default=self.model.next)
         assert (
-            this[QueueMachine].pending_transfers(this[QueueMachine].transfer_floor, 1) == out[1:2]
+            this[QueueMachine].view.pending_transfers(this[QueueMachine].view.transfer_floor, 1)
+            == out[1:2]
         )
 
     @invariant()

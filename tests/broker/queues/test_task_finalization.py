@@ -38,7 +38,7 @@ def test_worker_on_older_node_does_not_finalize_poison_task(argument: str, state
     """An older node logs the argument unchanged, and its own replica would not redeliver."""
     shard = working(argument, QueueSettings(delivery_limit=0))
     shard.apply(4, 4, [c.Settle(WORKER, 2, 0, QUEUE, c.Outcome.REQUEUE, (ID,))])
-    seen = shard[QueueMachine].message_state(QUEUE, ID)
+    seen = shard[QueueMachine].view.message_state(QUEUE, ID)
     assert seen is not None and seen.state is state
 
 
@@ -59,7 +59,7 @@ def test_task_that_fails_after_revocation_has_one_final_state(feature) -> None:
     shard.apply(4, 4, [c.EndsBegin(), c.FeaturesReach(int(feature))])
     shard.apply(5, 5, [c.Revoke(CALLER, 2, 0, (KEY,))])
     shard.apply(6, 6, [c.Settle(WORKER, 2, 0, QUEUE, c.Outcome.DROP, (ID,), (failure,))])
-    queues = shard[QueueMachine]
+    queues = shard[QueueMachine].view
     assert queues.message_state(QUEUE, ID) is None
     assert bool(queues.pending_finalizations) == (feature == Feature.LATE_CREATES)
 

@@ -62,12 +62,12 @@ def test_due_work_is_processed_in_bounded_steps_until_done(monkeypatch: pytest.M
         this.check()
     # All 60 messages had expired when they were processed, at most 7 per step.
     assert not any(each.startswith("deliver") for each in effects)
-    assert len(this[QueueMachine].pending_transfers(0, 100)) == 60
+    assert len(this[QueueMachine].view.pending_transfers(0, 100)) == 60
     assert steps >= 60 // 7
     assert (
-        this[QueueMachine].tally(1).ready
-        == this[QueueMachine].tally(2).scheduled
-        == this[QueueMachine].tally(3).ready
+        this[QueueMachine].view.tally(1).ready
+        == this[QueueMachine].view.tally(2).scheduled
+        == this[QueueMachine].view.tally(3).ready
         == 0
     )
 
@@ -81,7 +81,7 @@ def test_expired_message_is_not_delivered_before_expiry_is_processed(
     this.apply(2, 0, [Enqueue(7, n, 0, (1,), "", "", 0, None, b"") for n in range(5)])
     effects = this.apply(3, 10, [Subscribe(8, 1, 0, 1, 1, window=5)])
     assert [show(each) for each in effects] == ["reply 8.1: (1, 1)"]
-    assert this[QueueMachine].tally(1).ready == 0
+    assert this[QueueMachine].view.tally(1).ready == 0
 
 
 def test_lowered_length_limit_trims_queue_in_bounded_steps(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -93,11 +93,11 @@ def test_lowered_length_limit_trims_queue_in_bounded_steps(monkeypatch: pytest.M
     index = 3
     while this.due_ms() is not None:
         index += 1
-        before = this[QueueMachine].tally(1).ready
+        before = this[QueueMachine].view.tally(1).ready
         this.apply(index, 0, [Tick()])
         this.check()
-        assert 0 < before - this[QueueMachine].tally(1).ready <= 10
-    assert this[QueueMachine].tally(1).ready == 2 and index == 7
+        assert 0 < before - this[QueueMachine].view.tally(1).ready <= 10
+    assert this[QueueMachine].view.tally(1).ready == 2 and index == 7
 
 
 def overdue(**settings: object) -> ShardMachine:
@@ -120,9 +120,9 @@ def test_consumer_request_expires_bounded_number_of_messages(
     monkeypatch.setattr("broker.queues.queue.REMOVALS_PER_STEP_MAX", 5)
     this, restored = overdue(), machine(Limits())
     index, effects = 3, list[Effect]()
-    while this[QueueMachine].counts(1)[1] == 0:
+    while this[QueueMachine].view.counts(1)[1] == 0:
         index += 1
-        before = this[QueueMachine].tally(1).ready
+        before = this[QueueMachine].view.tally(1).ready
         asked = [command] if index == 4 or isinstance(command, Fetch) else [Tick()]
         if isinstance(command, Fetch):
             asked = [Fetch(8, index, 0, 1)]
@@ -131,11 +131,11 @@ def test_consumer_request_expires_bounded_number_of_messages(
         assert restored.apply(index, 100, asked) == effects
         this.check()
         assert restored.snapshot() == this.snapshot()
-        assert before - this[QueueMachine].tally(1).ready <= 5 + 5 + 1
-        assert this[QueueMachine].counts(1)[1] or this.due_ms() is not None
+        assert before - this[QueueMachine].view.tally(1).ready <= 5 + 5 + 1
+        assert this[QueueMachine].view.counts(1)[1] or this.due_ms() is not None
     assert index > 4
-    assert this[QueueMachine].tally(1).ready == 0
-    assert this[QueueMachine].in_flight_messages(8)[0][2] == 3 << 20
+    assert this[QueueMachine].view.tally(1).ready == 0
+    assert this[QueueMachine].view.in_flight_messages(8)[0][2] == 3 << 20
 
 
 def test_message_behind_expired_ones_is_delivered_when_they_are_removed(
@@ -154,22 +154,26 @@ def test_expiry_pauses_at_pending_transfer_limit(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr("broker.queues.queue.TRANSFERS_MAX", 15)
     this = overdue(dead_exchange="")
     this.apply(4, 100, [Subscribe(8, 1, 0, 1, 1, window=5)])
-    assert this[QueueMachine].transfer_count == 15 and this[QueueMachine].counts(1) == (26, 0, 1)
+    assert this[QueueMachine].view.transfer_count == 15 and this[QueueMachine].view.counts(1) == (
+        26,
+        0,
+        1,
+    )
     assert this.apply(5, 100, [Tick()]) == []
     this.check()
     delivered: list[int] = []
     index, most = 5, 0
     while this.due_ms() is not None:
         index += 1
-        gone = tuple(each.number for each in this[QueueMachine].pending_transfers(0, 10))
+        gone = tuple(each.number for each in this[QueueMachine].view.pending_transfers(0, 10))
         delivered += _delivered(this.apply(index, 100, [Transferred(gone)]))
-        most = max(most, this[QueueMachine].transfer_count)
+        most = max(most, this[QueueMachine].view.transfer_count)
         this.check()
     assert most <= 15
     assert delivered == [3 << 20]
     assert (
-        sum(each.number > 0 for each in this[QueueMachine].pending_transfers(0, 100))
-        == this[QueueMachine].transfer_count
+        sum(each.number > 0 for each in this[QueueMachine].view.pending_transfers(0, 100))
+        == this[QueueMachine].view.transfer_count
         <= 10
     )
 
@@ -181,12 +185,18 @@ def test_queue_may_exceed_length_limit_while_too_many_transfers_are_pending(
     this = machine(Limits())
     this.apply(1, 0, [QueueCreate(1, 0, None, QueueSettings(length_max=2, dead_exchange=""))])
     this.apply(2, 0, [Enqueue(7, n, 0, (1,), "", "", 0, None, b"") for n in range(10)])
-    assert (this[QueueMachine].transfer_count, this[QueueMachine].tally(1).ready) == (3, 7)
+    assert (this[QueueMachine].view.transfer_count, this[QueueMachine].view.tally(1).ready) == (
+        3,
+        7,
+    )
     this.check()
     this.apply(3, 0, [Transferred((1, 2))])
     assert this.due_ms() is not None
     this.apply(4, 0, [Tick()])
-    assert (this[QueueMachine].transfer_count, this[QueueMachine].tally(1).ready) == (3, 5)
+    assert (this[QueueMachine].view.transfer_count, this[QueueMachine].view.tally(1).ready) == (
+        3,
+        5,
+    )
     this.check()
 
 
@@ -196,7 +206,7 @@ def test_message_that_expires_during_failed_move_is_not_delivered() -> None:
     this.apply(2, 0, [Enqueue(7, 1, 0, (1,), "", "", 0, {"ttl_ms": 50}, b"")])
     this.apply(3, 10, [Move(7, 2, 0, 1, (2 << 20,), "", "nowhere"), Subscribe(8, 1, 0, 1, 1, 5)])
     assert _delivered(this.apply(4, 60, [Transferred((), (1,))])) == []
-    (again,) = this[QueueMachine].pending_transfers(0, 10)
+    (again,) = this[QueueMachine].view.pending_transfers(0, 10)
     assert (again.number, again.reason, again.exchange) == (2, Reason.EXPIRED, "dead")
     this.check()
 

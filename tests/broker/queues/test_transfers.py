@@ -97,7 +97,7 @@ class TransferCluster:
     def contents(self, name: str, number: int) -> list[p.Content]:
         """Return the contents of all messages in a queue, read from the shard's leader."""
         shard = self.three_nodes.leader_replica(number)
-        ids = sorted(shard.machine[QueueMachine].messages(self.queue(name)))
+        ids = sorted(shard.machine[QueueMachine].view.messages(self.queue(name)))
         return [p.decode_content(shard.message(id).payload) for id in ids]
 
     def is_quiescent(self) -> bool:
@@ -114,7 +114,7 @@ class TransferCluster:
             if (
                 self.three_nodes.leader_replica(number)
                 .machine[QueueMachine]
-                .pending_transfers(0, 1)
+                .view.pending_transfers(0, 1)
             ):
                 return False
         return True
@@ -168,7 +168,10 @@ def test_rejected_message_is_dead_lettered_with_x_death() -> None:
     (death,) = contents[0].headers["x-death"]
     assert (death["queue"], death["reason"], death["count"]) == (work, "rejected", 1)
     assert not it.contents(work, it.work)
-    assert it.three_nodes.leader_replica(it.work).machine[QueueMachine].transfer_floor == COUNT + 1
+    assert (
+        it.three_nodes.leader_replica(it.work).machine[QueueMachine].view.transfer_floor
+        == COUNT + 1
+    )
     counters = it.three_nodes.engines[SOURCE].counters.of(QueueCounts)
     assert counters.dead_lettered["rejected"] == COUNT
     assert (counters.expired, counters.moved, counters.parked) == (0, 0, 0)
@@ -287,11 +290,11 @@ def test_unroutable_dead_letter_is_parked_and_can_be_moved() -> None:
     work, dead = it.names["work"], it.names["dead"]
     bodies = it.publish(work)
     it.settle(it.take(work), Outcome.DROP)
-    tally = it.three_nodes.leader_replica(it.work).machine[QueueMachine].tally(it.queue(work))
+    tally = it.three_nodes.leader_replica(it.work).machine[QueueMachine].view.tally(it.queue(work))
     assert (tally.parked, tally.departing, tally.ready) == (COUNT, 0, 0)
     assert it.three_nodes.engines[SOURCE].counters.of(QueueCounts).parked == COUNT
     ids = tuple(
-        it.three_nodes.leader_replica(it.work).machine[QueueMachine].messages(it.queue(work))
+        it.three_nodes.leader_replica(it.work).machine[QueueMachine].view.messages(it.queue(work))
     )
     told = it.send(p.MoveMessages, work, ids, "", dead)
     assert [a.value for a in told if isinstance(a, p.Replied)] == [COUNT]
@@ -362,10 +365,14 @@ def test_unanswered_transfer_is_retried_after_timeout(step: str) -> None:
     )
     it.settle(deliveries, Outcome.DROP)
     it.three_nodes.run(10)
-    assert it.three_nodes.leader_replica(it.work).machine[QueueMachine].pending_transfers(0, 1)
+    assert it.three_nodes.leader_replica(it.work).machine[QueueMachine].view.pending_transfers(0, 1)
     it.three_nodes.on_frame = lambda source, target, frame: frame
     it.three_nodes.run(2 * RESEND_TIMEOUT_MS // it.three_nodes.configs["n1"].tick_ms)
-    assert not it.three_nodes.leader_replica(it.work).machine[QueueMachine].pending_transfers(0, 1)
+    assert (
+        not it.three_nodes.leader_replica(it.work)
+        .machine[QueueMachine]
+        .view.pending_transfers(0, 1)
+    )
     assert Counter(c.body for c in it.contents(dead, it.dead)) == Counter(bodies)
 
 
@@ -386,7 +393,11 @@ def test_lost_frame_is_detected_before_timeout(step: str) -> None:
     it.settle(deliveries, Outcome.DROP)
     it.three_nodes.run(RESEND_TIMEOUT_MS // it.three_nodes.configs["n1"].tick_ms // 2)
     assert lost[0]
-    assert not it.three_nodes.leader_replica(it.work).machine[QueueMachine].pending_transfers(0, 1)
+    assert (
+        not it.three_nodes.leader_replica(it.work)
+        .machine[QueueMachine]
+        .view.pending_transfers(0, 1)
+    )
 
 
 def cut_from_topology(three_nodes: ThreeNodes, node: str) -> None:
@@ -410,7 +421,7 @@ def test_just_declared_queue_receives_dead_letter() -> None:
     it.send(p.DeclareQueue, "late")
     it.three_nodes.run(15)
     machine = it.three_nodes.leader_replica(it.work).machine
-    assert machine[QueueMachine].pending_transfers(0, 1)
+    assert machine[QueueMachine].view.pending_transfers(0, 1)
     assert (
         it.three_nodes.engines[SOURCE]
         .shards[0]
@@ -438,10 +449,10 @@ def test_dead_letter_for_just_deleted_queue_is_parked() -> None:
     cut_from_topology(it.three_nodes, SOURCE)
     it.send(p.DeleteQueue, it.names["dead"])
     it.three_nodes.run(15)
-    assert it.three_nodes.leader_replica(it.work).machine[QueueMachine].pending_transfers(0, 1)
+    assert it.three_nodes.leader_replica(it.work).machine[QueueMachine].view.pending_transfers(0, 1)
     join_again(it.three_nodes)
     it.three_nodes.run(30)
-    tally = it.three_nodes.leader_replica(it.work).machine[QueueMachine].tally(it.queue(work))
+    tally = it.three_nodes.leader_replica(it.work).machine[QueueMachine].view.tally(it.queue(work))
     assert (tally.parked, tally.departing) == (1, 0)
 
 
@@ -462,10 +473,14 @@ def test_dead_letter_rerouted_to_local_memory_queue_arrives_immediately() -> Non
     it.send(p.DeleteQueue, dead)
     it.send(p.BindExchange, "amq.direct", "amq.fanout", "")
     it.three_nodes.run(15)
-    assert it.three_nodes.leader_replica(it.work).machine[QueueMachine].pending_transfers(0, 1)
+    assert it.three_nodes.leader_replica(it.work).machine[QueueMachine].view.pending_transfers(0, 1)
     join_again(it.three_nodes)
     it.three_nodes.run(30)
-    assert not it.three_nodes.leader_replica(it.work).machine[QueueMachine].pending_transfers(0, 1)
+    assert (
+        not it.three_nodes.leader_replica(it.work)
+        .machine[QueueMachine]
+        .view.pending_transfers(0, 1)
+    )
     told: list[p.AnyAnswer] = []
     it.three_nodes.on_client = lambda node, identity, answers: told.extend(answers)
     it.three_nodes.send_as(SOURCE, b"other", p.Get(3, "own"))
@@ -486,7 +501,11 @@ def test_transfer_to_queue_missing_from_its_shard_does_not_busy_loop() -> None:
     assert it.three_nodes.engines[SOURCE].counters.peer_frames - before < 30
     it.three_nodes.run(60)
     assert len(it.contents(it.names["dead"], it.dead)) == COUNT
-    assert not it.three_nodes.leader_replica(it.work).machine[QueueMachine].pending_transfers(0, 1)
+    assert (
+        not it.three_nodes.leader_replica(it.work)
+        .machine[QueueMachine]
+        .view.pending_transfers(0, 1)
+    )
 
 
 def test_checkpoint_preserves_queue_names() -> None:
@@ -495,13 +514,13 @@ def test_checkpoint_preserves_queue_names() -> None:
     old.apply(1, 1, [QueueCreate(5, 0, None, settings, vhost="v", name="q")])
     old.apply(2, 2, [Enqueue(9, 1, 1, (5,), "", "q", 0, None, b""), Fetch(9, 2, 1, 5)])
     new.restore(old.snapshot())
-    (id,) = new[QueueMachine].messages(5)
+    (id,) = new[QueueMachine].view.messages(5)
     new.apply(3, 3, [Settle(9, 3, 1, 5, int(Outcome.DROP), (id,)), QueueDrop(0, 0, 0, 5)])
     again = new_machine(Config(), MACHINES, 1)
     again.restore(new.snapshot())
-    (transfer,) = again[QueueMachine].pending_transfers(0, 10)
+    (transfer,) = again[QueueMachine].view.pending_transfers(0, 10)
     assert (transfer.vhost, transfer.name) == ("v", "q")
-    assert again[QueueMachine].holds(5, id)
+    assert again[QueueMachine].view.holds(5, id)
 
 
 def test_dead_letters_arrive_after_source_queue_is_deleted() -> None:
@@ -514,7 +533,10 @@ def test_dead_letters_arrive_after_source_queue_is_deleted() -> None:
     )
     three_nodes.run(30)
     assert (
-        it.three_nodes.leader_replica(it.work).machine[QueueMachine].tally(it.queue(work)).ready
+        it.three_nodes.leader_replica(it.work)
+        .machine[QueueMachine]
+        .view.tally(it.queue(work))
+        .ready
         == 0
     )
     it.send(p.DeleteQueue, work)
@@ -579,7 +601,7 @@ def test_expiry_cycle_parks_messages_after_one_round() -> None:
         it.send(p.DeclareQueue, name, False, True, False, False, arguments)
     it.publish(one, 3)
     it.three_nodes.run(20)
-    tally = it.three_nodes.leader_replica(it.dead).machine[QueueMachine].tally(it.queue(one))
+    tally = it.three_nodes.leader_replica(it.dead).machine[QueueMachine].view.tally(it.queue(one))
     assert (tally.parked, tally.departing, tally.ready) == (3, 0, 0)
     (deaths,) = {
         tuple((d["queue"], d["count"]) for d in c.headers["x-death"])

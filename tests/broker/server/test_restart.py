@@ -109,7 +109,7 @@ def test_client_is_notified_if_snapshot_lacks_its_session() -> None:
     node.engine._metadata.on_snapshot_restored()
     assert [a.code for a in node.turns() if isinstance(a, p.Denied)] == [Code.SESSION_EXPIRED]
     assert not node.engine._clients.sessions.by_session
-    assert not list(node.engine._cluster.memory.machine[QueueMachine].queues())
+    assert not list(node.engine._cluster.memory.machine[QueueMachine].view.queues())
 
 
 def test_session_is_dropped_if_snapshot_assigns_it_to_another_node() -> None:

@@ -143,7 +143,10 @@ def test_publishes_repeated_at_another_node_are_stored_once(absence: RestoredLea
     seqs = {n for a in heard if isinstance(a, p.Confirmed) for n in a.seqs}
     assert seqs >= set(range(10, 21))
     shard = three_nodes.engines[absence.leader].shards[1]
-    assert shard.machine[QueueMachine].tally(min(shard.machine[QueueMachine].queues())).ready == 11
+    assert (
+        shard.machine[QueueMachine].view.tally(min(shard.machine[QueueMachine].view.queues())).ready
+        == 11
+    )
 
 
 def test_deduplication_ids_survive_snapshot_restore(absence: RestoredLeaderCluster) -> None:

@@ -94,7 +94,7 @@ def consumer(cluster, **options):
 
 
 def ready(cluster):
-    queues = cluster.leader_replica(1).machine[QueueMachine]
+    queues = cluster.leader_replica(1).machine[QueueMachine].view
     return queues.counts(next(queues.queues()))[0]
 
 

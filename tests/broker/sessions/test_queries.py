@@ -36,8 +36,8 @@ class QueryCluster(ThreeNodes):
             self.served.append(name)
             assert asked == "q"
             return sum(
-                view.machine[QueueMachine].counts(queue)[0]
-                for queue in view.machine[QueueMachine].queues()
+                view.machine[QueueMachine].view.counts(queue)[0]
+                for queue in view.machine[QueueMachine].view.queues()
             )
 
         engine._clients.questions.register("waits", str, count)

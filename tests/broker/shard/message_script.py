@@ -85,19 +85,19 @@ def run_query(machine: ShardMachine, verb: str, *words: str) -> list[str]:
             return [
                 f"{each.number}: {_message(each.id)} of q{each.queue} to {each.exchange!r} with "
                 f"{each.key!r}, {each.reason}, time {each.count}, at {each.at_ms}"
-                for each in machine[QueueMachine].pending_transfers(0, 100)
-            ] + [f"floor {machine[QueueMachine].transfer_floor}"]
+                for each in machine[QueueMachine].view.pending_transfers(0, 100)
+            ] + [f"floor {machine[QueueMachine].view.transfer_floor}"]
         case "due":
             return [f"due {machine.due_ms()}"]
         case "find":
-            found = machine[QueueMachine].find(int(words[0]))
+            found = machine[QueueMachine].view.find(int(words[0]))
             return [f"{_message(id)} of q{queue} {state}" for queue, id, state in found]
         case _:
             queue = _queue(words[0])
             return [
                 f"{state}: {_message(seen.id)}{_more(seen)}"
                 for state in MessageState
-                for seen in machine[QueueMachine].browse(queue, state, None, 100)[0]
+                for seen in machine[QueueMachine].view.browse(queue, state, None, 100)[0]
             ]
 
 

@@ -103,8 +103,8 @@ class Runner:
         return [show(effect) for effect in effects]
 
     def _show(self, queue: int) -> list[str]:
-        ready, checked_out, consumers = self._machine[QueueMachine].counts(queue)
-        ids = sorted(self._machine[QueueMachine].messages(queue))
+        ready, checked_out, consumers = self._machine[QueueMachine].view.counts(queue)
+        ids = sorted(self._machine[QueueMachine].view.messages(queue))
         messages = " ".join(map(message, ids)) or "none"
         return [f"ready={ready} out={checked_out} consumers={consumers} messages: {messages}"]
 

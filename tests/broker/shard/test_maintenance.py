@@ -149,7 +149,7 @@ def test_sweeping_keeps_live_bodies_and_eventually_deletes_all_others(
                 *[group.enqueue(chance.choice([1, 2]), chance.randrange(300)) for _ in range(count)]
             )
         elif kind == 3:
-            ready = list(group.shard.machine[QueueMachine].messages(1))
+            ready = list(group.shard.machine[QueueMachine].view.messages(1))
             group.take(*sorted(ready)[: chance.randrange(4)])
         elif kind == 4:
             group.compact()

@@ -9,6 +9,7 @@ from broker import protocol as p
 from broker.protocol import MEMORY_SHARD
 from broker.queues.machine import QueueMachine
 from broker.queues.metrics import QueueCounts
+from broker.queues.state_view import QueueStateView
 from broker.server.services import MACHINES
 from broker.shard.limits import Limits
 from broker.shard.machine import ShardMachine
@@ -27,7 +28,7 @@ def memory_shard() -> MemoryShard:
     machine = ShardMachine(
         MACHINES, shard=MEMORY_SHARD, shards=2, limits=Limits(), place=lambda *name: 1
     )
-    shard = MemoryShard(machine, machine[QueueMachine], messages_max=10)
+    shard = MemoryShard(machine, machine[QueueMachine].view, messages_max=10)
     shard.apply(0, QueueCreate(QUEUE, 0, None))
     return shard
 
@@ -69,8 +70,8 @@ def test_settling_broadcast_checks_each_queue_about_twice(
     for queue in queues:
         shard.apply(0, QueueCreate(queue, 0, None))
     shard.apply(0, Enqueue(SESSION, 1, 1, queues, "", "q", 0, None, b"body"))
-    holds = QueueMachine.holds
-    monkeypatch.setattr(QueueMachine, "holds", lambda *given: checks.append(1) or holds(*given))
+    holds = QueueStateView.holds
+    monkeypatch.setattr(QueueStateView, "holds", lambda *given: checks.append(1) or holds(*given))
     for queue in queues[::order]:
         (fetched,) = shard.apply(0, Fetch(SESSION, queue, 1, queue))
         assert isinstance(fetched, MessageFetched) and bodies(shard) == 1
@@ -82,7 +83,7 @@ def limited(**settings: int | str) -> MemoryShard:
     machine = ShardMachine(
         MACHINES, shard=MEMORY_SHARD, shards=2, limits=Limits(), place=lambda *name: 1
     )
-    shard = MemoryShard(machine, machine[QueueMachine], messages_max=10)
+    shard = MemoryShard(machine, machine[QueueMachine].view, messages_max=10)
     shard.apply(0, QueueCreate(QUEUE, 0, None, QueueSettings(**settings)))  # type: ignore[arg-type]
     return shard
 
@@ -107,7 +108,7 @@ def test_bodies_are_released_after_expiry_overflow_and_transfer() -> None:
         shard.apply(seq, enqueue(seq))
     shard.apply(200, Tick())
     shard.sweep()
-    transfers = shard.machine[QueueMachine].pending_transfers(0, 10)
+    transfers = shard.machine[QueueMachine].view.pending_transfers(0, 10)
     assert [shard.message(each.id).payload for each in transfers] == 5 * [b"body"]
     shard.apply(201, Transferred(tuple(each.number for each in transfers)))
     shard.sweep()
@@ -174,7 +175,7 @@ def test_dead_letter_from_memory_queue_is_sent_once() -> None:
     assert [content.headers["x-first-death-reason"] for content in contents] == 3 * ["maxlen"]
     memory = three_nodes.engines["n1"]._cluster.memory
     assert len(memory._bodies) == 2
-    assert not memory.machine[QueueMachine].pending_transfers(0, 1)
+    assert not memory.machine[QueueMachine].view.pending_transfers(0, 1)
 
 
 def test_dead_letter_reaches_memory_queue() -> None:
@@ -191,7 +192,8 @@ def test_dead_letter_reaches_memory_queue() -> None:
     assert sorted(content.body.decode() for content in found(three_nodes, "dead")) == names
     for engine in three_nodes.engines.values():
         assert not any(
-            shard.machine[QueueMachine].pending_transfers(0, 1) for shard in engine.shards.values()
+            shard.machine[QueueMachine].view.pending_transfers(0, 1)
+            for shard in engine.shards.values()
         )
     three_nodes.run(30)  # The source shard must not be mistaken for an ended session.
     assert -2 in three_nodes.engines["n1"]._cluster.memory.machine.sessions
@@ -203,6 +205,6 @@ def test_cyclic_dead_letters_are_dropped_from_memory_queue() -> None:
     publish(three_nodes, "m", 3)
     three_nodes.run(30)
     memory = three_nodes.engines["n1"]._cluster.memory
-    (queue,) = memory.machine[QueueMachine].queues()
-    assert memory.machine[QueueMachine].tally(queue) == QueueTally()
+    (queue,) = memory.machine[QueueMachine].view.queues()
+    assert memory.machine[QueueMachine].view.tally(queue) == QueueTally()
     assert not memory._bodies

@@ -74,4 +74,4 @@ def test_capturing_deep_queue_copies_no_messages():
     restored = new_machine(Config(), MACHINES, 1)
     restored.restore(state)
     assert restored.snapshot() == state
-    assert restored[QueueMachine].counts(7) == (50_000, 0, 0)
+    assert restored[QueueMachine].view.counts(7) == (50_000, 0, 0)

@@ -56,8 +56,8 @@ class CommandGenerator:
         self._seq += 1
         head = (chance.choice(SESSIONS), self._seq, max(0, self._seq - 40))
         here = (
-            sorted(machine[QueueMachine].messages(queue))
-            if machine[QueueMachine].has_queue(queue)
+            sorted(machine[QueueMachine].view.messages(queue))
+            if machine[QueueMachine].view.has_queue(queue)
             else []
         )
         some = tuple(chance.sample(here, min(len(here), 2)))

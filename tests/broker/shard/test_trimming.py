@@ -99,9 +99,9 @@ def test_merged_call_is_not_trimmed():
     tasks.send(LARGE, dedup_id="same", dedup_task="first")
     ids = tasks.send(LARGE, dedup_id="same", dedup_task="second")
     tasks.entry(c.EndsSort("/", "q", ids, (b"",), ids, len(LARGE)), c.EndsWake("/", "q", ids))
-    assert list(tasks.shard.machine[QueueMachine].pending_finalizations["/", "q"].waiting) == list(
-        ids
-    )
+    assert list(
+        tasks.shard.machine[QueueMachine].view.pending_finalizations["/", "q"].waiting
+    ) == list(ids)
     assert tasks.stored(ids) == [LARGE]
 
 

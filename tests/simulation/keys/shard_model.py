@@ -37,7 +37,7 @@ class KeyShardModel(ShardModel):
             command
             for command in batch.commands()
             if type(command) is Hold
-            and (seen := self.machine[QueueMachine].message_state(command.queue, command.id))
+            and (seen := self.machine[QueueMachine].view.message_state(command.queue, command.id))
             and (seen.session, seen.since) == (command.session, command.token)
         ]
         for hold in self._holds:
@@ -79,8 +79,8 @@ class KeyShardModel(ShardModel):
             # A released delivery does not count, so its key may be served again.
             elif type(command) is Settle and command.outcome == Outcome.RELEASE:
                 self._waiting.pop(command.queue, None)
-        for queue in self.machine[QueueMachine].queues():
-            if self.machine[QueueMachine].settings(queue)[0].limits is None:
+        for queue in self.machine[QueueMachine].view.queues():
+            if self.machine[QueueMachine].view.settings(queue)[0].limits is None:
                 self._check_round(queue, [key for each, key in served if each == queue])
 
     def _check_round(self, queue: int, served: list[str]) -> None:
@@ -95,7 +95,7 @@ class KeyShardModel(ShardModel):
                     raise Violation("a key waits at most one round", text)
         ready, running = set(), set()
         for id in self.present.get(queue, ()):
-            seen = self.machine[QueueMachine].message_state(queue, id)
+            seen = self.machine[QueueMachine].view.message_state(queue, id)
             assert seen is not None
             if seen.state is MessageState.CHECKED_OUT:
                 running.add(self._key(queue, id))

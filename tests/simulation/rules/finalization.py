@@ -204,7 +204,7 @@ class FinalizationChecker:
         """Describe the finalizations that are still pending."""
         return [
             f"{len(each)} tasks of {name} need finalization"
-            for (_, name), each in self.machine[QueueMachine].pending_finalizations.items()
+            for (_, name), each in self.machine[QueueMachine].view.pending_finalizations.items()
             if each.unsorted or each.following or role_of(name) not in UNCONSUMED
         ]
 

@@ -127,7 +127,7 @@ class MessageChecker:
         step.check()
         self.ended |= step.causes.ended
         for queue in step.causes.configured:
-            if self.machine[QueueMachine].has_queue(queue):
+            if self.machine[QueueMachine].view.has_queue(queue):
                 self.former[queue] = self.settings(queue)
         return step
 
@@ -136,7 +136,7 @@ class MessageChecker:
         now_ms = self.machine.now_ms
         replied = {(each.session, each.seq) for each in effects if isinstance(each, Reply)}
         for effect in effects:
-            if isinstance(effect, QueueExpired) and self.machine[QueueMachine].has_queue(
+            if isinstance(effect, QueueExpired) and self.machine[QueueMachine].view.has_queue(
                 effect.queue
             ):
                 expires_ms = self.settings(effect.queue).expires_ms
@@ -159,7 +159,7 @@ class MessageChecker:
                 self.ends_tasks.setdefault(command.queue, index)
 
     def settings(self, queue: int) -> QueueSettings:
-        return self.machine[QueueMachine].settings(queue)[0]
+        return self.machine[QueueMachine].view.settings(queue)[0]
 
 
 class _Step:
@@ -657,7 +657,7 @@ class _Step:
             bounds = [
                 self.ledger.settings(queue)
                 for queue in command.queues
-                if self.machine[QueueMachine].has_queue(queue)
+                if self.machine[QueueMachine].view.has_queue(queue)
             ]
             if command.session < 0 or all(each.length_max is None for each in bounds):
                 text = f"message {id} is refused: {refusal}"

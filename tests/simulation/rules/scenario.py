@@ -90,7 +90,7 @@ class RulesChecker(Checker):
         for source, number in missing:
             transfer = travels.left[source, number]
             book = self.books[source]
-            if transfer.number >= book.machine[QueueMachine].transfer_floor:
+            if transfer.number >= book.machine[QueueMachine].view.transfer_floor:
                 raise Violation("a transfer arrives once", f"{transfer} never arrived")
         for key in travels.left_whole:
             transfer, arrived = travels.left[key], travels.arrived.get(key, ())
@@ -217,13 +217,13 @@ class RulesScenario(Scenario):
             if node.engine is None:
                 continue
             for number, shard in node.engine.shards.items():
-                for uid in shard.machine[QueueMachine].queues():
-                    tally = shard.machine[QueueMachine].tally(uid)
+                for uid in shard.machine[QueueMachine].view.queues():
+                    tally = shard.machine[QueueMachine].view.tally(uid)
                     left = tally.scheduled, tally.ready, tally.checked_out, tally.parked
                     if any(left) or tally.departing:
                         name = shard.machine[QueueMachine]._state.queues[uid].name
                         unrest.append(f"{node.name}: {name} of shard {number} has {tally}")
-                if leaving := shard.machine[QueueMachine].transfer_count:
+                if leaving := shard.machine[QueueMachine].view.transfer_count:
                     unrest.append(f"{node.name}: {leaving} leave {number}")
         for book in self.checker.books.values():
             assert isinstance(book, RulesShardModel)
@@ -266,7 +266,7 @@ class RulesScenario(Scenario):
                     left.append(f"{node.name}: claims on shard {number}")
                 left += [
                     f"{node.name}: consumers of queue {uid}"
-                    for uid in its[QueueMachine].queues()
-                    if its[QueueMachine].counts(uid)[2]
+                    for uid in its[QueueMachine].view.queues()
+                    if its[QueueMachine].view.counts(uid)[2]
                 ]
         return left

@@ -50,7 +50,9 @@ class DeployClient(SimClient):
         super()._record(delivery)
         message = delivery.message
         # The reference model is at least as far as the node that sent the delivery.
-        aside = self.history.books[message.shard].machine[QueueMachine].set_aside_in(message.queue)
+        aside = (
+            self.history.books[message.shard].machine[QueueMachine].view.set_aside_in(message.queue)
+        )
         pause = None if aside is None else aside.pauses.get(headers_of(message.payload)["task"])
         if pause and pause.rate is None and pause.since < message.token and not message.ending:
             text = f"{self.name} got message {message.id}, paused since entry {pause.since}"

@@ -30,5 +30,5 @@ class SetAsideShardModel(ShardModel):
         self._counted = self.index
         self.machine.check()
         for queue, present in self.present.items():
-            if different := present.keys() ^ {*self.machine[QueueMachine].messages(queue)}:
+            if different := present.keys() ^ {*self.machine[QueueMachine].view.messages(queue)}:
                 raise Violation("conservation", f"queue {queue} differs in {different}")

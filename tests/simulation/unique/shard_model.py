@@ -34,7 +34,7 @@ class UniqueShardModel(ShardModel):
     def _put(self, id: int, command: Enqueue) -> None:
         (queue,), payload = command.queues, command.payload
         self._ids[id] = unique_id_of(payload)
-        if self.machine[QueueMachine].holds(queue, id):
+        if self.machine[QueueMachine].view.holds(queue, id):
             self._last_call[queue, self._ids[id]] = id
             if payload in self._unseen:
                 self._unseen.remove(payload)
@@ -46,7 +46,9 @@ class UniqueShardModel(ShardModel):
     def _settle(self, settles: list[Settle]) -> None:
         acknowledged = {id for each in settles if each.outcome in _REMOVES for id in each.ids}
         for queue, present in self.present.items():
-            for id in present.keys() - acknowledged - {*self.machine[QueueMachine].messages(queue)}:
+            for id in (
+                present.keys() - acknowledged - {*self.machine[QueueMachine].view.messages(queue)}
+            ):
                 if self._last_call[queue, self._ids[id]] <= id:
                     raise Violation("conservation", f"the newest call {id} of queue {queue} left")
                 del present[id]
@@ -65,7 +67,7 @@ class UniqueShardModel(ShardModel):
                     text = f"call {each.id} of {of} is delivered after {self._last_run[of]}"
                     raise Violation("the newest call runs", text)
                 self._last_run[of] = each.id
-        queues = self.machine[QueueMachine]
+        queues = self.machine[QueueMachine].view
         for queue in self.present:
             counts: Counter[tuple[str, bool]] = Counter()
             for state in (MessageState.READY, MessageState.SCHEDULED, MessageState.CHECKED_OUT):
@@ -79,5 +81,5 @@ class UniqueShardModel(ShardModel):
         self._counted = self.index
         self.machine.check()
         for queue, present in self.present.items():
-            if different := present.keys() ^ {*self.machine[QueueMachine].messages(queue)}:
+            if different := present.keys() ^ {*self.machine[QueueMachine].view.messages(queue)}:
                 raise Violation("conservation", f"queue {queue} differs in {different}")

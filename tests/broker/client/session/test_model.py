@@ -122,7 +122,7 @@ def run(seed: int, *, fast: bool = False) -> int:
         assert all(call.done and call.error is None for _, call in broker.confirmed)
         assert set(broker.seen) == {payload for payload, _ in broker.confirmed}
         for shard in broker.shards:
-            assert shard.machine[QueueMachine].counts(broker.uid(shard.number))[:2] == (0, 0)
+            assert shard.machine[QueueMachine].view.counts(broker.uid(shard.number))[:2] == (0, 0)
         return kept
     except AssertionError as error:
         raise AssertionError(f"seed {seed}: {error}") from error

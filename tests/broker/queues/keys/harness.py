@@ -70,4 +70,4 @@ class OneQueue:
 
     @property
     def scheduler(self) -> FairScheduler | None:
-        return self.shard[QueueMachine].scheduler_of(QUEUE)
+        return self.shard[QueueMachine].view.scheduler_of(QUEUE)

@@ -19,7 +19,7 @@ HOUR_MS = 3_600_000
 
 
 def demand(queue: OneQueue) -> int:
-    return queue.shard[QueueMachine].demand(QUEUE, queue.now_ms)
+    return queue.shard[QueueMachine].view.demand(QUEUE, queue.now_ms)
 
 
 def change_key(settings: KeySettings | None = None, hold_ms: int | None = None) -> Any:

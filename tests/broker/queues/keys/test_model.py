@@ -183,7 +183,7 @@ class KeysAgree(RuleBasedStateMachine):
     def order_of_holders(self, session: int) -> list[bool]:
         """Return whether each holder of the session's messages is for started tasks, in order."""
         consumers = [
-            consumer for _, consumer, _ in self.shard[QueueMachine].in_flight_messages(session)
+            consumer for _, consumer, _ in self.shard[QueueMachine].view.in_flight_messages(session)
         ]
         return list(dict.fromkeys(consumer == -2 for consumer in consumers))
 
@@ -233,7 +233,7 @@ class KeysAgree(RuleBasedStateMachine):
 
     @invariant()
     def counts_agree(self) -> None:
-        model, turns = self.model, self.shard[QueueMachine].scheduler_of(QUEUE)
+        model, turns = self.model, self.shard[QueueMachine].view.scheduler_of(QUEUE)
         if turns is not None:
             ready = Counter(each.key for each in model.ready if not each.is_ending)
             assert {key.name: key.ready for key in turns.largest(9) if key.ready} == ready

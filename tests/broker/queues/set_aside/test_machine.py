@@ -86,7 +86,7 @@ def test_task_waits_for_deploy_until_deadline(queue):
     queue.wait(HOUR - 1)
     assert (queue.out, queue.waiting) == ([], {"unregistered": 1})
     assert queue.queues.demand(QUEUE, queue.now_ms) == 0
-    due_ms = queue.queues.due_ms()
+    due_ms = queue.shard.due_ms()
     assert queue.now_ms < due_ms <= queue.now_ms + HOUR // 8
     queue.wait(due_ms - queue.now_ms)
     assert queue.running == [id] and queue.is_last_delivery(id)
@@ -120,7 +120,7 @@ def test_waiting_keeps_delivery_count_priority_and_expiry(queue):
     queue.decline(OLD, HOUR)
     seen = queue.queues.message_state(QUEUE, id)
     assert (seen.state, seen.set_aside) == (MessageState.SCHEDULED, "unregistered")
-    assert (seen.priority, seen.count, queue.queues.due_ms()) == (5, 1, 6000)
+    assert (seen.priority, seen.count, queue.shard.due_ms()) == (5, 1, 6000)
     queue.worker(NEW)
     assert queue.take(NEW).count == 2
 
@@ -191,7 +191,7 @@ def test_gradual_resume_paces_backlog_but_not_new_calls(paused):
     for step in range(10):
         assert paused.running == [backlog[step]]
         paused.ack(NEW)
-        paused.wait(paused.queues.due_ms() - paused.now_ms)
+        paused.wait(paused.shard.due_ms() - paused.now_ms)
     assert paused.now_ms == 2000
     (new,) = paused.send(**MAIL)
     assert (paused.running[-1], paused.waiting) == (new, {"resuming": 19})

@@ -6,6 +6,7 @@ from itertools import count
 from typing import Any
 
 from broker.queues.machine import QueueMachine
+from broker.queues.state_view import QueueStateView
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.commands import Outcome, command_id
@@ -39,8 +40,8 @@ class UniqueShard:
         )
 
     @property
-    def queues(self) -> QueueMachine:
-        return self.shard[QueueMachine]
+    def queues(self) -> QueueStateView:
+        return self.shard[QueueMachine].view
 
     @property
     def running(self) -> list[int]:
