@@ -24,12 +24,12 @@ from celery.result import EagerResult, ResultBase, assert_will_not_block
 
 import kombu_transport.require_broker  # noqa: F401
 from broker.errors import ConfigError
-from kombu_transport.app.thread_state import as_current_task
 from kombu_transport.errors import ResultsUnavailable
 from kombu_transport.outbox.capture import current_transaction
 from kombu_transport.results.awaiting import THREADS_MAX, in_thread, receive_results
 from kombu_transport.results.backend import RaftMQBackend
 from kombu_transport.results.consumer import has_failed, leaf_results
+from kombu_transport.runtime.thread_state import as_current_task
 
 __all__ = ["send", "wait"]
 

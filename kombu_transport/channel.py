@@ -30,10 +30,10 @@ from broker.errors import Code, NoRoute, RaftMQError, Unavailable
 from broker.protocol import Content
 from broker.wire.plain_values import plain
 from broker.wire.set_aside import WaitCause
+from kombu_transport.batch import PublishBatch
+from kombu_transport.config.options import BEYOND_GRACE_S, Options
 from kombu_transport.errors import BrokerRefused, BrokerUnavailable, refusal, translate_error
 from kombu_transport.message import Message, encode_message, to_content
-from kombu_transport.options import BEYOND_GRACE_S, Options
-from kombu_transport.publishing.batch import PublishBatch
 from kombu_transport.publishing.missing_queues import MissingQueues, needs_queue
 from kombu_transport.publishing.revocation import is_control, revoked_tasks
 from kombu_transport.publishing.stream import BLOCK, PublishPipeline

@@ -28,12 +28,12 @@ from broker.errors import RaftMQError
 from broker.system.at_exit import at_exit
 from kombu_transport import outages
 from kombu_transport.channel import Channel
+from kombu_transport.config.options import Options
 from kombu_transport.contrib.tracing import channel_class
 from kombu_transport.errors import BrokerUnavailable, PublishFailed, translate_error
-from kombu_transport.options import Options
 from kombu_transport.reconnection import Reconnection
-from kombu_transport.results.link import DAY_S, is_background_thread_at_exit
-from kombu_transport.worker.shutdown import is_handling_signal, is_shutting_down
+from kombu_transport.runtime.link import DAY_S, is_background_thread_at_exit
+from kombu_transport.runtime.shutdown import is_handling_signal, is_shutting_down
 
 logger = logging.getLogger(__name__)
 

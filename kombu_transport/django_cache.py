@@ -38,15 +38,15 @@ from broker.errors import (
     ResourceExhausted,
     Unavailable,
 )
-from kombu_transport.app.shared_caches import (
+from kombu_transport.django_support.cache_lock import CacheLock
+from kombu_transport.django_support.key_pattern import KeyPattern
+from kombu_transport.runtime.link import address_of
+from kombu_transport.runtime.shared_caches import (
     OPTION_NAMES,
     cache_from_settings,
     log_oversized,
     put_or_evict,
 )
-from kombu_transport.contrib.django_lock import CacheLock
-from kombu_transport.contrib.key_pattern import KeyPattern
-from kombu_transport.results.link import address_of
 
 logger = logging.getLogger(__name__)
 

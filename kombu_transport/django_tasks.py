@@ -35,10 +35,8 @@ from django.utils.module_loading import import_string
 import kombu_transport.require_broker  # noqa: F401
 from broker.errors import ConfigError, InvalidArgument
 from broker.wire.task_ends import DJANGO_RUNNER
-from kombu_transport.app.argument_policy import ArgumentPolicy, app_policy, check_keep_arguments
-from kombu_transport.app.client import address_of_app
-from kombu_transport.contrib.django_source import source_version
-from kombu_transport.contrib.django_task_records import (
+from kombu_transport.django_support.source import source_version
+from kombu_transport.django_support.task_records import (
     KEY,
     TaskRecord,
     decode_record,
@@ -48,7 +46,13 @@ from kombu_transport.contrib.django_task_records import (
     to_aware,
     unstored_record,
 )
+from kombu_transport.publishing.argument_policy import (
+    ArgumentPolicy,
+    app_policy,
+    check_keep_arguments,
+)
 from kombu_transport.results.backend import RaftMQBackend as ResultBackend
+from kombu_transport.runtime.client import address_of_app
 from kombu_transport.worker.declining import UnknownFunction
 from kombu_transport.worker.signatures import CallCheck, signature_check
 

@@ -26,9 +26,9 @@ from broker.client import Cache, Lock
 from broker.client.cache.calls import compute_lock_arguments
 from broker.client.session.checks import KEY_BYTES_MAX, truncate_with_hash
 from broker.errors import ConfigError, LockError, LockTimeout, Unavailable
-from kombu_transport.app.shared_caches import OPTION_NAMES, cache_from_settings, put_or_evict
-from kombu_transport.options import parse_struct
-from kombu_transport.results.link import address_of
+from kombu_transport.config.options import parse_struct
+from kombu_transport.runtime.link import address_of
+from kombu_transport.runtime.shared_caches import OPTION_NAMES, cache_from_settings, put_or_evict
 
 logger = logging.getLogger(__name__)
 

@@ -26,8 +26,8 @@ from broker.wire.keys import KEY, key_error
 from broker.wire.plain_values import plain
 from broker.wire.tenants import SCOPE
 from broker.wire.unique import ID_BYTES_MAX, unique_headers_error
-from kombu_transport.app.tenants import scoped_name
 from kombu_transport.errors import refusal
+from kombu_transport.runtime.tenants import scoped_name
 
 PRIORITY_MAX = 9
 MS_MAX = (1 << 53) - 1

@@ -120,7 +120,7 @@ PATCHES: Final = (
     Patch(
         InstallPhase.TRANSPORT,
         "kombu.messaging:Producer.maybe_declare",
-        "publishing.declarations:checking_cache_first",
+        "transport_patches:checking_cache_first",
         "Kombu copies the queue for every task, even if the queue is already declared.",
     ),
     Patch(
@@ -227,7 +227,7 @@ PATCHES: Final = (
     Patch(
         InstallPhase.CONSUMER,
         "consumer:pool.flush",
-        "worker.shutdown:keeping_sent_jobs",
+        "runtime.shutdown:keeping_sent_jobs",
         "A warm shutdown can run a task without acknowledging it, and then takes 30 s longer.",
     ),
     *(

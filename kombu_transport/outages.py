@@ -21,7 +21,7 @@ from broker.client.session.url import Address
 from broker.errors import DeadlineExceeded, RaftMQError, Unavailable
 from broker.wire.placement import shard_of
 from kombu_transport import url
-from kombu_transport.results.link import is_exiting
+from kombu_transport.runtime.link import is_exiting
 
 PROBE_PAUSE_S: Final = 0.2
 

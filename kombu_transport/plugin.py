@@ -7,7 +7,7 @@
     dead        list dead letters and their reasons
     purge       remove the waiting messages of one task
 
-`import-schedules` is defined in `contrib.import_schedules_command`, and `check` in `check.command`.
+`import-schedules` is defined in `django_support`, and `check` in `check.command`.
 
 This module also adds options to `celery worker`. Celery loads it whenever its command line starts,
 for any broker, and reports an error in it as a broken command. The commands therefore import
@@ -36,7 +36,7 @@ from celery.bin.worker import worker
 from kombu.exceptions import KombuError
 
 from kombu_transport.check.command import check
-from kombu_transport.contrib.import_schedules_command import import_schedules
+from kombu_transport.django_support.import_schedules_command import import_schedules
 from kombu_transport.install import InstallPhase, install, install_for_apps
 from kombu_transport.name_collision import collision_message
 from kombu_transport.worker.report import add_worker_options
@@ -122,7 +122,7 @@ def _command(**settings: Any) -> Callable[[F], click.Command]:
         @wraps(run)  # also copies the click options
         def guarded(ctx: click.Context, **options: Any) -> None:
             from broker.errors import RaftMQError
-            from kombu_transport.app.client import borrow_client
+            from kombu_transport.runtime.client import borrow_client
 
             try:
                 with borrow_client(ctx.obj.app) as client:

@@ -16,7 +16,7 @@ from functools import partial
 from math import inf
 from typing import Any, Final
 
-from kombu_transport.worker.shutdown import is_stopping
+from kombu_transport.runtime.shutdown import is_stopping
 
 logger = logging.getLogger(__name__)
 

@@ -20,10 +20,11 @@ import kombu_transport.require_broker  # noqa: F401
 from broker.client import Client
 from broker.client.session.url import TLS_SCHEME
 from broker.errors import RaftMQError
-from kombu_transport import options, url
+from kombu_transport import url
 from kombu_transport.channel import EXCHANGE_TYPES, Channel
-from kombu_transport.check.connection import check_broker_options
-from kombu_transport.check.findings import log_findings
+from kombu_transport.config import options
+from kombu_transport.config.checks import check_broker_options
+from kombu_transport.config.findings import log_findings
 from kombu_transport.connection import Connection
 from kombu_transport.errors import LimitReached, translate_error
 from kombu_transport.install import InstallPhase, install, install_for_apps
@@ -31,7 +32,7 @@ from kombu_transport.publishing import quorum_queues
 from kombu_transport.publishing.missing_queues import QueueMissing
 from kombu_transport.publishing.task_call import current_call
 from kombu_transport.reconnection import WORKER_MARK, Reconnection
-from kombu_transport.worker.shutdown import abort_if_shutting_down
+from kombu_transport.runtime.shutdown import abort_if_shutting_down
 
 if "celery.app.backends" in sys.modules:
     # If the entry points are missing or outdated, `kombu_transport.register` must register the

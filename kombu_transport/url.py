@@ -24,9 +24,9 @@ from msgspec import structs
 
 from broker.client.session.url import PORT, TLS_SCHEME, Address, parse_url
 from broker.errors import ConfigError
-from kombu_transport.check.connection import check_vhost
-from kombu_transport.check.findings import log_findings
-from kombu_transport.options import apply_tls_settings
+from kombu_transport.config.checks import check_vhost
+from kombu_transport.config.findings import log_findings
+from kombu_transport.config.options import apply_tls_settings
 
 SCHEME = "raftmq"
 LOCAL = "127.0.0.1"

@@ -73,7 +73,7 @@ def worker_globals() -> Iterator[None]:
         state._set_task_join_will_block(False)
     if (state := sys.modules.get("celery.worker.state")) is not None:
         state.revoked.clear()
-    module = sys.modules.get("kombu_transport.worker.shared_memory")
+    module = sys.modules.get("kombu_transport.runtime.shared_memory")
     if module is not None and module.current is not None:
         module.current.revoked[: module.REVOKED_BYTES] = bytes(module.REVOKED_BYTES)
 

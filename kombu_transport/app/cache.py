@@ -20,10 +20,10 @@ from msgspec.structs import asdict
 from broker.client import Cache, Client
 from broker.client.cache.cache import checked_options
 from broker.client.session.checks import KEY_BYTES_MAX
-from kombu_transport.app.client import address_of_app
-from kombu_transport.app.shared_caches import CacheLink, CacheOptions, get_shared_cache
-from kombu_transport.app.tenants import current_scope, scoped_name
-from kombu_transport.options import parse_struct
+from kombu_transport.config.options import parse_struct
+from kombu_transport.runtime.client import address_of_app
+from kombu_transport.runtime.shared_caches import CacheLink, CacheOptions, get_shared_cache
+from kombu_transport.runtime.tenants import current_scope, scoped_name
 
 _caches: dict[tuple[Any, CacheOptions], _AppCache] = {}
 

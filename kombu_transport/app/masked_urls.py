@@ -23,7 +23,7 @@ def masking_all_nodes(others: Callable[..., Any], _: object) -> Callable[..., An
         # Imported lazily because every Celery command loads this module (see `plugin`).
         import kombu_transport.require_broker  # noqa: F401
         from broker.errors import ConfigError
-        from kombu_transport.results.link import address_of, masked_url
+        from kombu_transport.runtime.link import address_of, masked_url
 
         try:
             return masked_url(address_of(f"{scheme}://{rest}"), mask)

@@ -45,15 +45,15 @@ from broker.wire.locks import VerifyLock
 from broker.wire.redaction import MASK
 from broker.wire.secret_locks import SECRET_NOTE, is_secret
 from broker.wire.unique import RESENT, UNIQUE
-from kombu_transport.app.argument_policy import task_policy
-from kombu_transport.app.locks import get_app_link, get_lock_client
-from kombu_transport.app.secret_values import mask_values
-from kombu_transport.app.tenants import scope_of_call, scoped_name
+from kombu_transport.config.options import SILENCE_GRACE_S, limits_reconnecting
 from kombu_transport.envelope import DEDUPLICATION_ID
 from kombu_transport.message import QUEUE_PROPERTY
-from kombu_transport.options import SILENCE_GRACE_S, limits_reconnecting
+from kombu_transport.publishing.argument_policy import task_policy
+from kombu_transport.publishing.secret_values import mask_values
 from kombu_transport.reconnection import wait_until_stopping
-from kombu_transport.results.ignored import is_result_ignored
+from kombu_transport.runtime.locks import get_app_link, get_lock_client
+from kombu_transport.runtime.tenants import scope_of_call, scoped_name
+from kombu_transport.worker.ignored_results import is_result_ignored
 
 # --- Lock names ---
 #

@@ -16,8 +16,8 @@ from celery import states
 from broker.client.tasks.lookup import TaskLookup
 from broker.client.tasks.status import Status
 from broker.wire.queues import removal_reason
-from kombu_transport.app.client import borrow_client
 from kombu_transport.results.removed_tasks import PolledTasks
+from kombu_transport.runtime.client import borrow_client
 
 QUEUED: Final = "QUEUED"
 SCHEDULED: Final = "SCHEDULED"

@@ -15,12 +15,12 @@ from broker.client.schedule_store import ScheduleStore, Stored
 from broker.client.schedules import Entry, Record
 from broker.errors import ConfigError
 from broker.wire.tenants import SCOPE
-from kombu_transport.app.locks import get_app_link
-from kombu_transport.app.tenants import schema_headers, scope_function, scope_of_call
 from kombu_transport.beat.due import from_us, to_us, to_utc
 from kombu_transport.beat.options import beat_options
 from kombu_transport.beat.timing import entry_text, next_due_us
 from kombu_transport.beat.validation import build_entry, check_entry_name, from_json
+from kombu_transport.runtime.locks import get_app_link
+from kombu_transport.runtime.tenants import schema_headers, scope_function, scope_of_call
 
 Arguments: TypeAlias = list[Any]
 

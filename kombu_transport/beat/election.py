@@ -20,8 +20,8 @@ from celery.utils.log import get_logger
 from broker.client import Client, Election, Leadership, LockState
 from broker.client.schedules import DOMAIN
 from broker.errors import LockTimeout, RaftMQError, Unavailable
-from kombu_transport.app.locks import get_app_link
 from kombu_transport.beat.options import BeatOptions
+from kombu_transport.runtime.locks import get_app_link
 
 logger = get_logger(__name__)
 

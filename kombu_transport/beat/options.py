@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from broker.errors import ConfigError
-from kombu_transport.options import parse_struct
+from kombu_transport.config.options import parse_struct
 
 SETTING = "raftmq_beat"
 

@@ -22,11 +22,11 @@ from broker.errors import Unavailable
 from broker.wire.queues import BEAT_DUE
 from broker.wire.task_ends import MESSAGE_MAX, sanitize_name, truncate_text
 from broker.wire.tenants import SCHEMA
-from kombu_transport.app.tenants import schema_headers
 from kombu_transport.beat.due import to_us, to_utc
 from kombu_transport.envelope import DEDUPLICATION_ID, DEDUPLICATION_WINDOW
 from kombu_transport.publishing.router_headers import with_headers
 from kombu_transport.publishing.stream import BLOCK, BlockPipeline
+from kombu_transport.runtime.tenants import schema_headers
 
 logger = get_logger(__name__)
 

@@ -11,8 +11,8 @@ from celery.app.defaults import DEFAULTS
 
 from broker.client.session.url import SCHEME, TLS_SCHEME, parse_url
 from broker.errors import ConfigError
-from kombu_transport.app.tenants import scope_function, uses_schemas
-from kombu_transport.check.connection import (
+from kombu_transport.check.routing import check_routing
+from kombu_transport.config.checks import (
     BACKEND_OPTIONS,
     BROKER_OPTIONS,
     check_backend_options,
@@ -20,17 +20,17 @@ from kombu_transport.check.connection import (
     check_tls,
     check_vhost,
 )
-from kombu_transport.check.findings import (
+from kombu_transport.config.findings import (
     Finding,
     closest_name,
     log_findings,
     report,
     report_invalid,
 )
-from kombu_transport.check.routing import check_routing
-from kombu_transport.check.rules import BY_SETTING, Level, Rule
-from kombu_transport.options import apply_tls_settings, parse, parse_struct
-from kombu_transport.results.link import LinkOptions, address_of
+from kombu_transport.config.options import apply_tls_settings, parse, parse_struct
+from kombu_transport.config.rules import BY_SETTING, Level, Rule
+from kombu_transport.runtime.link import LinkOptions, address_of
+from kombu_transport.runtime.tenants import scope_function, uses_schemas
 from kombu_transport.url import LOCAL
 
 logger = logging.getLogger(__name__)

@@ -27,8 +27,8 @@ def check(context: click.Context, as_json: bool, **_: Any) -> None:
     broker. Exits with 1 if there is an error or a warning, and with 0 if there are only notes.
     """
     from kombu_transport.check.application import check_app
-    from kombu_transport.check.findings import merge_findings
-    from kombu_transport.check.rules import Level
+    from kombu_transport.config.findings import merge_findings
+    from kombu_transport.config.rules import Level
 
     app = context.obj.app
     if not (context.find_root().params.get("app") or app.main != "default" or app.conf.broker_url):

@@ -13,8 +13,8 @@ from broker.wire import settings
 from broker.wire.key_limits import KEY_SETTINGS, limits_error
 from broker.wire.plain_values import plain
 from kombu_transport.channel import EXCHANGE_TYPES
-from kombu_transport.check.findings import Finding, report, report_unknown
-from kombu_transport.check.rules import Rule
+from kombu_transport.config.findings import Finding, report, report_unknown
+from kombu_transport.config.rules import Rule
 from kombu_transport.envelope import PRIORITY_MAX
 
 _ARGUMENTS: Final = (

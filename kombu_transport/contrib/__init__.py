@@ -1,1 +1,1 @@
-"""Integrations with Django, Flower and OpenTelemetry."""
+"""Integrations with Flower and OpenTelemetry."""

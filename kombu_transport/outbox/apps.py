@@ -11,10 +11,10 @@ from typing import Any
 from celery.utils import uuid
 from django.apps import AppConfig
 
-from kombu_transport.app.which_broker import is_raftmq_app
 from kombu_transport.install import InstallPhase
 from kombu_transport.outbox import outbox
 from kombu_transport.outbox.capture import current_transaction, require_patches
+from kombu_transport.runtime.which_broker import is_raftmq_app
 
 
 class OutboxConfig(AppConfig):

@@ -24,8 +24,7 @@ from broker.client.session.checks import check_name
 from broker.errors import Code, ConfigError, RaftMQError
 from broker.protocol import Content, content_fault, headers_of
 from broker.wire.task_ends import NAME_MAX, sanitize_name
-from kombu_transport import options as transport_options
-from kombu_transport.app.locks import get_app_link
+from kombu_transport.config import options as transport_options
 from kombu_transport.envelope import node_headers_error
 from kombu_transport.errors import refusal, translate_error
 from kombu_transport.install import InstallPhase, install, missing_patches
@@ -34,6 +33,7 @@ from kombu_transport.outbox.options import application_name, outbox_options
 from kombu_transport.outbox.rows import Declaration, Row, StoredMessage, now_us
 from kombu_transport.publishing.retries import IS_FOLLOW_UP
 from kombu_transport.publishing.sending import SENDING
+from kombu_transport.runtime.locks import get_app_link
 
 SWEEP_DELAY_US: Final = 2_000_000
 """Age at which the sweeper takes a row. Until then, the process that wrote it probably will."""

@@ -34,8 +34,8 @@ from broker.errors import (
     Unavailable,
 )
 from broker.wire.deduplication import RELEASED_IDS, RELEASED_MAX, SECOND_ID, SECOND_WINDOW_MS
-from kombu_transport.app.locks import get_app_link
 from kombu_transport.outbox.rows import BATCH_MAX, Declaration, Row, StoredMessage, Table, now_us
+from kombu_transport.runtime.locks import get_app_link
 
 logger = logging.getLogger(__name__)
 

@@ -15,10 +15,10 @@ from typing import Any, Final
 
 from broker.client import Client
 from broker.errors import LockTimeout, RaftMQError
-from kombu_transport.app.locks import get_app_link
 from kombu_transport.outbox.options import application_name, is_django_alias, outbox_options
 from kombu_transport.outbox.relay import relay_of
 from kombu_transport.outbox.rows import Table, now_us
+from kombu_transport.runtime.locks import get_app_link
 
 logger = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from functools import wraps
 from typing import Any, Final
 
-from kombu_transport.app.which_broker import is_raftmq_app
+from kombu_transport.runtime.which_broker import is_raftmq_app
 
 DRIVER: Final = "raftmq"
 _REDACT: Final = "_raftmq_redact"
@@ -69,7 +69,7 @@ def _redaction_for(app: Any) -> Callable[..., bool] | None:
             return None
     except Exception:  # noqa: BLE001  from another transport, which the sender may not be using
         return None
-    from kombu_transport.app.argument_policy import redact_headers
+    from kombu_transport.publishing.argument_policy import redact_headers
 
     return redact_headers
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from math import inf
 from typing import Any, Final, NamedTuple
 
-from kombu_transport.options import CONNECT_TIMEOUT_S, Options
+from kombu_transport.config.options import CONNECT_TIMEOUT_S, Options
 
 DEFAULT_S: Final = Options().publish_timeout
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from broker.wire.keys import KEY
-from kombu_transport.app.tenants import request_with
+from kombu_transport.runtime.tenants import request_with
 
 GROUP_ID: Final = "MessageGroupId"
 """The property that Amazon SQS applications use for the fairness key."""

@@ -18,8 +18,8 @@ from typing import Any
 
 from kombu.exceptions import OperationalError
 
+from kombu_transport.config.options import parse
 from kombu_transport.errors import MaybeQueued, NotQueued
-from kombu_transport.options import parse
 from kombu_transport.publishing.deadlines import may_retry, retry_policy
 from kombu_transport.publishing.retries import IS_FOLLOW_UP, publish_with_retries
 from kombu_transport.publishing.sending import Sending

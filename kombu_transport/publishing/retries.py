@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 from kombu.exceptions import OperationalError
 
 from kombu_transport.errors import MaybeQueued, NotQueued, ResultsUnavailable, StorageFull
-from kombu_transport.results.retry_policy import SpaceWait, pause_s
+from kombu_transport.runtime.retry_policy import SpaceWait, pause_s
 
 IS_FOLLOW_UP: ContextVar[bool] = ContextVar("raftmq_follows", default=False)
 """Whether a worker is sending a task's follow-up messages, such as a retry or a callback."""

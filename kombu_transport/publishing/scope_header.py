@@ -6,8 +6,8 @@ from typing import Any, Final
 
 from broker.wire.tenants import SCOPE
 from broker.wire.unique import UNIQUE_PREFIX
-from kombu_transport.app.tenants import request_with, scope_function, scope_of_call
 from kombu_transport.publishing.sending import SENDING
+from kombu_transport.runtime.tenants import request_with, scope_function, scope_of_call
 
 _OF_ONE_CALL: Final = (UNIQUE_PREFIX, "x-deduplication-", "x-singleton-", "fencing_token")
 

@@ -20,8 +20,8 @@ from broker.errors import ConnectFailed, DeadlineExceeded, Refused, Unavailable
 from broker.protocol import Content
 from broker.wire.resends import ATTEMPTS_MAX, RESEND
 from kombu_transport import outages
+from kombu_transport.config.options import Options, parse
 from kombu_transport.errors import BrokerUnavailable, MaybeQueued, NotQueued
-from kombu_transport.options import Options, parse
 from kombu_transport.publishing.deadlines import Deadline, call_deadline, follow_up_deadline
 from kombu_transport.publishing.retries import IS_FOLLOW_UP
 from kombu_transport.publishing.sending import IS_BEAT, SENDING

@@ -24,10 +24,10 @@ from celery import states
 
 from broker.client.result_watches import Watches
 from broker.errors import RaftMQError, Refused
-from kombu_transport.app.thread_state import renewed_connections
 from kombu_transport.results.consumer import INTERVAL_S
 from kombu_transport.results.removed_tasks import RemovedTaskCheck
 from kombu_transport.results.states import StoredState, to_store_error
+from kombu_transport.runtime.thread_state import renewed_connections
 
 THREADS_MAX: Final = 16
 """Maximum number of concurrent sends, and of concurrent reads. Further ones wait for a thread."""

@@ -5,7 +5,7 @@
     chord-unlock-<id>          a chord's size, finished parts and claim on sending the body
 
 A backend is thread-safe, and all backends in a process share one session (see
-`kombu_transport.results.link`). Storing a result takes one round trip.
+`kombu_transport.runtime.link`). Storing a result takes one round trip.
 """
 
 from __future__ import annotations
@@ -34,18 +34,21 @@ from broker.client.tasks.status import RUN_FIELD, UNSENT_FIELD
 from broker.errors import InvalidArgument, Refused, SessionExpired, StorageFull, Unavailable
 from kombu_transport import outages
 from kombu_transport import url as urls
-from kombu_transport.app.thread_state import as_current_task
-from kombu_transport.check.connection import check_backend_options
-from kombu_transport.check.findings import log_findings
+from kombu_transport.config.checks import check_backend_options
+from kombu_transport.config.findings import log_findings
+from kombu_transport.config.options import apply_tls_settings, limits_reconnecting, parse_struct
 from kombu_transport.errors import ChordNotQueued, NotQueued, ResultsUnavailable
 from kombu_transport.install import install_for_apps
 from kombu_transport.message import RUN_PROPERTY
-from kombu_transport.options import apply_tls_settings, limits_reconnecting, parse_struct
 from kombu_transport.publishing.hidden_arguments import REPR_HEADERS
 from kombu_transport.publishing.task_call import TaskCall
 from kombu_transport.results.chords import CHORD_OPTIONS, ChordMixin
 from kombu_transport.results.consumer import ResultConsumer, shared_consumer
-from kombu_transport.results.link import (
+from kombu_transport.results.member_states import MemberStates
+from kombu_transport.results.removed_tasks import PolledTasks
+from kombu_transport.results.states import to_store_error
+from kombu_transport.results.unconfirmed import UnconfirmedWrites, may_skip_confirm
+from kombu_transport.runtime.link import (
     LinkOptions,
     SharedClient,
     address_of,
@@ -53,11 +56,8 @@ from kombu_transport.results.link import (
     masked_url,
     ssl_of_broker,
 )
-from kombu_transport.results.member_states import MemberStates
-from kombu_transport.results.removed_tasks import PolledTasks
-from kombu_transport.results.retry_policy import SpaceWait, pause_s
-from kombu_transport.results.states import to_store_error
-from kombu_transport.results.unconfirmed import UnconfirmedWrites, may_skip_confirm
+from kombu_transport.runtime.retry_policy import SpaceWait, pause_s
+from kombu_transport.runtime.thread_state import as_current_task
 
 logger = logging.getLogger(__name__)
 

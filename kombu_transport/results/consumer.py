@@ -35,14 +35,14 @@ from broker.client import Client
 from broker.errors import AccessRefused, RaftMQError, Refused
 from broker.system.native_threads import lock as native_lock
 from kombu_transport.errors import ResultsUnavailable
-from kombu_transport.results.link import (
+from kombu_transport.results.removed_tasks import RemovedTaskCheck, unfinished_ids
+from kombu_transport.results.states import StateListener, StoredState, to_store_error
+from kombu_transport.runtime.link import (
     DAY_S,
     SharedClient,
     is_background_thread_at_exit,
     is_exiting,
 )
-from kombu_transport.results.removed_tasks import RemovedTaskCheck, unfinished_ids
-from kombu_transport.results.states import StateListener, StoredState, to_store_error
 
 # --- Pending results by task id ---
 #

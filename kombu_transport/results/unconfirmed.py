@@ -38,13 +38,13 @@ from broker.client.session.waiting import Platform
 from broker.errors import Refused, StorageFull, Unavailable
 from broker.system.at_exit import at_exit
 from broker.system.native_threads import lock as native_lock
-from kombu_transport.app.tenants import scope_function
-from kombu_transport.app.thread_state import renewed_connections
 from kombu_transport.errors import ResultsUnavailable
-from kombu_transport.results.link import SharedClient
 from kombu_transport.results.states import to_store_error
+from kombu_transport.runtime.link import SharedClient
+from kombu_transport.runtime.shutdown import is_shutting_down
+from kombu_transport.runtime.tenants import scope_function
+from kombu_transport.runtime.thread_state import renewed_connections
 from kombu_transport.worker.pending_results import mark, result_slot
-from kombu_transport.worker.shutdown import is_shutting_down
 
 logger = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ from typing import Any, Final
 from celery import bootsteps
 from celery.utils.imports import load_extension_class_names, symbol_by_name
 
-from kombu_transport.app.thread_state import renewed_connections
+from kombu_transport.runtime.thread_state import renewed_connections
 
 logger = logging.getLogger(__name__)
 
@@ -54,8 +54,8 @@ class BeatThread(bootsteps.StartStopStep):
 
     def start(self, worker: Any) -> None:
         """Start the thread. Raises `ConfigError` if the broker is unsuitable."""
-        from kombu_transport.app.client import address_of_app
         from kombu_transport.beat import RaftMQScheduler
+        from kombu_transport.runtime.client import address_of_app
 
         address_of_app(worker.app)
         self._scheduler = RaftMQScheduler(worker.app)

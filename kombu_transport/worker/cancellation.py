@@ -16,8 +16,8 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from kombu_transport.name_collision import collision_message
-from kombu_transport.worker import shared_memory
-from kombu_transport.worker.shared_memory import REVOKED_BYTES
+from kombu_transport.runtime import shared_memory
+from kombu_transport.runtime.shared_memory import REVOKED_BYTES
 
 _SIZE: Final = 8  #: size of a task key in bytes
 REVOKED_TASKS_MAX: Final = REVOKED_BYTES // _SIZE

@@ -17,10 +17,10 @@ from kombu import Consumer
 
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS, WORKER
 from broker.wire.set_aside import CODE_VERSION
-from kombu_transport.app.argument_policy import task_policy
 from kombu_transport.declaring import declare_for_worker
 from kombu_transport.install import InstallPhase, install
 from kombu_transport.message import Message
+from kombu_transport.publishing.argument_policy import task_policy
 from kombu_transport.worker.declining import (
     IncompatibleCall,
     decline,

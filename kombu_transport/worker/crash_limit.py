@@ -21,9 +21,9 @@ from typing import Final
 
 from broker.errors import PreconditionFailed, RaftMQError
 from broker.wire.task_ends import CRASH_ERROR, EndState, build_run_record
-from kombu_transport.app.argument_policy import redact_headers
 from kombu_transport.errors import BrokerUnavailable
 from kombu_transport.message import Message
+from kombu_transport.publishing.argument_policy import redact_headers
 from kombu_transport.worker.run_privacy import arguments_of
 
 logger = logging.getLogger(__name__)

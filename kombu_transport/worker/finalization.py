@@ -11,8 +11,8 @@ from typing import Any
 from billiard.einfo import ExceptionInfo
 
 from broker.wire.task_ends import EndState
-from kombu_transport.app.tenants import in_schema_of
-from kombu_transport.app.thread_state import as_current_task, renewed_connections
+from kombu_transport.runtime.tenants import in_schema_of
+from kombu_transport.runtime.thread_state import as_current_task, renewed_connections
 
 
 class Action(Enum):

@@ -20,14 +20,14 @@ from celery.exceptions import Ignore, Reject, Retry
 from broker.client import Client
 from broker.errors import ConfigError, RaftMQError, Unavailable
 from broker.wire.task_ends import WORKER_LOST_TEXT, EndState, build_run_record
-from kombu_transport.app.client import borrow_client
 from kombu_transport.errors import BrokerUnavailable, MaybeQueued, NotQueued
 from kombu_transport.message import QUEUE_PROPERTY, RUN_PROPERTY
 from kombu_transport.publishing.celery_wrappers import RETRY_HOOK
 from kombu_transport.publishing.sending import Sending
 from kombu_transport.publishing.task_call import TaskCall
-from kombu_transport.results.ignored import is_result_ignored
+from kombu_transport.runtime.client import borrow_client
 from kombu_transport.worker import outcome_claims as claims
+from kombu_transport.worker.ignored_results import is_result_ignored
 from kombu_transport.worker.retry_state import has_retries_left
 from kombu_transport.worker.trial_runs import ON_TRIAL, run_trial
 from kombu_transport.worker.workflows import failing_rest_of_chain, needs_value

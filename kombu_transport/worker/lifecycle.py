@@ -8,8 +8,8 @@ from typing import Any, Final
 from celery.concurrency import solo, thread
 
 from broker.wire.task_ends import EndState
+from kombu_transport.config.options import parse
 from kombu_transport.message import RunId
-from kombu_transport.options import parse
 from kombu_transport.worker.crash_limit import CrashCounter
 from kombu_transport.worker.finalizer import Finalizer
 from kombu_transport.worker.task_monitor import TaskMonitor

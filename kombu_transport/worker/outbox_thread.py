@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from celery import bootsteps
 
-from kombu_transport.app.which_broker import is_raftmq_app
+from kombu_transport.runtime.which_broker import is_raftmq_app
 
 STOP_TIMEOUT_S: Final = 5.0
 DJANGO_APP: Final = "kombu_transport.outbox"

@@ -19,8 +19,8 @@ from collections import Counter, deque
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from kombu_transport.worker import shared_memory
-from kombu_transport.worker.shared_memory import RESULT_SLOTS
+from kombu_transport.runtime import shared_memory
+from kombu_transport.runtime.shared_memory import RESULT_SLOTS
 
 POLL_INTERVAL_S: Final = 0.01
 LIVENESS_CHECK_S: Final = 1.0

@@ -34,7 +34,7 @@ from broker.wire.task_ends import (
     sanitize_name,
     truncate_text,
 )
-from kombu_transport.app.secret_values import mask_values
+from kombu_transport.publishing.secret_values import mask_values
 from kombu_transport.worker.expected_errors import declares
 from kombu_transport.worker.run_privacy import carries_unkept_call, frames_only, secrets_of
 

@@ -27,9 +27,9 @@ from kombu.utils.imports import symbol_by_name
 
 from broker.errors import RaftMQError
 from broker.wire.task_ends import CRASH_ERROR, EndState
-from kombu_transport.app.argument_policy import redact_headers
-from kombu_transport.app.thread_state import renewed_connections
 from kombu_transport.errors import BrokerUnavailable
+from kombu_transport.publishing.argument_policy import redact_headers
+from kombu_transport.runtime.thread_state import renewed_connections
 from kombu_transport.worker.dead_letters import (
     has_failed_permanently,
     keep,

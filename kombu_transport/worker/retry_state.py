@@ -16,7 +16,7 @@ from typing import Any
 
 from celery.exceptions import Retry
 
-from kombu_transport.results.ignored import is_result_ignored
+from kombu_transport.worker.ignored_results import is_result_ignored
 
 logger = logging.getLogger(__name__)
 

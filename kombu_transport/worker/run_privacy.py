@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from kombu.serialization import loads
 
-from kombu_transport.app.argument_policy import resolve_call
+from kombu_transport.publishing.argument_policy import resolve_call
 
 _FRAME: Final = re.compile(
     r'^  File "[^\n]*", line \d+, in [^\n]*\n(?:    [^\n]*\n)?', re.MULTILINE

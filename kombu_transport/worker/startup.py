@@ -17,16 +17,16 @@ from celery import bootsteps, signals
 from kombu.exceptions import OperationalError
 
 from kombu_transport.app.settings import assign_setting
-from kombu_transport.app.which_broker import is_raftmq_app
 from kombu_transport.install import InstallPhase, install, missing_names
-from kombu_transport.worker import shared_memory
+from kombu_transport.runtime import shared_memory
+from kombu_transport.runtime.shutdown import note_stop_signal
+from kombu_transport.runtime.which_broker import is_raftmq_app
 from kombu_transport.worker.beat_thread import BeatThread
 from kombu_transport.worker.cancellation import add_is_cancelled_method
 from kombu_transport.worker.gossip_pacing import pace_heartbeats
 from kombu_transport.worker.outbox_thread import OutboxThread
 from kombu_transport.worker.pending_results import wait_for_pending
 from kombu_transport.worker.report import Report, connection_of, uses_raftmq
-from kombu_transport.worker.shutdown import note_stop_signal
 
 logger = logging.getLogger(__name__)
 

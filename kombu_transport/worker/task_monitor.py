@@ -37,7 +37,7 @@ from broker.system.native_threads import green_library, lock, start_thread
 from broker.wire import running_tasks as wire
 from broker.wire.running_tasks import HungRun, WorkerReply, WorkerRequest
 from broker.wire.task_ends import sanitize_name
-from kombu_transport.worker import shared_memory
+from kombu_transport.runtime import shared_memory
 from kombu_transport.worker.cancellation import mark_revoked
 from kombu_transport.worker.hang_limits import Usual, read_usual
 from kombu_transport.worker.report import (

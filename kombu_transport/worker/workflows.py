@@ -31,8 +31,8 @@ from broker.wire.task_ends import (
     build_run_record,
     truncate_text,
 )
-from kombu_transport.app.client import borrow_client
-from kombu_transport.app.which_broker import is_raftmq_app
+from kombu_transport.runtime.client import borrow_client
+from kombu_transport.runtime.which_broker import is_raftmq_app
 from kombu_transport.worker.expected_errors import is_expected_chord_error
 
 logger = logging.getLogger(__name__)

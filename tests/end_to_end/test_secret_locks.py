@@ -14,7 +14,7 @@ from celery.exceptions import Reject
 from broker.client import Client
 from broker.errors import LockLost, LockTimeout
 from kombu_transport import singleton
-from kombu_transport.app.locks import get_lock_client
+from kombu_transport.runtime.locks import get_lock_client
 from tests.end_to_end.http_calls import done
 from tests.end_to_end.operations import run
 from tests.support.cluster import eventually

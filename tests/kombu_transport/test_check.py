@@ -21,10 +21,10 @@ from kombu import Exchange, Queue, binding
 from kombu.exceptions import OperationalError
 
 from kombu_transport import safe_defaults
-from kombu_transport.check import findings
 from kombu_transport.check.application import check_app, log_at_startup
 from kombu_transport.check.routing import TASK_OPTIONS
-from kombu_transport.check.rules import BY_SETTING, Level, Rule
+from kombu_transport.config import findings
+from kombu_transport.config.rules import BY_SETTING, Level, Rule
 from tests.kombu_transport import unaffected_settings as names
 from tests.support.cluster import python_environment
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from broker.errors import ConfigError
-from kombu_transport.options import Options, parse
+from kombu_transport.config.options import Options, parse
 
 
 def test_missing_options_use_defaults() -> None:

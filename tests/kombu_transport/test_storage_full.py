@@ -6,7 +6,7 @@ import amqp.exceptions
 from kombu.exceptions import OperationalError
 
 from kombu_transport import errors
-from kombu_transport.results import retry_policy
+from kombu_transport.runtime import retry_policy
 from kombu_transport.transport import Transport
 
 TEXT = "node n1 has no room for new messages, because its disk is nearly full"

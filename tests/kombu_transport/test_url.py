@@ -14,11 +14,11 @@ import kombu_transport  # noqa: F401  (registers the scheme)
 from broker.client.session.url import parse_url
 from broker.errors import ConfigError
 from kombu_transport import url
-from kombu_transport.app.client import address_of_app
-from kombu_transport.app.which_broker import is_raftmq_app
-from kombu_transport.check import findings
+from kombu_transport.config import findings
 from kombu_transport.errors import BrokerUnavailable
-from kombu_transport.results import link as results_link
+from kombu_transport.runtime import link as results_link
+from kombu_transport.runtime.client import address_of_app
+from kombu_transport.runtime.which_broker import is_raftmq_app
 from tests.support.ports import free_port
 
 ADAPTER = "kombu_transport.results:RaftMQBackend+"

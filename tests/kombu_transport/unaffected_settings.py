@@ -1,4 +1,4 @@
-"""Celery's settings and task options that `kombu_transport.check.rules` does not list by name.
+"""Celery's settings and task options that `kombu_transport.config.rules` does not list by name.
 
 When Celery adds one, read how Celery uses it, and then add it here or to a rule.
 """

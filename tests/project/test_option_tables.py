@@ -20,9 +20,9 @@ from broker.metadata.routing import KINDS
 from broker.shard.limits import limits_as_dict
 from broker.shard.opening import initial_limits
 from broker.wire.settings import OVERFLOWS, RULES, QueueSettings, settings_of
-from kombu_transport.options import Options
+from kombu_transport.config.options import Options
 from kombu_transport.results.backend import RaftMQBackend
-from kombu_transport.results.link import LinkOptions
+from kombu_transport.runtime.link import LinkOptions
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 UNITS = {

@@ -16,8 +16,8 @@ from sqlalchemy import Engine, MetaData, create_engine, text
 
 from broker.client import Client
 from kombu_transport import schedules
-from kombu_transport.app.locks import get_app_link
 from kombu_transport.outbox import outbox_table
+from kombu_transport.runtime.locks import get_app_link
 from tests.chaos.combined.app import API, QUEUES, RUNS, create_app, database_url
 from tests.chaos.combined.faults import DeployedWorkers, DiskFaults, pause_tasks
 from tests.chaos.combined.invariants import PERIOD_S, RATE, Call, Outcome, Run, violations

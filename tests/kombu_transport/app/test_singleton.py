@@ -18,7 +18,7 @@ from kombu.pools import reset
 from broker.client import Client
 from broker.errors import ConfigError, LockLost
 from kombu_transport import SingletonTask, singleton
-from kombu_transport.app.locks import get_lock_client
+from kombu_transport.runtime.locks import get_lock_client
 from tests.kombu_transport.app import singleton_app as tasks
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import Cluster, eventually

@@ -21,8 +21,8 @@ from broker.client import Client, TaskFilter
 from broker.testing.celery_worker import use_test_broker
 from broker.wire.unique import HELD_TEXT, QUIET, UNIQUE
 from kombu_transport import task_state
-from kombu_transport.app.locks import get_lock_client
 from kombu_transport.app.singleton import key_of
+from kombu_transport.runtime.locks import get_lock_client
 from tests.kombu_transport.app import unique_app as tasks
 from tests.kombu_transport.app.unique_workers import SOON_S, runs, values, worker_of
 from tests.support.cluster import eventually

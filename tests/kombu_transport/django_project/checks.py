@@ -17,8 +17,8 @@ from celery.exceptions import TaskRevokedError
 from broker.actions.tasks.pauses import DiscardTask, ListPausedTasks
 from broker.client import Client, TaskFilter
 from broker.testing.celery_worker import use_test_broker
-from kombu_transport.contrib import django_task_records
-from kombu_transport.contrib.django_source import source_version
+from kombu_transport.django_support import task_records
+from kombu_transport.django_support.source import source_version
 from kombu_transport.django_tasks import (
     RUN,
     TaskResultDoesNotExist,
@@ -266,14 +266,14 @@ def test_task_record_is_kept_beyond_result_expires_while_task_is_unfinished(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def has_expired(result: Any) -> bool:
-        return app.backend.get(django_task_records.KEY + result.id) is None
+        return app.backend.get(task_records.KEY + result.id) is None
 
     configure(result_expires=1)
     raftmq_worker(app, queues=["celery"])
     backlog = jobs.add.using(queue_name="mail").enqueue(1, 1)
     finished = [jobs.add.enqueue(1, 1), jobs.order.enqueue("tea")]
     eventually(lambda: all(map(has_expired, finished)), SOON_S, "finished tasks expire")
-    monkeypatch.setattr(django_task_records, "UNFINISHED_S", 0.0)
+    monkeypatch.setattr(task_records, "UNFINISHED_S", 0.0)
     later = jobs.add.using(run_after=datetime.now(timezone.utc) + timedelta(days=400)).enqueue(1, 1)
     abandoned = jobs.add.using(queue_name="mail").enqueue(1, 1)
     eventually(lambda: has_expired(abandoned), SOON_S, "a task that never runs expires")

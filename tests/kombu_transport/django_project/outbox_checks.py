@@ -12,7 +12,7 @@ from django.db import transaction
 
 from broker.client import Client
 from broker.testing.celery_worker import running_worker, use_test_broker
-from kombu_transport.contrib import django_task_records as records
+from kombu_transport.django_support import task_records as records
 from kombu_transport.django_tasks import TaskResultDoesNotExist, TaskResultStatus
 from kombu_transport.outbox import outbox
 from tests.kombu_transport.django_project import jobs

@@ -8,7 +8,7 @@ from celery.exceptions import TaskRevokedError
 
 from broker.findings.task_checks import crash_loops
 from broker.wire.queues import FAILED_TASKS
-from kombu_transport.options import Options
+from kombu_transport.config.options import Options
 from tests.kombu_transport.lifecycle.crashing_workers import LIMIT, restart_until, worker_for
 from tests.kombu_transport.lifecycle.support import WAIT_S, history_of, lose_next_task
 from tests.kombu_transport.lifecycle.workers import python_path_for

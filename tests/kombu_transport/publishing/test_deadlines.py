@@ -5,7 +5,7 @@ from math import inf
 import pytest
 from celery import Celery
 
-from kombu_transport.options import parse
+from kombu_transport.config.options import parse
 from kombu_transport.publishing.deadlines import call_deadline
 
 

@@ -15,7 +15,7 @@ from celery.exceptions import Reject
 
 from broker.errors import DeadlineExceeded
 from kombu_transport.errors import ResultsUnavailable
-from kombu_transport.worker import shared_memory, shutdown
+from kombu_transport.runtime import shared_memory, shutdown
 from tests.kombu_transport.results.support import app_at
 from tests.support.cluster import Cluster
 from tests.support.ports import free_port

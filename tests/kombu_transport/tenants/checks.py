@@ -26,8 +26,8 @@ from kombu_transport.aio import send, wait
 from kombu_transport.beat import RaftMQScheduler
 from kombu_transport.beat.sender import Run
 from kombu_transport.check.application import check_app
-from kombu_transport.check.rules import Rule
-from kombu_transport.contrib.django_celery_beat_import import import_periodic_tasks
+from kombu_transport.config.rules import Rule
+from kombu_transport.django_support.celery_beat_import import import_periodic_tasks
 from kombu_transport.outbox import django_table, outbox
 from kombu_transport.outbox.relay import relay_of
 from tests.kombu_transport.tenants import tasks

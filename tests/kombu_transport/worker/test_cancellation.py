@@ -16,7 +16,7 @@ from kombu import Message
 from broker.client import Client, TaskFilter
 from broker.wire.queues import task_key
 from kombu_transport import is_cancelled, safe_defaults
-from kombu_transport.worker import shared_memory
+from kombu_transport.runtime import shared_memory
 from kombu_transport.worker.cancellation import REVOKED_TASKS_MAX, mark_keys_revoked, mark_revoked
 from tests.kombu_transport.results.support import app_on_cluster, early_ack_worker
 from tests.support import results_app as tasks

@@ -16,7 +16,7 @@ from broker.actions.tasks.retry import Again, retry_task
 from broker.actions.tasks.retry_many import RunAgain
 from broker.client import Client, TaskFilter, TaskRun
 from broker.errors import ConfigError, PreconditionFailed
-from kombu_transport.options import parse
+from kombu_transport.config.options import parse
 from tests.end_to_end.queries import raftmq, read
 from tests.support.celery_worker import Worker
 from tests.support.cluster import Cluster, eventually

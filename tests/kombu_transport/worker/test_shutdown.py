@@ -11,8 +11,8 @@ from celery._state import _task_stack
 from celery.exceptions import WorkerShutdown
 from celery.worker import state
 
-from kombu_transport.worker import shutdown
-from kombu_transport.worker.shutdown import abort_if_shutting_down
+from kombu_transport.runtime import shutdown
+from kombu_transport.runtime.shutdown import abort_if_shutting_down
 
 
 @pytest.fixture(autouse=True)

@@ -10,7 +10,7 @@ import pytest
 from celery import Celery, Task
 
 from broker.errors import ConfigError
-from kombu_transport.options import parse
+from kombu_transport.config.options import parse
 from kombu_transport.worker.signatures import call_check, code_version
 
 

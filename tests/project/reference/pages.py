@@ -34,8 +34,8 @@ from broker.http.routes import routes
 from broker.sessions.roles import MINIMUM_ROLE
 from broker.wire.access import Role
 from broker.wire.status import NodeStatus
-from kombu_transport.check.findings import SUBJECTS_SHOWN_MAX
-from kombu_transport.check.rules import Level, Rule
+from kombu_transport.config.findings import SUBJECTS_SHOWN_MAX
+from kombu_transport.config.rules import Level, Rule
 from kombu_transport.plugin import raftmq as celery_raftmq
 from tests.project.reference import alerts
 from tests.project.reference.bodies import bodies

@@ -7,7 +7,7 @@ import re
 import sys
 from typing import Any
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("kombu_transport.app.which_broker")  # its released name
 
 
 def is_raftmq_app(app: Any) -> bool:

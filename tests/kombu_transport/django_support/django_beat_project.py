@@ -9,7 +9,7 @@ from celery import Celery
 INSTALLED_APPS, USE_TZ, SECRET_KEY = ["django_celery_beat"], True, "test"
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "beat.sqlite3"}}
 
-os.environ["DJANGO_SETTINGS_MODULE"] = "tests.kombu_transport.contrib.django_beat_project"
+os.environ["DJANGO_SETTINGS_MODULE"] = "tests.kombu_transport.django_support.django_beat_project"
 app = Celery("simulated", broker=os.environ["BROKER"])
 
 

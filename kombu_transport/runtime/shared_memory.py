@@ -14,7 +14,7 @@ import os
 import tempfile
 from typing import Final
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("kombu_transport.worker.shared_memory")  # its released name
 
 REVOKED_BYTES: Final = 32 << 10
 RESULT_SLOTS: Final = 1 << 18

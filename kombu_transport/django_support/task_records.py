@@ -23,9 +23,9 @@ import msgspec
 from django.utils import timezone as django_time
 
 from broker.errors import RaftMQError, Unavailable
-from kombu_transport.results.link import SharedClient, is_exiting
+from kombu_transport.runtime.link import SharedClient, is_exiting
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("kombu_transport.contrib.django_task_records")  # its released name
 
 KEY: Final = "django-task-"
 """Key prefix of a task record. The task id follows it."""

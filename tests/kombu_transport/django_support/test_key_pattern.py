@@ -3,7 +3,7 @@
 import pytest
 
 from broker.errors import InvalidArgument
-from kombu_transport.contrib.key_pattern import PATTERN_LENGTH_MAX, KeyPattern
+from kombu_transport.django_support.key_pattern import PATTERN_LENGTH_MAX, KeyPattern
 
 KEYS = ["a", "a!", "a*", "a.b", "aa", "ab", "aba", "ac", "ba"]
 

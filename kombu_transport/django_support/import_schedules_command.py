@@ -23,7 +23,7 @@ def import_schedules(client: Client, dry_run: bool, **_: Any) -> None:
     change the database. Exits with 1 if a row cannot be imported.
     """
     from broker.wire.status import printable
-    from kombu_transport.contrib.django_celery_beat_import import Action, import_periodic_tasks
+    from kombu_transport.django_support.celery_beat_import import Action, import_periodic_tasks
 
     context = click.get_current_context()
     outcomes = import_periodic_tasks(context.obj.app, client, dry_run=dry_run)

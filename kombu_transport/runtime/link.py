@@ -21,8 +21,8 @@ from broker.client import Client
 from broker.client.session.url import TLS_SCHEME, Address
 from broker.system.at_exit import at_exit
 from kombu_transport import url as urls
-from kombu_transport.options import CONNECT_TIMEOUT_S, SILENCE_GRACE_S
-from kombu_transport.worker.shutdown import is_stopping
+from kombu_transport.config.options import CONNECT_TIMEOUT_S, SILENCE_GRACE_S
+from kombu_transport.runtime.shutdown import is_stopping
 
 DAY_S = 86_400.0
 

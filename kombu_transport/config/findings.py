@@ -9,9 +9,9 @@ from typing import Final, NamedTuple
 
 from broker.errors import ConfigError
 from broker.wire.status import excerpt, printable
-from kombu_transport.check.rules import Level, Rule
+from kombu_transport.config.rules import Level, Rule
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("kombu_transport.check.findings")  # with the other checks
 
 SUBJECTS_SHOWN_MAX: Final = 10
 SUBJECT_CHARS_MAX: Final = 200

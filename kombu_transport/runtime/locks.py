@@ -2,7 +2,7 @@
 
 Locks are released when their session ends, so they cannot use a pooled connection, which Kombu may
 replace after any error. All threads share the session, and a forked child opens its own (see
-`kombu_transport.results.link`).
+`kombu_transport.runtime.link`).
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from broker.client import Client
-from kombu_transport.app.client import address_of_app
-from kombu_transport.options import parse_struct
-from kombu_transport.results.link import LinkOptions, SharedClient, get_shared_client
+from kombu_transport.config.options import parse_struct
+from kombu_transport.runtime.client import address_of_app
+from kombu_transport.runtime.link import LinkOptions, SharedClient, get_shared_client
 
 _links: WeakKeyDictionary[Any, dict[str, SharedClient]] = WeakKeyDictionary()
 

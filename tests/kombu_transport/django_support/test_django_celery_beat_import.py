@@ -22,7 +22,7 @@ pytestmark = [
     pytest.mark.skipif(not find_spec("django_celery_beat"), reason="needs django-celery-beat"),
 ]
 
-PROJECT = "tests.kombu_transport.contrib.django_beat_project"
+PROJECT = "tests.kombu_transport.django_support.django_beat_project"
 START = datetime(2100, 1, 4, 5, 0, tzinfo=timezone.utc)
 
 

@@ -16,8 +16,12 @@ from typing import Any, Final
 from broker.errors import ConfigError
 from broker.wire.mapped_tasks import mapped_calls
 from broker.wire.secret_arguments import MASKED, NOT_KEPT, SecretNames, mask_positions
-from kombu_transport.app.secret_values import displayed_secret_values, mask_values, secret_values
-from kombu_transport.options import parse
+from kombu_transport.config.options import parse
+from kombu_transport.publishing.secret_values import (
+    displayed_secret_values,
+    mask_values,
+    secret_values,
+)
 
 _CACHED: Final = "_raftmq_argument_policy"
 _Parameter: Final = inspect.Parameter

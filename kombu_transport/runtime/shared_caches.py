@@ -21,10 +21,10 @@ from broker.client.cache.circuit_breaker import FAILOVER_S, CircuitBreaker
 from broker.client.session.url import Address
 from broker.errors import ContentTooLarge
 from kombu_transport import url as urls
-from kombu_transport.options import apply_tls_settings, parse_struct
-from kombu_transport.results.link import LinkOptions
+from kombu_transport.config.options import apply_tls_settings, parse_struct
+from kombu_transport.runtime.link import LinkOptions
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("kombu_transport.app.shared_caches")  # its released name
 
 
 class CacheLink(LinkOptions, frozen=True, kw_only=True):

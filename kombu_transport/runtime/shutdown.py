@@ -21,7 +21,7 @@ from typing import Any
 
 from amqp.exceptions import IrrecoverableConnectionError
 
-from kombu_transport.worker import shared_memory
+from kombu_transport.runtime import shared_memory
 
 
 def note_stop_signal(**_: object) -> None:

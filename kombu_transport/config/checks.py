@@ -6,9 +6,9 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Final
 from urllib.parse import quote
 
-from kombu_transport.check.findings import Finding, report, report_unknown
-from kombu_transport.check.rules import BY_OPTION, Rule
-from kombu_transport.options import Options, ignored_tls_keys
+from kombu_transport.config.findings import Finding, report, report_unknown
+from kombu_transport.config.options import Options, ignored_tls_keys
+from kombu_transport.config.rules import BY_OPTION, Rule
 
 BROKER_OPTIONS: Final = "broker_transport_options"
 BACKEND_OPTIONS: Final = "result_backend_transport_options"

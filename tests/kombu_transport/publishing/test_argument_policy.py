@@ -13,8 +13,8 @@ from celery import Celery
 from celery.utils.saferepr import saferepr
 
 from broker.wire.secret_arguments import DEFAULT_SECRET_NAMES
-from kombu_transport.app.argument_policy import ArgumentPolicy, resolve_call, task_policy
-from kombu_transport.app.secret_values import NODES_MAX, VALUES_MAX, mask_values
+from kombu_transport.publishing.argument_policy import ArgumentPolicy, resolve_call, task_policy
+from kombu_transport.publishing.secret_values import NODES_MAX, VALUES_MAX, mask_values
 
 SECRET = "hunter22-xyz"
 POLICY = ArgumentPolicy(DEFAULT_SECRET_NAMES, keeps_arguments=True)

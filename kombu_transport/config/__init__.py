@@ -1,0 +1,1 @@
+"""Transport options, and the rules for settings that behave differently with RaftMQ."""

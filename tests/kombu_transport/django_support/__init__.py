@@ -1,0 +1,1 @@
+"""Tests of `kombu_transport.django_support`."""
