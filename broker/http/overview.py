@@ -272,7 +272,7 @@ def _overview(look: ClusterSnapshot, sees: frozenset[str]) -> OverviewView:
         findings=run_health_checks(status, known.signs if whole else {}),
         sums=_sums(status.queues, status.sessions),
         oldest=waiting[:OLDEST],
-        hour=last_hour(known.hours, known.ended) if whole else None,
+        hour=last_hour(known.totals, int(time.time() * 1000)) if whole else None,
         vhosts=_vhosts(status.queues, status.sessions),
     )
 

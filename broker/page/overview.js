@@ -2,8 +2,7 @@
 
 import { html, useEffect } from "./vendor/preact.js";
 import { hasRole, learnVhosts, link, pathOf, useRoute, useLive, vhostIn } from "./live.js";
-import { Chart } from "./charts.js";
-import { Count, Facts, RequestStatus, Heading, Rate, span } from "./parts.js";
+import { Count, Facts, RequestStatus, Heading, Rate } from "./parts.js";
 import { Causes, useCauses } from "./failures.js";
 import { HealthSummary } from "./health.js";
 import { Search } from "./history.js";
@@ -64,12 +63,8 @@ export function Overview() {
   `;
 }
 
-function Messages({ data: { sums, hour, oldest }, vhost, since, deploys }) {
+function Messages({ data: { sums, oldest }, vhost, since, deploys }) {
   const history = useQueueHistory(vhost, undefined, since);
-  // Until all nodes are upgraded, only the last hour is available.
-  const times = history.isMissing && hour?.ready.map((_, i) => hour.ends_ms / 1000 - (hour.ready.length - 1 - i) * hour.row_s);
-  const title = (what) => `${what}${times.length ? `, last ${span(times.length * hour.row_s)}` : ""}`;
-  const perSecond = (rows) => rows.map((count) => (count === null ? null : count / hour.row_s));
   return html`<section class="stack">
     <h2>Messages in all queues</h2>
     <div class="card large"><${Facts}
@@ -84,14 +79,7 @@ function Messages({ data: { sums, hour, oldest }, vhost, since, deploys }) {
         ["Workers", html`<a href="#/workers"><${Count} of=${sums.workers} /></a>`],
       ]}
     /></div>
-    ${!history.isMissing && html`<${HistoryCharts} history=${history} of=${link.vhosts.length > 1 ? vhost : ""} deploys=${deploys} />`}
-    ${times && html`<div class="split charts">
-      <div class="card"><${Chart}
-        title=${title("Messages per second")} times=${times} deploys=${deploys}
-        lines=${[["in", perSecond(hour.published)], ["out", perSecond(hour.acked)]]}
-      /></div>
-      <div class="card"><${Chart} title=${title("Ready messages")} times=${times} deploys=${deploys} lines=${[["ready", hour.ready]]} /></div>
-    </div>`}
+    <${HistoryCharts} history=${history} of=${link.vhosts.length > 1 ? vhost : ""} deploys=${deploys} />
     ${oldest.length > 0 && html`<h2>Queues with the oldest messages</h2><${QueueTable} queues=${oldest} />`}
   </section>`;
 }

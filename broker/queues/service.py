@@ -359,7 +359,9 @@ class QueueService(Service):
         if what not in ("queues", "status"):
             return {}
         records, decided = self._cluster.topology.queues(), self._places.led_shard_of
-        return {"counts": {each.id: self._counts(each) for each in records if decided(each)}}
+        counts = {each.id: self._counts(each) for each in records if decided(each)}
+        totals = self.recorder.history.cluster_totals() if what == "status" else {}
+        return {"counts": counts, "totals": totals}
 
     def _counts(self, record: QueueRecord) -> Counts:
         shard = self._cluster.shards.get(record.shard)

@@ -1,11 +1,7 @@
-"""Records a node's statistics for the last hour, for status displays.
+"""Records a node's statistics for the last hour, for health checks.
 
 Every 10 s, the node adds a row with the increase of each counter and the value of each gauge. Rows
 are dropped after an hour.
-
-Each node counts only the work it does as a leader, so the sum over all nodes is the cluster total.
-A restarted node starts empty, and its peers report its earlier rows (`peer_statistics.py`). Use
-Prometheus for longer periods.
 """
 
 from __future__ import annotations
@@ -21,8 +17,6 @@ from broker.cache.metrics import CacheCounts
 from broker.cluster.cluster import Cluster
 from broker.queues.machine import QueueMachine
 from broker.queues.metrics import QueueCounts
-from broker.server.peer_statistics import HOURS, ROW_MS, ROWS, PeerStatistics
-from broker.sessions.inspector import COPIES
 from broker.sessions.lost_clients_log import LostWorkers
 from broker.sessions.service import Host, Service
 from broker.shard.limits import limits_as_dict
@@ -30,6 +24,8 @@ from broker.version import __version__
 from broker.wire.status import Hour, Signs
 from raftlog.ready import Status
 
+ROW_MS: Final = 10_000
+ROWS: Final = 360
 RECENT_ROWS: Final = 30
 """Number of 10-second rows that health checks treat as recent (5 minutes)."""
 MINUTE: Final = 60_000 // ROW_MS
@@ -51,7 +47,7 @@ DAY_MS: Final = 24 * 60 * 60 * 1000
 LEVELS: Final = ("ready", "lock_waiters")
 """The statistics that are gauges. Each row stores their value at the end of its 10 seconds."""
 SHOWN: Final = ("published", "delivered", "acked", "ready")
-"""The statistics that are displayed to operators."""
+"""The statistics that only peers of version 0.2.0 read, to sum them for `GET /overview`."""
 
 
 @dataclass(slots=True)
@@ -112,11 +108,9 @@ class HistoryService(Service):
     def __init__(self, host: Host) -> None:
         self._cluster = host.cluster
         self._history = History()
-        self._ended = PeerStatistics(host.cluster, host.ask_nodes)
         self._files = (0, 0)
 
     def run_maintenance(self) -> None:
-        self._ended.poll_nodes()
         if self._history.is_due(self._cluster.unix_ms):
             self._history.complete_row(self._cluster.unix_ms, _totals(self._cluster))
             self._files = open_file_usage()
@@ -129,14 +123,11 @@ class HistoryService(Service):
         return lambda: seen
 
     def build_report(self, what: str) -> dict[str, Any]:
-        if what == COPIES:
-            return {"ended": self._ended.copies()}
-        if what not in ("status", HOURS):
+        if what not in ("status", "hours"):
             return {}
         node = self._cluster.node
-        hours = {node: self._history.hour(self._cluster.boot)}
-        known: dict[str, Any] = {"hours": hours, "ended": self._ended.unreachable_copies()}
-        return known if what == HOURS else {**known, "signs": {node: self.signs()}}
+        hour = self._history.hour(self._cluster.boot)
+        return {"hours": {node: hour}, "signs": {node: self.signs()}}
 
     def signs(self) -> Signs:
         """Return this node's health indicators."""

@@ -17,7 +17,7 @@ from broker.wire.base import displayable_table
 from broker.wire.cache import DirectoryView
 from broker.wire.commands import QueueFlag
 from broker.wire.keys import KeyCount
-from broker.wire.queue_history import ShardSample
+from broker.wire.queue_history import ClusterTotals, ShardSample
 from broker.wire.set_aside import SetAsideCount
 from broker.wire.settings import settings_as_arguments
 from broker.wire.status import (
@@ -66,19 +66,20 @@ class NodeReport(msgspec.Struct, array_like=True):
     """The reason each client would be disconnected if security were enabled, by session ID."""
     open: dict[str, list[str]] = {}
     """The settings that each node still needs before security can be enabled, by node name."""
-    hours: dict[str, Hour] = {}  #: statistics for the last hour, by node name
+    hours: dict[str, Hour] = {}  #: by node name; read only by version 0.2.0
     signs: dict[str, Signs] = {}  #: health indicators, by node name
     alone: dict[str, bool] = {}  #: whether each node is reachable only from localhost
     sizes: dict[int, int] = {}
     """Approximate size in bytes of each shard that the node leads and a rebalance would move."""
-    ended: dict[int, Hour] = {}
-    """Statistics for the last hour of each stopped or unreachable node, by boot ID."""
+    ended: dict[int, Hour] = {}  #: used only by version 0.2.0
     records: dict[str, list[AuditRecord]] = {}  #: recent audit records, by node name
     pauses: dict[str, list[PauseDecision]] = {}  #: by node: recent pauses and resumes
     tasks: dict[int, ShardTasks] = {}  #: by shard, for the shards that the node leads
     samples: dict[int, ShardSample] = {}  #: by shard: the latest sample for the queue history
     unlinked: dict[int, bool] = {}  #: the node's sessions that have no connection; always true
     unresponsive: dict[int, bool] = {}  #: see `LocalSessions.unresponsive`
+    totals: dict[int, ClusterTotals] = {}
+    """The node's copy of the last hour, by start time. Merging the copies fills their gaps."""
 
 
 def queue_status(record: QueueRecord, governed: EffectiveSettings, counts: Counts) -> QueueStatus:

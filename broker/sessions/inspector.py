@@ -21,12 +21,6 @@ from broker.wire.status import (
 
 KINDS = ("queues", "sessions", "caches", "status")
 
-COPIES = "copies"
-"""Inspection kind that returns this node's saved copies of its peers' statistics.
-
-The copies are used when a peer does not reply.
-"""
-
 INSPECTION_MS = 1000
 """Timeout after which a response is built from the replies received so far."""
 
@@ -100,10 +94,7 @@ class Inspector:
 
     def _complete(self, number: int) -> None:
         inspection = self._inspections.pop(number)
-        known = inspection.known
-        if inspection.missing:
-            known.ended = self._status.build_report(COPIES).ended | known.ended
-        inspection.then(known)
+        inspection.then(inspection.known)
 
     def _respond(self, session: int, seq: int, what: str, gathered: GatheredStatus) -> None:
         local = self._sessions.by_session.get(session)

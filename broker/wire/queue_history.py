@@ -86,3 +86,13 @@ class ShardSample(msgspec.Struct, frozen=True, array_like=True):
     start_ms: int
     queues: QueueTable
     totals: dict[str, QueueRow]  #: by virtual host
+    delivered: int | None = None  #: from all recorded queues; version 0.2.0 does not report it
+
+
+class ClusterTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The sum of all shards' samples of one interval. None means unknown."""
+
+    published: int | None = None
+    delivered: int | None = None
+    acked: int | None = None
+    ready: int | None = None

@@ -19,10 +19,10 @@ from broker.sessions.combined_status import NodeReport
 from broker.sessions.service import Host
 from broker.shard.shard import Shard
 from broker.wire.metadata import QueueFlag, is_temporary_queue
-from broker.wire.queue_history import SAMPLE_MS, QueueRow, QueueTable, ShardSample
+from broker.wire.queue_history import SAMPLE_MS, ClusterTotals, QueueRow, QueueTable, ShardSample
 
 SAMPLES: Final = "queue samples"
-"""Name of the peer query for the latest samples. Older versions respond without any."""
+"""Name of the peer query for the latest samples."""
 COLLECT_AFTER_MS: Final = 3000
 """Delay between the end of an interval and the query, which allows for clocks that lag."""
 QUEUES_PER_TICK: Final = 500
@@ -87,11 +87,13 @@ class HistoryRecorder:
         active = machine[QueueMachine].view.backlogs(counts)
         rows: dict[int, Row] = {}
         by_vhost: dict[str, list[Row]] = defaultdict(list)
+        all_delivered = 0
         for id, ready, oldest_id in active:
             record = cluster.topology.queue_by_id(id)
             if record is None or is_temporary(record):
                 continue
-            published, _, acked = counts.get(id, (0, 0, 0))
+            published, delivered, acked = counts.get(id, (0, 0, 0))
+            all_delivered += delivered
             age_ms = max(0, cluster.unix_ms - machine.time_of(oldest_id)) if oldest_id else 0
             rows[id] = 1, published, acked, ready, age_ms // 100, published, acked
             by_vhost[record.vhost].append(rows[id])
@@ -99,6 +101,7 @@ class HistoryRecorder:
             self._start_ms - SAMPLE_MS,
             pack_table(rows, 1, self.history.rows_max),
             {vhost: _total(each) for vhost, each in by_vhost.items()},
+            all_delivered,
         )
         return len(active)
 
@@ -111,10 +114,11 @@ class HistoryRecorder:
             samples[number].queues if number in samples else QueueTable()
             for number in range(1, history.shards)
         ]
-        totals = QueueTable()  # a sum without one of the shards would be too low
+        by_vhost, totals = QueueTable(), None  # a sum without one of the shards would be too low
         if len(samples) == len(tables):
-            totals = pack_table(_vhost_totals(samples.values()), 1, history.rows_max)
-        history.add(HistorySlice(start_ms, (totals, *tables)))
+            by_vhost = pack_table(_vhost_totals(samples.values()), 1, history.rows_max)
+            totals = _cluster_totals(list(samples.values()))
+        history.add(HistorySlice(start_ms, (by_vhost, *tables), totals))
         self.on_recorded()
 
 
@@ -123,6 +127,13 @@ def _total(rows: Sequence[Row]) -> QueueRow:
     _, published, acked, ready, ages, _, _ = zip(*rows, strict=True)
     traffic = sum(published), sum(acked)
     return QueueRow(1, *traffic, sum(ready), max(ages), *traffic)
+
+
+def _cluster_totals(samples: Sequence[ShardSample]) -> ClusterTotals:
+    total = _total([QueueRow(), *(row for each in samples for row in each.totals.values())])
+    reported = [each.delivered for each in samples if each.delivered is not None]
+    delivered = sum(reported) if len(reported) == len(samples) else None
+    return ClusterTotals(total.published, delivered, total.acked, total.ready_max)
 
 
 def _vhost_totals(samples: Iterable[ShardSample]) -> Mapping[int, Row]:

@@ -18,6 +18,7 @@ from broker.queues.history.tables import Row, find_row, idle_row, merge_rows, me
 from broker.wire.queue_history import (
     KEPT_MS,
     RECORDED_QUEUES_MAX,
+    ClusterTotals,
     QueueTable,
     resolution_of,
     retention_ms,
@@ -37,6 +38,7 @@ class HistorySlice(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     start_ms: int
     tables: tuple[QueueTable, ...]  #: by shard
+    totals: ClusterTotals | None = None  #: only in 10-second slices that cover all shards
 
 
 @dataclass(slots=True)
@@ -88,6 +90,10 @@ class HistoryTiers:
             if 0 <= index < len(rows):
                 rows[index] = merge_rows(rows[index], find_row(each.tables[shard], id))
         return rows
+
+    def cluster_totals(self) -> dict[int, ClusterTotals]:
+        """Return the totals of the 10-second slices, by start time."""
+        return {each.start_ms: each.totals for each in self.tiers[0].closed if each.totals}
 
     def _slices(self, resolution_ms: int) -> Iterator[HistorySlice]:
         for tier in self.tiers:

@@ -1,41 +1,35 @@
-"""Tests for the last-hour chart, which sums data from nodes that may have restarted."""
+"""Tests for the overview's last hour, which is derived from the queue history."""
 
 from __future__ import annotations
+
+from pathlib import Path
 
 import pytest
 
 from broker import protocol as p
-from broker.http.last_hour import last_hour
+from broker.http.last_hour import LastHour, last_hour
+from broker.server.queue_history_files import QueueHistoryFiles
 from broker.sessions.combined_status import GatheredStatus
-from broker.wire.status import Hour
+from broker.wire.queue_history import ClusterTotals
 from tests.broker.three_nodes import ThreeNodes, hello
 
 TICKS_OF_ROW = 200
 
 
-def hour(newest: int, *counts: int, boot: int = 0) -> Hour:
-    return Hour(newest, *[list(counts)] * 4, boot)
-
-
-def test_chart_sums_node_samples_and_leaves_gaps_where_data_is_missing() -> None:
-    seen = last_hour({"n1": hour(9, 1, 2, 3), "n2": hour(8, 10, 20, 30), "n3": Hour()}, {})
-    assert seen is not None
-    assert (seen.ends_ms, seen.published) == (80_000, [10, 21, 32])
-    late = last_hour({"n1": hour(9, 1), "n2": hour(5, 7)}, {})
-    assert late is not None
-    assert late.ready == [7, None, None, None, 1]
-    assert last_hour({"n3": Hour()}, {}) is None
-
-
-def test_node_restart_leaves_gap_only_for_unreported_samples() -> None:
-    others = {"n1": hour(9, *[5] * 8, boot=1), "n2": hour(9, 3, 3, boot=4)}
-    seen = last_hour(others, {2: hour(5, 3, 3, 3, 3, boot=2)})
-    assert seen is not None
-    assert seen.published == [8, 8, 8, 8, None, None, 8, 8]
-    # A node that responds although its peers consider it stopped is counted only once.
-    again = last_hour(others, {4: hour(8, 3, boot=4)})
-    assert again is not None
-    assert again.published == [5] * 6 + [8] * 2
+def test_hour_has_gaps_but_omits_an_interval_that_is_still_being_collected() -> None:
+    totals = {30_000: ClusterTotals(1, 2, 3, 4), 50_000: ClusterTotals(5, None, 7, 8)}
+    expected = LastHour(
+        ends_ms=60_000,
+        row_s=10,
+        published=[1, None, 5],
+        delivered=[2, None, None],
+        acked=[3, None, 7],
+        ready=[4, None, 8],
+    )
+    assert last_hour(totals, 64_000) == last_hour(totals, 72_000) == expected
+    assert last_hour(totals, 82_000).ready == [4, None, 8, None]
+    assert last_hour(totals, 3_660_000).ready == [8] + [None] * 359
+    assert last_hour({}, 72_000) == LastHour(ends_ms=60_000)
 
 
 def seen_from(three_nodes: ThreeNodes, node: str) -> dict[int, int | None]:
@@ -43,8 +37,7 @@ def seen_from(three_nodes: ThreeNodes, node: str) -> dict[int, int | None]:
     told: list[GatheredStatus] = []
     three_nodes.engines[node].gather("status", told.append)
     three_nodes.run_until(lambda: bool(told))
-    hour = last_hour(told[0].known.hours, told[0].known.ended)
-    assert hour is not None
+    hour = last_hour(told[0].known.totals, three_nodes.now_ms)
     newest = hour.ends_ms // 10_000
     return dict(
         zip(range(newest - len(hour.published) + 1, newest + 1), hour.published, strict=True)
@@ -52,7 +45,12 @@ def seen_from(three_nodes: ThreeNodes, node: str) -> dict[int, int | None]:
 
 
 @pytest.mark.slow
-def test_rolling_restart_preserves_chart_history() -> None:
+def test_rolling_restart_preserves_chart_history(tmp_path: Path) -> None:
+    def files_of(name: str) -> QueueHistoryFiles:
+        (tmp_path / name).mkdir(exist_ok=True)
+        history = three_nodes.engines[name].queue_history.history
+        return QueueHistoryFiles(tmp_path / name, history, lambda: True)
+
     three_nodes = ThreeNodes()
     three_nodes.send(hello())
     three_nodes.send(p.DeclareQueue(1, "q"))
@@ -63,7 +61,7 @@ def test_rolling_restart_preserves_chart_history() -> None:
     before = seen_from(three_nodes, "n1")
     assert sum(filter(None, before.values())) > 40
     for name in ("n2", "n3", "n1"):
-        three_nodes.run(TICKS_OF_ROW)  # peers poll once per interval
+        files_of(name).save(is_last=True)
         del three_nodes.engines[name]
         three_nodes.run(TICKS_OF_ROW)
         for other in three_nodes.engines:
@@ -71,5 +69,7 @@ def test_rolling_restart_preserves_chart_history() -> None:
                 f"{other} while {name} is gone"
             )
         three_nodes.start(name)
+        if name != "n1":  # which has lost its files, and relies on its peers
+            files_of(name).load(three_nodes.now_ms)
         three_nodes.run(3 * TICKS_OF_ROW)
         assert before.items() <= seen_from(three_nodes, name).items(), f"{name} has its past again"

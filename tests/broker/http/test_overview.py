@@ -16,7 +16,7 @@ from broker.http.client_pool import ANONYMOUS_ADMIN, RequestUser, UserClient
 from broker.http.message_groups import dead_letter_queues
 from broker.http.overview import ClusterHandlers
 from broker.sessions.combined_status import GatheredStatus, NodeReport
-from broker.wire.status import BindingStatus, Hour, NodeStatus, Signs
+from broker.wire.status import BindingStatus, NodeStatus, Signs
 from tests.broker.cli.samples import queue
 from tests.broker.findings.samples import HEALTHY, QUEUE
 
@@ -103,7 +103,7 @@ def test_overview_shows_only_permitted_vhosts() -> None:
     class Told(Nodes):
         def gather(self, what: str, then: Any) -> None:
             signs = {"n1": Signs(disk_free=0.01)}
-            then(GatheredStatus(lambda: status, NodeReport(signs=signs, hours={"n1": Hour(5)}), {}))
+            then(GatheredStatus(lambda: status, NodeReport(signs=signs), {}))
 
     async def main() -> None:
         pages = ClusterHandlers(Told())

@@ -11,7 +11,7 @@ from broker import protocol as p
 from broker.errors import Code
 from broker.wire.commands import Outcome
 from broker.wire.features import Feature
-from broker.wire.queue_history import SAMPLE_MS, QueueHistory, QueueStep
+from broker.wire.queue_history import SAMPLE_MS, ClusterTotals, QueueHistory, QueueStep
 from tests.broker.queues.clusters import ClusterClient
 from tests.broker.three_nodes import hello
 
@@ -66,6 +66,18 @@ def test_history_has_depth_age_and_rates(asked: ClusterClient) -> None:
     assert [each.oldest_age_max_s for each in sampled] == pytest.approx([5, 15, 25], abs=1.1)
     (whole,) = steps(asked, "q", 3_600_000)
     assert whole == QueueStep(0, 0.75, 30, sampled[-1].oldest_age_max_s, 1, 0.333333, 3, 1)
+    asked.seq += 1
+    asked.three_nodes.send(p.FetchMessage(asked.seq, "q"))
+    run_to(asked, 55)
+    gathered: list[Any] = []
+    asked.three_nodes.engines["n2"].gather("status", gathered.append)
+    asked.three_nodes.run_until(lambda: bool(gathered))
+    assert gathered[0].known.totals == {
+        10_000: ClusterTotals(30, 0, 0, 30),
+        20_000: ClusterTotals(0, 10, 10, 20),
+        30_000: ClusterTotals(0, 0, 0, 20),
+        40_000: ClusterTotals(0, 1, 0, 19),
+    }
 
 
 @pytest.mark.slow
