@@ -35,10 +35,12 @@ from celery.bin.base import (
 from celery.bin.worker import worker
 from kombu.exceptions import KombuError
 
+from kombu_transport.app.masked_urls import COMMAND_LINE_PATCHES
 from kombu_transport.check.command import check
 from kombu_transport.django_support.import_schedules_command import import_schedules
-from kombu_transport.install import InstallPhase, install, install_for_apps
+from kombu_transport.install import install_for_apps
 from kombu_transport.name_collision import collision_message
+from kombu_transport.patching import install
 from kombu_transport.worker.report import add_worker_options
 
 if TYPE_CHECKING:
@@ -87,7 +89,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 add_worker_options(worker)
 install_for_apps()
-install(InstallPhase.COMMAND_LINE)
+install(COMMAND_LINE_PATCHES)
 
 
 @click.group(name="raftmq")

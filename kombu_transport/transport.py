@@ -27,12 +27,15 @@ from kombu_transport.config.checks import check_broker_options
 from kombu_transport.config.findings import log_findings
 from kombu_transport.connection import Connection
 from kombu_transport.errors import LimitReached, translate_error
-from kombu_transport.install import InstallPhase, install, install_for_apps
+from kombu_transport.install import install_for_apps
+from kombu_transport.patching import install
 from kombu_transport.publishing import quorum_queues
 from kombu_transport.publishing.missing_queues import QueueMissing
 from kombu_transport.publishing.task_call import current_call
 from kombu_transport.reconnection import WORKER_MARK, Reconnection
 from kombu_transport.runtime.shutdown import abort_if_shutting_down
+from kombu_transport.runtime.which_broker import RaftMQTransport
+from kombu_transport.transport_patches import TRANSPORT_PATCHES
 
 if "celery.app.backends" in sys.modules:
     # If the entry points are missing or outdated, `kombu_transport.register` must register the
@@ -74,7 +77,7 @@ class _ConnectFailureLog:
 _failures = _ConnectFailureLog()
 
 
-class Transport(base.Transport):
+class Transport(base.Transport, RaftMQTransport):
     """The RaftMQ transport. Each `kombu.Connection` has its own instance."""
 
     can_parse_url = True
@@ -112,7 +115,11 @@ class Transport(base.Transport):
         # `celery inspect stats` serializes the options, which fails for a timedelta.
         client.transport_options = options.with_seconds(client.transport_options or {})
         install_for_apps()
-        install(InstallPhase.TRANSPORT)
+        install(TRANSPORT_PATCHES)
+        if "flower.utils.broker" in sys.modules:
+            from kombu_transport.contrib.flower import FLOWER_PATCHES
+
+            install(FLOWER_PATCHES)
 
     def driver_version(self) -> str:
         """Return the version of the installed `raftmq` package."""

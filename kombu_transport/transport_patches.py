@@ -1,22 +1,27 @@
-"""A shortcut for the declaration that Kombu checks before each publish.
-
-Kombu copies the queue and its exchange and sets up a retry loop before it consults its cache of
-declarations. For a queue that is already declared, that is an eighth of the calls in `delay()`.
-"""
+"""The patches that are installed when a RaftMQ connection is created or a RaftMQ worker starts."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import wraps
-from typing import Any
+from typing import Any, Final
 
 from kombu import Queue
 
 from kombu_transport.channel import Channel
+from kombu_transport.patching import Patch
+from kombu_transport.publishing.celery_wrappers import preserving_retry_headers
+from kombu_transport.publishing.quorum_queues import without_quorum_queues
 from kombu_transport.publishing.task_call import current_call
 
 
 def checking_cache_first(maybe_declare: Callable[..., Any], _: object) -> Callable[..., Any]:
+    """Wrap the declaration that Kombu checks before each publish with a shortcut.
+
+    Kombu copies the queue and its exchange and sets up a retry loop before it consults its cache of
+    declarations. For a queue that is already declared, that is an eighth of the calls in `delay()`.
+    """
+
     @wraps(maybe_declare)
     def declare_unless_cached(self: Any, entity: Any, *args: Any, **options: Any) -> Any:
         if isinstance(entity, Queue) and (call := current_call()) is not None:
@@ -36,3 +41,52 @@ def _is_cached(entity: Any, channel: object) -> bool:
         and entity.can_cache_declaration
         and hash(entity) in connection.client.declared_entities
     )
+
+
+def polling_with_parents(get_task_meta: Callable[..., Any], _: object) -> Callable[..., Any]:
+    """Wrap `AsyncResult._get_task_meta`, which passes only the task's own ID to the backend."""
+
+    @wraps(get_task_meta)
+    def note_and_get(self: Any, *args: Any, **options: Any) -> Any:
+        if self._cache is None and self.parent is not None and hasattr(self.backend, "_polled"):
+            self.backend._polled.note_chain(self)
+        return get_task_meta(self, *args, **options)
+
+    return note_and_get
+
+
+_QUORUM_QUEUE_USERS: Final = (
+    "celery.utils.quorum_queues",
+    "celery.app.base",
+    "celery.worker.consumer.delayed_delivery",
+    "celery.worker.consumer.tasks",
+)
+
+
+TRANSPORT_PATCHES: Final = (
+    *(
+        Patch(
+            f"{module}:detect_quorum_queues",
+            without_quorum_queues,
+            "Celery would delay an ETA task twice if it were sent to a quorum queue.",
+            versions="those with this function",
+            only_if_imported=module != _QUORUM_QUEUE_USERS[0],
+        )
+        for module in _QUORUM_QUEUE_USERS
+    ),
+    Patch(
+        "celery.app.task:Task.signature_from_request",
+        preserving_retry_headers,
+        "A retry would reveal arguments that `argsrepr` hides, and could not repair its chord.",
+    ),
+    Patch(
+        "kombu.messaging:Producer.maybe_declare",
+        checking_cache_first,
+        "Kombu copies the queue for every task, even if the queue is already declared.",
+    ),
+    Patch(
+        "celery.result:AsyncResult._get_task_meta",
+        polling_with_parents,
+        "A chain whose first task was removed would be pending until its queue has a worker.",
+    ),
+)

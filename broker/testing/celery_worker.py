@@ -15,7 +15,7 @@ from celery.worker import state
 from kombu import pools
 
 from kombu_transport.app.cache import reset_app_caches
-from kombu_transport.app.settings import assign_setting
+from kombu_transport.config.celery_settings import assign_setting
 from kombu_transport.runtime.locks import forget_app_links
 
 VARIABLES = (

@@ -7,7 +7,9 @@ masks only the first password in a list of URLs. Celery 5.7 has its own masking 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
+
+from kombu_transport.patching import Patch
 
 SCHEMES = ("raftmq", "raftmqs")
 
@@ -31,3 +33,13 @@ def masking_all_nodes(others: Callable[..., Any], _: object) -> Callable[..., An
             return f"{scheme}://{mask}"
 
     return shown
+
+
+COMMAND_LINE_PATCHES: Final = (
+    Patch(
+        "celery.app.utils:maybe_sanitize_url",
+        masking_all_nodes,
+        "`celery report` cannot parse a URL with several nodes.",
+        versions="before 5.7",
+    ),
+)

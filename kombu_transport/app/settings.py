@@ -8,6 +8,9 @@ from __future__ import annotations
 import logging
 from typing import Any
 
+from kombu_transport.config.celery_settings import assign_setting
+from kombu_transport.worker.cancellation import add_is_cancelled_method
+
 logger = logging.getLogger(__name__)
 
 SAFE_SETTINGS: dict[str, Any] = {
@@ -43,9 +46,6 @@ def safe_defaults(app: Any, *, keep_failed: bool = False) -> None:
         keep_failed: Keep each permanently failed task in the `celery.failed` queue, and store
             its name and arguments with its result, so that an operator can retry it.
     """
-    # Imported lazily, because this package may be loaded while Celery is still being imported.
-    from kombu_transport.worker.cancellation import add_is_cancelled_method
-
     add_is_cancelled_method()  # workers do this too, but tasks can also be called directly
     defaults = {**SAFE_SETTINGS, "result_extended": True} if keep_failed else SAFE_SETTINGS
 
@@ -62,19 +62,6 @@ def safe_defaults(app: Any, *, keep_failed: bool = False) -> None:
         from kombu_transport.worker.keep_failed import KeepFailedTasks  # imports Celery's worker
 
         app.steps["consumer"].add(KeepFailedTasks)
-
-
-def assign_setting(conf: Any, name: str, value: object) -> None:
-    """Set a Celery setting, overriding the value in the configuration source.
-
-    Before Celery 5.7, a namespaced name, as used in Django settings, shadows an assignment to the
-    plain name.
-    """
-    # Imported lazily, because this package may be loaded while Celery is still being imported.
-    from celery.utils.text import match_case
-
-    namespaced = match_case(conf.prefix + name, conf.prefix) if conf.prefix else name
-    conf[namespaced if namespaced in conf else name] = value
 
 
 def _apply_defaults(conf: Any, defaults: dict[str, Any]) -> None:

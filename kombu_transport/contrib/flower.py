@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, Final
 
 from kombu import Connection
 
 from broker.client import Client
-from kombu_transport.app.masked_urls import SCHEMES
+from broker.client.session.url import TLS_SCHEME
+from kombu_transport.patching import Patch
+from kombu_transport.url import SCHEME
 
 
 class FlowerBroker:
@@ -54,8 +56,18 @@ class FlowerBroker:
 
 def choosing_raftmq(choose_other: Callable[..., Any], _: object) -> Callable[..., Any]:
     def choose(cls: type, broker_url: str, *args: Any, **options: Any) -> Any:
-        if broker_url.partition(":")[0] in SCHEMES:
+        if broker_url.partition(":")[0] in (SCHEME, TLS_SCHEME):
             return FlowerBroker(broker_url, *args, **options)
         return choose_other(cls, broker_url, *args, **options)
 
     return choose
+
+
+FLOWER_PATCHES: Final = (
+    Patch(
+        "flower.utils.broker:Broker.__new__",
+        choosing_raftmq,
+        "Flower has a fixed list of URL schemes.",
+        versions="Flower 2",
+    ),
+)

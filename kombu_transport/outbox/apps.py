@@ -6,14 +6,14 @@ import sys
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import wraps
-from typing import Any
+from typing import Any, Final
 
 from celery.utils import uuid
 from django.apps import AppConfig
 
-from kombu_transport.install import InstallPhase
 from kombu_transport.outbox import outbox
 from kombu_transport.outbox.capture import current_transaction, require_patches
+from kombu_transport.patching import Patch
 from kombu_transport.runtime.which_broker import is_raftmq_app
 
 
@@ -23,7 +23,7 @@ class OutboxConfig(AppConfig):
     verbose_name = "RaftMQ outbox"
 
     def ready(self) -> None:
-        require_patches(InstallPhase.DJANGO_OUTBOX)
+        require_patches(DJANGO_OUTBOX_PATCHES)
 
 
 def applying_through_outbox(on_commit: Callable[..., Any], _: object) -> Callable[..., Any]:
@@ -79,3 +79,18 @@ def _with_next_id(task: Any, id: str) -> Any:
     copy = object.__new__(type(task))
     vars(copy).update(vars(task), apply_async=apply_async)
     return copy
+
+
+DJANGO_OUTBOX_PATCHES: Final = (
+    *(
+        Patch(
+            f"celery.contrib.django.task:DjangoTask.{method}_on_commit",
+            wrapper,
+            "Celery publishes after the commit, so a crash or an outage would lose the task.",
+        )
+        for method, wrapper in (
+            ("apply_async", applying_through_outbox),
+            ("delay", delaying_through_outbox),
+        )
+    ),
+)

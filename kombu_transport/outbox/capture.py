@@ -27,10 +27,10 @@ from broker.wire.task_ends import NAME_MAX, sanitize_name
 from kombu_transport.config import options as transport_options
 from kombu_transport.envelope import node_headers_error
 from kombu_transport.errors import refusal, translate_error
-from kombu_transport.install import InstallPhase, install, missing_patches
 from kombu_transport.message import encode_message, to_content
 from kombu_transport.outbox.options import application_name, outbox_options
 from kombu_transport.outbox.rows import Declaration, Row, StoredMessage, now_us
+from kombu_transport.patching import Patch, install, missing_patches
 from kombu_transport.publishing.retries import IS_FOLLOW_UP
 from kombu_transport.publishing.sending import SENDING
 from kombu_transport.runtime.locks import get_app_link
@@ -70,10 +70,10 @@ def current_transaction() -> Transaction | None:
 
 
 @cache
-def require_patches(phase: InstallPhase) -> None:
+def require_patches(patches: tuple[Patch, ...]) -> None:
     """Install patches without which tasks would bypass the outbox, or raise `ConfigError`."""
-    install(phase)
-    if missing := missing_patches(phase):
+    install(patches)
+    if missing := missing_patches(patches):
         raise ConfigError(
             f"the outbox does not support this version of Celery, which lacks {missing[0]}"
         )
@@ -82,7 +82,7 @@ def require_patches(phase: InstallPhase) -> None:
 @contextmanager
 def capturing(transaction: Transaction) -> Iterator[None]:
     """Add the messages that are published inside the block to `transaction`."""
-    require_patches(InstallPhase.OUTBOX)
+    require_patches(OUTBOX_PATCHES)
     block = _Block(transaction, IS_FOLLOW_UP.get())
     token = _BLOCK.set(block)
     try:
@@ -139,6 +139,26 @@ def _is_transactional(*parts: object) -> bool:
     return any(
         isinstance(each, dict) and {"task", "id", "retries"} <= each.keys() for each in parts
     )
+
+
+OUTBOX_PATCHES: Final = (
+    Patch(
+        "celery.app.base:Celery.producer_or_acquire",
+        capturing_in_outbox,
+        "A message in an outbox block must be stored before any connection is used.",
+    ),
+    Patch(
+        "celery.canvas:_chord.run",
+        rejecting_chords,
+        "A chord writes to the result backend, which cannot be rolled back.",
+    ),
+    Patch(
+        "kombu.messaging:Producer.publish",
+        rejecting_direct_tasks,
+        "If Celery used another producer, the task of a rolled-back transaction would run.",
+    ),
+)
+"""Installed when the application first enters an outbox block."""
 
 
 class _OfflineConnection:

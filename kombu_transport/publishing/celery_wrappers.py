@@ -1,4 +1,4 @@
-"""Wrappers for the Celery methods that send tasks and groups. See `install` for the reasons.
+"""Wrappers for the Celery methods that send tasks and groups.
 
 Applications on other brokers call these wrappers too, so the rest of RaftMQ is imported only for
 RaftMQ connections and tasks.
@@ -10,6 +10,8 @@ from collections.abc import Callable, Iterator
 from functools import wraps
 from typing import Any, Final
 
+from kombu_transport.patching import Patch
+from kombu_transport.publishing.sending import sending_once
 from kombu_transport.runtime.which_broker import is_raftmq_app
 
 DRIVER: Final = "raftmq"
@@ -100,3 +102,25 @@ def preserving_retry_headers(
         return signature
 
     return signature_with_headers
+
+
+FIRST_APP_PATCHES: Final = (
+    Patch(
+        "celery.canvas:group._apply_tasks",
+        publishing_in_batch,
+        "Publish a group as one batch instead of waiting for a commit per task.",
+    ),
+    Patch(
+        "celery.app.amqp:AMQP.as_task_v2",
+        redacting_arguments,
+        "Secret arguments must not appear in queue listings, events or the runs that nodes record.",
+    ),
+    Patch(
+        "celery.app.base:Celery.send_task",
+        sending_once,
+        "Kombu's retries have no overall deadline, and can queue a task twice.",
+    ),
+)
+"""Installed when the first application is created. The patched call may be the first use of the
+broker, so waiting for the transport would be too late.
+"""

@@ -5,7 +5,7 @@ a thousand commits. This module pipelines the tasks and returns when all are con
 unconfirmed, for example because the session ended, are republished individually under Celery's
 retry settings.
 
-Celery has no hook for this, so `install` wraps one of its methods. Other transports, and
+Celery has no hook for this, so RaftMQ wraps one of its methods. Other transports, and
 connections with `batch_groups = False`, keep Celery's behavior.
 """
 

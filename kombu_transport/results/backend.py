@@ -38,7 +38,7 @@ from kombu_transport.config.checks import check_backend_options
 from kombu_transport.config.findings import log_findings
 from kombu_transport.config.options import apply_tls_settings, limits_reconnecting, parse_struct
 from kombu_transport.errors import ChordNotQueued, NotQueued, ResultsUnavailable
-from kombu_transport.install import install_for_apps
+from kombu_transport.hooks import install_hooks
 from kombu_transport.message import RUN_PROPERTY
 from kombu_transport.publishing.hidden_arguments import REPR_HEADERS
 from kombu_transport.publishing.task_call import TaskCall
@@ -131,7 +131,7 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
     def __init__(self, app: Any, url: str | None = None, **kwargs: Any) -> None:
         """Create the backend without connecting. Raises `ConfigError` for a bad URL or option."""
         super().__init__(app, expires_type=int, url=url, **kwargs)
-        install_for_apps()  # must run before the first chord header is published
+        install_hooks()  # must run before the first chord header is published
         # Otherwise Celery creates one backend per thread, and a thread cannot wait for a group that
         # another thread sent.
         self.thread_safe = True

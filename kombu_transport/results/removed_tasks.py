@@ -9,10 +9,9 @@ from __future__ import annotations
 import logging
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import wraps
 from itertools import islice
 from typing import Any, Final
 
@@ -90,18 +89,6 @@ class PolledTasks:
             return False
         finally:
             self._due = time.monotonic() + POLL_CHECK_S
-
-
-def polling_with_parents(get_task_meta: Callable[..., Any], _: object) -> Callable[..., Any]:
-    """Wrap `AsyncResult._get_task_meta`, which passes only the task's own ID to the backend."""
-
-    @wraps(get_task_meta)
-    def note_and_get(self: Any, *args: Any, **options: Any) -> Any:
-        if self._cache is None and self.parent is not None and hasattr(self.backend, "_polled"):
-            self.backend._polled.note_chain(self)
-        return get_task_meta(self, *args, **options)
-
-    return note_and_get
 
 
 def _find_stranded(client: Client, ids: list[str]) -> dict[str, str]:

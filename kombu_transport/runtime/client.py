@@ -10,7 +10,8 @@ from broker.client import Client
 from broker.client.session.url import Address
 from broker.errors import ConfigError
 from kombu_transport import url as urls
-from kombu_transport.channel import Channel
+from kombu_transport.errors import BrokerUnavailable
+from kombu_transport.runtime.which_broker import has_raftmq_transport
 
 
 @contextmanager
@@ -21,13 +22,10 @@ def borrow_client(app: Any) -> Iterator[Client]:
     errors raised inside the block are not translated.
     """
     with app.pool.acquire(block=True) as connection:
-        channel = connection.default_channel
-        if not isinstance(channel, Channel) or channel.connection is None:
-            kind = connection.transport.driver_name
-            raise ConfigError(
-                f"broker_url is a {kind} URL, but this function needs a raftmq:// URL"
-            )
-        yield channel.connection.broker
+        _require_raftmq(connection)
+        if (session := connection.default_channel.connection) is None:
+            raise BrokerUnavailable("the channel is closed")
+        yield session.broker
 
 
 def address_of_app(app: Any) -> Address:
@@ -35,16 +33,13 @@ def address_of_app(app: Any) -> Address:
 
     Raises `ConfigError` if the broker is not RaftMQ.
     """
-    from kombu_transport.transport import Transport  # must load after Kombu's modules
-
-    connection = app.connection_for_write()
-    try:
-        kind = connection.get_transport_cls()
-        if not (isinstance(kind, type) and issubclass(kind, Transport)):
-            name = getattr(kind, "driver_name", kind)
-            raise ConfigError(
-                f"broker_url is a {name} URL, but this function needs a raftmq:// URL"
-            )
+    with app.connection_for_write() as connection:  # does not connect
+        _require_raftmq(connection)
         return urls.address_of(connection)
-    finally:
-        connection.release()
+
+
+def _require_raftmq(connection: Any) -> None:
+    if not has_raftmq_transport(connection):
+        kind = connection.get_transport_cls()
+        name = getattr(kind, "driver_name", kind)
+        raise ConfigError(f"broker_url is a {name} URL, but this function needs a raftmq:// URL")

@@ -4,18 +4,25 @@ from __future__ import annotations
 
 import logging
 import re
-import sys
 from typing import Any
 
 logger = logging.getLogger("kombu_transport.app.which_broker")  # its released name
 
 
+class RaftMQTransport:
+    """A base class by which the transport is recognized without importing it."""
+
+
+def has_raftmq_transport(connection: Any) -> bool:
+    """Return whether a `kombu.Connection` uses RaftMQ, without connecting."""
+    kind = connection.get_transport_cls()
+    return isinstance(kind, type) and issubclass(kind, RaftMQTransport)
+
+
 def is_raftmq_app(app: Any) -> bool:
     """Return whether the application consumes from RaftMQ, without connecting."""
     connection = app.connection_for_read()
-    transport = connection.get_transport_cls()
-    module = sys.modules.get("kombu_transport.transport")  # already loaded for a RaftMQ URL
-    if module is not None and issubclass(transport, module.Transport):
+    if has_raftmq_transport(connection):
         return True
     if re.match(r"raftmqs?:/(?!/)", str(connection.hostname)):
         # Kombu would treat the whole string as a RabbitMQ host name.

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from kombu_transport.name_collision import collision_message
+from kombu_transport.patching import Patch
 from kombu_transport.runtime import shared_memory
 from kombu_transport.runtime.shared_memory import REVOKED_BYTES
 
@@ -113,3 +114,15 @@ def add_is_cancelled_method() -> None:
 
     if not hasattr(Task, "is_cancelled"):
         Task.is_cancelled = _has_revoked_request
+
+
+CANCELLATION_PATCHES: Final = (
+    Patch(
+        "celery.worker.control:Panel.data.revoke",
+        noting_revocations,
+        "A running task must be able to detect that it was revoked.",
+    ),
+)
+"""Installed when `celery worker` or any RaftMQ worker starts. Tasks that call `self.is_cancelled()`
+must keep working if the application switches brokers.
+"""

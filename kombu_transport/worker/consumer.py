@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from celery.exceptions import InvalidTaskError, NotRegistered
 from kombu import Consumer
@@ -18,9 +18,11 @@ from kombu import Consumer
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS, WORKER
 from broker.wire.set_aside import CODE_VERSION
 from kombu_transport.declaring import declare_for_worker
-from kombu_transport.install import InstallPhase, install
 from kombu_transport.message import Message
+from kombu_transport.patching import Patch, install
 from kombu_transport.publishing.argument_policy import task_policy
+from kombu_transport.reconnection import marking_connections
+from kombu_transport.runtime.shutdown import keeping_sent_jobs
 from kombu_transport.worker.declining import (
     IncompatibleCall,
     decline,
@@ -31,7 +33,7 @@ from kombu_transport.worker.finalizer import Reason, reason_for
 from kombu_transport.worker.late_runs import guard_tracers
 from kombu_transport.worker.lifecycle import Lifecycle
 from kombu_transport.worker.report import report_running
-from kombu_transport.worker.request import extend_requests, request_to_finalize
+from kombu_transport.worker.request import extend_requests, observing_runs, request_to_finalize
 from kombu_transport.worker.signatures import code_version
 
 logger = logging.getLogger(__name__)
@@ -46,7 +48,7 @@ def preparing_tasks(update_strategies: Callable[..., None], consumer: Any) -> Ca
         for task in consumer.app.tasks.values():
             task_policy(task)  # rejects an invalid `keep_arguments` before a message arrives
         # Reinstall the patches, because a bootstep may have replaced a patched method.
-        install(InstallPhase.CONSUMER, app=consumer.app, consumer=consumer)
+        install(CONSUMER_PATCHES, app=consumer.app, consumer=consumer)
         if not lifecycle.has_connected:
             lifecycle.has_connected = True
             declare_for_worker(consumer)
@@ -161,3 +163,41 @@ def finalizing_first(discard: Callable[..., Any], consumer: Any) -> Callable[...
 
     vars(finalize_and_discard)["lifecycle"] = consumer.raftmq
     return finalize_and_discard
+
+
+CONSUMER_PATCHES: Final = (
+    Patch(
+        "consumer:ensure_connected",
+        marking_connections,
+        "An error on any of a worker's connections makes Celery abandon the tasks in flight.",
+    ),
+    Patch(
+        "app:amqp.Consumer",
+        with_task_consumer,
+        "Celery must not run a lost or removed task that is delivered only to be finalized.",
+    ),
+    Patch(
+        "consumer:update_strategies",
+        preparing_tasks,
+        "Tasks that are registered after startup also need RaftMQ's request class.",
+    ),
+    Patch(
+        "consumer:pool.apply_async",
+        observing_runs,
+        "Thread and green pools report a killed task as a success, and do not report some errors.",
+    ),
+    Patch(
+        "consumer:pool.flush",
+        keeping_sent_jobs,
+        "A warm shutdown can run a task without acknowledging it, and then takes 30 s longer.",
+    ),
+    *(
+        Patch(
+            f"consumer:{method}",
+            finalizing_first,
+            "Celery discards an unknown or invalid task without failing its chain or chord.",
+        )
+        for method in ("on_unknown_task", "on_invalid_task", "on_decode_error")
+    ),
+)
+"""Installed each time a RaftMQ worker connects."""

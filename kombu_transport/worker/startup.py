@@ -8,21 +8,20 @@ from __future__ import annotations
 import logging
 import os
 import sys
-from functools import wraps
 from typing import Any, Final
 
 import billiard
 import celery
 from celery import bootsteps, signals
-from kombu.exceptions import OperationalError
 
-from kombu_transport.app.settings import assign_setting
-from kombu_transport.install import InstallPhase, install, missing_names
+from kombu_transport.config.celery_settings import assign_setting
+from kombu_transport.patching import install, missing_names
+from kombu_transport.publishing.celery_wrappers import FIRST_APP_PATCHES
 from kombu_transport.runtime import shared_memory
 from kombu_transport.runtime.shutdown import note_stop_signal
 from kombu_transport.runtime.which_broker import is_raftmq_app
 from kombu_transport.worker.beat_thread import BeatThread
-from kombu_transport.worker.cancellation import add_is_cancelled_method
+from kombu_transport.worker.cancellation import CANCELLATION_PATCHES, add_is_cancelled_method
 from kombu_transport.worker.gossip_pacing import pace_heartbeats
 from kombu_transport.worker.outbox_thread import OutboxThread
 from kombu_transport.worker.pending_results import wait_for_pending
@@ -33,6 +32,17 @@ logger = logging.getLogger(__name__)
 _COMMAND_LINE: Final = "kombu_transport.plugin"
 """A module whose presence indicates that the process was started by the `celery` command."""
 _BACKEND: Final = "kombu_transport.results.backend"
+
+PRIVATE_NAMES: Final = (
+    "celery.worker.request:Request._already_cancelled",
+    "celery.worker.request:Request._already_revoked",
+    "celery.worker.request:Request._announce_revoked",
+    "celery.worker.request:Request._context",
+    "celery.worker.request:Request._payload",
+    "celery._state:_task_stack",
+    "kombu.messaging:Consumer._receive_callback",
+)
+"""Private names that RaftMQ's worker classes override or read, in addition to patch targets."""
 
 
 def add_bootsteps(worker: Any) -> None:
@@ -49,7 +59,7 @@ def _share_state_with_pool(worker: Any) -> None:
     shared_memory.create(for_spawned=_spawns_processes(worker))
     signals.worker_shutting_down.connect(note_stop_signal, weak=False)
     add_is_cancelled_method()
-    install(InstallPhase.CANCELLATION)
+    install(CANCELLATION_PATCHES)
 
 
 def _spawns_processes(worker: Any) -> bool:
@@ -66,8 +76,11 @@ def prepare_pool_process() -> None:
     if is_spawned:
         add_is_cancelled_method()
         if is_raftmq_app(app):
-            install(InstallPhase.TRANSPORT)
-            install(InstallPhase.WORKER, app=app)
+            from kombu_transport.transport_patches import TRANSPORT_PATCHES
+            from kombu_transport.worker.patches import WORKER_PATCHES
+
+            install(TRANSPORT_PATCHES)
+            install(WORKER_PATCHES, app=app)
     memory = shared_memory.current
     # The solo pool sends the same signal in the worker's own process.
     if memory is not None and (is_spawned or memory.pid != os.getpid()) and is_raftmq_app(app):
@@ -85,19 +98,24 @@ def enable_read_ahead(app: Any, prefetch_multiplier: int) -> None:
         assign_setting(app.conf, "broker_transport_options", {"read_ahead": True, **options})
 
 
-def reconnecting_after_outage(send_hello: Any, _module: Any) -> Any:
-    """Wrap `Mingle.send_hello`, so that an outage raises an error after which Celery reconnects."""
+def _patch_worker(consumer: Any) -> list[str]:
+    """Install task tracking before the pool forks, or return the names that Celery lacks for it."""
+    from kombu_transport.transport_patches import TRANSPORT_PATCHES
 
-    @wraps(send_hello)
-    def wrapper(step: Any, c: Any, *args: Any, **options: Any) -> Any:
-        try:
-            return send_hello(step, c, *args, **options)
-        except OperationalError as error:
-            if not uses_raftmq(c):
-                raise
-            raise ConnectionError(str(error)) from error
+    install(TRANSPORT_PATCHES)
+    # Check these first, because the imports below could fail with such a version of Celery.
+    earlier = (*FIRST_APP_PATCHES, *CANCELLATION_PATCHES, *TRANSPORT_PATCHES)
+    if missing := missing_names(earlier, *PRIVATE_NAMES):
+        return missing
+    from kombu_transport.worker.consumer import CONSUMER_PATCHES
+    from kombu_transport.worker.lifecycle import Lifecycle
+    from kombu_transport.worker.patches import WORKER_PATCHES
 
-    return wrapper
+    patches = (*WORKER_PATCHES, *CONSUMER_PATCHES)
+    if not (missing := missing_names(patches, app=consumer.app, consumer=consumer)):
+        consumer.raftmq = Lifecycle(consumer)
+        install(patches, app=consumer.app, consumer=consumer)
+    return missing
 
 
 class ExtendWorker(bootsteps.StartStopStep):
@@ -122,12 +140,11 @@ class ExtendWorker(bootsteps.StartStopStep):
             _share_state_with_pool(consumer.controller)
         if not is_raftmq:
             return
-        install(InstallPhase.TRANSPORT)  # must run before the pool forks
         from kombu_transport.check.application import log_at_startup
 
         log_at_startup(app)
         enable_read_ahead(app, consumer.prefetch_multiplier)
-        if missing := missing_names(app=app, consumer=consumer):
+        if missing := _patch_worker(consumer):
             logger.warning(
                 "Celery %s lacks %s. This worker will run tasks, but will not record their "
                 "history or the final state of lost or removed tasks. Upgrade RaftMQ, or use a "
@@ -135,12 +152,6 @@ class ExtendWorker(bootsteps.StartStopStep):
                 celery.__version__,
                 ", ".join(missing),
             )
-            return
-        from kombu_transport.worker.lifecycle import Lifecycle
-
-        consumer.raftmq = Lifecycle(consumer)
-        install(InstallPhase.WORKER, app=app)
-        install(InstallPhase.CONSUMER, app=app, consumer=consumer)
 
     def start(self, consumer: Any) -> None:
         if not uses_raftmq(consumer):

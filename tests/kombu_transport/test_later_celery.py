@@ -3,7 +3,6 @@
 import inspect
 import os
 import shutil
-from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -11,11 +10,11 @@ import celery
 import pytest
 
 from kombu_transport.beat import RaftMQScheduler
-from kombu_transport.install import PATCHES
 from kombu_transport.message import Message
 from kombu_transport.results.backend import RaftMQBackend
 from kombu_transport.worker.consumer import TaskConsumer
 from kombu_transport.worker.request import TrackedRequest
+from tests.kombu_transport.patch_tables import TABLES, patches_in
 from tests.support.celery_worker import Worker
 from tests.support.cluster import eventually, python_environment
 
@@ -25,12 +24,11 @@ def accepts_any_arguments(function):
     return {each.kind.name for each in parameters} >= {"VAR_POSITIONAL", "VAR_KEYWORD"}
 
 
-@pytest.mark.parametrize("wrapper", sorted({patch.wrapper for patch in PATCHES}))
-def test_wrapper_accepts_new_arguments(wrapper):
-    module, _, name = wrapper.partition(":")
-    wrap = getattr(import_module(f"kombu_transport.{module}"), name)
-    original = object if name == "with_task_consumer" else lambda: None
-    assert accepts_any_arguments(wrap(original, SimpleNamespace(raftmq=None)))
+@pytest.mark.parametrize("table", TABLES)
+def test_wrappers_accept_new_arguments(table):
+    for wrap in (patch.wrapper for patch in patches_in(table)):
+        original = object if wrap.__name__ == "with_task_consumer" else lambda: None
+        assert accepts_any_arguments(wrap(original, SimpleNamespace(raftmq=None))), wrap
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,8 @@ from broker.actions.tasks.show import show_task
 from broker.client import TaskFilter
 from broker.errors import AccessRefused
 from broker.wire.queues import ENDS_TASKS, WORKER
-from kombu_transport import install, task_state
+from kombu_transport import task_state
+from kombu_transport.worker import startup
 from tests.kombu_transport.lifecycle.support import WAIT_S, history_of, lose_next_task
 from tests.support.cluster import eventually
 
@@ -261,7 +262,7 @@ def test_unsupported_celery_disables_extensions_with_one_warning(
     app, client, start_worker, monkeypatch
 ):
     name = "celery.worker.request:Request._renamed"
-    monkeypatch.setattr(install, "PRIVATE_NAMES", (*install.PRIVATE_NAMES, name))
+    monkeypatch.setattr(startup, "PRIVATE_NAMES", (*startup.PRIVATE_NAMES, name))
     warnings = []
     monkeypatch.setattr(
         "kombu_transport.worker.startup.logger.warning", lambda *args: warnings.append(args)

@@ -14,8 +14,9 @@ from kombu.transport.memory import Channel
 from broker.client import Client, Pending
 from broker.client.session.calls import PublishGroup
 from broker.errors import SessionExpired
-from kombu_transport.install import InstallPhase, install
+from kombu_transport.patching import install
 from kombu_transport.worker import follow_ups
+from kombu_transport.worker.patches import WORKER_PATCHES
 from tests.support.cluster import Cluster
 
 
@@ -73,7 +74,7 @@ def test_late_ack_task_is_requeued_if_retry_cannot_be_sent(
 
     monkeypatch.setattr(Channel, "basic_publish", away)
     app = app_at("memory://")
-    install(InstallPhase.WORKER, app=app)
+    install(WORKER_PATCHES, app=app)
     app.backend.retry_policy = {"max_retries": 0}
 
     @app.task(name=f"again.{acks_late}", bind=True, acks_late=acks_late, shared=False)  # type: ignore[untyped-decorator]

@@ -33,7 +33,7 @@ import broker
 from broker.client import parse_url
 from kombu_transport.options import Options
 from kombu_transport.results import RaftMQBackend
-from kombu_transport.results.backend import LinkOptions  # importable from here in any release
+from kombu_transport.results.backend import LinkOptions  # importable from here in 0.2.0 too
 
 URLS = (
     "raftmq://h",

@@ -1,0 +1,41 @@
+"""The patches and signal handlers that every Celery application gets.
+
+Applications on other brokers load this module, so it must not import `broker`. The worker's modules
+are imported only when a worker starts.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Any
+
+from celery import signals
+
+from kombu_transport.patching import install
+from kombu_transport.publishing.celery_wrappers import FIRST_APP_PATCHES
+from kombu_transport.publishing.sending import IS_BEAT
+
+
+@cache
+def install_hooks() -> None:
+    """Patch how tasks are sent, and hook into workers that this process starts later."""
+    install(FIRST_APP_PATCHES)
+    signals.worker_init.connect(_on_worker_init, weak=False)
+    signals.worker_process_init.connect(_on_pool_process_init, weak=False)
+    signals.beat_init.connect(_on_beat_init, weak=False)
+
+
+def _on_worker_init(sender: Any, **_: Any) -> None:
+    from kombu_transport.worker.startup import add_bootsteps
+
+    add_bootsteps(sender)
+
+
+def _on_pool_process_init(**_: Any) -> None:
+    from kombu_transport.worker.startup import prepare_pool_process
+
+    prepare_pool_process()
+
+
+def _on_beat_init(**_: Any) -> None:
+    IS_BEAT.set(True)

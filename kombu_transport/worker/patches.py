@@ -1,0 +1,94 @@
+"""The patches for a RaftMQ worker and its spawned pool processes."""
+
+from __future__ import annotations
+
+from functools import wraps
+from typing import Any, Final
+
+from kombu.exceptions import OperationalError
+
+from kombu_transport.patching import Patch
+from kombu_transport.worker.extended_results import omitting_unserializable_arguments
+from kombu_transport.worker.follow_ups import (
+    calling_errbacks_once,
+    replacing_reliably,
+    retrying_reliably,
+    retrying_until_sent,
+)
+from kombu_transport.worker.late_runs import failing_unless_claimed
+from kombu_transport.worker.report import uses_raftmq
+from kombu_transport.worker.time_limits import postponing_in_outage
+from kombu_transport.worker.workflows import failing_whole_body
+
+
+def reconnecting_after_outage(send_hello: Any, _module: Any) -> Any:
+    """Wrap `Mingle.send_hello`, so that an outage raises an error after which Celery reconnects."""
+
+    @wraps(send_hello)
+    def wrapper(step: Any, c: Any, *args: Any, **options: Any) -> Any:
+        try:
+            return send_hello(step, c, *args, **options)
+        except OperationalError as error:
+            if not uses_raftmq(c):
+                raise
+            raise ConnectionError(str(error)) from error
+
+    return wrapper
+
+
+WORKER_PATCHES: Final = (
+    Patch(
+        "celery.app.task:Task.on_replace",
+        replacing_reliably,
+        "A task must not fail because the broker temporarily cannot accept its next message.",
+    ),
+    Patch(
+        "celery.app.task:Task.retry",
+        retrying_reliably,
+        "A retry must survive a temporary broker outage, and a late RETRY state must not overwrite "
+        "its outcome.",
+    ),
+    Patch(
+        "app:amqp._retry_publish",
+        retrying_until_sent,
+        "Callbacks and the next task of a chain must survive a temporary broker outage.",
+        versions="since 5.7",
+    ),
+    Patch(
+        "celery.backends.base:Backend._call_task_errbacks",
+        calling_errbacks_once,
+        "Celery can call errbacks twice. Before 5.7, an errback that raises also prevents the "
+        "others from running.",
+    ),
+    Patch(
+        "celery.backends.base:Backend.mark_as_failure",
+        failing_unless_claimed,
+        "When a chain fails, later groups, chords and tasks that follow an ignored result would "
+        "stay pending. A run that is interrupted while it sends its successors must not fail.",
+    ),
+    Patch(
+        "celery.backends.base:Backend.chord_error_from_stack",
+        failing_whole_body,
+        "Record a failed chord's body, and fail the tasks that follow or enclose the chord.",
+    ),
+    Patch(
+        "celery.backends.base:Backend.store_result",
+        omitting_unserializable_arguments,
+        "With `result_extended`, pickled arguments can keep any JSON state from being stored.",
+    ),
+    Patch(
+        "celery.worker.consumer.mingle:Mingle.send_hello",
+        reconnecting_after_outage,
+        "A worker would exit if an outage began just after it had connected.",
+    ),
+    *(
+        Patch(
+            f"celery.concurrency.asynpool:AsynPool._on_{kind}_timeout",
+            postponing_in_outage,
+            "A task that has finished, but cannot reach the broker, would exceed its time limit.",
+            versions="those with this method",
+            only_if_imported=True,
+        )
+        for kind in ("soft", "hard")
+    ),
+)
