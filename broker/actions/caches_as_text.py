@@ -7,13 +7,13 @@ from typing import Final
 from broker.cache.totals import CacheTotals
 from broker.tables import Cell, Columns, fields, format_item_table, format_listing
 from broker.wire.cache import CachedView, CacheParty, CacheWaiter
-from broker.wire.status import age_text, count_text, process_text
+from broker.wire.status import count_text, duration_text, process_text
 
 # A session whose lease is shown as "none" must renew the lease before it reads its cached copy, so
 # that session cannot delay a write.
 _COPIES: Final[Columns] = {
     "COPY": lambda copier: _session_text(copier.by),
-    "LEASE": lambda copier: _span(copier.lives_ms) if copier.lives_ms else "none",
+    "LEASE": lambda copier: duration_text(copier.lives_ms / 1000) if copier.lives_ms else "none",
     "NODE": lambda copier: copier.by.node or "-",
 }
 _CACHE_WAITERS: Final[Columns] = {
@@ -41,7 +41,7 @@ def format_cached_key(seen: CachedView) -> str:
         ("shard", f"{seen.shard}, led by node {seen.node}"),
         ("value", value),
         ("version", seen.version or None),
-        ("ttl", _span(seen.ttl_ms) if seen.ttl_ms >= 0 else None),
+        ("ttl", duration_text(seen.ttl_ms / 1000) if seen.ttl_ms >= 0 else None),
         ("state", _state(seen)),
         ("waiting", seen.waiting),
         ("copies", seen.shared),
@@ -80,7 +80,7 @@ def totals_lines(total: CacheTotals) -> list[str]:
 
 
 def _state(seen: CachedView) -> str:
-    for_so_long = "" if seen.state == "quiet" else f" for {_span(seen.state_ms)}"
+    for_so_long = "" if seen.state == "quiet" else f" for {duration_text(seen.state_ms / 1000)}"
     return f"{seen.state}{for_so_long}: {_STATES.get(seen.state, '?')}"
 
 
@@ -96,8 +96,3 @@ def _operation_text(waiter: CacheWaiter) -> str:
 
 def _session_text(party: CacheParty) -> str:
     return f"session {party.session}{process_text(party.pid, party.host)}"
-
-
-def _span(ms: int) -> str:
-    """Format a duration, with tenths of a second below 10 s because leases are short."""
-    return f"{ms / 1000:.1f}s" if ms < 10_000 else age_text(ms / 1000)

@@ -7,9 +7,8 @@ from typing import Final
 from urllib.parse import quote, urlencode
 
 from broker.findings.rules import WARNING, CheckInput, CheckResults, rule
-from broker.findings.task_checks import seconds_text
 from broker.wire.running_tasks import HungRun, hung_runs
-from broker.wire.status import SessionStatus, age_text, count_text, excerpt
+from broker.wire.status import SessionStatus, age_text, count_text, duration_text, excerpt
 
 WARNINGS_MAX: Final = 5
 """Maximum number of task names that are reported. The last warning counts the others."""
@@ -44,7 +43,7 @@ def _check_hung_tasks(seen: CheckInput) -> CheckResults:
     for number, ((vhost, task), runs) in enumerate(shown, 1):
         run, worker = runs[0]
         where = "" if vhost == "/" else f" in virtual host '{excerpt(vhost)}'"
-        usual = "" if run.p95_s is None else f" (usual p95: {seconds_text(run.p95_s)})"
+        usual = "" if run.p95_s is None else f" (usual p95: {duration_text(run.p95_s)})"
         text = (
             f"{excerpt(task, 120)}{where} may be hung: task {excerpt(run.task_id)} has been "
             f"running on {excerpt(worker)} for {age_text(run.ran_s)}{usual}."

@@ -17,6 +17,7 @@ from broker.wire.status import (
     ShardTasks,
     TaskStatus,
     age_text,
+    duration_text,
     excerpt,
     percent_text,
 )
@@ -165,7 +166,7 @@ def slow_tasks(shards: Mapping[int, ShardTasks], *, for_webhook: bool = False) -
         deploy = _deploy_before(shards, task.vhost, now_ms)
         when = "recently" if deploy is None else f"since deploy {excerpt(deploy.name)}"
         mean_s, usual_s = task.ran_s / task.timed, task.usual_ran_s / task.usual_timed
-        mean, usual = seconds_text(mean_s), seconds_text(usual_s)
+        mean, usual = duration_text(mean_s), duration_text(usual_s)
         takes = f"has averaged {mean} {when}, up from the usual {usual}"
         text = f"{_name(task)} {takes}."
         about = {"vhost": task.vhost, "task": task.task, "since": str(now_ms - RECENT_MS)}
@@ -240,11 +241,6 @@ def _deploy_before(shards: Mapping[int, ShardTasks], vhost: str, at_ms: int) -> 
 def _name(task: TaskStatus) -> str:
     name = excerpt(task.task, 120)
     return name if task.vhost == "/" else f"{name} in virtual host '{excerpt(task.vhost)}'"
-
-
-def seconds_text(seconds: float) -> str:
-    """Format a run time with two significant digits, or in whole seconds from 10 s."""
-    return f"{seconds:,.0f} s" if seconds >= 10 else f"{max(seconds, 0.001):.2g} s"
 
 
 def _truncate_warnings(troubles: list[TaskWarning], verb: str) -> list[TaskWarning]:

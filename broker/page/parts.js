@@ -36,24 +36,27 @@ export function bytes(number) {
   return `${number < 10 && unit ? number.toFixed(1) : Math.round(number)} ${units[unit]}`;
 }
 
+/** Return [number, unit] in the largest unit that gives at least 2, as wire/status.py does. */
+function inLargestUnit(seconds) {
+  const [unit, size] = [["d", 86400], ["h", 3600], ["min", 60]].find(([, each]) => seconds >= 2 * each) ?? ["s", 1];
+  return [Math.max(0, seconds) / size, unit];
+}
+
 /** Format a duration with at most two units: 45 s, 3 min, 2 h 10 min, 5 d. */
 export function span(seconds) {
   if (seconds === null || seconds === undefined) return "–";
-  const s = Math.max(0, seconds);
-  if (s < 1) return "< 1 s";
-  if (s < 100) return `${Math.floor(s)} s`;
-  const minutes = Math.floor(s / 60);
-  if (minutes < 100) return `${minutes} min`;
-  const hours = Math.floor(minutes / 60);
-  if (hours < 10 && minutes % 60) return `${hours} h ${minutes % 60} min`;
-  return hours < 72 ? `${hours} h` : `${exact(Math.floor(hours / 24))} d`;
+  if (seconds < 1) return "< 1 s";
+  const [number, unit] = inLargestUnit(seconds);
+  const minutes = unit === "h" && number < 10 && Math.floor(seconds / 60) % 60;
+  return `${exact(Math.floor(number))} ${unit}${minutes ? ` ${minutes} min` : ""}`;
 }
 
-/** Format a run time or wait time with sub-second precision: 0.4 ms, 126 ms, 1.5 s, 3 min. */
+/** Format a run time or wait time, with tenths below 10: 0.4 ms, 126 ms, 1.5 s, 3.3 min. */
 export function duration(seconds) {
-  if (seconds === null || seconds === undefined || seconds >= 100) return span(seconds);
-  const round = (number) => Number(number.toPrecision(number < 10 ? 2 : 3));
-  return !seconds ? "0" : seconds < 0.9995 ? `${round(1000 * seconds)} ms` : `${round(seconds)} s`;
+  if (!seconds) return seconds === 0 ? "0" : "–";
+  const [number, unit] = seconds < 0.9995 ? [1000 * Math.max(0, seconds), "ms"] : inLargestUnit(seconds);
+  const scale = number < 10 ? 10 : 1;
+  return `${Math.round(number * scale) / scale} ${unit}`;
 }
 
 /** Format a percentage, never rounding to 0% or 100%. */

@@ -27,8 +27,8 @@ export function useQueueHistory(vhost, name, since) {
 /** The age of the oldest message. The values are scaled to a unit, so that the grid lines are round. */
 function AgeChart({ label, ages, ...more }) {
   const top = topOf([[label, ages]]);
-  // `span` drops the seconds from 100 s on.
-  const unit = [86400, 3600].find((seconds) => top >= 3 * seconds) ?? (top >= 100 ? 60 : 1);
+  // The same unit as in `span`, which drops the smaller ones.
+  const unit = [86400, 3600, 60].find((seconds) => top >= 2 * seconds) ?? 1;
   return html`<${Chart}
     title="Age of the oldest message" ...${more} lines=${[[label, ages.map((age) => age && age / unit)]]}
     format=${(age) => (age ? span(Math.round(10 * age * unit) / 10) : "0")} least=${3}

@@ -414,14 +414,37 @@ def percent_text(share: float) -> str:
     return ">99%" if percent == "100%" and share < 1 else percent
 
 
+_TIME_UNITS = (("day", 86_400), ("hour", 3600), ("minute", 60))
+
+
+def _in_largest_unit(seconds: float) -> tuple[float, str]:
+    """Convert to the largest unit that gives a value of at least 2, as `page/parts.js` does."""
+    fitting = ((seconds / size, unit[0]) for unit, size in _TIME_UNITS if seconds >= 2 * size)
+    return next(fitting, (max(0, seconds), "s"))
+
+
 def age_text(seconds: float | None) -> str:
-    """Format an age in the largest unit that gives a value of at least 2: 3s, 12m, 5h, 2d."""
+    """Format an age or a remaining time, rounded down: 3s, 12m, 5h, 2d."""
     if seconds is None:
         return "-"
-    for unit, size in (("d", 86400), ("h", 3600), ("m", 60)):
-        if seconds >= 2 * size:
-            return f"{int(seconds // size)}{unit}"
-    return f"{int(seconds)}s"
+    number, unit = _in_largest_unit(seconds)
+    return f"{int(number)}{unit}"
+
+
+def duration_text(seconds: float) -> str:
+    """Format a measured time, with tenths below 10: 0.4ms, 12ms, 2.1s, 95s, 12m, 3.5h."""
+    number, unit = _in_largest_unit(seconds)
+    if number < 0.9995:
+        number, unit = 1000 * number, "ms"
+    scale = 10 if number < 10 else 1
+    return f"{int(number * scale + 0.5) / scale:g}{unit}"
+
+
+def period_text(seconds: float) -> str:
+    """Format a configured time exactly: 1 day, 36 hours, 1.5 seconds."""
+    whole = ((seconds / size, unit) for unit, size in _TIME_UNITS if seconds and not seconds % size)
+    count, unit = next(whole, (seconds, "second"))
+    return f"1 {unit}" if count == 1 else f"{count:.12g} {unit}s"
 
 
 def timestamp_text(unix_ms: int) -> str:

@@ -11,6 +11,7 @@ from celery.schedules import crontab, solar
 from celery.schedules import schedule as interval
 
 from broker.client.schedules import ENTRIES_MAX, DescribedEntry, Description
+from broker.wire.status import period_text
 from broker.wire.task_ends import NAME_MAX, truncate_text
 
 DAYS: Final = ("Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday")
@@ -18,7 +19,6 @@ MONTHS: Final = (
     *("", "January", "February", "March", "April", "May", "June"),
     *("July", "August", "September", "October", "November", "December"),
 )
-UNITS: Final = (("day", 86_400), ("hour", 3600), ("minute", 60))
 TIMES_MAX: Final = 6
 """Maximum number of times of day that are listed individually."""
 
@@ -65,9 +65,7 @@ def schedule_text(schedule: Any) -> str:
 
 
 def interval_text(seconds: float) -> str:
-    whole = ((unit, seconds / size) for unit, size in UNITS if seconds and not seconds % size)
-    unit, count = next(whole, ("second", seconds))
-    return f"every {unit}" if count == 1 else f"every {count:.12g} {unit}s"
+    return "every " + period_text(seconds).removeprefix("1 ")
 
 
 def _crontab_text(schedule: Any) -> str:

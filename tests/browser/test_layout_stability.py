@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from broker.client import Client
+from broker.wire.status import age_text, duration_text
 from tests.browser.conftest import WAIT_MS, Open, sync_api
 from tests.browser.pages import NAMES, go, hide, settle
 from tests.end_to_end.operations import publish
@@ -123,6 +124,17 @@ def test_chart_has_gap_for_time_when_tab_was_hidden(open_page: Open, client: Cli
     sync_api.expect(line).to_have_attribute("d", re.compile("L.*M"), timeout=WAIT_MS)
 
 
+def test_durations_match_command_line(open_page: Open) -> None:
+    seconds = [1, 1.25, 9.96, 12.5, 110, 120, 200, 7199, 7200, 47 * 3600, 60 * 3600, 10**7]
+    script = """async ([name, seconds]) => seconds.map((await import("/page/parts.js"))[name])"""
+    page = open_page()
+    for name, format in (("span", age_text), ("duration", duration_text)):
+        shown = page.evaluate(script, [name, seconds])
+        compact = [each.replace(" ", "").replace("min", "m") for each in shown]
+        assert compact == list(map(format, seconds))
+    assert page.evaluate(script, ["span", [0.5, 7830]]) == ["< 1 s", "2 h 10 min"]
+
+
 def test_displayed_numbers_are_not_rounded_misleadingly(open_page: Open) -> None:
     told = open_page().evaluate("""async () => {
         const { duration, share } = await import("/page/parts.js");
@@ -136,7 +148,7 @@ def test_displayed_numbers_are_not_rounded_misleadingly(open_page: Open) -> None
             burstsOf([["", bursts]], 2).map(([, value]) => value)];
     }""")
     assert told == [
-        ["0.42 ms", "126 ms", "1 s", "12.3 s", "3 min", "\u2013"],
+        ["0.4 ms", "126 ms", "1 s", "12 s", "3.3 min", "\u2013"],
         ["< 1%", "> 99%", "44%", "100%"],
         ["9223372036854775807", 0.30000000000000004, "a"],
         True,

@@ -11,7 +11,7 @@ from broker.actions.times import now_ms
 from broker.tables import Columns, fields, format_item_table
 from broker.wire.pressure import bytes_text
 from broker.wire.retry_outcomes import CauseOutcome
-from broker.wire.status import count_text, printable, timestamp_text
+from broker.wire.status import count_text, duration_text, period_text, printable, timestamp_text
 from broker.wire.task_ends import CRASH_ERROR, EXPECTED
 from broker.wire.tasks import DAY_MS, HistorySize
 
@@ -34,13 +34,8 @@ def clock_text(unix_ms: int) -> str:
 
 
 def seconds_text(seconds: float | None) -> str | None:
-    """Format a run time or wait time: 0.4ms, 12ms, 2.1s, 95s, 12m, 3.5h."""
-    if seconds is None:
-        return None
-    units = (("h", 3600, 7200), ("m", 60, 120), ("s", 1, 0.9995), ("ms", 0.001, 0))
-    unit, length = next((unit, length) for unit, length, least in units if seconds >= least)
-    number = seconds / length
-    return f"{number:.{int(number < 9.95)}f}".removesuffix(".0") + unit
+    """Format a run time or wait time, if it is known."""
+    return None if seconds is None else duration_text(seconds)
 
 
 def run_error_text(run: TaskRun) -> str:
@@ -187,14 +182,10 @@ def stats_text(numbers: TaskNumbers, until: str, task: str = "") -> str:
 # --- size and limits ----------------------------------------------------------------------
 
 
-def _keep_text(keep_ms: int) -> str:
-    units = (("day", DAY_MS), ("hour", 3_600_000), ("minute", 60_000), ("second", 1000))
-    whole = (count_text(keep_ms // length, unit) for unit, length in units if not keep_ms % length)
-    return next(whole, f"{keep_ms} ms")
-
-
 def limits_text(size: HistorySize) -> str:
-    return f"for {_keep_text(size.keep_ms)}, up to {bytes_text(size.bytes_max)} on each node"
+    return (
+        f"for {period_text(size.keep_ms / 1000)}, up to {bytes_text(size.bytes_max)} on each node"
+    )
 
 
 def size_text(size: HistorySize) -> str:

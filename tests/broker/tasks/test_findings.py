@@ -123,7 +123,7 @@ def test_task_slowdown_is_reported() -> None:
     ann.run([end(ran_us=400_000)] * 30 + [end("quick", ran_us=1000)] * 30)
     cluster.advance_clock(HOUR_MS)
     ann.run([end(ran_us=4_000_000)] * 30 + [end("quick", ran_us=100_000)] * 30)
-    assert texts(cluster) == ["shop.pay has averaged 4 s recently, up from the usual 0.4 s."]
+    assert texts(cluster) == ["shop.pay has averaged 4s recently, up from the usual 400ms."]
     assert sorted(metric(cluster, "raftmq_task_slowdown_ratio")) == [0, 10]
     cluster.advance_clock(10 * 60_000)
     assert texts(cluster) == []

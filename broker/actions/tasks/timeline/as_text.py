@@ -7,7 +7,7 @@ from operator import itemgetter
 from textwrap import indent
 
 from broker.actions.tasks.timeline import views
-from broker.actions.tasks.timeline.summaries import duration_text, error_text
+from broker.actions.tasks.timeline.summaries import error_text
 from broker.actions.tasks.timeline.views import (
     GroupStory,
     Remainder,
@@ -17,7 +17,7 @@ from broker.actions.tasks.timeline.views import (
     TaskList,
 )
 from broker.tables import Columns, fields, format_item_table
-from broker.wire.status import count_text, printable, timestamp_text
+from broker.wire.status import count_text, duration_text, printable, timestamp_text
 
 
 def timeline_text(story: Story, *, with_details: bool = True) -> str:
@@ -118,4 +118,4 @@ def task_state_label(state: str) -> str:
 def _ran(line: TaskLine, now_ms: int) -> str | None:
     if line.begun_ms is None or line.state == views.HELD:
         return None
-    return duration_text((line.ended_ms or now_ms) - line.begun_ms)
+    return duration_text(((line.ended_ms or now_ms) - line.begun_ms) / 1000)

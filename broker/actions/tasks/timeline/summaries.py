@@ -12,7 +12,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from broker.actions.tasks.timeline import views
 from broker.actions.tasks.timeline.views import StoryEvent, TaskLine
-from broker.wire.status import age_text
+from broker.wire.status import age_text, duration_text
 from broker.wire.task_ends import truncate_text
 from broker.wire.unique import HELD_TEXT
 
@@ -60,12 +60,6 @@ class GroupProgress(NamedTuple):
             - self.ended
             - sum(each.state not in views.FINAL_STATES for each in self.parts)
         )
-
-
-def duration_text(ms: float) -> str:
-    """Format a duration: 35ms, 1.5s, 12m."""
-    ms = max(0, ms)
-    return f"{ms:.0f}ms" if ms < 1000 else f"{ms / 1000:.1f}s" if ms < 9950 else age_text(ms / 1000)
 
 
 def error_text(line: TaskLine) -> str:
@@ -126,7 +120,7 @@ def _end_text(line: TaskLine) -> str:
     if line.worker:
         text += f" {'with' if line.state == 'lost' else 'on'} {line.worker}"
     if line.begun_ms is not None and line.ended_ms is not None:
-        text += f" after {duration_text(line.ended_ms - line.begun_ms)}"
+        text += f" after {duration_text((line.ended_ms - line.begun_ms) / 1000)}"
     detail = error_text(line) or (line.note if line.message_id is not None else "")
     return f"{text}: {detail}" if detail else text
 
@@ -160,7 +154,7 @@ def events_of(runs: Sequence[TaskLine], obstacle: StallReason, now_ms: int) -> I
             yield StoryEvent(run.sent_ms, views.WAITING, f"{what} to queue {run.queue}")
         sent_ms = run.sent_ms
         if run.begun_ms is not None and run.state != views.HELD:
-            waited = duration_text(run.begun_ms - (run.sent_ms or run.begun_ms))
+            waited = duration_text((run.begun_ms - (run.sent_ms or run.begun_ms)) / 1000)
             yield StoryEvent(
                 run.begun_ms, views.RUNNING, f"started on {run.worker} after waiting {waited}"
             )
