@@ -4,7 +4,7 @@
 PYTHON ?= "$(or $(shell sh deploy/find_python.sh),$(error install it, or set PYTHON))"
 VENV ?= .venv
 BIN := $(VENV)/bin
-CODE := raftlog broker kombu_transport $(wildcard tests examples deploy)
+CODE := raftmq raftlog broker kombu_transport $(wildcard tests examples deploy)
 # Only from the command line, because some systems set NAME in the environment.
 CHOSEN := $(if $(findstring command line,$(origin NAME)),$(NAME))
 # $(call one_of,NAME,NAMES) stops make unless NAME is one of NAMES.

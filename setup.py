@@ -36,6 +36,8 @@ MANUAL = (
     "deploy/monitoring/*",
 )
 """Files that `raftmq manual` can display."""
+SECRET_SUFFIXES = (".crt", ".key", ".password", ".secret")
+"""Files that deploy/certificates.sh creates in whichever directory it is run."""
 NO_ADDRESS = "The documentation is included in the package; run `raftmq manual` to list its pages."
 
 
@@ -111,7 +113,7 @@ class Build(build):
 
 
 class BuildPackages(build_py):
-    """Adds the version and the manual to the built package."""
+    """Adds the version, the manual and the former name of the entry points to the built package."""
 
     def run(self) -> None:
         super().run()
@@ -119,8 +121,11 @@ class BuildPackages(build_py):
             return  # an editable install uses the checkout
         built = Path(self.build_lib)
         write_version(built)
+        copyfile(built / "broker" / "entry_points.py", built / "_raftmq.py")
         for pattern in MANUAL:
             for file in ROOT.glob(pattern):
+                if file.is_dir() or file.suffix in SECRET_SUFFIXES:
+                    continue
                 copy = built / "broker" / "manual" / file.relative_to(ROOT)
                 copy.parent.mkdir(parents=True, exist_ok=True)
                 copyfile(file, copy)
@@ -173,8 +178,10 @@ if __name__ == "__main__":
     SCRATCH = tempfile.TemporaryDirectory(prefix="raftmq-build-")
     setup(
         version=VERSION,
-        packages=[*find_packages(include=("broker*", "raftlog*", "kombu_transport*")), "_raftmq"],
-        package_dir={"_raftmq": "broker/entry_points"},
+        packages=find_packages(include=("raftmq*", "broker*", "raftlog*", "kombu_transport*")),
+        # Makes an editable install extend `sys.path` instead of adding an import hook. Type
+        # checkers cannot follow a hook, and any `raftmq/` in the working directory would shadow it.
+        package_dir={"": "."},
         long_description=description((ROOT / "README.md").read_text("utf-8"), HOME),
         project_urls=project_urls(HOME),
         cmdclass={"build": Build, "build_py": BuildPackages, "sdist": SourceArchive},

@@ -225,7 +225,7 @@ make_base_image() {
 make_context() {
   local context="$WORK/context" wheels="$WORK/context/deploy/wheels" part
   mkdir -p "$wheels" "$KEPT/wheels"
-  for part in setup.cfg pyproject.toml LICENSE README.md broker raftlog kombu_transport examples .dockerignore; do
+  for part in setup.cfg pyproject.toml LICENSE README.md broker raftlog raftmq kombu_transport examples .dockerignore; do
     [ ! -e "$ROOT/$part" ] || cp -r "$ROOT/$part" "$context/"
   done
   [ -e "$context/README.md" ] || : >"$context/README.md"

@@ -12,8 +12,8 @@ import sys
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec
 
-_MARKER = "broker.lock_view"
-"""A submodule that identifies RaftMQ's `broker` package. It is public, so it is never renamed."""
+_MARKER = "broker.old_paths"
+"""A submodule that identifies RaftMQ's `broker` package."""
 
 
 def collision_message() -> str | None:

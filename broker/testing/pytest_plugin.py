@@ -1,5 +1,5 @@
-"""The pytest fixtures, for projects that load them by name instead of through the entry point."""
+"""Former name of `raftmq.pytest_plugin`, for projects that load the fixtures by name."""
 
-from broker.entry_points.pytest_plugin import _raftmq_node, raftmq_url, raftmq_worker
+from raftmq.pytest_plugin import _raftmq_node, raftmq_url, raftmq_worker
 
 __all__ = ["_raftmq_node", "raftmq_url", "raftmq_worker"]

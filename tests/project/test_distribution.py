@@ -1,4 +1,4 @@
-"""Tests for the contents and version numbers of wheels and source archives."""
+"""Tests for the contents, version numbers and installation of wheels and source archives."""
 
 from __future__ import annotations
 
@@ -7,15 +7,20 @@ import re
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tarfile
+import venv
+from importlib import import_module
 from pathlib import Path
 from zipfile import ZipFile
 
 import pytest
 
+from tests.support.certificates import require_openssl
 from tests.support.cluster import ROOT
+from tests.upgrade.surface.python_names import FACADES
 
-PACKAGES = ("broker", "raftlog", "kombu_transport")
+PACKAGES = ("broker", "raftlog", "kombu_transport", "raftmq")
 SOURCES = (*PACKAGES, "docs", "deploy", "tests/project/test_distribution.py")
 FILES = ("setup.py", "setup.cfg", "pyproject.toml", "MANIFEST.in", ".gitattributes", ".gitignore")
 PAGES = ("README.md", "CHANGELOG.md", "CONTRIBUTING.md", "LICENSE")
@@ -102,7 +107,7 @@ def test_wheel_contains_no_files_from_previous_build(checkout: Path) -> None:
     assert f".dev2+g{second_commit}-" in second.name
     names = ZipFile(second).namelist()
     assert "broker/of_the_past.py" not in names
-    assert {f"{package}/__init__.py" for package in (*PACKAGES, "_raftmq")} <= {*names}
+    assert {f"{package}/__init__.py" for package in PACKAGES} <= {*names}
     assert not (checkout / "build").exists()  # building an older version would reuse its files
 
     assert {"broker/manual/docs/operations/runbook.md", "broker/manual/deploy/raftmq.service"} <= {
@@ -171,3 +176,76 @@ def test_checkout_version_includes_commit_hash(checkout: Path, tmp_path: Path) -
     assert version_of(checkout).endswith(f"+g{hash}")
     set_version(checkout, "0.2.0")
     assert version_of(checkout) == "0.2.0"
+
+
+def test_generated_secrets_enter_no_commit_archive_or_image(checkout: Path) -> None:
+    require_openssl()
+    commit(checkout)
+    before = set(checkout.rglob("*"))
+    for folder in (".", "deploy/chart", "deploy/monitoring"):
+        script = checkout / "deploy" / "certificates.sh"
+        subprocess.run([script, "raftmq"], cwd=checkout / folder, check=True)
+    secrets = {file.name for file in set(checkout.rglob("*")) - before if file.is_file()}
+    assert {"ca.key", "tls.key"} < secrets
+
+    assert git(checkout, "status", "--porcelain") == ""
+    with tarfile.open(built(checkout, "sdist")) as archive:
+        names = archive.getnames()
+    names += ZipFile(built(checkout, "wheel")).namelist()
+    assert [name for name in names if Path(name).name in secrets] == []
+    # The last matching rule applies, so the exclusions must follow all inclusions.
+    included, _, excluded = (ROOT / ".dockerignore").read_text().rpartition("\n!")
+    assert {f"!{package}" for package in PACKAGES} <= set(included.splitlines())
+    assert {f"**/*{Path(name).suffix}" for name in secrets} <= set(excluded.splitlines())
+
+
+@pytest.mark.parametrize("source", ["wheel", "git", "editable"])
+def test_installed_package_imports_and_type_checks(
+    checkout: Path, tmp_path: Path, source: str
+) -> None:
+    commit(checkout)
+    prefix, project = tmp_path / "environment", tmp_path / "project"
+    venv.create(prefix, symlinks=True)
+    # This lends the dependencies, but not an editable RaftMQ, because .pth files do not nest.
+    (site,) = prefix.glob("lib/*/site-packages")
+    (site / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
+    (project / "raftmq").mkdir(parents=True)  # such as a clone, or a node's certificates
+
+    def run(program: str, *words: str) -> str:
+        done = subprocess.run(
+            [prefix / "bin" / program, *words],
+            cwd=project,
+            env={**os.environ, "PYTHONPATH": ""},
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    if source == "wheel":
+        target = str(built(checkout, "wheel"))
+    else:
+        target = f"git+{checkout.as_uri()}" if source == "git" else f"--editable={checkout}"
+    offline = ("--no-index", "--no-deps", "--no-build-isolation", "--no-cache-dir")
+    run("python", "-m", "pip", "install", "--ignore-installed", "--no-compile", *offline, target)
+
+    imports = "".join(f"import {module}\n" for module in FACADES)
+    program = f"{imports}from raftmq import *; print(raftmq.__file__)"
+    home = checkout if source == "editable" else site
+    assert run("python", "-c", program) == f"{home}/raftmq/__init__.py\n"
+    assert "0.2.0.dev" in run("raftmq", "--version")
+    if source != "editable":
+        run("python", "-c", "import _raftmq.cli, _raftmq.pytest_plugin")  # as named in 0.2.0
+
+    names = [f"{module}.{name}" for module in FACADES for name in import_module(module).__all__]
+    (project / "shop.py").write_text(
+        f"{imports}from raftmq import Client\n"
+        "from raftmq import Cleint  # type: ignore[attr-defined]\n"
+        "Client().declare_queue(1)  # type: ignore[arg-type]\n"
+        + "".join(f"reveal_type({name})\n" for name in names)
+    )
+    cache = tmp_path.parent / "mypy-cache"  # shared, so that dependencies are analyzed once
+    report = run("python", "-m", "mypy", "--strict", f"--cache-dir={cache}", "shop.py")
+    types = re.findall(r'Revealed type is "(.*)"', report)
+    assert [name for name, kind in zip(names, types, strict=True) if kind == "Any"] == []

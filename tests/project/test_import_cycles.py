@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-FOLDERS = ("broker", "kombu_transport", "raftlog")
+FOLDERS = ("broker", "kombu_transport", "raftlog", "raftmq")
 
 
 def modules_in(folder: Path, root: Path) -> dict[str, ast.Module]:

@@ -63,6 +63,7 @@ def test_files_mentioned_in_source_exist() -> None:
     sources = [path for path in paths if not path.startswith(("/tests/", "/examples/"))]
     named = {name for path in sources for name in _FILE.findall((ROOT / path[1:]).read_text())}
     assert "routes.py" in named
+    named.remove("_raftmq.py")  # created by the build
     assert [name for name in sorted(named) if not any(p.endswith(f"/{name}") for p in paths)] == []
 
 
@@ -81,7 +82,9 @@ _NAMED = re.compile(r"\bdocs/([\w/-]+\.md)(?:#([\w-]+))?")
 """A reference to a page in a docstring or an alert annotation."""
 
 
-@pytest.mark.parametrize("folder", ["raftlog", "broker", "kombu_transport", "examples", "deploy"])
+@pytest.mark.parametrize(
+    "folder", ["raftmq", "raftlog", "broker", "kombu_transport", "examples", "deploy"]
+)
 def test_pages_mentioned_in_source_exist(folder: str) -> None:
     named = {
         found

@@ -15,7 +15,7 @@ HARMLESS = [
     *map(IPv4Network, ("192.0.2.0/24", "198.51.100.0/24", "203.0.113.0/24")),
 ]
 FOR_DOCUMENTS = IPv6Network("2001:db8::/32")  # RFC 3849
-FOLDERS = ("docs", "deploy", "examples", "broker", "kombu_transport", "raftlog")
+FOLDERS = ("docs", "deploy", "examples", "broker", "kombu_transport", "raftlog", "raftmq")
 KINDS = (".md", ".py", ".yaml", ".yml", ".sh", ".html", ".service", ".example", "Dockerfile")
 PAGES = [*ROOT.glob("*.md"), ROOT / "Makefile", ROOT / "setup.cfg"] + [
     path

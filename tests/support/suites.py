@@ -19,7 +19,7 @@ import pytest
 
 TESTS = Path(__file__).resolve().parents[1]
 LOWEST = (
-    *("kombu_transport", "broker/cli", "broker/http/test_app.py", "broker/entry_points"),
+    *("kombu_transport", "broker/cli", "broker/http/test_app.py", "raftmq"),
     *("broker/server/test_router_socket.py", "broker/backup", "broker/definitions"),
     *("broker/system", "broker/testing/test_changing_brokers.py"),
 )

@@ -8,10 +8,10 @@ from datetime import timedelta
 import pytest
 from celery import Celery, Task, shared_task
 
-from broker.entry_points.pytest_plugin import _raftmq_node, raftmq_url, raftmq_worker
 from broker.errors import ConfigError
 from broker.wire.unique import AT_LATEST, CALLED_AT, ID_BYTES_MAX, QUIET, UNIQUE
 from kombu_transport import unique
+from raftmq.pytest_plugin import _raftmq_node, raftmq_url, raftmq_worker
 
 __all__ = ["_raftmq_node", "raftmq_url", "raftmq_worker"]
 

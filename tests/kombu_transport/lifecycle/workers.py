@@ -56,7 +56,7 @@ class MatrixWorker:
             for name, value in options.items()
         ]
         fixture = str(Path(__file__).with_name("worker_in_fixture.py"))
-        plugins = ("-p", "_raftmq.pytest_plugin", "-p", "pytest_timeout", "-p", "no:cacheprovider")
+        plugins = ("-p", "raftmq.pytest_plugin", "-p", "pytest_timeout", "-p", "no:cacheprovider")
         arguments = {
             "cli": ["celery", "-A", f"{PACKAGE}.app", "worker", *flags],
             "code": [f"{PACKAGE}.worker_in_code", json.dumps(options)],

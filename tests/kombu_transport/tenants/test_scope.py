@@ -8,10 +8,10 @@ from contextvars import ContextVar
 import pytest
 from celery import Celery, Task, chord, signals
 
-from broker.entry_points.pytest_plugin import _raftmq_node, raftmq_url, raftmq_worker
 from broker.errors import ConfigError
 from kombu_transport import app_cache, singleton, unique
 from kombu_transport.runtime.tenants import current_scope, scoped_name
+from raftmq.pytest_plugin import _raftmq_node, raftmq_url, raftmq_worker
 
 __all__ = ["_raftmq_node", "raftmq_url", "raftmq_worker"]
 

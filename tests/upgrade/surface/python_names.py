@@ -66,6 +66,17 @@ MODULES: dict[str, tuple[str, ...]] = {
 
 An empty tuple stands for all public names of the module.
 """
+FACADES = (
+    "raftmq",
+    "raftmq.aio",
+    "raftmq.celery_errors",
+    "raftmq.django_cache",
+    "raftmq.django_tasks",
+    "raftmq.dogpile_cache",
+    "raftmq.errors",
+    "raftmq.outbox",
+)
+"""Public modules that only re-export names of `MODULES`."""
 SPECIAL = (
     "__enter__ __exit__ __aenter__ __aexit__ __iter__ __next__ __aiter__ __anext__ __await__ "
     "__call__ __contains__ __len__ __bool__ __getitem__ __setitem__ __delitem__"
@@ -108,6 +119,8 @@ def lines() -> Iterator[str]:
             yield f"value {name} = {thing!r}"
         else:
             yield f"name {name}"
+    for module in filter(_exists, FACADES):
+        yield from (f"name {module}.{name}" for name in importlib.import_module(module).__all__)
 
 
 def _exists(module: str) -> bool:

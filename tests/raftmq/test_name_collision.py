@@ -14,7 +14,7 @@ from broker.system.python_command import python_command
 from kombu_transport import name_collision
 from tests.support.cluster import ROOT, python_environment
 from tests.support.entry_points import installed_in
-from tests.upgrade.surface.python_names import MODULES
+from tests.upgrade.surface.python_names import FACADES, MODULES
 
 SHOP = """
 import os
@@ -143,6 +143,9 @@ def test_every_use_of_raftmq_reports_collision(project: Project) -> None:
     modules = {name for name in MODULES if name.startswith("kombu_transport")} - WITHOUT_BROKER
     uses = [
         *(f"import {module}" for module in sorted(modules)),
+        *(f"from {module} import *" for module in FACADES),
+        "from raftmq import Client",
+        "from raftmq import safe_defaults",
         "from kombu_transport import safe_defaults",
         "Celery(broker='raftmq://127.0.0.1:1//').send_task('x')",
         "Celery(backend='raftmq://127.0.0.1:1//').backend",
@@ -172,7 +175,7 @@ print(json.dumps(errors))
 @pytest.mark.parametrize(
     ("arguments", "code", "prefix"),
     [
-        (("-c", "from _raftmq.cli import main; main()", "status"), 2, "raftmq: "),
+        (("-m", "raftmq", "status"), 2, "raftmq: "),
         (("-c", CELERY, "-A", "shop", "raftmq", "status"), 1, "Error: "),
     ],
     ids=["raftmq", "celery raftmq"],
@@ -196,3 +199,10 @@ def test_split_installation_is_not_reported_as_collision(monkeypatch) -> None:
     """Some installers link each package from a separate directory."""
     monkeypatch.setattr(name_collision, "__file__", "/elsewhere/kombu_transport/name_collision.py")
     assert name_collision.collision_message() is None
+
+
+@pytest.mark.parametrize("project", ["broker/__init__.py"], indirect=True)
+def test_client_is_not_taken_from_applications_broker_package(project: Project) -> None:
+    (project.folder / "broker" / "client.py").write_text("class Client: ...")
+    _, output = project.python("-c", "from raftmq import Client")
+    assert f"ImportError: {project.error}" in output

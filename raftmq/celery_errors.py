@@ -1,0 +1,17 @@
+"""Errors raised through Celery and Kombu, for example by `delay()` and `get()`."""
+
+from kombu_transport.errors import *
+
+__all__ = [
+    "BrokerRefused",
+    "BrokerUnavailable",
+    "ChordNotQueued",
+    "LimitReached",
+    "MaybeQueued",
+    "NotQueued",
+    "PublishFailed",
+    "ResourceExhausted",
+    "ResultsUnavailable",
+    "StorageFull",
+    "Unsendable",
+]
