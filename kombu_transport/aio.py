@@ -10,7 +10,6 @@ application, because some frameworks await any awaitable that a function returns
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Callable, Generator
 from contextlib import suppress
 from contextvars import ContextVar
@@ -29,6 +28,7 @@ from kombu_transport.outbox.capture import current_transaction
 from kombu_transport.results.awaiting import THREADS_MAX, in_thread, receive_results
 from kombu_transport.results.backend import RaftMQBackend
 from kombu_transport.results.consumer import has_failed, leaf_results
+from kombu_transport.runtime.tenants import in_callers_schema
 from kombu_transport.runtime.thread_state import as_current_task
 
 __all__ = ["send", "wait"]
@@ -58,28 +58,12 @@ async def send(task: Any, /, **options: Any) -> Any:
             "send() cannot be used in an outbox block, because it runs in a thread outside the "
             "transaction; call delay() in the synchronous code that has the transaction"
         )
-    call = await _in_callers_schema(_in_callers_state(partial(task.apply_async, **options)))
+    call = await in_callers_schema(_in_callers_state(partial(task.apply_async, **options)))
     # Celery saves and restores a global flag around an eager task. If two of them overlap, the flag
     # stays set and every later `get()` raises. A nested send must not wait for its own thread.
     if not _IS_SENDING.get() and getattr(task, "app", get_current_app()).conf.task_always_eager:
         return await in_thread(call, "eager", 1)
     return await in_thread(call, "send", THREADS_MAX)
-
-
-async def _in_callers_schema(call: Callable[[], Any]) -> Callable[[], Any]:
-    """Wrap `call` so that another thread runs it with the caller's django-tenants tenant.
-
-    That is the tenant of the thread in which Django runs the caller's queries.
-    """
-    if "django_tenants.postgresql_backend.base" not in sys.modules:
-        return call
-    from asgiref.sync import sync_to_async
-    from django.db import connections
-    from django_tenants.utils import get_tenant_database_alias, tenant_context
-
-    tenant = await sync_to_async(lambda: connections[get_tenant_database_alias()].tenant)()
-    in_schema: Callable[[], Any] = tenant_context(tenant)(call)
-    return in_schema
 
 
 def _in_callers_state(call: Callable[[], Any]) -> Callable[[], Any]:
@@ -158,7 +142,7 @@ async def _receive(members: list[Any], parents: list[Any], *, until_failure: boo
         await receive_results(backend, members, parents, until_failure=until_failure)
     else:
         while True:
-            await in_thread(await _in_callers_schema(partial(_read_states, members + parents)))
+            await in_thread(await in_callers_schema(partial(_read_states, members + parents)))
             failed = until_failure and any(map(has_failed, members + parents))
             if failed or not _unfinished(members):
                 break
@@ -166,7 +150,7 @@ async def _receive(members: list[Any], parents: list[Any], *, until_failure: boo
     if _unfinished(parents) and any(map(has_failed, members + parents)):
         # The failure that caused this one is stored already, but may not have arrived yet.
         with suppress(ResultsUnavailable):
-            await in_thread(await _in_callers_schema(partial(_read_states, parents)))
+            await in_thread(await in_callers_schema(partial(_read_states, parents)))
 
 
 def _read_states(results: list[Any]) -> None:

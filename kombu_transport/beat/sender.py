@@ -21,12 +21,11 @@ from broker.client.session.checks import truncate_with_hash
 from broker.errors import Unavailable
 from broker.wire.queues import BEAT_DUE
 from broker.wire.task_ends import MESSAGE_MAX, sanitize_name, truncate_text
-from broker.wire.tenants import SCHEMA
 from kombu_transport.beat.due import to_us, to_utc
 from kombu_transport.envelope import DEDUPLICATION_ID, DEDUPLICATION_WINDOW
 from kombu_transport.publishing.router_headers import with_headers
 from kombu_transport.publishing.stream import BLOCK, BlockPipeline
-from kombu_transport.runtime.tenants import schema_headers
+from kombu_transport.runtime.tenants import selected_schema
 
 logger = get_logger(__name__)
 
@@ -81,15 +80,6 @@ def missed_deadline(app: Any, name: str, due: datetime, now: datetime) -> Firing
     return Firing(fault="beat_cron_starting_deadline had passed")
 
 
-def _selected_schema() -> str:
-    """Return the current django-tenants schema, or "" for the public one."""
-    if not (schema := schema_headers().get(SCHEMA, "")):
-        return ""
-    from django_tenants.utils import get_public_schema_name
-
-    return "" if schema == get_public_schema_name() else schema
-
-
 class RunSender:
     """Publishes runs through the `apply_entry` method of a `RaftMQScheduler`."""
 
@@ -100,7 +90,7 @@ class RunSender:
 
     def with_own_ids(self, entry: Any) -> Any:
         """Return an entry to send. A subclass may send several per run, such as one per tenant."""
-        options, schema = entry.options, _selected_schema()
+        options, schema = entry.options, selected_schema()
         headers = options.get("headers") or {}
         if not (schema or self._sent[schema]) or not {BEAT_DUE, DEDUPLICATION_ID} <= headers.keys():
             return entry
@@ -113,7 +103,7 @@ class RunSender:
 
     def record(self, outcome: object) -> None:
         """Record the outcome of one task. A run has failed if any of its tasks has."""
-        self._sent[_selected_schema()] += not isinstance(outcome, Exception)
+        self._sent[selected_schema()] += not isinstance(outcome, Exception)
         if not isinstance(self.outcome, Exception):
             self.outcome = outcome
 

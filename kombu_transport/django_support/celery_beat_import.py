@@ -21,6 +21,7 @@ from kombu_transport.beat.records import Record, Records
 from kombu_transport.beat.spellings import join_cron
 from kombu_transport.beat.timing import CRON_FIELDS
 from kombu_transport.beat.validation import build_entry, check_entry_name
+from kombu_transport.runtime.tenants import in_schema, other_schemas
 
 if TYPE_CHECKING:
     from broker.client import Client
@@ -102,17 +103,11 @@ def import_periodic_tasks(app: Any, client: Client, *, dry_run: bool = False) ->
 
 def _rows_of_tenants() -> Iterator[RowOutcome]:
     """Reject the rows in django-tenants' schemas, which only a tenant-aware scheduler reads."""
-    from django.apps import apps
     from django.db import connection
     from django_celery_beat.models import PeriodicTask
 
-    if not apps.is_installed("django_tenants"):
-        return
-    from django_tenants.utils import get_tenant_model, schema_context
-
-    others = get_tenant_model().objects.exclude(schema_name=connection.schema_name)
-    for schema in others.values_list("schema_name", flat=True):
-        with schema_context(schema):
+    for schema in other_schemas():
+        with in_schema(schema):
             has_table = PeriodicTask._meta.db_table in connection.introspection.table_names()
             names = list(PeriodicTask.objects.values_list("name", flat=True)) if has_table else []
         reason = f"it belongs to the tenant {schema!r}; create it there with schedules(app).set"

@@ -1,4 +1,7 @@
-"""Determines the current tenant, from the `raftmq_scope` setting and from the running task."""
+"""Determines the current tenant, from the `raftmq_scope` setting and from the running task.
+
+This is also the only module that detects django-tenants and selects its schemas.
+"""
 
 from __future__ import annotations
 
@@ -76,8 +79,20 @@ def request_with(header: str) -> Any:
     return None
 
 
+def _has_django_tenants() -> bool:
+    return "django_tenants.postgresql_backend.base" in sys.modules
+
+
+def _current_tenant() -> Any:
+    """Return this thread's tenant, or None if the database does not use django-tenants' backend."""
+    from django.db import connections
+    from django_tenants.utils import get_tenant_database_alias
+
+    return getattr(connections[get_tenant_database_alias()], "tenant", None)
+
+
 def uses_schemas() -> bool:
-    """Return whether the application uses tenant-schemas-celery."""
+    """Return whether tasks carry their schema in a header, which tenant-schemas-celery adds."""
     return "tenant_schemas_celery.task" in sys.modules
 
 
@@ -86,17 +101,59 @@ def schema_headers() -> dict[str, str]:
     return {SCHEMA: sys.modules["django.db"].connection.schema_name} if uses_schemas() else {}
 
 
+def selected_schema() -> str:
+    """Return the current django-tenants schema, or "" for the public one."""
+    if not (schema := schema_headers().get(SCHEMA, "")):
+        return ""
+    from django_tenants.utils import get_public_schema_name
+
+    return "" if schema == get_public_schema_name() else schema
+
+
+def other_schemas() -> list[str]:
+    """Query the schemas of all django-tenants tenants except the current one."""
+    if not _has_django_tenants() or (tenant := _current_tenant()) is None:
+        return []
+    from django_tenants.utils import get_tenant_model
+
+    others = get_tenant_model().objects.exclude(schema_name=tenant.schema_name)
+    return list(others.values_list("schema_name", flat=True))
+
+
+async def in_callers_schema(call: Callable[[], Any]) -> Callable[[], Any]:
+    """Wrap `call` so that another thread runs it with the caller's django-tenants tenant.
+
+    That is the tenant of the thread in which Django runs the caller's queries.
+    """
+    if not _has_django_tenants():
+        return call
+    from asgiref.sync import sync_to_async
+
+    tenant = await sync_to_async(_current_tenant)()
+    return call if tenant is None else in_schema(tenant)(call)
+
+
 @contextmanager
 def in_schema_of(headers: Mapping[str, Any], task: Any = None) -> Iterator[None]:
     """Select the django-tenants schema that a call names, if any, without a query."""
     with ExitStack() as stack:
         if (schema := headers.get(SCHEMA)) and uses_schemas():
             from django.db import connections
-            from django_tenants.utils import tenant_context
 
             for alias in getattr(task, "get_tenant_databases", lambda: ["default"])():
                 if connections[alias].schema_name != schema:
-                    stack.enter_context(tenant_context(_lazy_tenant(schema), database=alias))
+                    stack.enter_context(in_schema(schema, alias))
+        yield
+
+
+@contextmanager
+def in_schema(tenant: Any, alias: str | None = None) -> Iterator[None]:
+    """Select a tenant, given as an object or by its schema's name, for a database alias."""
+    from django_tenants.utils import get_tenant_database_alias, tenant_context
+
+    if issubclass(type(tenant), str):  # `isinstance` would load a lazy tenant
+        tenant = _lazy_tenant(tenant)
+    with tenant_context(tenant, database=alias or get_tenant_database_alias()):
         yield
 
 

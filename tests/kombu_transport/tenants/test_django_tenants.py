@@ -27,3 +27,25 @@ def test_two_tenants_use_every_task_feature(single, tmp_path):
         command += ["--tb=short", "--basetemp", tmp_path / "checks", "-p", "no:cacheprovider"]
         done = subprocess.run(command, cwd=ROOT, env=environment, preexec_fn=die_with_parent)
     assert done.returncode == 0, "a check failed; see the captured output"
+
+
+ON_SQLITE = """
+import asyncio, celery, django
+from django.conf import settings
+settings.configure(
+    INSTALLED_APPS=["django.contrib.contenttypes"],
+    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
+)
+django.setup()
+import django_tenants.postgresql_backend.base  # as the models of django-tenants do
+from kombu_transport.aio import send
+app = celery.Celery(broker="memory://")
+asyncio.run(send(app.signature("work")))
+print(app.control.purge())
+"""
+
+
+@pytest.mark.slow
+def test_async_send_works_if_tenant_models_use_another_database_backend():
+    done = subprocess.run([sys.executable, "-c", ON_SQLITE], capture_output=True, text=True)
+    assert done.stdout == "1\n", done.stderr
