@@ -42,6 +42,7 @@ from broker.wire.commands import (
     command_id,
     last_id,
 )
+from broker.wire.features import OLDEST_PEER
 from broker.wire.plans import TOPOLOGY
 
 WHY_CLOSED: Final = "the cluster was restored from a backup"
@@ -182,8 +183,9 @@ def _snapshot_for_new_cluster(snapshot: bytes, transfers: dict[int, range]) -> b
         _reconcile_session(session, transfers[session.id]) if session.id in transfers else session
         for session in state.sessions
     ]
+    features = max(state.features, int(OLDEST_PEER))  # a new cluster has no older nodes
     return msgspec.msgpack.encode(
-        replace(state, sessions=sessions, members=_EMPTY, webhooks=_EMPTY)
+        replace(state, sessions=sessions, features=features, members=_EMPTY, webhooks=_EMPTY)
     )
 
 

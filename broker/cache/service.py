@@ -36,7 +36,7 @@ from broker.shard.shard import Shard
 from broker.wire.base import SessionDown
 from broker.wire.cache import CacheCommand, CacheOperation, CacheWrite, Read, Renewed
 from broker.wire.commands import decode
-from broker.wire.features import Feature
+from broker.wire.features import Release
 from broker.wire.plans import TOPOLOGY, Caller, OperationRefused, Plan, bulk_kind
 
 
@@ -60,7 +60,7 @@ class CacheService(Service):
         routes.check_fields(caller, operation, self._cluster.config)
         if type(operation) is ListCached:
             # Listing writes nothing to the log, so it also works while an upgrade is held.
-            level = Feature.CACHE_KEYS
+            level = Release.V0_3
             if why := self._cluster.lacks(level) and self._cluster.outdated_node(level):
                 text = f"cache keys cannot be listed yet: {why}"
                 raise OperationRefused(Code.PRECONDITION_FAILED, text)

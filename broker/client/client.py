@@ -27,12 +27,10 @@ from broker.client.queues.topology import TopologyCalls
 from broker.client.results import Results
 from broker.client.session.calls import WINDOW, WINDOW_BYTES, Call
 from broker.client.session.checks import check_sendable, checked_seconds
-from broker.client.session.sender import Build
 from broker.client.session.session import SessionSettings, check_positive
 from broker.client.tasks.calls import Tasks
-from broker.errors import ConfigError, PreconditionFailed
+from broker.errors import ConfigError
 from broker.protocol import Describe
-from broker.wire.features import Feature
 
 
 class Client(
@@ -174,14 +172,7 @@ class Client(
     @property
     def tasks(self) -> Tasks:
         """Celery task history, task statistics and records of lost workers."""
-        return Tasks(self._send_task_request)
-
-    def _send_task_request(self, build: Build, timeout: float | None) -> Any:
-        core = self.io_thread(timeout).core
-        if core.feature is not None and core.feature < Feature.TASK_RECORDS:
-            why = f"node {core.node} runs an earlier version of RaftMQ; upgrade the nodes"
-            raise PreconditionFailed(f"task history is not available yet: {why}")
-        return self.call(build, timeout)
+        return Tasks(self.call)
 
     # --- caches ---------------------------------------------------------------------------
 

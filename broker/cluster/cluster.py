@@ -19,8 +19,8 @@ from broker.metadata.nodes import NodeRecord, NodeState
 from broker.protocol import MEMORY_SHARD
 from broker.shard.memory import MemoryShard
 from broker.shard.shard import Shard
-from broker.wire.commands import FeaturesReach, decode, encode
-from broker.wire.features import NEVER_HELD, NEWEST, Feature
+from broker.wire.commands import decode
+from broker.wire.features import NEWEST, Release
 from broker.wire.placement import replicas_of, succession, zoned_placement
 from broker.wire.plans import TOPOLOGY, Place
 from broker.wire.pressure import MEMORY, Gauge, Level
@@ -28,7 +28,6 @@ from raftlog.node import RawNode
 from raftlog.ready import Role
 
 NOT_FINALIZED = "the upgrade is not finalized: run `raftmq cluster finalize` first"
-REACH_AGAIN_MS = 1000
 SLEEP_MS_MAX = 200
 """Maximum duration of the ticks that run at once. A much longer gap would look like a pause."""
 STALLED_BYTES_MAX = 1 << 20
@@ -137,15 +136,11 @@ class Cluster:
             NodeRecord(peer.id, peer.host, peer.peer_port, NodeState.MEMBER, founder=True)
             for peer in self.first_nodes
         )
-        self._reach_ms = 0  #: earliest time to send `FeaturesReach` again
         self._targets: dict[int, Target] = {}
         self._pending_moves: dict[int, tuple[set[str], set[str]]] | None = None
         #: node list revision for which `_targets` and `_pending_moves` are valid
         self._targets_of = -1
         own = config.peer(self.node)
-        raft = self.shard_zero.raft
-        # A process that is creating the cluster has no upgrade to roll back.
-        is_founding = not raft.last_index and raft.id in raft.membership.voters
         self.head = FrameHeader(
             self.id,
             self.node,
@@ -155,7 +150,7 @@ class Cluster:
             join_address(own.host, own.peer_port),
             config.dashboard_address,
             config.zone,
-            config.hold_upgrades and not is_founding,
+            config.hold_upgrades,
         )
 
     def defer(self, work: Callable[[], None]) -> None:
@@ -199,55 +194,32 @@ class Cluster:
         """Return whether work with a period of `every` ticks is due, allowing for skipped ticks."""
         return self.ticks % every < self.passed
 
-    def lacks(self, feature: Feature) -> str:
-        """Return why a feature cannot be used yet, or "" if it can."""
-        if self.shard_zero.machine.features >= feature:
+    def lacks(self, release: Release) -> str:
+        """Return why a release's features cannot be used yet, or "" if they can."""
+        if self.shard_zero.machine.features >= release:
             return ""
-        is_held = feature > NEVER_HELD and self._holds_upgrade()
-        return self.outdated_node(feature) or (NOT_FINALIZED if is_held else "")
+        return self.outdated_node(release) or NOT_FINALIZED
 
-    def _holds_upgrade(self) -> bool:
+    @property
+    def holds_upgrade(self) -> bool:
+        """Whether any node has the `hold_upgrades` setting."""
         return self.head.holds_upgrade or any(peer.holds_upgrade for peer in self.peers.values())
 
     @property
     def awaits_finalization(self) -> bool:
         """Whether an upgrade is complete except for `raftmq cluster finalize`."""
-        return self.lacks(NEWEST) == NOT_FINALIZED
+        return self.holds_upgrade and self.lacks(NEWEST) == NOT_FINALIZED
 
-    def outdated_node(self, feature: Feature) -> str:
-        """Return an error naming a node that may lack a feature, or "" if all nodes support it."""
+    def outdated_node(self, release: Release) -> str:
+        """Return an error naming a node that may predate a release, or "" if there is none."""
         for node in self.listed_nodes():
             peer = self.peers.get(node.name)
-            if node.name == self.node or (peer is not None and peer.features >= feature):
+            if node.name == self.node or (peer is not None and peer.features >= release):
                 continue
             if peer is None or not peer.boot:
                 return f"node {node.name} has been unreachable since this node started: start it"
             return f"node {node.name} runs an earlier version of RaftMQ: upgrade it first"
         return ""
-
-    def use_feature(self, feature: Feature) -> bool:
-        """Return whether all nodes support a feature and, if so, record that in shard 0.
-
-        The record keeps the feature available to a node that restarts while another node is down
-        and cannot report its version.
-        """
-        if self.shard_zero.machine.features >= feature:
-            return True
-        if self.lacks(feature):
-            return False
-        if self.now_ms >= self._reach_ms:
-            self._reach_ms = self.now_ms + REACH_AGAIN_MS
-            reached = feature if self.lacks(NEWEST) else NEWEST
-            self.submit(TOPOLOGY, encode(FeaturesReach(int(reached))))
-        return True
-
-    def enable(self, shard: Shard, feature: Feature) -> None:
-        """Enable a feature in a shard that this node leads, once all nodes support it.
-
-        The change goes through the log, so all replicas switch at the same entry.
-        """
-        if shard.machine.features < feature and self.use_feature(feature):
-            shard.submit(FeaturesReach(int(feature)))
 
     def target(self, number: int) -> Target:
         """Return the nodes that should hold a shard's replicas."""

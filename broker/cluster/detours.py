@@ -61,10 +61,7 @@ class Detours:
         cluster.detours = {peer: by for peer, by in cluster.detours.items() if by != node}
 
     def _third(self, peer: RemoteNode, peers: list[RemoteNode]) -> RemoteNode | None:
-        """Return a node that can relay frames to the peer, or None.
-
-        Nodes that run older versions don't relay.
-        """
+        """Return a node that can relay frames to the peer, or None."""
         for third in peers:
             if third is peer or third.unheard is None or not self._cluster.reaches(third):
                 continue

@@ -1,4 +1,4 @@
-"""Propagates the cluster's limits from shard 0 to all other state machines.
+"""Propagates the cluster's limits and feature level from shard 0 to all other state machines.
 
 The leader of shard 0 initializes the limits once from its own settings, and operators can change
 them later. The leaders of the other shards copy the limits from shard 0 through their logs.
@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from broker.cluster.cluster import Cluster
+from broker.cluster.versions import raise_level
 from broker.shard.limits import Limits, limits_as_dict, validate_limit_changes
 from broker.shard.memory import MemoryShard
 from broker.shard.opening import initial_limits
@@ -43,7 +44,9 @@ class LimitPropagator:
             self.sync_shard(shard)
 
     def sync_shard(self, shard: Shard | MemoryShard) -> None:
-        """Update the limits of a shard that this node leads, if they are missing or outdated."""
+        """Update the feature level and limits of a shard that this node leads, if necessary."""
+        if isinstance(shard, Shard):
+            raise_level(self._cluster, shard)
         if shard.number == TOPOLOGY:
             if not self._metadata.limits_index:
                 founding = limits_as_dict(initial_limits(self._cluster.config))

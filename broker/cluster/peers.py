@@ -88,7 +88,7 @@ class RemoteNode:
     """When the link to the peer was last reset, which may mean that its process died."""
     linked_ms: int = -1_000_000_000  #: when a frame last arrived directly; see `Detours`
     unheard: list[str] | None = None
-    """Nodes from which the peer receives nothing directly, or None if it doesn't relay frames."""
+    """Nodes from which the peer receives nothing directly, or None until it reports them."""
     clock_ms: int = 0  #: the peer's last reported wall-clock time, or 0 if unknown
     clock_received_ms: int = 0  #: when that report arrived
     clocks_ahead_ms: deque[int] = field(default_factory=lambda: deque(maxlen=CLOCKS_KEPT))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from broker.cluster.cluster import Cluster
 from broker.wire.expected_errors import reports_expected
-from broker.wire.features import Feature
+from broker.wire.features import Release
 from broker.wire.task_ends import EndState, decode_end, encode_end
 
 
@@ -14,6 +14,5 @@ def logged_run_record(cluster: Cluster, data: bytes) -> bytes:
         return b""
     if not reports_expected(data, end):
         return data
-    is_supported = cluster.use_feature(Feature.EXPECTED_ERRORS)
-    end.state = EndState.EXPECTED if is_supported else EndState.FAILURE
+    end.state = EndState.FAILURE if cluster.lacks(Release.V0_3) else EndState.EXPECTED
     return encode_end(end)

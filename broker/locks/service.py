@@ -17,7 +17,7 @@ from broker.shard.applied_entry import AppliedEntry
 from broker.shard.shard import Shard
 from broker.wire.commands import LeaseExpire
 from broker.wire.effects import LockNotification
-from broker.wire.features import Feature
+from broker.wire.features import Release
 from broker.wire.locks import LeaseClose, LeaseOpen, LockAcquire, LocksOperation, VerifyLock
 from broker.wire.plans import Caller, OperationRefused, Plan, reject_if
 
@@ -40,7 +40,7 @@ class LockService(Service):
     def route(self, caller: Caller, operation: Any, fresh: bool) -> Plan:
         config = self._cluster.config
         reject_if(routes.lock_fault(operation, config))
-        if type(operation) is VerifyLock and (why := self._cluster.lacks(Feature.INTERRUPTIONS)):
+        if type(operation) is VerifyLock and (why := self._cluster.lacks(Release.V0_3)):
             raise OperationRefused(Code.PRECONDITION_FAILED, why)
         return routes.lock_plan(caller, operation, config)
 

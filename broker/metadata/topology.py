@@ -102,11 +102,6 @@ class Topology:
             record, self.task_pauses.rules, has_limits=self.has_limits
         )
 
-    @property
-    def has_paused(self) -> bool:
-        """Whether any queue has ever been paused. If so, every node must support pausing."""
-        return self._paused is not None
-
     def is_paused(self, record: QueueRecord) -> bool:
         """Return whether a queue is paused individually, as opposed to by a policy."""
         return self._paused is not None and record.id in self._paused

@@ -26,7 +26,7 @@ from broker.wire import commands as c
 from broker.wire import plans
 from broker.wire.commands import encode
 from broker.wire.deduplication import RELEASED_IDS, SECOND_ID, with_relay_ids
-from broker.wire.features import Feature
+from broker.wire.features import Release
 from broker.wire.resends import RESEND, RESEND_LOGGED, resend_of
 from broker.wire.settings import options_error
 
@@ -125,7 +125,7 @@ class PublishPlanner:
         if (resend := resend_of(value := options.pop(RESEND))) is None:
             raise plans.OperationRefused(Code.INVALID_ARGUMENT, f"option '{RESEND}' is invalid")
         sessions: list[int] = []
-        if self._cluster.use_feature(Feature.INTERRUPTIONS):
+        if not self._cluster.lacks(Release.V0_3):
             options[RESEND_LOGGED] = value
             newest = c.last_id(self._cluster.shard_zero.applied)
             # Any other ID is from before the cluster was replaced or restored.
@@ -146,9 +146,8 @@ class PublishPlanner:
         options = operation.options or {}
         if SECOND_ID not in options and RELEASED_IDS not in options:
             return operation
-        is_supported = self._cluster.use_feature(Feature.RELAY_IDS)
         try:
-            logged = with_relay_ids(options, is_supported=is_supported)
+            logged = with_relay_ids(options)
         except msgspec.ValidationError as error:
             text = f"a message option is invalid: {error}"
             raise plans.OperationRefused(Code.INVALID_ARGUMENT, text) from None

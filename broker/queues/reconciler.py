@@ -31,7 +31,6 @@ from broker.shard.shard import Shard
 from broker.wire import commands as c
 from broker.wire.base import convert_struct
 from broker.wire.commands import encode, index_of
-from broker.wire.features import Feature
 from broker.wire.plans import TOPOLOGY
 
 
@@ -64,10 +63,11 @@ class QueueReconciler:
             shard.submit(create)
 
     def _enable_finalization(self, shard: Shard | MemoryShard) -> None:
-        """Enable finalization of removed tasks on a shard, once all nodes support it."""
-        if shard.number == MEMORY_SHARD or shard.machine[QueueMachine].view.finalization_enabled:
-            return
-        if self._cluster.use_feature(Feature.ALL_ENDS):
+        """Enable finalization of removed tasks on a replicated shard."""
+        if (
+            shard.number != MEMORY_SHARD
+            and not shard.machine[QueueMachine].view.finalization_enabled
+        ):
             shard.submit(c.EndsBegin())
 
     def drop_queue(self, queue: int, number: int) -> None:
@@ -106,12 +106,6 @@ class QueueReconciler:
             if record.shard == shard.number and not queues.has_queue(record.id):
                 self.create(record)
         self.configure(shard)
-        if isinstance(shard, Shard) and any(
-            each.settings.delivery_limit is not None for each in queues.all_queues()
-        ):
-            self._cluster.enable(shard, Feature.REVOKED_AT_LIMIT)
-        if isinstance(shard, Shard) and shard.number != TOPOLOGY:
-            self._cluster.enable(shard, Feature.INTERRUPTIONS)
         self._unused.update(queues.unused_queues())
 
     def reconcile_all(self) -> None:

@@ -30,7 +30,6 @@ from broker.wire import plans
 from broker.wire import queues as wire
 from broker.wire.base import convert_struct
 from broker.wire.commands import QueueFlag, command_for, encode, index_of
-from broker.wire.features import Feature
 from broker.wire.peers import ConfirmRecord, ReplyRecord
 from broker.wire.queues import ENDS_TASKS, ENDS_TASKS_LOGGED, WORKER, WORKER_LOGGED
 from broker.wire.rate_spellings import canonical_rate, with_canonical_rates
@@ -75,7 +74,7 @@ class QueueRoutes:
                     caller, operation, self._keys.consumer_command(caller, operation)
                 )
             case p.DeclineMessage():
-                command = decline_command(self._cluster, caller, operation)
+                command = decline_command(caller, operation)
                 return self._send_to_shard(caller, operation, command)
             case p.PauseTask():
                 return plan_pause(self._cluster, caller, operation)
@@ -156,7 +155,7 @@ class QueueRoutes:
                 )
             case p.DeclareQueue():
                 question = plans.make_query(place, wire.COUNT, wire.CountQuestion(record.id, name))
-                # Fall back to a command if the shard lacks the queue or does not support the query.
+                # Fall back to a command if the shard lacks the queue.
                 return plans.Attempt(question, partial(self._declare, caller, operation))
             case p.DeleteQueue():
                 drop = convert_struct(
@@ -200,14 +199,10 @@ class QueueRoutes:
         """Return a worker's consumer arguments in the form that is written to the log."""
         cluster = self._cluster
         logged = {name: value for name, value in arguments.items() if name not in _WORKER_ARGUMENTS}
-        if arguments.get(ENDS_TASKS) and not cluster.lacks(Feature.TASK_ENDS):
+        if arguments.get(ENDS_TASKS):
             logged[ENDS_TASKS_LOGGED] = True
         worker = arguments.get(WORKER)
-        if (
-            isinstance(worker, str)
-            and queue.shard != MEMORY_SHARD
-            and cluster.use_feature(Feature.TASK_RECORDS)
-        ):
+        if isinstance(worker, str) and queue.shard != MEMORY_SHARD:
             client = client_of(cluster, session)
             said = (worker, client.get("host", ""), client.get("pid", ""))
             logged[WORKER_LOGGED] = [text[:NAME_MAX] for text in said]
@@ -218,7 +213,7 @@ class QueueRoutes:
 
         An invalid record is replaced by b"", so that its message is still settled.
         """
-        if operation.shard == MEMORY_SHARD or not self._cluster.use_feature(Feature.TASK_RECORDS):
+        if operation.shard == MEMORY_SHARD:
             return ()
         ends = operation.ends[: len(operation.ids)]
         return tuple([logged_run_record(self._cluster, end) for end in ends])
@@ -301,7 +296,6 @@ class QueueRoutes:
         return (
             index_of(record.id) == index
             and self._topology.effective_settings(record).settings.limits is None
-            and not self._cluster.lacks(Feature.LATE_CREATES)
         )
 
     def _send_to_shard(

@@ -37,7 +37,6 @@ from broker.wire import commands as c
 from broker.wire import effects as fx
 from broker.wire.base import convert_struct
 from broker.wire.commands import command_id, decode
-from broker.wire.features import Feature
 from broker.wire.keys import PURGE_PREVIEW, KeyOperation, PurgeQuestion
 from broker.wire.plans import Caller, Place, Plan
 from broker.wire.queues import QueueOperation
@@ -102,8 +101,6 @@ class QueueService(Service):
         self._rates = Rates(cluster.now_ms)
         self.recorder = HistoryRecorder(host, self._rates)
         self._history_routes = HistoryRoutes(cluster, self.recorder.history)
-        self._know_ends = False  #: all nodes support `Outcome.BEGUN`
-        self._know_keys = self._know_declining = False
         self._paused_tasks = PausedTaskFilter()
         self._unresponsive = UnresponsiveConsumers(host)
 
@@ -180,7 +177,7 @@ class QueueService(Service):
             return 0
         message, is_stored = entry.message(effect.id), entry.shard != MEMORY_SHARD
         shard = self._cluster.shards[entry.shard] if is_stored else self._cluster.memory
-        queues, may_decline = shard.machine[QueueMachine].view, self._know_declining and is_stored
+        queues, may_decline = shard.machine[QueueMachine].view, is_stored
         aside, paused = queues.set_aside_in(effect.queue), self._paused_tasks
         if (aside is not None or paused.withheld) and isinstance(shard, Shard):
             if paused.intercept(shard, aside, effect, message.payload):
@@ -214,10 +211,10 @@ class QueueService(Service):
                 effect.ending != 0,
                 due_ms > 0 and due_ms > shard.machine.now_ms,
                 effect.ending,
-                self._know_ends and is_stored,
+                is_stored,
                 sent_ms,
                 effect.detail,
-                self._know_keys,
+                True,  # the consumer may hold the message
                 _needs_start_report(queues, effect),
                 options is not None and UNIQUE_LOGGED in options,
                 may_decline,
@@ -316,9 +313,6 @@ class QueueService(Service):
         self._counters.overflowed = self._cluster.memory.dropped
         self._rates.tick(self._cluster.now_ms)
         self.recorder.tick()
-        self._know_ends = not self._cluster.lacks(Feature.TASK_ENDS)
-        self._know_keys = not self._cluster.lacks(Feature.KEYS)
-        self._know_declining = not self._cluster.lacks(Feature.SET_ASIDE)
         self._transfers.tick()
         self._sorting.tick()
 

@@ -12,7 +12,7 @@ from broker.queues.machine import QueueMachine
 from broker.sessions.service import Host
 from broker.shard.applied_entry import AppliedEntry
 from broker.wire import commands as c
-from broker.wire.features import Feature
+from broker.wire.features import Release
 from broker.wire.plans import TOPOLOGY
 
 
@@ -26,13 +26,13 @@ class UnresponsiveConsumers:
     def suspend(self) -> None:
         """Ask the shards to stop delivering. Called repeatedly, because a request can be lost."""
         cluster = self._cluster
-        if not (self._unresponsive and cluster.serving()):
+        if not (self._unresponsive and cluster.serving()) or cluster.lacks(Release.V0_3):
             return
         for number in range(1, cluster.config.shards):
             sessions = tuple(self._unresponsive)
             if (replica := cluster.shards.get(number)) is not None:
                 sessions = tuple(filter(replica.machine[QueueMachine].view.delivers_to, sessions))
-            if sessions and cluster.use_feature(Feature.INTERRUPTIONS):
+            if sessions:
                 cluster.submit(number, c.encode(c.ConsumersSuspend(sessions)))
 
     def on_suspended(self, entry: AppliedEntry, command: c.ConsumersSuspend) -> None:

@@ -21,7 +21,6 @@ from broker.shard.shard import Shard
 from broker.wire.commands import command_id
 from broker.wire.effects import SessionGone, ValueStored
 from broker.wire.erasure import FIND_RESULTS, ErasableQuestion, ErasableStep
-from broker.wire.features import Feature
 from broker.wire.plans import KEYS_PER_QUESTION, Caller, Plan, bulk_kind
 from broker.wire.results import FoundChords, ResultCommand, ResultOperation, ResultsSeal
 
@@ -130,8 +129,6 @@ class ResultService(Service):
         cluster = self._cluster
         for number, shard in cluster.shards.items():
             machine = shard.machine[ResultMachine]
-            if shard.in_service and len(machine):
-                cluster.enable(shard, Feature.RESULT_EVICTION)
             if machine.blocks or number in self._archivers:
                 self._archiver(number).tick()
         self._index()
@@ -157,11 +154,7 @@ class ResultService(Service):
         while a disk is nearly full.
         """
         due = [each for each in self._current_archivers() if each.can_seal]
-        if (
-            due
-            and not self._cluster.is_disk_critical()
-            and self._cluster.use_feature(Feature.RESULT_ARCHIVE)
-        ):
+        if due and not self._cluster.is_disk_critical():
             max(due, key=lambda each: each.backlog).seal_step()
             self._cluster.defer(self._seal)
 

@@ -65,7 +65,6 @@ from broker.shard.shard import Shard
 from broker.wire.access import PasswordHash
 from broker.wire.base import Command
 from broker.wire.commands import encode
-from broker.wire.features import Feature
 from broker.wire.peers import Leads
 from broker.wire.plans import TOPOLOGY
 from broker.wire.status import ClusterStatus, NodeStatus
@@ -350,8 +349,7 @@ class Engine:
         cluster.ticks, cluster.passed = cluster.ticks + ticks, ticks
         if cluster.peers and config.election_ticks * config.tick_ms < 2 * ANNOUNCE_MS:
             return False
-        heartbeat_due = cluster.is_tick_due(IDLE_HEARTBEAT_TICKS)
-        return not heartbeat_due and not cluster.lacks(Feature.FEWER_HEARTBEATS)
+        return not cluster.is_tick_due(IDLE_HEARTBEAT_TICKS)
 
     def idle_ticks(self) -> int:
         """Return how many ticks may pass before `tick` is called again; see also `needs_tick`."""

@@ -187,7 +187,7 @@ class PeerDispatcher:
                 self._operations.on_misrouted(session, seq, place_of(number, peer.node))
             case wire.Leads(shards=shards, leaving=leaving, unix_ms=unix_ms):
                 peer.leaving = leaving
-                peer.unheard = record.unheard if record.passes_on else None
+                peer.unheard = record.unheard
                 peer.stopped, peer.is_stalled = record.stopped, record.is_stalled
                 peer.crowded = record.crowded
                 self._cluster.pressure.record_peer_report(

@@ -9,7 +9,6 @@ from broker.cluster.limits import LimitPropagator
 from broker.cluster.link_log import PeerLog
 from broker.server.peer_frames import PeerDispatcher
 from broker.sessions.clients import Clients
-from broker.wire.features import NEWEST
 from broker.wire.plans import TOPOLOGY
 
 ANNOUNCE_MS = 400
@@ -42,9 +41,6 @@ class PeriodicWork:
         self._peers.auditor.propose()
         self.timekeeper.tick()
         self._clients.tick()
-        if self._cluster.shard_zero.in_service:  # a follower's node list may be stale
-            # Until this is recorded, a node that restarts while another is down has no features.
-            self._cluster.use_feature(NEWEST)
         if (term := self._cluster.leaders.term_of(TOPOLOGY)) != self._metadata_term:
             # The clients of a failed node are waiting for the new leader to resume their sessions.
             self._metadata_term, self._due["retry"] = term, 0

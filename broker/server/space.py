@@ -25,7 +25,6 @@ from broker.shard.shard import Shard
 from broker.shard.usage import estimate_usage
 from broker.tasks.maintenance import trim
 from broker.wire.commands import EndsForget, ResultsEvict
-from broker.wire.features import Feature
 from broker.wire.pressure import (
     HISTORY,
     MEMORY,
@@ -184,7 +183,7 @@ class SpaceService(Service):
         ]
         if not led:
             return
-        if RESULTS in shares and cluster.use_feature(Feature.PRESSURE):
+        if RESULTS in shares:
             counts = {shard.number: shard.machine[ResultMachine].evictable_count for shard in led}
             self._evictions.update(_apportioned(shares[RESULTS], counts))
         if HISTORY in shares:

@@ -11,7 +11,6 @@ from broker.sessions.topology_reads import TopologyReads
 from broker.shard.shard import Shard
 from broker.wire.access import NODE
 from broker.wire.commands import AccessFound, encode
-from broker.wire.features import Feature
 from broker.wire.plans import TOPOLOGY
 
 START_MS: Final = 60_000
@@ -84,7 +83,7 @@ class FirstAdmin:
 
     def _create_admin(self, *, on: bool, again: bool = False) -> None:
         cluster, admin = self._cluster, self._auth.admin
-        if admin is None or (not on and cluster.lacks(Feature.USERS)):
+        if admin is None:
             return
         self._leaves_open = not (on or again)
         command = encode(AccessFound(admin, on, again))

@@ -8,7 +8,7 @@ from broker.sessions.handshake import Handshakes
 from broker.sessions.service import Services
 from broker.shard.applied_entry import AppliedEntry
 from broker.wire import effects as fx
-from broker.wire.commands import SetLimits
+from broker.wire.commands import FeaturesReach, SetLimits
 
 
 class MetadataChanges:
@@ -35,7 +35,7 @@ class MetadataChanges:
                     self._handshakes.on_session_refused(effect)
                 case fx.AccessChanged():
                     self._handshakes.access_changed()
-        if any(isinstance(command, SetLimits) for command in applied.commands):
+        if any(isinstance(command, (SetLimits, FeaturesReach)) for command in applied.commands):
             self._limits.run()
         for changed in self._services.metadata_changed:
             changed(applied)

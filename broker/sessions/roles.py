@@ -15,9 +15,8 @@ from broker import protocol as p
 from broker.cluster.cluster import Cluster
 from broker.errors import Code
 from broker.sessions.sessions import LocalSessions
-from broker.wire.access import ALL_VHOSTS, LEGACY_COST, NODE, AccessOperation, Role, cost_error
+from broker.wire.access import ALL_VHOSTS, NODE, AccessOperation, Role, cost_error
 from broker.wire.commands import command_for, encode
-from broker.wire.features import Feature
 from broker.wire.plans import STALE, TOPOLOGY, Caller, Plan, Send
 from broker.wire.webhooks import WEBHOOK_CHANGES, WEBHOOKS
 
@@ -121,14 +120,6 @@ class AccessRules:
                     "not have the operator role"
                 )
                 return p.RefusedAnswer(operation.seq, Code.ACCESS_REFUSED, text)
-        if not self._access.changed and (why := self._cluster.lacks(Feature.USERS)):
-            return p.RefusedAnswer(operation.seq, Code.PRECONDITION_FAILED, why)
-        password = operation.password if isinstance(operation, p.SetUser) else None
-        # An older node would drop the parameters, and then reject the correct password.
-        has_new_cost = password is not None and password.cost != LEGACY_COST
-        if has_new_cost and not self._cluster.use_feature(Feature.PASSWORD_COSTS):
-            why = self._cluster.lacks(Feature.PASSWORD_COSTS)
-            return p.RefusedAnswer(operation.seq, Code.PRECONDITION_FAILED, why)
         return [Send(TOPOLOGY, encode(command_for(operation, caller)))]
 
     def users(self) -> list[Any]:

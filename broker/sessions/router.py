@@ -25,7 +25,6 @@ from broker.sessions.service import Route, Services
 from broker.wire.access import ACCESS_CHANGES
 from broker.wire.base import ClientOperation
 from broker.wire.commands import command_for, encode
-from broker.wire.features import Feature
 from broker.wire.key_limits import extract_limits, limits_error
 from broker.wire.metadata import METADATA_CHANGES, Bind, ExchangeBind, ExchangeDeclare
 from broker.wire.plans import (
@@ -73,8 +72,6 @@ class Router:
             case p.SetPolicy(apply_to="queues") if why := unknown_setting_error(operation.settings):
                 text = f"policy '{operation.name}': {why}"
                 return p.RefusedAnswer(seq, Code.INVALID_ARGUMENT, text)
-            case p.PauseQueue() | p.SetPolicy() if why := self._check_pause_support(operation):
-                return p.RefusedAnswer(seq, Code.PRECONDITION_FAILED, why)
             case p.SetPolicy(apply_to="queues" | "all") if extract_limits(operation.settings):
                 return self._plan_limit_policy(caller, operation)
         command = command_for(operation, caller)
@@ -87,32 +84,17 @@ class Router:
             return SkippableSend(send)
         return [send]
 
-    def _check_pause_support(self, operation: p.PauseQueue | p.SetPolicy) -> str:
-        """Return an error message if some node is too old to pause queues, otherwise "".
-
-        Once any queue has been paused, all nodes are known to support pausing. The check is then
-        skipped, so that pausing works even if a node is down.
-        """
-        pauses = isinstance(operation, p.PauseQueue) or "paused" in operation.settings
-        if not pauses or self._topology.has_paused:
-            return ""
-        return self._cluster.lacks(Feature.PAUSES)
-
     def _plan_limit_policy(self, caller: Caller, operation: p.SetPolicy) -> Plan:
         """Plan a `SetPolicy` operation that sets concurrency or rate limits."""
         settings = with_canonical_rates(operation.settings)
         operation = msgspec.structs.replace(operation, settings=settings)
         if fault := limits_error(operation.settings):
             raise OperationRefused(Code.INVALID_ARGUMENT, f"policy '{operation.name}': {fault}")
-        if not self._cluster.use_feature(Feature.KEYS):
-            raise OperationRefused(Code.PRECONDITION_FAILED, self._cluster.lacks(Feature.KEYS))
         return [Send(TOPOLOGY, encode(command_for(operation, caller, has_limits=True)))]
 
     def _plan_webhook(self, caller: Caller, operation: WebhookOperation, fresh: bool) -> Plan:
         if isinstance(operation, p.SetWebhook) and (fault := url_error(operation.url)):
             raise OperationRefused(Code.INVALID_ARGUMENT, fault)
-        if not self._cluster.use_feature(Feature.WEBHOOKS):
-            raise OperationRefused(Code.PRECONDITION_FAILED, self._cluster.lacks(Feature.WEBHOOKS))
         return [Send(TOPOLOGY, encode(command_for(operation, caller)))]
 
     def _plan_listing(self, caller: Caller, operation: p.Inspect, fresh: bool) -> Plan:

@@ -153,7 +153,7 @@ class Context:
     freed_bytes: int = 0
     """Total size of the large commands that became garbage since startup. Not replicated."""
     features: int = 0
-    """The newest `Feature` that the log has enabled in this shard.
+    """The feature level that the log has enabled in this shard.
 
     A state machine must check this before it uses behavior that earlier releases lack, so that all
     replicas agree during a rolling upgrade.

@@ -44,10 +44,18 @@ from broker.shard.pieces import encode_in_pieces
 from broker.shard.sessions import AppliedOperations, session_from, session_state
 from broker.shard.sessions import CachedResponse as Remembered
 from broker.structures.entry_times import EntryTimes
-from broker.wire.base import Audit, ClientCommand, FeaturesReach, SessionDown, SetLimits, Tick
+from broker.wire.base import (
+    Audit,
+    ClientCommand,
+    FeaturesReach,
+    SessionDown,
+    SetLimits,
+    Tick,
+    UpgradeFinalize,
+)
 from broker.wire.commands import SAID_GOODBYE, AnyCommand, command_id, index_of
 from broker.wire.effects import Confirm, Effect, MessageFetched, Misrouted, Refuse, Reply
-from broker.wire.features import Feature
+from broker.wire.features import NEWEST, Feature
 
 MISROUTED: Final = Misrouted(0, 0)
 """The result of an operation on a queue that is not, or is no longer, in this shard."""
@@ -113,6 +121,7 @@ class ShardMachine:
             Tick: lambda command: None,  # `process_timers` has already run for this entry
             Audit: self._audit,
             FeaturesReach: self._enable_features,
+            UpgradeFinalize: self._enable_features,
             **{kind: do for kind, _, do in owned if not issubclass(kind, ClientCommand)},
         }
         """Handlers for the broker's internal commands, which get no response."""
@@ -130,7 +139,7 @@ class ShardMachine:
 
     @property
     def features(self) -> int:
-        """The newest `Feature` that all nodes are known to support. See `FeaturesReach`."""
+        """The feature level that the log has enabled; see `broker.wire.features`."""
         return self._context.features
 
     @features.setter
@@ -301,6 +310,7 @@ class ShardMachine:
                 f"version knows {FORMAT}: run the version that wrote it, or a later one"
             )
         state = _decoder.decode(data)
+        self._check_level(state.features)
         assert 0 < state.format <= FORMAT, f"a snapshot of format {state.format}"
         assert state.shard == self.shard, f"a snapshot of shard {state.shard} at {self.shard}"
         context = self._context
@@ -404,7 +414,15 @@ class ShardMachine:
         self.audited = self.applied
 
     def _enable_features(self, command: FeaturesReach) -> None:
+        self._check_level(command.features)
         self.features = max(self.features, command.features)
+
+    def _check_level(self, level: int) -> None:
+        if level > NEWEST:
+            raise FormatTooNew(
+                f"the upgrade to a later version of RaftMQ was finalized in shard {self.shard}, so "
+                "this version cannot use its data: reinstall the later version"
+            )
 
     def _end_session(self, command: SessionDown) -> None:
         self.topology_index = max(self.topology_index, command.topology)

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import io
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Protocol, cast
 
@@ -185,6 +185,12 @@ class Shard:
         commands = self._decode_commands(entry.index, batch)
         effects = self.machine.apply(entry.index, batch.now_ms, commands)
         return self._make_applied_entry(commands, effects)
+
+    def unapplied_commands(self) -> Iterator[c.AnyCommand]:
+        """Yield the commands of the stored entries that have not been applied yet."""
+        for index in range(self.applied + 1, self.storage.last_index() + 1):
+            if has_commands(entry := self.storage.entry(index)):
+                yield from self._decode_commands(index, self._parse_batch(entry))
 
     def _make_applied_entry(
         self, commands: list[c.AnyCommand], effects: list[Effect]

@@ -100,11 +100,6 @@ class TaskMachine(Machine, TaskLedger):
         self.crash_suspects = CrashSuspects()
 
     @property
-    def is_used(self) -> bool:
-        """Whether the shard has recorded any task names, disconnected workers or deploys."""
-        return bool(self.numbers.trends or self.workers.gone or self.deploys)
-
-    @property
     def _limits_per_vhost(self) -> bool:
         return self._context.features >= Feature.FAIR_SHARES
 

@@ -19,7 +19,7 @@ from broker.wire.base import Confirmed, Replied, convert_struct
 from broker.wire.commands import encode
 from broker.wire.expected_errors import as_failure, without_expected
 from broker.wire.failure_folding import is_fold_label
-from broker.wire.features import Feature
+from broker.wire.features import Release
 from broker.wire.key_runs import CountKeyRuns, FoundKeyRuns, KeyRuns
 from broker.wire.task_ends import (
     FAILED,
@@ -76,9 +76,6 @@ class TaskRoutes:
                     "instead"
                 )
         plans.reject_if(_fault(operation))
-        if why := self._cluster.lacks(Feature.TASK_RECORDS):
-            text = f"the task history is not available yet: {why}"
-            raise plans.OperationRefused(Code.PRECONDITION_FAILED, text)
         seq, vhost = operation.seq, VhostQuestion(caller.vhost)
         match operation:
             case wire.SearchHistory():
@@ -114,7 +111,7 @@ class TaskRoutes:
         return [plans.Send(plans.TOPOLOGY, encode(command))]
 
     def _shard_filter(self, wanted: wire.TaskFilter) -> wire.TaskFilter:
-        if self._cluster.lacks(Feature.EXPECTED_ERRORS):
+        if self._cluster.lacks(Release.V0_3):
             wanted = without_expected(wanted)
         return _with_recorded_ids(wanted)
 
@@ -127,16 +124,11 @@ class TaskRoutes:
         cluster = self._cluster
         if not (end := logged_run_record(cluster, operation.end)):
             plans.reject_if("`end` is not a valid run record or exceeds a limit")
-        self._require(Feature.RECORDED_RUNS)
         queue = cluster.topology.queue_named(caller.vhost, operation.queue)
         shard = queue.shard if queue and queue.shard in self._shards else self._shards[0]
         return [
             plans.Send(shard, encode(convert_struct(wire.RunRecord, operation, caller, end=end)))
         ]
-
-    def _require(self, feature: Feature) -> None:
-        if not self._cluster.use_feature(feature):
-            raise plans.OperationRefused(Code.PRECONDITION_FAILED, self._cluster.lacks(feature))
 
     def _find_erasable(self, caller: plans.Caller, operation: erasure.FindErasable) -> plans.Plan:
         def join(steps: dict[int, erasure.ErasableStep]) -> erasure.FoundErasable:
@@ -147,8 +139,6 @@ class TaskRoutes:
                 all(step.embedded for step in steps.values()),
             )
 
-        if why := self._cluster.lacks(Feature.ERASURE):
-            raise plans.OperationRefused(Code.PRECONDITION_FAILED, why)
         if operation.source is erasure.Source.RESULTS and not operation.filter.text.strip():
             plans.reject_if("a search of the results requires `text`")
         asked = {
@@ -166,7 +156,6 @@ class TaskRoutes:
         )
         if unknown := [shard for shard in shards if shard not in self._shards]:
             plans.reject_if(f"shard {unknown[0]} has no task history")
-        self._require(Feature.ERASURE)
 
         def command(shard: int) -> bytes:
             numbers = tuple(number for of, number in operation.runs if of == shard)
@@ -256,8 +245,6 @@ class TaskRoutes:
             )
 
         plans.reject_if(_fault(operation))
-        if why := self._cluster.lacks(Feature.TENANTS):
-            raise plans.OperationRefused(Code.PRECONDITION_FAILED, why)
         wanted = wire.TaskFilter(
             since_ms=operation.since_ms,
             until_ms=operation.until_ms,

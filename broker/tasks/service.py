@@ -28,7 +28,6 @@ from broker.wire.erasure import (
     ErasureOperation,
     RunsErase,
 )
-from broker.wire.features import Feature
 from broker.wire.key_runs import CountKeyRuns
 from broker.wire.plans import TOPOLOGY, Caller, Plan
 
@@ -215,8 +214,4 @@ class TaskService(Service):
             led.sealing.seal_slices()
         self._seal()
         self._erase()
-        cluster = self._cluster
-        for shard in cluster.shards.values():
-            if shard.in_service and shard.machine[TaskMachine].is_used:
-                cluster.enable(shard, Feature.FAIR_SHARES)
-        trim(cluster)
+        trim(self._cluster)

@@ -61,11 +61,7 @@ LEGACY_COST: Final = ScryptCost(1 << 14, 8, 1)
 """The scrypt parameters of every hash that was stored without them. They must never change."""
 
 PASSWORD_COST: Final = LEGACY_COST
-"""The scrypt parameters for new password hashes.
-
-A release that raises them must keep using `LEGACY_COST` while any node lacks
-`Feature.PASSWORD_COSTS`, because such a node drops the parameters.
-"""
+"""The scrypt parameters for new password hashes."""
 
 _WORK_MAX: Final = 16 * LEGACY_COST.n * LEGACY_COST.r
 """Upper limit on scrypt's n * r * p, which corresponds to about 256 MiB of memory.

@@ -198,15 +198,20 @@ class SetLimits(Command, frozen=True, tag=34):
 
 
 class FeaturesReach(Command, frozen=True, tag=139):
-    """Record on the metadata shard the newest `Feature` that all nodes support.
-
-    This lets a restarted node use those features before it has heard from every peer.
-    """
+    """Raise a shard's feature level, to that of 0.2.0 at most."""
 
     features: int
 
 
-UpkeepCommand: TypeAlias = SessionDown | Tick | Audit | SetLimits | FeaturesReach
+class UpgradeFinalize(FeaturesReach, frozen=True, tag=151):
+    """Raise a shard's feature level beyond that of 0.2.0.
+
+    Nodes up to 0.2.0 accept any level in `FeaturesReach`, and would then misread later entries.
+    They cannot decode this command, so they stop here.
+    """
+
+
+UpkeepCommand: TypeAlias = SessionDown | Tick | Audit | SetLimits | FeaturesReach | UpgradeFinalize
 
 
 # --- Comparison of application-supplied arguments and headers, following AMQP ---

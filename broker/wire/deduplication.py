@@ -1,8 +1,7 @@
 """Publish options that let a relay, such as the outbox, deduplicate the messages that it resends.
 
 They apply only to a message that also has a `dedup_id`. The publisher's node hashes the IDs and
-writes them to the log as the option `RELAY_LOGGED`, and only if all nodes support it. Nodes of
-earlier releases log the options unchanged, without effect.
+writes them to the log as the option `RELAY_LOGGED`.
 """
 
 from __future__ import annotations
@@ -47,13 +46,12 @@ def id_digest(id: str) -> bytes:
     return blake2b(id.encode(), digest_size=8).digest()
 
 
-def with_relay_ids(options: Mapping[str, Any], *, is_supported: bool) -> dict[str, Any]:
+def with_relay_ids(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options to write to the log. Raises `msgspec.ValidationError` if invalid."""
     given = msgspec.convert(options, _Options)
     logged = {name: each for name, each in options.items() if name not in (SECOND_ID, RELEASED_IDS)}
-    if is_supported:
-        second = None if given.second is None else id_digest(given.second)
-        logged[RELAY_LOGGED] = [second, [id_digest(id) for id in given.released]]
+    second = None if given.second is None else id_digest(given.second)
+    logged[RELAY_LOGGED] = [second, [id_digest(id) for id in given.released]]
     return logged
 
 

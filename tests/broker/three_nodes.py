@@ -17,6 +17,7 @@ from typing import TypeVar
 import msgspec
 
 from broker import protocol as p
+from broker.cluster.members.membership import NodeList
 from broker.config import Config, Peer
 from broker.errors import StateDiffers
 from broker.server.engine import Engine
@@ -271,3 +272,9 @@ def drop_records(frame: bytes, is_lost: Callable[[AnyRecord], bool]) -> bytes:
     opened = decode_peer_frame(frame)
     kept = [record for record in opened.records if not is_lost(record)]
     return encode_peer_frame(msgspec.structs.replace(opened, records=kept))
+
+
+def write_older_logs(monkeypatch) -> None:
+    """Record no feature level and leave the replicas uneven, like releases before 0.2.0."""
+    monkeypatch.setattr("broker.cluster.limits.raise_level", lambda cluster, shard: None)
+    monkeypatch.setattr(NodeList, "_spread_first_copies", lambda self: None)

@@ -14,6 +14,7 @@ import pytest
 
 from broker import protocol
 from broker.wire.commands import QueueRemove, encode
+from broker.wire.features import NEWEST
 from broker.wire.peers import (
     ConfirmRecord,
     Forward,
@@ -412,6 +413,8 @@ def test_node_survives_invalid_peer_records(calm_cluster: Cluster) -> None:
         before = node.metric(MALFORMED)
         with RawClient(node.peer_port) as link:
             for number, record in enumerate(records, start=1):
-                frame = PeerFrame(cluster, sender.id, 1, number, 0, "h:1", [record], disk=disk)
+                frame = PeerFrame(
+                    cluster, sender.id, 1, number, 0, "h:1", [record], disk=disk, features=NEWEST
+                )
                 link.send(encode_peer_frame(frame))
             wait_counted(node, before, 2)  # at least the last two Raft records

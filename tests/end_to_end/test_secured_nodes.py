@@ -239,17 +239,15 @@ def test_peers_connect_during_flood_of_unauthenticated_connections(
 def test_peer_authentication_is_compatible_with_previous_release(
     trust: TlsFiles, tmp_path: Path
 ) -> None:
-    """The cluster starts with security off, because older nodes do not support it."""
-    from tests.upgrade.earlier import MixedVersionCluster, NoHistory, check_out
+    from tests.upgrade.earlier import LATEST, MixedVersionCluster, NoHistory, check_out
 
     try:
-        code = check_out(tmp_path / "earlier")
+        code = check_out(tmp_path / "earlier", LATEST)
     except NoHistory as why:
         pytest.skip(str(why))
     ours = settings(trust)
-    del ours["RAFTMQ_ADMIN_PASSWORD"]
     mixed = MixedVersionCluster(tmp_path / "cluster", code, **ours)
-    mixed.earlier = {"n1"}
+    mixed.earlier = {"n1", "n2"}
     for node in mixed.nodes:
         write(node, FIRST)
     with mixed:

@@ -14,7 +14,7 @@ from broker.cli import cli
 from broker.client import Client, Content, TaskFilter, erase_runs
 from broker.errors import PreconditionFailed
 from broker.protocol import task_key
-from broker.wire.features import Feature
+from broker.wire.features import Release
 from broker.wire.queues import ENDS_TASKS
 from broker.wire.task_ends import EndState
 from tests.end_to_end.http_calls import call, done
@@ -93,7 +93,7 @@ def test_long_purge_request_returns_cursor(client: Client, monkeypatch: pytest.M
 
 def test_older_node_purges_nothing_and_reports_only_backlog(client: Client) -> None:
     fill(client, "older", {"acme": 2})
-    client.io_thread(None).core.feature = Feature.TENANTS - 1
+    client.io_thread(None).core.feature = Release.V0_2_PREVIEW
     with pytest.raises(PreconditionFailed, match="earlier version"):
         client.purge_key("older", "acme")
     seen = key_stats.ShowKeyStats(queue="older").act(client)

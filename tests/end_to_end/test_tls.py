@@ -181,17 +181,20 @@ def test_cli_uses_tls_and_metrics_report_certificate_expiry(
     assert cluster.status("n1").tls
 
 
-def test_tls_cluster_works_with_nodes_and_clients_of_previous_release(
+def test_tls_cluster_works_with_plaintext_node_and_client_of_first_release(
     used: TlsFiles, tmp_path: Path
 ) -> None:
-    """Nodes use TLS with each other and plaintext with the node that lacks TLS support."""
+    """Nodes use TLS with each other and plaintext with the node that has no certificate."""
     try:
         code = check_out(tmp_path / "earlier")
     except NoHistory as why:
         pytest.skip(str(why))
     mixed = MixedVersionCluster(tmp_path / "cluster", code, **settings_of(used))
-    mixed.earlier = {"n1"}
+    mixed.earlier.clear()
     with mixed:
+        mixed.kill("n1")
+        mixed.settings.clear()
+        mixed.restart("n1")
         mixed.wait_ready()
         with Client(url_of(mixed, used)) as client:  # n1 is skipped
             client.declare_queue("both")

@@ -160,7 +160,7 @@ def test_chord_without_messages_is_listed_only_in_its_virtual_host(
         with pytest.raises(InvalidArgument, match="shard 0 is not between 1 and"):
             other.call(lambda seq: ListChords(seq, 0), None)
     monkeypatch.setitem(core._REQUIRED_FEATURE, ListChords, NEWEST + 1)
-    monkeypatch.setattr(core, "_NEWEST_REQUIRED_FEATURE", NEWEST + 1)
+    monkeypatch.setattr(core, "NEWEST", NEWEST + 1)
     answer = ListWorkflows().act(shop.client)
     assert not answer.workflows and "earlier version" in answer.gaps[0]
 

@@ -19,7 +19,7 @@ from broker.server.engine import Engine
 from broker.shard.opening import voters
 from broker.shard.shard import Shard
 from broker.wire.commands import Batch
-from broker.wire.features import Feature
+from broker.wire.features import Release
 from broker.wire.peers import Detour, decode_peer_frame, encode_peer_frame
 from broker.wire.pressure import DISK, Gauge
 from raftlog.memory_store import MemoryStore
@@ -118,6 +118,8 @@ class SimNode:
             cluster_id=self._cluster_id,
             log=lambda text: self._world.note(f"{self.name}: {text}"),
         )
+        if self.earlier:
+            self.engine._peers.roster._spread_first_copies = lambda: None
         self._inbox, self._busy, self._tick_waits, self.paused = [], False, False, False
         self._awake = self._ended_in_pause = False
         self._flush_at, self._idle_ticks, self._passed = None, 1, 0
@@ -400,6 +402,4 @@ def _as_earlier_release(data: bytes) -> bytes:
         Detour(each.target, _as_earlier_release(each.frame)) if type(each) is Detour else each
         for each in frame.records
     ]
-    return encode_peer_frame(
-        msgspec.structs.replace(frame, records=records, features=Feature.EVEN_START - 1)
-    )
+    return encode_peer_frame(msgspec.structs.replace(frame, records=records, features=Release.V0_2))

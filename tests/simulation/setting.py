@@ -36,7 +36,7 @@ class Setting:
     publishes_per_s: float  #: bursts per publisher, averaging two messages each
     config: dict[str, Any]
     earlier: bool = False
-    """Emulate an older release, with its replica placement and no control of leader placement."""
+    """Use the feature level of 0.2.0, and move neither the first replicas nor their leaders."""
 
     @property
     def queues(self) -> list[str]:

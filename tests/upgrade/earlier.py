@@ -51,6 +51,7 @@ class MixedVersionCluster(Cluster):
         """Create the cluster; `code` is a checkout of the earlier version."""
         super().__init__(directory, nodes, shards=shards, settings=settings)
         self.earlier = {node.id for node in self.nodes}
+        self.stepping: dict[str, Path] = {}  #: nodes that run a release in between -> its checkout
         self._code = code
         of_first = ("broker.node", "broker.web")
         is_first = (code / "broker" / "node.py").exists()
@@ -63,7 +64,17 @@ class MixedVersionCluster(Cluster):
             return
         node.directory.mkdir(parents=True, exist_ok=True)
         with node.log_path.open("ab") as log:
-            node.process = self.run_earlier(self.arguments(node), node.directory, log)
+            if code := self.stepping.get(node.id):
+                environment = python_environment(PYTHONPATH=str(code), **self.settings)
+                node.process = subprocess.Popen(
+                    self.arguments(node),
+                    cwd=node.directory,
+                    env=environment,
+                    stdout=log,
+                    stderr=log,
+                )
+            else:
+                node.process = self.run_earlier(self.arguments(node), node.directory, log)
 
     def run_earlier(
         self, command: list[str], folder: Path, output: object

@@ -22,12 +22,27 @@ def cluster(tmp_path: Path, release: str) -> Iterator[MixedVersionCluster]:
         yield cluster
 
 
-def replace(cluster: MixedVersionCluster, id: str, *, kill: bool) -> None:
-    """Stop or kill a node and restart it with the current code."""
+def replace(cluster: MixedVersionCluster, id: str, *, kill: bool, code: Path | None = None) -> None:
+    """Stop or kill a node, and restart it with the current code or with the checkout `code`."""
     if kill:
         cluster.kill(id)
     else:
         assert cluster.terminate(id) == 0
-    cluster.earlier.remove(id)
+    if code is None:
+        cluster.earlier.remove(id)
+    else:
+        cluster.earlier.add(id)
+        cluster.stepping[id] = code
     cluster.restart(id)
+    cluster.wait_ready()
+
+
+def upgrade_stopped(cluster: MixedVersionCluster) -> None:
+    """Stop all nodes, and start them with the current code."""
+    for node in cluster.nodes:
+        if node.process.poll() is None:
+            assert cluster.terminate(node) == 0
+    cluster.earlier.clear()
+    for node in cluster.nodes:
+        cluster.restart(node)
     cluster.wait_ready()

@@ -30,9 +30,10 @@ def test_expected_error_is_failure_for_older_nodes_and_clients(tmp_path):
     except NoHistory as why:
         pytest.skip(str(why))
     cluster = MixedVersionCluster(tmp_path / "cluster", code, shards=2, RAFTMQ_AUDIT_MS="100")
-    cluster.earlier = {"n1"}
     with cluster:
         cluster.wait_ready()
+        for id in ("n2", "n3"):
+            replace(cluster, id, kill=False)
         for node in cluster.nodes:
             with Client(cluster.url_of(node.id)) as client:
                 client.declare_queue("q")

@@ -1,4 +1,4 @@
-"""Tests that fairness keys and limits take effect only after the last node is upgraded."""
+"""Tests that fairness keys and limits apply to a queue that predates them."""
 
 from __future__ import annotations
 
@@ -28,27 +28,19 @@ def take_all(client: Client) -> str:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_fair_scheduling_starts_only_after_last_node_is_upgraded(tmp_path: Path) -> None:
+def test_fair_scheduling_applies_to_queue_of_older_release(tmp_path: Path) -> None:
     try:
         code = check_out(tmp_path / "earlier", THIRD)
     except NoHistory as why:
         pytest.skip(str(why))
     limits = {"x-running": 3}
-    with MixedVersionCluster(tmp_path / "cluster", code, shards=2) as cluster:
+    with MixedVersionCluster(tmp_path / "cluster", code, nodes=1, shards=2) as cluster:
         cluster.wait_ready()
-        for id in ("n1", "n2"):
-            replace(cluster, id, kill=False)
-        with Client(cluster.url_of("n3")) as at_old, Client(cluster.url_of("n1")) as at_new:
-            at_old.declare_queue("q", arguments=limits)
+        with Client(cluster.url) as client:
+            client.declare_queue("q", arguments=limits)
             with pytest.raises(PreconditionFailed, match="upgrade it first"):
-                at_old.queue_keys("q")
-            with pytest.raises(PreconditionFailed, match="upgrade it first"):
-                at_new.set_policy("limits", "q", {"rate": "1/s"})
-            publish(at_new, "aab")
-            publish(at_old, "aab")
-            assert take_all(at_new) == "aabaab"
-            at_new.purge_queue("q")
-        replace(cluster, "n3", kill=True)
+                client.queue_keys("q")
+        replace(cluster, "n1", kill=True)
         with Client(cluster.url) as client:
 
             def is_limited() -> bool:

@@ -10,11 +10,10 @@ from click.testing import CliRunner
 
 from broker.cli import cli
 from broker.client import Client
-from broker.errors import AccessRefused, PreconditionFailed
-from broker.wire.task_ends import EndState, TaskEnd
+from broker.errors import AccessRefused
 from tests.support.cluster import NODES, READY_S, eventually, python_environment
 from tests.upgrade import task_workload
-from tests.upgrade.earlier import FOURTH, LATEST, MixedVersionCluster, NoHistory, check_out
+from tests.upgrade.earlier import LATEST, MixedVersionCluster, NoHistory, check_out
 from tests.upgrade.rolling import replace
 from tests.upgrade.task_workload import OUTCOMES, PASSWORD
 
@@ -52,12 +51,9 @@ def state_of(cluster: MixedVersionCluster, id: str) -> list[object]:
         ]
 
 
-@pytest.mark.parametrize("release", [FOURTH, LATEST])
-def test_replica_state_stays_consistent_during_and_after_upgrade(
-    tmp_path: Path, release: str
-) -> None:
+def test_replica_state_stays_consistent_during_and_after_upgrade(tmp_path: Path) -> None:
     try:
-        code = check_out(tmp_path / "earlier", release)
+        code = check_out(tmp_path / "earlier", LATEST)
     except NoHistory as why:
         pytest.skip(str(why))
     names = ("old", "new")
@@ -65,12 +61,6 @@ def test_replica_state_stays_consistent_during_and_after_upgrade(
         tmp_path / "cluster", code, shards=2, RAFTMQ_AUDIT_MS="100"
     ) as cluster:
         cluster.wait_ready()
-        with Client(cluster.url) as client:
-            session = client.open().session
-            if release == FOURTH:
-                with pytest.raises(PreconditionFailed, match="upgrade it first"):
-                    client.tasks.record("celery", TaskEnd("shop.total", "body", EndState.FAILURE))
-            assert (client.tasks.deploys(), client.session) == ([], session)
         replace(cluster, "n1", kill=False)
         for name in names:
             run_workload(cluster, tmp_path, name)
@@ -106,7 +96,7 @@ def test_replica_state_stays_consistent_during_and_after_upgrade(
 
 def test_upgrade_can_be_rolled_back_while_hold_upgrades_is_set(tmp_path: Path) -> None:
     try:
-        code = check_out(tmp_path / "earlier", FOURTH)
+        code = check_out(tmp_path / "earlier", LATEST)
     except NoHistory as why:
         pytest.skip(str(why))
     keys = [f"celery-task-meta-{number}" for number in range(100)]
@@ -125,8 +115,6 @@ def test_upgrade_can_be_rolled_back_while_hold_upgrades_is_set(tmp_path: Path) -
                 runs = {(run.task_id, run.state) for run in client.tasks.runs()}
                 return [client.results.get_many(keys), runs]
 
-        with Client(cluster.url) as client:
-            client.set_policy("before", "^before$", {"running": 1})  # records the old features
         often = {"RAFTMQ_RECENT_RESULTS": "4", "RAFTMQ_REPLAY_COMMANDS_MAX": "20"}
         restart(is_earlier=False, RAFTMQ_HOLD_UPGRADES="true", **often)
         run_workload(cluster, tmp_path, "new")
@@ -144,4 +132,13 @@ def test_upgrade_can_be_rolled_back_while_hold_upgrades_is_set(tmp_path: Path) -
         done = CliRunner().invoke(cli, ["cluster", "finalize", "--yes", "--url", node.http_url])
         assert done.exit_code == 0, done.output
         eventually(lambda: node.metric("raftmq_results_archived", shard="1") > 90, 10, "blocks")
+        assert read() == expected
+        assert cluster.terminate(node) == 0
+        cluster.earlier = {"n1"}
+        cluster.restart(node)
+        assert node.process.wait(READY_S) != 0
+        assert "run the version that wrote it" in node.log()
+        cluster.earlier.clear()
+        cluster.restart(node)
+        cluster.wait_ready()
         assert read() == expected

@@ -7,16 +7,15 @@ import pytest
 from tests.end_to_end.http_calls import done
 from tests.end_to_end.queries import read
 from tests.support.commands import raftmq
-from tests.upgrade.earlier import FIRST, SECOND, MixedVersionCluster
+from tests.upgrade.earlier import FIRST, LATEST, MixedVersionCluster
 from tests.upgrade.rolling import cluster, replace
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 __all__ = ["cluster"]
 
 
-@pytest.mark.parametrize("release", [SECOND])
+@pytest.mark.parametrize("release", [LATEST])
 def test_both_versions_report_on_whole_cluster(cluster: MixedVersionCluster) -> None:
-    """The only data missing for old nodes is what only the current version tracks."""
     replace(cluster, "n1", kill=False)
     today, earlier, _ = cluster.nodes
     names = {f"q{number}" for number in range(9)}  # enough for every node to lead some
@@ -35,7 +34,7 @@ def test_both_versions_report_on_whole_cluster(cluster: MixedVersionCluster) -> 
     done(earlier, "POST", "/queues/%2F/q1/pause", {})
     done(today, "POST", "/queues/%2F/q2/pause", {})
     paused = {q["name"]: q["paused_since_ms"] for q in read(today, "/queues") if q["settings"]}
-    assert (paused["q1"], paused["q2"] is not None) == (None, True), "old nodes do not report it"
+    assert paused["q1"] and paused["q2"]
 
 
 @pytest.mark.parametrize("release", [FIRST])
@@ -44,8 +43,6 @@ def test_check_stop_uses_given_http_ports_of_old_nodes(cluster, tmp_path) -> Non
         url = ",".join(cluster.http_urls)
         return raftmq("cluster", "check-stop", "n2", "--url", url, *options, cwd=tmp_path)
 
-    assert check_stop("--wait", "20s").stdout.startswith("yes, n2 can stop")
-    replace(cluster, "n1", kill=False)
     assert check_stop("--wait", "20s").stdout.startswith("yes, n2 can stop")
     cluster.kill("n3")
     assert check_stop().stdout.startswith("no, do not stop n2")

@@ -27,7 +27,6 @@ from tests.upgrade.earlier import (
     FOURTH,
     LATEST,
     RELEASES,
-    SECOND,
     MixedVersionCluster,
     NoHistory,
     check_out,
@@ -63,18 +62,21 @@ def test_rolling_upgrade_does_not_lose_duplicate_or_reorder_messages(
     cluster: MixedVersionCluster,
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
+    release: str,
     stage_s: float,
     pause_s: float,
 ) -> None:
-    """The quick variants start from recent releases; the tests below cover the first two.
+    """Older nodes roll through the latest release, and their clients stay as they are.
 
     `stage_s` is the delay between node upgrades, and `pause_s` is the delay between a client's
     calls of the same kind.
     """
     programs = Programs(cluster, tmp_path / "programs", pause_s)
-    for id in ("n1", "n2", "n3"):
-        time.sleep(stage_s)
-        replace(cluster, id, kill=id == "n2")
+    steps = [] if release == LATEST else [check_out(tmp_path / "latest", LATEST)]
+    for step in (*steps, None):
+        for id in ("n1", "n2", "n3"):
+            time.sleep(stage_s)
+            replace(cluster, id, kill=id == "n2", code=step)
     time.sleep(stage_s)
     seen = programs.end()
     for name, code in (("old", tmp_path / "earlier"), ("new", ROOT)):
@@ -93,8 +95,25 @@ def test_rolling_upgrade_does_not_lose_duplicate_or_reorder_messages(
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("release", [LATEST])
+def test_held_upgrade_and_its_rollback_lose_nothing_under_load(cluster, tmp_path):
+    programs = Programs(cluster, tmp_path / "programs", 0.05)
+    cluster.settings |= {"RAFTMQ_HOLD_UPGRADES": "true", "RAFTMQ_REPLAY_COMMANDS_MAX": "50"}
+    for id in ("n1", "n2", "n3"):
+        replace(cluster, id, kill=id == "n2")
+    words = ["status", "--url", cluster.nodes[0].http_url]
+    eventually(lambda: "not finalized" in CliRunner().invoke(cli, words).output, READY_S, "a hold")
+    time.sleep(2)  # without the hold, this would be enough to finalize the upgrade
+    del cluster.settings["RAFTMQ_HOLD_UPGRADES"]
+    for id in ("n1", "n2", "n3"):
+        replace(cluster, id, kill=id == "n3", code=tmp_path / "earlier")
+    assert_nothing_is_lost(programs.end())
+
+
+@pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("release", [SECOND])
+@pytest.mark.parametrize("release", [LATEST])
 def test_old_and_new_cli_can_back_up_mixed_cluster(
     cluster: MixedVersionCluster, tmp_path: Path
 ) -> None:
@@ -131,7 +150,7 @@ class TaskSender(Publisher):
 def test_tasks_keep_running_during_upgrade_with_deploy_files(tmp_path: Path) -> None:
     """The worker runs the earlier version, and the producer runs the current one."""
     try:
-        code = check_out(tmp_path / "earlier")
+        code = check_out(tmp_path / "earlier", LATEST)
     except NoHistory as why:
         pytest.skip(str(why))
     done = tmp_path / "done"

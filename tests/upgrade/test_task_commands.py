@@ -23,7 +23,7 @@ def test_task_commands_fall_back_to_result_or_explain_missing_history(tmp_path: 
     with MixedVersionCluster(tmp_path, code, nodes=1) as cluster:
         cluster.wait_ready()
         with Client(cluster.url) as client:
-            with pytest.raises(PreconditionFailed, match="upgrade the nodes"):
+            with pytest.raises(PreconditionFailed, match="upgrade it first"):
                 client.tasks.deploys()
             client.declare_queue("celery")  # the session is still usable
             result = {"status": "FAILURE", "name": "pay", "args": [17], "kwargs": {}}
@@ -32,4 +32,4 @@ def test_task_commands_fall_back_to_result_or_explain_missing_history(tmp_path: 
         assert "its result is FAILURE" in raftmq(cluster, "task", "find", "t", code=1, text=True)
         new = raftmq(cluster, "task", "again", "t")["task_id"]
         assert raftmq(cluster, "task", "show", new)["state"] == "QUEUED"
-        assert "history is not available" in raftmq(cluster, "task", "history", code=1, text=True)
+        assert "upgrade it first" in raftmq(cluster, "task", "history", code=1, text=True)

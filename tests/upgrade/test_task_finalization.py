@@ -73,7 +73,7 @@ def test_old_worker_does_not_run_tasks_pending_finalization(tmp_path: Path, rele
         pytest.skip(str(why))
     shutil.copy(APP, tmp_path)
     with (
-        MixedVersionCluster(tmp_path / "cluster", code, shards=2) as cluster,
+        MixedVersionCluster(tmp_path / "cluster", code, nodes=1, shards=2) as cluster,
         entry_points_installed(tmp_path / "installed"),
         Celery("ends", broker=cluster.url, backend=cluster.url, set_as_current=False) as app,
     ):
@@ -84,16 +84,14 @@ def test_old_worker_does_not_run_tasks_pending_finalization(tmp_path: Path, rele
             result = app.send_task("note", (word,), **options)
             return Path(result.get(timeout=READY_S)).is_relative_to(programs.code)
 
-        # While some nodes are old, behavior is unchanged and removed tasks are not finalized.
+        # While the node is old, behavior is unchanged and removed tasks are not finalized.
         cluster.wait_ready()
-        replace(cluster, "n1", kill=False)
         once = {"headers": {"x-deduplication-id": "once"}}
         with new.worker():
             old.run("send", "purged too early")
             assert is_run_by(new, "mixed", **once)
             app.send_task("note", ("merged too early",), **once)
-            for id in ("n2", "n3"):
-                replace(cluster, id, kill=id == "n2")
+            replace(cluster, "n1", kill=False)
             assert is_run_by(new, "upgraded")
             # wait until the shard starts recording removed tasks
             with Client(cluster.url) as client:

@@ -9,8 +9,7 @@ import msgspec
 from broker import protocol as p
 from broker.client.session.checks import check_name, check_sendable
 from broker.client.session.session import Session
-from broker.errors import InvalidArgument, PreconditionFailed
-from broker.wire.features import Feature
+from broker.errors import InvalidArgument
 from broker.wire.keys import HOLD_MS_MAX, TOP_KEYS, KeysView, PurgeStep, key_error
 from broker.wire.plain_values import plain
 
@@ -118,11 +117,6 @@ class KeyCalls(Session):
     ) -> object:
         check_name("queue", operation.queue)
         check_sendable(operation)
-        core = self.io_thread(timeout).core
-        # an unknown operation would end the session
-        if core.feature is not None and core.feature < Feature.KEYS:
-            why = f"node {core.node} runs an earlier version of RaftMQ: upgrade it first"
-            raise PreconditionFailed(f"fairness keys are not available yet: {why}")
         return self.call(lambda seq: msgspec.structs.replace(operation, seq=seq), timeout)
 
 

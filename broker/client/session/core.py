@@ -37,9 +37,9 @@ from broker.protocol import (
     Welcome,
 )
 from broker.wire.cache import ListCached
-from broker.wire.erasure import FindErasable
+from broker.wire.erasure import ErasureOperation, FindErasable
 from broker.wire.expected_errors import without_expected
-from broker.wire.features import Feature
+from broker.wire.features import NEWEST, Release
 from broker.wire.key_runs import CountKeyRuns
 from broker.wire.keys import HoldKey, ListKeys, PurgeKey, SetKey
 from broker.wire.live_tasks import ScanTasks
@@ -54,20 +54,13 @@ _LINK_ONLY_CODES = (Code.COMMAND_INVALID, Code.INTERNAL_ERROR, Code.MALFORMED_FR
 """Rejection codes that end only the current connection. The session can resume on another node."""
 
 _REQUIRED_FEATURE: Final[Mapping[type, int]] = {
-    **dict.fromkeys(get_args(TaskOperation), Feature.TASK_RECORDS),
-    **dict.fromkeys((ListKeys, SetKey, HoldKey), Feature.KEYS),
-    **dict.fromkeys((PurgeKey, CountKeyRuns), Feature.TENANTS),
-    **dict.fromkeys(get_args(WebhookOperation), Feature.WEBHOOKS),
-    PauseTask: Feature.SET_ASIDE,
-    ScanTasks: Feature.TASK_LIST,
-    RecordRun: Feature.RECORDED_RUNS,
-    ReadQueueHistory: Feature.QUEUE_HISTORY,
-    ListChords: Feature.OPEN_CHORDS,
-    VerifyLock: Feature.INTERRUPTIONS,
-    ListCached: Feature.CACHE_KEYS,
+    **dict.fromkeys((*get_args(TaskOperation), ListKeys, SetKey, HoldKey), Release.V0_2_PREVIEW),
+    **dict.fromkeys(get_args(WebhookOperation | ErasureOperation), Release.V0_2),
+    **dict.fromkeys((PurgeKey, CountKeyRuns), Release.V0_2),
+    **dict.fromkeys((PauseTask, ScanTasks, RecordRun, ReadQueueHistory, ListChords), Release.V0_2),
+    **dict.fromkeys((VerifyLock, ListCached), Release.V0_3),
 }
 """The feature level that a node needs in order to decode each type of operation."""
-_NEWEST_REQUIRED_FEATURE: Final = max(*_REQUIRED_FEATURE.values(), Feature.EXPECTED_ERRORS)
 
 MessageHandlers: TypeAlias = "Mapping[type[Any], Callable[[Any], None]]"
 SomeComponent = TypeVar("SomeComponent", bound="SessionComponent")
@@ -306,9 +299,9 @@ class SessionCore:
         if not self.in_service or self.error is not None:
             return []
         operations = self.sender.take(now_ms)
-        if self.feature is None or self.feature >= _NEWEST_REQUIRED_FEATURE or not operations:
+        if self.feature is None or self.feature >= NEWEST or not operations:
             return operations
-        if self.feature < Feature.EXPECTED_ERRORS:
+        if self.feature < Release.V0_3:
             operations = [
                 replace(each, filter=without_expected(each.filter))
                 if isinstance(each, (SearchHistory, ListFailures, FindErasable))

@@ -31,15 +31,15 @@ from broker.errors import Code
 from broker.metadata.nodes import NODES_MAX, NodeRecord, NodeState
 from broker.wire.commands import (
     CopiesSpread,
-    FeaturesReach,
     LeadersChoose,
     NodeAdd,
     NodeDrain,
     NodePromote,
     NodeRemove,
+    UpgradeFinalize,
     encode,
 )
-from broker.wire.features import NEWEST, Feature
+from broker.wire.features import NEWEST
 from broker.wire.peers import Change, Changed
 from broker.wire.plans import TOPOLOGY
 
@@ -94,8 +94,7 @@ class MembershipChanges:
             return verdict
         peer = cluster.peers.get(cluster.leader_of(TOPOLOGY))
         if peer is not None:
-            needed = Feature.CHOSEN_LEADERS if change.kind in LEADER_CHANGES else 0
-            if 0 < peer.features < (NEWEST if change.kind == "finalize" else needed):
+            if change.kind == "finalize" and 0 < peer.features < NEWEST:
                 return _rejection(
                     f"node {peer.node} runs an earlier version of RaftMQ: upgrade it first"
                 )
@@ -146,7 +145,7 @@ class MembershipChanges:
             return Verdict(OK, "the upgrade is finalized and all features are enabled")
         if why := cluster.outdated_node(NEWEST):
             return _rejection(why)
-        cluster.submit(TOPOLOGY, encode(FeaturesReach(int(NEWEST))))
+        cluster.submit(TOPOLOGY, encode(UpgradeFinalize(int(NEWEST))))
         return None
 
     def _add(self, change: Change) -> Verdict | None:
@@ -246,22 +245,12 @@ class MembershipChanges:
                 f"{name} cannot be reached at {join_address(node.host, node.port)}: start it with "
                 f"--node-id {name} and --join, then promote it"
             )
-        needed = (
-            Feature.EVEN_COPIES
-            if members.even
-            else Feature.ZONES
-            if any(each.zone for each in members)
-            else 0
-        )
-        if peer.features < max(needed, cluster.shard_zero.machine.features):
-            return _rejection(f"node {name} runs an earlier version of RaftMQ: upgrade it first")
         if not cluster.shard_zero.is_caught_up(peer.raft_id):
             return _rejection(f"{name} is still catching up on shard 0: try again in a moment")
         voters = [*self._voters(), name]
         # Until now every member held every shard. All replicas are being placed for the first time,
         # so they can be placed evenly.
-        is_first = len(voters) == cluster.config.replication_factor + 1
-        is_even = is_first and not cluster.lacks(Feature.EVEN_START)
+        is_even = len(voters) == cluster.config.replication_factor + 1
         fault = self._quorum_error(voters, is_even=is_even)
         if fault:
             return _rejection(f"cannot promote {name}: {fault}")
@@ -306,8 +295,6 @@ class MembershipChanges:
         node = members.get(name)
         if change.kind != "rebalance" and (node is None or node.state is NodeState.REMOVED):
             return self._not_listed(name)
-        if why := cluster.lacks(Feature.CHOSEN_LEADERS):
-            return _rejection(why)
         command: NodeDrain | LeadersChoose
         if change.kind == "drain":
             if cluster.is_drained(name):
@@ -336,7 +323,7 @@ class MembershipChanges:
                 return Verdict(OK, "shard leaders will be spread evenly across the nodes")
             text = "replicas are moving; run `raftmq cluster members` to see the progress"
             return Verdict(OK, text)
-        why = cluster.lacks(Feature.EVEN_COPIES) or self._change_in_progress()
+        why = self._change_in_progress()
         if not why and (fault := self._quorum_error(self._voters(), is_even=True)):
             why = f"after rebalancing, {fault}"
         if why:

@@ -6,6 +6,7 @@
     for another node         dropped: the sender's list has an outdated address
     from a listed node       accepted; with the wrong disk ID, dropped and the sender dismissed
     from a removed node      dropped, and the sender dismissed
+    from an older version    see `broker.cluster.versions`
     from an unlisted node    accepted, since this list may be outdated, but its votes don't count
 
 A node's acknowledgements and votes count only if it has the disk ID recorded in shard 0. A founding
@@ -29,10 +30,10 @@ from broker.cluster.members.own_membership import (
     wrong_directory_message,
 )
 from broker.cluster.peers import RemoteNode
+from broker.cluster.versions import VersionCheck, outdated_message
 from broker.config import raft_id, split_address
 from broker.metadata.nodes import NodeRecord, NodeState
 from broker.wire.commands import ClusterFound, CopiesSpread, NodeSeen, ZonesSet, encode
-from broker.wire.features import Feature
 from broker.wire.peers import Dismissed, PeerFrame
 from broker.wire.plans import TOPOLOGY
 from broker.wire.status import excerpt
@@ -60,6 +61,7 @@ class NodeList:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self.own = OwnMembership(cluster)
+        self._versions = VersionCheck(cluster)
         self._unlisted: dict[
             str, RemoteNode
         ] = {}  #: unlisted peers that have sent a frame recently
@@ -185,8 +187,16 @@ class NodeList:
             )
             self._dismiss(peer, WIPED_CODE, wrong_directory_message(name), frame.disk)
             return None
-        self._refused.discard(name)
         peer.disk, peer.endpoint = frame.disk, frame.endpoint
+        level = self._versions.level
+        if frame.features < level:
+            self._log_rejection(name, "it runs an earlier version of RaftMQ: upgrade it")
+            # A registered node of an earlier release obeys only this code.
+            self._dismiss(peer, REMOVED_CODE, outdated_message(name), frame.disk)
+            return None
+        if not (level or self._versions.may_take_part(frame)):
+            return None
+        self._refused.discard(name)
         peer.trusted = not peer.unlisted and (bool(known) or record is None or record.founder)
         return peer
 
@@ -290,7 +300,7 @@ class NodeList:
         zones = [cluster.head.zone, *(peer.zone for peer in cluster.peers.values())]
         if members.version != 1 or not missing or all(zones) or not cluster.pending_moves():
             return
-        if missing <= cluster.live() and not cluster.lacks(Feature.EVEN_START):
+        if missing <= cluster.live():
             cluster.submit(TOPOLOGY, encode(CopiesSpread(members.version)))
 
     def _record_zones(self) -> None:
@@ -307,7 +317,7 @@ class NodeList:
         if is_first and not all(zones[node] for node in members.in_state(NodeState.MEMBER)):
             return
         changed = tuple((node.name, zone) for node, zone in zones.items() if zone != node.zone)
-        if changed and members.is_settled() and not cluster.lacks(Feature.ZONES):
+        if changed and members.is_settled():
             cluster.submit(TOPOLOGY, encode(ZonesSet(members.version, changed)))
 
     def _record_contact(self, node: NodeRecord, disk: bytes, endpoint: str) -> None:

@@ -23,7 +23,6 @@ from broker.queues.finalize.pending import HOUR_MS, PendingFinalizations, Remova
 from broker.queues.machine import QueueMachine
 from broker.shard.shard import Shard
 from broker.wire import commands as c
-from broker.wire.features import Feature
 from broker.wire.queues import (
     BEAT_DUE,
     BEAT_REQUESTED,
@@ -89,7 +88,6 @@ class FinalizationProposer:
                 continue
             if (command := self._next_command(led)) is not None:
                 led.is_busy = True
-                self._cluster.enable(led.shard, Feature.FAIR_SHARES)
                 led.shard.submit(command)
                 self._led[number] = self._led.pop(number)
                 return

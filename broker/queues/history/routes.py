@@ -18,7 +18,6 @@ from broker.queues.history.tiers import TOTALS, HistoryTiers
 from broker.sessions.queries import WEIGHT_PER_ITERATION, QueryDispatcher, View
 from broker.wire import plans
 from broker.wire.base import Replied
-from broker.wire.features import Feature
 from broker.wire.queue_history import (
     KEPT_MS,
     SAMPLE_MS,
@@ -84,7 +83,7 @@ class HistoryRoutes:
             return Replied(operation.seq, QueueHistory(starts.step, starts.stop, steps))
 
         question = RowsQuestion(shard, id, starts.start, starts.stop, starts.step)
-        queries = [plans.make_query(node, ROWS, question) for node in self._nodes()]
+        queries = [plans.make_query(node, ROWS, question) for node in self._cluster.live_nodes()]
         # NOT_FOUND means that a node has become unreachable, so the client retries without it.
         return plans.Gather(queries, join, lambda code, text: code == Code.NOT_FOUND)
 
@@ -104,18 +103,6 @@ class HistoryRoutes:
                 "longer step"
             )
         return starts
-
-    def _nodes(self) -> list[str]:
-        cluster = self._cluster
-        nodes = cluster.live_nodes()
-        for name in nodes:
-            if name != cluster.node and cluster.peers[name].features < Feature.QUEUE_HISTORY:
-                raise plans.OperationRefused(
-                    Code.PRECONDITION_FAILED,
-                    f"the queue history is not available yet: node {name} runs an earlier version "
-                    "of RaftMQ: upgrade it first",
-                )
-        return nodes
 
     def _rows(self, view: View, question: RowsQuestion) -> list[Row]:
         starts = range(question.since_ms, question.until_ms, question.step_ms)

@@ -13,7 +13,6 @@ from typing import Any, Final
 from broker.cluster.cluster import Cluster
 from broker.metadata.routing import Target
 from broker.queues.task_headers import task_headers
-from broker.wire.features import Feature
 from broker.wire.key_limits import KeyLimits
 from broker.wire.keys import EXEMPT, KEY_LOGGED
 
@@ -47,7 +46,7 @@ class LimitedTaskAdjuster:
         headers = task_headers(payload) if limits or KEY_LOGGED in options else None
         if headers is None:
             return options
-        if headers.task in MAINTENANCE_TASKS and self._cluster.use_feature(Feature.EXEMPT_TASKS):
+        if headers.task in MAINTENANCE_TASKS:
             return {**options, KEY_LOGGED: EXEMPT}
         if not limits:
             return options

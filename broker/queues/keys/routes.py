@@ -17,7 +17,6 @@ from broker.wire import keys as wire
 from broker.wire import plans
 from broker.wire.base import convert_struct
 from broker.wire.commands import encode
-from broker.wire.features import Feature
 from broker.wire.key_limits import RUNNING_MAX, extract_limits, limits_error, rate_of
 
 _PACKED_KEY: Final = msgspec.msgpack.encode(wire.KEY)
@@ -44,20 +43,8 @@ class KeyPlanner:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster, self._topology = cluster, cluster.topology
 
-    def _unsupported_reason(self) -> str:
-        """Return why fairness keys cannot be used yet, or "" if they can."""
-        cluster = self._cluster
-        return "" if cluster.use_feature(Feature.KEYS) else cluster.lacks(Feature.KEYS)
-
-    def _require_support(self) -> None:
-        if why := self._unsupported_reason():
-            raise plans.OperationRefused(Code.PRECONDITION_FAILED, why)
-
     def logged_options(self, operation: p.Publish) -> dict[str, Any] | None:
-        """Return the message options to write to the log, with the fairness key added if present.
-
-        While any node runs an earlier version, the message is logged without its key.
-        """
+        """Return the message options to write to the log, with the fairness key if present."""
         # Hot path: a message without a key costs only one byte search of its headers.
         if operation.payload.find(_PACKED_KEY, 0, self._cluster.config.header_bytes_max + 1) < 0:
             return operation.options
@@ -69,18 +56,16 @@ class KeyPlanner:
             return operation.options
         if fault := wire.key_error(key):
             raise plans.OperationRefused(Code.PRECONDITION_FAILED, f"header {wire.KEY} {fault}")
-        if self._unsupported_reason():
-            return operation.options
         return {**(operation.options or {}), wire.KEY_LOGGED: str(key)}
 
     def has_limits(self, caller: plans.Caller, operation: p.DeclareQueue) -> bool:
         """Return whether a queue declaration sets concurrency or rate limits that take effect.
 
-        Raise `OperationRefused` if a new queue's limits are invalid or not supported yet.
+        Raise `OperationRefused` if a new queue's limits are invalid.
         """
         if operation.passive or not extract_limits(operation.arguments, "x-"):
             return False
-        fault = limits_error(operation.arguments, "x-") or self._unsupported_reason()
+        fault = limits_error(operation.arguments, "x-")
         # An earlier release may have declared the queue with these arguments, so redeclaring an
         # existing queue must not fail.
         if fault and self._topology.queue_named(caller.vhost, operation.name) is None:
@@ -94,8 +79,6 @@ class KeyPlanner:
         """Return the command for a consumer's `StartMessage` or `HoldMessage`."""
         if isinstance(operation, p.HoldMessage):
             plans.reject_if(plans.range_error(operation, (("hold_ms", 0, wire.HOLD_MS_MAX),)))
-        self._require_support()
-        if isinstance(operation, p.HoldMessage):
             return convert_struct(c.Hold, operation, caller)
         return convert_struct(c.Start, operation, caller)
 
@@ -111,8 +94,6 @@ class KeyPlanner:
             plans.reject_if(f"key {fault}")
         if isinstance(operation, p.ListKeys):
             plans.reject_if(plans.range_error(operation, (("limit", 1, wire.KEYS_LISTED_MAX),)))
-            if self._unsupported_reason():
-                return p.Replied(operation.seq, wire.KeysView())
             return plans.make_query(
                 place, wire.KEYS, convert_struct(wire.KeysQuestion, operation, queue=queue)
             )
@@ -123,7 +104,6 @@ class KeyPlanner:
         else:
             plans.reject_if(plans.range_error(operation, (("hold_ms", 0, wire.HOLD_MS_MAX),)))
             change = convert_struct(c.KeyChange, operation, caller, queue=queue)
-        self._require_support()
         return [plans.Send(place, encode(change))]
 
     def plan_purge(
@@ -132,9 +112,6 @@ class KeyPlanner:
         """Return the plan for one step of a fairness key's purge, or of its dry run."""
         if fault := wire.key_error(operation.key) if operation.key else "must not be empty":
             plans.reject_if(f"key {fault}")
-        if not self._cluster.use_feature(Feature.TENANTS):
-            why = self._cluster.lacks(Feature.TENANTS)
-            raise plans.OperationRefused(Code.PRECONDITION_FAILED, why)
         if operation.dry_run:
             question = convert_struct(wire.PurgeQuestion, operation, queue=queue)
             return plans.make_query(place, wire.PURGE_PREVIEW, question)

@@ -12,25 +12,17 @@ from broker.wire import plans
 from broker.wire import set_aside as wire
 from broker.wire.access import GUEST, NODE
 from broker.wire.base import convert_struct
-from broker.wire.features import Feature
 from broker.wire.key_limits import rate_of
 from broker.wire.rate_spellings import canonical_rate
 from broker.wire.task_ends import NAME_MAX
 
 
-def decline_command(
-    cluster: Cluster, caller: plans.Caller, operation: wire.DeclineMessage
-) -> c.Decline | c.Settle:
-    """Return the command for a `DeclineMessage`, or a release if some node lacks the feature."""
+def decline_command(caller: plans.Caller, operation: wire.DeclineMessage) -> c.Decline:
+    """Return the command for a `DeclineMessage`."""
     causes = ("cause", wire.WaitCause.UNREGISTERED.value, wire.WaitCause.ARGUMENTS.value)
     bounds = (("wait_ms", 0, wire.WAIT_MS_MAX), causes)
     plans.reject_if(plans.range_error(operation, bounds))
-    if cluster.use_feature(Feature.SET_ASIDE):
-        return convert_struct(c.Decline, operation, caller, task=operation.task[:NAME_MAX])
-    outcome = int(c.Outcome.RELEASE)
-    return convert_struct(
-        c.Settle, operation, caller, outcome=outcome, ids=(operation.id,), ends=()
-    )
+    return convert_struct(c.Decline, operation, caller, task=operation.task[:NAME_MAX])
 
 
 def plan_pause(cluster: Cluster, caller: plans.Caller, operation: wire.PauseTask) -> plans.Plan:
@@ -42,8 +34,6 @@ def plan_pause(cluster: Cluster, caller: plans.Caller, operation: wire.PauseTask
     rate = rate_of(canonical_rate(operation.rate)) if operation.rate else None
     if isinstance(rate, str):
         raise plans.OperationRefused(Code.INVALID_ARGUMENT, f"rate {rate}")
-    if not cluster.use_feature(Feature.SET_ASIDE):
-        raise plans.OperationRefused(Code.PRECONDITION_FAILED, cluster.lacks(Feature.SET_ASIDE))
     session = cluster.registry.get(caller.session)
     by = "" if session is None or session.user in (GUEST, NODE) else session.user
     command = convert_struct(c.TaskPause, operation, caller, rate=rate, by=by)

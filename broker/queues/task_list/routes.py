@@ -13,7 +13,6 @@ from broker.errors import Code
 from broker.wire import live_tasks as wire
 from broker.wire import plans
 from broker.wire.base import Replied, convert_struct
-from broker.wire.features import Feature
 from broker.wire.live_tasks import CURSOR_WIDTH, ScannedTasks, ScanStep, ScanTasks, Stage
 from broker.wire.task_ends import MESSAGE_MAX, NAME_MAX
 
@@ -31,10 +30,6 @@ def plan_scan(cluster: Cluster, caller: plans.Caller, operation: ScanTasks) -> p
         most = MESSAGE_MAX if name == "text" else NAME_MAX
         if isinstance(value, str) and len(value) > most:
             plans.reject_if(f"{name} has {len(value)} characters; at most {most} are allowed")
-    # A scan writes nothing to the log, so it also works while an upgrade is held.
-    if why := cluster.lacks(Feature.TASK_LIST) and cluster.outdated_node(Feature.TASK_LIST):
-        text = f"unfinished tasks cannot be listed yet: {why}"
-        raise plans.OperationRefused(Code.PRECONDITION_FAILED, text)
     cursors = _cursors(operation.after, range(1, cluster.config.shards))
 
     def join(answers: list[msgspec.Raw]) -> Replied:

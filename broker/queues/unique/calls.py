@@ -201,7 +201,7 @@ class UniqueCallsState(msgspec.Struct, frozen=True, array_like=True):
     """Hashes, anchors, deadlines, the halves of the task IDs, the times and the deferred calls.
 
     Trailing items that are unused are omitted, so that the state is identical on replicas that
-    predate `Feature.CALL_TIMES` or `Feature.UNIQUE_SCOPES`.
+    predate them.
     """
     other_task_ids: list[tuple[int, str]]
     copies: dict[int, Calls]  #: in insertion order, which is the same on all replicas

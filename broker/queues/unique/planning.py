@@ -13,7 +13,7 @@ from broker.queues.keys.limited_tasks import expire_in_queue, hold_until_eta
 from broker.wire import plans
 from broker.wire import unique as wire
 from broker.wire.deduplication import id_digest
-from broker.wire.features import Feature
+from broker.wire.features import Release
 from broker.wire.queues import DEATHS
 from broker.wire.task_ends import NAME_MAX
 from broker.wire.tenants import tenant_of
@@ -27,24 +27,21 @@ def with_unique_call(
 ) -> dict[str, Any] | None:
     """Return the message options with a `UniqueCall` added, if the message has a unique ID.
 
-    While any node runs an earlier version, the options are unchanged, so every call runs.
-
     Raises:
         OperationRefused: A header is invalid.
     """
     headers = headers_of(payload)
     if fault := wire.unique_headers_error(headers):
         raise plans.OperationRefused(Code.PRECONDITION_FAILED, fault)
-    if headers.get(wire.UNIQUE) is None or not cluster.use_feature(Feature.UNIQUE_TASKS):
+    if headers.get(wire.UNIQUE) is None:
         return options
     call = _call_of(headers)
-    if cluster.use_feature(Feature.UNIQUE_SCOPES):
+    if not cluster.lacks(Release.V0_3):
         is_new = call.kind is wire.CallKind.NEW
         call = msgspec.structs.replace(call, hash=_hash(_tenant_id(headers)), joins_when_due=is_new)
-    if cluster.use_feature(Feature.CALL_TIMES):
-        # New calls and dead letters arrive in the order of the calls, whereas retries do not.
-        default_ms = 0 if call.kind is wire.CallKind.RESENT else cluster.unix_ms
-        call = msgspec.structs.replace(call, called_ms=headers.get(wire.CALLED_AT) or default_ms)
+    # New calls and dead letters arrive in the order of the calls, whereas retries do not.
+    default_ms = 0 if call.kind is wire.CallKind.RESENT else cluster.unix_ms
+    call = msgspec.structs.replace(call, called_ms=headers.get(wire.CALLED_AT) or default_ms)
     logged = {**(options or {}), wire.UNIQUE_LOGGED: msgspec.to_builtins(call)}
     # A call that waited for its ETA in a worker could no longer be joined.
     hold_until_eta(logged, headers.get("eta"), cluster.unix_ms)

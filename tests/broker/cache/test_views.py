@@ -16,7 +16,7 @@ from broker.cache.totals import CacheTotals, totals
 from broker.cache.views import SHOWN_MAX
 from broker.errors import Code
 from broker.wire.cache import CachedView, CacheView, DirectoryView, KeyState
-from broker.wire.features import Feature
+from broker.wire.features import Release
 from tests.broker.cache.cache_cluster import TICK_MS, TTL_MS, CacheCluster, Reader, own, two
 from tests.broker.three_nodes import service_of
 
@@ -179,7 +179,7 @@ def test_key_list_is_limited_to_cache_and_prefix() -> None:
 
 
 def test_key_list_is_rejected_while_a_node_is_too_old(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("broker.cluster.peers.NEWEST", Feature.CACHE_KEYS - 1)
+    monkeypatch.setattr("broker.cluster.peers.NEWEST", Release.V0_2)
     _, ann, _ = two()
     assert ann.ask(p.ListCached(ann.next(), "c")) is None
     assert ann.last_rejection()[0] == Code.PRECONDITION_FAILED

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import msgspec
 import pytest
 
 from broker import protocol as p
@@ -11,7 +10,6 @@ from broker.client.queues.deliveries import Consumer, Delivery
 from broker.client.queues.prefetch import ChannelWindow
 from broker.client.session.calls import Call
 from broker.wire.commands import Outcome
-from broker.wire.peers import Detour, Leads, decode_peer_frame, encode_peer_frame
 from tests.broker.three_nodes import NODES, ThreeNodes, hello
 
 SHARDS = 3
@@ -142,30 +140,6 @@ def test_broken_link_is_logged_only_between_running_nodes() -> None:
         "n2: nodes n2 and n3 can reach each other directly again",
         "n3: nodes n3 and n2 can reach each other directly again",
     ]
-
-
-def test_older_node_is_not_asked_to_relay_frames() -> None:
-    """An older node would drop the whole frame, including its other records."""
-    three_nodes = ThreeNodes()
-
-    def deliver(source: str, target: str, data: bytes) -> bytes:
-        frame = decode_peer_frame(data)
-        if target == "n1":
-            assert not any(isinstance(record, Detour) for record in frame.records)
-        if source == "n1":
-            records = [
-                Leads(record.shards, record.leaving, record.unix_ms)
-                if isinstance(record, Leads)
-                else record
-                for record in frame.records
-            ]
-            return encode_peer_frame(msgspec.structs.replace(frame, records=records))
-        return data if target == "n1" else b""
-
-    three_nodes.on_frame = deliver
-    three_nodes.run(200)
-    assert three_nodes.engines["n1"].readiness()[0]
-    assert not any(engine._cluster.detours for engine in three_nodes.engines.values())
 
 
 def test_node_that_cannot_send_to_peers_reports_why_it_stops_serving() -> None:

@@ -7,7 +7,6 @@ import pytest
 from broker import protocol as p
 from broker.cluster.leadership import BALANCE_AFTER_MS
 from broker.cluster.members.changes import OK
-from broker.wire.features import Feature
 from tests.broker.cluster.membership import (
     SHARDS,
     ask,
@@ -100,11 +99,3 @@ def test_invalid_drain_or_transfer_is_rejected(
     code, text = choose(settled(), kind, name, *shards)
     assert code != OK
     assert why in text
-
-
-def test_leadership_commands_are_rejected_while_older_node_runs() -> None:
-    three_nodes = settled(older={"n3": Feature.CHOSEN_LEADERS - 1})
-    for kind, name in (("drain", "n1"), ("undrain", "n1"), ("transfer", "n1"), ("rebalance", "")):
-        code, text = choose(three_nodes, kind, name)
-        assert code != OK
-        assert "node n3 runs an earlier version of RaftMQ: upgrade it first" in text

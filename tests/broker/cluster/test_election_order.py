@@ -10,6 +10,7 @@ import pytest
 from broker.cluster import election_order
 from broker.config import Config, Peer, raft_id
 from broker.server.engine import Engine
+from broker.wire.features import NEWEST
 from broker.wire.peers import Leads, PeerFrame, RaftRecord, encode_peer_frame
 from raftlog.memory_store import MemoryStore
 from raftlog.messages import HeartbeatRequest, encode_message
@@ -40,7 +41,15 @@ def engine(node: str, dead: str, *leaving: str) -> Engine:
         made.peer_frame(
             encode_peer_frame(
                 PeerFrame(
-                    config.cluster_id, name, 1, 1, 0, "address", [leads, *beats], name.encode()
+                    config.cluster_id,
+                    name,
+                    1,
+                    1,
+                    0,
+                    "address",
+                    [leads, *beats],
+                    name.encode(),
+                    features=NEWEST,
                 )
             )
         )

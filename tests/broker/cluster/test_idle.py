@@ -8,7 +8,6 @@ from broker import protocol as p
 from broker.server.engine import IDLE_HEARTBEAT_TICKS
 from broker.server.tick_schedule import IDLE_TICKS_MAX
 from broker.wire.commands import Outcome, Tick
-from broker.wire.features import Feature
 from broker.wire.peers import RaftRecord, decode_peer_frame
 from broker.wire.pressure import DISK, Gauge
 from broker.wire.unique import UNIQUE
@@ -52,15 +51,6 @@ def test_idle_leaders_send_quarter_of_usual_heartbeats() -> None:
     for engine in three_nodes.engines.values():  # Every replica still learns of the commit.
         three_nodes.run(IDLE_HEARTBEAT_TICKS)
         assert engine.shards[1].applied == three_nodes.leader_replica(1).applied
-
-
-def test_older_node_receives_heartbeats_at_full_rate() -> None:
-    three_nodes = ThreeNodes(older={"n3": Feature.FEWER_HEARTBEATS - 1})
-    assert three_nodes.leader_of(1) != "n3"
-    three_nodes.run(2 * IDLE_HEARTBEAT_TICKS)
-    assert (
-        heartbeats(three_nodes) >= 2 * WHILE_TICKS // three_nodes.configs["n1"].heartbeat_ticks - 2
-    )
 
 
 @pytest.mark.smoke

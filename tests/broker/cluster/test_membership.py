@@ -15,6 +15,7 @@ from broker.config import Config, Peer, raft_id
 from broker.metadata.nodes import NodeState
 from broker.server.engine import Engine
 from broker.shard.opening import voters
+from broker.wire.features import NEWEST
 from broker.wire.peers import (
     AnyRecord,
     Dismissed,
@@ -233,6 +234,7 @@ def frame_of(three_nodes: ThreeNodes, name: str, disk: bytes, *records: AnyRecor
             list(records),
             disk,
             f"{peer.host}:{peer.peer_port}",
+            features=NEWEST,
         )
     )
 

@@ -7,24 +7,18 @@ import pytest
 from broker import protocol as p
 from broker.cluster.members.changes import OK
 from broker.cluster.snapshots.copy_size import copied_bytes
-from broker.wire.features import Feature
 from tests.broker.cluster.membership import ask, leader, promote, settled, start_new
-from tests.broker.three_nodes import NODES, ThreeNodes, hello
+from tests.broker.three_nodes import NODES, ThreeNodes, hello, write_older_logs
 
 SHARDS = 5  #: Hashing gives four nodes 2, 3, 3 and 4 replicas, not counting shard 0.
 COPIES = 3
 
 
-def four_node_cluster(features: int = Feature.EVEN_START - 1) -> ThreeNodes:
-    """Return a cluster grown to four nodes, with n3 advertising `features` until n4 joins."""
-    three_nodes = settled(SHARDS, older={"n3": features})
-    ask(three_nodes, "add", "n4", 4)
-    new = start_new(three_nodes, "n4", 4)
-    three_nodes.run_until(lambda: new.shards[0].applied > 0)
-    promote(three_nodes, "n4")
-    three_nodes.run_until(lambda: is_settled(three_nodes))
-    three_nodes.older.clear()
-    return three_nodes
+def older_cluster(shards: int, *more: str) -> ThreeNodes:
+    """Return a cluster with the replica placement of releases before 0.2.0."""
+    with pytest.MonkeyPatch.context() as patch:
+        write_older_logs(patch)
+        return settled(shards, nodes=(*NODES, *more))
 
 
 def is_settled(three_nodes: ThreeNodes) -> bool:
@@ -44,7 +38,7 @@ def last_indexes(three_nodes: ThreeNodes, number: int) -> list[int]:
 
 @pytest.mark.slow
 def test_rebalance_survives_leader_restarts_and_keeps_replica_count() -> None:
-    three_nodes = four_node_cluster()
+    three_nodes = older_cluster(SHARDS, "n4")
     assert replica_counts(three_nodes) == [2, 3, 3, 4]
     (move,) = three_nodes.engines["n3"].members().uneven
     assert (len(move.comes), len(move.goes)) == (1, 1)
@@ -88,15 +82,17 @@ def test_new_cluster_is_balanced_once_its_last_node_starts() -> None:
 
 
 def test_growing_cluster_is_balanced_as_soon_as_one_node_is_added() -> None:
-    assert replica_counts(four_node_cluster(Feature.EVEN_START)) == [3, 3, 3, 3]
+    three_nodes = settled(SHARDS)
+    ask(three_nodes, "add", "n4", 4)
+    start_new(three_nodes, "n4", 4)
+    promote(three_nodes, "n4")
+    three_nodes.run_until(lambda: is_settled(three_nodes))
+    assert replica_counts(three_nodes) == [3, 3, 3, 3]
 
 
 @pytest.mark.slow
 def test_cluster_created_by_older_version_is_not_rebalanced_automatically() -> None:
-    older = {"n4": Feature.EVEN_START - 1}
-    three_nodes = ThreeNodes(shards=6, nodes=("n1", "n2", "n3", "n4", "n5"), older=older)
-    three_nodes.run_until(lambda: is_settled(three_nodes))
-    three_nodes.older.clear()
+    three_nodes = older_cluster(6, "n4", "n5")
     for name in tuple(three_nodes.engines):
         three_nodes.start(name)
     three_nodes.run(200)
@@ -104,15 +100,6 @@ def test_cluster_created_by_older_version_is_not_rebalanced_automatically() -> N
         1,
         [2, 2, 3, 4, 4],
     )
-
-
-def test_rebalance_is_rejected_while_older_node_runs() -> None:
-    three_nodes = four_node_cluster()
-    three_nodes.older["n3"] = Feature.EVEN_COPIES - 1
-    three_nodes.run(10)
-    code, text = ask(three_nodes, "rebalance", "")
-    assert code != OK
-    assert text.startswith("cannot move replicas: node n3 runs an earlier version")
 
 
 @pytest.mark.slow
@@ -127,12 +114,3 @@ def test_replica_size_reflects_live_message_bodies() -> None:
     three_nodes.run(400)
     assert shard.storage.first_index() > 1, "all bodies are in the log"
     assert 400_000 < copied_bytes(shard) - empty < 600_000
-
-
-def test_node_lacking_features_in_use_is_not_promoted() -> None:
-    three_nodes = settled(SHARDS)
-    three_nodes.older["n4"] = Feature.TASK_ENDS
-    ask(three_nodes, "add", "n4", 4)
-    start_new(three_nodes, "n4", 4)
-    three_nodes.run(100)
-    assert "runs an earlier version" in ask(three_nodes, "promote", "n4")[1]

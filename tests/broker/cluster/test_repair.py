@@ -11,6 +11,7 @@ import pytest
 from broker import protocol as p
 from broker.cli.node.repair import consecutive_ranges, repair_records
 from broker.wire.commands import Batch, Enqueue, command_id, decode
+from broker.wire.features import NEWEST
 from broker.wire.peers import (
     EntryPart,
     EntryPull,
@@ -63,7 +64,7 @@ class RepairPeers:
         engine = self.three_nodes.engines[node]
         cluster = self.three_nodes.configs[node].cluster_id
         disk = self.three_nodes.disks["n2"].disk_id
-        frame = PeerFrame(cluster, "n2", 99, self.number, 0, "", [pull], disk)
+        frame = PeerFrame(cluster, "n2", 99, self.number, 0, "", [pull], disk, features=NEWEST)
         before = [shard.raft.commit for shard in engine.shards.values()]
         engine.peer_frame(encode_peer_frame(frame))
         assert [shard.raft.commit for shard in engine.shards.values()] == before

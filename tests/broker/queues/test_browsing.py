@@ -12,7 +12,6 @@ from broker import protocol as p
 from broker.errors import Code
 from broker.queues.views import READ_MAX
 from broker.wire.commands import Outcome
-from broker.wire.features import Feature
 from broker.wire.live_tasks import LiveFilter, ScannedTasks, Stage
 from broker.wire.queues import SCANNED_MAX, MessageView, PageView
 from tests.broker.queues.clusters import TASK, BrowsingCluster, payload
@@ -451,9 +450,3 @@ def test_scan_reaches_leaders_on_other_nodes() -> None:
         shop.publish(payload(id=name), queue=name)
     found = msgspec.convert(shop.ask(p.ScanTasks, Stage.WAITING, LiveFilter()), ScannedTasks)
     assert sorted(row.task_id for row in found.rows) == list("abcdef")
-
-
-def test_scan_is_rejected_while_a_node_is_older(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("broker.cluster.peers.NEWEST", Feature.TASK_LIST - 1)
-    answer = BrowsingCluster().ask(p.ScanTasks, Stage.WAITING, LiveFilter())
-    assert answer.code == Code.PRECONDITION_FAILED and "cannot be listed yet" in answer.text

@@ -9,7 +9,6 @@ import pytest
 from broker import protocol as p
 from broker.queues.machine import QueueMachine
 from broker.queues.state_view import QueueStateView
-from broker.wire.features import Feature
 from tests.broker.lock_cluster import SHARD, LockClient, LockCluster
 from tests.broker.three_nodes import NODES
 
@@ -95,12 +94,3 @@ def test_new_leader_completes_pending_queue_creation(ann: LockClient) -> None:
 def test_limits_of_new_queue_are_readable_immediately(ann: LockClient) -> None:
     declare(ann, "q", {"x-running": 2})
     assert machine(ann).scheduler_of(max(machine(ann).queues())) is not None
-
-
-def test_queue_is_created_eagerly_while_older_node_runs(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("peers", "cluster"):
-        monkeypatch.setattr(f"broker.cluster.{module}.NEWEST", Feature.LATE_CREATES - 1)
-    ann = LockCluster().join("n1")
-    ann.three_nodes.flushes_at_once = False
-    declare(ann, "q")
-    assert len(list(machine(ann).queues())) == 1

@@ -7,9 +7,9 @@ import pytest
 from broker import protocol as p
 from broker.queues.finalize import leader as end_sorting
 from broker.wire.commands import Outcome
-from broker.wire.features import Feature
 from broker.wire.queues import Ending
 from tests.broker.queues.clusters import SAME, RemovalCluster, message_id
+from tests.broker.three_nodes import write_older_logs
 
 PURGED = 40
 
@@ -65,9 +65,9 @@ def test_backlog_of_merged_calls_does_not_delay_recording_of_purged_tasks(
 def test_purged_tasks_reach_worker_while_others_are_deleted(
     is_upgraded: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each replica picks the next task, so the order changes only once all are upgraded."""
-    for module in () if is_upgraded else ("peers", "cluster"):
-        monkeypatch.setattr(f"broker.cluster.{module}.NEWEST", Feature.FAIR_SHARES - 1)
+    """Each replica picks the next task, so an older log must replay in its original order."""
+    if not is_upgraded:
+        write_older_logs(monkeypatch)
     shop = purged_shop()
     shop.cluster.run(20)
     worker, endings = shop.consumer(window=1), []

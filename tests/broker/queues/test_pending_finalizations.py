@@ -12,9 +12,9 @@ from broker.queues import machine, queue_base
 from broker.queues.finalize import leader as end_sorting
 from broker.queues.finalize import pending as unended
 from broker.queues.finalize.pending import HOUR_MS, IN_FLIGHT_MAX, OVERTAKING_MAX
+from broker.queues.reconciler import QueueReconciler
 from broker.wire import commands as c
 from broker.wire.commands import Outcome
-from broker.wire.features import Feature
 from broker.wire.queues import ENDS_TASKS, Ending, QueueTally
 from tests.broker.queues.clusters import ALONE, NEW, SAME, RemovalCluster, message_id
 from tests.broker.queues.machines import machine as new_machine
@@ -286,10 +286,9 @@ def test_call_is_merged_into_first_call_of_its_deduplication_window(monkeypatch)
 # --- replication --------------------------------------------------------------------------
 
 
-def test_removed_tasks_are_not_finalized_until_all_nodes_are_upgraded(monkeypatch) -> None:
-    lacks = lambda self, feature: "too old" if feature >= Feature.ALL_ENDS else ""  # noqa: E731
+def test_removed_tasks_are_not_finalized_in_older_log(monkeypatch) -> None:
     with monkeypatch.context() as earlier:
-        earlier.setattr("broker.cluster.cluster.Cluster.lacks", lacks)
+        earlier.setattr(QueueReconciler, "_enable_finalization", lambda self, shard: None)
         shop = RemovalCluster()
         shop.send("a", "b", options=SAME)
         shop.ask(p.PurgeQueue, "q")

@@ -352,13 +352,5 @@ def test_pause_survives_checkpoint_but_not_queue_deletion(asked: ClusterClient) 
     assert asked.ask(p.PauseQueue, "c")[0] == Code.NOT_FOUND
 
 
-def test_pause_is_rejected_until_all_nodes_are_upgraded(asked: ClusterClient) -> None:
-    asked.ask(p.DeclareQueue, "q")
-    for engine in asked.three_nodes.engines.values():
-        engine.shards[0].machine.features = 0
-        for peer in engine._cluster.peers.values():
-            peer.features = 2
-    assert "upgrade it first" in asked.ask(p.PauseQueue, "q")[1]
-    assert "upgrade it first" in asked.policy("hold", "^q$", {"paused": True})[1]
-    assert asked.policy("ttl", "^q$", {"message-ttl": 1000}) is None
+def test_misspelled_pause_setting_is_rejected(asked: ClusterClient) -> None:
     assert "deduplication-window, paused" in asked.policy("ttl", "^q$", {"pausd": True})[1]

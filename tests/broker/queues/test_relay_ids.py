@@ -21,7 +21,6 @@ from broker.wire.deduplication import (
     SECOND_WINDOW_MS,
     with_relay_ids,
 )
-from broker.wire.features import Feature
 from tests.broker.queues.keys.key_cluster import TaskQueue
 from tests.broker.queues.unique import harness
 from tests.broker.queues.unique.harness import UniqueShard
@@ -29,7 +28,7 @@ from tests.broker.queues.unique.harness import UniqueShard
 
 def is_queued(shard: UniqueShard, id: str, window_ms: int, **options: Any) -> bool:
     """Publish a message to a shard and its checkpoint twin, and return whether it is delivered."""
-    shard.call(None, dedup_id=id, dedup_ms=window_ms, **with_relay_ids(options, is_supported=True))
+    shard.call(None, dedup_id=id, dedup_ms=window_ms, **with_relay_ids(options))
     if not shard.out:
         return False
     shard.settle()
@@ -113,14 +112,8 @@ def test_invalid_options_are_rejected() -> None:
     assert len(queue.messages("ready")) == 1
 
 
-def test_second_id_applies_once_all_nodes_are_upgraded() -> None:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("broker.cluster.peers.NEWEST", Feature.RELAY_IDS - 1)
-        queue = TaskQueue()
-        for id in "aab":
-            assert publish(queue, id, {SECOND_ID: "row"}) is None
-        assert len(queue.messages("ready")) == 2
-    queue.three_nodes.run(20)
-    for id in "cd":
+def test_node_deduplicates_by_second_id() -> None:
+    queue = TaskQueue()
+    for id in "ab":
         assert publish(queue, id, {SECOND_ID: "row"}) is None
-    assert len(queue.messages("ready")) == 3
+    assert len(queue.messages("ready")) == 1

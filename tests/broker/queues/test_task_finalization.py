@@ -9,7 +9,7 @@ from broker.shard.machine import ShardMachine
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.commands import command_id
-from broker.wire.features import Feature
+from broker.wire.features import Feature, Release
 from broker.wire.queues import ENDS_TASKS, ENDS_TASKS_LOGGED, Ending
 from broker.wire.queues import MessageState as State
 from broker.wire.settings import QueueSettings
@@ -52,7 +52,7 @@ def test_task_revoked_while_running_is_finalized_if_worker_is_lost() -> None:
     assert (delivery.session, delivery.id, delivery.ending) == (HEIR, ID, Ending.LOST)
 
 
-@pytest.mark.parametrize("feature", [Feature.LATE_CREATES, Feature.FAIR_SHARES])
+@pytest.mark.parametrize("feature", [Release.V0_2_PREVIEW, Feature.FAIR_SHARES])
 def test_task_that_fails_after_revocation_has_one_final_state(feature) -> None:
     """While a node without `FAIR_SHARES` may apply the log, it is also finalized as revoked."""
     shard, failure = working(ENDS_TASKS_LOGGED), encode_end(TaskEnd("pay", "a", EndState.FAILURE))
@@ -61,7 +61,7 @@ def test_task_that_fails_after_revocation_has_one_final_state(feature) -> None:
     shard.apply(6, 6, [c.Settle(WORKER, 2, 0, QUEUE, c.Outcome.DROP, (ID,), (failure,))])
     queues = shard[QueueMachine].view
     assert queues.message_state(QUEUE, ID) is None
-    assert bool(queues.pending_finalizations) == (feature == Feature.LATE_CREATES)
+    assert bool(queues.pending_finalizations) == (feature == Release.V0_2_PREVIEW)
 
 
 def test_third_worker_finalizes_task_when_two_are_lost_in_one_entry() -> None:

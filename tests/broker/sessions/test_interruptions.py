@@ -15,7 +15,7 @@ from broker.shard import ended_sessions
 from broker.shard.ended_sessions import EndedSessions
 from broker.shard.sessions import AppliedOperations
 from broker.wire import commands as c
-from broker.wire.features import Feature
+from broker.wire.features import Feature, Release
 from broker.wire.locks import Mode
 from broker.wire.metadata import SILENCE_GRACE
 from broker.wire.resends import RESEND, RESEND_LOGGED
@@ -173,7 +173,7 @@ def test_late_suspension_asks_client_to_attach():
 
 
 def test_nothing_new_is_logged_beside_older_node():
-    cluster = start(older={"n3": Feature.REVOKED_AT_LIMIT})
+    cluster = start(older={"n3": Release.V0_2})
     consumer(cluster).go_silent()
     wait(cluster, 3)
     Party(cluster, "producer").publish()

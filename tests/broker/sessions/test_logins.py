@@ -388,13 +388,6 @@ def test_every_operation_has_minimum_role() -> None:
     assert set(MINIMUM_ROLE) == set(get_args(p.AnyOperation))
 
 
-def test_users_cannot_be_added_while_older_node_runs() -> None:
-    party = AuthCluster(older={"n3": 1})
-    party.login(b"a")
-    said = party.ask(b"a", SetUser(1, "shop", SHOP, new=True))
-    assert said.text == "node n3 runs an earlier version of RaftMQ: upgrade it first"
-
-
 def test_client_receives_heartbeats_during_password_check(party) -> None:
     """Otherwise, clients of a busy node would try the next one, which repeats the check."""
     party.checking = False

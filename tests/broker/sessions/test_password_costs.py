@@ -11,7 +11,6 @@ from broker import protocol as p
 from broker.errors import Code
 from broker.security.credentials import hash_password, verify_password
 from broker.wire.access import PasswordHash, ScryptCost, SetUser, cost_error
-from broker.wire.features import Feature
 from tests.broker.auth_cluster import SHOP, secured_cluster
 
 SALT = b"0123456789abcdef"
@@ -63,14 +62,9 @@ def test_scrypt_cost_is_bounded(cost: tuple[int, int, int], is_valid: bool) -> N
 
 
 @pytest.mark.slow
-def test_higher_cost_is_accepted_once_all_nodes_are_upgraded() -> None:
+def test_higher_cost_is_accepted_up_to_limit() -> None:
     stronger = hash_password(b"stronger", cost=HIGHER)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("broker.cluster.peers.NEWEST", Feature.PASSWORD_COSTS - 1)
-        party = secured_cluster()
-        early = party.ask(b"admin", SetUser(2, "shop", stronger))
-        assert isinstance(early, p.RefusedAnswer) and "upgrade it first" in early.text
-    party.run(20)
+    party = secured_cluster()
     excessive = msgspec.structs.replace(SHOP, cost=ScryptCost(1 << 30, 8, 1))
     rejected = party.ask(b"admin", SetUser(3, "shop", excessive))
     assert isinstance(rejected, p.RefusedAnswer) and rejected.code == Code.INVALID_ARGUMENT

@@ -15,7 +15,7 @@ from broker.tasks import blocks, erasure, maintenance
 from broker.tasks.eraser import Eraser
 from broker.wire import commands as c
 from broker.wire.erasure import FoundErasable, Source
-from broker.wire.features import Feature
+from broker.wire.features import Release
 from broker.wire.task_ends import FAILED, EndState, KeptMessage
 from broker.wire.tasks import COARSE_MS, DAY_MS, FINE_MS, TaskFilter
 from tests.broker.backup.support import restore_cluster, take_backup
@@ -94,7 +94,7 @@ def has_ann(cluster) -> bool:
 
 
 def test_erased_runs_leave_no_trace_and_counts_are_kept():
-    cluster = TaskCluster(older={"n3": Feature.REVOKED_AT_LIMIT})
+    cluster = TaskCluster(older={"n3": Release.V0_2})
     began_ms, worker = cluster.unix_ms, cluster.worker()
     others = fill(cluster, worker)
     machine = cluster.machine()
@@ -292,18 +292,3 @@ def test_invalid_erasures_are_rejected():
         worker.call(lambda seq: p.EraseRuns(seq, ((0, 1),), ()))
     with pytest.raises(Refused, match="requires `text`"):
         find(worker, Source.RESULTS, task="pay")
-
-
-def test_erasure_is_rejected_until_all_nodes_are_upgraded():
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("broker.cluster.peers.NEWEST", Feature.ERASURE - 1)
-        cluster = TaskCluster()
-        worker = cluster.worker()
-        worker.run([end(id="a")])
-        with pytest.raises(Refused, match="upgrade it first"):
-            find(worker, Source.RUNS, task_id="a")
-        with pytest.raises(Refused, match="upgrade it first"):
-            worker.call(lambda seq: p.EraseRuns(seq, ((1, 1),), ()))
-    cluster.run(20)
-    erase(cluster, worker, task_id="a")
-    assert ids(worker) == []

@@ -12,7 +12,6 @@ from broker.errors import Refused
 from broker.tasks import maintenance, statistics, workers
 from broker.tasks.machine import TaskMachine
 from broker.wire.commands import Outcome
-from broker.wire.features import Feature
 from broker.wire.task_ends import EndState, encode_end
 from broker.wire.tasks import COARSE_MS, DAY_MS, FINE_MS, OTHER_TASKS, TaskFilter
 from tests.broker.tasks.support import assert_replicas_agree, ids, noise
@@ -39,19 +38,6 @@ def test_invalid_run_record_does_not_block_acknowledgment() -> None:
     assert ann.call(lambda seq: p.Browse(seq, "q", "checked_out"))["messages"] == []
 
 
-def test_runs_are_not_recorded_until_all_nodes_are_upgraded() -> None:
-    cluster = TaskCluster(older={"n3": Feature.TASK_ENDS})
-    ann = cluster.worker()
-    ann.run([end(id="a")])
-    assert not cluster.machine().numbers.trends and not cluster.machine().workers.present
-    with pytest.raises(Refused, match="n3 runs an earlier version"):
-        ann.tasks.history()
-    cluster.older.clear()
-    cluster.run(20)
-    ann.run([end(id="b")])
-    assert ids(ann) == ["b"]
-
-
 @pytest.mark.parametrize("queue", ["q", "undeclared"])
 def test_run_recorded_without_message_counts_once(queue: str) -> None:
     cluster = TaskCluster()
@@ -65,18 +51,6 @@ def test_run_recorded_without_message_counts_once(queue: str) -> None:
     with pytest.raises(Refused, match="not a valid run record"):
         ann.call(lambda seq: p.RecordRun(seq, queue, b"\xc1"))
     assert_replicas_agree(cluster)
-
-
-def test_request_to_record_run_is_rejected_until_all_nodes_are_upgraded() -> None:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("broker.cluster.peers.NEWEST", Feature.RECORDED_RUNS - 1)
-        cluster = TaskCluster()
-        ann = cluster.worker()
-        with pytest.raises(Refused, match="upgrade it first"):
-            ann.tasks.record("q", end(id="early"))
-    cluster.run(20)
-    ann.tasks.record("q", end(id="late"))
-    assert ids(ann) == ["late"]
 
 
 def test_node_restarted_while_another_is_down_still_records_runs() -> None:

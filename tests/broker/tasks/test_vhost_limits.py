@@ -7,9 +7,9 @@ import pytest
 from broker import protocol as p
 from broker.tasks import machine, statistics, workers
 from broker.tasks import shard_status as status
-from broker.wire.features import Feature
 from broker.wire.tasks import DAY_MS, FINE_MS, OTHER_TASKS
 from tests.broker.tasks.task_cluster import TaskCluster, Worker, end
+from tests.broker.three_nodes import write_older_logs
 
 LIMIT = 3
 
@@ -67,10 +67,8 @@ def test_busy_vhost_evicts_only_its_own_records(monkeypatch: pytest.MonkeyPatch)
     assert [each.name for each in shown] == ["before", *"cde"]
 
 
-def test_limits_stay_shared_until_all_nodes_are_upgraded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An older replica applies the same log, so the result must match the older release's."""
-    for module in ("peers", "cluster"):
-        monkeypatch.setattr(f"broker.cluster.{module}.NEWEST", Feature.FAIR_SHARES - 1)
+def test_limits_stay_shared_in_older_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    write_older_logs(monkeypatch)
     _, quiet, busy = flooded()
     assert quiet == {"tasks": {"before", OTHER_TASKS}, "deploys": set(), "workers": set()}
     assert busy == {"tasks": {*"ab", OTHER_TASKS}, "deploys": {*"cde"}, "workers": {*"cde"}}

@@ -36,7 +36,8 @@ from broker.protocol import (
 )
 from broker.protocol import Delivery as DeliveryAnswer
 from broker.wire.commands import Outcome
-from broker.wire.features import Feature
+from broker.wire.erasure import EraseRuns
+from broker.wire.features import Release
 from broker.wire.tasks import RecordRun
 
 
@@ -436,17 +437,18 @@ def test_large_payloads_get_separate_frames(scene: CoreHarness) -> None:
     assert frames == [1, 1, 1]
 
 
-def test_operation_fails_after_move_to_node_that_cannot_decode_it() -> None:
+@pytest.mark.parametrize(("kind", "fields"), [(RecordRun, ("q", b"")), (EraseRuns, ((), ()))])
+def test_operation_fails_after_move_to_node_that_cannot_decode_it(kind, fields) -> None:
     scene, call = CoreHarness(), Call()
 
     def welcome(node: str, feature: int) -> Welcome:
         return Welcome(7, b"t", 1, node, 1, 5000, 1000, [], feature=feature)
 
-    scene.exchange(welcome("new", Feature.RECORDED_RUNS))
-    scene.core.sender.send(lambda seq: RecordRun(seq, "q", b""), call=call)
+    scene.exchange(welcome("new", Release.V0_2))
+    scene.core.sender.send(lambda seq: kind(seq, *fields), call=call)
     scene.publish()
-    assert list(map(type, scene.exchange())) == [RecordRun, Publish]
-    assert list(map(type, scene.exchange(welcome("old", Feature.KEYS)))) == [Publish]
+    assert list(map(type, scene.exchange())) == [kind, Publish]
+    assert list(map(type, scene.exchange(welcome("old", Release.V0_2_PREVIEW)))) == [Publish]
     assert isinstance(call.error, PreconditionFailed) and scene.core.error is None
 
 

@@ -10,7 +10,6 @@ import pytest
 from broker import protocol as p
 from broker.errors import Code
 from broker.wire.commands import Outcome
-from broker.wire.features import Feature
 from broker.wire.queue_history import SAMPLE_MS, ClusterTotals, QueueHistory, QueueStep
 from tests.broker.queues.clusters import ClusterClient
 from tests.broker.three_nodes import hello
@@ -126,9 +125,7 @@ def test_totals_keep_deleted_queues_and_omit_temporary_ones(asked: ClusterClient
     assert depths(asked, None) == [None, 0, 0]
 
 
-def test_invalid_request_and_older_node_are_rejected(
-    asked: ClusterClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_invalid_request_is_rejected(asked: ClusterClient) -> None:
     def ask(since_ms: int, step_ms: int) -> Any:
         return asked.ask(p.ReadQueueHistory, "q", since_ms, 0, step_ms)
 
@@ -142,7 +139,3 @@ def test_invalid_request_and_older_node_are_rejected(
     run_to(asked, 20)
     assert len(ask(SAMPLE_MS, SAMPLE_MS)["steps"]) == 400
     assert "has 401 steps" in ask(0, SAMPLE_MS)[1]
-    monkeypatch.setattr("broker.cluster.peers.NEWEST", Feature.QUEUE_HISTORY - 1)
-    run_to(asked, 21)
-    code, text = ask(0, 60_000)
-    assert code == Code.PRECONDITION_FAILED and "upgrade it first" in text

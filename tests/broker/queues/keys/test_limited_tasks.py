@@ -10,7 +10,6 @@ from celery import Celery
 from broker import protocol as p
 from broker.queues.keys.limited_tasks import MAINTENANCE_TASKS
 from broker.wire import commands as c
-from broker.wire.features import Feature
 from broker.wire.key_limits import KEY_SETTINGS, KeyLimits, Rate
 from broker.wire.keys import EXEMPT, KEY, KEY_LOGGED
 from tests.broker.queues.keys.harness import QUEUE, OneQueue
@@ -84,16 +83,6 @@ def test_housekeeping_task_ignores_hold_on_its_fairness_key() -> None:
         queue.send_task(task, {KEY: "acme"})
     assert queue.fetch_all() == 1
     assert [each["task"] for each in queue.messages("ready")] == ["work"]
-
-
-def test_housekeeping_task_is_rate_limited_until_all_nodes_are_upgraded(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("broker.cluster.peers.NEWEST", Feature.EXEMPT_TASKS - 1)
-    queue = TaskQueue("rate")
-    for _ in range(2):
-        queue.send_task("celery.chord_unlock")
-    assert queue.fetch_all() == 1
 
 
 def test_exemption_survives_checkpoints_redelivery_and_purge() -> None:

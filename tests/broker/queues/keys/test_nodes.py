@@ -6,7 +6,6 @@ import pytest
 
 from broker import protocol as p
 from broker.errors import Code
-from broker.wire.features import Feature
 from broker.wire.key_limits import KeyLimits, Rate
 from broker.wire.keys import KEY, KEY_LOGGED
 from tests.broker.queues.clusters import ClusterClient
@@ -66,23 +65,6 @@ def test_limits_from_arguments_and_policies_reach_shard(asked: ClusterClient) ->
     assert limits(asked, "q") == {KeyLimits(running=2, rate_per_key=Rate(60, 60_000))}
     asked.ask(p.DeletePolicy, "p")
     assert limits(asked, "q") == {KeyLimits(running=5)}
-
-
-def test_fairness_keys_are_unavailable_until_all_nodes_are_upgraded() -> None:
-    asked = ClusterClient(older={"n3": Feature.KEYS - 1})
-    declare(asked, "q")
-    assert publish(asked, "early") is None
-    for refusal in (
-        declare(asked, "r", {"x-running": 5}),
-        asked.policy("p", "q", {"rate": "1/s"}),
-        asked.ask(p.SetKey, "q", "a", 2),
-        asked.ask(p.HoldKey, "q", "a", 5),
-    ):
-        assert "upgrade it first" in refusal[1]
-    asked.three_nodes.older.clear()
-    asked.three_nodes.run(20)
-    publish(asked, "late")
-    assert keys(asked) == {"": 1, "late": 1}
 
 
 def test_queue_from_earlier_release_can_be_redeclared(asked: ClusterClient) -> None:

@@ -13,7 +13,6 @@ from broker.sessions.purge_records import COMBINED_MS, PurgeRecords
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.access import AuditRecord
-from broker.wire.features import Feature
 from broker.wire.keys import KEY, KEY_LOGGED, PurgeQuestion, PurgeStep
 from broker.wire.queues import Ending, MessageState
 from broker.wire.set_aside import TASK_LOGGED
@@ -178,13 +177,11 @@ def test_purge_continues_and_counts_once_after_its_leader_is_lost():
     assert ready_by_key(client) == {"other": 2}
 
 
-def test_purge_is_rejected_for_empty_key_or_while_a_node_is_older(monkeypatch):
-    monkeypatch.setattr("broker.cluster.peers.NEWEST", Feature.TENANTS - 1)
+def test_purge_is_rejected_for_empty_key():
     _, client = filled_cluster({"acme": 2, "": 1})
-    for key, code in (("", Code.INVALID_ARGUMENT), ("acme", Code.PRECONDITION_FAILED)):
-        with pytest.raises(Refused, match=r"must not be empty|upgrade it first") as refusal:
-            client.call(lambda seq, key=key: p.PurgeKey(seq, "q", key))
-        assert refusal.value.code == code
+    with pytest.raises(Refused, match="must not be empty") as refusal:
+        client.call(lambda seq: p.PurgeKey(seq, "q", ""))
+    assert refusal.value.code == Code.INVALID_ARGUMENT
     assert ready_by_key(client) == {"acme": 2, "": 1}
 
 

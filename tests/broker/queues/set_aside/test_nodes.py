@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import pytest
-
 from broker import protocol as p
 from broker.errors import Code
 from broker.queues.service import QueueService
 from broker.sessions.notices import SessionNotifier
 from broker.shard.shard import Shard
-from broker.wire.features import Feature
 from broker.wire.set_aside import PAUSED_TASKS, PAUSES_PER_VHOST_MAX, SetAside
 from broker.wire.task_ends import DJANGO_RUNNER
 from tests.broker.queues.keys.key_cluster import TaskQueue
@@ -120,12 +117,3 @@ def test_record_of_gradual_resume_makes_room_at_limit():
     assert queue.ask(p.PauseTask, "7", False, "10/s") is None
     assert queue.ask(p.PauseTask, "more") is None
     assert {"7", "8", "more"} & set(paused_names(queue)) == {"8", "more"}
-
-
-def test_pausing_needs_all_nodes_to_be_upgraded():
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("broker.cluster.peers.NEWEST", Feature.SET_ASIDE - 1)
-        queue = TaskQueue()
-        assert "upgrade it first" in queue.ask(p.PauseTask, "mail")[1]
-    queue.three_nodes.run(20)
-    assert queue.ask(p.PauseTask, "mail") is None

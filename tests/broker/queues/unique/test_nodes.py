@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from functools import partialmethod
 from typing import Any
 
 import pytest
 
 from broker import protocol as p
 from broker.errors import Code
-from broker.wire.features import Feature
+from broker.wire.features import Release
 from broker.wire.unique import AT_LATEST, CALLED_AT, DELAY_MS_MAX, QUIET, UNIQUE, UNIQUE_LOGGED
 from tests.broker.queues.keys.key_cluster import TaskQueue
-from tests.broker.three_nodes import ThreeNodes, hello
+from tests.broker.three_nodes import hello
 
 
 def publish(queue: TaskQueue, headers: dict[str, Any], options: Any = None) -> Any:
@@ -42,19 +41,6 @@ def test_invalid_headers_and_reserved_option_are_rejected() -> None:
     assert (len(queue.messages("ready")), len(queue.messages("scheduled"))) == (0, 1)
 
 
-def test_every_call_runs_until_all_nodes_are_upgraded() -> None:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("broker.cluster.peers.NEWEST", Feature.UNIQUE_TASKS - 1)
-        queue = TaskQueue()
-        for _ in range(3):
-            queue.send_task(headers={UNIQUE: "a"})
-        assert queue.fetch_all() == 3
-    queue.three_nodes.run(20)
-    for _ in range(3):
-        queue.send_task(headers={UNIQUE: "a"})
-    assert queue.fetch_all() == 4
-
-
 @pytest.mark.parametrize("header", ["x-key", "_schema_name", "raftmq_scope"])
 @pytest.mark.parametrize(("id", "runs"), [("a", 3), ("*:a", 1)])
 def test_calls_of_different_tenants_merge_only_on_request(header, id, runs) -> None:
@@ -65,7 +51,7 @@ def test_calls_of_different_tenants_merge_only_on_request(header, id, runs) -> N
 
 
 def test_tenants_and_etas_apply_once_all_nodes_are_upgraded(monkeypatch) -> None:
-    monkeypatch.setattr("broker.cluster.peers.NEWEST", Feature.UNIQUE_SCOPES - 1)
+    monkeypatch.setattr("broker.cluster.peers.NEWEST", Release.V0_2)
     queue = TaskQueue()
     queue.send_task(headers={UNIQUE: "a", "x-key": "north"}, not_before_ms=queue.now_ms + 10**6)
     queue.send_task(headers={UNIQUE: "a", "x-key": "south"})
@@ -98,12 +84,3 @@ def test_copy_keeps_its_due_time_and_newest_call_after_leader_restart() -> None:
     nodes.run_until(lambda: queue.now_ms > before["due_ms"], 2000)
     assert queue.fetch_all() == 1
     assert [each["task"] for each in queue.messages("checked_out")] == ["new"]
-
-
-def test_delivery_limit_enables_finalization_of_revoked_tasks_in_its_shard(monkeypatch) -> None:
-    older = partialmethod(ThreeNodes.__init__, older={"n3": Feature.REVOKED_AT_LIMIT})
-    monkeypatch.setattr(ThreeNodes, "__init__", older)  # a higher level would imply this one
-    queue = TaskQueue()
-    queue.policy("p", "^q$", {"delivery-limit": 1})
-    queue.three_nodes.run(40)
-    assert queue.three_nodes.leader_replica(1).machine.features == Feature.REVOKED_AT_LIMIT

@@ -1,0 +1,119 @@
+"""Decides the cluster's feature level, and which versions may run together.
+
+The leader of shard 0 records the level, and the other shards copy it. A new cluster starts at the
+level of the founders that are running. It rises once every node is upgraded and none holds the
+upgrade.
+
+The features of `OLDEST_PEER` have no gates, so a node must not take part in a cluster that is not
+ready for them:
+
+    level in shard 0     situation                        action
+    below OLDEST_PEER    a peer is older than that        this node stops
+    below OLDEST_PEER    a node holds the upgrade         this node stops
+    below OLDEST_PEER    neither                          the level rises
+    any other            a peer is below that level       the peer is ignored and asked to stop
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from broker.cluster.cluster import Cluster
+from broker.errors import ConfigError
+from broker.shard.shard import Shard
+from broker.wire.base import FeaturesReach, SetLimits, UpgradeFinalize
+from broker.wire.features import NEWEST, OLDEST_PEER, Release
+from broker.wire.peers import PeerFrame
+
+UNSUPPORTED_CODE: Final = 2
+"""Exit code of a node that cannot take part in its cluster until an operator acts."""
+
+
+def raise_level(cluster: Cluster, shard: Shard) -> None:
+    """Propose the cluster's feature level to a shard that this node leads, if it is behind."""
+    zero = cluster.shard_zero
+    level = max(zero.machine.features, OLDEST_PEER)
+    if shard is zero and not zero.machine.limits_index:  # the cluster is being created
+        level = min([NEWEST, *(peer.features for peer in cluster.peers.values() if peer.features)])
+    elif shard is zero and not (cluster.holds_upgrade or cluster.outdated_node(NEWEST)):
+        level = NEWEST
+    if shard.machine.features < level:
+        shard.submit((UpgradeFinalize if level > Release.V0_2 else FeaturesReach)(int(level)))
+
+
+class VersionCheck:
+    """Checks this node's data and its peers' versions against the table above."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        """Raise `ConfigError` if the node is set to allow a rollback that would be impossible."""
+        self._cluster = cluster
+        self._logged = _logged_level(cluster.shard_zero)
+        self._has_older_data = self._logged is not None and self._logged < OLDEST_PEER
+        self._unheard = {node.name for node in cluster.listed_nodes()} - {cluster.node}
+        self._first_heard_ms: int | None = None
+        if self._has_older_data and cluster.config.hold_upgrades:
+            raise ConfigError(_held_message(cluster.node))
+
+    @property
+    def level(self) -> int:
+        """The level below which a peer is outdated, or 0 if the cluster is below `OLDEST_PEER`."""
+        applied = self._cluster.shard_zero.machine.features
+        if applied >= OLDEST_PEER:
+            return applied
+        return OLDEST_PEER if (self._logged or 0) >= OLDEST_PEER else 0
+
+    def may_take_part(self, frame: PeerFrame) -> bool:
+        """Return whether to accept a peer's frame while `level` is 0, or else stop this node.
+
+        A node with older data first waits for all running peers. Otherwise it could be elected, and
+        write entries that a peer whose version is still unknown would misread.
+        """
+        cluster, name = self._cluster, frame.sender
+        if frame.features < OLDEST_PEER:
+            cluster.dismissed = UNSUPPORTED_CODE, _older_peer_message(name)
+        elif self._has_older_data and frame.holds_upgrade and frame.features == OLDEST_PEER:
+            cluster.dismissed = UNSUPPORTED_CODE, _held_message(name)
+        self._unheard.discard(name)
+        if self._first_heard_ms is None:
+            self._first_heard_ms = cluster.now_ms
+        is_early = cluster.now_ms - self._first_heard_ms < cluster.config.link_lost_ms
+        return not (cluster.dismissed or (self._has_older_data and self._unheard and is_early))
+
+
+def _logged_level(zero: Shard) -> int | None:
+    """Return the level in the checkpoint and log of shard 0, or None if the cluster is new.
+
+    Entries need not be known to be committed: a level is proposed only if the nodes support it.
+    """
+    level, exists = zero.machine.features, zero.machine.limits_index > 0
+    commands = zero.unapplied_commands()
+    while level < OLDEST_PEER and (command := next(commands, None)) is not None:
+        exists = exists or isinstance(command, SetLimits)
+        if isinstance(command, FeaturesReach):
+            level = max(level, command.features)
+    return level if exists or level else None
+
+
+def outdated_message(name: str) -> str:
+    """Return the message for a node that is below the cluster's level."""
+    return (
+        f"node {name} runs an earlier version of RaftMQ than the cluster requires: install the "
+        "version of the other nodes, and start it again with the same data directory"
+    )
+
+
+def _older_peer_message(name: str) -> str:
+    return (
+        f"node {name} runs a version of RaftMQ before 0.2.0, which cannot run beside this one. "
+        "Either upgrade all nodes to 0.2.0 first, including this one, or stop all nodes before you "
+        "start this version; see `raftmq manual upgrades`"
+    )
+
+
+def _held_message(name: str) -> str:
+    return (
+        f"node {name} has --hold-upgrades, but the cluster has not finalized an upgrade to 0.2.0, "
+        "and this version cannot be rolled back any further. Either run 0.2.0 on all nodes and "
+        "then `raftmq cluster finalize`, or remove the setting from all nodes; see `raftmq manual "
+        "upgrades`"
+    )

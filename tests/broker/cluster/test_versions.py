@@ -1,0 +1,173 @@
+"""Tests for the cluster's feature level, and for nodes of versions that cannot run together."""
+
+from dataclasses import replace
+
+import pytest
+from msgspec import structs
+
+from broker.cluster.cluster import NOT_FINALIZED
+from broker.cluster.members.changes import OK
+from broker.errors import ConfigError, FormatTooNew
+from broker.wire.commands import UpgradeFinalize
+from broker.wire.features import NEWEST, Release
+from broker.wire.peers import decode_peer_frame, encode_peer_frame
+from tests.broker.cluster.membership import ask, settled, start_new
+from tests.broker.three_nodes import NODES, ThreeNodes, write_older_logs
+
+
+def levels(cluster):
+    return {s.machine.features for each in cluster.engines.values() for s in each.shards.values()}
+
+
+def awaits_finalization(cluster):
+    return {each.status().signs.awaits_finalization for each in cluster.engines.values()}
+
+
+def restart(cluster, *names, **settings):
+    for name in names:
+        cluster.configs[name] = replace(cluster.configs[name], **settings)
+        cluster.start(name)
+
+
+def advertise(cluster, name, **fields):
+    """Change the header of a node's frames."""
+    cluster.on_frame = lambda source, target, frame: (
+        encode_peer_frame(structs.replace(decode_peer_frame(frame), **fields))
+        if source == name
+        else frame
+    )
+
+
+def log_ends(cluster, name):
+    return [storage.last_index() for storage in cluster.disks[name].storages.values()]
+
+
+@pytest.fixture(params=["log", "checkpoint"])
+def stored_in(request):
+    """Return the settings that determine where a restarting node finds the level."""
+    return {"replay_commands_max": 1} if request.param == "checkpoint" else {}
+
+
+@pytest.fixture
+def older(stored_in):
+    """Return a stopped cluster with the data of a release before 0.2.0."""
+    with pytest.MonkeyPatch.context() as patch:
+        write_older_logs(patch)
+        cluster = settled(**stored_in)
+        cluster.run(40)
+    assert bool(cluster.disks["n1"].storages[0].checkpoint) == bool(stored_in)
+    cluster.engines.clear()
+    return cluster
+
+
+@pytest.mark.parametrize("hold_upgrades", [False, True])
+def test_new_cluster_has_all_features_without_its_last_founder(hold_upgrades, stored_in):
+    cluster = ThreeNodes(without=("n3",), hold_upgrades=hold_upgrades, **stored_in)
+    assert {cluster.leader_replica(shard).machine.features for shard in (0, 1)} == {NEWEST}
+    cluster.run(40)
+    restart(cluster, *NODES)
+    cluster.run(100)
+    assert (levels(cluster), awaits_finalization(cluster)) == ({NEWEST}, {False})
+
+
+def test_level_rises_when_last_node_is_upgraded():
+    cluster = ThreeNodes(older={"n3": Release.V0_2})
+    cluster.run(40)
+    assert (levels(cluster), awaits_finalization(cluster)) == ({Release.V0_2}, {False})
+    assert "runs an earlier version" in ask(cluster, "finalize", "")[1]
+    cluster.older.clear()
+    for _ in range(60):
+        cluster.run(1)
+        assert awaits_finalization(cluster) == {False}
+    assert levels(cluster) == {NEWEST}
+
+
+def test_level_stays_while_version_of_a_node_is_unknown():
+    cluster = ThreeNodes(older={"n3": Release.V0_2})
+    cluster.engines.clear()
+    restart(cluster, "n1", "n2")
+    cluster.run(100)
+    assert levels(cluster) == {Release.V0_2}
+    assert "node n3 has been unreachable" in ask(cluster, "finalize", "")[1]
+
+
+def test_one_node_holds_upgrade_until_finalized():
+    cluster = ThreeNodes(older={"n2": Release.V0_2})
+    restart(cluster, "n2", hold_upgrades=True)
+    cluster.older.clear()
+    cluster.run(100)
+    assert (levels(cluster), awaits_finalization(cluster)) == ({Release.V0_2}, {True})
+    assert {each._cluster.lacks(NEWEST) for each in cluster.engines.values()} == {NOT_FINALIZED}
+    assert ask(cluster, "finalize", "", at="n3")[0] == OK
+    # No command that needs the level may reach a shard's log before the level does.
+    assert cluster.leader_replica(1).machine.features == NEWEST
+    restart(cluster, "n2")
+    cluster.run(60)
+    assert (levels(cluster), awaits_finalization(cluster)) == ({NEWEST}, {False})
+
+
+def test_older_data_is_upgraded_even_while_a_node_is_down(older):
+    restart(older, "n1", "n2")
+    older.run_until(lambda: levels(older) == {Release.V0_2})
+    restart(older, "n3")
+    older.run_until(lambda: levels(older) == {NEWEST})
+
+
+@pytest.mark.parametrize(
+    ("header", "advice"),
+    [
+        ({"features": Release.V0_2_PREVIEW}, "node n3 runs a version of RaftMQ before 0.2.0"),
+        ({"features": Release.V0_2, "holds_upgrade": True}, "node n3 has --hold-upgrades"),
+    ],
+)
+def test_node_with_older_data_writes_nothing_and_stops_beside_unready_peer(older, header, advice):
+    before = log_ends(older, "n1")
+    advertise(older, "n3", **header)
+    restart(older, "n1", "n2")
+    config = older.configs["n1"]
+    older.run(config.link_lost_ms // config.tick_ms - 2)  # long enough for an election
+    restart(older, "n3")
+    older.run(20)
+    code, text = older.engines["n1"].dismissed
+    assert code == 2 and text.startswith(advice)
+    assert log_ends(older, "n1") == before
+
+
+def test_upgrade_of_older_data_cannot_be_held(older):
+    with pytest.raises(ConfigError, match="node n1 has --hold-upgrades"):
+        restart(older, "n1", hold_upgrades=True)
+
+
+@pytest.mark.parametrize("release", [Release.V0_2_PREVIEW, Release.V0_2])
+def test_only_outdated_node_stops_even_if_all_nodes_restart(release, stored_in):
+    cluster = settled(**stored_in)
+    cluster.run(40)
+    advertise(cluster, "n3", features=release)
+    restart(cluster, *NODES)
+    cluster.run_until(lambda: cluster.engines["n3"].dismissed)
+    assert "install the version of the other nodes" in cluster.engines.pop("n3").dismissed[1]
+    cluster.run_until(lambda: all(each.readiness()[0] for each in cluster.engines.values()))
+    assert not any(each.dismissed for each in cluster.engines.values())
+    advertise(cluster, "n3")
+    restart(cluster, "n3")
+    cluster.run(100)
+    assert cluster.engines["n3"].readiness()[0] and not cluster.engines["n3"].dismissed
+
+
+def test_outdated_node_cannot_join():
+    cluster = settled()
+    advertise(cluster, "n4", features=Release.V0_2)
+    ask(cluster, "add", "n4", 4)
+    new = start_new(cluster, "n4", 4)
+    cluster.run_until(lambda: new.dismissed)
+    assert "runs an earlier version" in new.dismissed[1]
+    assert ask(cluster, "promote", "n4")[0] != OK
+
+
+def test_log_and_checkpoint_of_later_release_are_rejected():
+    machine = ThreeNodes().leader_replica(1).machine
+    with pytest.raises(FormatTooNew, match="reinstall the later version"):
+        machine.apply(machine.applied + 1, 0, [UpgradeFinalize(NEWEST + 1)])
+    machine.features = NEWEST + 1
+    with pytest.raises(FormatTooNew, match="reinstall the later version"):
+        machine.restore(machine.snapshot())
