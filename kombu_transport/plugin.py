@@ -61,13 +61,9 @@ def table(heads: Sequence[str], rows: Sequence[Sequence[Any]]) -> str:
 
 def format_age(ms: int | None) -> str:
     """Format the time elapsed since a Unix timestamp in milliseconds, using a single unit."""
-    if not ms:
-        return "-"
-    seconds = max(0.0, time.time() - ms / 1000)
-    for unit, size in (("d", 86_400), ("h", 3_600), ("min", 60)):
-        if seconds >= 2 * size:
-            return f"{seconds / size:.0f} {unit}"
-    return f"{seconds:.0f} s"
+    from broker.wire.status import age_text
+
+    return age_text(time.time() - ms / 1000 if ms else None)
 
 
 def format_time(ms: int | None) -> str:

@@ -30,7 +30,7 @@ from broker.client.schedules import (
     encode_entry,
     requested_run_id,
 )
-from broker.client.session.checks import truncate_with_hash
+from broker.client.session.checks import chunked, truncate_with_hash
 from broker.errors import Code, ContentTooLarge, DeadlineExceeded, refusal
 from broker.wire.cache import APPLICATIONS_KEY, ENTRIES_CACHE, RUNS_CACHE, ScheduleEdit
 
@@ -321,7 +321,7 @@ class ScheduleStore:
     def records(self, names: Iterable[str]) -> dict[str, Record]:
         """Return the records of the entries that the scheduler has sent."""
         found = {}
-        for batch in _batches(list(names)):
+        for batch in chunked(names, _KEYS_PER_CALL):
             values = self._runs.get_many(map(self._record_key, batch))
             for name in batch:
                 if record := _decoded(values.get(self._record_key(name)), Record):
@@ -329,12 +329,12 @@ class ScheduleStore:
         return found
 
     def save_records(self, records: Mapping[str, Record]) -> None:
-        for batch in _batches(list(records)):
+        for batch in chunked(records, _KEYS_PER_CALL):
             values = {self._record_key(name): msgspec.json.encode(records[name]) for name in batch}
             self._runs.put_many(values)
 
     def delete_records(self, names: Iterable[str]) -> None:
-        for batch in _batches(list(names)):
+        for batch in chunked(names, _KEYS_PER_CALL):
             self._runs.delete_many(map(self._record_key, batch))
 
     def summary(self) -> Summary | None:
@@ -346,7 +346,3 @@ class ScheduleStore:
 
     def _record_key(self, name: str) -> str:
         return truncate_with_hash(f"{self._prefix}/ {name}", 512)
-
-
-def _batches(names: list[str]) -> Iterator[list[str]]:
-    return (names[at : at + _KEYS_PER_CALL] for at in range(0, len(names), _KEYS_PER_CALL))

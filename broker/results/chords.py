@@ -21,6 +21,7 @@ from itertools import chain, islice
 
 import msgspec
 
+from broker.results.records import split
 from broker.structures.paged_dict import PagedDict
 
 PART_BYTES = 15
@@ -171,11 +172,6 @@ def _encode(group: bytes, chord: Chord) -> bytes:
 
 
 def chord_from(state: ChordState) -> Chord:
-    parts = dict(zip(_digests(state.parts), _digests(state.places), strict=True))
-    grown = dict.fromkeys(_digests(state.grown))
+    parts = dict(zip(split(state.parts, PART_BYTES), split(state.places, PART_BYTES), strict=True))
+    grown = dict.fromkeys(split(state.grown, PART_BYTES))
     return Chord(state.size, state.claimed, state.claimed_by, state.expires_ms, parts, grown)
-
-
-def _digests(joined: bytes) -> list[bytes]:
-    """Split a concatenation of digests or sort keys into items of `PART_BYTES` bytes each."""
-    return [joined[at : at + PART_BYTES] for at in range(0, len(joined), PART_BYTES)]

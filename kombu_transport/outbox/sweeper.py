@@ -64,8 +64,7 @@ class Sweeper:
         self._stopping = threading.Event()
         self._errors: dict[str, str] = {}  #: the last logged error of each table
         self._unswept: dict[str, set[str]] = {}  #: the reported applications of each table
-        self._next_search: dict[str, float] = {}
-        self._next_schema_search: dict[str, float] = {}
+        self._next_search: dict[tuple[str, str], float] = {}  #: by table and kind of search
 
     def run(self) -> None:
         """Sweep until `stop` is called."""
@@ -119,11 +118,16 @@ class Sweeper:
                     table.close()
         return has_more
 
+    def _start_search(self, name: str, kind: str, interval_s: float) -> bool:
+        """Return whether a table's periodic search is due, and if so, schedule the next one."""
+        if is_due := time.monotonic() >= self._next_search.get((name, kind), 0.0):
+            self._next_search[name, kind] = time.monotonic() + interval_s
+        return is_due
+
     def _report_unswept(self, name: str, table: Table) -> None:
         """Log a warning for each other application whose rows have started to remain unsent."""
-        if time.monotonic() < self._next_search.get(name, 0.0):
+        if not self._start_search(name, "unswept", UNSWEPT_INTERVAL_S):
             return
-        self._next_search[name] = time.monotonic() + UNSWEPT_INTERVAL_S
         found = set(table.applications(now_us() - UNSWEPT_AGE_S * 1_000_000)) - {self._name}
         for application in sorted(found - self._unswept.get(name, set())):
             logger.warning(
@@ -135,9 +139,8 @@ class Sweeper:
 
     def _report_stranded(self, name: str, table: Table) -> None:
         """Log the rows that 0.2.0 wrote to a tenant's own table."""
-        if time.monotonic() < self._next_schema_search.get(name, 0.0):
+        if not self._start_search(name, "stranded", STRANDED_INTERVAL_S):
             return
-        self._next_schema_search[name] = time.monotonic() + STRANDED_INTERVAL_S
         for other in table.stranded_tables(now_us() - UNSWEPT_AGE_S * 1_000_000):
             logger.error(
                 "outbox: database %s has unsent tasks in a schema that this worker does not sweep. "

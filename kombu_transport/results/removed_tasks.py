@@ -44,6 +44,8 @@ POLLED_MAX: Final = 10_000
 RECHECK_S: Final = 0.1
 """Time between the two lookups that must agree, because a message may be moving between queues."""
 
+_CHECK_ERRORS: Final = (RaftMQError, ResultsUnavailable, BackendStoreError)
+
 
 class PolledTasks:
     """A throttled check for removed tasks, called when a poll finds no final state. Thread-safe.
@@ -84,7 +86,7 @@ class PolledTasks:
                 break
         try:
             return _revoke_removed(backend, chains)
-        except (RaftMQError, ResultsUnavailable, BackendStoreError) as error:
+        except _CHECK_ERRORS as error:
             logger.debug("cannot check whether polled tasks were removed: %s", error)
             return False
         finally:
@@ -131,6 +133,8 @@ class RemovedTaskCheck:
     """A periodic check for removed tasks, called about once per second while a caller waits.
 
     The instance is stored on the result, so its timer keeps running across repeated short waits.
+    Unlike `PolledTasks`, it gives workers `CHECK_S` to finalize a task, so it also covers queues
+    whose workers are all busy.
     """
 
     def __init__(self) -> None:
@@ -158,7 +162,7 @@ class RemovedTaskCheck:
             removed = find_removed_tasks(backend.client, ids)
             for id in removed.keys() & self._suspects.keys():
                 backend.store_result(id, TaskRevokedError(removed[id]), states.REVOKED)
-        except (RaftMQError, ResultsUnavailable, BackendStoreError) as error:
+        except _CHECK_ERRORS as error:
             logger.debug("cannot check whether awaited tasks were removed: %s", error)
         else:
             new = (item for item in removed.items() if item[0] not in self._suspects)
