@@ -1,7 +1,7 @@
 # Three nodes on Kubernetes, secured with TLS, users and a cluster secret. The Helm chart in
 # deploy/chart creates the same resources and makes the common settings configurable.
 #
-#     cd "$(mktemp -d)"
+#     mkdir -p ~/raftmq-secrets && cd ~/raftmq-secrets
 #     .../deploy/certificates.sh raftmq,raftmq-0.raftmq-nodes,raftmq-1.raftmq-nodes,raftmq-2.raftmq-nodes
 #     kubectl create secret generic raftmq --from-file=raftmq/
 #     kubectl create configmap raftmq-ca --from-file=raftmq/ca.crt

@@ -2,7 +2,7 @@
 
     CACHES = {
         "default": {
-            "BACKEND": "kombu_transport.django_cache.RaftMQCache",
+            "BACKEND": "raftmq.django_cache.RaftMQCache",
             "LOCATION": "raftmq://192.0.2.1,192.0.2.2,192.0.2.3//",
         }
     }
@@ -82,7 +82,7 @@ def _redis_setting(name: str) -> Any:
 class RaftMQCache(BaseCache):
     """An implementation of Django's cache API.
 
-    Methods raise `broker.client.Cache` errors if the cluster is unavailable, unless the option
+    Methods raise `raftmq.Cache` errors if the cluster is unavailable, unless the option
     `IGNORE_EXCEPTIONS` is set. Incrementing a value that is not a number raises `TypeError`.
 
     All values except integers are pickled, so anyone with write access to the cluster can execute

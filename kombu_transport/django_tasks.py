@@ -1,6 +1,6 @@
 """A backend for Django's task framework (`django.tasks`) that runs tasks on Celery workers.
 
-    TASKS = {"default": {"BACKEND": "kombu_transport.django_tasks.RaftMQBackend"}}
+    TASKS = {"default": {"BACKEND": "raftmq.django_tasks.RaftMQBackend"}}
 
 Enqueuing a task stores a task record in the result backend (see `django_task_records`) and sends
 the Celery task named by `RUN`, which calls the Django task's function. The Celery result determines

@@ -43,7 +43,9 @@ def _on_import_modules(**_: Any) -> None:
     setting = getattr(settings, "TASKS", None)
     backends = setting.values() if isinstance(setting, Mapping) else ()
     paths = [str(each.get("BACKEND")) for each in backends if isinstance(each, Mapping)]
-    if any(path.startswith("kombu_transport.django_tasks") for path in paths):
+    if any(
+        path.startswith(("raftmq.django_tasks", "kombu_transport.django_tasks")) for path in paths
+    ):
         import kombu_transport.django_tasks  # noqa: F401
 
 

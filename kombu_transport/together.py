@@ -7,7 +7,7 @@
 
 To batch the publishes of each web request, add the middleware for your framework:
 
-    Django      MIDDLEWARE = ["kombu_transport.together.django_middleware", ...]
+    Django      MIDDLEWARE = ["raftmq.django_middleware", ...]
     Flask       together_in_flask(app)
     FastAPI     app.add_middleware(TogetherMiddleware)
 """

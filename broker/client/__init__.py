@@ -1,6 +1,6 @@
 """The synchronous RaftMQ client.
 
-    from broker.client import Client
+    from raftmq import Client
 
     with Client("raftmq://127.0.0.1:7650//") as client:
         client.declare_queue("orders")
@@ -11,7 +11,7 @@
         while (event := client.next_event(timeout=1.0)) is not None:
             event.ack()
 
-For asyncio, see `broker.client.aio` and `broker.client.aio_cache`.
+For asyncio, see `raftmq.AsyncLocks` and `raftmq.AsyncCache`.
 """
 
 import sys

@@ -15,7 +15,7 @@ from urllib.request import urlopen
 
 from celery import Celery
 
-from kombu_transport import Hold, safe_defaults
+from raftmq import Hold, safe_defaults
 
 URL = os.environ.get("RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//")
 

@@ -13,7 +13,7 @@ import time
 
 from dogpile.cache import make_region
 
-from kombu_transport.dogpile_cache import SharedInvalidation
+from raftmq.dogpile_cache import SharedInvalidation
 
 URL = os.environ.get("RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//")
 

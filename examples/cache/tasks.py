@@ -13,7 +13,7 @@ import time
 
 from celery import Celery
 
-from kombu_transport import app_cache, safe_defaults
+from raftmq import app_cache, safe_defaults
 
 URL = os.environ.get("RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//")
 

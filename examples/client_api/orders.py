@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import os
 
-from broker.client import Client, Delivery
-from broker.errors import NoRoute
+from raftmq import Client, Delivery
+from raftmq.errors import NoRoute
 
 URL = os.environ.get("RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//")
 QUEUE = "client-api-orders"

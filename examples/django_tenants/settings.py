@@ -7,7 +7,7 @@ SECRET_KEY = "only for this example"
 ALLOWED_HOSTS = [".localhost"]
 ROOT_URLCONF = "examples.django_tenants.views"
 MIDDLEWARE = ["examples.django_tenants.tasks.tenant_middleware"]
-INSTALLED_APPS = ["kombu_transport.outbox", "examples.django_tenants"]
+INSTALLED_APPS = ["raftmq.outbox", "examples.django_tenants"]
 DATABASES = {
     "default": {
         "ENGINE": "django.db.backends.sqlite3",

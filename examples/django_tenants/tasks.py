@@ -22,7 +22,7 @@ from celery import Celery
 from celery.signals import before_task_publish
 from django.apps import apps
 
-from kombu_transport import unique
+from raftmq import unique
 
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "examples.django_tenants.settings")
 

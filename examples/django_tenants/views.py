@@ -15,8 +15,8 @@ from examples.django_tenants.tasks import (
     tenant,
     update_sales,
 )
-from kombu_transport import schedules
-from kombu_transport.aio import send
+from raftmq import schedules
+from raftmq.aio import send
 
 IN_STOCK = {"tea", "coffee", "cocoa"}
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from broker.client import Client
 from examples.eta.tasks import URL, remind
+from raftmq import Client
 
 DAY_S = 86_400
 

@@ -11,7 +11,9 @@ from typing import Any
 
 from kombu import Connection, Exchange, Queue
 
-import kombu_transport  # noqa: F401  registers raftmq:// in applications without Celery
+import raftmq
+
+raftmq.register()  # adds raftmq:// to Kombu; Celery does this automatically
 
 URL = os.environ.get("RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//")
 ORDERS = Queue("orders", Exchange("shop", type="topic", durable=True), routing_key="order.#")

@@ -14,8 +14,8 @@ import sqlite3
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-from broker.client import Client, Lock
-from broker.errors import LockLost
+from raftmq import Client, Lock
+from raftmq.errors import LockLost
 
 URL = os.environ.get("RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//")
 NAME = "stock/17"

@@ -13,8 +13,8 @@ import os
 import sys
 import time
 
-from broker.client import Client, Leadership
-from broker.errors import LockLost
+from raftmq import Client, Leadership
+from raftmq.errors import LockLost
 
 URL = os.environ.get("RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//")
 TTL_S = 2.0

@@ -15,7 +15,7 @@ import time
 
 from celery import Celery
 
-from kombu_transport import safe_defaults, singleton
+from raftmq import safe_defaults, singleton
 
 URL = os.environ.get("RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//")
 

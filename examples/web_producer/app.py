@@ -22,7 +22,7 @@ from wsgiref.simple_server import make_server
 from celery import Celery
 from kombu.exceptions import OperationalError
 
-from kombu_transport import publish_together
+from raftmq import publish_together
 
 URL = os.environ.get("RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//")
 BODY_BYTES_MAX = 1 << 20

@@ -255,7 +255,7 @@ class Rule(Enum):
     CALLBACKS = Difference(
         Level.WARNING,
         "This function is never called. To detect a full cluster, catch "
-        "`kombu_transport.errors.StorageFull` when you publish.",
+        "`raftmq.celery_errors.StorageFull` when you publish.",
         options="on_blocked on_unblocked on_open on_tune_ok",
     )
     UNNEEDED = Difference(

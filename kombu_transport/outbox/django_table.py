@@ -12,7 +12,8 @@ from kombu_transport.outbox.options import SETTING, outbox_options
 from kombu_transport.outbox.relay import relay_of
 from kombu_transport.outbox.rows import BATCH_MAX, TABLE_NAME, Row
 
-DJANGO_APP: Final = "kombu_transport.outbox"
+DJANGO_LABEL: Final = "raftmq_outbox"
+"""Identifies the app, whose name is either "raftmq.outbox" or "kombu_transport.outbox"."""
 _COLUMNS: Final = ", ".join(Row._fields)
 _UNSENT: Final = "_raftmq_unsent"
 """Attribute of a Django connection with the IDs of its transaction's rows, by application."""
@@ -35,8 +36,8 @@ class DjangoTable:
             from django.db import connections
         except ImportError:
             raise ConfigError("Django is not installed; pass a SQLAlchemy session") from None
-        if not (apps.apps_ready and apps.is_installed(DJANGO_APP)):
-            raise ConfigError(f"add {DJANGO_APP!r} to INSTALLED_APPS, and run the migrations")
+        if not (apps.apps_ready and DJANGO_LABEL in apps.app_configs):
+            raise ConfigError("add 'raftmq.outbox' to INSTALLED_APPS, and run the migrations")
         if alias not in connections:
             raise ConfigError(f"DATABASES has no alias {alias!r}")
         self.alias, self.connections = alias, connections
@@ -64,7 +65,7 @@ class DjangoTable:
             return schema
         raise ConfigError(
             f"workers cannot find the table {TABLE_NAME} in the database {self.alias!r}; run the "
-            f"migrations, and with django-tenants first add {DJANGO_APP!r} to SHARED_APPS"
+            "migrations, and with django-tenants first add the outbox app to SHARED_APPS"
         )
 
     def _locate(self) -> location.Location:

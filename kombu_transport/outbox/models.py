@@ -18,6 +18,7 @@ class OutboxMessage(models.Model):
     error = models.TextField(default="")  #: why the broker last rejected the message
 
     class Meta:
+        app_label = "raftmq_outbox"  # this module is outside the app "raftmq.outbox"
         db_table = TABLE_NAME
         indexes = [models.Index(fields=["application", "due_us"], name="raftmq_outbox_due")]  # noqa: RUF012
 

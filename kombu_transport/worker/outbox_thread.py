@@ -11,8 +11,8 @@ from celery import bootsteps
 from kombu_transport.runtime.which_broker import is_raftmq_app
 
 STOP_TIMEOUT_S: Final = 5.0
-DJANGO_APP: Final = "kombu_transport.outbox"
-"""Not imported from that package, which workers without an outbox should not load."""
+DJANGO_LABEL: Final = "raftmq_outbox"
+"""Not imported from the outbox package, which workers without an outbox should not load."""
 
 
 class OutboxThread(bootsteps.StartStopStep):
@@ -27,7 +27,7 @@ class OutboxThread(bootsteps.StartStopStep):
 
     def include_if(self, worker: Any) -> bool:
         django = sys.modules.get("django.apps")
-        has_outbox = bool(django and django.apps.ready and django.apps.is_installed(DJANGO_APP))
+        has_outbox = bool(django and django.apps.ready and DJANGO_LABEL in django.apps.app_configs)
         return (has_outbox or bool(worker.app.conf.get("raftmq_outbox"))) and is_raftmq_app(
             worker.app
         )

@@ -59,7 +59,7 @@ cache.set("invoice", invoice)
 print(sent["x-key"], Invoice.objects.get(pk=cache.get("invoice")).order_id == order)
 """
 DJANGO_OUTBOX = """
-from kombu_transport.outbox.models import OutboxMessage
+from raftmq.outbox.models import OutboxMessage
 from orders.models import Order
 from orders.tasks import count_invoices, create_invoice
 
@@ -225,7 +225,7 @@ def test_web_guide_sends_tasks(framework: str, calm_cluster: Cluster, tmp_path: 
     files = {"tasks.py": guide.example("Celery("), "web.py": guide.example(f"from {framework} ")}
     script = WEB_REQUEST.format(client=CLIENTS[framework])
     if framework == "fastapi":
-        files["web.py"] += guide.example("kombu_transport.aio")
+        files["web.py"] += guide.example("raftmq.aio")
         script += 'assert client.post("/invoices/7").json() == {"invoice": "invoice-7"}'
     write_project(tmp_path, files)
     with worker(tmp_path, "tasks"):

@@ -33,14 +33,14 @@ def test_documented_steps_secure_cluster(tmp_path: Path) -> None:
         for place, address in places.items():
             text = text.replace(place, address)
         text = text.replace("/run/secrets", str(tmp_path))
-        return text.replace("/etc/raftmq", str(tmp_path / "n1"))
+        return text.replace("/etc/raftmq", str(tmp_path / "raftmq-secrets" / "n1"))
 
     def run(block: str) -> str:
         command = f'raftmq() {{ {sys.executable} -m broker.cli "$@"; }}\n{block}'
         done = subprocess.run(
             ["sh", "-ec", command],
             cwd=tmp_path,
-            env=python_environment(),
+            env=python_environment(HOME=str(tmp_path)),
             capture_output=True,
             text=True,
             check=False,
@@ -50,7 +50,7 @@ def test_documented_steps_secure_cluster(tmp_path: Path) -> None:
 
     files, users, on = shell
     run(files)
-    assert sorted(path.name for path in (tmp_path / "n3").iterdir()) == [
+    assert sorted(path.name for path in (tmp_path / "raftmq-secrets" / "n3").iterdir()) == [
         *("admin.password", "ca.crt", "cluster.secret", "tls.crt", "tls.key")
     ]
     cluster.settings.update(line.split("=", 1) for line in here(settings).splitlines())

@@ -55,7 +55,8 @@ def packed(tmp_path: Path) -> Callable[..., str]:
             if each.suffix not in (".dist-info", ".egg-info", ".pth") and each.name[0] != ".":
                 (modules / each.name).symlink_to(each)
     (tmp_path / "packed_app.py").write_text(
-        "import celery, kombu_transport\napp = celery.Celery(backend='raftmq://h:1,i:2//')\n"
+        "import celery, raftmq\nraftmq.register()\n"
+        "app = celery.Celery(backend='raftmq://h:1,i:2//')\n"
     )
 
     def run(*arguments: str) -> str:
@@ -80,7 +81,7 @@ def test_backend_and_scheduler_work_without_entry_points(packed: Callable[..., s
 from packed_app import app
 print(app.backend.as_uri())
 from celery.beat import Service
-scheduler = Service(app, scheduler_cls="kombu_transport.beat:RaftMQScheduler").get_scheduler
+scheduler = Service(app, scheduler_cls="raftmq:RaftMQScheduler").get_scheduler
 print(scheduler(lazy=True).info.split()[0])
 from importlib.metadata import entry_points
 print(len(entry_points(name="raftmq")))

@@ -105,8 +105,6 @@ def test_python_examples_parse_and_imports_resolve(page: Path) -> None:
         indent = len(block) - len(block.lstrip(" "))
         tree = ast.parse("\n".join(line[indent:] for line in block.splitlines()))
         for node in ast.walk(tree):
-            if isinstance(node, ast.ImportFrom) and (node.module or "").startswith(
-                ("broker", "kombu_transport")
-            ):
+            if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("raftmq"):
                 module = importlib.import_module(node.module or "")
                 assert [a.name for a in node.names if not hasattr(module, a.name)] == []

@@ -20,9 +20,9 @@ from tests.upgrade.compatibility import breaking_changes
 HERE = Path(__file__).parent
 FILES = sorted(HERE.glob("surface-*.txt"))
 IMPORT = re.compile(
-    r"^[ \t>]*from ((?:broker|kombu_transport)[\w.]*) import (\w+(?:, \w+)*)", re.MULTILINE
+    r"^[ \t>]*from ((?:raftmq|broker|kombu_transport)[\w.]*) import (\w+(?:, \w+)*)", re.MULTILINE
 )
-DOTTED_NAME = re.compile(r"""[`"]((?:broker|kombu_transport)(?:\.(?!py\b)\w+)+)[`"]""")
+DOTTED_NAME = re.compile(r"""[`"]((?:raftmq|broker|kombu_transport)(?:\.(?!py\b)\w+)+)[`"]""")
 
 
 @pytest.fixture(scope="module")
@@ -87,8 +87,8 @@ def test_surface_covers_modules_named_in_manual(today: set[str]) -> None:
     named = {name for page in guides for name in DOTTED_NAME.findall(page.read_text())}
     known = {re.split(r"[ (]", line, maxsplit=2)[1] for line in today}
     known |= {name.rpartition(".")[0] for name in known}
-    assert "kombu_transport.together.django_middleware" in named
-    assert not named - known
+    assert "raftmq.django_middleware" in named
+    assert named - known <= {"raftmq.audit"}  # a logger
 
 
 def test_surface_covers_imports_in_docs_and_examples(today: set[str]) -> None:
@@ -101,8 +101,9 @@ def test_surface_covers_imports_in_docs_and_examples(today: set[str]) -> None:
         for name in listed.split(", ")
     }
     known = {re.split(r"[ (]", line, maxsplit=2)[1] for line in today}
-    assert "broker.client.Client" in names
+    assert "raftmq.Client" in names
     assert not names - known
+    assert [name for name in names if not name.startswith("raftmq.")] == []
 
 
 @pytest.mark.parametrize(

@@ -30,7 +30,7 @@ class ReplicaRouter:
 
 
 settings.configure(
-    INSTALLED_APPS=["kombu_transport.outbox"],
+    INSTALLED_APPS=["raftmq.outbox"],
     DATABASES=json.loads(os.environ[DATABASES]),
     DATABASE_ROUTERS=[ReplicaRouter()],
 )

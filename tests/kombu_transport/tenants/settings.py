@@ -9,11 +9,11 @@ URL = os.environ["RAFTMQ_TEST_URL"]
 SHARED_APPS = [
     "django_tenants",
     "django.contrib.contenttypes",
-    "kombu_transport.outbox",
+    "raftmq.outbox",
     f"{__package__}.customers",
 ]
 # The outbox is listed here too, so that each tenant has a table that no worker sweeps.
-TENANT_APPS = ["kombu_transport.outbox", f"{__package__}.billing"]
+TENANT_APPS = ["raftmq.outbox", f"{__package__}.billing"]
 if find_spec("django_celery_beat"):
     SHARED_APPS.append("django_celery_beat")
     TENANT_APPS.append("django_celery_beat")
@@ -26,10 +26,10 @@ DATABASES = {
 }
 DATABASE_ROUTERS = ["django_tenants.routers.TenantSyncRouter"]
 DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
-TASKS = {"default": {"BACKEND": "kombu_transport.django_tasks.RaftMQBackend"}}
+TASKS = {"default": {"BACKEND": "raftmq.django_tasks.RaftMQBackend"}}
 CACHES = {
     "default": {
-        "BACKEND": "kombu_transport.django_cache.RaftMQCache",
+        "BACKEND": "raftmq.django_cache.RaftMQCache",
         "LOCATION": URL,
         "KEY_FUNCTION": "django_tenants.cache.make_key",
     }
