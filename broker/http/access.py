@@ -431,23 +431,13 @@ def _fingerprint(password: PasswordHash) -> bytes:
     return blake2b(password.salt + password.digest, digest_size=8).digest()
 
 
-def _fingerprint_all(record: UserRecord) -> bytes:
-    # Exclude the hashing cost, so that nodes of all versions compute the same fingerprint.
-    fields = [(each.salt, each.digest, each.until_ms) for each in record.passwords]
-    return blake2b(msgspec.msgpack.encode(fields), digest_size=8).digest()
-
-
 def _is_ticket_valid(ticket: Ticket, record: UserRecord) -> bool:
     """Return whether a cookie is still valid for a user. Role changes do not revoke it."""
-    if ticket.password:
-        return ticket.password in map(_fingerprint, _unexpired_passwords(record))
-    return (record.changed, _fingerprint_all(record)) == (ticket.changed, ticket.mark)
+    return ticket.password in map(_fingerprint, _unexpired_passwords(record))
 
 
 def _cookie_for(record: UserRecord, used: PasswordHash, secret: bytes) -> str:
     """Return a new login cookie that is tied to the password hash `used`."""
     ends_s = int(time.time()) + COOKIE_S
-    ticket = Ticket(
-        record.name, ends_s, record.changed, _fingerprint_all(record), _fingerprint(used)
-    )
+    ticket = Ticket(record.name, ends_s, password=_fingerprint(used))
     return sign_ticket(ticket, derive_key(secret))

@@ -32,13 +32,12 @@ class Ticket(msgspec.Struct, frozen=True, array_like=True):
 
     user: str
     ends_s: int  #: expiry time in Unix seconds
-    changed: int = 0  #: version of the user record
-    mark: bytes = b""  #: fingerprint of all the user's passwords, checked by older nodes
+    changed: int = 0  #: this and `mark` are unused, but keep the position of `password`
+    mark: bytes = b""
     password: bytes = b""
     """Fingerprint of the password that was used to log in.
 
-    It keeps the cookie from working in another cluster with the same user name and secret. It is
-    empty if the cookie was issued by an older node that supports only `mark`.
+    It keeps the cookie from working in another cluster with the same user name and secret.
     """
 
 

@@ -66,7 +66,7 @@ function App() {
     window.addEventListener("said", onToast);
     document.addEventListener("keydown", press);
     const vhosts = () => Promise.race([loadVhosts(), new Promise((late) => setTimeout(late, VHOSTS_MS))]);
-    loadUser().then(vhosts, () => {}).then(() => setKnown(true)); // older nodes do not support users
+    loadUser().then(vhosts, () => {}).then(() => setKnown(true));
     return () => {
       window.removeEventListener("said", onToast);
       document.removeEventListener("keydown", press);

@@ -21,9 +21,8 @@ async function dryRun({ vhost, task, since }, signal) {
     after = page.next;
   } while (after && runs.length < RUNS_MAX);
   const ids = [...new Set(runs.map((run) => run.task_id))];
-  const { removed = 0, marked = 0, unfinished } = ids.length ? await revoke({ vhost, task_ids: ids, dry_run: true }, signal) : {};
-  // An older node does not report which tasks are unfinished.
-  return { ids: unfinished ?? ids, count: unfinished?.length ?? removed + marked, isPartial: Boolean(after) };
+  const { unfinished = [] } = ids.length ? await revoke({ vhost, task_ids: ids, dry_run: true }, signal) : {};
+  return { ids: unfinished, count: unfinished.length, isPartial: Boolean(after) };
 }
 
 /** A crash loop warning's button, which is hidden while no call is left to revoke. */

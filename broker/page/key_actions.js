@@ -33,7 +33,7 @@ function useOnce(load) {
 }
 
 const Notice = ({ title, fault, close, children }) => html`<${Dialog} title=${title} close=${close}>
-  <p class=${fault ? "fault" : "faint"}>${fault ? (fault.isUnsupportedByNode ? "This action requires a newer version of the node." : fault.message) : children}</p>
+  <p class=${fault ? "fault" : "faint"}>${fault ? fault.message : children}</p>
   <div class="buttons"><button onClick=${close}>Close</button></div>
 <//>`;
 

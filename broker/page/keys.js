@@ -71,14 +71,10 @@ function columns({ vhost, since, stats, hasQueues, hasShares, open }) {
   ].filter(Boolean);
 }
 
-/** Poll the keys' statistics. An older node can only list the backlog of one queue. */
+/** Poll the keys' statistics. */
 function useKeyStats({ vhost, queue, key, since, sort }) {
   const view = JSON.stringify([vhost, queue]);
-  const stats = useLive(pathOf(["keys"], { vhost, queue, key, since, sort, limit: ROWS }), SPANS[since].every, { view });
-  const isOlder = Boolean(queue && stats.fault?.isUnsupportedByNode);
-  const { data, fault } = useLive(isOlder ? pathOf(["queues", vhost, queue, "keys"], { key, limit: ROWS }) : null);
-  if (!isOlder) return stats;
-  return { fault, data: data && { keys: data.keys.map((k) => ({ ...k, queue })), has_more: !key && data.total > ROWS, notes: [] } };
+  return useLive(pathOf(["keys"], { vhost, queue, key, since, sort, limit: ROWS }), SPANS[since].every, { view });
 }
 
 /** queue: "" for all queues. children: further filters. */

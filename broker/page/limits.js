@@ -33,7 +33,7 @@ export function Limits() {
   const { data, fault } = useLive("cluster/limits", 10000);
   const { data: seen } = useLive("cluster/nodes", 10000);
   if (!data) return html`<${RequestStatus} fault=${fault} />`;
-  const used = (name) => seen?.used?.[name]; // older nodes do not report usage
+  const used = (name) => seen?.used?.[name];
   const columns = [
     { name: "Resource", cell: ([name]) => MEANINGS[name] ?? name },
     { name: "Used", cell: ([name]) => (used(name) === undefined ? "" : exact(used(name))), number: true },

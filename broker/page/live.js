@@ -19,10 +19,6 @@ export class RequestError extends Error {
   get isUnsupportedByNode() {
     return this.status === 405 || (this.status === 404 && this.message.startsWith("Not Found: "));
   }
-  /** Whether some node runs a version that predates the task history. */
-  get isUnsupportedByCluster() {
-    return this.message.includes("task history is not available yet");
-  }
 }
 
 /**

@@ -94,7 +94,6 @@ export function Name({ of, href }) {
 export function RequestStatus({ fault, data }) {
   if (!fault && !data) return html`<p class="faint waiting">Loading…</p>`;
   if (!fault?.status) return html`<p hidden></p>`; // the banner already reports the lost connection
-  if (fault.isUnsupportedByCluster) return html`<p class="note">${fault.message.replace(/^(the )?/, "The ")}. Task statistics become available once all nodes are upgraded.</p>`;
   return html`<p class="fault">${fault.isUnsupportedByNode && "This page requires a newer version of the node. "}${fault.message}</p>`;
 }
 

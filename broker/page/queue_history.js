@@ -8,7 +8,7 @@ import { RequestStatus, span } from "./parts.js";
 /** The step and the polling interval in ms for each key of SPANS. */
 const STEPS = { "10m": ["10s", 5000], "1h": ["10s", 5000], "24h": ["5m", 20000], "7d": ["1h", 60000] };
 
-/** Return whether a fault means that there is no history, because a node runs an earlier version. */
+/** Return whether a fault means that there is no history, because the queue is missing or temporary. */
 const isUnsupported = (fault) => [404, 409].includes(fault?.status);
 
 /**

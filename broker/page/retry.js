@@ -18,7 +18,7 @@ const SKIP_REASONS = {
 
 export const countOf = (causes) => causes.reduce((sum, each) => sum + each.count, 0);
 
-/** Count the runs that may still need a retry. Folded causes and older nodes report no retries. */
+/** Count the runs that may still need a retry. Folded causes report no retries. */
 export const retryCountOf = (causes) =>
   causes.reduce((sum, { count, retries, chord_bodies = 0 }) => sum + (retries ? retries.not_retried + retries.unchecked - chord_bodies : count), 0);
 

@@ -35,7 +35,7 @@ export const failedStepOf = ({ runs, before, header }) =>
 
 /** The timeline page. asked: the result of `useTimeline`. children: extra content for the first card. stack: a card to follow it. */
 export function Timeline({ asked: { data, fault, more }, vhost, id, stack, children }) {
-  if (!data && fault?.status === 404 && !fault.isUnsupportedByNode) return html`<div><p class="empty">${fault.message.replace(/^no/, "No")}</p></div>`;
+  if (!data && fault?.status === 404) return html`<div><p class="empty">${fault.message.replace(/^no/, "No")}</p></div>`;
   if (!data) return html`<div><${RequestStatus} fault=${fault} /></div>`;
   const { task, header, group, now_ms: now } = data;
   const shared = { vhost, now, id, more };

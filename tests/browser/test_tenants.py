@@ -103,16 +103,3 @@ def test_keys_are_sorted_by_worker_time_and_link_to_tasks(
     )
     page.get_by_role("button", name="Worker time").click()
     first.get_by_role("cell", name="30 s 75%").wait_for()
-
-
-def test_queue_page_lists_keys_of_older_node(open_page: Open, cluster: Cluster) -> None:
-    with Client(cluster.url) as client:
-        fill(client, "older", {"acme": 7})
-    page = open_page()
-    missing = {"status": 404, "json": {"error": "Not Found: no such route"}}
-    page.route(f"{cluster.nodes[0].http_url}/keys?*", lambda route: route.fulfill(**missing))
-    page.route("**/keys/purge", lambda route: route.fulfill(**missing))
-    page.evaluate("location.hash = '#/queues/%2F/older?state=keys'")
-    page.get_by_role("button", name="Purge…").click()
-    page.get_by_text("requires a newer version of the node").wait_for()
-    assert page.get_by_role("columnheader", name="Runs", include_hidden=True).count() == 0

@@ -329,7 +329,7 @@ def test_cookie_stays_valid_as_long_as_login_password_does() -> None:
     Site(party).run(test)
 
 
-def test_old_format_cookie_is_valid_until_user_is_modified(party: AuthCluster) -> None:
+def test_cookie_without_password_fingerprint_requires_new_login(party: AuthCluster) -> None:
     update_user(
         party, "old", password=hash_password(b"right"), grants={"*": Role.MONITOR}, new=True
     )
@@ -342,10 +342,8 @@ def test_old_format_cookie_is_valid_until_user_is_modified(party: AuthCluster) -
     cookie = {"Cookie": f"raftmq={urlsafe_b64encode(data).decode().rstrip('=')}"}
 
     async def test(client: TestClient) -> None:
-        for status in (200, 401):
-            async with client.get("/me", headers=cookie) as answer:
-                assert answer.status == status
-            update_user(party, "old", grants={"shop": Role.APP})
+        async with client.get("/me", headers=cookie) as answer:
+            assert answer.status == 401
 
     Site(party).run(test)
 
