@@ -29,6 +29,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from enum import IntEnum
+from typing import Literal, TypeAlias
+
+ConnectStage: TypeAlias = Literal["dial", "handshake", "session"]
 
 
 class Code(IntEnum):
@@ -167,6 +170,8 @@ class Unavailable(RaftMQError):
 class ConnectFailed(Unavailable):
     """No node of the cluster was reachable or responded."""
 
+    _stage: ConnectStage = "dial"  #: how far the last attempt got
+
 
 class DeadlineExceeded(Unavailable):
     """The operation timed out. It may or may not have been applied."""
@@ -205,6 +210,8 @@ class LockTimeout(LockError):
     After a failed upgrade or downgrade, the lock is still held in its previous mode.
     """
 
+    _summary = ""  #: the message without its Python-specific hint, if it has one
+
 
 class Deadlock(LockError):
     """Waiting for the lock would deadlock, so the request was withdrawn.
@@ -237,6 +244,8 @@ class LockLost(LockError):
         token: The fencing token that the lock was held with. Another owner may already hold the
             lock with a higher token.
     """
+
+    _is_broken = False  #: an operator released the lock
 
     def __init__(self, text: str, *, name: str = "", domain: str = "", token: int = 0) -> None:
         super().__init__(text, name=name, domain=domain)

@@ -98,9 +98,9 @@ def _advice(error: RaftMQError) -> str:
             return _listing_hint(str(error))
         case NoRoute():
             return " with `raftmq queue create` and `raftmq queue bind`"
-        case ConnectFailed() if " did not open the session" in str(error):
+        case ConnectFailed(_stage="session"):
             return "; run `raftmq doctor` to find the cause"
-        case ConnectFailed() if " is reachable, but " not in str(error):
+        case ConnectFailed(_stage="dial"):
             return (
                 "; check that a node is running there, or set another address with --url or "
                 "RAFTMQ_URL"
@@ -114,7 +114,10 @@ def _advice(error: RaftMQError) -> str:
 
 
 def _listing_hint(text: str) -> str:
-    """Suggest a command that lists objects of the kind mentioned in an error message."""
+    """Suggest a command that lists objects of the kind mentioned in an error message.
+
+    The code is the same for every kind: see "Fixed phrases" in docs/internals/protocol.md.
+    """
     if "to no queue" in text:
         return "; run `raftmq exchange bindings` to list the bindings"
     found = re.search(r"\b(queue|exchange|policy) '", text)

@@ -16,7 +16,6 @@ from broker.actions.action import DoneView
 from broker.actions.fields import Name
 from broker.client import LockState
 from broker.client.aio import AsyncLock, AsyncLocks
-from broker.client.locks.errors import without_hint
 from broker.errors import (
     Code,
     LockError,
@@ -115,8 +114,8 @@ class LockHandlers:
         except LockTimeout as error:
             vhost, lock_name = quote(client.address.vhost, safe=""), quote(name, safe="")
             domain = f"?domain={quote(body.domain, safe='')}" if body.domain else ""
-            text = f"{without_hint(error)} GET /locks/{vhost}/{lock_name}{domain} lists the holders"
-            raise Refused(text, Code.RESOURCE_LOCKED) from None
+            hint = f"GET /locks/{vhost}/{lock_name}{domain} lists the holders"
+            raise Refused(f"{error._summary or error}. {hint}", Code.RESOURCE_LOCKED) from None
         place = _HoldKey(client.address.vhost, body.domain, name, held.token)
         hold = self._holds[place] = _HeldLock(client, held, body.ttl, client.asker.user)
         client.holding += 1

@@ -12,7 +12,7 @@ export function RetryTaskDialog({ task, vhost, close }) {
   const [force, setForce] = useState(wasSent);
   const work = async () => {
     const sent = await request(pathOf(["tasks", task.task_id, "again"]), { method: "POST", body: { vhost, force } }).catch((why) => {
-      if (why.status === 409 && why.message.includes("force")) setForce(true);
+      if (why.status === 409 && why.message.endsWith("use force to retry it anyway")) setForce(true);
       throw why;
     });
     location.hash = taskLink(vhost, sent.task_id);

@@ -28,7 +28,6 @@ from kombu.exceptions import OperationalError
 
 from broker.client import LockView
 from broker.client.cache.memoized import Key, name_of_call
-from broker.client.locks.errors import BROKEN
 from broker.client.locks.lock import Lock
 from broker.client.session.checks import truncate_with_hash
 from broker.errors import (
@@ -187,7 +186,7 @@ def _release_after_success(app: Any, lock: Lock) -> None:
         release_lock(lock, None)
     except (LockLost, Unavailable) as error:
         # The lease was valid throughout the run, so only an operator can have ended the hold.
-        if BROKEN in str(error):
+        if isinstance(error, LockLost) and error._is_broken:
             raise
 
 

@@ -257,7 +257,7 @@ def test_http_lock_is_held_while_it_is_renewed(calm_cluster: Cluster) -> None:
     assert 1 < held["valid"] <= 1.5
     status, answer = call(other, "POST", f"{path}/acquire", {})
     assert status == 409
-    assert answer["error"].endswith(f". GET {path} lists the holders")
+    assert answer["error"].endswith(f"The lock is not held. GET {path} lists the holders")
     assert "client." not in answer["error"]
     token = {"token": held["token"]}
     for _ in range(4):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
 from broker.client.locks.calls import Convert, LockCall
 from broker.errors import Deadlock, LockError, LockLost, LockTimeout, NotHolder, RaftMQError
@@ -75,7 +75,9 @@ def lost(hold: Hold, reason: str | None = None) -> LockError:
         else f"{describe_lock(domain, name)} with token {hold.token} may be lost: {reason}"
     )
     text += ". Stop the work that the lock protects. To continue, release and reacquire the lock"
-    return LockLost(text, name=name, domain=domain, token=hold.token)
+    error = LockLost(text, name=name, domain=domain, token=hold.token)
+    error._is_broken = hold.lost is BROKEN
+    return error
 
 
 def not_holder_error(key: Key) -> NotHolder:
@@ -113,7 +115,7 @@ def busy_error(request: LockCall) -> LockTimeout:
         f"{describe_lock(domain, name)} is busy: other clients hold it or are waiting for it. "
         f"{_describe_remaining_hold(request)}"
     )
-    return LockTimeout(f"{text}. {_holders_hint(domain, name)}", name=name, domain=domain)
+    return _contended_error(text, domain, name)
 
 
 def lock_timeout_error(request: LockCall, wait: float | None, *, unanswered: bool) -> LockTimeout:
@@ -135,13 +137,12 @@ def lock_timeout_error(request: LockCall, wait: float | None, *, unanswered: boo
             f"{_describe_remaining_hold(request)}{_describe_late_grant(request)}. Run `raftmq "
             "status` to check that a majority of the nodes is running, then try again"
         )
-    else:
-        text = (
-            f"{describe_lock(domain, name)} was not {_requested_action(request)} {within}: "
-            f"other clients hold it or are waiting for it. {_describe_remaining_hold(request)}. "
-            f"{_holders_hint(domain, name)}"
-        )
-    return LockTimeout(text, name=name, domain=domain)
+        return LockTimeout(text, name=name, domain=domain)
+    text = (
+        f"{describe_lock(domain, name)} was not {_requested_action(request)} {within}: "
+        f"other clients hold it or are waiting for it. {_describe_remaining_hold(request)}"
+    )
+    return _contended_error(text, domain, name)
 
 
 def _requested_action(request: LockCall) -> str:
@@ -197,14 +198,9 @@ def _owner(one: Participant, session: int) -> str:
     return f"{whose}session {one[0]} agent {one[1]}"
 
 
-_HINT: Final = " To see the holders, call "
-
-
-def _holders_hint(domain: str, name: str) -> str:
+def _contended_error(summary: str, domain: str, name: str) -> LockTimeout:
     where = f", domain={domain!r}" if domain else ""
-    return f"{_HINT}client.locks.show({masked_name(domain, name)!r}{where})".lstrip()
-
-
-def without_hint(error: LockTimeout) -> str:
-    """Return the error message without the Python-specific hint for listing the holders."""
-    return str(error).partition(_HINT)[0]
+    hint = f"To see the holders, call client.locks.show({masked_name(domain, name)!r}{where})"
+    error = LockTimeout(f"{summary}. {hint}", name=name, domain=domain)
+    error._summary = summary
+    return error

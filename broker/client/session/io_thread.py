@@ -41,7 +41,14 @@ from broker.client.session.login import PASSWORD_KEY, LoginData
 from broker.client.session.thread_gate import GateTicket, ThreadGate
 from broker.client.session.waiting import TIME_LEFT, Platform, Waiter
 from broker.client.session.wake_signal import WakeSignal
-from broker.errors import ClientClosed, ConnectFailed, DeadlineExceeded, RaftMQError, Unavailable
+from broker.errors import (
+    ClientClosed,
+    ConnectFailed,
+    ConnectStage,
+    DeadlineExceeded,
+    RaftMQError,
+    Unavailable,
+)
 from broker.protocol import ProtocolError, decode_answers, encode_operations
 from broker.system.host_names import RESOLVER, Resolver
 
@@ -166,6 +173,7 @@ class IoThread:
         self._last_received_ms = 0
         self._unavailable_since = 0  #: when the node first reported being unavailable, or 0
         self._last_failure = "no node was tried"
+        self._last_stage: ConnectStage = "dial"
         self._refused_only = True
         now = _now_ms()
         self._first_tried = now
@@ -497,7 +505,9 @@ class IoThread:
             what = "reconnect" if self.core.session else "connect"
             nodes = ", ".join(self._dialer.nodes)
             why = f"; {self.core.why}" if self.core.why else ""
-            raise ConnectFailed(f"could not {what} to any of {nodes}: {self._last_failure}{why}")
+            error = ConnectFailed(f"could not {what} to any of {nodes}: {self._last_failure}{why}")
+            error._stage = self._last_stage
+            raise error
         if now < self._dial_at:
             return
         node = self._dialer.next()
@@ -666,7 +676,12 @@ class IoThread:
     def _drop_link(self, now: int, why: str, *, keeps_open: bool = False) -> None:
         link = self._link
         assert link is not None
-        self._last_failure = why
+        if why is not self._last_failure:  # see `_timeout_reason`
+            self._last_failure = why
+            if link.down:
+                self._last_stage = "handshake" if link.is_reached else "dial"
+            else:
+                self._last_stage = "session" if self._hello_sent else "dial"
         if had_session := self.core.in_service:
             self._lost_ms, self._give_up_at = now, now + self._reconnect_ms
             self._dialer.lost(link.node, _JITTER.random())

@@ -63,6 +63,7 @@ class Link:
         self.down = False
         self.served = False  #: set by the caller once the node has accepted the session
         self.fault = NOT_REACHABLE  #: reason for failure before the session was accepted
+        self.is_reached = False  #: whether `fault` occurred after the connection was accepted
         self.refused = True  #: true if the host refused the connection, false if none responded
         host, _, port = node.rpartition(":")
         self._host = host.removeprefix("[").removesuffix("]")
@@ -136,13 +137,14 @@ class Link:
             else:
                 if event & (_ENDED | _NO_ZMTP):
                     self.fault = CLOSED_EARLY if event & _ENDED else NOT_A_CLIENT_PORT
+                    self.is_reached = True
                 self._connect_next()
 
     def _mark_down(self) -> None:
         """Mark an established link as down."""
         self.down = True
         if not self.served:
-            self.fault = CLOSED_EARLY
+            self.fault, self.is_reached = CLOSED_EARLY, True
 
     def _finish_lookup(self) -> None:
         """Start connecting once name resolution has finished or timed out."""

@@ -128,6 +128,7 @@ class TlsLink(Link):
             self._mark_down()
             return
         self.fault = fault
+        self.is_reached |= self._tls is not None
         self._connect_next()
 
     def _send_alert(self, fault: TlsFault) -> None:

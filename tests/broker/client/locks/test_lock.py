@@ -90,7 +90,7 @@ def test_inner_block_does_not_restore_lost_outer_hold(town: SimulatedLockClients
         assert lock.token == outer and lock.state is LockState.EXPIRED
         with pytest.raises(LockLost):
             lock.check()
-    assert caught.value.token == outer
+    assert caught.value.token == outer and caught.value._is_broken
     assert lock.state is LockState.FREE and town.held == 0
 
 
