@@ -31,6 +31,7 @@ from broker.cluster.backup import (
     BackupRequest,
     BackupTicket,
     BodiesPart,
+    CheckpointPart,
 )
 from broker.errors import Unavailable
 from broker.wire.plans import TOPOLOGY
@@ -164,6 +165,7 @@ class PartFetcher:
         other shards refer to.
         """
         self.now_ms = 0  #: cluster time in the most recent response
+        self._senders: dict[int, int] = {}  #: shard -> replica whose checkpoint is being fetched
 
     def fetch_bodies(self, say: Callable[[str], None]) -> None:
         """Fetch the message bodies and stored values up to each shard's checkpoint.
@@ -202,6 +204,12 @@ class PartFetcher:
     def _fetch(self, shard: int, *, only_bodies: bool = False) -> BackupAnswer:
         answer = self._source.part(shard, BackupRequest(self.progress[shard], only_bodies))
         self.progress[shard], self.now_ms = answer.has, answer.now_ms
+        if isinstance(answer.part, CheckpointPart):
+            if answer.part.number and answer.replica != self._senders[shard]:
+                # Start again, because replicas' checkpoints at one index can differ in their bytes.
+                self.progress[shard] = BackupProgress(answer.has.bodies)
+                return answer
+            self._senders[shard] = answer.replica
         if answer.part is not None:
             self._add(answer.part)
         return answer

@@ -116,6 +116,8 @@ def _replay(backup: Backup, end: ShardEnd, config: Config) -> ReplayedShard:
         chunks: dict[int, bytes] = {}
         for part in backup.parts(CheckpointPart, number):
             if part.index == index:
+                if not part.number:
+                    chunks.clear()  # the backup may have started again with another replica
                 chunks[part.number], replay.term = part.data, part.term
         if not chunks or sorted(chunks) != list(range(len(chunks))):
             raise CorruptBackup(f"the state of shard {number} is missing")

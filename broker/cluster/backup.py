@@ -112,6 +112,7 @@ class BackupAnswer(msgspec.Struct, frozen=True, array_like=True):
     now_ms: int  #: the leader's wall-clock time
     left: int  #: number of bodies that remain
     part: BackupPart | None = None  #: None if the backup has caught up
+    replica: int = 0  #: Raft ID of the sender; 0 from nodes of 0.2.0 and earlier
 
 
 class BackupSource:
@@ -143,7 +144,7 @@ class ShardReader:
         has, part = self._next(shard, request)
         reach = shard.storage.checkpoint.index if shard.storage.checkpoint is not None else 0
         left = shard.machine.count_between(has.bodies + 1, last_id(reach))
-        return BackupAnswer(has, shard.applied, now_ms, left, part)
+        return BackupAnswer(has, shard.applied, now_ms, left, part, shard.raft.id)
 
     def _next(
         self, shard: Shard, request: BackupRequest
@@ -161,7 +162,8 @@ class ShardReader:
             return has, None
         if mark is None:
             return self._entries(shard, BackupProgress(has.bodies, 0, 0, True, 0))
-        number = has.chunks if has.checkpoint == index and not has.is_whole else 0
+        continues = has.checkpoint == index and not has.is_whole and has.chunks < mark.chunks
+        number = has.chunks if continues else 0
         part = CheckpointPart(shard.number, index, mark.term, number, storage.chunk(number))
         is_whole = number + 1 == mark.chunks
         return BackupProgress(has.bodies, index, number + 1, is_whole, index), part

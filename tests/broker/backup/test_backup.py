@@ -21,11 +21,14 @@ from broker.cluster.backup import (
     BackupAnswer,
     BackupPart,
     BackupProgress,
+    BackupRequest,
     BodiesPart,
     CheckpointPart,
     EntriesPart,
+    ShardReader,
 )
 from broker.errors import ConfigError
+from broker.shard import checkpoints
 from broker.wire.peers import TransferAnswers
 from broker.wire.placement import shard_of
 from raftlog.messages import Entry
@@ -191,8 +194,42 @@ def test_backup_part_encoding_matches_earlier_releases() -> None:
     for part, plain in parts:
         answer = BackupAnswer(BackupProgress(5, 8, 1, True, 9), 9, 1000, 0, part)
         data = msgspec.msgpack.encode([[5, 8, 1, True, 9], 9, 1000, 0, plain])
-        assert msgspec.msgpack.encode(answer) == data
+        sent = msgspec.msgpack.decode(msgspec.msgpack.encode(answer))
+        assert msgspec.msgpack.encode(sent[:5]) == data  # earlier versions ignore later fields
         assert msgspec.msgpack.decode(data, type=BackupAnswer) == answer
+
+
+@pytest.mark.parametrize("leaders", [("n1", "n2"), ("n2", "n1")])
+def test_backup_does_not_mix_checkpoints_of_two_leaders(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, leaders: tuple[str, str]
+) -> None:
+    """Two releases can word a cached rejection differently, which shifts all later chunks."""
+    monkeypatch.setattr(checkpoints, "CHUNK_BYTES_MAX", 32)
+    old = LockCluster(shards=SHARDS, audit_ms=0)
+    ann = old.join("n1")
+    ann.ask(p.DeclareQueue(ann.next(), "kept"))
+    ann.ask(p.DeclareExchange(seq := ann.next(), "amq.own", "direct"))
+    old.run(2)
+    (session,) = old.engines["n2"].shards[0].machine._sessions.values()
+    session.done[seq] = msgspec.structs.replace(session.done[seq], text="other words " * 20)
+    for node in leaders:
+        maintenance = old.engines[node]._maintenance
+        maintenance._writer = maintenance._by_shard[0]
+        maintenance._writer.checkpointer.begin()
+    first, second = (old.engines[node].shards[0].storage for node in leaders)
+    old.run_until(lambda: bool(first.checkpoint and second.checkpoint))
+    assert first.checkpoint.index == second.checkpoint.index
+
+    class ChangesLeader(Engines):
+        leader = leaders[0]
+
+        def part(self, shard: int, wish: BackupRequest) -> BackupAnswer:
+            if shard == 0 and wish.has.chunks == first.checkpoint.chunks - 1:
+                self.leader = leaders[1]
+            return ShardReader().answer(old.engines[self.leader].shards[shard], wish, 0)
+
+    create_backup(ChangesLeader(old), tmp_path / "shop", lambda text: None)
+    assert new_cluster(tmp_path / "shop").leader_replica(0).machine.snapshot().count(b"kept")
 
 
 def test_backup_in_newer_format_is_rejected(tmp_path: Path) -> None:
