@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 
@@ -11,6 +12,7 @@ from celery import Celery
 from kombu_transport.patching import missing_names
 from kombu_transport.worker.startup import PRIVATE_NAMES
 from tests.kombu_transport.patch_tables import TABLES, patches_in
+from tests.support.cluster import ROOT
 
 OTHER_BROKER = """
 import sys
@@ -20,6 +22,13 @@ from kombu_transport import hooks, patching
 print(patching._installed == {patch.target for patch in hooks.FIRST_APP_PATCHES})
 print("broker" in sys.modules)
 """
+
+
+def test_architecture_page_lists_every_table_of_patches():
+    page = (ROOT / "docs/internals/architecture.md").read_text()
+    listed = re.findall(r"`(\w+_PATCHES)` in `([\w/]+)\.py`", page)
+    assert listed
+    assert {name: path.replace("/", ".") for name, path in listed} == TABLES
 
 
 def test_installed_celery_has_every_attribute_that_transport_needs():

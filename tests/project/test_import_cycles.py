@@ -1,18 +1,22 @@
 """Tests that there are no import cycles, direct or indirect.
 
-Imports under `TYPE_CHECKING` and inside functions count too, so that the modules can always be read
-in dependency order.
+Imports under `TYPE_CHECKING`, inside functions and by string count too, so that the modules can
+always be read in dependency order.
 """
 
 from __future__ import annotations
 
 import ast
+import re
+from graphlib import CycleError, TopologicalSorter
+from itertools import accumulate
 from pathlib import Path
 
 import pytest
 
 ROOT = Path(__file__).parents[2]
 FOLDERS = ("broker", "kombu_transport", "raftlog", "raftmq")
+LOADERS = {"__import__", "import_module", "import_string", "resolve_name", "symbol_by_name"}
 
 
 def modules_in(folder: Path, root: Path) -> dict[str, ast.Module]:
@@ -39,38 +43,54 @@ def imports_of(tree: ast.Module, known: dict[str, ast.Module]) -> set[str]:
     return names & known.keys()
 
 
-def shortest_cycle(imports: dict[str, set[str]]) -> list[str]:
-    """Return the shortest import cycle, with the same module at both ends, or []."""
-    shortest: list[str] = []
-    for first in imports:
-        ways, seen = [[first]], set()
-        while ways:
-            way = ways.pop(0)
-            if shortest and len(way) + 1 >= len(shortest):
-                break
-            for module in sorted(imports[way[-1]]):
-                if module == first:
-                    shortest, ways = [*way, first], []
-                    break
-                if module not in seen:
-                    seen.add(module)
-                    ways.append([*way, module])
-    return shortest
+def is_loader(node: ast.AST) -> bool:
+    return getattr(node, "id", getattr(node, "attr", "")) in LOADERS
 
 
-def cycle_under(folder: Path, root: Path) -> str:
-    """Return the shortest import cycle under `folder` as a string, or "" if there is none."""
-    modules = modules_in(folder, root)
-    assert modules, f"{folder} has no modules"
-    return " -> ".join(
-        shortest_cycle({name: imports_of(tree, modules) for name, tree in modules.items()})
-    )
+def named_in_strings(module: str, tree: ast.Module, known: dict[str, ast.Module]) -> set[str]:
+    """Return the known modules that `tree` may import by name.
+
+    A loader's argument and `module:attribute` always count. In a module that uses a loader, so does
+    any dotted path, because it may be in a table. A path may omit an enclosing package.
+    """
+    nodes = list(ast.walk(tree))
+    has_loader = any(map(is_loader, nodes))
+    calls = [node for node in nodes if isinstance(node, ast.Call) and is_loader(node.func)]
+    arguments = [call.args[0] for call in calls if call.args]
+    prefixes = list(accumulate((f"{part}." for part in module.split(".")), initial=""))
+    names = set()
+    for node in nodes:
+        if isinstance(node, ast.Constant) and isinstance(node.value, str):
+            found = re.fullmatch(r"\.?([\w.]*\w)(:[\w.]+)?", node.value)
+            if found and (found[2] or node in arguments or (has_loader and "." in node.value)):
+                path, parent = found[1], found[1].rpartition(".")[0]
+                names.update(prefix + path for prefix in prefixes)
+                if path not in known and "." in parent:  # `package.module.attribute`
+                    names.add(parent)
+    return names & known.keys() - {module}
+
+
+def cycle_in(root: Path, *folders: str) -> list[str]:
+    """Return the modules of an import cycle, each of which imports the next, or []."""
+    modules: dict[str, ast.Module] = {}
+    for folder in folders:
+        modules |= modules_in(root / folder, root)
+        assert folder in modules, f"{folder} is not a package"
+    imports = {
+        name: imports_of(tree, modules) | named_in_strings(name, tree, modules)
+        for name, tree in modules.items()
+    }
+    try:
+        TopologicalSorter(imports).prepare()
+    except CycleError as error:
+        return error.args[1][:0:-1]
+    return []
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("folder", FOLDERS)
-def test_package_has_no_import_cycles(folder: str) -> None:
-    assert cycle_under(ROOT / folder, ROOT) == ""
+def test_source_has_no_import_cycles() -> None:
+    cycle = cycle_in(ROOT, *FOLDERS)
+    assert not cycle, " -> ".join(cycle)
 
 
 @pytest.mark.parametrize(
@@ -81,6 +101,11 @@ def test_package_has_no_import_cycles(folder: str) -> None:
         "from shop.till import Till",
         "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    from shop.till import Till",
         "def pay():\n    from shop.till import Till",
+        "importlib.import_module('shop.till')",
+        "import_module(f'{__package__}.till')",
+        "LATE = {'Till': 'shop.till'}\ndef load(name):\n    return import_module(LATE[name])",
+        "symbol_by_name('shop.till.Till')",
+        "WRAPPER = 'till:Till'",
     ],
 )
 def test_cycle_is_detected_for_every_import_form(tmp_path: Path, way_back: str) -> None:
@@ -88,7 +113,7 @@ def test_cycle_is_detected_for_every_import_form(tmp_path: Path, way_back: str) 
     shop.mkdir()
     (shop / "__init__.py").write_text("from shop.till import Till\n")
     (shop / "till.py").write_text("from shop.goods import Goods\n")
-    (shop / "goods.py").write_text("import json\n")
-    assert cycle_under(shop, tmp_path) == ""
+    (shop / "goods.py").write_text("import logging\nlogging.getLogger('shop.till')\n")
+    assert cycle_in(tmp_path, "shop") == []
     (shop / "goods.py").write_text(way_back)
-    assert cycle_under(shop, tmp_path) == "shop.goods -> shop.till -> shop.goods"
+    assert sorted(cycle_in(tmp_path, "shop")) == ["shop.goods", "shop.till"]
