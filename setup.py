@@ -12,6 +12,7 @@ import os
 import re
 import runpy
 import subprocess
+import sys
 import tarfile
 import tempfile
 from email.parser import HeaderParser
@@ -181,7 +182,8 @@ if __name__ == "__main__":
         packages=find_packages(include=("raftmq*", "broker*", "raftlog*", "kombu_transport*")),
         # Makes an editable install extend `sys.path` instead of adding an import hook. Type
         # checkers cannot follow a hook, and any `raftmq/` in the working directory would shadow it.
-        package_dir={"": "."},
+        # In a source archive, the same setting would list each file twice.
+        package_dir={"": "."} if "editable_wheel" in sys.argv else {},
         long_description=description((ROOT / "README.md").read_text("utf-8"), HOME),
         project_urls=project_urls(HOME),
         cmdclass={"build": Build, "build_py": BuildPackages, "sdist": SourceArchive},
