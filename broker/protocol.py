@@ -207,7 +207,10 @@ def content_fault(payload: bytes, body_bytes_max: int, header_bytes_max: int) ->
             field, length = "headers", len(parts.headers)
             if len(parts.properties) > length:
                 field, length = "properties", len(parts.properties)
-            limit = f"with the other fields {header_bytes_max} are allowed (header_bytes_max)"
+            limit = (
+                f"the limit for headers and properties combined is {header_bytes_max} "
+                "(header_bytes_max)"
+            )
             return f"{field} of the message have {length} bytes; {limit}"
         # Subtract the array marker, the body's type marker and its 1, 2 or 4 length bytes.
         rest = size - head - 2

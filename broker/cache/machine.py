@@ -182,7 +182,7 @@ class CacheMachine(Machine):
         """Execute a client's command, unless its session has ended."""
         if self._rights.is_over(command.session):
             # sent before the session ended
-            return Refusal(Code.SESSION_EXPIRED, "the session is over")
+            return Refusal(Code.SESSION_EXPIRED, "the session has ended")
         done = self._operations[type(command)](command)
         if isinstance(command, c.CacheChange) and command.crowded and isinstance(done, Written):
             return done._replace(crowded=True)
@@ -224,7 +224,7 @@ class CacheMachine(Machine):
         before = self._table.get(key)
         entry = before or _NOTHING
         if entry.version and entry.number is None:
-            text = "what stands under this key is bytes and no number: put a number there first"
+            text = "this key holds a value that is not a number: store a number in it first"
             return Refusal(Code.PRECONDITION_FAILED, text)
         number = entry.number if entry.version else command.initial
         if number is None:
@@ -314,8 +314,10 @@ class CacheMachine(Machine):
         """Return a rejection if a write would add a key to a full shard, otherwise None."""
         if before is not None or len(self._table) < self._context.limits.cache_keys_per_shard_max:
             return None
-        text = f"{len(self._table)} keys are cached in this shard, which is the limit"
-        text += " (cache_keys_per_shard_max): give them a ttl, or delete some"
+        text = (
+            f"the shard has reached its limit of {len(self._table)} cached keys "
+            "(cache_keys_per_shard_max): set a TTL on cached values, or delete some"
+        )
         return Refusal(Code.RESOURCE_EXHAUSTED, text)
 
     # --- checkpoints ----------------------------------------------------------------------
@@ -347,7 +349,7 @@ class CacheMachine(Machine):
 def _too_large(value: bytes | int) -> Refusal | None:
     if isinstance(value, bytes) or abs(value) <= NUMBER_MAX:
         return None
-    text = f"{value} is not between {-NUMBER_MAX} and {NUMBER_MAX}: a number has 64 bits"
+    text = f"{value} is outside the 64-bit range of {-NUMBER_MAX} to {NUMBER_MAX}"
     return Refusal(Code.INVALID_ARGUMENT, text)
 
 

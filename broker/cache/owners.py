@@ -77,8 +77,11 @@ class KeyOwners:
         joined = self._joined.get(command.session)
         if joined is None:
             if len(self._joined) >= limits.cache_sessions_per_shard_max:
-                text = f"{len(self._joined)} sessions have copies of this shard's keys, which is"
-                text += " the limit (cache_sessions_per_shard_max): share a client in each process"
+                text = (
+                    f"the shard has reached its limit of {len(self._joined)} "
+                    "sessions with cached copies (cache_sessions_per_shard_max): "
+                    "use one client per process"
+                )
                 return Refusal(Code.RESOURCE_EXHAUSTED, text)
             joined = JoinedSession(command.session, 1, command.ttl_ms)
             self._joined[command.session] = joined
@@ -88,11 +91,13 @@ class KeyOwners:
         """Return a rejection if the session cannot own another key, otherwise None."""
         joined = self._joined.get(command.session)
         if joined is None or joined.epoch != command.epoch:
-            text = "the session's lease has run out, or there was none: join again"
+            text = "the session's cache lease has expired or does not exist: join the cache again"
             return Refusal(Code.PRECONDITION_FAILED, text)
         if len(joined.owned) >= limits.cache_rights_per_session_max:
-            text = f"the session owns {len(joined.owned)} keys here, which is the limit"
-            text += " (cache_rights_per_session_max): give some back"
+            text = (
+                f"the session has reached its limit of {len(joined.owned)} "
+                "owned keys on this shard (cache_rights_per_session_max): release some keys first"
+            )
             return Refusal(Code.RESOURCE_EXHAUSTED, text)
         return None
 

@@ -87,7 +87,8 @@ class Auditor:
         audits.last = index = shard.applied
         if index <= audits.since:
             return
-        self._hashing[shard.number] = self._hash(shard, index, shard.machine.snapshot_pieces())
+        pieces = shard.machine.snapshot_pieces(for_hash=True)
+        self._hashing[shard.number] = self._hash(shard, index, pieces)
         self._continue(shard.number)
 
     def _continue(self, number: int) -> None:

@@ -177,7 +177,7 @@ class LockMachine(Machine):
         tenant = self._grants.registry.tenants.get(command.session)
         if tenant is not None and tenant.over:
             # the command arrived after its session ended
-            return Refusal(Code.SESSION_EXPIRED, "the session is over")
+            return Refusal(Code.SESSION_EXPIRED, "the session has ended")
         return self._operations[type(command)](command)
 
     def _close(self, command: c.LeaseClose) -> None:
@@ -191,12 +191,18 @@ class LockMachine(Machine):
         if lease is None:
             if len(tenant.leases) >= self._context.limits.leases_per_session_max:
                 self._forget_if_unused(tenant)
-                text = f"the session has {len(tenant.leases)} leases here, which is the limit"
-                return Refusal(Code.RESOURCE_EXHAUSTED, f"{text}: one serves for many locks")
+                text = (
+                    f"the session has reached its limit of {len(tenant.leases)} "
+                    "leases on this shard (leases_per_session_max): share one lease between locks"
+                )
+                return Refusal(Code.RESOURCE_EXHAUSTED, text)
             lease = SessionLease(command.session, command.lease, command.ttl_ms)
             tenant.leases[lease.id] = lease
         elif lease.ttl_ms != command.ttl_ms:
-            text = f"lease {lease.id} has a ttl of {lease.ttl_ms} ms: open one of another number"
+            text = (
+                f"lease {lease.id} is already open with a TTL of {lease.ttl_ms} ms: "
+                "use another lease ID for a different TTL"
+            )
             return Refusal(Code.PRECONDITION_FAILED, text)
         lease.renewals += 1
         return None

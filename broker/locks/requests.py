@@ -32,14 +32,14 @@ def acquire(grants: LockGrants, command: LockAcquire) -> Answer | Refusal:
     registry, request = grants.registry, command.seq
     lease = registry.lease(command.session, command.lease)
     if lease is None:
-        text = f"there is no lease {command.lease} (any more): open one"
+        text = f"lease {command.lease} has ended or does not exist: open a new lease"
         return Refusal(Code.NOT_FOUND, text)
     lease.renewals += 1
     if ended := registry.tenants[command.session].ended.get(request):
         return _answer(ended, 0)  # the cancel arrived before the request
     mode = _MODES.get(command.mode)
     if mode is None or (mode is Mode.PERMIT) != (command.limit > 0):
-        text = f"mode {command.mode} with limit {command.limit} is no way to hold a lock"
+        text = f"invalid lock mode {command.mode} with limit {command.limit}"
         return Refusal(Code.INVALID_ARGUMENT, text)
     lock = registry.lock(command.vhost, command.domain, command.name)
     if lock is not None and lock.limit != command.limit and (lock.held or lock.queue):
@@ -76,7 +76,10 @@ def _reacquire(hold: LockHold, lease: SessionLease) -> Answer | Refusal:
     """Handle a reentrant acquire by incrementing the hold's count."""
     if hold.lease is not lease:
         # Otherwise the hold would end with the first lease while the caller relies on the second.
-        text = f"{hold.lock.name!r} is held by you under lease {hold.lease.id}: use that one"
+        text = (
+            f"{hold.lock.name!r} is already held by this owner under lease {hold.lease.id}: "
+            "use that lease"
+        )
         return Refusal(Code.PRECONDITION_FAILED, text)
     hold.count += 1
     return _answer((LockOutcome.GRANTED, hold.token, None), hold.count)
@@ -84,7 +87,10 @@ def _reacquire(hold: LockHold, lease: SessionLease) -> Answer | Refusal:
 
 def convert(grants: LockGrants, command: LockConvert) -> Answer | Refusal:
     if command.mode not in (Mode.EXCLUSIVE, Mode.SHARED):
-        text = f"mode {command.mode}: a lock is made exclusive (1) or shared (0)"
+        text = (
+            f"cannot convert a lock to mode {command.mode}; "
+            "valid modes are 0 (shared) and 1 (exclusive)"
+        )
         return Refusal(Code.INVALID_ARGUMENT, text)
     lock = grants.registry.lock(command.vhost, command.domain, command.name)
     event = OwnerEvent.UPGRADE if command.mode == Mode.EXCLUSIVE else OwnerEvent.DOWNGRADE
@@ -137,7 +143,7 @@ def release(grants: LockGrants, command: LockRelease) -> tuple[int, int] | Refus
     if lock is None or hold is None:
         return _not_holder(command, lock, OwnerEvent.RELEASE)
     if command.token not in (0, hold.token):
-        text = f"{lock.name!r} is held by you with token {hold.token}, not {command.token}"
+        text = f"{lock.name!r} is held by this owner with token {hold.token}, not {command.token}"
         return Refusal(Code.PRECONDITION_FAILED, text)
     mode = lock.mode
     if hold.count > 1:
@@ -216,18 +222,24 @@ def _not_holder(
     refusal = _refused(command.name, MOVES[state, event])
     holds = [] if lock is None else list(lock.holds())
     if not holds:
-        return refusal._replace(text=f"{refusal.text} (nobody holds it)")
+        return refusal._replace(text=f"{command.name!r} is not held by any owner")
     first = holds[0]
-    who = f"session {first.lease.session}, agent {first.agent} does, with token {first.token}"
+    who = f"held by session {first.lease.session}, agent {first.agent}, with token {first.token}"
     others = f", and {len(holds) - 1} more" if len(holds) > 1 else ""
     return refusal._replace(text=f"{refusal.text} ({who}{others})")
 
 
 def _kind_mismatch(lock: LockEntry) -> Refusal:
-    use = "no semaphore"
     if lock.limit:
-        use = f"a semaphore with a limit of {lock.limit}"
-    text = f"{lock.name!r} is {use} as long as anybody holds it or waits for it: use it as such"
+        text = (
+            f"{lock.name!r} is in use as a semaphore with a limit of {lock.limit}; "
+            "its type and limit cannot change while it has holders or waiters"
+        )
+    else:
+        text = (
+            f"{lock.name!r} "
+            "is in use as a lock and cannot be used as a semaphore while it has holders or waiters"
+        )
     return Refusal(Code.PRECONDITION_FAILED, text)
 
 
@@ -236,11 +248,15 @@ def _limit_rejection(grants: LockGrants, move: Transition) -> Refusal | None:
     registry = grants.registry
     if move.to in WAITING and registry.waiters >= grants.context.limits.lock_waiters_per_shard_max:
         text = (
-            f"{registry.waiters} waits for locks, which is the limit (lock_waiters_per_shard_max)"
+            f"the shard has reached its limit of {registry.waiters} waiting lock requests "
+            "(lock_waiters_per_shard_max): try again later"
         )
-        return Refusal(Code.RESOURCE_EXHAUSTED, f"{text}: try again later")
+        return Refusal(Code.RESOURCE_EXHAUSTED, text)
     used = max(registry.locks, registry.holds + registry.waiters)
     if used >= grants.context.limits.locks_per_shard_max:
-        text = f"{used} locks are in use, which is the limit (locks_per_shard_max)"
-        return Refusal(Code.RESOURCE_EXHAUSTED, f"{text}: release some, or try again later")
+        text = (
+            f"the shard has reached its limit of {used} locks (locks_per_shard_max): "
+            "release some locks, or try again later"
+        )
+        return Refusal(Code.RESOURCE_EXHAUSTED, text)
     return None

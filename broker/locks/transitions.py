@@ -79,12 +79,12 @@ WAITING = (
 _QUEUED = (OwnerState.WAITS_SHARED, OwnerState.WAITS_EXCLUSIVE, OwnerState.WAITS_PERMIT)
 _HELD = (OwnerState.SHARED, OwnerState.EXCLUSIVE, OwnerState.PERMIT)
 
-_ALREADY = "is what you wait for already: wait for that, or cancel it"
-_NOT_YOURS = "is not held by you"
-_AWAITED = "is not held by you, you wait for it: cancel that"
-_HOLDS_SHARED = "is held by you, shared: upgrade it"
-_UPGRADING = "is held by you, shared, and you wait to upgrade it: wait for that, or cancel it"
-_SEMAPHORE = "is held by you as a semaphore, which has neither readers nor writers"
+_ALREADY = "has already been requested by this owner: wait for that request or cancel it"
+_NOT_YOURS = "is not held by this owner"
+_AWAITED = "has not been granted yet: cancel the request instead"
+_HOLDS_SHARED = "is already held by this owner in shared mode: upgrade it instead"
+_UPGRADING = "already has a pending upgrade by this owner: wait for the upgrade or cancel it"
+_SEMAPHORE = "is a semaphore, so it cannot be upgraded or downgraded"
 
 
 def _moves() -> dict[tuple[OwnerState, OwnerEvent], Transition]:

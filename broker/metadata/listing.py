@@ -27,7 +27,7 @@ def filter_fault(what: str, arguments: c.Arguments | None) -> str:
     """Return an error for an invalid listing filter, or "" if it is valid."""
     for name, value in (arguments or {}).items():
         if name not in FILTERS[what]:
-            return f"argument '{name}' is none of {', '.join(FILTERS[what])}"
+            return f"unknown argument '{name}'; valid arguments are {', '.join(FILTERS[what])}"
         if type(value) is not str:
             return f"argument '{name}' must be a string, not {describe_type(value)}"
     return ""

@@ -166,7 +166,9 @@ class Pattern:
         """Compile a pattern. Raise `PatternFault` if it is invalid."""
         length = len(text.encode("utf-8", "surrogatepass"))
         if length > PATTERN_BYTES_MAX:
-            raise PatternFault(f"has {length} bytes; {PATTERN_BYTES_MAX} are allowed")
+            raise PatternFault(
+                f"is {length} bytes long, but only {PATTERN_BYTES_MAX} bytes are allowed"
+            )
         self._alternatives = _PatternParser(text).alternatives()
 
     def matches(self, name: str) -> bool:
@@ -201,7 +203,7 @@ class _PatternParser:
             if self._at == len(self._text):
                 return found
             if not self._take("|"):
-                raise self._fault("is not expected here; write '\\' before it to mean itself")
+                raise self._unexpected()
 
     def _sequence(self) -> _PatternPart:
         part = _NOTHING
@@ -242,7 +244,7 @@ class _PatternParser:
         if sign == "\\":
             return self._position(self._escaped())
         if sign in _SPECIAL - {"."}:
-            raise self._fault("is not expected here; write '\\' before it to mean itself")
+            raise self._unexpected()
         self._at += 1
         return self._position(_Set(((0, _LAST),)) if sign == "." else _of(sign))
 
@@ -255,10 +257,13 @@ class _PatternParser:
     def _group(self) -> _PatternPart:
         self._depth += 1
         if self._depth > GROUPS_MAX:
-            raise self._fault(f"opens more than {GROUPS_MAX} groups within one another")
+            raise self._fault(f"{self._here()} exceeds the limit of {GROUPS_MAX} nested groups")
         self._at += 1
         if self._take("?") and not self._take(":"):
-            raise self._fault("after '(?' is not known here; only '(?:' is")
+            raise self._fault(
+                f"{self._here()} cannot follow '(?'; only '(?:' is supported",
+                at_end="it ends with an incomplete '(?'",
+            )
         part = self._sequence()
         while self._take("|"):
             other = self._sequence()
@@ -266,7 +271,7 @@ class _PatternParser:
                 part.empty or other.empty, part.first | other.first, part.last | other.last
             )
         if not self._take(")"):
-            raise self._fault("stands where the group must end with ')'")
+            raise self._fault(f"expected ')' but found {self._here()}", at_end="missing ')'")
         self._depth -= 1
         return part
 
@@ -288,18 +293,23 @@ class _PatternParser:
         (first, also_first), *more = low.ranges + high.ranges
         last, also_last = more[-1]
         if len(more) > 1 or first != also_first or last != also_last or first > last:
-            raise self._fault("stands after a range that is none")
+            raise self._fault(
+                f"bad character range before {self._here()}", at_end="it ends with an invalid range"
+            )
         return _Set(((first, last),))
 
     def _of_bracket(self) -> _Set:
         """Parse one character or class inside brackets."""
         sign = self._peek()
         if not sign:
-            raise self._fault("stands where the brackets must end with ']'")
+            raise self._fault("missing ']'")
         if sign == "\\":
             found = self._escaped()
             if found.negated:
-                raise self._fault("stands after a negated class, which is not known in brackets")
+                raise self._fault(
+                    f"the negated class before {self._here()} is not supported inside brackets",
+                    at_end="negated classes are not supported inside brackets",
+                )
             return found
         self._at += 1
         return _of(sign)
@@ -314,7 +324,9 @@ class _PatternParser:
             self._at += 1
             return _of(_CONTROLS[sign])
         if not sign or (sign.isascii() and sign.isalnum()):
-            raise self._fault("after '\\' is not known here")
+            raise self._fault(
+                f"unsupported escape character {self._here()}", at_end="it ends with a lone '\\'"
+            )
         self._at += 1
         return _of(sign)
 
@@ -327,10 +339,15 @@ class _PatternParser:
         self._at += 1
         return True
 
-    def _fault(self, what: str) -> PatternFault:
-        sign = self._peek()
-        where = f"'{sign}' at position {self._at + 1}" if sign else "its end"
-        return PatternFault(f"is no pattern: {where} {what}")
+    def _here(self) -> str:
+        return f"'{self._peek()}' at position {self._at + 1}"
+
+    def _unexpected(self) -> PatternFault:
+        return self._fault(f"unexpected {self._here()}; escape it with '\\' to match it literally")
+
+    def _fault(self, text: str, *, at_end: str = "") -> PatternFault:
+        """Return an error. `at_end` replaces `text` if there is no character left to point at."""
+        return PatternFault(f"is invalid: {at_end if at_end and not self._peek() else text}")
 
 
 def _of(character: str) -> _Set:

@@ -87,13 +87,13 @@ def precedence(policy: PolicyRecord | PolicyStatus) -> tuple[int, str]:
 def policy_fault(command: PolicySet) -> str:
     """Return an error that names a policy's invalid field, or "" if the policy is valid."""
     if not command.name:
-        return "name of a policy is empty"
+        return "the name must not be empty"
     if command.apply_to not in APPLY_TO:
         return f"apply_to '{command.apply_to}' must be one of {', '.join(APPLY_TO)}"
     if not -NUMBER_MAX <= command.priority <= NUMBER_MAX:
         return f"priority {command.priority} is not between -{NUMBER_MAX} and {NUMBER_MAX}"
     if not command.settings:
-        return "settings of a policy are empty: name at least one"
+        return "at least one setting is required"
     for name, value in command.settings.items():
         if command.has_limits and name in KEY_SETTINGS:
             continue  # already validated by the client's node
@@ -144,5 +144,8 @@ def _setting_fault(apply_to: str, name: str, value: object) -> str:
         return fault and f"setting '{name}' {fault}"
     if apply_to == EXCHANGES:
         shown = name[:NAME_SHOWN]
-        return f"setting '{shown}' is none that a policy can give an exchange, only {ALTERNATE}"
+        return (
+            f"'{shown}' is not a policy setting for exchanges; "
+            f"the only valid setting is {ALTERNATE}"
+        )
     return setting_error(name, value)

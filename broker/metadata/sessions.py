@@ -83,7 +83,9 @@ class Registry:
                 return _refused(command, 0, Code.SESSION_EXPIRED, "the session has moved on")
             return _moved(self._move(record, command))
         if len(self._records) >= self._context.limits.sessions_max:
-            text = f"there are {self._context.limits.sessions_max} sessions, which is the limit"
+            text = (
+                f"the cluster has reached its limit of {self._context.limits.sessions_max} sessions"
+            )
             return _refused(command, 0, Code.RESOURCE_EXHAUSTED, text)
         id, now_ms = self._context.id, self._context.now_ms
         record = convert_struct(SessionRecord, command, id=id, epoch=1, opened_ms=now_ms)
@@ -94,7 +96,7 @@ class Registry:
         """Move a session to the node that its client has reconnected to."""
         record = self._records.get(command.session)
         if record is None or not compare_digest(record.token, command.token):
-            text = "there is no such session (any more), or its token is another"
+            text = "the session has ended or does not exist, or its token does not match"
             return _refused(command, command.session, Code.SESSION_EXPIRED, text)
         if _is_late(record, command):
             text = "the client has gone to another node since it asked this one"

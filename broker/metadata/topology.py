@@ -165,12 +165,12 @@ class Topology:
             return Refusal(Code.ACCESS_REFUSED, "the default exchange cannot be declared")
         if command.kind not in routing.KINDS:
             kinds = ", ".join(routing.KINDS)
-            text = f"exchange '{name}': there is no kind '{command.kind}', only {kinds}"
+            text = f"exchange '{name}': unknown type '{command.kind}'; valid types are {kinds}"
             return Refusal(Code.COMMAND_INVALID, text)
         if exchange is not None:
             return _difference(exchange.record, command)
         if name.startswith(_RESERVED):
-            return Refusal(Code.ACCESS_REFUSED, f"names like '{name}' are the broker's own")
+            return Refusal(Code.ACCESS_REFUSED, f"the name '{name}' is reserved for the broker")
         if refusal := self._too_long("exchange name", name):
             return refusal
         arguments = command.arguments or {}
@@ -190,7 +190,9 @@ class Topology:
         """Delete an exchange. Deleting a missing exchange is not an error."""
         name = command.name
         if name in routing.PREDECLARED:
-            return Refusal(Code.ACCESS_REFUSED, f"the predeclared exchange '{name}' stays")
+            return Refusal(
+                Code.ACCESS_REFUSED, f"the predeclared exchange '{name}' cannot be deleted"
+            )
         exchange = self._exchange(vhost, name)
         if exchange is None:
             return None
@@ -498,7 +500,10 @@ class Topology:
         length = len(name.encode())
         if length <= self._context.limits.name_bytes_max:
             return None
-        text = f"the {what} has {length} bytes; {self._context.limits.name_bytes_max} are allowed"
+        text = (
+            f"the {what} is {length} bytes long, but only {self._context.limits.name_bytes_max} "
+            "bytes are allowed"
+        )
         return Refusal(Code.INVALID_ARGUMENT, text)
 
 
@@ -522,12 +527,10 @@ def _difference(record: ExchangeRecord, command: c.ExchangeDeclare) -> Refusal |
     return _other_arguments("exchange", record, command)
 
 
-# Rejection messages are replicated state and must be identical on every replica. They must not
-# contain a repr, which may include memory addresses and depends on the Python version.
 def _inequivalent(
     what: str, name: str, field_name: str, has: str | bool, wants: str | bool
 ) -> Refusal:
-    text = f"{what} '{name}' exists with {field_name} {has}, and {wants} was asked for"
+    text = f"{what} '{name}' already exists with {field_name}={has}, but {wants} was requested"
     return Refusal(Code.PRECONDITION_FAILED, text)
 
 
@@ -539,7 +542,10 @@ def _other_arguments(
     other += [key for key in has if key in wants and not equivalent(has[key], wants[key])]
     if not other:
         return None
-    text = f"{what} '{record.name}' exists with other arguments: '{other[0][:NAME_SHOWN]}' differs"
+    text = (
+        f"{what} '{record.name}' "
+        f"already exists with a different value for argument '{other[0][:NAME_SHOWN]}'"
+    )
     return Refusal(Code.PRECONDITION_FAILED, text)
 
 
@@ -551,7 +557,7 @@ def _locked(record: QueueRecord, session: int) -> Refusal | None:
 
 
 def _no_bindings() -> Refusal:
-    text = "the bindings of the default exchange are not to be changed"
+    text = "the bindings of the default exchange cannot be changed"
     return Refusal(Code.ACCESS_REFUSED, text)
 
 
@@ -564,4 +570,4 @@ def _no_exchange(vhost: str, name: str) -> Refusal:
 
 
 def _exhausted(what: str, limit: int) -> Refusal:
-    return Refusal(Code.RESOURCE_EXHAUSTED, f"there are {limit} {what}, which is the limit")
+    return Refusal(Code.RESOURCE_EXHAUSTED, f"the cluster has reached its limit of {limit} {what}")

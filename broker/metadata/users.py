@@ -72,11 +72,13 @@ class Access:
         """Add or change a user."""
         name, user = command.name, self._users.get(command.name)
         if command.new and user is not None:
-            return Refusal(Code.PRECONDITION_FAILED, f"there is a user '{name}' already")
+            return Refusal(Code.PRECONDITION_FAILED, f"user '{name}' already exists")
         if not command.new and user is None:
             return _no_user(name)
         if user is None and len(self._users) >= USERS_MAX:
-            return Refusal(Code.RESOURCE_EXHAUSTED, f"there are {USERS_MAX} users, the limit")
+            return Refusal(
+                Code.RESOURCE_EXHAUSTED, f"the cluster has reached its limit of {USERS_MAX} users"
+            )
         grants = {**(user.grants if user is not None else {}), **(command.grants or {})}
         grants = {
             vhost: _capped_role(vhost, role) for vhost, role in sorted(grants.items()) if role > 0
@@ -102,7 +104,10 @@ class Access:
     def set_security(self, command: wire.SecuritySet) -> Refusal | None:
         """Turn security on or off. Turning it on requires an admin with a password."""
         if command.on and not self._admins():
-            text = "there is no user with a password and the role admin in all virtual hosts"
+            text = (
+                "security requires a user who has a password and the admin role "
+                "in all virtual hosts"
+            )
             return Refusal(Code.PRECONDITION_FAILED, text)
         if command.on != self.on:
             self.on, self.changed = command.on, self._context.index

@@ -459,8 +459,8 @@ class QueueMachine(Machine):
         if queue.dedup_id_count < self._context.limits.dedup_ids_per_queue_max:
             return ""
         return (
-            f"{queue.dedup_id_count} deduplication ids are remembered, which is the limit of a "
-            "queue: shorten their window (x-deduplication-window), or send fewer"
+            f"the queue has reached its limit of {queue.dedup_id_count} deduplication IDs: "
+            "shorten x-deduplication-window, or publish fewer deduplicated messages"
         )
 
     def _rejection_reason(self, queue: Queue, options: MessageOptions) -> str:
@@ -481,7 +481,7 @@ class QueueMachine(Machine):
 
     def _settle(self, command: c.Settle) -> Refusal | None:
         if command.outcome not in _OUTCOMES:
-            return Refusal(Code.INVALID_ARGUMENT, f"there is no outcome {command.outcome}")
+            return Refusal(Code.INVALID_ARGUMENT, f"unknown message outcome {command.outcome}")
         state, holder = self._state, command.session
         queue = state.queues.get(command.queue)
         if queue is None:
@@ -570,16 +570,22 @@ class QueueMachine(Machine):
     ) -> Refusal | None:
         id, limit = command.consumer, self._context.limits.consumers_per_session_max
         if id < 0:
-            return Refusal(Code.INVALID_ARGUMENT, f"consumer {id} is below 0")
+            return Refusal(Code.INVALID_ARGUMENT, f"consumer ID {id} must not be negative")
         if id in session.consumers or any(id == kept for _, kept in session.former_consumers):
-            return Refusal(Code.NOT_ALLOWED, f"consumer {id} has been used in this session")
+            return Refusal(
+                Code.NOT_ALLOWED, f"consumer ID {id} has already been used in this session"
+            )
         if queue.has_exclusive_consumer:
             return Refusal(Code.ACCESS_REFUSED, "the queue has an exclusive consumer")
         if command.exclusive and queue.consumers:
-            text = "the queue has consumers, so none can have it to itself"
+            text = "cannot add an exclusive consumer, because the queue already has consumers"
             return Refusal(Code.ACCESS_REFUSED, text)
         if len(session.consumers) >= limit:
-            return Refusal(Code.RESOURCE_EXHAUSTED, f"the session has {limit} consumers here")
+            return Refusal(
+                Code.RESOURCE_EXHAUSTED,
+                f"the session has reached its limit of {limit} consumers on this shard "
+                "(consumers_per_session_max)",
+            )
         return None
 
     def _unsubscribe(self, command: c.Unsubscribe) -> None:
@@ -808,4 +814,4 @@ def _is_paused_now(options: MessageOptions, queue: Queue, id: int) -> bool:
 
 
 def _queue_full_message(count: int) -> str:
-    return f"{count} messages are waiting, which is the limit of a queue"
+    return f"the queue is full: {count} messages are waiting (ready_per_queue_max)"

@@ -126,9 +126,14 @@ class Queue(QueueBase):
         if settings.overflow == Overflow.DROP_HEAD or (self.rotation.first and not self.filled):
             return ""
         if settings.length_max is not None and (ready := self.ready) >= settings.length_max:
-            return f"{ready} messages are ready, and its max-length is {settings.length_max}"
+            return (
+                f"the queue is full: its length is {ready} and max-length is {settings.length_max}"
+            )
         if settings.bytes_max is not None and (size := self.ready_bytes) >= settings.bytes_max:
-            return f"{size} bytes are ready, and its max-length-bytes is {settings.bytes_max}"
+            return (
+                f"the queue is full: it holds {size} "
+                f"bytes of ready messages and max-length-bytes is {settings.bytes_max}"
+            )
         return ""
 
     @property

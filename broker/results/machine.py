@@ -281,11 +281,13 @@ class ResultMachine(Machine):
         if record is None and (refusal := self._make_space()):
             return refusal
         if record is not None and not record.flags & COUNTER:
-            text = "what is stored under this key is a value and no counter: use another key"
+            text = "this key holds a value that is not a counter: use another key"
             return Refusal(Code.PRECONDITION_FAILED, text)
         number = (record.place if record is not None else 0) + command.by
         if not -NUMBER_MAX <= number <= NUMBER_MAX:
-            return Refusal(Code.INVALID_ARGUMENT, f"by = {command.by} exceeds what a counter holds")
+            return Refusal(
+                Code.INVALID_ARGUMENT, f"incrementing by {command.by} would overflow the counter"
+            )
         expires_ms = record.expires_ms if record is not None else 0
         if command.ttl_ms:
             expires_ms = self._expiry(command.ttl_ms)
@@ -362,7 +364,7 @@ class ResultMachine(Machine):
             self._expire(group)  # remove any expired chord with the same id
             chord = self._chords.create(group)
         if size and chord.size and size != chord.size:
-            text = f"size = {size}, and this chord was begun with a size of {chord.size}"
+            text = f"size {size} does not match the chord's original size of {chord.size}"
             return Refusal(Code.PRECONDITION_FAILED, text)
         chord.size = size or chord.size
         if ttl_ms:
@@ -545,14 +547,19 @@ class ResultMachine(Machine):
                 # one. That is bounded, because each record is skipped only once.
                 self._evict(wanted)
             return None
-        text = f"{len(self)} results are stored, which is the limit (results_per_shard_max)"
-        return Refusal(Code.RESOURCE_EXHAUSTED, f"{text}: give them a ttl, or forget some")
+        text = (
+            f"the shard has reached its limit of {len(self)} results (results_per_shard_max): "
+            "set a TTL on results, or delete some"
+        )
+        return Refusal(Code.RESOURCE_EXHAUSTED, text)
 
     def _check_part_limit(self, chord: Chord | None) -> Refusal | None:
         """Return a rejection if the chord has reached its part limit, otherwise None."""
         if chord is None or chord.weight < self._context.limits.parts_per_chord_max:
             return None
-        text = f"the chord has {chord.weight} parts, which is the limit (parts_per_chord_max)"
+        text = (
+            f"the chord has reached the limit of {chord.weight} header tasks (parts_per_chord_max)"
+        )
         return Refusal(Code.RESOURCE_EXHAUSTED, text)
 
     # --- expiry ---------------------------------------------------------------------------

@@ -37,7 +37,6 @@ from broker.wire.plans import (
     SkippableSend,
 )
 from broker.wire.rate_spellings import with_canonical_rates
-from broker.wire.settings import unknown_setting_error
 from broker.wire.webhooks import WEBHOOK_CHANGES, WEBHOOKS, WebhookOperation, url_error
 
 
@@ -69,9 +68,6 @@ class Router:
                 return self._plan_listing(caller, operation, fresh)
             case p.DeclareExchange(passive=True) if floor >= seq:
                 return self._plan_passive_declare(caller, operation, fresh)
-            case p.SetPolicy(apply_to="queues") if why := unknown_setting_error(operation.settings):
-                text = f"policy '{operation.name}': {why}"
-                return p.RefusedAnswer(seq, Code.INVALID_ARGUMENT, text)
             case p.SetPolicy(apply_to="queues" | "all") if extract_limits(operation.settings):
                 return self._plan_limit_policy(caller, operation)
         command = command_for(operation, caller)

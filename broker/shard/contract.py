@@ -26,8 +26,8 @@ Place: TypeAlias = Callable[[str, str], int]
 class Refusal(NamedTuple):
     """The error code and message of a rejected operation, which has had no effect.
 
-    Rejection messages are part of the replicated state, which replicas compare. Never change a
-    message that `apply` returns, because old and new nodes must agree during a rolling upgrade.
+    Replicas must agree on the code, but may word the message differently. `apply` must therefore
+    neither branch on the message nor store it anywhere but in the session's cached responses.
     """
 
     code: int

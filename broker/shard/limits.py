@@ -41,7 +41,7 @@ def validate_limit_changes(changes: Mapping[str, int]) -> str:
     """Return an error message if a limit's name or value is invalid, otherwise ""."""
     for name, value in changes.items():
         if name not in Limits.__struct_fields__:
-            return f"there is no limit {name!r}, only {', '.join(Limits.__struct_fields__)}"
+            return f"unknown limit {name!r}; valid limits are {', '.join(Limits.__struct_fields__)}"
         if not 1 <= value <= LIMIT_MAX:
             return f"{name} {value} is not between 1 and {LIMIT_MAX}"
     return ""

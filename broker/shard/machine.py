@@ -66,7 +66,7 @@ FORMAT = 4
 A state machine's `save` returns a `format` field only if it needs more than version 1, so a cluster
 that uses no new features can still be downgraded.
 """
-HASH_FORMAT = 19
+HASH_FORMAT = 20
 """Version of the state layout that `state_hash` covers. Increment it whenever that changes.
 
 Hashes are compared only between equal versions. Otherwise nodes running different releases would
@@ -255,14 +255,16 @@ class ShardMachine:
     def snapshot(self) -> bytes:
         """Serialize the state, excluding message bodies.
 
-        Replicas that have applied the same entries produce identical bytes.
+        Replicas that have applied the same entries produce identical bytes, except for the
+        messages of cached rejections, which each release may word differently.
         """
         return b"".join(self.snapshot_pieces())
 
-    def snapshot_pieces(self) -> Iterator[memoryview]:
+    def snapshot_pieces(self, *, for_hash: bool = False) -> Iterator[memoryview]:
         """Capture the state now, and return an iterator that serializes it piece by piece.
 
-        Log entries may be applied during iteration without affecting the result.
+        Log entries may be applied during iteration without affecting the result. `for_hash` omits
+        the messages of cached rejections, which leaves what must be equal on all replicas.
         """
         fields: dict[str, Any] = {"format": 1}
         for machine in self._machines:
@@ -275,7 +277,7 @@ class ShardMachine:
                 applied=self.applied,
                 now_ms=self.now_ms,
                 sessions=[
-                    session_state(session, self._session_fields(session.id))
+                    session_state(session, self._session_fields(session.id), for_hash=for_hash)
                     for session in self._sessions.values()
                 ],
                 topology_index=self.topology_index,
@@ -327,7 +329,10 @@ class ShardMachine:
 
     def state_hash(self) -> bytes:
         """Return a 16-byte hash of the state, for comparing replicas."""
-        return hash_of(self.snapshot())
+        hasher = new_hasher()
+        for piece in self.snapshot_pieces(for_hash=True):
+            hasher.update(piece)
+        return hasher.digest()
 
     def check(self) -> None:
         """Assert the invariants that hold between entries. Slow for a large state."""
@@ -357,7 +362,11 @@ class ShardMachine:
         if seq < session.floor:
             return
         if len(session.done) >= self._context.limits.remembered_per_session_max:
-            text = f"{len(session.done)} later operations are done, and seq {session.floor} is not"
+            text = (
+                f"the session has reached its limit of {len(session.done)} "
+                f"operations completed ahead of pending operation {session.floor} "
+                "(remembered_per_session_max)"
+            )
             effects.append(Refuse(session.id, seq, Code.RESOURCE_EXHAUSTED, text))
             return
         at = len(effects)
@@ -380,7 +389,7 @@ class ShardMachine:
         if not id:
             return None
         if id > 0 and not all(machine.admits(id) for machine in self._machines):
-            text = "there is no such session (any more)"
+            text = "the session has ended or does not exist"
             effects.append(Refuse(id, seq, Code.SESSION_EXPIRED, text))
             return None
         session = self._sessions[id] = AppliedOperations(id)
@@ -485,13 +494,6 @@ def format_of(beginning: bytes) -> int:
     if len(head) < 2:
         return 0
     return head[0] if head[0] < 0x80 else head[1]
-
-
-def hash_of(state: bytes) -> bytes:
-    """Return the state hash of a serialized snapshot."""
-    hasher = new_hasher()
-    hasher.update(state)
-    return hasher.digest()
 
 
 def new_hasher() -> blake2b:

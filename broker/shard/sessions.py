@@ -72,13 +72,19 @@ _KINDS: Final[tuple[type[Any], ...]] = (Reply, Refuse, MessageFetched)
 """The cached response types, which checkpoints encode as kinds 1, 2 and 3."""
 
 
-def session_state(session: AppliedOperations, own: dict[str, Any]) -> SessionState:
+def session_state(
+    session: AppliedOperations, own: dict[str, Any], *, for_hash: bool
+) -> SessionState:
     """Return the checkpoint form of a session. `own` holds the services' fields."""
     return SessionState(
         id=session.id,
         floor=session.floor,
         done=list(session.order),
-        answers=[_pack(seq, answer) for seq, answer in session.done.items() if answer is not None],
+        answers=[
+            _pack(seq, answer, for_hash)
+            for seq, answer in session.done.items()
+            if answer is not None
+        ],
         **own,
     )
 
@@ -93,8 +99,10 @@ def session_from(state: SessionState) -> AppliedOperations:
     return session
 
 
-def _pack(seq: int, answer: CachedResponse) -> tuple[Any, ...]:
+def _pack(seq: int, answer: CachedResponse, for_hash: bool) -> tuple[Any, ...]:
     """Encode a response as (seq, kind, remaining fields), omitting the session ID."""
+    if for_hash and type(answer) is Refuse:
+        answer = msgspec.structs.replace(answer, text="")
     return seq, 1 + _KINDS.index(type(answer)), *msgspec.structs.astuple(answer)[2:]
 
 

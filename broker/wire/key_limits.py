@@ -103,7 +103,7 @@ def rate_of(value: object) -> Rate | str:
     if not 1 <= rate.starts <= STARTS_MAX:
         return f"must allow 1 to {STARTS_MAX} starts, not {rate.starts}"
     if not 1 <= rate.window_ms <= WINDOW_MS_MAX:
-        return "must have a time between 1 ms and 31 days"
+        return "must have a period between 1 ms and 31 days"
     return rate
 
 

@@ -60,7 +60,9 @@ def key_error(value: object) -> str:
     if type(value) is not str:
         return f"must be a string or a whole number, not {describe_type(value)}"
     size = len(value.encode(errors="replace"))
-    return "" if size <= KEY_BYTES_MAX else f"has {size} bytes; {KEY_BYTES_MAX} are allowed"
+    if size <= KEY_BYTES_MAX:
+        return ""
+    return f"is {size} bytes long, but only {KEY_BYTES_MAX} bytes are allowed"
 
 
 # --- consumer operations ------------------------------------------------------------------

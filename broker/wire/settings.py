@@ -37,7 +37,7 @@ invalid values before they reach the log, and an invalid value that is in the lo
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from enum import IntEnum
 from typing import Any, NamedTuple
 
@@ -209,7 +209,7 @@ def settings_of(
                 return f"argument '{argument}' {fault}"
             values[rule.field] = _convert_value(rule, arguments[argument])
     if "dead_key" in values and "dead_exchange" not in values:
-        return "argument 'x-dead-letter-routing-key' needs 'x-dead-letter-exchange' beside it"
+        return "argument 'x-dead-letter-routing-key' requires 'x-dead-letter-exchange'"
     for name, setting in (policy or {}).items():
         if fault := setting_error(name, setting):
             return fault
@@ -234,29 +234,11 @@ def setting_error(name: str, value: object) -> str:
     """Return an error message for an invalid queue policy setting, or "" if it is valid."""
     rule = RULES.get(name)
     if rule is None or not rule.in_policies:
-        # This message is replicated state, so it lists only the settings of the first version.
-        known = ", ".join(
-            name for name, rule in RULES.items() if rule.in_policies and rule.in_arguments
-        )
+        known = ", ".join(POLICY_SETTINGS)
         shown = name[:NAME_SHOWN]
-        return f"setting '{shown}' is none that a policy can give a queue, which are {known}"
+        return f"'{shown}' is not a policy setting for queues; valid settings are {known}"
     fault = _rule_error(rule, value)
     return fault and f"setting '{name}' {fault}"
-
-
-def unknown_setting_error(settings: Iterable[str]) -> str:
-    """Return an error message for the first unknown queue policy setting, or "".
-
-    Routers run this check before the command reaches the log, so the message may list the settings
-    of any version.
-    """
-    for name in settings:
-        if name not in POLICY_SETTINGS:
-            shown = name[:NAME_SHOWN]
-            return f"setting '{shown}' is none that a policy can give a queue, which are " + (
-                ", ".join(POLICY_SETTINGS)
-            )
-    return ""
 
 
 def _rule_error(rule: _Rule, value: object) -> str:
@@ -316,7 +298,10 @@ def options_error(options: Mapping[str, object], name_bytes_max: int) -> str:
                 bounds = f"1 to {name_bytes_max} are allowed (name_bytes_max)"
                 return f"option 'dedup_id' has {length} bytes; {bounds}"
         elif name == KEY_LOGGED:
-            return f"option '{name}' is the broker's own: put the key into the header {KEY}"
+            return (
+                f"option '{name}' is reserved for the broker: "
+                f"set the fairness key in the {KEY} header"
+            )
         elif name == UNIQUE_LOGGED:
             return f"option '{name}' is reserved for the broker: use the header {UNIQUE}"
         elif name in (RELAY_LOGGED, RESEND_LOGGED, TASK_LOGGED):

@@ -131,7 +131,10 @@ def unique_headers_error(headers: Mapping[str, object]) -> str:
         if type(id) is not str:
             return f"header {UNIQUE} must be a string, not {describe_type(id)}"
         if not 1 <= (size := len(id.encode(errors="replace"))) <= ID_BYTES_MAX:
-            return f"header {UNIQUE} has {size} bytes; 1 to {ID_BYTES_MAX} are allowed"
+            return (
+                f"header {UNIQUE} is {size} bytes long, but only 1 to {ID_BYTES_MAX} "
+                "bytes are allowed"
+            )
     called_ms = headers.get(CALLED_AT)
     if called_ms is not None and (type(called_ms) is not int or not 0 <= called_ms < HELD_MS):
         return f"header {CALLED_AT} must be a Unix time in milliseconds"

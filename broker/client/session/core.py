@@ -20,7 +20,6 @@ from typing import Any, Final, TypeAlias, TypeVar, cast, get_args
 from msgspec.structs import replace
 
 from broker.client.session.calls import Barrier, Call, PublishGroup
-from broker.client.session.rejections import reword
 from broker.client.session.sender import Build, Sender
 from broker.errors import Code, RaftMQError, SessionExpired, refusal
 from broker.protocol import (
@@ -339,9 +338,9 @@ class SessionCore:
         self.sender.resolve(answer.seq, answer.value)
 
     def _on_rejected(self, answer: RefusedAnswer) -> None:
-        error = refusal(answer.code, reword(answer.text))
+        error = refusal(answer.code, answer.text)
         if answer.code == Code.SESSION_EXPIRED:
-            self.fail(SessionExpired(reword(answer.text)))
+            self.fail(SessionExpired(answer.text))
         elif answer.seq == 0:
             self.fail(error)  # the node could not decode the frame, so resending cannot help
         else:
@@ -382,6 +381,6 @@ class SessionCore:
         if answer.code in _LINK_ONLY_CODES:
             self.denied = answer
         elif answer.code == Code.SESSION_EXPIRED:
-            self.fail(SessionExpired(reword(answer.text)))
+            self.fail(SessionExpired(answer.text))
         else:
-            self.fail(refusal(answer.code, reword(answer.text)))
+            self.fail(refusal(answer.code, answer.text))

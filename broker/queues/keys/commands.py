@@ -16,7 +16,8 @@ from broker.wire.base import Command
 from broker.wire.keys import DEFAULT_KEY_SETTINGS, KEYS_PER_QUEUE_MAX
 
 TOO_MANY_KEYS: Final = (
-    f"the queue knows {KEYS_PER_QUEUE_MAX} keys, which is its limit: use fewer keys, or more queues"
+    f"the queue has reached its limit of {KEYS_PER_QUEUE_MAX} fairness keys: "
+    "use fewer keys or more queues"
 )
 
 

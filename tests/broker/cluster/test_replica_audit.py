@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 
 from broker import protocol as p
 from broker.config import raft_id
-from broker.errors import StateDiffers
+from broker.errors import Code, StateDiffers
 from broker.queues.machine import QueueMachine
 from broker.shard import machine as machines
 from broker.wire.peers import StateHash, decode_peer_frame, encode_peer_frame
@@ -133,6 +134,33 @@ def test_divergence_without_majority_is_logged_and_stops_no_node() -> None:
     assert len(lines) == 2 and all(
         "an operator must compare the replicas" in line for line in lines
     )
+
+
+def trio_with_rejection(**on_n3: object) -> ThreeNodes:
+    """Return audited nodes with a cached rejection, whose given fields differ on n3."""
+    three_nodes = trio_with_messages()
+    three_nodes.send(p.DeclareExchange(20, "amq.own", "direct"))
+    three_nodes.run(2)
+    (session,) = three_nodes.engines["n3"].shards[0].machine._sessions.values()
+    session.done[20] = msgspec.structs.replace(session.done[20], **on_n3)
+    three_nodes.send(p.DeclareQueue(21, "other"))
+    three_nodes.run(2 * PERIOD)
+    return three_nodes
+
+
+def test_rejection_message_is_in_checkpoint_but_not_in_hash() -> None:
+    three_nodes = trio_with_rejection(text="other words")
+    assert not three_nodes.ended
+    assert [audits(three_nodes, name)[2] for name in NODES] == [0, 0, 0]
+    n1, _, n3 = (three_nodes.engines[name].shards[0].machine for name in NODES)
+    assert n1.state_hash() == n3.state_hash()
+    assert n1.snapshot() != n3.snapshot()
+    n1.restore(n3.snapshot())
+    assert msgspec.msgpack.encode((20, 2, 403, "other words")) in n1.snapshot()  # as released
+
+
+def test_replica_with_different_rejection_code_stops() -> None:
+    assert list(trio_with_rejection(code=Code.NOT_FOUND).ended) == ["n3"]
 
 
 def test_hashes_in_different_format_are_not_compared() -> None:

@@ -59,7 +59,7 @@ def test_redeclaration_error_names_differing_property(client: Client) -> None:
     client.queue("q", 1)
     (refusal,) = client.apply(c.QueueDeclare(*client.head(), "q", 0, False, None))
     assert isinstance(refusal, e.Refuse)
-    assert refusal.text == "queue 'q' exists with durable True, and False was asked for"
+    assert refusal.text == "queue 'q' already exists with durable=True, but False was requested"
 
 
 def test_missing_or_invalid_names_are_rejected(client: Client) -> None:

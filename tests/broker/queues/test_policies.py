@@ -119,20 +119,21 @@ def test_policies_survive_restart(asked: ClusterClient) -> None:
 @pytest.mark.parametrize(
     ("name", "pattern", "to", "settings", "because"),
     [
-        ("", "", "queues", {"expires": 1}, "name of a policy is empty"),
-        ("p", "(", "queues", {"expires": 1}, "pattern is no pattern: its end"),
+        ("", "", "queues", {"expires": 1}, "the name must not be empty"),
+        ("p", "(", "queues", {"expires": 1}, "pattern is invalid: missing ')'"),
         ("p", "x" * 256, "queues", {"expires": 1}, "pattern has 256 bytes"),
         ("p", "", "invalid", {"expires": 1}, "apply_to 'invalid' must be one of queues, exchanges"),
-        ("p", "", "queues", {}, "settings of a policy are empty"),
+        ("p", "", "queues", {}, "at least one setting is required"),
         ("p", "", "queues", {"message-ttl": -1}, "setting 'message-ttl' must be at least 0"),
         ("p", "", "queues", {"max-length": "5"}, "'max-length' must be a whole number, not a str"),
-        ("p", "", "queues", {"max-priority": 5}, "setting 'max-priority' is none"),
-        ("p", "", "queues", {"alternate-exchange": "a"}, "setting 'alternate-exchange' is none"),
-        ("p", "", "exchanges", {"message-ttl": 5}, "setting 'message-ttl' is none"),
+        ("p", "", "queues", {"max-priority": 5}, "'max-priority' is not a policy"),
+        ("p", "", "queues", {"alternate-exchange": "a"}, "'alternate-exchange' is not a policy"),
+        ("p", "", "exchanges", {"message-ttl": 5}, "'message-ttl' is not a policy"),
+        ("p", "", "all", {"runing": 1}, "paused, "),  # lists the newer settings too
         ("p", "", "all", {"alternate-exchange": 5}, "'alternate-exchange' must be a string"),
         ("p", "", "q" * 256, {"expires": 1}, "apply_to has 256 bytes"),
-        ("p", "", "queues", {"n" * 999: 1}, f"setting '{'n' * 64}' is none"),
-        ("p", "", "exchanges", {"n" * 999: 1}, f"setting '{'n' * 64}' is none"),
+        ("p", "", "queues", {"n" * 999: 1}, f"'{'n' * 64}' is not a policy"),
+        ("p", "", "exchanges", {"n" * 999: 1}, f"'{'n' * 64}' is not a policy"),
         ("n" * 256, "", "queues", {"expires": 1}, "name has 256 bytes"),
         ("p", "", "queues", {"expires": 1, "x": "y" * (1 << 20)}, "settings are"),
     ],
@@ -206,7 +207,7 @@ def test_listings_include_just_declared_resources(asked: ClusterClient) -> None:
 @pytest.mark.parametrize(
     ("what", "arguments", "because"),
     [
-        ("policies", {"queue": "q"}, "argument 'queue' is none of vhost"),
+        ("policies", {"queue": "q"}, "unknown argument 'queue'; valid arguments are vhost"),
         ("bindings", {"queue": 1}, "argument 'queue' must be a string"),
         ("nothing", None, "choose one of queues, sessions, caches, status, exchanges, bindings"),
     ],

@@ -148,7 +148,7 @@ def test_policy_can_set_dead_letter_routing_key_alone() -> None:
 
 @pytest.mark.parametrize("name", ["single-active-consumer", "max-priority", "x-message-ttl", "no"])
 def test_setting_unsupported_in_policies_is_named_in_error(name: str) -> None:
-    assert f"setting '{name}'" in setting_error(name, 1)
+    assert f"'{name}' is not a policy setting" in setting_error(name, 1)
     assert isinstance(settings_of(None, {name: 1}), str)
 
 

@@ -146,7 +146,7 @@ def test_scope_may_be_a_number_string_or_uuid(app, scope):
         ("nowhere.tenant", "cannot import 'nowhere.tenant'"),
         (["shop"], "must be a function"),
         (object, "must be a string or a whole number"),
-        (lambda: "x" * 256, "has 256 bytes"),
+        (lambda: "x" * 256, "is 256 bytes long"),
     ],
 )
 def test_invalid_scope_is_rejected(app, setting, words):

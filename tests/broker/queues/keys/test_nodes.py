@@ -37,10 +37,10 @@ def test_fairness_key_is_taken_from_header(asked: ClusterClient) -> None:
 def test_invalid_keys_and_limits_are_rejected(asked: ClusterClient) -> None:
     declare(asked, "q")
     refusals = {
-        "the broker's own": publish(asked, None, {KEY_LOGGED: "a"}),
+        "reserved for the broker": publish(asked, None, {KEY_LOGGED: "a"}),
         "'rate' must be a rate": asked.policy("p", "q", {"rate": "fast"}),
         "'running' must be between": asked.policy("p", "q", {"running": 0}, "all"),
-        "can give an exchange": asked.policy("p", "q", {"running": 1}, "exchanges"),
+        "not a policy setting for exchanges": asked.policy("p", "q", {"running": 1}, "exchanges"),
         "weight": asked.ask(p.SetKey, "q", "a", 0),
         "rate must be a rate": asked.ask(p.SetKey, "q", "a", 1, 0, "fast"),
         "hold_ms": asked.ask(p.HoldKey, "q", "a", -1),
@@ -49,7 +49,7 @@ def test_invalid_keys_and_limits_are_rejected(asked: ClusterClient) -> None:
     for words, (code, text) in refusals.items():
         assert code == Code.INVALID_ARGUMENT and words in text
     for words, (code, text) in {
-        "has 256 bytes": publish(asked, "é" * 128),
+        "is 256 bytes long": publish(asked, "é" * 128),
         "not a list": publish(asked, ["a"]),
         "'x-rate' must be a rate": declare(asked, "r", {"x-rate": "fast"}),
     }.items():

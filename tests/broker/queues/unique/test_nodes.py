@@ -23,8 +23,8 @@ def test_invalid_headers_and_reserved_option_are_rejected() -> None:
     queue = TaskQueue()
     for words, headers in {
         "must be a string": {UNIQUE: 5},
-        "has 0 bytes": {UNIQUE: ""},
-        "has 256 bytes": {UNIQUE: "é" * 128},
+        "is 0 bytes long": {UNIQUE: ""},
+        "is 256 bytes long": {UNIQUE: "é" * 128},
         "not -1": {UNIQUE: "a", QUIET: -1},
         f"not {DELAY_MS_MAX + 1}": {UNIQUE: "a", QUIET: DELAY_MS_MAX + 1},
         "milliseconds, not": {UNIQUE: "a", QUIET: True},
