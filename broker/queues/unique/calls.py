@@ -103,14 +103,14 @@ class UniqueCalls:
     def mark_as_repeat(self, id: int) -> None:
         self.record_time(id, (self.times.pop(id) or 0) >> 1, is_repeat=True)
 
-    def is_newer(self, id: int, hash: int, anchor: int, *, was_deferred: bool) -> bool:
+    def is_newer(self, id: int, hash: int, anchor: int, *, id_shows_age: bool) -> bool:
         """Return whether a repeat or a deferred call is more recent than a copy's newest call."""
         newest = next(reversed(self.copies.get(hash) or (anchor,)))
         newest_ms, is_repeat = divmod(self.times.second_of(newest) or 0, 2)
         called_ms = (self.times.second_of(id) or 0) >> 1
         if is_repeat:
             return (called_ms, id) > (newest_ms, newest)
-        return was_deferred and id > newest
+        return id_shows_age and id > newest
 
     def join(self, hash: int, id: int, *, is_newest: bool) -> int:
         """Add a tracked message to an existing copy, and return the copy's anchor."""

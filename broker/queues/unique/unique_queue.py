@@ -171,13 +171,14 @@ class UniqueQueue(KeyedQueue):
             self._place(id, new, may_deliver=may_deliver)
             return
         self._changed[self.id] = None
-        if was_deferred := calls.is_deferred(id):
+        id_shows_age = False
+        if calls.is_deferred(id):
             if (new.due_ms or 0) > self.context.now_ms:
                 self._place(id, new)
                 return
             due, deadline = _debounce(self.context.now_ms, *calls.end_deferral(id))
             new = new._replace(due_ms=due)
-            was_deferred = not calls.is_repeat(id)  # a moved call's ID does not show its age
+            id_shows_age = not calls.is_repeat(id)  # a moved call has a new ID
             calls.mark_as_repeat(id)
         if calls.running.get(hash) == id:
             calls.record_requeue(id, hash)
@@ -194,7 +195,7 @@ class UniqueQueue(KeyedQueue):
         self._make_room(hash, anchor)
         if self.attributes is not None:
             self.attributes.forget_size(id)  # a copy has the size of its first call
-        is_newest = is_newest or calls.is_newer(id, hash, anchor, was_deferred=was_deferred)
+        is_newest = is_newest or calls.is_newer(id, hash, anchor, id_shows_age=id_shows_age)
         successor = calls.join(hash, id, is_newest=is_newest)
         if successor != anchor or combined[:3] != old[:3]:
             self._replace(anchor, successor, combined, may_deliver=may_deliver)
