@@ -439,5 +439,5 @@ def _is_ticket_valid(ticket: Ticket, record: UserRecord) -> bool:
 def _cookie_for(record: UserRecord, used: PasswordHash, secret: bytes) -> str:
     """Return a new login cookie that is tied to the password hash `used`."""
     ends_s = int(time.time()) + COOKIE_S
-    ticket = Ticket(record.name, ends_s, password=_fingerprint(used))
+    ticket = Ticket(record.name, ends_s, record.changed, password=_fingerprint(used))
     return sign_ticket(ticket, derive_key(secret))

@@ -32,8 +32,8 @@ class Ticket(msgspec.Struct, frozen=True, array_like=True):
 
     user: str
     ends_s: int  #: expiry time in Unix seconds
-    changed: int = 0  #: this and `mark` are unused, but keep the position of `password`
-    mark: bytes = b""
+    changed: int = 0  #: version of the user record
+    mark: bytes = b""  #: unused; it keeps the position of `password`
     password: bytes = b""
     """Fingerprint of the password that was used to log in.
 
