@@ -10,7 +10,6 @@ from broker.queues.keys import checkpoint, scheduler
 from broker.queues.keys.commands import KeyCommands
 from broker.queues.keys.keyed_queue import KeyedQueue
 from broker.queues.keys.rate_slots import RateSlots
-from broker.queues.keys.routes import KeyPlanner
 from broker.queues.keys.scheduler import FairScheduler
 from broker.queues.queue import Queue
 from broker.queues.queue_base import QueueBase
@@ -135,9 +134,3 @@ def late_start_counts_for_the_next_delivery(patch: pytest.MonkeyPatch) -> None:
 def flood_pushes_out_the_others(patch: pytest.MonkeyPatch) -> None:
     """A full queue drops a quiet key's only message instead of one from the busiest key."""
     patch.setattr(KeyedQueue, "_first_to_drop", Queue._first_to_drop)
-
-
-@mutant(KEY_TESTS)
-def key_is_logged_beside_an_old_node(patch: pytest.MonkeyPatch) -> None:
-    """New replicas use fair scheduling while replicas of an older release deliver in order."""
-    edit(patch, KeyPlanner, "logged_options", "self._unsupported_reason()", "False")

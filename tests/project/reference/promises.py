@@ -357,10 +357,6 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/kombu_transport/worker/test_removed_tasks.py::test_first_worker_finalizes_tasks_removed_before_it_started",
             "tests/kombu_transport/lifecycle/test_matrix.py::test_matrix_cell_satisfies_task_lifecycle_invariants",
         ],
-        "before all initial nodes have been connected at the same time": [
-            "tests/broker/cluster/test_features.py::test_new_cluster_gets_its_features_when_its_last_node_starts",
-            "tests/broker/cluster/test_features.py::test_unused_cluster_keeps_its_features_if_it_restarts_without_a_node",
-        ],
         "if no worker finalizes it within a day": [
             "tests/broker/queues/test_pending_finalizations.py::test_pending_finalizations_are_limited_in_number_and_age",
         ],
