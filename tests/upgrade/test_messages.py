@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from broker.actions.tasks.retry import FORCE
 from broker.cli import cli
 from broker.client import Client
 from broker.cluster.pressure import shortage_text
@@ -51,6 +52,8 @@ def test_phrases_that_releases_recognize_are_unchanged() -> None:
     )
     # The CLI suggests another URL.
     assert "may not use virtual host" in no_role_message("ann", "/")
+    # The dashboard, which may have been loaded from another node, offers to force a retry.
+    assert FORCE == "use force to retry it anyway"
 
 
 @pytest.fixture(scope="module")
