@@ -16,15 +16,15 @@ The payload is not modified, so the worker sees the headers that the application
 from __future__ import annotations
 
 import time
-from datetime import datetime
 from typing import Any
 from uuid import UUID
 
 from broker.errors import Code
 from broker.protocol import task_key
+from broker.task_model.headers import delay_delivery, parse_time_ms
+from broker.task_model.tenants import SCOPE
 from broker.wire.keys import KEY, key_error
 from broker.wire.plain_values import plain
-from broker.wire.tenants import SCOPE
 from broker.wire.unique import ID_BYTES_MAX, unique_headers_error
 from kombu_transport.errors import refusal
 from kombu_transport.runtime.tenants import scoped_name
@@ -72,10 +72,12 @@ def envelope_options(
             options["dead_ttl_ms"] = options.pop("ttl_ms")
         options["key"] = task_key(task_id, awaited=headers.get("group") is not None)
         eta = headers.get("eta")
-        if eta is not None:
+        # The worker handles an `eta` that is naive or invalid, so it gets the task immediately.
+        if eta is not None and (due_ms := parse_time_ms(eta)) is not None:
             # A task delivered early would count as running for its fairness key while the worker
             # waits for the `eta`.
-            _add_delay(eta, 0 if headers.get(KEY) else eta_lead_ms, options)
+            lead_ms = 0 if headers.get(KEY) else eta_lead_ms
+            delay_delivery(options, due_ms - lead_ms, int(time.time() * 1000))
         # A retry reuses the headers of the first attempt, but is not a duplicate.
         if headers.get("retries"):
             return options
@@ -112,39 +114,6 @@ def _ttl_ms(expiration: Any) -> int:
         text = f"expiration must be a number of milliseconds, not {expiration!r}"
         raise refusal(text, Code.PRECONDITION_FAILED)
     return ttl_ms
-
-
-def _add_delay(eta: Any, lead_ms: int, options: Options) -> None:
-    """Add the options that make the broker delay a message until shortly before its `eta`.
-
-    The message is delivered immediately if the `eta` is naive, because it then depends on the
-    worker's time zone, or invalid, because the worker will reject it.
-    """
-    due_ms = _unix_ms(eta)
-    if due_ms is None:
-        return
-    now_ms = int(time.time() * 1000)
-    hold_ms = due_ms - lead_ms - now_ms
-    if hold_ms <= 0:
-        return
-    options["not_before_ms"] = now_ms + hold_ms
-    for name in ("ttl_ms", "dead_ttl_ms"):
-        if name in options:
-            # `expiration` counts from the publish, whereas the broker's TTL starts when the message
-            # becomes due.
-            options[name] = max(0, options[name] - hold_ms)
-
-
-def _unix_ms(eta: Any) -> int | None:
-    if not isinstance(eta, str):
-        return None
-    if eta.endswith(("Z", "z")):
-        eta = eta[:-1] + "+00:00"  # Python 3.10 cannot parse "Z"
-    try:
-        time_of = datetime.fromisoformat(eta)
-    except ValueError:
-        return None
-    return None if time_of.tzinfo is None else int(time_of.timestamp() * 1000)
 
 
 def _deduplicate(headers: dict[str, Any], options: Options) -> None:

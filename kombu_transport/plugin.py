@@ -18,7 +18,8 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext, suppress
 from datetime import datetime, timezone
 from functools import wraps
 from itertools import islice
@@ -73,10 +74,8 @@ def format_time(ms: int | None) -> str:
     return datetime.fromtimestamp(ms / 1000, timezone.utc).strftime("%Y-%m-%d %H:%M:%SZ")
 
 
-PAGE = 500
-"""Number of messages fetched per request."""
-
-REMOVE_BATCH_SIZE = 1000
+PREVIEW = 200
+"""Number of characters of each body in the JSON output."""
 
 WAITING = ("ready", "scheduled", "parked")
 """Message states that `purge` can remove."""
@@ -225,13 +224,17 @@ def status(client: Client, as_json: bool, **_: Any) -> None:
 def queues(client: Client, queues: list[str] | None, as_json: bool, **_: Any) -> None:
     """Show message counts for each queue."""
     from broker.wire.queues import state_label
+    from broker.wire.status import QueueStatus
 
     seen = _queues(client, queues)
     if as_json:
         _print_json(seen)
         return
     hidden = ("vhost", "name", "shard", "durable", "exclusive", "auto_delete", "paused_since_ms")
-    names = [name for name in seen[0] if name not in hidden] if seen else []
+    if any(q.get("set_aside") for q in seen):
+        for shown, counted in zip(seen, msgspec.convert(seen, list[QueueStatus]), strict=True):
+            shown.update(scheduled=counted.scheduled_for_later, set_aside=counted.set_aside_count)
+    names = [n for n in seen[0] if n not in (*hidden, "scheduled_for_later")] if seen else []
     counts = [
         name
         for name in names
@@ -241,12 +244,6 @@ def queues(client: Client, queues: list[str] | None, as_json: bool, **_: Any) ->
     ]
     head = ["queue", *(state_label(name).replace("_", " ") for name in counts)]
     rows = [[q["name"], *(q[name] for name in counts)] for q in seen]
-    if any(q.get("set_aside") for q in seen):
-        scheduled = head.index("scheduled")
-        head.append("set aside")
-        for row, queue in zip(rows, seen, strict=True):
-            row.append(sum(each["count"] for each in queue["set_aside"]))
-            row[scheduled] -= row[-1]
     if any(q["settings"].get("paused") for q in seen):
         head.append("paused")
         for row, queue in zip(rows, seen, strict=True):
@@ -316,8 +313,10 @@ def scheduled(
     **_: Any,
 ) -> None:
     """Show scheduled messages, earliest first."""
-    names = [queue["name"] for queue in _queues(client, queues)]
-    found = _messages(client, names, "scheduled", limit, each=True, task=task)
+    found: list[MessageView] = []
+    for queue in _queues(client, queues):
+        first = islice(_browse(client, queue["name"], "scheduled", task=task), limit)
+        found += (message for message in first if not message.held)  # those come last
     found = sorted(found, key=lambda m: m.due_ms or 0)[:limit]
     if as_json:
         _print_json(found)
@@ -326,7 +325,7 @@ def scheduled(
         found,
         ("due", "task", "task id", "queue", "arguments"),
         lambda m: (
-            m.held_text if m.held else format_time(m.due_ms),
+            format_time(m.due_ms),
             m.task or "-",
             m.task_id or str(m.id),
             m.queue,
@@ -350,12 +349,20 @@ def dead(
     **_: Any,
 ) -> None:
     """Show parked messages and the contents of dead-letter queues."""
+    from broker.client.tasks.surroundings import Surroundings
+    from broker.task_model.dead_letters import death_queue, death_reason, is_dead_letter
+
     names = [queue["name"] for queue in _queues(client, queues)]
-    found = _messages(client, names, "parked", limit, task=task)
+    use_of = Surroundings(client).use_of
     # Apply the limit per queue, so that one queue's ready messages cannot displace another's dead
     # letters.
-    letters = _messages(client, names, "ready", limit, each=True, task=task)
-    found = (found + [letter for letter in letters if letter.deaths])[:limit]
+    first = (
+        message
+        for state in ("parked", "ready")
+        for name in names
+        for message in islice(_browse(client, name, state, task=task), limit)
+    )
+    found = list(islice((each for each in first if is_dead_letter(each, use_of)), limit))
     if as_json:
         _print_json(found)
         return
@@ -363,12 +370,12 @@ def dead(
         found,
         ("reason", "died", "task", "task id", "queue", "from", "arguments"),
         lambda m: (
-            m.reason or str(m.deaths[0].get("reason", "")),
+            death_reason(m),
             _dead_letter_age(m),
             m.task or "-",
             m.task_id or str(m.id),
             m.queue,
-            m.queue if m.state == "parked" else str(m.deaths[0].get("queue", "")),
+            death_queue(m),
             _arguments(m),
         ),
         "there are no dead letters",
@@ -417,7 +424,7 @@ def purge(
     asks = total and not (dry_run or force)
     if asks and not click.confirm(f"Remove {total} messages for task {task}?", err=True):
         raise click.ClickException("nothing was changed")
-    removed = {} if dry_run else {name: _remove(client, name, ids) for name, ids in found.items()}
+    removed = {} if dry_run else {q: client.remove_messages(q, ids) for q, ids in found.items()}
     if as_json:
         counts = {name: len(ids) for name, ids in found.items()}
         _print_json({"task": task, "found": counts, "removed": removed, "dry_run": dry_run})
@@ -455,46 +462,13 @@ def _queues(client: Client, names: list[str] | None) -> list[dict[str, Any]]:
 def _browse(
     client: Client, queue: str, state: str, *, must_exist: bool = False, **chosen: Any
 ) -> Iterator[MessageView]:
-    """Yield all messages of a queue that are in the given state.
-
-    A missing queue yields nothing, or raises `NotFound` if `must_exist` is set.
-    """
+    """Yield the matching messages. A missing queue has none, unless `must_exist` is set."""
+    from broker.client.queues.selection import Selection, pages
     from broker.errors import NotFound
 
-    after = None
-    while True:
-        try:
-            page = client.browse(queue, state, after, PAGE, **chosen)
-        except NotFound:
-            if must_exist and after is None:
-                raise
-            return
-        yield from page.messages
-        after = page.next
-        if after is None:
-            return
-
-
-def _messages(
-    client: Client,
-    queues: Iterable[str],
-    state: str,
-    limit: int,
-    *,
-    each: bool = False,
-    **chosen: Any,
-) -> list[MessageView]:
-    """Return up to `limit` messages in total or, with `each`, up to `limit` per queue."""
-    found: list[MessageView] = []
-    for queue in queues:
-        left = limit if each else limit - len(found)
-        found += islice(_browse(client, queue, state, **chosen), left)
-    return found
-
-
-def _remove(client: Client, queue: str, ids: list[int]) -> int:
-    starts = range(0, len(ids), REMOVE_BATCH_SIZE)
-    return sum(client.remove_messages(queue, ids[at : at + REMOVE_BATCH_SIZE]) for at in starts)
+    with nullcontext() if must_exist else suppress(NotFound):
+        for page in pages(client, Selection(queue, state, **chosen), preview=PREVIEW):
+            yield from page.messages
 
 
 # --- output -------------------------------------------------------------------------------

@@ -32,7 +32,10 @@ OLD_PATHS = {
 }
 """Maps submodules of `broker.client` to the public names that have moved out of them."""
 
-RENAMED_MODULES = {"tasks.numbers": "tasks.stats"}
+RENAMED_MODULES = {
+    "tasks.numbers": "broker.client.tasks.stats",
+    "tasks.status": "broker.task_model.status",
+}
 """Maps the old name of a submodule that defines public types to its current name."""
 
 
@@ -50,7 +53,7 @@ def install_old_paths(package: ModuleType) -> None:
         for name in names:
             setattr(module, name, getattr(package, name))
     for old, new in RENAMED_MODULES.items():
-        module = import_module(f"{package.__name__}.{new}")
+        module = import_module(new)
         sys.modules[f"{package.__name__}.{old}"] = module
         parent, _, name = f"{package.__name__}.{old}".rpartition(".")
         setattr(sys.modules[parent], name, module)

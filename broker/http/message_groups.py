@@ -8,8 +8,10 @@ from typing import Any, Final
 
 import msgspec
 
+from broker.client.tasks.surroundings import Surroundings
 from broker.http.client_pool import UserClient
 from broker.http.overview import ClusterHandlers
+from broker.task_model.dead_letters import death_queue, death_reason, is_dead_letter
 from broker.wire.queues import LIMIT_MAX, OPERATOR_QUEUES, STATES, MessageView
 from broker.wire.status import BindingStatus, QueueStatus
 
@@ -116,8 +118,8 @@ class QueueGroups:
 
         def read(name: str, place: tuple[int, ...] | None) -> None:
             page = client.browse(name, "scheduled", place, size, preview=0)
-            if messages := [each for each in page.messages if not each.set_aside]:
-                more = None if page.messages[-1].set_aside else page.next  # those come last
+            if messages := [each for each in page.messages if not each.held]:
+                more = None if page.messages[-1].held else page.next  # those come last
                 heap.append((messages[0].due_ms or 0, messages[0].id, name, messages, more))
 
         for name in names:
@@ -204,6 +206,7 @@ def _count_groups(
     """Count the messages in each (queue, state) pair. With `dead`, count only dead letters."""
     begin, cursor = _decode_cursor(after) if after else (("", ""), None)
     counts: dict[tuple[Any, ...], list[int]] = {}
+    use_of = Surroundings(client).use_of
     looked = spent = 0
     for place in places:
         if place < begin and after:
@@ -214,7 +217,7 @@ def _count_groups(
                 return _view(client, fields, counts, _encode_cursor(place, at), looked)
             page = client.browse(*place, at, LIMIT_MAX, preview=0)
             for message in page.messages:
-                if dead and not (message.deaths or message.reason):
+                if dead and not is_dead_letter(message, use_of):
                     continue
                 key = (*place, *(_FIELDS[field](message) for field in fields))
                 ms = message.published_ms
@@ -251,16 +254,10 @@ def _view(
     return GroupsView(found, next, looked)
 
 
-def _death(message: MessageView, field: str) -> str:
-    return str(message.deaths[0].get(field, "")) if message.deaths else ""
-
-
 _FIELDS: Final[Mapping[str, Callable[[MessageView], str]]] = {
     "task": lambda message: message.task,
-    "reason": lambda message: message.reason or _death(message, "reason"),
-    "origin": lambda message: (
-        message.queue if message.state == "parked" else _death(message, "queue")
-    ),
+    "reason": death_reason,
+    "origin": death_queue,
     "routing_key": lambda message: message.routing_key,
 }
 

@@ -55,6 +55,7 @@ class Sums(msgspec.Struct, frozen=True, kw_only=True):
     sessions: int = 0
     workers: int = 0  #: number of Celery worker sessions that report their status
     set_aside: int = 0  #: the part of `scheduled` that is paused or waits for a suitable worker
+    scheduled_for_later: int = 0  #: the rest of `scheduled`
 
 
 class QueueLoad(msgspec.Struct, frozen=True):

@@ -16,9 +16,9 @@ from broker.actions.progress import report_search_progress
 from broker.actions.tasks.new_task import NewTask, build_task_message
 from broker.actions.tasks.retry import Again, retry_task
 from broker.actions.tasks.show import TaskView, lookup_task, view_of
-from broker.client.tasks.lookup import Report
 from broker.http.client_pool import UserClient
 from broker.http.new_messages import publish_mandatory
+from broker.task_model.in_flight import Report
 
 LOOKUPS_MAX: Final = 4
 """Maximum number of concurrent message and result lookups. Further requests wait."""

@@ -23,6 +23,7 @@ const DETAILS = {
   "on hold": ["paused", "on hold", "Its fairness key is on hold."],
   unique: ["queued", "waiting", "It waits for the previous run of this unique task."],
   revoked: ["revoked", "revoked", "It will not run. A worker has yet to store its final state."],
+  expired: ["revoked", "expired", "It will not run. A worker has yet to store its final state."],
   lost: ["lost", "lost", "A worker has yet to store its final state."],
   paused: ["paused", "paused", "Its queue or task name is paused."],
   resuming: ["paused", "resuming"],
@@ -50,7 +51,7 @@ function timeColumn(state, now_ms) {
 }
 
 function Actions({ vhost, task, decide }) {
-  if (!task.task_id || task.detail === "revoked") return html`<div hidden></div>`;
+  if (!task.task_id || task.detail === "revoked" || ["revoked", "failed", "dead"].includes(task.state)) return html`<div hidden></div>`;
   const button = (Dialog, text, kind) => html`<button key=${text} class=${kind} onClick=${() => decide({ Dialog, task })}>${text}</button>`;
   const mayWake = task.state !== "queued" && !task.worker;
   return html`<div class="buttons">

@@ -14,7 +14,7 @@ import { Messages, STATES } from "./messages.js";
 /** Return whether a queue is temporary, like those for replies, events and remote control. */
 export const isTemporary = (queue) => queue.exclusive || (queue.auto_delete && !queue.durable);
 
-const scheduledCount = (queue) => queue.scheduled - setAsideCount(queue);
+const scheduledCount = (queue) => queue.scheduled_for_later;
 
 const SPARKS_MAX = 25; // each needs a request, so longer lists have none
 

@@ -36,12 +36,8 @@ AUTOMATIC: Final = (Reason.EXPIRED, Reason.MAXLEN)
 """Dead-letter reasons that involve no consumer, and so could make a message cycle forever."""
 
 _OPTIONS_DROPPED_ON_MOVE = ("dedup_id", "dedup_ms", "dedup_task", RELAY_LOGGED, "died_in")
-_OPTIONS_DROPPED_ON_DEAD_LETTER = (
-    "ttl_ms",
-    "dead_ttl_ms",
-    "not_before_ms",
-    *_OPTIONS_DROPPED_ON_MOVE,
-)
+_TIMING_OPTIONS = ("ttl_ms", "dead_ttl_ms", "not_before_ms")
+_OPTIONS_DROPPED_ON_DEAD_LETTER = (*_TIMING_OPTIONS, *_OPTIONS_DROPPED_ON_MOVE)
 
 
 class _DeathTable(msgspec.Struct):
@@ -84,6 +80,11 @@ def dead_letter(message: Enqueue, death: Transfer) -> Enqueue:
         headers[f"x-last-death-{name}"] = value
     payload = encode_content(Content(properties, headers, content.body))
     return replace(message, options=kept, payload=payload)
+
+
+def without_timing(options: dict[str, Any] | None) -> dict[str, Any] | None:
+    """Remove the delay and time to live, so that a message stays ready like a dead letter."""
+    return _without_options(options, _TIMING_OPTIONS)
 
 
 def without_merging(options: dict[str, Any] | None) -> dict[str, Any] | None:

@@ -390,6 +390,7 @@ class QueueService(Service):
             demand=view.demand(record.id, self._cluster.unix_ms),
             unfinalized=tally.unended,
             set_aside=[] if aside is None else aside.summaries(joined),
+            had_workers=view.has_workers(record.id),
         )
 
 

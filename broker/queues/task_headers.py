@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from broker.wire.mapped_tasks import MAPPED
+from broker.task_model.mapped_tasks import MAPPED
 
 
 class TaskHeaders(msgspec.Struct):

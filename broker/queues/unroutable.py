@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from broker import protocol as p
 from broker.metadata.records import QueueRecord
+from broker.queues.dead_letters import without_timing
 from broker.wire import commands as c
 from broker.wire import plans
 from broker.wire.base import convert_struct
@@ -23,10 +24,7 @@ BOUNDS: Final = {"x-max-length": 10_000, "x-max-length-bytes": 128 << 20}
 
 def as_kept(publish: p.Publish) -> p.Publish:
     """Remove the delay from a task, because the bounds apply only to ready messages."""
-    timed = ("not_before_ms", "ttl_ms", "dead_ttl_ms")
-    return replace(
-        publish, options={k: v for k, v in (publish.options or {}).items() if k not in timed}
-    )
+    return replace(publish, options=without_timing(publish.options))
 
 
 def declare_and_keep(

@@ -16,13 +16,15 @@ from broker.errors import Code
 from broker.protocol import Content, ProtocolError, decode_content
 from broker.queues.keys.views import keys_view
 from broker.queues.machine import QueueMachine
-from broker.queues.task_list.headers import string_in
+from broker.queues.task_list.headers import headers_in
 from broker.queues.task_list.retry_index import RetryIndex
 from broker.queues.task_list.scan import TaskScan
 from broker.queues.timeline import timeline_of
 from broker.queues.waiting import WORKER_ID
 from broker.sessions.queries import WEIGHT_PER_ITERATION, QueryDispatcher, View, client_of
 from broker.shard.contract import Refusal
+from broker.task_model.dead_letters import was_finalized
+from broker.task_model.headers import string_in
 from broker.wire import queues as wire
 from broker.wire.base import convert_struct
 from broker.wire.commands import Enqueue, command_id
@@ -111,9 +113,23 @@ class QueueViews:
         found: list[tuple[int | str, ...]] = []
         for key in question.keys:
             found += [(key, queue, id, state.value) for queue, id, state in queues.find(key)]
-            removed = () if vhost is None else queues.find_removed(key, vhost)
-            found += [(key, 0, id, wire.ENDING, name, how, why) for name, id, how, why in removed]
+            if vhost is not None:
+                found += [
+                    (key, 0, id, wire.ENDING, name, how, why)
+                    for name, id, how, why in queues.find_removed(key, vhost)
+                    if not self._was_dead_letter(view, vhost, name, id)
+                ]
         return found
+
+    def _was_dead_letter(self, view: View, vhost: str, name: str, id: int) -> bool:
+        """Return whether a removed message is a dead letter that the leader has yet to discard."""
+        queues = view.machine[QueueMachine].view
+        pending = queues.pending_finalizations[vhost, name]
+        if pending.unsorted.cause_of(id) is None:
+            return False
+        record = self._cluster.topology.queue_named(vhost, name)
+        had_workers = pending.had_workers or (record is not None and queues.has_workers(record.id))
+        return was_finalized(headers_in(view.message(id).payload), had_workers=had_workers)
 
     def count(self, view: View, question: wire.CountQuestion) -> tuple[str, int, int] | Refusal:
         """Return (name, ready, consumers), or a `Refusal` if a `Count` command is needed."""

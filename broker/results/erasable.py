@@ -18,8 +18,8 @@ from broker.results.machine import ResultMachine
 from broker.results.records import IS_NUMBER, KEY_BYTES, split
 from broker.results.routes import group_digest, key_digest
 from broker.shard.shard import Shard
+from broker.task_model.chord_keys import BODY, KEY_FIELD, OFFER, REPAIR
 from broker.wire import commands as c
-from broker.wire.chord_keys import BODY, KEY_FIELD, OFFER, REPAIR
 from broker.wire.erasure import RESULT_KEYS, ChordCopy, Erasable, ErasableQuestion, ErasableStep
 from broker.wire.phrases import Phrase, string_at
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import msgspec
+from msgspec.structs import asdict
 
 from broker.metadata.records import QueueRecord
 from broker.metadata.routing import EffectiveSettings
@@ -53,6 +54,7 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
     demand: int | None = None
     unfinalized: int = 0
     set_aside: list[SetAsideCount] = []
+    had_workers: bool | None = None
 
 
 class NodeReport(msgspec.Struct, array_like=True):
@@ -91,7 +93,7 @@ def queue_status(record: QueueRecord, governed: EffectiveSettings, counts: Count
         durable=bool(record.flags & _DURABLE),
         exclusive=bool(record.flags & _EXCLUSIVE),
         auto_delete=bool(record.flags & _AUTO_DELETE),
-        **msgspec.structs.asdict(counts),
+        **asdict(counts),
         arguments=displayable_table(record.arguments),
         policy=governed.policy,
         settings=settings_as_arguments(governed.settings),
@@ -112,7 +114,8 @@ class GatheredStatus(NamedTuple):
         for queue in status.queues:
             counts = known.counts.get(self.ids.get((queue.vhost, queue.name), 0))
             if counts is not None:
-                queue = msgspec.structs.replace(queue, **msgspec.structs.asdict(counts))
+                # Unlike `replace` in some versions of msgspec, this updates the derived fields.
+                queue = QueueStatus(**asdict(queue) | asdict(counts))
             queues.append(queue)
         queues = with_pauses(queues, known.pauses.values())
         sessions = [

@@ -19,10 +19,14 @@ SCAN: Final = "scan-tasks"
 """The name under which a `ScanQuestion` is sent."""
 ROWS_MAX: Final = 1000
 """Maximum number of tasks in one reply."""
+ON_WORKERS_MAX: Final = 10_000
+"""Number of in-flight tasks, oldest first, after which no more are read."""
 CURSOR_WIDTH: Final = 4
 
 REVOKED: Final = "revoked"
 LOST: Final = "lost"
+EXPIRED: Final = "expired"
+DEAD: Final = "dead"
 UNIQUE: Final = "unique"
 LIMITED: Final = "limited"
 ON_HOLD: Final = "on hold"
@@ -49,6 +53,7 @@ class LiveFilter(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     root_id: str = ""
     group_id: str = ""
     is_retry: bool | None = None  #: only retries, or only first attempts; None: both
+    session: int = 0  #: skip the tasks in flight to other sessions; nodes of 0.2.0 ignore it
 
 
 class ScanTasks(ClientOperation, frozen=True, tag=160):

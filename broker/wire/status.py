@@ -115,16 +115,18 @@ class QueueStatus(msgspec.Struct, frozen=True, kw_only=True):
     """
     unfinalized: int = 0  #: removed or lost tasks whose final state a worker has yet to store
     set_aside: list[SetAsideCount] = []  #: paused and declined tasks, which count as scheduled
+    had_workers: bool | None = None  #: a Celery worker has ever consumed from it; None: unknown
+    scheduled_for_later: int = 0  #: the part of `scheduled` that is not set aside
+
+    def __post_init__(self) -> None:
+        # Derived here, because nodes of 0.2.0 do not report it.
+        later = max(0, self.scheduled - self.set_aside_count)
+        msgspec.structs.force_setattr(self, "scheduled_for_later", later)
 
     @property
     def set_aside_count(self) -> int:
         """The number of `scheduled` messages that are set aside instead of waiting for a time."""
         return sum(each.count for each in self.set_aside)
-
-    @property
-    def scheduled_for_later(self) -> int:
-        """The number of `scheduled` messages that are not set aside."""
-        return max(0, self.scheduled - self.set_aside_count)
 
     @property
     def is_paused(self) -> bool:

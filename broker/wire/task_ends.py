@@ -5,15 +5,12 @@ The worker encodes the record once, and the same bytes are stored in the log and
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from enum import IntEnum
 from hashlib import blake2b
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
-
-from broker.wire.secret_arguments import DEFAULT_SECRET_NAMES, NOT_KEPT
 
 NAME_MAX: Final = 255
 """Maximum length of a name or id, in characters."""
@@ -26,9 +23,6 @@ FOLLOWERS_MAX: Final = 8
 
 RESULT_KEY: Final = "celery-task-meta-"
 """Prefix that precedes the task id in a result key."""
-
-DJANGO_RUNNER: Final = "raftmq.run_django_task"
-"""The Celery task that runs every `django.tasks` task. Its `shadow` is the real task's name."""
 
 UNKNOWN: Final = -1
 """Placeholder for a duration if the task did not run or the duration is unknown."""
@@ -70,7 +64,7 @@ class KeptMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Follower(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A task that is sent only after another task finishes; see `followers.py`."""
+    """A task that is sent only after another task finishes; see `task_model/followers.py`."""
 
     task_id: _Name
     task: _Name
@@ -170,55 +164,6 @@ def decode_end(data: bytes) -> TaskEnd | None:
     return record
 
 
-def build_run_record(
-    headers: Mapping[str, Any],
-    state: EndState,
-    sent_ms: int,
-    worker: str = "",
-    ran_us: int = UNKNOWN,
-    waited_ms: int = UNKNOWN,
-    *,
-    is_redacted: bool = False,
-) -> TaskEnd:
-    """Build a run record, without error details, from unvalidated Celery message headers.
-
-    Arguments with the default secret names are masked, unless `is_redacted` indicates that the
-    application's own rules have been applied to the headers.
-    """
-    get = headers.get
-    id, root_id, retries = sanitize_name(get("id")), get("root_id"), get("retries")
-    name, shadow = listed_task_name(headers), get("shadow")
-    arguments = _arguments(get("argsrepr"), get("kwargsrepr"))
-    if not is_redacted:
-        arguments = truncate_text(DEFAULT_SECRET_NAMES.mask_named(arguments), ARGUMENTS_MAX)
-    if shadow and shadow != name and get("task") != DJANGO_RUNNER and arguments != NOT_KEPT:
-        # Celery's `shadow` name often differs for each call, so statistics cannot group by it.
-        label = f" [{sanitize_name(shadow)}]"
-        arguments = (truncate_text(arguments, ARGUMENTS_MAX - len(label)) + label).lstrip()
-    return TaskEnd(
-        name,
-        id,
-        state,
-        ran_us,
-        waited_ms,
-        sent_ms,
-        sanitize_name(worker),
-        arguments,
-        retries if type(retries) is int and 0 <= retries <= 1 << 53 else 0,
-        sanitize_name(get("parent_id")),
-        "" if root_id == id else sanitize_name(root_id),
-        sanitize_name(get("group")),
-        sanitize_name(get("x-key")),
-        group_index=sanitize_group_index(get("group_index")),
-    )
-
-
-def listed_task_name(headers: Mapping[str, Any]) -> str:
-    """Return the name under which a task is listed. For a Django task, it is the function's."""
-    name, shadow = headers.get("task"), headers.get("shadow")
-    return sanitize_name(shadow if shadow and name == DJANGO_RUNNER else name)
-
-
 def sanitize_group_index(value: object) -> int:
     """Convert an unvalidated value to a group index, or to `UNKNOWN` if it is invalid."""
     return value if type(value) is int and 0 <= value <= 1 << 53 else UNKNOWN
@@ -238,15 +183,6 @@ def sanitize_name(value: object) -> str:
         return text
     digest = blake2b(data, digest_size=8).hexdigest()
     return truncate_text(text, NAME_MAX - len(digest)) + digest
-
-
-def _arguments(args: object, kwargs: object) -> str:
-    if not kwargs or kwargs == "{}":
-        return truncate_text(str(args or ""), ARGUMENTS_MAX)
-    if not args or args in ("()", "[]"):
-        return truncate_text(str(kwargs), ARGUMENTS_MAX)
-    named = truncate_text(str(kwargs), max(ARGUMENTS_MAX // 2, ARGUMENTS_MAX - 1 - len(str(args))))
-    return f"{truncate_text(str(args), ARGUMENTS_MAX - 1 - len(named))} {named}"
 
 
 def truncate_text(text: str, most: int) -> str:

@@ -1,6 +1,6 @@
 """Looks up a task's state, distinguishing between the cases that Celery reports as `PENDING`.
 
-`broker.client.tasks.status` determines the state, and docs/reference/task-lifecycle.md lists the
+`broker.task_model.status` determines the state, and docs/reference/task-lifecycle.md lists the
 possible values.
 """
 
@@ -14,7 +14,7 @@ import msgspec
 from celery import states
 
 from broker.client.tasks.lookup import TaskLookup
-from broker.client.tasks.status import Status
+from broker.task_model.status import Status
 from broker.wire.queues import removal_reason
 from kombu_transport.results.removed_tasks import PolledTasks
 from kombu_transport.runtime.client import borrow_client

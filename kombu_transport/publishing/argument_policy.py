@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from broker.errors import ConfigError
-from broker.wire.mapped_tasks import mapped_calls
+from broker.task_model.mapped_tasks import mapped_calls
 from broker.wire.secret_arguments import MASKED, NOT_KEPT, SecretNames, mask_positions
 from kombu_transport.config.options import parse
 from kombu_transport.publishing.secret_values import (

@@ -59,7 +59,7 @@ def redacting_arguments(as_task_v2: Callable[..., Any], _: object) -> Callable[.
 
 
 def _name_mapped_task(headers: dict[str, Any], kwargs: object) -> None:
-    from broker.wire.mapped_tasks import MAPPED, mapped_calls
+    from broker.task_model.mapped_tasks import MAPPED, mapped_calls
 
     if name := mapped_calls(headers["task"], kwargs)[0]:
         headers[MAPPED] = name

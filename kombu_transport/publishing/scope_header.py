@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from broker.wire.tenants import SCOPE
+from broker.task_model.tenants import SCOPE
 from broker.wire.unique import UNIQUE_PREFIX
 from kombu_transport.publishing.sending import SENDING
 from kombu_transport.runtime.tenants import request_with, scope_function, scope_of_call

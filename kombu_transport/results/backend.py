@@ -30,8 +30,8 @@ from kombu.utils.encoding import bytes_to_str, str_to_bytes
 import kombu_transport.require_broker  # noqa: F401
 from broker.client import Client
 from broker.client.session.checks import KEY_BYTES_MAX
-from broker.client.tasks.status import RUN_FIELD, UNSENT_FIELD
 from broker.errors import InvalidArgument, Refused, SessionExpired, StorageFull, Unavailable
+from broker.task_model.status import RUN_FIELD, UNSENT_FIELD
 from kombu_transport import outages
 from kombu_transport import url as urls
 from kombu_transport.config.checks import check_backend_options

@@ -19,7 +19,7 @@ from celery import states
 from kombu.utils.encoding import str_to_bytes
 
 from broker.errors import PreconditionFailed
-from broker.wire.chord_keys import BODY, KEY_FIELD, OFFER, REPAIR
+from broker.task_model.chord_keys import BODY, KEY_FIELD, OFFER, REPAIR
 
 KEEP_S: Final = 86_400.0
 """Seconds for which a failed chord can be repaired if results never expire.

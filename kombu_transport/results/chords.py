@@ -27,14 +27,14 @@ from celery.result import GroupResult, allow_join_result, result_from_tuple
 from kombu.utils.encoding import str_to_bytes
 
 from broker.client.tasks.retry_message import REPAIRS_PART
-from broker.wire.chord_keys import KEY_FIELD
+from broker.task_model.chord_keys import KEY_FIELD
+from broker.task_model.workflows import tasks_in
 from broker.wire.queues import DEATHS
 from kombu_transport.config.options import BEYOND_GRACE_S
 from kombu_transport.results.chord_repair import ChordRepair
 from kombu_transport.results.unconfirmed import UnconfirmedWrites
 from kombu_transport.runtime.thread_state import as_current_task
 from kombu_transport.worker.follow_ups import send_follow_up
-from kombu_transport.worker.workflows import tasks_in
 
 logger = logging.getLogger(__name__)
 

@@ -21,10 +21,11 @@ from celery.exceptions import BackendStoreError, TaskRevokedError
 
 from broker.client import Client
 from broker.client.queues.messages import Found, Removed
-from broker.client.tasks import status
-from broker.client.tasks.status import Evidence, Status
 from broker.errors import NotFound, RaftMQError
-from broker.wire.queues import FAILED_TASKS, removal_reason
+from broker.task_model import status
+from broker.task_model.dead_letters import QueueUse
+from broker.task_model.status import Evidence, Status
+from broker.wire.queues import removal_reason
 from kombu_transport.errors import ResultsUnavailable
 
 logger = logging.getLogger(__name__)
@@ -203,7 +204,7 @@ def find_removed_tasks(client: Client, task_ids: list[str]) -> dict[str, str]:
         for message in page.messages:
             if message.task_id in evidence:
                 evidence[message.task_id].append(
-                    status.message_evidence(message, has_consumers=False)
+                    status.message_evidence(message, lambda _: QueueUse())
                 )
                 reasons[message.task_id] = "revoked" if message.revoked else "expired"
                 shown.add((queue, message.id))
@@ -211,8 +212,6 @@ def find_removed_tasks(client: Client, task_ids: list[str]) -> dict[str, str]:
         unshown = (p for p in places if isinstance(p, Found) and (p.queue, p.id) not in shown)
         evidence[id] += [status.location_evidence(place.queue, place.state) for place in unshown]
         for removed in (place for place in places if isinstance(place, Removed)):
-            if removed.queue == FAILED_TASKS:  # deleting a dead letter does not revoke its task
-                continue
             evidence[id].append(status.removal_evidence(removed.ending))
             reasons[id] = removal_reason(removed.ending, removed.detail)
     decided = ((id, status.decide(found).status) for id, found in evidence.items())

@@ -16,9 +16,9 @@ from kombu.utils.imports import symbol_by_name
 
 from broker.client.session.checks import truncate_with_hash
 from broker.errors import ConfigError
+from broker.task_model.tenants import SCHEMA, SCOPE
 from broker.wire.keys import key_error
 from broker.wire.plain_values import plain
-from broker.wire.tenants import SCHEMA, SCOPE
 
 _FUNCTION: Final = "_raftmq_scope_function"
 

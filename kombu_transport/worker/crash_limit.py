@@ -20,7 +20,8 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from broker.errors import PreconditionFailed, RaftMQError
-from broker.wire.task_ends import CRASH_ERROR, EndState, build_run_record
+from broker.task_model.headers import build_run_record
+from broker.wire.task_ends import CRASH_ERROR, EndState
 from kombu_transport.errors import BrokerUnavailable
 from kombu_transport.message import Message
 from kombu_transport.publishing.argument_policy import redact_headers

@@ -10,9 +10,9 @@ from typing import Any
 from celery.exceptions import InvalidTaskError
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 
-from broker.wire.mapped_tasks import mapped_calls, mapped_task_name
+from broker.task_model.headers import listed_task_name
+from broker.task_model.mapped_tasks import mapped_calls, mapped_task_name
 from broker.wire.set_aside import WaitCause
-from broker.wire.task_ends import listed_task_name
 from kombu_transport.worker.signatures import call_check, overrides_call
 from kombu_transport.worker.trial_runs import start_trial
 

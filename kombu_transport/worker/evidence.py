@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 import logging
+import time
 from contextlib import suppress
 from typing import Any, Final
 
@@ -18,8 +19,9 @@ from celery.worker import state as worker_state
 from kombu.exceptions import KombuError
 
 from broker.client import Client
-from broker.client.tasks.status import RUN_FIELD, SLACK_MS, result_time_ms
-from broker.wire.queues import DEAD_LETTER, DEATHS, OPERATOR_QUEUES, MessageState
+from broker.task_model.dead_letters import is_dead_place
+from broker.task_model.status import RUN_FIELD, SLACK_MS, result_time_ms
+from broker.wire.queues import DEAD_LETTER, DEATHS
 from broker.wire.task_ends import EndState
 from kombu_transport.message import Message
 from kombu_transport.reconnection import waiting_until_stopping
@@ -244,7 +246,7 @@ def is_result_of(meta: dict[str, Any], message: Message) -> bool:
     envelope = message.delivery.message
     if run := meta.get(RUN_FIELD):
         return bool(run[1] == envelope.id and abs(run[0] - envelope.sent_ms) < SLACK_MS)
-    if (stored_ms := result_time_ms(meta)) is not None and envelope.sent_ms:
+    if (stored_ms := result_time_ms(meta, time.time())) is not None and envelope.sent_ms:
         return stored_ms + SLACK_MS >= envelope.sent_ms
     # Without timestamps, only a redriven dead letter is known to have an earlier failure.
     return meta["status"] not in states.PROPAGATE_STATES or DEATHS not in message.headers
@@ -284,7 +286,7 @@ def _live_messages(client: Client, task_id: str) -> list[Any]:
 
 def is_live(place: Any) -> bool:
     """Return whether a message in the broker can still run, that is, it is not a dead letter."""
-    return bool(place.state != MessageState.PARKED and place.queue not in OPERATOR_QUEUES)
+    return not is_dead_place(place.queue, place.state)
 
 
 def _has_other_message(request: Any) -> bool:

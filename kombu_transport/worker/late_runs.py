@@ -19,7 +19,8 @@ from celery.exceptions import Ignore, Reject, Retry
 
 from broker.client import Client
 from broker.errors import ConfigError, RaftMQError, Unavailable
-from broker.wire.task_ends import WORKER_LOST_TEXT, EndState, build_run_record
+from broker.task_model.headers import build_run_record
+from broker.wire.task_ends import WORKER_LOST_TEXT, EndState
 from kombu_transport.errors import BrokerUnavailable, MaybeQueued, NotQueued
 from kombu_transport.message import QUEUE_PROPERTY, RUN_PROPERTY
 from kombu_transport.publishing.celery_wrappers import RETRY_HOOK

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import Any, Final
 
 from celery import states
@@ -9,7 +10,7 @@ from celery.exceptions import TaskRevokedError
 from celery.worker import state as worker_state
 
 from broker.client import Client, TaskFilter
-from broker.client.tasks.status import result_time_ms
+from broker.task_model.status import result_time_ms
 from broker.wire.queues import DEATHS, Ending, removal_reason
 from kombu_transport.worker.evidence import is_live, stored_result
 from kombu_transport.worker.finalization import Action, Finalization, Signal
@@ -68,7 +69,7 @@ def _predates_redrive(meta: dict[str, Any], message: Any) -> bool:
     return (
         DEATHS in message.headers
         and meta["status"] in states.PROPAGATE_STATES
-        and (result_time_ms(meta) or 0) <= message.delivery.message.sent_ms
+        and (result_time_ms(meta, time.time()) or 0) <= message.delivery.message.sent_ms
     )
 
 

@@ -17,8 +17,9 @@ from celery.exceptions import Ignore, Reject, Retry, TaskRevokedError
 from celery.utils.serialization import UnpickleableExceptionWrapper, get_pickled_exception
 from kombu.utils.encoding import safe_str
 
+from broker.task_model.followers import followers_in
+from broker.task_model.headers import build_run_record
 from broker.wire.expected_errors import encode_report
-from broker.wire.followers import followers_in
 from broker.wire.redaction import redact
 from broker.wire.secret_arguments import NOT_KEPT
 from broker.wire.task_ends import (
@@ -30,7 +31,6 @@ from broker.wire.task_ends import (
     EndState,
     KeptMessage,
     TaskEnd,
-    build_run_record,
     sanitize_name,
     truncate_text,
 )

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import itertools
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import wraps
 from typing import Any, Final
 
@@ -23,14 +23,10 @@ from celery.backends.base import DisabledBackend
 from celery.backends.rpc import RPCBackend
 from kombu.utils.functional import maybe_list
 
+from broker.task_model.headers import build_run_record
+from broker.task_model.workflows import own_tasks, tasks_in, tasks_of_chain
 from broker.wire.redaction import redact, without_part_error
-from broker.wire.task_ends import (
-    CHORD_ERROR,
-    MESSAGE_MAX,
-    EndState,
-    build_run_record,
-    truncate_text,
-)
+from broker.wire.task_ends import CHORD_ERROR, MESSAGE_MAX, EndState, truncate_text
 from kombu_transport.runtime.client import borrow_client
 from kombu_transport.runtime.which_broker import is_raftmq_app
 from kombu_transport.worker.expected_errors import is_expected_chord_error
@@ -45,38 +41,9 @@ Each one costs a round trip to the result backend.
 """
 
 
-def tasks_in(signature: Any) -> Iterator[Any]:
-    """Yield the individual tasks of a signature and its chain, in execution order.
-
-    Chord headers are omitted.
-    """
-    match signature:
-        case {"options": {**options}, "kwargs": {}}:
-            yield from _own_tasks(signature)
-            yield from _tasks_of_chain(options.get("chain"))
-
-
-def _own_tasks(signature: Mapping[str, Any]) -> Iterator[Any]:
-    match signature.get("subtask_type"):
-        case "chord":
-            yield from tasks_in(signature["kwargs"].get("body"))
-        case "chain" | "group":
-            members = signature["kwargs"].get("tasks") or ()
-            for member in [members] if isinstance(members, Mapping) else members:
-                yield from tasks_in(member)
-        case _ if signature["options"].get("task_id"):
-            yield signature
-
-
-def _tasks_of_chain(chain: Any) -> Iterator[Any]:
-    for step in reversed(chain or ()):  # Celery stores the steps in reverse order
-        yield from tasks_in(step)
-
-
 def has_many_followers(request: Any) -> bool:
     """Return whether more than `FEW_FOLLOWERS` tasks depend on the request's task."""
-    chain = request.chain if isinstance(request.chain, list | tuple) else ()
-    followers = itertools.chain(_tasks_of_chain(chain), tasks_in(request.chord))
+    followers = itertools.chain(tasks_of_chain(request.chain), tasks_in(request.chord))
     return any(itertools.islice(followers, FEW_FOLLOWERS, None))
 
 
@@ -90,7 +57,7 @@ def has_errbacks(backend: Any, context: Any) -> bool:
     """Return whether a task's failure calls errbacks that its success could contradict."""
     if context.errbacks:
         return True
-    bodies = [task["options"].get("chord") for task in _tasks_of_chain(context.chain)]
+    bodies = [task["options"].get("chord") for task in tasks_of_chain(context.chain)]
     # A backend that counts each part once already decides between a chord's body and errbacks.
     if context.callbacks or not counts_parts_once(backend):
         bodies.append(context.chord)
@@ -123,10 +90,10 @@ def failing_rest_of_chain(mark_as_failure: Callable[..., Any], _: object) -> Cal
         # Handle groups and chords here, because Celery would count a group as one chord part.
         if store_result:
             delegated = [step for step in steps if not step.get("subtask_type")]
-            unsent = list(_tasks_of_chain([step for step in steps if step.get("subtask_type")]))
+            unsent = list(tasks_of_chain([step for step in steps if step.get("subtask_type")]))
         else:  # Celery would apply this task's `ignore_result` to the later steps
             delegated = []
-            unsent = [task for task in _tasks_of_chain(steps) if _needs_state(self.app, task)]
+            unsent = [task for task in tasks_of_chain(steps) if _needs_state(self.app, task)]
         request.chain = delegated
         try:
             marked = mark_as_failure(*arguments, *args, **options)
@@ -160,7 +127,7 @@ def failing_whole_body(fail_chord: Callable[..., Any], _: object) -> Callable[..
     ) -> Any:
         if exc is None or not _applies_to(self):
             return fail_chord(self, callback, exc, *args, **kwargs)
-        body, options = list(_own_tasks(callback)), callback["options"]
+        body, options = list(own_tasks(callback)), callback["options"]
         if body:  # record it first, so that it is in the history when `get()` raises
             _record_body(self.app, body[0], exc)
         callback["options"] = {**options, "chain": None, "link_error": _own_errbacks(callback)}
@@ -175,7 +142,7 @@ def failing_whole_body(fail_chord: Callable[..., Any], _: object) -> Callable[..
         for context in map(_context_of, body):
             if context.chord:
                 self.on_chord_part_return(context, states.FAILURE, exc)
-        _fail(self, _tasks_of_chain(options.get("chain")), exc, states.FAILURE)
+        _fail(self, tasks_of_chain(options.get("chain")), exc, states.FAILURE)
         return failed
 
     return fail_with_body

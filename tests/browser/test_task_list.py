@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.cluster import Cluster, eventually
 from tests.support.hanging import TASK, HangingShop
+from tests.support.task_situations import column, staged
 
 pytestmark = pytest.mark.browser
 
@@ -101,3 +102,26 @@ def test_phone_shows_every_tab_and_folds_unused_filters(open_page, pictures):
     page.get_by_role("button", name="Filters").click()
     page.get_by_label("Fairness key").wait_for()
     open_page("#/tasks?state=failed&key=acme", phone=True).get_by_label("Fairness key").wait_for()
+
+
+def test_dashboard_matches_table_of_task_situations(open_page, cluster, tmp_path):
+    with staged(cluster.url.rstrip("/") + "/situations", tmp_path):
+        page = open_page("#/dead?vhost=situations")
+
+        def visit(query):
+            page.goto(f"{cluster.nodes[0].http_url}/#/tasks?vhost=situations&{query}")
+
+        queues = page.locator("tbody td:nth-child(5)")
+        queues.first.wait_for()
+        assert sorted(queues.all_inner_texts()) == sorted(column("dead_in").values())
+        for id, badge in column("badge").items():
+            visit(f"id={id}")
+            page.locator(f"code.id:text-is('{id}')").wait_for()
+            page.locator("dt:text-is('State') + dd").get_by_text(badge, exact=True).wait_for()
+        for id, listed in column("listed").items():
+            state, _, detail = listed.partition(" ")
+            tab_name = {"expired": "queued", "dead-among-live": "queued"}.get(id, state)
+            visit(f"state={tab_name}&text={id}")
+            word = {"unique": "waiting", "unregistered": "no worker"}.get(detail, detail or state)
+            row = page.get_by_role("row").filter(has=page.locator(f"a[href*='id={id}&']"))
+            row.locator(".word:visible").get_by_text(word, exact=True).wait_for()

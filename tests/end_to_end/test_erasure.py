@@ -21,7 +21,7 @@ from broker.client.schedules import Entry
 from broker.client.tasks.retry_message import REPAIRS_PART
 from broker.errors import InvalidArgument
 from broker.protocol import Content, encode_content, task_key
-from broker.wire.chord_keys import KEY_FIELD
+from broker.task_model.chord_keys import KEY_FIELD
 from broker.wire.erasure import Remaining
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS
 from broker.wire.task_ends import RESULT_KEY, EndState, TaskEnd

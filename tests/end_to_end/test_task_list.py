@@ -177,6 +177,7 @@ def test_counts_include_settled_statistics_once(
 
 def test_waiting_tasks_are_queued_with_their_obstacle(tasks: Tasks) -> None:
     client = tasks.client
+    client.describe({"worker": "w1@web1", "running": 2, "free": 0, "reserved": 0})
     client.pause_queue("b")
     client.hold_key("c", "acme", 3600)
     client.set_key("c", "globex", running=1)

@@ -53,7 +53,7 @@ def test_paused_calls_are_explained_and_resumed_at_rate(cluster, shop):
     wait_until(cluster, {(CONFIRM, "paused"): 4})
 
     assert task_state(shop.app, ids[0]).reason == "paused"
-    assert "is paused in queue celery" in run(cluster, f"task show {ids[0]}")
+    assert "in queue celery: paused" in run(cluster, f"task show {ids[0]}")
     browsed = run(cluster, "queue browse celery --state scheduled")
     assert browsed.count("paused") == 4 and "previous run" not in browsed
     shown = run(cluster, "queue show celery")
@@ -69,7 +69,7 @@ def test_paused_calls_are_explained_and_resumed_at_rate(cluster, shop):
     assert resumed == {"task": CONFIRM, "calls": 4, "dry_run": False}
     wait_until(cluster, {(CONFIRM, "resuming"): 3})
     assert "1/h" in run(cluster, "task paused")
-    assert "is being resumed" in run(cluster, f"task show {ids[-1]}")
+    assert "in queue celery: being resumed" in run(cluster, f"task show {ids[-1]}")
     done(cluster.nodes[0], "POST", "/tasks/resume", {"name": "confirm", "rate": "1000/s"})
     shop.wait_for(runs + 4)
     wait_until(cluster, {})

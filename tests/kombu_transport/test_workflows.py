@@ -23,7 +23,7 @@ from broker.cli import cli
 from broker.client import Client
 from broker.client.session import core
 from broker.errors import InvalidArgument
-from broker.wire.chord_keys import KEY_FIELD
+from broker.task_model.chord_keys import KEY_FIELD
 from broker.wire.features import NEWEST
 from broker.wire.results import ListChords
 from tests.kombu_transport.lifecycle.backends import backend_settings

@@ -25,12 +25,11 @@ from broker.actions.tasks.run_filters import (
 from broker.actions.tasks.task_list import as_text, views
 from broker.actions.tasks.task_list.counts import TaskCounter
 from broker.actions.tasks.task_list.live import LiveTasks, check_cursor
-from broker.actions.tasks.task_list.on_workers import ON_WORKERS_MAX
 from broker.actions.tasks.task_list.views import ListedTask, TaskListCounts, TaskListPage
 from broker.actions.times import check_time
 from broker.errors import ConfigError, NotFound, Refused
 from broker.wire.base import convert_struct
-from broker.wire.live_tasks import ROWS_MAX, LiveFilter
+from broker.wire.live_tasks import ON_WORKERS_MAX, ROWS_MAX, LiveFilter
 from broker.wire.status import excerpt
 from broker.wire.tasks import TaskFilter
 

@@ -18,8 +18,8 @@ from broker.client import Content
 from broker.errors import Code, ConfigError, Refused
 from broker.metadata.topics import matches, words_of
 from broker.protocol import task_key
+from broker.task_model.task_json import encode_task_json
 from broker.wire.secret_arguments import DEFAULT_SECRET_NAMES
-from broker.wire.task_json import encode_task_json
 from broker.wire.unique import unique_headers
 
 QUEUE: Final = "celery"

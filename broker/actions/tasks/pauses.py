@@ -17,14 +17,15 @@ from broker.actions.times import now_ms
 from broker.errors import ConfigError, InvalidArgument, NotFound
 from broker.findings.set_aside import WaitingTask, waiting_tasks
 from broker.tables import Columns, format_item_table
+from broker.task_model.headers import listed_task_name
+from broker.task_model.mapped_tasks import mapped_task_name
 from broker.wire.access import Role
 from broker.wire.key_limits import rate_of
-from broker.wire.mapped_tasks import mapped_task_name
 from broker.wire.queues import LIMIT_MAX, MessageView
 from broker.wire.rate_spellings import canonical_rate
 from broker.wire.set_aside import PAUSED, WAIT_TEXTS, PausedTask
 from broker.wire.status import QueueStatus, count_text, printable, timestamp_text
-from broker.wire.task_ends import NAME_MAX, listed_task_name
+from broker.wire.task_ends import NAME_MAX
 from broker.wire.tasks import matches_task_name
 
 if TYPE_CHECKING:

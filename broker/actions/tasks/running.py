@@ -114,7 +114,7 @@ class _TaskWorker:
 
 
 def _find_session(client: Client, task_id: str) -> SessionStatus:
-    from broker.client.tasks.lookup import started_tasks
+    from broker.task_model.in_flight import started_tasks
 
     places = client.find_tasks([task_id])[task_id]
     held = (client.message(p.queue, p.id, preview=0) for p in places if p.state == "checked_out")

@@ -10,14 +10,16 @@ import msgspec
 
 from broker.actions.progress import report_search_progress
 from broker.client import Client, TaskRun
-from broker.client.tasks.lookup import Report, TaskLookup
-from broker.client.tasks.status import Status, is_custom
+from broker.client.tasks.lookup import TaskLookup
 from broker.errors import AccessRefused
+from broker.task_model.headers import build_run_record
+from broker.task_model.in_flight import Report
+from broker.task_model.status import Status, is_custom
+from broker.task_model.task_json import UNREADABLE, decode_task_json
 from broker.wire.plain_values import map_strings
 from broker.wire.redaction import redact
 from broker.wire.secret_arguments import is_redacted
-from broker.wire.task_ends import CHORD_ERROR, RESULT_KEY, EndState, build_run_record
-from broker.wire.task_json import UNREADABLE, decode_task_json
+from broker.wire.task_ends import CHORD_ERROR, RESULT_KEY, EndState
 
 RAISED: Final = ("FAILURE", "RETRY", "REVOKED")
 """The states in which Celery stores an exception as the result."""

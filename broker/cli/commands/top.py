@@ -174,7 +174,7 @@ def describe(seen: TopView, order: str, height: int) -> str:
     """Format one screen for a terminal with `height` lines, or for a pipe."""
     sums, is_live = seen.overview.sums, sys.stdout.isatty()
     rates = f"{sums.publish_rate:g} in, {sums.deliver_rate:g} out, {sums.ack_rate:g} acked"
-    later = sums.scheduled - sums.set_aside
+    later = sum(queue.scheduled_for_later for queue in seen.queues)
     counts = f"{sums.ready:,} ready, {sums.checked_out:,} in flight, {later:,} scheduled"
     counts += f", {sums.set_aside:,} set aside" if sums.set_aside else ""
     found = [f"{each.severity}: {printable(each.text)}" for each in seen.overview.findings]

@@ -69,9 +69,14 @@ class ActionResult:
 
 
 def pages(
-    client: Messages, chosen: Selection, *, after: Cursor = None, size: int = LIMIT_MAX
+    client: Messages,
+    chosen: Selection,
+    *,
+    after: Cursor = None,
+    size: int = LIMIT_MAX,
+    preview: int = 0,
 ) -> Iterator[Page]:
-    """Yield the matching messages in order, without bodies, in pages of up to `size`."""
+    """Yield the matches in order, in pages of up to `size`, by default without bodies."""
     for ids in list(chunked(chosen.ids, LIMIT_MAX)) or [()]:
         while True:
             page = client.browse(
@@ -83,7 +88,7 @@ def pages(
                 task_id=chosen.task_id,
                 older_than=chosen.older_than,
                 ids=ids,
-                preview=0,
+                preview=preview,
             )
             yield filter_by_state(page, chosen.state) if ids and chosen.ids_in_state else page
             after = page.next

@@ -32,11 +32,13 @@ from broker.client.queues.messages import Found
 from broker.client.session.checks import KEY_BYTES_MAX
 from broker.client.tasks.retry_message import build_retry_message, decode_kept_message, retry_id
 from broker.client.tasks.runs import TaskRun
+from broker.client.tasks.surroundings import Surroundings
 from broker.errors import InvalidArgument, NotFound, Refused, ResourceLocked
 from broker.protocol import Content, task_key
+from broker.task_model.dead_letters import is_dead_letter
+from broker.task_model.task_json import UNREADABLE, decode_task_json
 from broker.wire.secret_arguments import NOT_KEPT
 from broker.wire.task_ends import FAILED, RESULT_KEY, RETRIABLE, STATE_NAMES, EndState
-from broker.wire.task_json import UNREADABLE, decode_task_json
 from broker.wire.tasks import DAY_MS, AnnounceAgain, TaskFilter
 from broker.wire.unique import CALLED_AT, UNIQUE
 
@@ -260,11 +262,7 @@ def _state_in(result: bytes) -> str | None:
 def find_dead_letters(
     client: Client, runs: Iterable[FailedRun], places: Mapping[str, list[Found]]
 ) -> set[Found]:
-    """Return the failed runs' dead letters, except those that a worker will receive anyway.
-
-    The result contains parked messages, and messages that were dead-lettered to a queue that has no
-    consumers and will not forward them. `places` maps task ids to message locations.
-    """
+    """Return the failed runs' dead letters. `places` maps task ids to message locations."""
     letters: set[Found] = set()
     elsewhere: dict[str, dict[int, Found]] = {}
     for run in runs:
@@ -273,24 +271,13 @@ def find_dead_letters(
                 letters.add(place)
             elif place.state == "ready" and place.queue != run.queue:
                 elsewhere.setdefault(place.queue, {})[place.id] = place
+    use_of = Surroundings(client).use_of
     for queue, found in elsewhere.items():
         with suppress(NotFound, ResourceLocked):
-            if not client.declare_queue(queue, passive=True).consumers:
-                for ids in batches(found):
-                    seen = client.browse(queue, ids=ids, limit=BATCH, preview=0).messages
-                    if any(each.expires_ms for each in seen) and _forwards_expired(client, queue):
-                        seen = [each for each in seen if each.expires_ms is None]
-                    letters.update(found[each.id] for each in seen if each.deaths)
+            for ids in batches(found):
+                seen = client.browse(queue, ids=ids, limit=BATCH, preview=0).messages
+                letters.update(found[each.id] for each in seen if is_dead_letter(each, use_of))
     return letters
-
-
-def _forwards_expired(client: Client, queue: str) -> bool:
-    """Return whether a queue dead-letters its expired messages, as a retry delay queue does."""
-    return any(
-        (each["vhost"], each["name"]) == (client.address.vhost, queue)
-        and "dead-letter-exchange" in each["settings"]
-        for each in client.inspect("queues")
-    )
 
 
 def has_queue(client: Client, queue: str) -> bool:

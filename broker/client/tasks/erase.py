@@ -28,10 +28,11 @@ from broker.client.tasks.again import (
     remove_dead_letters,
     stored_states,
 )
-from broker.client.tasks.erase_messages import own_queues, search_queue
+from broker.client.tasks.erase_messages import search_queue
+from broker.client.tasks.surroundings import own_queues
 from broker.errors import DeadlineExceeded, InvalidArgument, PreconditionFailed
+from broker.task_model.chord_keys import BODY
 from broker.wire import erasure as wire
-from broker.wire.chord_keys import BODY
 from broker.wire.erasure import ERASED_MAX, ChordCopy, Erasable, Remaining, Source
 from broker.wire.phrases import Phrase
 from broker.wire.task_ends import FAILED, EndState

@@ -9,11 +9,10 @@ import re
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-import msgspec
-
 from broker.client.queues.messages import Found
 from broker.client.tasks.again import ProgressReporter
 from broker.errors import NotFound, ResourceLocked
+from broker.task_model.dead_letters import is_dead_letter, may_be_delayed, queue_use
 from broker.wire.phrases import Phrase
 from broker.wire.queues import MessageView
 from broker.wire.status import QueueStatus
@@ -39,12 +38,6 @@ class PageMatches(NamedTuple):
     is_complete: bool  #: false if a body was too long, or messages were skipped
 
 
-def own_queues(client: Client) -> list[QueueStatus]:
-    """Return the queues of the client's virtual host."""
-    queues = msgspec.convert(client.inspect("queues"), list[QueueStatus])
-    return [queue for queue in queues if queue.vhost == client.address.vhost]
-
-
 def search_queue(
     client: Client, queue: QueueStatus, phrase: Phrase, wider: Phrase, progress: ProgressReporter
 ) -> Iterator[PageMatches]:
@@ -56,7 +49,7 @@ def search_queue(
                 yield PageMatches(set(), {}, {}, is_complete=False)
                 return
             progress(f"searching queue {queue.name!r}")
-            dead = {each.id for each in messages if _is_dead_letter(each, queue)}
+            dead = {each.id for each in messages if _is_erasable(each, queue)}
             live += len(messages) - len(dead)
             near = [each for each in messages if _contains(each, wider)]
             found = {each.id: each.state for each in near if _contains(each, phrase)}
@@ -103,21 +96,10 @@ def _lists_all_calls(message: MessageView) -> bool:
     return message.calls <= len({message.id, *message.call_ids})
 
 
-def _is_dead_letter(message: MessageView, queue: QueueStatus) -> bool:
-    """Return whether a message has failed and no worker will receive it.
-
-    Delay queues forward live tasks by expiring them, and a redriven message is back in the queue
-    where it failed, so a death alone is not sufficient.
-    """
-    if message.state == "parked":
-        return True
-    if message.state != "ready" or not message.deaths or queue.consumers:
-        return False
-    if message.expires_ms is not None and "dead-letter-exchange" in queue.settings:
-        return False
-    return message.deaths[0].get("reason") != "expired" and all(
-        death.get("queue") != queue.name for death in message.deaths
-    )
+def _is_erasable(message: MessageView, queue: QueueStatus) -> bool:
+    # Deletion is permanent, and a delayed message may only be waiting for its first consumer.
+    is_dead = is_dead_letter(message, lambda _: queue_use(queue))
+    return is_dead and message.state in ("ready", "parked") and not may_be_delayed(message)
 
 
 def _contains(message: MessageView, phrase: Phrase) -> bool:

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from broker.client.queues.messages import Found, Removed
-from broker.client.tasks import status
 from broker.client.tasks.history_lookup import TaskHistory, find_lost_worker, read_task_history
-from broker.client.tasks.status import Evidence, Source, Status
+from broker.client.tasks.surroundings import Surroundings
 from broker.errors import Refused
+from broker.task_model import status
+from broker.task_model.in_flight import Report
+from broker.task_model.status import Evidence, Source, Status
 from broker.wire.queues import MessageView
 from broker.wire.tasks import GoneWorker
 
@@ -24,8 +26,6 @@ MESSAGES_MAX: Final = 20
 For any others, only the queue and state are used.
 """
 _PLACE_ORDER: Final = ("checked_out", "ready", "departing", "scheduled", "parked")
-
-Report = Mapping[str, Any]
 
 
 class TaskLookup:
@@ -50,7 +50,7 @@ class TaskLookup:
                 from the cluster.
         """
         self._client, self.task_id = client, task_id
-        self._report_of = report_of or partial(_report_of, client)
+        self._around = Surroundings(client, report_of)
         traced = client.trace_task(task_id)
         self.removed = next((each for each in traced if isinstance(each, Removed)), None)
         """The message that was removed from its queue, if the task has no final state yet."""
@@ -65,7 +65,7 @@ class TaskLookup:
             self._evidence.append(status.removal_evidence(self.removed.ending))
         self.result = read_result()
         if self.result is not None:
-            self._evidence.append(status.result_evidence(self.result))
+            self._evidence.append(status.result_evidence(self.result, time.time()))
         self.past = TaskHistory()
         self.lost_with: GoneWorker | None = None
 
@@ -133,39 +133,7 @@ class TaskLookup:
             message = self._client.message(place.queue, place.id, preview=0)
         if message is None:
             return status.location_evidence(place.queue, place.state)
-        worker, is_reported = "", False
-        if (holder := message.holder) is not None:
-            report = self._report_of(holder.session)
-            worker = str(report.get("worker") or f"{holder.host}:{holder.pid}")
-            is_reported = message.task_id in started_tasks(report)
-        is_consumed = not message.deaths or has_consumers(self._client, message.queue)
-        evidence = status.message_evidence(
-            message, is_reported=is_reported, has_consumers=is_consumed
-        )
-        self._messages.setdefault(evidence, (message, worker))
+        is_running = self._around.start_of(message) is not None
+        evidence = status.message_evidence(message, self._around.use_of, is_running=is_running)
+        self._messages.setdefault(evidence, (message, self._around.worker_of(message)))
         return evidence
-
-
-def started_tasks(report: Report) -> dict[str, int]:
-    """Return the start time of each task in a worker's report, by task id.
-
-    Any client can send a report, so a malformed one yields an empty dict.
-    """
-    with suppress(TypeError, ValueError, OverflowError):
-        return {str(id): int(started_ms) for id, _, started_ms in report.get("tasks", ())}
-    return {}
-
-
-def _report_of(client: Client, session: int) -> Report:
-    with suppress(Refused):
-        sessions = client.inspect("sessions")
-        return next((each["info"] for each in sessions if each["id"] == session), {})
-    return {}
-
-
-def has_consumers(client: Client, queue: str) -> bool:
-    """Return whether a queue has consumers, or True if the user may not find out."""
-    with suppress(Refused):
-        place, queues = (client.address.vhost, queue), client.inspect("queues")
-        return any((each["vhost"], each["name"]) == place and each["consumers"] for each in queues)
-    return True

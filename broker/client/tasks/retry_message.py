@@ -21,9 +21,10 @@ from msgspec import Raw
 
 from broker.client.tasks.runs import TaskRun
 from broker.protocol import Content, ProtocolError, decode_content
+from broker.task_model.task_json import UNREADABLE, decode_task_json, encode_task_json
+from broker.task_model.workflows import parse_signature
 from broker.wire.queues import DEATHS
 from broker.wire.task_ends import KeptMessage
-from broker.wire.task_json import UNREADABLE, decode_task_json, encode_task_json
 from broker.wire.unique import RESENT, UNIQUE
 
 _RETRY_ID_NAMESPACE: Final = UUID("6f0e5d1c-8a43-4b7e-9c52-3d1a7be4f920")
@@ -131,19 +132,12 @@ def _detach(signature: Any) -> None:
 
     Each task that would have joined the chord gets the `REPAIRS_PART` header instead.
     """
-    match signature:
-        case {"subtask_type": "chord", "kwargs": {"body": body}}:
-            inner = [body]
-        case {"subtask_type": "chain" | "group", "kwargs": {"tasks": list(tasks)}}:
-            inner = tasks
-        case _:
-            inner = []
-    for each in inner:
-        _detach(each)
-    match signature:
-        case {"options": dict(options)} if options.get("chord") is not None:
-            signature["options"] = {name: options[name] for name in options.keys() - _CHORD_OPTIONS}
-            if not inner:
-                headers = msgspec.convert(options.get("headers"), dict[str, Any] | None) or {}
-                ids = [options.get(name) for name in _PART_IDS]
-                signature["options"]["headers"] = {**headers, REPAIRS_PART: ids}
+    _, options, parts, _ = parse_signature(signature)
+    for part in parts:
+        _detach(part)
+    if options.get("chord") is not None:
+        signature["options"] = {name: options[name] for name in options.keys() - _CHORD_OPTIONS}
+        if not parts:
+            headers = msgspec.convert(options.get("headers"), dict[str, Any] | None) or {}
+            ids = [options.get(name) for name in _PART_IDS]
+            signature["options"]["headers"] = {**headers, REPAIRS_PART: ids}

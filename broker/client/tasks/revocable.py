@@ -4,15 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from functools import cache, partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker.client.queues.messages import Found
 from broker.client.session.checks import chunked
-from broker.client.tasks import status
-from broker.client.tasks.lookup import has_consumers
-from broker.client.tasks.status import Source, Status
+from broker.client.tasks.surroundings import Surroundings
 from broker.errors import Refused
+from broker.task_model import status
+from broker.task_model.status import Source, Status
 from broker.wire.queues import LIMIT_MAX, MessageView
 
 if TYPE_CHECKING:
@@ -33,7 +32,7 @@ def preview_revocation(client: Client, task_ids: Iterable[str]) -> RevocationPre
     """Return what revoking these tasks would do now, ignoring messages that are being moved."""
     found = client.find_tasks(task_ids)
     messages = dict(_read_messages(client, (each for places in found.values() for each in places)))
-    is_consumed = cache(partial(has_consumers, client))
+    use_of = Surroundings(client).use_of
     removed = marked = 0
     unfinished: dict[str, None] = {}
     for task_id, places in found.items():
@@ -43,8 +42,7 @@ def preview_revocation(client: Client, task_ids: Iterable[str]) -> RevocationPre
             elif message.lost or message.revoked:
                 continue  # it only waits for a worker to store its final state
             else:
-                is_live = not message.deaths or is_consumed(place.queue)
-                evidence = status.message_evidence(message, has_consumers=is_live)
+                evidence = status.message_evidence(message, use_of)
             marked += place.state == "checked_out"
             removed += place.state in ("ready", "scheduled", "parked")
             is_marked = message is not None and message.revoked_in_flight

@@ -22,17 +22,18 @@ from broker.protocol import Content, ProtocolError, decode_content, headers_of
 from broker.queues.finalize.pending import HOUR_MS, PendingFinalizations, RemovalCause
 from broker.queues.machine import QueueMachine
 from broker.shard.shard import Shard
+from broker.task_model.dead_letters import was_finalized
+from broker.task_model.headers import build_run_record
 from broker.wire import commands as c
 from broker.wire.queues import (
     BEAT_DUE,
     BEAT_REQUESTED,
     DEAD_LETTER,
-    DEATHS,
     Ending,
     MessageState,
     removal_reason,
 )
-from broker.wire.task_ends import MESSAGE_MAX, EndState, build_run_record, encode_end, truncate_text
+from broker.wire.task_ends import MESSAGE_MAX, EndState, encode_end, truncate_text
 from broker.wire.unique import SUPERSEDED
 
 BATCH_MAX: Final = 250
@@ -207,8 +208,8 @@ class FinalizationProposer:
             # two schedulers.
             return BEAT_DUE not in headers or BEAT_REQUESTED in headers
         has_workers = had_workers or (record is not None and queues.has_workers(record.id))
-        if DEATHS in headers and not has_workers:
-            return False  # the task was finalized when it was dead-lettered
+        if was_finalized(headers, had_workers=has_workers):
+            return False
         if cause.by != DEAD_LETTER or record is None or not queues.has_queue(record.id):
             return True
         is_over = cause.ending == Ending.EXPIRED and headers.get("expires") is not None

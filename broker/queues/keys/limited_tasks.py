@@ -7,12 +7,12 @@ adjusts the message before writing it to the log, which also covers old clients 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from datetime import datetime
 from typing import Any, Final
 
 from broker.cluster.cluster import Cluster
 from broker.metadata.routing import Target
 from broker.queues.task_headers import task_headers
+from broker.task_model.headers import delay_delivery, parse_time_ms
 from broker.wire.key_limits import KeyLimits
 from broker.wire.keys import EXEMPT, KEY_LOGGED
 
@@ -69,14 +69,8 @@ class LimitedTaskAdjuster:
 
 def hold_until_eta(options: dict[str, Any], eta: object, now_ms: int) -> None:
     """Delay delivery until the ETA, because a task waiting in a worker counts as running."""
-    due_ms = _unix_ms(eta)
-    delay_ms = 0 if due_ms is None else due_ms - max(now_ms, options.get("not_before_ms", 0))
-    if delay_ms <= 0:
-        return
-    options["not_before_ms"] = due_ms
-    for name in ("ttl_ms", "dead_ttl_ms"):
-        if name in options:  # a time to live starts when the message becomes ready
-            options[name] = max(0, options[name] - delay_ms)
+    if (due_ms := parse_time_ms(eta)) is not None:
+        delay_delivery(options, due_ms, max(now_ms, options.get("not_before_ms", 0)))
 
 
 def expire_in_queue(options: dict[str, Any]) -> None:
@@ -87,18 +81,3 @@ def expire_in_queue(options: dict[str, Any]) -> None:
     """
     if (ttl_ms := options.pop("dead_ttl_ms", None)) is not None:
         options["ttl_ms"] = min(ttl_ms, options.get("ttl_ms", ttl_ms))
-
-
-def _unix_ms(eta: object) -> int | None:
-    """Convert an ETA header to Unix time in ms.
-
-    Return None if the ETA is invalid or has no time zone. The worker handles those cases.
-    """
-    if not isinstance(eta, str):
-        return None
-    try:
-        # Python 3.10 does not accept the suffix "Z".
-        moment = datetime.fromisoformat(f"{eta[:-1]}+00:00" if eta.endswith(("Z", "z")) else eta)
-    except ValueError:
-        return None
-    return None if moment.tzinfo is None else int(moment.timestamp() * 1000)

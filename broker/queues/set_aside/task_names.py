@@ -6,8 +6,8 @@ from collections.abc import Collection
 from typing import Final
 
 from broker.queues.task_headers import task_headers
-from broker.wire.mapped_tasks import MAP_TASKS
-from broker.wire.task_ends import DJANGO_RUNNER
+from broker.task_model.headers import DJANGO_RUNNER
+from broker.task_model.mapped_tasks import MAP_TASKS
 
 SEARCHED_BYTES_MAX: Final = 8192
 """Searching a payload for each name is faster than decoding it, up to this many bytes in total."""

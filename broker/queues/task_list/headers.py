@@ -2,26 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from datetime import datetime
 from functools import cache, partial
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 
-from broker.wire.keys import KEY
-from broker.wire.live_tasks import LiveFilter
-from broker.wire.mapped_tasks import mapped_task_name
-from broker.wire.search_words import searchable_text, words_of
-from broker.wire.task_ends import (
-    EndState,
+from broker.task_model.headers import (
+    Headers,
     build_run_record,
     listed_task_name,
-    sanitize_name,
+    retries_in,
+    string_in,
 )
+from broker.task_model.mapped_tasks import mapped_task_name
+from broker.wire.keys import KEY
+from broker.wire.live_tasks import LiveFilter
+from broker.wire.search_words import searchable_text, words_of
+from broker.wire.task_ends import EndState
 from broker.wire.tasks import matches_task_name
-
-Headers: TypeAlias = Mapping[str, Any]
 
 _SEARCHED = ("task", "shadow", "argsrepr", "kwargsrepr", KEY)
 
@@ -40,29 +38,6 @@ def headers_in(payload: bytes) -> Headers:
         return _decode(payload).headers
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, TypeError, OverflowError):
         return {}
-
-
-def string_in(headers: Headers, name: str) -> str:
-    """Return a name or ID as the task history records it, or "" if it has an unexpected type."""
-    value = headers.get(name)
-    return sanitize_name(value) if type(value) in (str, int) else ""
-
-
-def retries_in(headers: Headers) -> int:
-    retries = headers.get("retries")
-    return retries if type(retries) is int and 0 < retries <= 1 << 53 else 0
-
-
-def eta_in(headers: Headers) -> int:
-    """Return a task's ETA in Unix ms, or 0 if it has none, or one without a time zone."""
-    eta = headers.get("eta")
-    if type(eta) is not str:
-        return 0
-    try:
-        moment = datetime.fromisoformat(eta.replace("Z", "+00:00"))
-        return 0 if moment.tzinfo is None else max(0, int(moment.timestamp() * 1000))
-    except (ValueError, OverflowError):
-        return 0
 
 
 def describe(headers: Headers) -> tuple[str, str, str]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from heapq import merge
-from itertools import islice
+from itertools import chain, islice
 from typing import Final
 
 from broker.cluster.cluster import Cluster
@@ -16,25 +16,20 @@ from broker.queues.machine import QueueMachine
 from broker.queues.pages import describe_message
 from broker.queues.queue import Queue
 from broker.queues.task_list import sources
-from broker.queues.task_list.headers import (
-    HeaderFilter,
-    Headers,
-    describe,
-    eta_in,
-    headers_in,
-    retries_in,
-    string_in,
-)
+from broker.queues.task_list.headers import HeaderFilter, describe, headers_in
 from broker.queues.task_list.retry_index import RetryIndex
 from broker.queues.task_list.sources import Source
 from broker.queues.unique.unique_queue import UniqueQueue
 from broker.queues.waiting import WORKER_ID
 from broker.sessions.queries import View
+from broker.task_model.dead_letters import QueueUse, is_dead_letter
+from broker.task_model.headers import Headers, eta_ms, retries_in, string_in
+from broker.task_model.status import Status, message_evidence
 from broker.wire import live_tasks as wire
 from broker.wire.commands import command_id
 from broker.wire.keys import KEY, KEYS_PER_QUEUE_MAX
 from broker.wire.live_tasks import LiveTask, ScannedTasks, ScanQuestion, ScanStep, Stage
-from broker.wire.queues import DEATHS, OPERATOR_QUEUES, Seen
+from broker.wire.queues import DEATHS, OPERATOR_QUEUES, MessageView, Seen
 from broker.wire.set_aside import PAUSED
 
 UNITS_MAX: Final = 3500
@@ -138,7 +133,7 @@ class TaskScan:
             return []
         found: Iterable[Source]
         if stage is Stage.IN_FLIGHT:
-            found = sources.in_flight_sources(queue)
+            found = sources.in_flight_sources(queue, wanted.session)
         else:
             scheduler = self._machine.scheduler_of(queue.id)
             known = {} if scheduler is None else scheduler.by_name
@@ -154,30 +149,47 @@ class TaskScan:
                 else sources.delayed_sources(queue)
             )
         filled = [source for source in found if source.size]
-        if not filled or not self._has_live_tasks(queue, filled[0]):
+        if not filled or not self._has_live_tasks(queue, record.name, filled[0]):
             return []
         self._queues[queue.id] = queue, record.name
         return filled
 
-    def _has_live_tasks(self, queue: Queue, source: Source) -> bool:
+    def _has_live_tasks(self, queue: Queue, name: str, source: Source) -> bool:
         """Return whether a queue is for tasks, as opposed to other messages or dead letters."""
-        if queue.ends_tasks or self._samples >= SAMPLES_MAX:
+        if (queue.ends_tasks and queue.consumers) or self._samples >= SAMPLES_MAX:
             return True
         self._samples += 1
-        ids = (id for _, id in source.after((0, 0)))
-        is_task, is_dead = self._classify(next(ids))
-        if not is_task or not is_dead or queue.consumers:
-            return is_task
-        # A task that was redriven or has passed through a delay queue also has a death record.
-        newest = [ready.last for ready in queue.by_priority if ready]
-        samples = map(self._classify, {*islice(ids, DEAD_SAMPLES_MAX), *newest})
-        return any(is_task and not is_dead for is_task, is_dead in samples)
+        first = (id for _, id in islice(source.after((0, 0)), 1 + DEAD_SAMPLES_MAX))
+        newest = (ready.last for ready in queue.by_priority if ready)
+        for id in chain(first, newest):
+            seen, headers = describe_message(queue, id), headers_in(self._view.message(id).payload)
+            assert seen is not None
+            if not is_dead_letter(self._message(name, seen, headers), lambda _: _use_of(queue)):
+                return queue.ends_tasks or "task" in headers
+        return False
 
-    def _classify(self, id: int) -> tuple[bool, bool]:
-        """Return whether a message is a task, and whether it has been dead-lettered."""
-        command = self._view.message(id)
-        headers = headers_in(command.payload)
-        return "task" in headers, DEATHS in headers or DEATHS in (command.options or {})
+    def _message(self, queue: str, seen: Seen, headers: Headers) -> MessageView:
+        """Return the parts of a message that determine its task's status."""
+        sent_ms, deaths = self._view.machine.time_of(seen.id), headers.get(DEATHS)
+        return MessageView(
+            queue=queue,
+            id=seen.id,
+            state=seen.state.value,
+            priority=seen.priority,
+            deliveries=seen.count,
+            published_ms=sent_ms,
+            age_ms=max(0, self._cluster.unix_ms - sent_ms),
+            exchange="",
+            routing_key="",
+            bytes=0,
+            due_ms=seen.due_ms,
+            expires_ms=seen.expires_ms,
+            revoked=seen.revoked,
+            lost=seen.lost,
+            held=seen.held,
+            headers=dict(headers),
+            deaths=[each for each in deaths if type(each) is dict] if type(deaths) is list else [],
+        )
 
     def _read(self, step: ScanStep, position: tuple[int, int, int]) -> None:
         """Read one message, and count it or add it to the page if it matches."""
@@ -200,12 +212,12 @@ class TaskScan:
 
     def _row(self, queue: Queue, seen: Seen, headers: Headers, *, is_match: bool) -> LiveTask:
         machine = self._view.machine
-        due_ms = eta_in(headers) or (0 if seen.held else seen.due_ms or 0)
+        message = self._message(self._queues[queue.id][1], seen, headers)
         row = LiveTask(
-            self._queues[queue.id][1],
+            message.queue,
             seen.id,
-            machine.time_of(seen.id),
-            due_ms,
+            message.published_ms,
+            max(0, eta_ms(message) or 0),
             retries_in(headers),
             string_in(headers, "id"),
             is_match=is_match,
@@ -217,13 +229,16 @@ class TaskScan:
             row.session, row.has_started = seen.session, seen.consumer == WORKER_ID
             row.delivered_ms = machine.time_of(command_id(seen.since, 0))
             row.obstacle = wire.REVOKED if seen.revoked_in_flight else ""
-        elif self._question.stage is Stage.WAITING:
-            row.obstacle = self._obstacle(queue, seen)
+        else:
+            status = message_evidence(message, lambda _: _use_of(queue)).status
+            row.obstacle = self._obstacle(queue, seen, status)
         return row
 
-    def _obstacle(self, queue: Queue, seen: Seen) -> str:
-        if seen.revoked or seen.lost:
-            return wire.REVOKED if seen.revoked else wire.LOST
+    def _obstacle(self, queue: Queue, seen: Seen, status: Status) -> str:
+        if status is Status.REVOKED:
+            return wire.REVOKED if seen.revoked else wire.EXPIRED
+        if status is not Status.QUEUED:
+            return {Status.LOST: wire.LOST, Status.DEAD: wire.DEAD}.get(status, "")
         if seen.held:
             return seen.set_aside or wire.UNIQUE
         if queue.settings.paused:
@@ -231,6 +246,11 @@ class TaskScan:
         scheduler = self._machine.scheduler_of(queue.id)
         now_ms = max(self._cluster.unix_ms, self._view.machine.now_ms)
         return "" if scheduler is None else _limit_on(scheduler, seen.id, now_ms)
+
+
+def _use_of(queue: Queue) -> QueueUse:
+    forwards = queue.settings.dead_exchange is not None
+    return QueueUse(bool(queue.consumers), queue.ends_tasks, forwards)
 
 
 def _limit_on(scheduler: FairScheduler, id: int, now_ms: int) -> str:

@@ -31,12 +31,14 @@ class Source(NamedTuple):
     has_one_key: bool = False  #: it contains only the fairness key that was asked for
 
 
-def in_flight_sources(queue: Queue) -> Iterator[Source]:
-    """Yield the messages that a queue has delivered."""
+def in_flight_sources(queue: Queue, session: int) -> Iterator[Source]:
+    """Yield the messages that a queue has delivered to a session, or to any if that is 0."""
 
     def after(start: Pair) -> Iterator[Pair]:
         # The ids are stored in order of delivery, so they are nearly sorted, and sorting is fast.
         ids, removed = sorted(islice(queue.checked_out, IN_FLIGHT_MAX)), removed_in_flight(queue)
+        if session:
+            ids = [id for id in ids if queue.checked_out[id].session == session]
         following = islice(ids, bisect_right(ids, start[1]), None)
         return ((0, id) for id in following if id not in removed)
 

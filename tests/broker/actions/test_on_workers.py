@@ -35,8 +35,8 @@ def test_tasks_behind_worker_rate_limit_are_not_running() -> None:
     assert states([delivered("a", 1)], running=0, free=4, reserved=1) == {"a": "queued reserved"}
 
 
-def test_tasks_of_consumer_without_valid_report_are_running() -> None:
-    assert states([delivered("a", 1)], running="x", tasks=7, hung=1) == {"a": "running"}
+def test_tasks_of_consumer_without_valid_report_are_reserved() -> None:
+    assert states([delivered("a", 1)], running="x", tasks=7, hung=1) == {"a": "queued reserved"}
 
 
 def test_longest_run_is_first_and_hung_run_is_marked() -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from broker.actions.tasks.timeline.traces import Trace, is_settled
 from broker.actions.tasks.timeline.views import TaskLine
-from broker.client.tasks.status import Evidence, Source, Status
+from broker.task_model.status import Evidence, Source, Status
 
 SENT_MS, SEEN_MS = 1_000, 60_000
 # Nodes estimate publish times, so a message and its run may differ.

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from broker.wire.task_ends import ARGUMENTS_MAX, DJANGO_RUNNER, NAME_MAX, EndState, build_run_record
+from broker.task_model.headers import DJANGO_RUNNER, build_run_record
+from broker.wire.task_ends import ARGUMENTS_MAX, NAME_MAX, EndState
 from broker.wire.tasks import TaskFilter
 from tests.broker.tasks.task_cluster import TaskCluster
 

@@ -11,6 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from broker.client.tasks.runs import TaskRun
+from broker.task_model.headers import build_run_record
 from broker.tasks import blocks, search, summaries
 from broker.wire.failure_causes import cause_of
 from broker.wire.task_counts import bucket_midpoint, bucket_of
@@ -20,7 +21,6 @@ from broker.wire.task_ends import (
     EndState,
     Follower,
     KeptMessage,
-    build_run_record,
     decode_end,
     encode_end,
 )

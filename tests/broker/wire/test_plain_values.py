@@ -10,9 +10,9 @@ import pytest
 
 from broker.client.tasks.retry_message import build_retry_message
 from broker.protocol import Content
+from broker.task_model.task_json import UNREADABLE, decode_task_json, encode_task_json
 from broker.wire.plain_values import plain
 from broker.wire.redaction import redact
-from broker.wire.task_json import UNREADABLE, decode_task_json, encode_task_json
 from tests.support.subclassed_values import VARIANTS, Variant
 
 

@@ -7,8 +7,9 @@ from celery.utils.saferepr import saferepr
 from hypothesis import given
 from hypothesis import strategies as st
 
+from broker.task_model.headers import build_run_record
 from broker.wire.secret_arguments import DEFAULT_SECRET_NAMES, is_redacted, mask_positions
-from broker.wire.task_ends import EndState, build_run_record
+from broker.wire.task_ends import EndState
 
 
 @pytest.mark.parametrize(

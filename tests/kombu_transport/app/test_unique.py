@@ -328,8 +328,8 @@ def test_held_calls_are_displayed_without_placeholder_date(single, page, client,
         assert HELD_TEXT in text and "9999-" not in text and "due in" not in text
     for call in calls.results:
         state = task_state(tasks.app, call.id)
-        assert (state.state, state.due, state.reason) == ("SCHEDULED", None, HELD_TEXT)
+        assert (state.state, state.due, state.reason) == ("QUEUED", None, HELD_TEXT)
         view = json.loads(single.nodes[0].http(f"/tasks/{call.id}")[1])
         assert (view["held"], view["due_ms"]) == (True, None)
     done = CliRunner().invoke(celery, ["-b", single.url, "raftmq", "scheduled"])
-    assert HELD_TEXT in done.output and "9999-" not in done.output
+    assert done.exit_code == 0 and not any(call.id in done.output for call in calls.results)

@@ -10,6 +10,7 @@ from celery.exceptions import TaskRevokedError
 
 from broker.actions.queues import queue_status
 from broker.actions.queues_as_text import queue_text
+from broker.protocol import Content, encode_content, task_key
 from kombu_transport import task_state
 from kombu_transport.results.removed_tasks import find_removed_tasks
 from tests.kombu_transport.lifecycle.support import WAIT_S
@@ -47,10 +48,18 @@ def test_get_raises_for_removed_tasks(app):
     assert purged.state == "REVOKED"
 
 
-def test_deleted_dead_letter_is_not_reported_as_removed(app, client):
-    result = app.send_task(WORK, queue="celery.failed")
-    client.purge_queue("celery.failed")
-    assert client.trace_task(result.id) and find_removed_tasks(client, [result.id]) == {}
+@pytest.mark.parametrize("queue", ["celery.failed", "letters"])
+def test_deleted_dead_letter_is_not_reported_as_removed(client, queue):
+    """The leader discards purged messages in batches, so the lookup overtakes the last one."""
+    client.declare_queue(queue)
+    headers = {"task": WORK, "id": "last", "x-death": [{"queue": "celery", "reason": "rejected"}]}
+    letter = encode_content(Content({}, headers, b""))
+    with client.pipeline() as pipeline:
+        for _ in range(5000):
+            pipeline.publish(letter, routing_key=queue, options={"key": task_key("other")})
+    client.publish(letter, routing_key=queue, options={"key": task_key("last")})
+    client.purge_queue(queue)
+    assert find_removed_tasks(client, ["last"]) == {}
 
 
 def test_runnable_tasks_are_not_reported_as_removed(app, client):

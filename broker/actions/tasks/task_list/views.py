@@ -27,12 +27,13 @@ class ListedTask(msgspec.Struct, frozen=True, kw_only=True):
     task: str  #: task name; "" for a message without Celery headers
     state: str
     """Running, queued, scheduled, retrying, failed or succeeded; or for other finished runs, retry,
-    crashed, revoked, ignored or merged.
+    crashed, revoked, ignored or merged. A waiting message that will not run is revoked, failed or
+    dead.
     """
     detail: str = ""
     """For a running task, hung. For a failed one, rejected or lost. For a waiting one, reserved (by
-    a worker), paused, resuming, routing, unregistered, arguments, unique, limited, on hold, revoked
-    or lost.
+    a worker), paused, resuming, routing, unregistered, arguments, unique, limited, on hold,
+    revoked, expired or lost.
     """
     arguments: str
     queue: str

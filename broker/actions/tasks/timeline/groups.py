@@ -38,7 +38,7 @@ from broker.actions.tasks.timeline.traces import (
 )
 from broker.actions.tasks.timeline.views import GroupStory, TaskLine
 from broker.client import Client
-from broker.wire.followers import followers_in
+from broker.task_model.followers import followers_in
 from broker.wire.queues import MessageView
 from broker.wire.task_ends import EndState, Follower, sanitize_name
 from broker.wire.tasks import TaskFilter

@@ -13,16 +13,15 @@ from contextlib import suppress
 from functools import cached_property
 from typing import Final, NamedTuple
 
-import msgspec
 from msgspec.structs import replace
 
 from broker.actions.tasks.timeline.history import SearchBudget
 from broker.actions.tasks.timeline.key_waits import KeyWaits
 from broker.actions.tasks.timeline.summaries import NO_CONSUMER
-from broker.actions.tasks.timeline.traces import Trace, WorkerReport, trace_of_message
+from broker.actions.tasks.timeline.traces import Trace, trace_of_message
 from broker.actions.tasks.timeline.views import WAITING
 from broker.client import Client
-from broker.client.tasks.lookup import started_tasks
+from broker.client.tasks.surroundings import Surroundings
 from broker.errors import NotFound
 from broker.wire.queues import PREVIEW_MAX, MessageView
 from broker.wire.status import QueueStatus
@@ -70,28 +69,18 @@ class QueueReader:
     def __init__(self, client: Client, limits: SearchBudget) -> None:
         self._client, self._limits = client, limits
         self._key_waits = KeyWaits(client)
+        self._around = Surroundings(client)
 
     @cached_property
     def queues(self) -> dict[str, QueueStatus]:
         """The queues that can contain tasks, by name."""
-        every = msgspec.convert(self._client.inspect("queues"), list[QueueStatus])
-        vhost = self._client.address.vhost
-        return {each.name: each for each in every if each.vhost == vhost and not each.exclusive}
-
-    @cached_property
-    def _workers(self) -> dict[int, WorkerReport]:
-        workers = {}
-        for session in self._client.inspect("sessions"):
-            if "worker" in (info := session["info"]):
-                workers[session["id"]] = WorkerReport(str(info["worker"]), started_tasks(info))
-        return workers
+        return {name: each for name, each in self._around.queues.items() if not each.exclusive}
 
     def trace(self, message: MessageView) -> Trace:
         """Return the trace of the task in a message."""
-        worker = self._workers.get(message.holder.session) if message.holder else None
-        queue = self.queues.get(message.queue)
-        trace = trace_of_message(message, worker, has_consumers=not queue or bool(queue.consumers))
-        if trace.line.state == WAITING and queue is not None and queue.keys is not None:
+        queue, trace = self.queues.get(message.queue), trace_of_message(message, self._around)
+        has_keys = queue is not None and queue.keys is not None
+        if trace.line.state == WAITING and has_keys and not message.held:
             return trace._replace(line=replace(trace.line, note=self._key_waits.explain(message)))
         return trace
 

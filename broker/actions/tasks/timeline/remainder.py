@@ -14,7 +14,7 @@ from broker.actions.tasks.timeline.views import Remainder, Step, TaskLine
 from broker.client import Client
 from broker.client.tasks.again import read_retry_note
 from broker.client.tasks.retry_message import decode_kept_message, retry_id
-from broker.wire.chord_keys import REPAIR
+from broker.task_model.chord_keys import REPAIR
 from broker.wire.secret_arguments import NOT_KEPT
 from broker.wire.task_ends import KEPT_BYTES_MAX, RETRIABLE, Follower
 from broker.wire.tasks import TaskFilter

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 from broker.actions.tasks.timeline import views
 from broker.actions.tasks.timeline.groups import GROUP
 from broker.actions.tasks.timeline.views import TaskLine
+from broker.task_model import workflows
 from broker.wire.task_ends import Follower, sanitize_name
 
 DEPTH_MAX: Final = 40
@@ -40,9 +41,10 @@ class Layout:
 
         Every member of a group names the same body, so within a group it goes to `bodies` instead.
         """
-        for signature in reversed(_items(_field(links, "chain"))):  # stored in reverse order
+        steps, body = workflows.parse_links(links)
+        for signature in steps:
             yield from self._stages(signature, views.TASK_STEP, depth + 1, bodies)
-        if body := _field(links, "chord"):
+        if body:
             if bodies is None:
                 yield from self._stages(body, views.BODY_STEP, depth + 1, None)
             else:
@@ -56,26 +58,27 @@ class Layout:
         if depth > DEPTH_MAX:
             self.is_complete = False
             return
-        inner, options = signature.get("kwargs"), signature.get("options")
-        match signature.get("subtask_type"):
-            case "chain":
-                for at, step in enumerate(_items(_field(inner, "tasks"))):
+        node = workflows.parse_signature(signature)
+        match node.kind:
+            case workflows.CHAIN:
+                for at, step in enumerate(node.parts):
                     yield from self._stages(
                         step, views.TASK_STEP if at else kind, depth + 1, bodies
                     )
-            case "group":
-                yield from self._group(_field(inner, "tasks"), views.GROUP_STEP, depth, bodies)
-            case "chord":
+            case workflows.GROUP:
+                yield from self._group(node.parts, views.GROUP_STEP, depth, bodies)
+            case workflows.CHORD:
                 # The header's members may name the chord's own body, which is laid out here.
-                yield from self._group(_field(inner, "header"), views.HEADER_STEP, depth, [])
-                yield from self._stages(_field(inner, "body"), views.BODY_STEP, depth + 1, bodies)
+                yield from self._group(node.header, views.HEADER_STEP, depth, [])
+                for body in node.parts:
+                    yield from self._stages(body, views.BODY_STEP, depth + 1, bodies)
             case _:
-                id = sanitize_name(_field(options, "task_id"))
+                id = sanitize_name(node.options.get("task_id"))
                 if id and id in self._seen:
                     return
                 self._seen.add(id)
                 yield Stage(kind, [_unsent(id, sanitize_name(signature.get("task")))])
-        yield from self._linked(options, depth, bodies)
+        yield from self._linked(node.options, depth, bodies)
 
     def _group(
         self, members: Any, kind: str, depth: int, bodies: list[Any] | None
@@ -83,7 +86,7 @@ class Layout:
         found: list[Any] = [] if bodies is None else bodies
         tasks = [
             task
-            for member in ([members] if isinstance(members, dict) else _items(members))
+            for member in members
             for stage in self._stages(member, kind, depth + 1, found)
             for task in stage.tasks
         ]
@@ -108,11 +111,3 @@ def stages_of_followers(followers: Iterable[Follower]) -> list[Stage]:
 
 def _unsent(id: str, name: str) -> TaskLine:
     return TaskLine(task_id=id, task=name, state=views.NOT_SENT)
-
-
-def _field(value: Any, name: str) -> Any:
-    return value.get(name) if isinstance(value, dict) else None
-
-
-def _items(value: Any) -> list[Any]:
-    return value if isinstance(value, list) else []

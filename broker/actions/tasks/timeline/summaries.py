@@ -14,7 +14,6 @@ from broker.actions.tasks.timeline import views
 from broker.actions.tasks.timeline.views import StoryEvent, TaskLine
 from broker.wire.status import age_text, duration_text
 from broker.wire.task_ends import truncate_text
-from broker.wire.unique import HELD_TEXT
 
 StallReason: TypeAlias = Callable[[str], str]
 """A function that returns why a named queue is not delivering, or "" if it is."""
@@ -102,8 +101,6 @@ def state_text(line: TaskLine, obstacle: StallReason, now_ms: int) -> str:
                 f"has been waiting{_elapsed_phrase(since_ms, now_ms)} "
                 f"in {_queue(line.queue, obstacle)}{note}"
             )
-        case views.SCHEDULED if line.due_ms is None:
-            return f"is {line.note or HELD_TEXT} in {_queue(line.queue, obstacle)}"
         case views.SCHEDULED:
             return f"is {_due(line.due_ms, now_ms)} in {_queue(line.queue, obstacle)}"
         case views.DEAD:
@@ -229,11 +226,7 @@ def _queue_clauses(
             yield f"{_count_phrase(len(here), *verbs)} in {place}"
         if others := sum(len(by_queue[name]) for name in names[NAMED_MAX:]):
             yield f"{_count_phrase(others, *verbs)} in other queues"
-    scheduled = by_state.get(views.SCHEDULED, [])
-    held = Counter(part.note or HELD_TEXT for part in scheduled if part.due_ms is None)
-    for reason, count in held.most_common():
-        yield _count_phrase(count, f"is {reason}", f"are {reason}")
-    if parts := [part for part in scheduled if part.due_ms is not None]:
+    if parts := by_state.get(views.SCHEDULED):
         due = _due(max(part.due_ms or 0 for part in parts), now_ms)
         yield _count_phrase(len(parts), f"is {due}", f"are scheduled, the last {due}")
 

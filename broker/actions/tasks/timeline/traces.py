@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
 from broker.actions.tasks.timeline import views
 from broker.actions.tasks.timeline.views import TaskLine, TaskList
-from broker.client.tasks import status
-from broker.client.tasks.status import Evidence, Status
+from broker.client.tasks.surroundings import Surroundings
 from broker.queues.timeline import REASONS
-from broker.wire.followers import followers_in
+from broker.task_model import status
+from broker.task_model.followers import followers_in
+from broker.task_model.headers import build_run_record, eta_ms
+from broker.task_model.status import Evidence, Status
+from broker.task_model.task_json import UNREADABLE, decode_task_json
 from broker.wire.queues import FAILED_TASKS, UNROUTABLE_TASKS, MessageView
 from broker.wire.redaction import redact
 from broker.wire.task_ends import (
@@ -23,13 +27,11 @@ from broker.wire.task_ends import (
     EndState,
     Follower,
     TaskEnd,
-    build_run_record,
     is_failed_body,
     outcome_of,
     sanitize_name,
     truncate_text,
 )
-from broker.wire.task_json import UNREADABLE, decode_task_json
 from broker.wire.tasks import EndedTask
 
 _ORDER: Final = (views.DEAD, *views.UNSUCCESSFUL, views.IGNORED, *views.IN_PROGRESS)
@@ -43,13 +45,6 @@ class Trace(NamedTuple):
     followers: tuple[Follower, ...] = ()
     evidence: Evidence = status.NO_EVIDENCE
     links: Any = None  #: the third element of a JSON message's body, not yet validated
-
-
-class WorkerReport(NamedTuple):
-    """A worker's name and running tasks, from its most recent report."""
-
-    name: str
-    begun_ms: Mapping[str, int]  #: start time of each running task, by ID
 
 
 def trace_of_row(row: EndedTask) -> Trace:
@@ -69,24 +64,15 @@ def trace_of_row(row: EndedTask) -> Trace:
     return Trace(line, end.followers, status.run_evidence(line.state, end.sent_ms, row.ended_ms))
 
 
-def trace_of_message(
-    message: MessageView, worker: WorkerReport | None, *, has_consumers: bool = True
-) -> Trace:
-    """Return the trace of a task's message.
-
-    `worker` is the latest report of the worker that holds the message, if there is one.
-    """
+def trace_of_message(message: MessageView, around: Surroundings) -> Trace:
+    """Return the trace of a task's message."""
     end = build_run_record(message.headers, EndState.SUCCESS, message.published_ms)
-    due_ms, holder = None if message.held else status.eta_ms(message), message.holder
-    name, begun_ms = "", worker.begun_ms.get(end.task_id) if worker else None
-    evidence = status.message_evidence(
-        message, is_reported=bool(begun_ms), has_consumers=has_consumers
-    )
+    due_ms, holder = eta_ms(message), message.holder
+    name, begun_ms = "", around.start_of(message)
+    evidence = status.message_evidence(message, around.use_of, is_running=begun_ms is not None)
     state, note = evidence.status.value, _note_for(message, evidence.status)
-    if message.held and state == views.SCHEDULED:
-        note = message.held_text
     if holder is not None and state in views.IN_PROGRESS:
-        name = worker.name if worker else f"{holder.host or '?'}:{holder.pid or '?'}"
+        name = around.worker_of(message)
         if state != views.SCHEDULED:
             begun_ms = max(begun_ms or 0, holder.since_ms, due_ms or 0)
     line = _line(
@@ -96,7 +82,7 @@ def trace_of_message(
         message_id=message.id,
         worker=name,
         due_ms=due_ms,
-        begun_ms=begun_ms,
+        begun_ms=begun_ms or None,
         note=note,
     )
     _, _, links = body_of(message) or (None, None, None)
@@ -127,7 +113,7 @@ def _note_for(message: MessageView, found: Status) -> str:
     if message.revoked_in_flight:
         return "revoked, but still running" if found is Status.RUNNING else "revoked"
     if found is not Status.DEAD:
-        return ""
+        return message.held_text if message.held else ""
     if message.state == "parked":
         return REASONS.get(message.reason, message.reason)
     if message.queue == UNROUTABLE_TASKS:
@@ -154,7 +140,7 @@ def json_of(data: bytes | str | None, kind: Any) -> Any:
 def trace_of_result(task_id: str, data: bytes | None) -> Trace | None:
     """Return the trace of a stored result, or None unless the result has a final state."""
     stored = json_of(data, dict[str, Any]) or {}
-    evidence = status.result_evidence({**stored, "status": str(stored.get("status"))})
+    evidence = status.result_evidence({**stored, "status": str(stored.get("status"))}, time.time())
     if (state := evidence.status.value) not in views.FINAL_STATES:
         return None
     error = stored.get("result") if state != "success" else None

@@ -10,7 +10,7 @@ from broker.actions.tasks.timeline.history import SearchBudget
 from broker.actions.tasks.timeline.queues import PREVIEW, PartialScan, QueueReader, Window
 from broker.actions.tasks.timeline.traces import body_of
 from broker.client import Client
-from broker.wire.followers import followers_in
+from broker.task_model.followers import followers_in
 from broker.wire.queues import MessageView
 from broker.wire.task_ends import sanitize_name
 

@@ -7,8 +7,8 @@ from broker.errors import Code
 from broker.queues.service import QueueService
 from broker.sessions.notices import SessionNotifier
 from broker.shard.shard import Shard
+from broker.task_model.headers import DJANGO_RUNNER
 from broker.wire.set_aside import PAUSED_TASKS, PAUSES_PER_VHOST_MAX, SetAside
-from broker.wire.task_ends import DJANGO_RUNNER
 from tests.broker.queues.keys.key_cluster import TaskQueue
 from tests.broker.three_nodes import hello, service_of
 

@@ -1,8 +1,6 @@
 """Finds the tasks that depend on a task: the rest of its chain and the body of its chord.
 
-A dependent task already has an id, which its caller knows, but no message yet. Celery carries its
-signature in the body of the preceding task's message: [args, kwargs, {"chain": [...], "chord":
-{...}}].
+A dependent task already has an id, which its caller knows, but no message yet.
 """
 
 from __future__ import annotations
@@ -11,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Any, Final
 
+from broker.task_model.workflows import CHAIN, CHORD, GROUP, parse_links, parse_signature
 from broker.wire.task_ends import FOLLOWERS_MAX, Follower, sanitize_group_index, sanitize_name
 
 EDGE_SIGNATURES: Final = 3
@@ -38,50 +37,36 @@ def followers_in(links: Any, group_id: str) -> tuple[Follower, ...]:
 
 
 def _linked_followers(links: dict[str, Any], group_id: str, depth: int) -> Iterator[Follower]:
-    for signature in reversed(
-        _first_and_last(links.get("chain"))
-    ):  # Celery stores a chain in reverse order
+    steps, body = parse_links(links)
+    for signature in _first_and_last(steps):
         yield from _signature_followers(signature, "", depth + 1)
-    yield from _signature_followers(links.get("chord"), group_id, depth + 1)
+    yield from _signature_followers(body, group_id, depth + 1)
 
 
 def _signature_followers(signature: Any, header_id: str, depth: int) -> Iterator[Follower]:
     """Yield the tasks in a signature. `header_id` is set if the signature is a chord body."""
     if not isinstance(signature, dict) or depth > DEPTH_MAX:
         return
-    options, inner = _as_dict(signature.get("options")), _as_dict(signature.get("kwargs"))
+    kind, options, parts, header = parse_signature(signature)
     id, group_id = sanitize_name(options.get("task_id")), sanitize_name(options.get("group_id"))
-    kind = signature.get("subtask_type")
-    if kind == "chain":
-        for at, step in enumerate(_first_and_last(inner.get("tasks"))):
-            yield from _signature_followers(step, "" if at else header_id, depth + 1)
-    elif kind == "chord":
-        yield from _signature_followers(
-            inner.get("body"), _header_of(inner.get("header")), depth + 1
-        )
+    if kind in (CHAIN, CHORD):
+        awaited = _header_of(header) if kind == CHORD else header_id
+        for at, part in enumerate(_first_and_last(parts)):
+            yield from _signature_followers(part, "" if at else awaited, depth + 1)
     elif id:
         index = sanitize_group_index(options.get("group_index"))
         yield Follower(id, sanitize_name(signature.get("task")), header_id, group_id, index)
     yield from _linked_followers(options, group_id, depth)
 
 
-def _header_of(header: Any) -> str:
+def _header_of(header: Sequence[Any]) -> str:
     """Return the group id of a chord's header, given as a group signature or a list of tasks."""
-    if isinstance(header, dict):
-        return sanitize_name(_as_dict(header.get("options")).get("task_id"))
-    tasks = _first_and_last(header)
-    return (
-        sanitize_name(_as_dict(_as_dict(tasks[0]).get("options")).get("group_id")) if tasks else ""
-    )
+    first = parse_signature(next(iter(header), None))
+    is_whole = first.kind == GROUP and len(header) == 1
+    return sanitize_name(first.options.get("task_id" if is_whole else "group_id"))
 
 
-def _first_and_last(signatures: Any) -> Sequence[Any]:
-    if not isinstance(signatures, list | tuple):
-        return ()
+def _first_and_last(signatures: Sequence[Any]) -> Sequence[Any]:
     if len(signatures) <= 2 * EDGE_SIGNATURES:
         return signatures
     return [*signatures[:EDGE_SIGNATURES], *signatures[-EDGE_SIGNATURES:]]
-
-
-def _as_dict(value: Any) -> dict[str, Any]:
-    return value if isinstance(value, dict) else {}

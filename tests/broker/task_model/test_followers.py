@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.wire.followers import followers_in
+from broker.task_model.followers import followers_in
 from broker.wire.task_ends import EndState, Follower, TaskEnd, decode_end, encode_end
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from datetime import datetime, timezone
 from itertools import permutations
 from zoneinfo import ZoneInfo
@@ -10,28 +11,32 @@ import pytest
 import time_machine
 
 from broker.actions.tasks.timeline import views
-from broker.client.tasks import status
-from broker.client.tasks.status import (
+from broker.task_model import status
+from broker.task_model.dead_letters import QueueUse
+from broker.task_model.status import (
     Status,
     celery_state_name,
     decide,
-    result_evidence,
     run_evidence,
 )
 from broker.wire.queues import FAILED_TASKS, Ending, MessageView
 from broker.wire.task_ends import CRASHED, STATE_NAMES
 
 PAST, FUTURE = "1970-01-01T00:00:01+00:00", "2100-01-01T00:00:00+00:00"
+CONSUMED = QueueUse(has_consumers=True)
 
 
-def message(state="ready", sent_ms=5000, *, queue="celery", **fields):
-    options = {
-        name: fields.pop(name) for name in ("is_reported", "has_consumers") if name in fields
-    }
+def result_evidence(meta):
+    return status.result_evidence(meta, time.time())
+
+
+def message(
+    state="ready", sent_ms=5000, *, queue="celery", use=CONSUMED, is_running=False, **fields
+):
     place = {"queue": queue, "id": 1, "state": state, "exchange": "", "routing_key": queue}
     sizes = {"priority": 0, "deliveries": 0, "bytes": 0, "age_ms": 9000 - sent_ms}
     view = MessageView(**place, **sizes, published_ms=sent_ms, **fields)
-    return status.message_evidence(view, **options)
+    return status.message_evidence(view, lambda _: use, is_running=is_running)
 
 
 def result(state, sent_ms=5000):
@@ -58,7 +63,7 @@ CASES = {
     "prefetched": ([message("checked_out")], Status.RESERVED),
     "waits for its ETA": ([message("checked_out", headers={"eta": FUTURE})], Status.SCHEDULED),
     "begun": ([message("checked_out", running=True)], Status.RUNNING),
-    "reported": ([message("checked_out", is_reported=True)], Status.RUNNING),
+    "reported": ([message("checked_out", is_running=True)], Status.RUNNING),
     "custom state": ([message("checked_out"), result("PROGRESS")], Status.RUNNING),
     "started in an earlier run": ([message("checked_out"), result("STARTED", 1)], Status.RESERVED),
     "result before the ack": ([message("checked_out"), result("SUCCESS")], Status.SUCCEEDED),
@@ -88,8 +93,8 @@ CASES = {
     "parked": ([message("parked"), result("FAILURE"), run("lost")], Status.DEAD),
     "parked and sent back": ([message(), result("FAILURE"), run("lost")], Status.QUEUED),
     "kept copy": ([message(sent_ms=8000, queue=FAILED_TASKS), run("failure")], Status.FAILED),
-    "only a copy": ([message(**MOVED, has_consumers=False)], Status.DEAD),
-    "out of a delay queue": ([message(**DELAYED, has_consumers=False)], Status.QUEUED),
+    "only a copy": ([message(**MOVED, use=QueueUse())], Status.DEAD),
+    "out of a delay queue": ([message(**DELAYED, use=QueueUse(had_workers=True))], Status.QUEUED),
     "dead letter with a consumer": ([message(**MOVED)], Status.QUEUED),
 }
 

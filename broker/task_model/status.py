@@ -13,14 +13,15 @@ history. Any of them may be missing, or left over from an earlier use of the sam
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from datetime import datetime, timezone
 from enum import Enum
 from typing import Any, Final, NamedTuple
 
-from broker.wire.queues import OPERATOR_QUEUES, Ending, MessageView
+from broker.task_model.dead_letters import UseOf, is_dead_letter, is_dead_place
+from broker.task_model.headers import eta_ms, has_expired
+from broker.wire.queues import Ending, MessageView
 
 
 class Status(Enum):
@@ -176,43 +177,35 @@ _BY_RESULT_STATE: Final = {
 }
 
 
-def message_evidence(
-    message: MessageView, *, is_reported: bool = False, has_consumers: bool = True
-) -> Evidence:
+def message_evidence(message: MessageView, use_of: UseOf, *, is_running: bool = False) -> Evidence:
     """Return the task status implied by one of the task's messages.
 
     Args:
         message: The message.
-        is_reported: Whether its worker lists the task as running.
-        has_consumers: Whether its queue has consumers.
+        use_of: Looks up its queue.
+        is_running: Whether `in_flight.running_tasks` includes it.
     """
     now_ms, source = message.published_ms + message.age_ms, Source.MESSAGE
-    status = _BY_MESSAGE_STATE[message.state]
-    has_moved = bool(message.deaths) and message.deaths[0].get("queue") != message.queue
-    is_stranded = has_moved and not has_consumers
-    has_expired = (_header_time_ms(message, "expires") or _NEVER) < now_ms
+    # A held message is stored as a scheduled one, but it does not wait for a time.
+    status = Status.QUEUED if message.held else _BY_MESSAGE_STATE[message.state]
+    is_copy = status is not Status.DEAD and is_dead_letter(message, use_of)
+    is_waiting = status in (Status.QUEUED, Status.SCHEDULED) and not (is_copy and message.deaths)
     if message.lost:
         status = Status.LOST
-    elif message.running or is_reported:
+    elif message.running or is_running:
         status = Status.RUNNING
-    elif message.revoked:
-        status = Status.REVOKED
-    elif status in (Status.QUEUED, Status.SCHEDULED) and has_expired and not is_stranded:
+    elif message.revoked or (is_waiting and has_expired(message)):
         status = Status.REVOKED  # the message stays until a worker discards it
     elif status is Status.RESERVED and (eta_ms(message) or 0) > now_ms:
         status = Status.SCHEDULED
-    elif message.queue in OPERATOR_QUEUES:
+    elif is_copy:
         source, status = Source.COPY, Status.DEAD
-    elif status is Status.QUEUED and is_stranded:
-        # An expired message may come from a delay queue, and its workers may just be restarting.
-        is_delayed = message.deaths[0].get("reason") == "expired" and not has_expired
-        source, status = Source.COPY, Status.QUEUED if is_delayed else Status.DEAD
     return Evidence(source, status, message.published_ms, now_ms, message.id)
 
 
 def location_evidence(queue: str, state: str) -> Evidence:
     """Return the task status implied by a message when only its queue and state are known."""
-    if queue in OPERATOR_QUEUES:
+    if state != "parked" and is_dead_place(queue, state):
         return Evidence(Source.COPY, Status.DEAD)
     return Evidence(Source.MESSAGE, _BY_MESSAGE_STATE[state])
 
@@ -223,7 +216,7 @@ def removal_evidence(ending: int) -> Evidence:
     return Evidence(Source.MESSAGE, status)
 
 
-def result_evidence(meta: Mapping[str, Any]) -> Evidence:
+def result_evidence(meta: Mapping[str, Any], now_s: float) -> Evidence:
     """Return the task status implied by a stored Celery result.
 
     A custom state such as PROGRESS means that the task is running, but only if the result
@@ -233,7 +226,8 @@ def result_evidence(meta: Mapping[str, Any]) -> Evidence:
         case [int(sent_ms), int(message_id), *_]:
             status = _BY_RESULT_STATE.get(meta["status"], Status.RUNNING)
             return Evidence(Source.RESULT, status, sent_ms, message_id=message_id)
-    status, stored_ms = _BY_RESULT_STATE.get(meta["status"], Status.UNKNOWN), result_time_ms(meta)
+    status = _BY_RESULT_STATE.get(meta["status"], Status.UNKNOWN)
+    stored_ms = result_time_ms(meta, now_s)
     return Evidence(Source.RESULT, status, _NEVER if stored_ms is None else stored_ms)
 
 
@@ -253,7 +247,7 @@ _CLOCK_SKEW_S = 60
 """How far in the future a result's timestamp can plausibly be."""
 
 
-def result_time_ms(meta: Mapping[str, Any]) -> int | None:
+def result_time_ms(meta: Mapping[str, Any], now_s: float) -> int | None:
     """Return an upper bound for the time at which a result was stored, or None if unknown."""
     moment = meta.get("date_done")
     with suppress(ValueError, OverflowError, OSError):
@@ -263,25 +257,8 @@ def result_time_ms(meta: Mapping[str, Any]) -> int | None:
             # Depending on the backend and database, a naive datetime is local time or UTC.
             in_utc = moment.replace(tzinfo=moment.tzinfo or timezone.utc)
             earlier, later = sorted((moment.timestamp(), in_utc.timestamp()))
-            return int((later if later <= time.time() + _CLOCK_SKEW_S else earlier) * 1000)
+            return int((later if later <= now_s + _CLOCK_SKEW_S else earlier) * 1000)
     return None
-
-
-def eta_ms(message: MessageView) -> int | None:
-    """Return a task's ETA, or None. Its message becomes due a few seconds earlier."""
-    return _header_time_ms(message, "eta") or message.due_ms
-
-
-def _header_time_ms(message: MessageView, name: str) -> int | None:
-    """Parse a timestamp header. Return None if it is missing, invalid or naive.
-
-    Only the worker can tell which time zone a naive value is in.
-    """
-    try:
-        moment = datetime.fromisoformat(str(message.headers.get(name)).replace("Z", "+00:00"))
-        return None if moment.tzinfo is None else int(moment.timestamp() * 1000)
-    except (ValueError, OverflowError):
-        return None
 
 
 # --- state names --------------------------------------------------------------------------

@@ -1,0 +1,79 @@
+"""Parses the tree of Celery signatures that describes the rest of a task's workflow.
+
+A message's body is [args, kwargs, links]. The links, like the options of each signature, can have a
+`chain` of later steps and a `chord`, which is the body that waits for the task's group. The tree is
+unvalidated and can be large, so it is parsed one node at a time, and malformed parts are empty.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any, Final, NamedTuple
+
+TASK: Final = "task"
+CHAIN: Final = "chain"
+GROUP: Final = "group"
+CHORD: Final = "chord"
+
+
+class Signature(NamedTuple):
+    """A node of the tree. Its children are not parsed yet."""
+
+    kind: str  #: `TASK`, `CHAIN`, `GROUP` or `CHORD`; "" if the value is not a signature
+    options: dict[str, Any]
+    parts: Sequence[Any] = ()  #: a chain's steps, a group's members, or only a chord's body
+    header: Sequence[Any] = ()  #: the members of a chord's header, or only their group
+
+
+def parse_signature(value: object) -> Signature:
+    if not isinstance(value, dict):
+        return Signature("", {})
+    kind = value.get("subtask_type")
+    options, inner = _as_dict(value.get("options")), _as_dict(value.get("kwargs"))
+    if kind == CHORD:
+        return Signature(CHORD, options, _as_list(inner.get("body")), _as_list(inner.get("header")))
+    if kind in (CHAIN, GROUP):
+        return Signature(kind, options, _as_list(inner.get("tasks")))
+    return Signature(TASK, options)
+
+
+def parse_links(links: object) -> tuple[Sequence[Any], Any]:
+    """Return the later steps in execution order, and the chord's body or None."""
+    found = _as_dict(links)
+    return _steps_of(found.get("chain")), found.get("chord")
+
+
+def tasks_in(signature: Any) -> Iterator[Any]:
+    """Yield the individual tasks of a signature and its chain, in execution order.
+
+    Chord headers are omitted.
+    """
+    yield from own_tasks(signature)
+    yield from tasks_of_chain(parse_signature(signature).options.get("chain"))
+
+
+def own_tasks(signature: Any) -> Iterator[Any]:
+    node = parse_signature(signature)
+    if node.kind == TASK and node.options.get("task_id"):
+        yield signature
+    for part in node.parts:
+        yield from tasks_in(part)
+
+
+def tasks_of_chain(chain: object) -> Iterator[Any]:
+    for step in _steps_of(chain):
+        yield from tasks_in(step)
+
+
+def _steps_of(chain: object) -> Sequence[Any]:
+    return chain[::-1] if isinstance(chain, list | tuple) else ()  # Celery stores them in reverse
+
+
+def _as_list(value: object) -> Sequence[Any]:
+    if isinstance(value, dict):
+        return [value]
+    return value if isinstance(value, list | tuple) else ()
+
+
+def _as_dict(value: object) -> dict[str, Any]:
+    return value if isinstance(value, dict) else {}

@@ -1,0 +1,120 @@
+"""Tests that all interfaces agree on a task's status. The browser tests cover the dashboard."""
+
+from __future__ import annotations
+
+import json
+import sys
+
+import pytest
+from click.testing import CliRunner
+
+from broker.actions.tasks.task_list.views import LIVE_STATES
+from broker.cli import cli
+from broker.client.tasks.revocable import preview_revocation
+from kombu_transport import task_state
+from kombu_transport.results.removed_tasks import find_removed_tasks
+from tests.end_to_end.http_calls import done
+from tests.support.celery_worker import URL, WORKERS
+from tests.support.cluster import ROOT, Cluster, python_environment
+from tests.support.entry_points import python_path
+from tests.support.task_situations import SITUATIONS, column, staged
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with Cluster(tmp_path_factory.mktemp("cluster")) as cluster:
+        cluster.wait_ready()
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def shop(cluster, tmp_path_factory):
+    with staged(cluster.url, tmp_path_factory.mktemp("shop")) as shop:
+        yield shop
+
+
+@pytest.fixture
+def get(cluster, shop):
+    return lambda path: done(cluster.nodes[0], "GET", path)
+
+
+def shown_as(*states):
+    return {id for id, row in SITUATIONS.items() if row.shown in states}
+
+
+def listed_in(pages):
+    """Return each task's state and detail. Later pages win, so a retry hides its earlier run."""
+    rows = (row for page in pages for row in page["tasks"] if row["task_id"] in SITUATIONS)
+    return {row["task_id"]: f"{row['state']} {row['detail']}".strip() for row in rows}
+
+
+def task_command(shop, *words):
+    return json.loads(CliRunner().invoke(cli, ["task", *words, "--json", "--url", shop.url]).stdout)
+
+
+def celery_command(shop, *words):
+    command = [sys.executable, "-m", "celery", "-A", "tests.support.situations_app", "raftmq"]
+    environment = python_environment(**{URL: shop.url}, **python_path(shop.directory / words[0]))
+    ran = WORKERS.run([*command, *words, "--json"], cwd=ROOT, env=environment, timeout=60)
+    assert ran.returncode == 0, ran.stderr
+    return json.loads(ran.stdout)
+
+
+def test_task_state_matches_table(shop):
+    assert {id: task_state(shop.app, id).state for id in SITUATIONS} == column("shown")
+
+
+def test_get_gives_up_only_on_revoked_tasks(shop):
+    assert find_removed_tasks(shop.client, list(SITUATIONS)).keys() == shown_as("REVOKED")
+
+
+def test_only_unfinished_tasks_can_be_revoked(shop):
+    unfinished = shown_as("QUEUED", "SCHEDULED", "CHECKED_OUT", "STARTED")
+    assert set(preview_revocation(shop.client, SITUATIONS).unfinished) == unfinished
+
+
+def test_task_show_matches_table(shop):
+    assert {id: task_command(shop, "show", id)["state"] for id in SITUATIONS} == column("shown")
+
+
+def test_task_list_matches_table(shop):
+    filters = [(), *(("--state", state) for state in LIVE_STATES)]
+    pages = [task_command(shop, "list", "--limit", "200", *each) for each in filters]
+    assert listed_in(pages) == column("listed")
+
+
+def test_celery_dead_matches_table(shop):
+    found = celery_command(shop, "dead")
+    assert {each["task_id"]: each["queue"] for each in found} == column("dead_in")
+
+
+def test_celery_scheduled_matches_table(shop):
+    assert {each["task_id"] for each in celery_command(shop, "scheduled")} == shown_as("SCHEDULED")
+
+
+def test_http_task_matches_table(get):
+    assert {id: get(f"/tasks/{id}")["state"] for id in SITUATIONS} == column("shown")
+
+
+def test_http_task_list_matches_table(get):
+    filters = ["", *(f"&state={state}" for state in LIVE_STATES)]
+    assert listed_in(get(f"/tasks?limit=200{each}") for each in filters) == column("listed")
+
+
+def test_http_dead_letters_match_table(get):
+    counts = {group["queue"]: group["count"] for group in get("/dead")["groups"]}
+    assert counts == dict.fromkeys(column("dead_in").values(), 1)
+
+
+def test_http_scheduled_messages_match_table(get):
+    assert {each["task_id"] for each in get("/scheduled")["messages"]} == shown_as("SCHEDULED")
+
+
+def test_scheduled_counts_exclude_tasks_that_are_set_aside(get):
+    sums = get("/overview")["sums"]
+    assert (sums["scheduled"] - sums["scheduled_for_later"], sums["set_aside"]) == (2, 2)
+    assert (
+        sum(each["scheduled_for_later"] for each in get("/queues")) == sums["scheduled_for_later"]
+    )
