@@ -10,7 +10,6 @@ from broker.client import Client
 from broker.client.session.url import Address
 from broker.errors import ConfigError
 from kombu_transport import url as urls
-from kombu_transport.errors import BrokerUnavailable
 from kombu_transport.runtime.which_broker import has_raftmq_transport
 
 
@@ -23,9 +22,10 @@ def borrow_client(app: Any) -> Iterator[Client]:
     """
     with app.pool.acquire(block=True) as connection:
         _require_raftmq(connection)
-        if (session := connection.default_channel.connection) is None:
-            raise BrokerUnavailable("the channel is closed")
-        yield session.broker
+        # Kombu connects with the application's retry options only through this property. The
+        # channel is not used, because Kombu does not replace one that the application has closed.
+        _ = connection.default_channel
+        yield connection.connection.broker
 
 
 def address_of_app(app: Any) -> Address:
