@@ -19,7 +19,7 @@ from broker.actions.shared_searches import SharedSearches
 from broker.actions.tasks.history_as_text import HISTORY_DISABLED, seconds_text
 from broker.actions.tasks.run_filters import Since, Until, parse_period
 from broker.actions.times import check_time, now_ms
-from broker.errors import ConfigError, NotFound, PreconditionFailed
+from broker.errors import ConfigError, NotFound
 from broker.tables import Columns, format_item_table
 from broker.wire.key_runs import KeyRuns
 from broker.wire.keys import KEYS_PER_QUEUE_MAX, TOP_KEYS, KeysView, KeyView, key_error
@@ -199,29 +199,25 @@ class ShowKeyStats(ReadAction, kw_only=True):
         if since_ms is None:
             since_ms = (until_ms or now_ms()) - DEFAULT_PERIOD_MS
         period = since_ms, until_ms or now_ms()
+        if not client.tasks.size().keep_ms:
+            note = f"Runs are not counted: {HISTORY_DISABLED}."
+            return _RunCounts(*period, notes=[note], is_available=False)
         counts, started, has_dropped = _RunCounts(*period), time.monotonic(), False
-        try:
-            if not client.tasks.size().keep_ms:
-                raise PreconditionFailed(HISTORY_DISABLED)
-            for found in client.tasks.key_runs(since_ms, until_ms, self.queue, self.key):
-                for each in found.keys:
-                    if (known := counts.by_key.get((each.queue, each.key))) is not None:
-                        known.add(each)
-                    elif len(counts.by_key) < COUNTED_KEYS_MAX:
-                        counts.by_key[each.queue, each.key] = each
-                    else:
-                        has_dropped = True
-                report_search_progress(found.left)
-                if found.next and within is not None and time.monotonic() - started >= within:
-                    counts.notes.append(
-                        "Run counts are lower bounds, because the search stopped with "
-                        f"{count_text(found.left, 'older run')} left. Choose a shorter period."
-                    )
-                    break
-        except PreconditionFailed as error:
-            return _RunCounts(
-                *period, notes=[f"Runs are not counted: {error}."], is_available=False
-            )
+        for found in client.tasks.key_runs(since_ms, until_ms, self.queue, self.key):
+            for each in found.keys:
+                if (known := counts.by_key.get((each.queue, each.key))) is not None:
+                    known.add(each)
+                elif len(counts.by_key) < COUNTED_KEYS_MAX:
+                    counts.by_key[each.queue, each.key] = each
+                else:
+                    has_dropped = True
+            report_search_progress(found.left)
+            if found.next and within is not None and time.monotonic() - started >= within:
+                counts.notes.append(
+                    "Run counts are lower bounds, because the search stopped with "
+                    f"{count_text(found.left, 'older run')} left. Choose a shorter period."
+                )
+                break
         if has_dropped:
             counts.notes.append(
                 f"Runs are counted only for the {COUNTED_KEYS_MAX:,} most recently active keys."

@@ -212,9 +212,7 @@ class ClusterHandlers:
         This is the metric to use for autoscaling.
         """
         queue = self.queue(client, name)
-        waiting = queue.demand
-        if waiting is None:  # the queue's leader runs an older version
-            waiting = 0 if queue.is_paused else queue.ready
+        waiting = queue.demand or 0
         return QueueLoad(waiting, queue.checked_out, waiting + queue.checked_out)
 
     def sessions(self, client: UserClient) -> bytes:

@@ -91,14 +91,14 @@ def test_long_purge_request_returns_cursor(client: Client, monkeypatch: pytest.M
     assert (first.done, rest.done, rest.next) == (250, 50, None)
 
 
-def test_older_node_purges_nothing_and_reports_only_backlog(client: Client) -> None:
+def test_older_node_rejects_purge_and_statistics(client: Client) -> None:
     fill(client, "older", {"acme": 2})
     client.io_thread(None).core.feature = Release.V0_2_PREVIEW
     with pytest.raises(PreconditionFailed, match="earlier version"):
         client.purge_key("older", "acme")
-    seen = key_stats.ShowKeyStats(queue="older").act(client)
-    assert [each.ready for each in seen.keys] == [2]
-    assert not seen.has_runs and "earlier version" in seen.notes[0]
+    with pytest.raises(PreconditionFailed, match="earlier version"):
+        key_stats.ShowKeyStats(queue="older").act(client)
+    assert [each.ready for each in client.queue_keys("older").keys] == [2]
 
 
 def test_stats_combine_backlog_and_history(single: Cluster, client: Client) -> None:

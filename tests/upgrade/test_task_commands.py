@@ -30,6 +30,10 @@ def test_task_commands_fall_back_to_result_or_explain_missing_history(tmp_path: 
             client.results.put("celery-task-meta-t", json.dumps(result).encode())
         assert raftmq(cluster, "task", "show", "t")["state"] == "FAILURE"
         assert "its result is FAILURE" in raftmq(cluster, "task", "find", "t", code=1, text=True)
-        new = raftmq(cluster, "task", "again", "t")["task_id"]
+        for command in ("retry t", "story t", "history", "list", "workflows"):
+            output = raftmq(cluster, "task", *command.split(), code=1, text=True)
+            assert "upgrade it first" in output
+        new = raftmq(cluster, "task", "send", "pay")["task_id"]
         assert raftmq(cluster, "task", "show", new)["state"] == "QUEUED"
-        assert "upgrade it first" in raftmq(cluster, "task", "history", code=1, text=True)
+        assert "timeline is not available" in raftmq(cluster, "task", "show", new, text=True)
+        assert raftmq(cluster, "queue", "show", "celery")["ready"] == 1  # no retry was sent

@@ -27,7 +27,7 @@ from broker.actions.tasks.task_list.counts import TaskCounter
 from broker.actions.tasks.task_list.live import LiveTasks, check_cursor
 from broker.actions.tasks.task_list.views import ListedTask, TaskListCounts, TaskListPage
 from broker.actions.times import check_time
-from broker.errors import ConfigError, NotFound, Refused
+from broker.errors import ConfigError, NotFound
 from broker.wire.base import convert_struct
 from broker.wire.live_tasks import ON_WORKERS_MAX, ROWS_MAX, LiveFilter
 from broker.wire.status import excerpt
@@ -141,13 +141,8 @@ class ListTasks(RunSearch, kw_only=True):
             page = self._finished_page(convert_struct(ListRuns, self).act_for_cli(client))
         if self.after and self.limit:
             return page
-        try:
-            counter = TaskCounter(client, COMMAND_COUNT_S, math.inf)
-            return replace(page, counts=self._count(live, counter))
-        except Refused:
-            if not self.limit:
-                raise
-            return page  # during an upgrade, older nodes can list only finished runs
+        counter = TaskCounter(client, COMMAND_COUNT_S, math.inf)
+        return replace(page, counts=self._count(live, counter))
 
     def _live_tasks(self, client: Client) -> LiveTasks:
         wanted = LiveFilter(

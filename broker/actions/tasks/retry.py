@@ -8,7 +8,6 @@ result or message.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 from uuid import uuid4
 
@@ -217,12 +216,7 @@ def _from_result(
         target = TaskTarget("", queue_for(task.queue, kinds, bindings, has_queue=has_queue))
     new_id, content, options = build_task_message(task, origin)
     content.headers |= _displayed_arguments(result, past.last) | _fairness_header(past.last)
-    # Skip the audit record while the cluster is being upgraded from a version without task history.
-    with suppress(PreconditionFailed):
-        # On such a cluster this call raises, so old nodes never get the audit operation, which they
-        # cannot decode.
-        client.tasks.size()
-        again.audit_bulk_retry(client, TaskFilter(task_id=id), 1)
+    again.audit_bulk_retry(client, TaskFilter(task_id=id), 1)
     client.publish(content, *target, mandatory=True, priority=task.priority, options=options)
     again.remove_dead_letters(client, letters)
     return RetryOutcome(new_id, target.routing_key)

@@ -11,7 +11,6 @@ import msgspec
 from broker.actions.tasks.timeline.traces import Trace, trace_of_result, trace_of_row
 from broker.client import Client
 from broker.client.session.checks import KEY_BYTES_MAX, chunked
-from broker.errors import AccessRefused, Refused
 from broker.wire.task_ends import RESULT_KEY
 from broker.wire.tasks import FoundTasks, GoneWorker, SearchHistory, TaskFilter
 
@@ -56,15 +55,7 @@ class HistoryReader:
 
     def __init__(self, client: Client, limits: SearchBudget) -> None:
         self._client, self._limits = client, limits
-        self.is_kept = False
-        self.oldest_ms: int | None = None
-        try:
-            size = client.tasks.size()
-        except AccessRefused:
-            raise
-        except Refused as error:
-            limits.note_gap(f"Finished runs are not shown: {error}.")
-            return
+        size = client.tasks.size()
         self.is_kept, self.oldest_ms = size.keep_ms > 0, size.oldest_ms
         if not self.is_kept:
             limits.note_gap("Finished runs are not shown because the task history is disabled.")
@@ -95,14 +86,8 @@ class HistoryReader:
         return msgspec.convert(value, FoundTasks)
 
     def gone_workers(self) -> list[GoneWorker]:
-        """Return the workers that disconnected in the last day.
-
-        Return [] if the nodes do not support this query.
-        """
-        try:
-            return self._client.tasks.gone_workers()
-        except Refused:
-            return []
+        """Return the workers that disconnected in the last day."""
+        return self._client.tasks.gone_workers()
 
     def results(self, task_ids: Sequence[str]) -> list[Trace]:
         """Return traces for the tasks that have a final result in RaftMQ's result backend.

@@ -28,7 +28,6 @@ from broker.actions.tasks.workflows import views as kinds
 from broker.actions.tasks.workflows.queue_scan import QueueScan
 from broker.actions.tasks.workflows.views import OpenWorkflows, Workflow
 from broker.client import Client
-from broker.errors import NotImplementedByBroker, PreconditionFailed
 from broker.wire.queues import MessageView
 from broker.wire.results import FoundChords, ListChords
 from broker.wire.tasks import TaskFilter
@@ -98,12 +97,8 @@ class WorkflowFinder:
 
     def _stored(self) -> list[Iterator[_Candidate]]:
         """Return the chords of each shard, oldest first. Later pages are read only on demand."""
-        try:
-            first = self._page(1, 0)
-            pages = [first, *(self._page(shard, 0) for shard in range(2, first.shards + 1))]
-        except (PreconditionFailed, NotImplementedByBroker) as error:
-            self._limits.note_gap(f"Chords without a queued part are missing: {error}.")
-            return []
+        first = self._page(1, 0)
+        pages = [first, *(self._page(shard, 0) for shard in range(2, first.shards + 1))]
         return [self._chords_of(shard, page) for shard, page in enumerate(pages, 1)]
 
     def _page(self, shard: int, start: int) -> FoundChords:
