@@ -7,6 +7,7 @@ import pkgutil
 import re
 import subprocess
 import sys
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ import pytest
 from broker.client import tasks
 from broker.client.old_paths import OLD_PATHS
 from broker.client.tasks import stats
+from kombu_transport.old_paths import MOVED_MODULES
 from tests.support.cluster import ROOT, python_environment
 from tests.upgrade.compatibility import breaking_changes
 
@@ -151,3 +153,11 @@ def test_additions_are_compatible(before: str, after: str) -> None:
 def test_breaking_changes_are_reported(before: str, after: str, said: str) -> None:
     (fault,) = breaking_changes({before}, set(after.splitlines()))
     assert said in fault
+
+
+@pytest.mark.parametrize(("old", "new"), MOVED_MODULES.items())
+def test_moved_module_is_importable_under_its_released_name(old, new):
+    module = import_module(f"kombu_transport.{old}")
+    assert module is import_module(f"kombu_transport.{new}")
+    parent, name = old.split(".")
+    assert getattr(import_module(f"kombu_transport.{parent}"), name) is module

@@ -81,7 +81,7 @@ def sections() -> Iterator[tuple[str, str, str, list[tuple[str, ...]]]]:
     )
     yield (
         "Error codes",
-        "Used in `RefusedAnswer` and `Denied`. `broker.errors` has an exception for each.",
+        "Used in `RefusedAnswer` and `Denied`. `raftmq.errors` has an exception for each.",
         "number | code | meaning",
         [(str(code.value), f"`{code.name}`", CODES[code]) for code in Code],
     )
