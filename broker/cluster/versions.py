@@ -8,7 +8,8 @@ The features of `OLDEST_PEER` have no gates, so a node must not take part in a c
 ready for them:
 
     level in shard 0     situation                        action
-    below OLDEST_PEER    a peer is older than that        this node stops
+    below OLDEST_PEER    a peer is older than that        this node stops, unless all others run
+                                                          its version and form a majority
     below OLDEST_PEER    a node holds the upgrade         this node stops
     below OLDEST_PEER    neither                          the level rises
     any other            a peer is below that level       the peer is ignored and asked to stop
@@ -19,6 +20,7 @@ from __future__ import annotations
 from typing import Final
 
 from broker.cluster.cluster import Cluster
+from broker.cluster.replica_moves import majority
 from broker.errors import ConfigError
 from broker.shard.shard import Shard
 from broker.wire.base import FeaturesReach, SetLimits, UpgradeFinalize
@@ -49,7 +51,7 @@ class VersionCheck:
         self._cluster = cluster
         self._logged = _logged_level(cluster.shard_zero)
         self._has_older_data = self._logged is not None and self._logged < OLDEST_PEER
-        self._unheard = {node.name for node in cluster.listed_nodes()} - {cluster.node}
+        self._heard: dict[str, int] = {cluster.node: NEWEST}  #: the level of each listed node
         self._first_heard_ms: int | None = None
         if self._has_older_data and cluster.config.hold_upgrades:
             raise ConfigError(_held_message(cluster.node))
@@ -69,15 +71,29 @@ class VersionCheck:
         write entries that a peer whose version is still unknown would misread.
         """
         cluster, name = self._cluster, frame.sender
-        if frame.features < OLDEST_PEER:
-            cluster.dismissed = UNSUPPORTED_CODE, _older_peer_message(name)
-        elif self._has_older_data and frame.holds_upgrade and frame.features == OLDEST_PEER:
+        listed = {node.name: node for node in cluster.listed_nodes()}
+        if name in listed:
+            self._heard[name] = frame.features
+        # A node that started empty has caught up once it has applied its own registration.
+        is_registered = cluster.node in listed and bool(listed[cluster.node].disk)
+        is_held = frame.holds_upgrade and frame.features == OLDEST_PEER
+        if is_held and (self._has_older_data or is_registered):
             cluster.dismissed = UNSUPPORTED_CODE, _held_message(name)
-        self._unheard.discard(name)
         if self._first_heard_ms is None:
             self._first_heard_ms = cluster.now_ms
         is_early = cluster.now_ms - self._first_heard_ms < cluster.config.link_lost_ms
-        return not (cluster.dismissed or (self._has_older_data and self._unheard and is_early))
+        if not is_early or listed.keys() <= self._heard.keys():
+            self._stop_beside_older_peer(len(listed))
+        elif self._has_older_data:
+            return False
+        return frame.features >= OLDEST_PEER and not cluster.dismissed
+
+    def _stop_beside_older_peer(self, nodes: int) -> None:
+        """Stop unless older peers can be left behind. A 0.2.0 leader would replicate to them."""
+        older = [name for name, level in self._heard.items() if level < OLDEST_PEER]
+        is_minority = len(self._heard) - len(older) < majority(nodes)
+        if older and (is_minority or OLDEST_PEER in self._heard.values()):
+            self._cluster.dismissed = UNSUPPORTED_CODE, _older_peer_message(older[0])
 
 
 def _logged_level(zero: Shard) -> int | None:
@@ -112,8 +128,7 @@ def _older_peer_message(name: str) -> str:
 
 def _held_message(name: str) -> str:
     return (
-        f"node {name} has --hold-upgrades, but the cluster has not finalized an upgrade to 0.2.0, "
-        "and this version cannot be rolled back any further. Either run 0.2.0 on all nodes and "
-        "then `raftmq cluster finalize`, or remove the setting from all nodes; see `raftmq manual "
-        "upgrades`"
+        f"node {name} has --hold-upgrades, but this node's data is from before a finalized upgrade "
+        "to 0.2.0, and this version cannot be rolled back that far. Either run `raftmq cluster "
+        "finalize` on 0.2.0 first, or remove the setting; see `raftmq manual upgrades`"
     )

@@ -29,11 +29,11 @@ def restart(cluster, *names, **settings):
         cluster.start(name)
 
 
-def advertise(cluster, name, **fields):
+def advertise(cluster, name, to=NODES, **fields):
     """Change the header of a node's frames."""
     cluster.on_frame = lambda source, target, frame: (
         encode_peer_frame(structs.replace(decode_peer_frame(frame), **fields))
-        if source == name
+        if source == name and target in to
         else frame
     )
 
@@ -123,6 +123,7 @@ def test_older_data_is_upgraded_even_while_a_node_is_down(older):
 def test_node_with_older_data_writes_nothing_and_stops_beside_unready_peer(older, header, advice):
     before = log_ends(older, "n1")
     advertise(older, "n3", **header)
+    older.older["n2"] = Release.V0_2
     restart(older, "n1", "n2")
     config = older.configs["n1"]
     older.run(config.link_lost_ms // config.tick_ms - 2)  # long enough for an election
@@ -131,6 +132,29 @@ def test_node_with_older_data_writes_nothing_and_stops_beside_unready_peer(older
     code, text = older.engines["n1"].dismissed
     assert code == 2 and text.startswith(advice)
     assert log_ends(older, "n1") == before
+
+
+def test_upgraded_majority_leaves_older_node_behind(older):
+    advertise(older, "n3", features=Release.V0_2_PREVIEW)
+    restart(older, *NODES)
+    older.run_until(lambda: older.engines["n3"].dismissed)
+    assert {shard.machine.features for shard in older.engines.pop("n3").shards.values()} == {0}
+    older.run_until(lambda: levels(older) == {Release.V0_2})
+    assert not any(each.dismissed for each in older.engines.values())
+
+
+@pytest.mark.parametrize("is_finalized", [False, True])
+def test_node_joins_held_cluster_only_if_older_upgrade_is_finalized(monkeypatch, is_finalized):
+    write_older_logs(monkeypatch)
+    cluster = settled(older={"n3": Release.V0_2})
+    if is_finalized:
+        monkeypatch.undo()
+    cluster.run(40)
+    ask(cluster, "add", "n4", 4)
+    advertise(cluster, "n3", to=("n4",), holds_upgrade=True)
+    new = start_new(cluster, "n4", 4)
+    cluster.run(100)
+    assert new.dismissed is None if is_finalized else "n3 has --hold-upgrades" in new.dismissed[1]
 
 
 def test_upgrade_of_older_data_cannot_be_held(older):
