@@ -9,6 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from broker.client.tasks.surroundings import Surroundings
+from broker.errors import NotFound
 from broker.http.client_pool import UserClient
 from broker.http.overview import ClusterHandlers
 from broker.task_model.dead_letters import death_queue, death_reason, is_dead_letter
@@ -19,7 +20,7 @@ SCANNED_MAX: Final = 10_000
 PAGE_COST_MIN: Final = 100
 """Minimum number of messages charged against `SCANNED_MAX` for each page that is read."""
 QUEUES_MAX: Final = 200
-"""Maximum number of queues that one request scans for scheduled messages."""
+"""Maximum number of queues that one request scans for scheduled messages or samples."""
 BY: Final = ("task", "reason", "origin", "routing_key")
 """Fields that messages can be grouped by."""
 SCHEDULED: Final = 100
@@ -92,6 +93,9 @@ class QueueGroups:
         own = [queue for queue in queues if queue.vhost == client.address.vhost]
         places = [(queue.name, "parked") for queue in own if queue.parked]
         letters = dead_letter_queues(own, _bindings(client, own)) | OPERATOR_QUEUES
+        # Dead letters can be moved to any queue, and remain after their policy is removed.
+        idle = [q.name for q in own if q.ready and not (q.consumers or q.name in letters)]
+        letters |= {name for name in idle[:QUEUES_MAX] if _starts_with_death(client, name)}
         places += [(queue.name, "ready") for queue in own if queue.ready and queue.name in letters]
         seen = _count_groups(client, sorted(places), _fields(by), after, dead=True)
         newest = sorted(seen.groups, key=lambda group: group.newest_ms, reverse=True)
@@ -181,6 +185,13 @@ def dead_letter_queues(
                 known.add(binding.destination)
                 exchanges.add(binding.destination)
     return frozenset(found)
+
+
+def _starts_with_death(client: UserClient, queue: str) -> bool:
+    try:
+        return any(each.deaths for each in client.browse(queue, limit=1, preview=0).messages)
+    except NotFound:  # deleted in the meantime
+        return False
 
 
 def _bindings(client: UserClient, queues: Iterable[QueueStatus]) -> list[BindingStatus]:

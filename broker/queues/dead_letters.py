@@ -35,9 +35,12 @@ from broker.wire.unique import UNIQUE_LOGGED, CallKind, unique_call_of
 AUTOMATIC: Final = (Reason.EXPIRED, Reason.MAXLEN)
 """Dead-letter reasons that involve no consumer, and so could make a message cycle forever."""
 
+MOVED: Final = "moved"
+"""The option behind `MessageView.moved`."""
+
 _OPTIONS_DROPPED_ON_MOVE = ("dedup_id", "dedup_ms", "dedup_task", RELAY_LOGGED, "died_in")
 _TIMING_OPTIONS = ("ttl_ms", "dead_ttl_ms", "not_before_ms")
-_OPTIONS_DROPPED_ON_DEAD_LETTER = (*_TIMING_OPTIONS, *_OPTIONS_DROPPED_ON_MOVE)
+_OPTIONS_DROPPED_ON_DEAD_LETTER = (MOVED, *_TIMING_OPTIONS, *_OPTIONS_DROPPED_ON_MOVE)
 
 
 class _DeathTable(msgspec.Struct):
@@ -50,7 +53,7 @@ class _DeathTable(msgspec.Struct):
 
 def as_moved(message: Enqueue) -> Enqueue:
     """Return a copy of a message to move, without the deduplication and cycle-detection options."""
-    kept = _without_options(message.options, _OPTIONS_DROPPED_ON_MOVE)
+    kept = {**(_without_options(message.options, _OPTIONS_DROPPED_ON_MOVE) or {}), MOVED: True}
     return replace(message, options=_with_call_kind(kept, CallKind.RESENT))
 
 

@@ -14,6 +14,7 @@ from typing import Any, Final
 from broker.cluster.cluster import Cluster
 from broker.errors import Code
 from broker.protocol import Content, ProtocolError, decode_content
+from broker.queues.dead_letters import MOVED
 from broker.queues.keys.views import keys_view
 from broker.queues.machine import QueueMachine
 from broker.queues.task_list.headers import headers_in
@@ -200,6 +201,7 @@ class QueueViews:
             body=_preview(content.body, question.preview),
             body_bytes=len(content.body),
             deaths=deaths,
+            moved=MOVED in (command.options or ()),
             timeline=[],
             running=seen.consumer == WORKER_ID,
             newest_arguments=_newest_arguments(view, seen),

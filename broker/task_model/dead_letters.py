@@ -27,11 +27,11 @@ UseOf: TypeAlias = Callable[[str], QueueUse]
 
 
 def queue_use(queue: QueueStatus | None) -> QueueUse:
-    """Return how a queue is used. Where that is unknown, its messages are assumed to be live."""
+    """Return how a queue is used. The messages of an unknown queue are assumed to be live."""
     if queue is None:
         return QueueUse(has_consumers=True)
     forwards = "dead-letter-exchange" in queue.settings
-    return QueueUse(queue.consumers > 0, queue.had_workers is not False, forwards)
+    return QueueUse(queue.consumers > 0, bool(queue.had_workers), forwards)
 
 
 def is_dead_place(queue: str, state: str) -> bool:
@@ -48,7 +48,8 @@ def is_dead_letter(message: MessageView, use_of: UseOf) -> bool:
     use = use_of(message.queue)
     if use.has_consumers or (use.forwards_expired and message.expires_ms is not None):
         return False
-    return not (use.had_workers and may_be_delayed(message))  # the workers may be restarting
+    # The queue's workers may be restarting, or may have consumed from it only once by mistake.
+    return not (use.had_workers and (message.moved or may_be_delayed(message)))
 
 
 def may_be_delayed(message: MessageView) -> bool:

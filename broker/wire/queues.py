@@ -774,6 +774,7 @@ class MessageView(msgspec.Struct, frozen=True, kw_only=True):
     set_aside: str = ""  #: "", paused, resuming, routing, unregistered or arguments
     key: str = ""  #: fairness key, from the `x-key` header
     revoked_in_flight: bool = False  #: revoked after delivery; only a started task continues
+    moved: bool = False  #: an operator moved it to this queue
 
     @property
     def held_text(self) -> str:

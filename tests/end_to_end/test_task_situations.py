@@ -13,6 +13,7 @@ from broker.cli import cli
 from broker.client.tasks.revocable import preview_revocation
 from kombu_transport import task_state
 from kombu_transport.results.removed_tasks import find_removed_tasks
+from raftmq import TaskFilter, erase_runs
 from tests.end_to_end.http_calls import done
 from tests.support.celery_worker import URL, WORKERS
 from tests.support.cluster import ROOT, Cluster, python_environment
@@ -118,3 +119,10 @@ def test_scheduled_counts_exclude_tasks_that_are_set_aside(get):
     assert (
         sum(each["scheduled_for_later"] for each in get("/queues")) == sums["scheduled_for_later"]
     )
+
+
+@pytest.mark.parametrize(
+    ("id", "count"), [("archived", 1), ("unroutable", 0), ("redriven-elsewhere", 0)]
+)
+def test_erasure_spares_tasks_that_have_yet_to_run(shop, id, count):
+    assert erase_runs(shop.client, TaskFilter(text=id), dry_run=True).dead_letters == count

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from kombu import Exchange, Queue
 
-from broker.client.queues.selection import Selection, apply_action, redrive
+from broker.client.queues.selection import Selection, apply_action, move, redrive
 from broker.wire.queues import ENDS_TASKS
 from broker.wire.unique import UNIQUE
 from kombu_transport.worker.report import REPORTED_TASKS_MAX
@@ -54,6 +54,8 @@ SITUATIONS = {
     "dead-among-live": Expected("DEAD", "dead", "dead", "dead-among-live.next"),
     "unroutable": Expected("DEAD", "", "dead", "celery.unroutable"),
     "redriven": Expected("QUEUED", "queued", "queued"),
+    "redriven-elsewhere": Expected("QUEUED", "queued", "queued"),
+    "archived": Expected("DEAD", "", "dead", "archive"),
     "in-delay-queue": Expected("QUEUED", "queued", "queued"),
     "after-delay-queue": Expected("QUEUED", "queued", "queued"),
     "revoked": Expected("REVOKED", "revoked", "revoked"),
@@ -132,6 +134,15 @@ class _Stage(Shop):
         self.dead_letter("redriven")
         apply_action(self.client, Selection("redriven.next"), redrive(self.client, "redriven.next"))
         self.wait_until_in("redriven", "redriven")
+        self.client.declare_queue("archive")
+        for id, target in (
+            ("redriven-elsewhere", "after-delay-queue.next"),
+            ("archived", "archive"),
+        ):
+            self.dead_letter(id)
+            source = f"{id}.next"
+            apply_action(self.client, Selection(source), move(self.client, source, "", target))
+            self.wait_until_in(id, target)
 
     def dead_letter(
         self, id: str, arguments: Any = None, *, expires: bool = False, had_worker: bool = False

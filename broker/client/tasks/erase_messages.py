@@ -14,7 +14,7 @@ from broker.client.tasks.again import ProgressReporter
 from broker.errors import NotFound, ResourceLocked
 from broker.task_model.dead_letters import is_dead_letter, may_be_delayed, queue_use
 from broker.wire.phrases import Phrase
-from broker.wire.queues import MessageView
+from broker.wire.queues import UNROUTABLE_TASKS, MessageView
 from broker.wire.status import QueueStatus
 
 if TYPE_CHECKING:
@@ -97,8 +97,8 @@ def _lists_all_calls(message: MessageView) -> bool:
 
 
 def _is_erasable(message: MessageView, queue: QueueStatus) -> bool:
-    # Deletion is permanent, and a delayed message may only be waiting for its first consumer.
-    is_dead = is_dead_letter(message, lambda _: queue_use(queue))
+    # Deletion is permanent, so spare tasks that may only lack a binding or a first consumer.
+    is_dead = queue.name != UNROUTABLE_TASKS and is_dead_letter(message, lambda _: queue_use(queue))
     return is_dead and message.state in ("ready", "parked") and not may_be_delayed(message)
 
 

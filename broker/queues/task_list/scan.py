@@ -11,6 +11,7 @@ from itertools import chain, islice
 from typing import Final
 
 from broker.cluster.cluster import Cluster
+from broker.queues.dead_letters import MOVED
 from broker.queues.keys.scheduler import FairScheduler
 from broker.queues.machine import QueueMachine
 from broker.queues.pages import describe_message
@@ -187,6 +188,7 @@ class TaskScan:
             revoked=seen.revoked,
             lost=seen.lost,
             held=seen.held,
+            moved=bool(deaths) and MOVED in (self._view.message(seen.id).options or ()),
             headers=dict(headers),
             deaths=[each for each in deaths if type(each) is dict] if type(deaths) is list else [],
         )

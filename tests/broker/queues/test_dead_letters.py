@@ -129,9 +129,10 @@ def test_malformed_x_death_header_is_tolerated(nonsense: object) -> None:
 
 def test_moved_message_keeps_times_and_gets_no_death_headers() -> None:
     options = {"ttl_ms": 5, "not_before_ms": 6, "dedup_id": "x", "died_in": ["retry"]}
-    kept = {"ttl_ms": 5, "not_before_ms": 6}
+    kept = {"ttl_ms": 5, "not_before_ms": 6, "moved": True}
     assert as_moved(published(b"any", options)) == published(b"any", kept)
-    assert as_moved(published(b"any")) == published(b"any")
+    assert as_moved(published(b"any")) == published(b"any", {"moved": True})
+    assert "moved" not in dead_letter(as_moved(published(b"any")), RETRY).options
 
 
 EXPIRED_AT_WORK = died("work", Reason.EXPIRED)
