@@ -342,12 +342,10 @@ def run(self: Any, data: dict[str, Any]) -> Any:
     except (Ignore, Reject, Retry):  # the task has not finished
         raise
     except Exception as error:
-        record.error_class, trace = _class_path(error), "".join(format_exception(error))
+        record.error_class = _class_path(error)
         store_finished(self.app, request.id, record, time.monotonic() - started)
-        result.errors.append(TaskError(exception_class_path=record.error_class, traceback=trace))
-        _set_fields(result, status=TaskResultStatus.FAILED, finished_at=django_time.now())
         request.is_announced = True
-        task_finished.send(sender, task_result=result)
+        _send_failure(result, error)
         raise
     store_finished(self.app, request.id, record, time.monotonic() - started)
     _set_fields(
@@ -379,9 +377,11 @@ def _announce_failure(request: Any, error: BaseException) -> None:
         return
     request.is_announced = True
     record = msgspec.convert(request.args[0], TaskRecord)
-    task = task_of(record)
-    result = result_of(request.id, task, record)
+    _send_failure(result_of(request.id, task_of(record), record), error)
+
+
+def _send_failure(result: Any, error: BaseException) -> None:
     trace = "".join(format_exception(error))
     result.errors.append(TaskError(exception_class_path=_class_path(error), traceback=trace))
     _set_fields(result, status=TaskResultStatus.FAILED, finished_at=django_time.now())
-    task_finished.send(type(task.get_backend()), task_result=result)
+    task_finished.send(type(result.task.get_backend()), task_result=result)

@@ -25,11 +25,11 @@ from broker.task_model.headers import delay_delivery, parse_time_ms
 from broker.task_model.tenants import SCOPE
 from broker.wire.keys import KEY, key_error
 from broker.wire.plain_values import plain
+from broker.wire.settings import PRIORITY_MAX
 from broker.wire.unique import ID_BYTES_MAX, unique_headers_error
 from kombu_transport.errors import refusal
 from kombu_transport.runtime.tenants import scoped_name
 
-PRIORITY_MAX = 9
 MS_MAX = (1 << 53) - 1
 """Longest duration that the broker accepts, in milliseconds."""
 

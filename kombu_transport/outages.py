@@ -7,8 +7,6 @@ longer deadline still waits. One background thread per outage detects its end.
 
 from __future__ import annotations
 
-import os
-import sys
 import threading
 import time
 from contextlib import suppress
@@ -19,6 +17,7 @@ import kombu_transport.require_broker  # noqa: F401
 from broker.client import Client
 from broker.client.session.url import Address
 from broker.errors import DeadlineExceeded, RaftMQError, Unavailable
+from broker.system.native_threads import after_fork
 from broker.wire.placement import shard_of
 from kombu_transport import url
 from kombu_transport.runtime.link import is_exiting
@@ -111,5 +110,4 @@ def _forget(outage: Outage) -> None:
         known.remove(outage)
 
 
-if sys.platform != "win32":
-    os.register_at_fork(after_in_child=known.clear)  # the child has no probing threads
+after_fork(known.clear)  # the child has no probing threads

@@ -26,14 +26,9 @@ from kombu.exceptions import OperationalError
 
 import kombu_transport.require_broker  # noqa: F401
 from kombu_transport.errors import NotQueued
-from kombu_transport.publishing.groups import (
-    WINDOW,
-    finish_pipeline,
-    partly_queued,
-    recoverable_errors,
-    republish,
-)
-from kombu_transport.publishing.stream import BLOCK, BlockPipeline
+from kombu_transport.publishing.groups import WINDOW, finish_pipeline, partly_queued, republish
+from kombu_transport.publishing.retries import recoverable_errors
+from kombu_transport.publishing.stream import BlockPipeline
 
 logger = logging.getLogger(__name__)
 
@@ -51,23 +46,13 @@ def publish_together(app: Any = None) -> Iterator[None]:
         app: The Celery application used to republish unconfirmed tasks. Defaults to the
             current application.
     """
-    block = BlockPipeline(WINDOW)
-    with _within(block):
+    with BlockPipeline(WINDOW) as block:
         try:
             yield
         except BaseException:
             _finish_failed(block, app)
             raise
     _finish(block, app)
-
-
-@contextmanager
-def _within(block: BlockPipeline) -> Iterator[None]:
-    token = BLOCK.set(block)
-    try:
-        yield
-    finally:
-        BLOCK.reset(token)
 
 
 def _finish_failed(block: BlockPipeline, app: Any = None) -> None:
@@ -94,7 +79,7 @@ def _finish(block: BlockPipeline, app: Any = None) -> None:
                 republish(producer, call, sent, app, {})
         except NotQueued as error:
             raise partly_queued(error) from error
-        except recoverable_errors(producer) as error:
+        except recoverable_errors(producer.connection) as error:
             raise OperationalError(str(error)) from error
 
 
@@ -115,8 +100,7 @@ def django_middleware(get_response: Callable[[Any], Any]) -> Callable[[Any], Any
         return respond
 
     async def respond_async(request: Any) -> Any:
-        block = BlockPipeline(WINDOW)
-        with _within(block):
+        with BlockPipeline(WINDOW) as block:
             # Django has already turned view errors into responses.
             response = await get_response(request)
         await asyncio.to_thread(_finish, block)
@@ -163,7 +147,7 @@ class TogetherMiddleware:
                 await asyncio.to_thread(_finish, block)
             await send(message)
 
-        with _within(block):
+        with block:
             try:
                 await self._app(scope, receive, send_later)
             finally:

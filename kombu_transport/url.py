@@ -22,13 +22,12 @@ from urllib.parse import quote
 
 from msgspec import structs
 
-from broker.client.session.url import PORT, TLS_SCHEME, Address, parse_url
+from broker.client.session.url import PORT, SCHEME, TLS_SCHEME, Address, parse_url
 from broker.errors import ConfigError
 from kombu_transport.config.checks import check_vhost
 from kombu_transport.config.findings import log_findings
 from kombu_transport.config.options import apply_tls_settings
 
-SCHEME = "raftmq"
 LOCAL = "127.0.0.1"
 
 __all__ = ["LOCAL", "PORT", "SCHEME", "address_of", "hide_login", "render", "tidy"]

@@ -6,6 +6,7 @@ Both libraries monkey-patch `threading` and `_thread` but keep the originals ava
 from __future__ import annotations
 
 import _thread
+import os
 import sys
 import threading
 from collections.abc import Callable
@@ -39,6 +40,12 @@ def start_thread(run: Callable[[], None], name: str) -> None:
         _original("start_new_thread")(run, ())
     else:
         threading.Thread(target=run, name=name, daemon=True).start()
+
+
+def after_fork(reset: Callable[[], None]) -> None:
+    """Call `reset` in every forked child, which inherits its parent's state but not its threads."""
+    if sys.platform != "win32":
+        os.register_at_fork(after_in_child=reset)
 
 
 def lock() -> Any:

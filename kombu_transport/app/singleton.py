@@ -44,6 +44,7 @@ from broker.wire.locks import VerifyLock
 from broker.wire.redaction import MASK
 from broker.wire.secret_locks import SECRET_NOTE, is_secret
 from broker.wire.unique import RESENT, UNIQUE
+from kombu_transport.app.unique import names_in_key
 from kombu_transport.config.options import SILENCE_GRACE_S, limits_reconnecting
 from kombu_transport.envelope import DEDUPLICATION_ID
 from kombu_transport.message import QUEUE_PROPERTY
@@ -469,13 +470,7 @@ def singleton(
 
 
 def _validate_options(kind: type[SingletonTask]) -> None:
-    key: object = kind.singleton_key
-    names = isinstance(key, list | tuple) and all(isinstance(one, str) for one in key)
-    if not (key is None or isinstance(key, str) or callable(key) or names):
-        raise ConfigError(
-            f"singleton_key is {key!r}; it must be an argument name, a list of argument names, a "
-            "function or None"
-        )
+    names_in_key("singleton_key", kind.singleton_key)
     if kind.singleton_on_running not in ON_RUNNING:
         known = ", ".join(ON_RUNNING)
         raise ConfigError(

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import inspect
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -118,15 +118,22 @@ def _is_task_decorator(task: object) -> bool:
     )
 
 
-def _check_key(key: object, function: Callable[..., Any], *, is_bound: bool) -> None:
+def names_in_key(option: str, key: object) -> Sequence[str]:
+    """Return the argument names that a key lists. Raises `ConfigError` if it has the wrong type."""
     if key is None or callable(key):
-        return
+        return ()
     names = (key,) if isinstance(key, str) else key
     if not (isinstance(names, list | tuple) and all(isinstance(one, str) for one in names)):
         raise ConfigError(
-            f"key is {key!r}; it must be an argument name, a list of argument names, a function "
-            "or None"
+            f"{option} is {key!r}; it must be an argument name, a list of argument names, a "
+            "function or None"
         )
+    return names
+
+
+def _check_key(key: object, function: Callable[..., Any], *, is_bound: bool) -> None:
+    if not (names := names_in_key("key", key)):
+        return
     parameters = dict(list(inspect.signature(function).parameters.items())[is_bound:])
     if any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
         return

@@ -23,8 +23,9 @@ from broker.wire.queues import BEAT_DUE
 from broker.wire.task_ends import MESSAGE_MAX, sanitize_name, truncate_text
 from kombu_transport.beat.due import to_us, to_utc
 from kombu_transport.envelope import DEDUPLICATION_ID, DEDUPLICATION_WINDOW
+from kombu_transport.publishing.retries import recoverable_errors
 from kombu_transport.publishing.router_headers import with_headers
-from kombu_transport.publishing.stream import BLOCK, BlockPipeline
+from kombu_transport.publishing.stream import BlockPipeline
 from kombu_transport.runtime.tenants import selected_schema
 
 logger = get_logger(__name__)
@@ -134,8 +135,8 @@ class RunSender:
         text = f"cannot send {entry.name}: {outcome}"
         if isinstance(outcome.__cause__ or outcome, connection.recoverable_channel_errors):
             raise QueueFull(text) from outcome
-        lost = (Unavailable, OperationalError, OSError, *connection.recoverable_connection_errors)
-        if isinstance(outcome, (*lost, *connection.recoverable_channel_errors)):
+        lost = (Unavailable, OperationalError, OSError, *recoverable_errors(connection))
+        if isinstance(outcome, lost):
             raise OperationalError(text) from outcome
         logger.error("beat: cannot send %s; skipping this run", entry.name)
         return Firing(fault=truncate_text(f"{type(outcome).__name__}: {outcome}", MESSAGE_MAX))
@@ -146,16 +147,14 @@ class RunSender:
         Return None if the broker did not accept every run. The caller should then `send` them
         again individually, which shows the cause and cannot create duplicates.
         """
-        block = BlockPipeline(len(runs))
-        token = BLOCK.set(block)
-        try:
-            firings = [self.send(run) for run in runs]
-            return None if block.finish() else firings
-        except (ChannelError, QueueFull):
-            return None
-        finally:
-            block.is_open = False
-            BLOCK.reset(token)
+        with BlockPipeline(len(runs)) as block:
+            try:
+                firings = [self.send(run) for run in runs]
+                return None if block.finish() else firings
+            except (ChannelError, QueueFull):
+                return None
+            finally:
+                block.is_open = False
 
     def _options(self, run: Run, now: datetime) -> dict[str, Any]:
         entry, application = run.entry, self._scheduler.options.name

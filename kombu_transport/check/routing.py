@@ -12,10 +12,10 @@ from kombu.transport.base import RABBITMQ_QUEUE_ARGUMENTS, to_rabbitmq_queue_arg
 from broker.wire import settings
 from broker.wire.key_limits import KEY_SETTINGS, limits_error
 from broker.wire.plain_values import plain
+from broker.wire.settings import PRIORITY_MAX
 from kombu_transport.channel import EXCHANGE_TYPES
 from kombu_transport.config.findings import Finding, report, report_unknown
 from kombu_transport.config.rules import Rule
-from kombu_transport.envelope import PRIORITY_MAX
 
 _ARGUMENTS: Final = (
     *(f"x-{name}" for name, rule in settings.RULES.items() if rule.in_arguments),

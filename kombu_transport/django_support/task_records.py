@@ -11,8 +11,6 @@ from __future__ import annotations
 
 import json
 import logging
-import os
-import sys
 import threading
 import time
 from datetime import datetime
@@ -23,6 +21,7 @@ import msgspec
 from django.utils import timezone as django_time
 
 from broker.errors import RaftMQError, Unavailable
+from broker.system.native_threads import after_fork
 from kombu_transport.runtime.link import SharedClient, is_exiting
 
 logger = logging.getLogger("kombu_transport.contrib.django_task_records")  # its released name
@@ -159,8 +158,7 @@ class _Backlog:
 
 
 _backlogs: dict[SharedClient, _Backlog] = {}
-if sys.platform != "win32":
-    os.register_at_fork(after_in_child=_backlogs.clear)  # their threads do not survive a fork
+after_fork(_backlogs.clear)  # their threads do not survive a fork
 
 
 def _backlog_of(app: Any) -> _Backlog:

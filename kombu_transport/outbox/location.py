@@ -6,13 +6,12 @@ schema instead would send the rows of another installation that shares the datab
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future
 from contextvars import Context
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from broker.errors import ConfigError
+from kombu_transport.outbox.background import call_in_thread
 from kombu_transport.outbox.rows import TABLE_NAME
 
 Query: TypeAlias = Callable[[str], Sequence[Any]]
@@ -59,15 +58,7 @@ def probe(name: str, locate: Callable[[], Location]) -> Location:
     Raises:
         ConfigError: The database `name` cannot be reached.
     """
-    outcome: Future[Location] = Future()
-
-    def run() -> None:
-        try:
-            outcome.set_result(Context().run(locate))
-        except Exception as error:  # noqa: BLE001  raised in the calling thread
-            outcome.set_exception(error)
-
-    threading.Thread(target=run, name="raftmq-outbox-probe", daemon=True).start()
+    outcome = call_in_thread(lambda: Context().run(locate), "raftmq-outbox-probe")
     try:
         return outcome.result(PROBE_TIMEOUT_S)
     except Exception as error:

@@ -12,8 +12,6 @@ publish it then, and none does so more than `SWEEP_TIMEOUT_S` after reading it.
 from __future__ import annotations
 
 import logging
-import os
-import sys
 import threading
 import time
 from collections.abc import Sequence
@@ -33,7 +31,9 @@ from broker.errors import (
     ResourceExhausted,
     Unavailable,
 )
+from broker.system.native_threads import after_fork
 from broker.wire.deduplication import RELEASED_IDS, RELEASED_MAX, SECOND_ID, SECOND_WINDOW_MS
+from kombu_transport.outbox.background import call_in_thread
 from kombu_transport.outbox.rows import BATCH_MAX, Declaration, Row, StoredMessage, Table, now_us
 from kombu_transport.runtime.locks import get_app_link
 
@@ -69,43 +69,13 @@ class _Deadline:
         return left
 
 
-class _Opening:
-    """Opens a client's session in the background.
-
-    `Client.open` gives up at its timeout, so commits would never connect if resolving a name took
-    more than a second.
-    """
-
-    def __init__(self, client: Client) -> None:
-        self.client = client
-        self._outcome: Future[None] = Future()
-        threading.Thread(target=self._open, name="raftmq-outbox-connect", daemon=True).start()
-
-    def _open(self) -> None:
-        try:
-            self.client.open()
-            self._outcome.set_result(None)
-        except Exception as error:  # noqa: BLE001  raised by `wait`
-            self._outcome.set_exception(error)
-
-    @property
-    def has_failed(self) -> bool:
-        return self._outcome.done() and self._outcome.exception() is not None
-
-    def wait(self, deadline: _Deadline) -> Client:
-        if not wait([self._outcome], deadline.left).done:
-            raise DeadlineExceeded("no node accepted a connection in time")
-        self._outcome.result()
-        return self.client
-
-
 class Relay:
     """Sends the outbox rows of one application. Thread-safe."""
 
     def __init__(self, app: Any) -> None:
         self.link = get_app_link(app, "outbox")
         self._lock = threading.Lock()
-        self._opening: _Opening | None = None
+        self._opening: dict[Client, Future[Client]] = {}  #: only for the current client
         self._declared: set[bytes] = set()
         self._deleted: dict[tuple[str, str], list[str]] = {}  #: deduplication IDs by destination
         self._paused_until = 0.0
@@ -168,11 +138,20 @@ class Relay:
             table.postpone(row.id, now_us() + delay_us, ascii(str(error))[1:-1])
 
     def _connect(self, deadline: _Deadline) -> Client:
+        """Return the client once its session is open. Opening continues after the deadline.
+
+        `Client.open` gives up at its timeout, so commits would never connect if resolving a name
+        took more than a second.
+        """
         with self._lock:
-            client, opening = self.link.client(), self._opening
-            if opening is None or opening.client is not client or opening.has_failed:
-                opening = self._opening = _Opening(client)
-        return opening.wait(deadline)
+            client = self.link.client()
+            opening = self._opening.get(client)
+            if opening is None or (opening.done() and opening.exception() is not None):
+                opening = call_in_thread(client.open, "raftmq-outbox-connect")
+                self._opening = {client: opening}
+        if not wait([opening], deadline.left).done:
+            raise DeadlineExceeded("no node accepted a connection in time")
+        return opening.result()
 
     def _publish(
         self,
@@ -279,5 +258,4 @@ def relay_of(app: Any) -> Relay:
     return relay
 
 
-if sys.platform != "win32":
-    os.register_at_fork(after_in_child=_relays.clear)  # another thread may hold a relay's lock
+after_fork(_relays.clear)  # another thread may hold a relay's lock

@@ -21,7 +21,11 @@ from kombu.exceptions import OperationalError
 from kombu_transport.config.options import parse
 from kombu_transport.errors import MaybeQueued, NotQueued
 from kombu_transport.publishing.deadlines import may_retry, retry_policy
-from kombu_transport.publishing.retries import IS_FOLLOW_UP, publish_with_retries
+from kombu_transport.publishing.retries import (
+    IS_FOLLOW_UP,
+    publish_with_retries,
+    recoverable_errors,
+)
 from kombu_transport.publishing.sending import Sending
 from kombu_transport.publishing.stream import PublishPipeline
 from kombu_transport.publishing.task_call import SentMessage, TaskCall
@@ -70,7 +74,7 @@ def _publish(
             republish(producer, call, sent, app, options)
     except NotQueued:
         raise
-    except recoverable_errors(producer) as error:
+    except recoverable_errors(producer.connection) as error:
         # Raise the same error as an unbatched publish.
         raise OperationalError(str(error)) from error
 
@@ -123,8 +127,3 @@ def republish(
     call.began = time.monotonic()  # the application may have been busy since the first attempt
     with Sending(app, options, call):
         publish_with_retries(app, producer, publish_or_repeat)
-
-
-def recoverable_errors(producer: Any) -> tuple[type[Exception], ...]:
-    connection = producer.connection
-    return (*connection.recoverable_connection_errors, *connection.recoverable_channel_errors)

@@ -55,11 +55,11 @@ def publish_with_retries(app: Any, producer: Any, send: Callable[[], T]) -> T:
 def temporary_errors(app: Any) -> tuple[type[Exception], ...]:
     """Return the exception types that indicate a transient publish failure."""
     with app.connection_for_write() as connection:  # does not connect
-        return (
-            OperationalError,
-            *connection.recoverable_connection_errors,
-            *connection.recoverable_channel_errors,
-        )
+        return (OperationalError, *recoverable_errors(connection))
+
+
+def recoverable_errors(connection: Any) -> tuple[type[Exception], ...]:
+    return (*connection.recoverable_connection_errors, *connection.recoverable_channel_errors)
 
 
 def _pause_s(app: Any, error: Exception, lost: int) -> float:

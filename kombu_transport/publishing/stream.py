@@ -83,6 +83,14 @@ class BlockPipeline(PublishPipeline):
 
     is_open = True
 
+    def __enter__(self) -> BlockPipeline:
+        """Collect the publishes of the current context. The caller must still `finish` them."""
+        self._token = BLOCK.set(self)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        BLOCK.reset(self._token)
+
     @property
     def accepts_caller(self) -> bool:
         """Whether the caller may use this pipeline. True for all threads until the block exits."""

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import os
-import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -24,6 +22,7 @@ from celery import states
 
 from broker.client.result_watches import Watches
 from broker.errors import RaftMQError, Refused
+from broker.system.native_threads import after_fork
 from kombu_transport.results.consumer import INTERVAL_S
 from kombu_transport.results.removed_tasks import RemovedTaskCheck
 from kombu_transport.results.states import StoredState, to_store_error
@@ -232,5 +231,4 @@ def _after_fork() -> None:
         state.clear()
 
 
-if sys.platform != "win32":
-    os.register_at_fork(after_in_child=_after_fork)
+after_fork(_after_fork)

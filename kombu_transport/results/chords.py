@@ -67,8 +67,6 @@ class ChordMixin:
         chord_error_from_stack: Callable[..., Any]
         _save_group: Callable[[Any, Any], Any]
         get_key_for_group: Callable[[Any], str]
-        delete_group: Callable[[Any], Any]
-
         prepare_expires: Callable[..., float | None]
         settle: Callable[[], None]
         goes_ahead: Callable[[Any, str], bool]
@@ -144,7 +142,7 @@ class ChordMixin:
             self.settle()
             go_on(progress)
             return
-        as_task = bind_task_context(get_current_worker_task(), request)
+        task = get_current_worker_task()  # another thread sends the body, with this as its parent
         self.unconfirmed.send(
             f"{key}/{part}",
             len(data),
@@ -154,7 +152,7 @@ class ChordMixin:
                 "chord %r: cannot record the completion of task %s: %s", group_id, task_id, error
             ),
             go_on=lambda progress: (
-                partial(as_task, go_on, progress)
+                partial(as_current_task(task, request)(go_on), progress)
                 if progress.claimed or _is_stuck(progress)
                 else None
             ),
@@ -290,19 +288,6 @@ class ChordMixin:
         if expires is not None:
             expires = self.prepare_expires(expires, type=int)
         return float((self.expires if expires is None else expires) or 0)
-
-
-def bind_task_context(task: Any, request: Any) -> Callable[..., None]:
-    """Return a helper that calls a function in the context of `task`, from any thread.
-
-    Tasks that the function sends then get the correct parent and root ids.
-    """
-
-    def call(function: Callable[..., None], *args: Any) -> None:
-        with as_current_task(task, request):
-            function(*args)
-
-    return call
 
 
 def _is_stuck(progress: Any) -> bool:

@@ -14,8 +14,6 @@ The cluster then sends their current values, so no result is missed.
 from __future__ import annotations
 
 import logging
-import os
-import sys
 import threading
 import time
 import weakref
@@ -33,6 +31,7 @@ from vine import barrier
 
 from broker.client import Client
 from broker.errors import AccessRefused, RaftMQError, Refused
+from broker.system.native_threads import after_fork
 from broker.system.native_threads import lock as native_lock
 from kombu_transport.errors import ResultsUnavailable
 from kombu_transport.results.removed_tasks import RemovedTaskCheck, unfinished_ids
@@ -675,8 +674,7 @@ def _after_fork() -> None:
         consumer.on_after_fork()
 
 
-if sys.platform != "win32":
-    os.register_at_fork(after_in_child=_after_fork)
+after_fork(_after_fork)
 
 
 def leaf_results(result: Any) -> Iterator[Any]:

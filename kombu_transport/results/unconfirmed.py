@@ -13,8 +13,6 @@ other threads block only when a limit is reached or the worker shuts down.
 from __future__ import annotations
 
 import logging
-import os
-import sys
 import time
 import weakref
 from collections import deque
@@ -37,6 +35,7 @@ from broker.client.session.calls import Call
 from broker.client.session.waiting import Platform
 from broker.errors import Refused, StorageFull, Unavailable
 from broker.system.at_exit import at_exit
+from broker.system.native_threads import after_fork
 from broker.system.native_threads import lock as native_lock
 from kombu_transport.errors import ResultsUnavailable
 from kombu_transport.results.states import to_store_error
@@ -394,5 +393,4 @@ def _after_fork() -> None:
         unconfirmed._reset()
 
 
-if sys.platform != "win32":
-    os.register_at_fork(after_in_child=_after_fork)
+after_fork(_after_fork)

@@ -10,8 +10,6 @@ client.
 
 from __future__ import annotations
 
-import os
-import sys
 import threading
 from typing import Any
 
@@ -20,6 +18,7 @@ import msgspec
 from broker.client import Client
 from broker.client.session.url import TLS_SCHEME, Address
 from broker.system.at_exit import at_exit
+from broker.system.native_threads import after_fork
 from kombu_transport import url as urls
 from kombu_transport.config.options import CONNECT_TIMEOUT_S, SILENCE_GRACE_S
 from kombu_transport.runtime.shutdown import is_stopping
@@ -60,6 +59,19 @@ class LinkOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The same as `session_grace`, for a client that has gone silent."""
 
 
+def create_client(address: Address, options: LinkOptions, **settings: Any) -> Client:
+    """Return an unconnected client. `settings` are further arguments of `Client`."""
+    return Client(
+        urls.render(address),
+        timeout=options.request_timeout,
+        connect_timeout=options.connect_timeout,
+        grace=options.session_grace,
+        reconnect=options.reconnect_timeout,
+        name=options.connection_name,
+        **settings,
+    )
+
+
 class SharedClient:
     """A wrapper that creates a process-wide client on demand and replaces it after a failure.
 
@@ -85,15 +97,10 @@ class SharedClient:
             client = self._client
             if client is not None and client.error is None:
                 return client
-            options = self.options
-            client = Client(
-                urls.render(self.address),
-                timeout=options.request_timeout,
-                connect_timeout=options.connect_timeout,
-                grace=options.session_grace,
-                reconnect=options.reconnect_timeout,
-                name=options.connection_name,
-                silence_grace=options.silence_grace,
+            client = create_client(
+                self.address,
+                self.options,
+                silence_grace=self.options.silence_grace,
                 keeps_reconnecting=lambda _: self.serves_tasks and not is_stopping(),
             )
             client.leaves_at_once = self._is_direct
@@ -176,5 +183,4 @@ def _after_fork() -> None:
         link.reset_after_fork()
 
 
-if sys.platform != "win32":
-    os.register_at_fork(after_in_child=_after_fork)
+after_fork(_after_fork)

@@ -20,9 +20,8 @@ from broker.client import Cache, Client
 from broker.client.cache.circuit_breaker import FAILOVER_S, CircuitBreaker
 from broker.client.session.url import Address
 from broker.errors import ContentTooLarge
-from kombu_transport import url as urls
 from kombu_transport.config.options import apply_tls_settings, parse_struct
-from kombu_transport.runtime.link import LinkOptions
+from kombu_transport.runtime.link import LinkOptions, create_client
 
 logger = logging.getLogger("kombu_transport.app.shared_caches")  # its released name
 
@@ -111,15 +110,7 @@ def _create_client(address: Address, link: CacheLink) -> Client:
     signals = sys.modules.get("celery.signals")
     if signals is not None:
         signals.worker_process_shutdown.connect(_close_clients, weak=False, dispatch_uid=__name__)
-    return Client(
-        urls.render(address),
-        timeout=link.request_timeout,
-        connect_timeout=link.connect_timeout,
-        grace=link.session_grace,
-        reconnect=link.reconnect_timeout,
-        name=link.connection_name,
-        reopens=True,
-    )
+    return create_client(address, link, reopens=True)
 
 
 def _close_clients(**_: Any) -> None:

@@ -15,7 +15,6 @@ from typing import Any, Final
 from billiard.exceptions import WorkerLostError
 from celery import signature, states
 from celery.backends.rpc import RPCBackend
-from celery.worker import state as worker_state
 from kombu.exceptions import KombuError
 
 from broker.client import Client
@@ -30,7 +29,7 @@ from kombu_transport.worker.dead_letters import retries_on_worker_lost
 from kombu_transport.worker.finalization import Action, Finalization, Signal, exception_info
 from kombu_transport.worker.follow_ups import send_follow_up, successor_senders
 from kombu_transport.worker.records import outcome_of_result, record_run
-from kombu_transport.worker.report import reports_run
+from kombu_transport.worker.report import active_requests, reports_run
 from kombu_transport.worker.workflows import counts_parts_once, is_readable
 
 logger = logging.getLogger(__name__)
@@ -177,7 +176,7 @@ def check_worker_lost(job: Finalization) -> Action:
     task may also be configured to retry.
     """
     request, message = job.request, job.request.message
-    for running in tuple(worker_state.active_requests):
+    for running in active_requests():
         if isinstance(running.message, Message) and running.message.is_redelivered_as(message):
             logger.info("Task %s[%s] is still running in this worker", request.name, request.id)
             running.message.adopt_redelivery(message)

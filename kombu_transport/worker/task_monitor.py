@@ -29,7 +29,7 @@ from broker.client.session.calls import Call
 from broker.client.session.checks import check_sendable
 from broker.client.session.io_thread import IoThread, raise_copy
 from broker.client.session.sender import Build
-from broker.client.session.waiting import greenlet_spawner
+from broker.client.session.waiting import ThreadWaiter, greenlet_spawner
 from broker.client.tasks.calls import Tasks
 from broker.errors import DeadlineExceeded, RaftMQError
 from broker.protocol import Describe, PutResult
@@ -59,27 +59,16 @@ REQUESTS_MAX: Final = 20
 _RESTART: Final = "Run `raftmq task revoke` so that it is not redelivered, then kill the worker"
 
 
-class _NativeWaiter:
-    """Lets a native thread wait for a `Call`, even in a monkey-patched process."""
-
-    def __init__(self) -> None:
-        self.lock = lock()
-        self.lock.acquire()
-
-    def set(self) -> None:
-        self.lock.release()
-
-
 def _send(io: IoThread, build: Build, call: Call | None = None) -> None:
     check_sendable(build(0))
     io.submit(io.core.request, call or Call(), build)
 
 
 def _call(io: IoThread, build: Build, timeout: float | None) -> Any:
-    call, waiter = Call(), _NativeWaiter()
+    call, waiter = Call(), ThreadWaiter(lock())
     call.waiters.append(waiter)
     _send(io, build, call)
-    if not waiter.lock.acquire(timeout=timeout or QUERY_S):
+    if not waiter.wait(timeout or QUERY_S):
         raise DeadlineExceeded("the cluster did not respond")
     if call.error is not None:
         raise_copy(call.error)

@@ -27,6 +27,7 @@ from broker.protocol import (
     encode_operations,
 )
 from broker.wire.plain_values import encode_subclass, plain
+from broker.wire.settings import PRIORITY_MAX
 
 NAME_BYTES_MAX = 255
 KEY_BYTES_MAX = 512
@@ -162,8 +163,6 @@ _FIELD = re.compile(r"(?: - at| of|, at)? ?(?:`key` in )?`\$\[1\]\[0\]\[(\d+)\].
 
 It applies to a frame with a single operation, in which index 0 is the operation's type tag.
 """
-
-PRIORITY_MAX = 9
 
 
 def check_sendable(operation: AnyOperation) -> None:

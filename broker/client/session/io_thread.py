@@ -21,7 +21,6 @@ from __future__ import annotations
 import copy
 import os
 import random
-import sys
 import time
 import weakref
 from collections import deque
@@ -51,6 +50,7 @@ from broker.errors import (
 )
 from broker.protocol import ProtocolError, decode_answers, encode_operations
 from broker.system.host_names import RESOLVER, Resolver
+from broker.system.native_threads import after_fork
 
 _JITTER = random.SystemRandom()
 """Not the global generator, which the application may have seeded alike in all its processes."""
@@ -787,5 +787,4 @@ def _after_fork() -> None:
         _context = None
 
 
-if sys.platform != "win32":
-    os.register_at_fork(after_in_child=_after_fork)
+after_fork(_after_fork)

@@ -37,6 +37,7 @@ from broker.errors import ClientClosed, ConfigError, ConnectFailed, DeadlineExce
 from broker.protocol import Inspect
 from broker.system.at_exit import at_exit
 from broker.system.host_names import Resolver
+from broker.system.native_threads import after_fork
 from broker.version import __version__
 from broker.wire.metadata import SILENCE_GRACE
 
@@ -391,5 +392,4 @@ def _after_fork() -> None:
 
 
 at_exit(_at_exit)
-if sys.platform != "win32":
-    os.register_at_fork(after_in_child=_after_fork)
+after_fork(_after_fork)

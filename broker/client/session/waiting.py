@@ -140,8 +140,9 @@ class ThreadWaiter:
 
     __slots__ = ("_lock",)
 
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
+    def __init__(self, native_lock: Any = None) -> None:
+        """`native_lock` is needed only if `threading` may be monkey-patched."""
+        self._lock: threading.Lock = native_lock or threading.Lock()
         self._lock.acquire()
 
     def set(self) -> None:
