@@ -178,15 +178,15 @@ class ShowKeyStats(ReadAction, kw_only=True):
 
     def _keyed_queues(self, client: Client) -> list[str]:
         """Return the selected queues that have fairness keys, longest first."""
-        queues = [
-            each for each in client.inspect("queues") if each["vhost"] == client.address.vhost
-        ]
+        from broker.client.tasks.surroundings import own_queues
+
+        queues = own_queues(client)
         if self.queue:
-            queues = [each for each in queues if each["name"] == self.queue]
+            queues = [each for each in queues if each.name == self.queue]
             if not queues:
                 client.queue_keys(self.queue, 1)  # raises the usual error for a missing queue
-        queues.sort(key=lambda each: -each.get("ready", 0))
-        return [each["name"] for each in queues if each.get("keys") is not None]
+        queues.sort(key=lambda each: -each.ready)
+        return [each.name for each in queues if each.keys is not None]
 
     def _list(self, client: Client, queue: str, key: str | None) -> KeysView:
         try:

@@ -11,12 +11,10 @@ from broker.actions.action import ReadAction
 from broker.actions.fields import InCommand
 from broker.actions.queues import QUEUE
 from broker.actions.tasks.run_filters import parse_period
-from broker.actions.times import check_time, now_ms, parse_duration_ms
+from broker.actions.times import check_time, now_ms, parse_step_ms
 from broker.errors import ConfigError
 from broker.tables import Columns, format_item_table
 from broker.wire.queue_history import (
-    KEPT_MS,
-    SAMPLE_MS,
     QueueHistory,
     QueueStep,
     resolution_of,
@@ -74,17 +72,7 @@ class _HistoryAction(ReadAction, kw_only=True):
     def __post_init__(self) -> None:
         check_time("since", self.since)
         check_time("until", self.until)
-        self._given_step_ms()
-
-    def _given_step_ms(self) -> int | None:
-        if not self.step:
-            return None
-        step_ms = parse_duration_ms("step", self.step)
-        if not 0 < step_ms <= max(KEPT_MS.values()) or step_ms % SAMPLE_MS:
-            raise ConfigError(
-                f"step '{excerpt(self.step)}' must be a multiple of 10s and at most 7d"
-            )
-        return step_ms
+        parse_step_ms(self.step)
 
     def _read(self, client: Client, queue: str | None) -> QueueHistory:
         since_ms, until_ms = parse_period(client, self.since, self.until)
@@ -100,7 +88,7 @@ class _HistoryAction(ReadAction, kw_only=True):
 
         if not is_kept(HOUR_MS):
             raise ConfigError("the period starts too early: the queue history is kept for 7 days")
-        step_ms = self._given_step_ms() or next(
+        step_ms = parse_step_ms(self.step) or next(
             each
             for each in filter(is_kept, DEFAULT_STEPS_MS)
             if end_ms - since_ms <= each * DEFAULT_ROWS_MAX

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from broker.errors import AccessRefused
 from broker.wire.locks import LOCKS_MAX
-from broker.wire.queues import LIMIT_MAX
-from broker.wire.status import QueueStatus, SessionStatus
+from broker.wire.status import SessionStatus
 
 if TYPE_CHECKING:
     from broker.client import Client
@@ -69,28 +69,20 @@ def _client_name(client: dict[str, str], info: dict[str, Any]) -> str:
 
 def _messages(client: Client) -> Counter[int]:
     """Count the in-flight messages in the virtual host, by session."""
+    # Imported late to keep startup fast.
+    from broker.client.queues.selection import Selection, pages
+    from broker.client.tasks.surroundings import own_queues
+
     held: Counter[int] = Counter()
-    for queue in msgspec.convert(client.inspect("queues"), list[QueueStatus]):
-        if queue.vhost != client.address.vhost or queue.exclusive or not queue.checked_out:
+    for queue in own_queues(client):
+        if queue.exclusive or not queue.checked_out:
             continue
-        after = None
-        for _ in range(PAGES_MAX):
-            page = client.browse(queue.name, "checked_out", after, LIMIT_MAX, preview=0)
+        for page in islice(pages(client, Selection(queue.name, "checked_out")), PAGES_MAX):
             held.update(each.holder.session for each in page.messages if each.holder is not None)
-            after = page.next
-            if after is None:
-                break
     return held
 
 
 def _locks(client: Client) -> Counter[int]:
     """Count the held locks in the virtual host, by session."""
-    held: Counter[int] = Counter()
-    after = None
-    for _ in range(PAGES_MAX):
-        page = client.locks.list(after=after, limit=LOCKS_MAX)
-        held.update(holder.by.session for each in page.locks for holder in each.holders)
-        after = page.next
-        if after is None:
-            break
-    return held
+    locks = islice(client.locks.all(), PAGES_MAX * LOCKS_MAX)
+    return Counter(holder.by.session for each in locks for holder in each.holders)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from broker.actions.shell_words import quoted
 from broker.errors import ConfigError, NotFound
 from broker.wire.status import excerpt
-from broker.wire.tasks import DAY_MS
+from broker.wire.tasks import DAY_MS, FINE_MS
 
 if TYPE_CHECKING:
     from broker.client import Client
@@ -111,6 +111,16 @@ def parse_duration_ms(field: str, text: str) -> int:
         raise ConfigError(
             f"{field} '{excerpt(text)}' is not a valid duration, such as 90s, 15m, 2h or 30d"
         ) from None
+
+
+def parse_step_ms(text: str) -> int | None:
+    """Parse the interval of a time series, or raise `ConfigError`. Return None if it is empty."""
+    if not text:
+        return None
+    step_ms = parse_duration_ms("step", text)
+    if not 0 < step_ms <= 7 * DAY_MS or step_ms % FINE_MS:
+        raise ConfigError(f"step '{excerpt(text)}' must be a multiple of 10s and at most 7d")
+    return step_ms
 
 
 def now_ms() -> int:

@@ -15,6 +15,7 @@ import re
 import socket
 import time
 from collections.abc import Iterable, Iterator
+from functools import partial
 
 import msgspec
 
@@ -84,13 +85,14 @@ class HttpEndpoint:
 
         Raise `NotReachable`, `NoTls` or another `OSError` if there is no response.
         """
+        send = partial(fetch, trust=self._trust, login=self._login, method=method)
         if not is_http_url(self.url):
             self.url = http_url_of(self._node, self._trust, self._told_s)
         try:
-            return _fetch_checked(self.url, path, timeout_s, body, self._trust, self._login, method)
+            return send(self.url, path, timeout_s, body)
         except NoHttp:
             self.url = http_url_of(self._node, self._trust, self._told_s)
-            return _fetch_checked(self.url, path, timeout_s, body, self._trust, self._login, method)
+            return send(self.url, path, timeout_s, body)
 
 
 class NodeSearch:
@@ -142,22 +144,6 @@ class NodeSearch:
         """An explanation of why no node responded."""
         silent = [f"no node responded at {', '.join(self._silent)}"] if self._silent else []
         return "; ".join(silent + self._reasons) or "--url does not name a node"
-
-
-def _fetch_checked(
-    url: str,
-    path: str,
-    timeout_s: float = TIMEOUT_S,
-    body: bytes | None = None,
-    trust: TlsFiles | None = None,
-    login: tuple[str, bytes] | None = None,
-    method: str = "",
-) -> tuple[int, bytes]:
-    """Call `fetch`, and raise `ConfigError` if the URL is invalid."""
-    try:
-        return fetch(url, path, timeout_s, body, trust=trust, login=login, method=method)
-    except ValueError as error:
-        raise ConfigError(f"--url: {error}") from error
 
 
 def without_login(url: str) -> str:
@@ -259,7 +245,7 @@ def http_ports(nodes: Iterable[str]) -> list[str]:
 def _client_addresses(url: str) -> tuple[list[str], bool]:
     """Query a node over HTTP, and return (client addresses of all nodes, whether they use TLS)."""
     try:
-        code, answer = _fetch_checked(url, "/status")
+        code, answer = fetch(url, "/status")
         if why := access_error(code, answer):
             raise NotReachable(f"the node at {url} does not report its client port: {why}")
         status = decode_status(answer)

@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from broker.config import is_local_host
+from broker.errors import ConfigError
 from broker.http.cookies import COOKIE, node_cookie
 from broker.security.credentials import (
     cluster_secret_from_environment,
@@ -73,13 +74,13 @@ def fetch(
     Raises:
         OSError: If there is no response. This is `NoHttp` if the port does not speak HTTP, and
             `NoTls` if the TLS handshake fails.
-        ValueError: If the URL is invalid.
+        ConfigError: If the URL is invalid.
     """
     if not is_http_url(url):
         # Leave the URL out of the message, because it may contain a password.
-        raise ValueError("this is not an http:// URL")
+        raise ConfigError("--url: this is not an http:// URL")
     if "@" in url:
-        raise ValueError("an http:// URL must not contain a user name or password")
+        raise ConfigError("--url: an http:// URL must not contain a user name or password")
     try:
         host = urlsplit(url).hostname or ""
         names.wait(host, timeout_s)
@@ -112,6 +113,8 @@ def fetch(
         if isinstance(reason, ConnectionResetError | BrokenPipeError):
             raise NoHttp(f"{url} does not speak HTTP: {error}") from error
         raise
+    except ValueError as error:
+        raise ConfigError(f"--url: {error}") from error
 
 
 def _authorization(host: str, login: tuple[str, bytes] | None) -> dict[str, str]:
@@ -129,8 +132,11 @@ def _authorization(host: str, login: tuple[str, bytes] | None) -> dict[str, str]
 
 def access_error(code: int, answer: bytes) -> str:
     """Return the error message of a 401 or 403 response, or "" for any other status."""
-    if code not in (401, 403):
-        return ""
+    return error_text(code, answer) if code in (401, 403) else ""
+
+
+def error_text(code: int, answer: bytes) -> str:
+    """Return the message of an error response, or its status if it has none."""
     try:
         return msgspec.json.decode(answer, type=dict[str, str])["error"]
     except (msgspec.DecodeError, KeyError):

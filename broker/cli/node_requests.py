@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import click
-import msgspec
 
 from broker.cli.addresses import NodeSearch
 from broker.cli.commands.status import ADDRESSES_HELP, DEFAULT_URLS
 from broker.cli.connection import NoResponse
 from broker.cli.contexts import address_option
+from broker.cli.http_client import error_text
 from broker.cli.progress import ProgressLine
 
 DEFAULT_URL = ",".join(DEFAULT_URLS)
@@ -18,23 +18,16 @@ RESPONSE_TIMEOUT_S = 15.0
 url_option = address_option(DEFAULT_URL, ("RAFTMQ_HTTP_URL", "RAFTMQ_URL"), ADDRESSES_HELP)
 
 
-def request_any_node(url: str, path: str, body: bytes | None = None) -> bytes:
-    """Return the response body from the first node that responds. With `body`, send a POST.
+def request_any_node(url: str, path: str, body: bytes | None = None, method: str = "") -> bytes:
+    """Return the response body from the first node that responds. See `fetch` for `method`.
 
     Raise `click.ClickException` if that node returns an error or no node responds.
     """
     search = NodeSearch([url])
     with ProgressLine() as say:
         say("waiting for the cluster")
-        for code, answer in search.responses(path, RESPONSE_TIMEOUT_S, body):
+        for code, answer in search.responses(path, RESPONSE_TIMEOUT_S, body, method):
             if code == 200:
                 return answer
-            raise click.ClickException(_error(answer, code))
+            raise click.ClickException(error_text(code, answer))
     raise NoResponse(search.fault)
-
-
-def _error(answer: bytes, code: int) -> str:
-    try:
-        return msgspec.json.decode(answer, type=dict[str, str])["error"]
-    except (msgspec.DecodeError, KeyError):
-        return f"the node responded with HTTP status {code}"

@@ -172,7 +172,7 @@ class HttpAuthenticator:
         def write(did: str, what: Mapping[str, Any], outcome: str) -> None:
             users.note(asker.user, address, did, what, outcome)
 
-        return await handle_with_audit(request, lambda: _response_or_error(request, handler), write)
+        return await handle_with_audit(request, lambda: response_or_error(request, handler), write)
 
     def _users_if_login_required(self) -> UserDirectory | None:
         """Return the user accounts, or None if no login is required."""
@@ -245,23 +245,19 @@ async def hide_versions(request: web.Request, answer: web.StreamResponse) -> Non
     answer.headers["Server"] = "RaftMQ"
 
 
-async def _response_or_error(request: web.Request, handler: _Handler) -> web.StreamResponse:
+async def response_or_error(request: web.Request, handler: _Handler) -> web.StreamResponse:
+    """Call a handler, and convert expected exceptions to the API's JSON error format."""
     try:
         return await handler(request)
     except web.HTTPException as fault:
-        return http_error_response(request, fault)
+        rejection = error(fault.status, f"{fault.reason}: {request.path}")
+        if "Allow" in fault.headers:
+            rejection.headers["Allow"] = fault.headers["Allow"]
+        return rejection
     except Exception as fault:
         if (answer := exception_response(fault)) is None:
             raise
         return answer
-
-
-def http_error_response(request: web.Request, fault: web.HTTPException) -> web.Response:
-    """Convert an aiohttp exception to the API's JSON error format."""
-    answer = error(fault.status, f"{fault.reason}: {request.path}")
-    if "Allow" in fault.headers:
-        answer.headers["Allow"] = fault.headers["Allow"]
-    return answer
 
 
 def current_user() -> RequestUser:

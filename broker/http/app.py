@@ -28,8 +28,8 @@ from broker.http.access import (
     HttpAuthenticator,
     UserDirectory,
     hide_versions,
-    http_error_response,
     require_login,
+    response_or_error,
 )
 from broker.http.auditing import ACCEPTED_FIELDS, AcceptedFields
 from broker.http.client_pool import ClientPool, own_url
@@ -43,7 +43,7 @@ from broker.http.node_handlers import DOCUMENT, EngineView, LazyOpenApiDocument,
 from broker.http.openapi import document
 from broker.http.overview import ClusterHandlers
 from broker.http.request_progress import report_progress
-from broker.http.responses import error, exception_response
+from broker.http.responses import error
 from broker.http.routes import routes
 from broker.wire.status import excerpt
 
@@ -172,12 +172,8 @@ async def _json_posts(request: web.Request, handler: Handler) -> web.StreamRespo
 @web.middleware
 async def _json_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
     try:
-        return await handler(request)
-    except web.HTTPException as fault:
-        return http_error_response(request, fault)
+        return await response_or_error(request, handler)
     except Exception as fault:
-        if (told := exception_response(fault)) is not None:
-            return told
         if isinstance(fault, OSError) and request.transport is None:
             return error(400, "the connection closed before the request was complete")
         # A bug in a handler must not stop the node, but its traceback belongs in the log.

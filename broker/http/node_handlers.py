@@ -28,6 +28,7 @@ from broker.http.responses import BadRequest, error, response
 from broker.sessions.combined_status import GatheredStatus
 from broker.sessions.queries import BackupQueries
 from broker.shard.contract import Refusal
+from broker.system.futures import resolve
 from broker.version import __version__
 from broker.wire.status import (
     ClusterStatus,
@@ -215,13 +216,8 @@ class NodeHandlers:
         """List the replica moves that `rebalance` would make to even out the nodes."""
         sizes: asyncio.Future[dict[int, int]] = asyncio.get_running_loop().create_future()
         moves = self._view.members().uneven
-
-        def on_sizes(gathered: GatheredStatus) -> None:
-            if not sizes.done():
-                sizes.set_result(gathered.known.sizes)
-
         if moves:
-            self._view.gather("sizes", on_sizes)
+            self._view.gather("sizes", lambda gathered: resolve(sizes, gathered.known.sizes))
         known = await sizes if moves else {}
         return [msgspec.structs.replace(move, bytes=known.get(move.shard)) for move in moves]
 
@@ -293,12 +289,7 @@ class NodeHandlers:
         if len(shard) > 5 or int(shard) >= self._view.backups.shards:
             raise Refused(f"there is no shard {shard}", Code.NOT_FOUND)
         answered: asyncio.Future[msgspec.Raw | Refusal] = asyncio.get_running_loop().create_future()
-
-        def on_part(answer: msgspec.Raw | Refusal) -> None:
-            if not answered.done():
-                answered.set_result(answer)
-
-        give_up = self._view.backups.ask(int(shard), body.wish, on_part)
+        give_up = self._view.backups.ask(int(shard), body.wish, partial(resolve, answered))
         try:
             answer = await asyncio.wait_for(answered, BACKUP_S)
         except asyncio.TimeoutError:

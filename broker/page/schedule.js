@@ -4,7 +4,8 @@ import { html, useState } from "./vendor/preact.js";
 import { clusterClock, linkTo, pathOf, setFields, useLive, useRoute } from "./live.js";
 import { Field, RequestStatus, Name, Time, errorText, exact, span } from "./parts.js";
 import { StateBadge } from "./icons.js";
-import { Gaps, taskLink } from "./timeline.js";
+import { taskLink } from "./scope.js";
+import { Gaps } from "./timeline.js";
 import { Table } from "./tables.js";
 import { EditEntry, EntryButtons } from "./schedule_entry.js";
 
@@ -78,7 +79,7 @@ function Result({ entry: { last, fault, error }, vhost }) {
   if (error) return html`<div class="lines"><span class="word critical">unreadable</span><span class="faint"><${Name} of=${error} /></span></div>`;
   const why = last ? last.state !== "success" && (errorText(last) || last.note) : fault;
   return html`<div class="lines">
-    ${last ? html`<a href=${taskLink(last.task_id, vhost)}><${StateBadge} of=${last.state} /></a>` : fault && html`<span class="word critical">not sent</span>`}
+    ${last ? html`<a href=${taskLink(vhost, last.task_id)}><${StateBadge} of=${last.state} /></a>` : fault && html`<span class="word critical">not sent</span>`}
     ${why && html`<span class="faint"><${Name} of=${why} /></span>`}
   </div>`;
 }

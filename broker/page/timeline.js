@@ -5,6 +5,7 @@ import { linkTo, pathOf, useLive } from "./live.js";
 import { Facts, RequestStatus, Name, Time, duration, errorText, exact, plural } from "./parts.js";
 import { Icon, StateBadge, StateIcon, lookOf, wordOf } from "./icons.js";
 import { Traceback } from "./results.js";
+import { taskLink } from "./scope.js";
 import { Table } from "./tables.js";
 
 const LISTED = 200;
@@ -14,7 +15,6 @@ const UNFINISHED = ["waiting", "scheduled", "held", "running"];
 const UNSUCCESSFUL = ["failure", "lost", "revoked", "rejected", "expected"];
 
 const colorOf = (state) => lookOf(state)[0];
-export const taskLink = (id, vhost) => linkTo(["tasks"], { id, vhost });
 
 /** Notes about data that the node could not retrieve. */
 export const Gaps = ({ of }) => html`<ul class="gaps" hidden=${!of.length}>${of.map((gap) => html`<li key=${gap}><${Icon} of="warning" /> ${gap}</li>`)}</ul>`;
@@ -46,7 +46,7 @@ export function Timeline({ asked: { data, fault, more }, vhost, id, stack, child
       <p class="sentence">${data.sentence}</p>
       ${data.parents.length > 0 && html`<ol class="ancestry" aria-label="Parent tasks, root first">
         ${data.parents.map((parent) => html`<li key=${parent.task_id}>
-          <${Name} of=${parent.task || parent.task_id} href=${taskLink(parent.task_id, vhost)} /> <${StateBadge} of=${parent.state} />
+          <${Name} of=${parent.task || parent.task_id} href=${taskLink(vhost, parent.task_id)} /> <${StateBadge} of=${parent.state} />
         </li>`)}
         <li>${task ? html`<${Name} of=${task.task || "this task"} />` : "this group"}</li>
       </ol>`}
@@ -114,7 +114,7 @@ function Remainder({ of: rest, vhost, more }) {
 
 /** A later task. It is linked once it has been sent. */
 const StepTask = ({ line, vhost, didNotRun }) => html`<div class="doing">
-  <${Name} of=${line.task || line.task_id} href=${line.state !== "not_sent" && taskLink(line.task_id, vhost)} />
+  <${Name} of=${line.task || line.task_id} href=${line.state !== "not_sent" && taskLink(vhost, line.task_id)} />
   <${StateBadge} of=${line.state}>${didNotRun ? "did not run" : wordOf(line.state)}<//>
   <code class="faint" title=${line.arguments}><bdi>${line.arguments}</bdi></code>
 </div>`;
@@ -126,8 +126,8 @@ function Group({ title, group, said, ...shared }) {
     ${!said.includes(group.sentence) && html`<p>${group.sentence}</p>`}
     <progress max=${group.size} value=${group.ended} aria-label="Finished tasks"></progress>
     <${Facts} of=${[
-      group.group_id !== id && ["Group", html`<${Name} of=${group.group_id} href=${taskLink(group.group_id, vhost)} />`],
-      body && body.task_id !== id && ["Callback", html`<${Name} of=${body.task || body.task_id} href=${taskLink(body.task_id, vhost)} /> <${StateBadge} of=${body.state} />`],
+      group.group_id !== id && ["Group", html`<${Name} of=${group.group_id} href=${taskLink(vhost, group.group_id)} />`],
+      body && body.task_id !== id && ["Callback", html`<${Name} of=${body.task || body.task_id} href=${taskLink(vhost, body.task_id)} /> <${StateBadge} of=${body.state} />`],
     ]} />
   <//>`;
 }
@@ -142,7 +142,7 @@ function Lines({ title, tasks, states = {}, vhost, now, id, more, numbered, chil
     {
       name: "Task",
       cell: (line) => html`<div class="doing">
-        <${Name} of=${line.task || line.task_id} href=${line.task_id !== id && taskLink(line.task_id, vhost)} />
+        <${Name} of=${line.task || line.task_id} href=${line.task_id !== id && taskLink(vhost, line.task_id)} />
         <code class="faint" title=${line.arguments}><bdi>${line.arguments}</bdi></code>
       </div>`,
     },

@@ -136,9 +136,9 @@ def connect_to_peer(
     watch: SocketWatcher,
     config: Config,
     proofs: PeerAuthenticator,
-    on_answer: Callable[[bytes], None],
+    on_answer: Callable[[bytes], None] = lambda _: None,
 ) -> PeerLink:
-    """Open a link to a peer for sending join requests."""
+    """Open a link to a peer for join or repair requests, while the node is not running."""
     context = peer_context(config) if config.tls_cert else None
     return PeerLink(
         watch,

@@ -14,6 +14,7 @@ from broker.server.exposure import Exposure
 from broker.sessions.audit_log import RECORDS, merge_recent_records
 from broker.sessions.combined_status import GatheredStatus
 from broker.sessions.logins import Origin
+from broker.system.futures import resolve
 from broker.wire.access import AuditRecord
 
 AUTH_TIMEOUT_S: Final = 45.0
@@ -63,19 +64,14 @@ class WebUsers:
     async def records(self) -> list[AuditRecord]:
         """Return the recent audit records of all responding nodes, newest first."""
         told: asyncio.Future[GatheredStatus] = asyncio.get_running_loop().create_future()
-
-        def on_gathered(gathered: GatheredStatus) -> None:
-            if not told.done():
-                told.set_result(gathered)
-
-        self._engine.gather(RECORDS, on_gathered)
+        self._engine.gather(RECORDS, partial(resolve, told))
         self._wake()
         return merge_recent_records((await told).known.records)
 
     async def refresh(self) -> None:
         """Wait until this node has applied all committed changes to users."""
         known: asyncio.Future[_Refusal | None] = asyncio.get_running_loop().create_future()
-        self._engine.logins.refresh(partial(_settle, known))
+        self._engine.logins.refresh(partial(resolve, known, None))
         await self._await_result(known)
 
     async def check(self, user: str, password: bytes, origin: Origin) -> None:
@@ -90,9 +86,11 @@ class WebUsers:
 
         def deny(code: int, text: str) -> None:
             kind = AccessRefused if code == Code.ACCESS_REFUSED else ResourceExhausted
-            _settle(told, (kind, text))
+            resolve(told, (kind, text))
 
-        self._engine.logins.authenticate_user(user, password, origin, lambda _: _settle(told), deny)
+        self._engine.logins.authenticate_user(
+            user, password, origin, lambda _: resolve(told, None), deny
+        )
         await self._await_result(told)
 
     async def _await_result(self, told: asyncio.Future[_Refusal | None]) -> None:
@@ -107,9 +105,3 @@ class WebUsers:
         if refusal is not None:
             kind, text = refusal
             raise kind(text)
-
-
-def _settle(told: asyncio.Future[_Refusal | None], refusal: _Refusal | None = None) -> None:
-    """Resolve a request's future, unless it is already done or canceled."""
-    if not told.done():
-        told.set_result(refusal)

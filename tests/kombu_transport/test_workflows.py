@@ -22,7 +22,7 @@ from broker.actions.tasks.workflows.views import Workflow
 from broker.cli import cli
 from broker.client import Client
 from broker.client.session import core
-from broker.errors import InvalidArgument
+from broker.errors import InvalidArgument, PreconditionFailed
 from broker.task_model.chord_keys import KEY_FIELD
 from broker.wire.features import NEWEST
 from broker.wire.results import ListChords
@@ -161,8 +161,8 @@ def test_chord_without_messages_is_listed_only_in_its_virtual_host(
             other.call(lambda seq: ListChords(seq, 0), None)
     monkeypatch.setitem(core._REQUIRED_FEATURE, ListChords, NEWEST + 1)
     monkeypatch.setattr(core, "NEWEST", NEWEST + 1)
-    answer = ListWorkflows().act(shop.client)
-    assert not answer.workflows and "earlier version" in answer.gaps[0]
+    with pytest.raises(PreconditionFailed, match="upgrade it first"):
+        ListWorkflows().act(shop.client)
 
 
 def test_chord_is_found_behind_chords_of_other_virtual_hosts(single: Cluster, shop: Shop) -> None:

@@ -21,6 +21,7 @@ from broker.actions.times import (
     check_time,
     now_ms,
     parse_duration_ms,
+    parse_step_ms,
     pin_deploy_name,
 )
 from broker.errors import ConfigError
@@ -239,23 +240,13 @@ class ShowTaskStats(ReadAction, kw_only=True):
     def __post_init__(self) -> None:
         check_time("since", self.since)
         check_time("until", self.until)
-        self._step_ms()
+        parse_step_ms(self.step)
         if self.task.isspace():
             raise ConfigError("task is blank: specify a value or omit it")
 
-    def _step_ms(self) -> int | None:
-        if not self.step:
-            return None
-        step_ms = parse_duration_ms("step", self.step)
-        if not 0 < step_ms <= wire.SPANS_MS[wire.COARSE_MS] or step_ms % wire.FINE_MS:
-            raise ConfigError(
-                f"step '{excerpt(self.step)}' must be a multiple of 10s and at most 7d"
-            )
-        return step_ms
-
     def act(self, client: Client) -> TaskNumbers:
         since_ms, until_ms = parse_period(client, self.since, self.until)
-        step_ms, hour_ms = self._step_ms(), wire.SPANS_MS[wire.FINE_MS]
+        step_ms, hour_ms = parse_step_ms(self.step), wire.SPANS_MS[wire.FINE_MS]
         if since_ms is None and until_ms:
             since_ms = until_ms - hour_ms
         is_old = since_ms is not None and since_ms < now_ms() - hour_ms - wire.FINE_MS

@@ -10,7 +10,6 @@ from msgspec import Meta
 from broker.actions.action import ReadAction
 from broker.actions.fields import InCommand
 from broker.actions.tasks.schedule.views import OverdueView, ScheduleView
-from broker.errors import ConfigError
 from broker.wire.access import Role
 from broker.wire.queues import LIMIT_MAX
 from broker.wire.status import printable
@@ -45,10 +44,6 @@ class ListSchedule(ReadAction):
         Meta(ge=1, le=LISTED_MAX, description="Maximum number of entries; the first by name."),
         InCommand(metavar="N"),
     ] = LISTED_MAX
-
-    def __post_init__(self) -> None:
-        if not 1 <= self.limit <= LIMIT_MAX:
-            raise ConfigError(f"limit is {self.limit}; it must be between 1 and {LIMIT_MAX:,}")
 
     def act(self, client: Client) -> ScheduleView:
         from broker.actions.tasks.schedule.reader import ScheduleReader

@@ -10,7 +10,6 @@ from msgspec import Meta
 from broker.actions.action import ReadAction
 from broker.actions.fields import InCommand
 from broker.actions.tasks.workflows.views import OpenWorkflows, Workflow
-from broker.errors import ConfigError
 from broker.tables import Columns, format_item_table
 from broker.wire.access import Role
 from broker.wire.status import age_text, printable
@@ -43,10 +42,6 @@ class ListWorkflows(ReadAction):
         Meta(ge=1, le=LISTED_MAX, description="Maximum number of workflows to list."),
         InCommand(metavar="N"),
     ] = LISTED_DEFAULT
-
-    def __post_init__(self) -> None:
-        if not 1 <= self.limit <= LISTED_MAX:
-            raise ConfigError(f"limit is {self.limit}; it must be between 1 and {LISTED_MAX}")
 
     def act(self, client: Client) -> OpenWorkflows:
         from broker.actions.tasks.workflows.finder import WorkflowFinder

@@ -24,7 +24,7 @@ from broker.wire.key_limits import rate_of
 from broker.wire.queues import LIMIT_MAX, MessageView
 from broker.wire.rate_spellings import canonical_rate
 from broker.wire.set_aside import PAUSED, WAIT_TEXTS, PausedTask
-from broker.wire.status import QueueStatus, count_text, printable, timestamp_text
+from broker.wire.status import count_text, printable, timestamp_text
 from broker.wire.task_ends import NAME_MAX
 from broker.wire.tasks import matches_task_name
 
@@ -305,20 +305,19 @@ def task_pauses(client: Client) -> list[PausedTask]:
 
 
 def _waiting_tasks(client: Client) -> list[WaitingTask]:
-    every = waiting_tasks(_queues(client), task_pauses(client))
+    from broker.client.tasks.surroundings import own_queues
+
+    every = waiting_tasks(own_queues(client), task_pauses(client))
     return [each for each in every if each.vhost == client.address.vhost]
-
-
-def _queues(client: Client) -> list[QueueStatus]:
-    queues = msgspec.convert(client.inspect("queues"), list[QueueStatus])
-    return [each for each in queues if each.vhost == client.address.vhost]
 
 
 def _queued_task_names(client: Client) -> set[str]:
     """Return the task names at the front of the longest queues, which may never have run."""
+    from broker.client.tasks.surroundings import own_queues
+
     sizes = [
         (getattr(queue, state), queue.name, state)
-        for queue in _queues(client)
+        for queue in own_queues(client)
         for state in ("ready", "scheduled", "checked_out")
         if getattr(queue, state) and not queue.exclusive
     ]

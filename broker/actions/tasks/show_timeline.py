@@ -46,8 +46,6 @@ class ShowTimeline(ReadAction):
         self.id = self.id.strip()
         if not 0 < len(self.id) <= NAME_MAX or not self.id.isprintable():
             raise ConfigError(f"the ID must have 1 to {NAME_MAX} printable characters")
-        if not 1 <= self.limit <= LISTED_MAX:
-            raise ConfigError(f"limit is {self.limit}; it must be between 1 and {LISTED_MAX:,}")
 
     def act(self, client: Client) -> Story:
         from broker.actions.tasks.timeline.builder import TimelineBuilder

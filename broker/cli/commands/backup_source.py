@@ -11,13 +11,12 @@ import msgspec
 
 from broker.cli.addresses import HttpEndpoint, NodeSearch, NotReachable, without_login
 from broker.cli.connection import NoResponse
-from broker.cli.http_client import NoTls
+from broker.cli.http_client import NoTls, error_text
+from broker.cli.node_requests import RESPONSE_TIMEOUT_S
 from broker.cluster.backup import BackupAnswer, BackupPull, BackupRequest, BackupTicket
 
 T = TypeVar("T")
 
-REQUEST_TIMEOUT_S: Final = 15.0
-"""Request timeout. It exceeds the node's own timeout, so that the node's error arrives first."""
 RETRY_TIMEOUT_S: Final = 30.0
 """How long to retry when no node responds. This is enough for elections and restarts."""
 RETRY_INTERVAL_S: Final = 0.2
@@ -85,15 +84,11 @@ class RequestRejected(Exception):
 
 
 def _post(side: HttpEndpoint, path: str, body: bytes) -> bytes:
-    code, answer = side.request(path, REQUEST_TIMEOUT_S, body)
+    code, answer = side.request(path, RESPONSE_TIMEOUT_S, body)
     if code == 200:
         return answer
     if code == 404 and path == "/cluster/backup":
         place = without_login(side.url)
         text = f"the node at {place} runs an earlier version of RaftMQ: upgrade it first"
         raise RequestRejected(code, text)
-    try:
-        text = msgspec.json.decode(answer, type=dict[str, str])["error"]
-    except (msgspec.DecodeError, KeyError):
-        text = f"the node responded with HTTP status {code}"
-    raise RequestRejected(code, text)
+    raise RequestRejected(code, error_text(code, answer))

@@ -10,8 +10,9 @@ import msgspec
 from broker.cli.addresses import NodeSearch, client_url, with_nodes
 from broker.cli.commands.completion import node_names
 from broker.cli.commands.doctor import fetch_node_statuses
-from broker.cli.connection import NoResponse, url_option
-from broker.cli.http_client import TIMEOUT_S, access_error
+from broker.cli.connection import url_option
+from broker.cli.http_client import access_error
+from broker.cli.node_requests import request_any_node
 from broker.tables import table
 
 LEVELS: Final = ("debug", "info", "warning", "error")
@@ -50,9 +51,10 @@ def log_level(level: str | None, only: tuple[str, ...], url: str) -> None:
         ]
         click.echo(table(("NODE", "LOG LEVEL"), rows))
         return
+    request = msgspec.json.encode({"level": level})
     for name in wanted:
         if name in nodes:
-            _change(with_nodes(url, nodes[name].client_address), level)
+            request_any_node(with_nodes(url, nodes[name].client_address), "/log", request, "PUT")
     if missing := [name for name in wanted if name not in nodes]:
         raise click.ClickException(
             f"{', '.join(missing)} did not respond over HTTP and kept the previous level; the "
@@ -70,15 +72,3 @@ def _level(url: str) -> str:
             return access_error(code, answer) or f"unknown: HTTP status {code}"
         return "unknown: the node runs an earlier version"
     return SILENT
-
-
-def _change(url: str, level: str) -> None:
-    search = NodeSearch([url])
-    request = msgspec.json.encode({"level": level})
-    for code, answer in search.responses("/log", TIMEOUT_S, request, method="PUT"):
-        if code == 200:
-            return
-        raise click.ClickException(
-            access_error(code, answer) or f"a node responded with HTTP status {code}"
-        )
-    raise NoResponse(search.fault)

@@ -13,7 +13,7 @@ import click
 from broker.actions.users import find_user
 from broker.cli.action_commands import add_actions
 from broker.cli.confirmation import prompt
-from broker.cli.connection import connected, options, url_option
+from broker.cli.connection import connected, options, seconds, url_option
 from broker.cli.output import Group
 from broker.cli.terminal import echo
 from broker.security.credentials import (
@@ -117,7 +117,7 @@ def password(name: str, keep_old: str | None, password_file: str | None, url: st
     given = _password_from(password_file)
     new = given or generate_password()
     with connected(url) as client:
-        client.set_user(name, password=new, keep_old=_keep_s(keep_old))
+        client.set_user(name, password=new, keep_old=seconds(keep_old, "--keep-old") or 0.0)
     kept = f"; the old one stays valid for {keep_old}" if keep_old else ""
     _print_password(f"user '{name}' has a new password{kept}", "" if given else new)
 
@@ -157,15 +157,6 @@ def _password_from(file: str | None) -> str | None:
             err=True,
         )
     return given
-
-
-def _keep_s(text: str | None) -> float:
-    from broker.client.session.durations import parse_duration
-
-    try:
-        return parse_duration(text) if text is not None else 0.0
-    except ValueError as error:
-        raise click.BadParameter(f"{text!r} is {error}", param_hint="--keep-old") from error
 
 
 add_actions(user)

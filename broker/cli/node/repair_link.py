@@ -14,10 +14,8 @@ from types import TracebackType
 from broker.cluster.peers import FrameHeader
 from broker.config import Config, join_address
 from broker.errors import ConfigError
-from broker.security.credentials import Secret
+from broker.server.joining import connect_to_peer, proofs_of
 from broker.server.net.certificates import Certificates, log_incoming_tls_failure
-from broker.server.net.dealer_socket import PeerLink
-from broker.server.net.peer_auth import PeerAuthenticator
 from broker.server.net.router_socket import Port
 from broker.server.net.socket_watcher import SocketWatcher
 from broker.server.net.transport import PEER_BYTES_MAX
@@ -76,19 +74,9 @@ class RepairLink:
         self._watch = SocketWatcher(self._loop)
         self._came = asyncio.Event()
         self._port.listen(self._watch, self._came.set)
-        proofs = PeerAuthenticator(
-            Secret(config, "cluster_secret"), lambda: config.require_security
-        )
+        proofs = proofs_of(config)
         self._links = {
-            peer.id: PeerLink(
-                self._watch,
-                peer.host,
-                peer.peer_port,
-                on_reset=lambda: None,
-                keeps=1,
-                tls=certificates.peer if certificates is not None else None,
-                proofs=proofs,
-            )
+            peer.id: connect_to_peer(peer, self._watch, config, proofs)
             for peer in config.cluster_nodes
             if peer.id != config.node_id
         }

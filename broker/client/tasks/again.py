@@ -23,13 +23,13 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum
 from itertools import islice
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import asdict, replace
 
 from broker.client.queues.messages import Found
-from broker.client.session.checks import KEY_BYTES_MAX
+from broker.client.session.checks import KEY_BYTES_MAX, chunked
 from broker.client.tasks.retry_message import build_retry_message, decode_kept_message, retry_id
 from broker.client.tasks.runs import TaskRun
 from broker.client.tasks.surroundings import Surroundings
@@ -62,7 +62,6 @@ Each prefix is followed by the id of the new task.
 FINAL_STATES: Final = (EndState.SUCCESS, EndState.REVOKED, EndState.IGNORED, *RETRIABLE)
 """The final states of a task."""
 
-T = TypeVar("T")
 ProgressReporter = Callable[[str], object]
 
 
@@ -204,7 +203,7 @@ def assign_verdicts(
     """
     verdicts = chosen.verdicts = dict.fromkeys(runs, Verdict.SENT)
     # Check the queues before the history, so that a task that finishes in between is not missed.
-    for at, some in enumerate(batches(verdicts)):
+    for at, some in enumerate(chunked(verdicts, BATCH)):
         say(f"checking {at * BATCH:,} of {len(verdicts):,} failed runs")
         notes = client.results.get_many(SENT_KEY + run.new_id for run in some)
         successful = succeeded_ids(client, [run.full_id for run in some])
@@ -274,7 +273,7 @@ def find_dead_letters(
     use_of = Surroundings(client).use_of
     for queue, found in elsewhere.items():
         with suppress(NotFound, ResourceLocked):
-            for ids in batches(found):
+            for ids in chunked(found, BATCH):
                 seen = client.browse(queue, ids=ids, limit=BATCH, preview=0).messages
                 letters.update(found[each.id] for each in seen if is_dead_letter(each, use_of))
     return letters
@@ -376,7 +375,7 @@ def send_retries(
         unique.reverse()  # for calls made in the same millisecond
         yield from sorted(unique, key=lambda each: each.content.headers[CALLED_AT])
 
-    for some in batches(messages() if left else ()):
+    for some in chunked(messages() if left else (), BATCH):
         try:
             send_retry_batch(client, chosen, some)
         except Refused as error:
@@ -501,9 +500,3 @@ def _decode_note(note: bytes | None) -> Note | None:
         return None if note is None else msgspec.json.decode(note, type=Note)
     except msgspec.DecodeError:
         return None
-
-
-def batches(items: Iterable[T]) -> Iterator[list[T]]:
-    rest = iter(items)
-    while some := list(islice(rest, BATCH)):
-        yield some

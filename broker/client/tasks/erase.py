@@ -18,11 +18,11 @@ from msgspec.structs import asdict
 from broker.client.queues.messages import Found
 from broker.client.schedule_store import ScheduleStore, applications
 from broker.client.schedules import Entry, encode_entry
-from broker.client.session.checks import KEY_BYTES_MAX, check_sendable
+from broker.client.session.checks import KEY_BYTES_MAX, check_sendable, chunked
 from broker.client.tasks.again import (
+    BATCH,
     FailedRun,
     ProgressReporter,
-    batches,
     find_dead_letters,
     latest_final_runs,
     remove_dead_letters,
@@ -251,7 +251,7 @@ class _Erasure:
 
     def add_runs(self, found: Sequence[Erasable]) -> None:
         erased = self.erased
-        for some in batches(found):
+        for some in chunked(found, BATCH):
             self._delete_leftovers(some)
             for each in some:
                 erased.runs += 1

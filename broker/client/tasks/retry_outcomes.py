@@ -14,10 +14,11 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import asdict, replace
 
+from broker.client.session.checks import chunked
 from broker.client.tasks.again import (
+    BATCH,
     FINAL_STATES,
     RUNS_MAX,
-    batches,
     read_retry_notes,
     succeeded_ids,
 )
@@ -79,7 +80,7 @@ def add_retry_outcomes(
     bodies: Counter[tuple[str, str]] = Counter()
     latest: dict[tuple[str, str], dict[str, Outcome]] = {key: {} for key in listed}
     not_retried = 0
-    for runs in batches(islice(client.tasks.runs(wanted), most)):
+    for runs in chunked(islice(client.tasks.runs(wanted), most), BATCH):
         for run, outcome in zip(runs, finder.outcomes_of(runs), strict=True):
             key = run.task, cause_from(run.error or run.state, run.message)
             not_retried += outcome is Outcome.NOT_RETRIED

@@ -26,6 +26,7 @@ from broker.server.net.certificates import log_outgoing_tls_failure, log_rejecte
 from broker.server.net.connection import Connection
 from broker.server.net.peer_auth import PeerAuthenticator
 from broker.server.net.socket_watcher import SocketWatcher
+from broker.system.futures import resolve
 from broker.system.host_names import RESOLVER, Resolver
 from broker.wire.status import excerpt
 from broker.wire.zmtp import REASON_BYTES_MAX, ZmtpDecoder, encode_handshake
@@ -164,13 +165,9 @@ class PeerLink:
         loop = self._watch.loop
         ended: asyncio.Future[None] = loop.create_future()
 
-        def end() -> None:
-            if not ended.done():
-                ended.set_result(None)
-
         def on_resolved() -> None:
             with contextlib.suppress(RuntimeError):  # the loop has been closed
-                loop.call_soon_threadsafe(end)
+                loop.call_soon_threadsafe(resolve, ended, None)
 
         lookup = self._names.look_up(self._host, on_resolved)
         if lookup.left_s:
@@ -197,8 +194,7 @@ class PeerLink:
         ended: asyncio.Future[None] = self._watch.loop.create_future()
 
         def on_end(_: Connection) -> None:
-            if not ended.done():
-                ended.set_result(None)
+            resolve(ended, None)
 
         wire = ZmtpDecoder(_TYPES, _ANSWER_BYTES_MAX)
         # The proof is sent only after the peer's certificate has been verified.

@@ -24,6 +24,7 @@ from broker.server.engine import Engine
 from broker.server.webhooks.sender import WebhookSender
 from broker.server.webhooks.threads import in_daemon_thread
 from broker.sessions.combined_status import GatheredStatus
+from broker.system.futures import resolve
 from broker.wire.webhooks import WebhookAnnounce
 
 POLL_S: Final = 0.5
@@ -73,7 +74,7 @@ class HealthMonitor:
             self._vhosts = self._overdue = None
             return
         gathered: asyncio.Future[GatheredStatus] = asyncio.Future()
-        engine.gather("status", lambda got: None if gathered.done() else gathered.set_result(got))
+        engine.gather("status", partial(resolve, gathered))
         reports = await gathered
         seen, self._vhosts = await in_daemon_thread(lambda: self._observe(reports))
         if engine.metadata_term != term:

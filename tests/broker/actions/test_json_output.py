@@ -282,7 +282,9 @@ class Cluster:
         deploys=lambda: [Deploy(name="v1", at_ms=1, vhost="/")],
         gone_workers=lambda: [GONE],
     )
-    locks = SimpleNamespace(list=lambda *_, **how: LockPage(locks=[]), show=lambda *which: LOCK)
+    locks = SimpleNamespace(
+        list=lambda *_, **how: LockPage(locks=[]), all=list, show=lambda *which: LOCK
+    )
 
     def cache(self, name: str, **how: Any) -> Any:
         return SimpleNamespace(delete=lambda key: True, get=lambda key: None)
