@@ -16,7 +16,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 import msgspec
 from msgspec import Raw
@@ -30,7 +30,7 @@ from broker.client.schedules import (
     encode_entry,
     requested_run_id,
 )
-from broker.client.session.checks import chunked, truncate_with_hash
+from broker.client.session.checks import chunked, decode_or_none, truncate_with_hash
 from broker.errors import Code, ContentTooLarge, DeadlineExceeded, refusal
 from broker.wire.cache import APPLICATIONS_KEY, ENTRIES_CACHE, RUNS_CACHE, ScheduleEdit
 
@@ -51,7 +51,6 @@ Stored: TypeAlias = "Entry | str"
 Change: TypeAlias = Callable[[str, "Stored | None"], "Entry | None"]
 """Maps an entry's name and current value to its new value, where None means that it is absent."""
 
-_T = TypeVar("_T")
 _decode_bucket = msgspec.json.Decoder(dict[str, Raw]).decode
 _decode_entry = msgspec.json.Decoder(Entry).decode
 
@@ -66,14 +65,7 @@ def _cache(client: Client, name: str, capacity_bytes: int = 0) -> Cache:
 
 
 def _names(data: bytes | None) -> list[str]:
-    return _decoded(data, list[str]) or []
-
-
-def _decoded(data: bytes | None, kind: type[_T]) -> _T | None:
-    try:
-        return None if data is None else msgspec.json.decode(data, type=kind)
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        return None
+    return decode_or_none(data, list[str]) or []
 
 
 def _parse_entry(raw: Raw) -> Stored:
@@ -324,7 +316,7 @@ class ScheduleStore:
         for batch in chunked(names, _KEYS_PER_CALL):
             values = self._runs.get_many(map(self._record_key, batch))
             for name in batch:
-                if record := _decoded(values.get(self._record_key(name)), Record):
+                if record := decode_or_none(values.get(self._record_key(name)), Record):
                     found[name] = record
         return found
 
@@ -339,7 +331,7 @@ class ScheduleStore:
 
     def summary(self) -> Summary | None:
         """Return the scheduler's last summary, or None if no scheduler has read the entries."""
-        return _decoded(self._runs.get(self._prefix), Summary)
+        return decode_or_none(self._runs.get(self._prefix), Summary)
 
     def save_summary(self, summary: Summary) -> None:
         self._runs.put(self._prefix, msgspec.json.encode(summary))

@@ -19,7 +19,7 @@ from uuid import UUID, uuid5
 import msgspec
 
 from broker.client.results import Results
-from broker.client.session.checks import KEY_BYTES_MAX, truncate_with_hash
+from broker.client.session.checks import KEY_BYTES_MAX, decode_or_none, truncate_with_hash
 
 if TYPE_CHECKING:
     from broker.client.client import Client
@@ -157,11 +157,7 @@ def described_names(results: Results) -> dict[str, int]:
 
 def read_description(client: Client, application: str) -> Description | None:
     """Return the `beat_schedule` entries that an application's scheduler has published."""
-    data = client.results.get(description_key(application))
-    try:
-        return msgspec.json.decode(data, type=Description) if data else None
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        return None
+    return decode_or_none(client.results.get(description_key(application)), Description)
 
 
 def describe(results: Results, name: str, description: Description) -> None:

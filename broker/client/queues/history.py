@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from broker.client.session.checks import check_name, check_sendable
+from broker.client.session.checks import check_name
 from broker.client.session.session import Session
 from broker.wire.queue_history import QueueHistory, ReadQueueHistory
 
@@ -37,7 +37,7 @@ class QueueHistoryCalls(Session):
         """
         if queue is not None:
             check_name("queue", queue)
-        asked = ReadQueueHistory(0, queue, since_ms, until_ms, step_ms)
-        check_sendable(asked)
-        answer = self.call(lambda seq: msgspec.structs.replace(asked, seq=seq), timeout)
+        answer = self.call(
+            lambda seq: ReadQueueHistory(seq, queue, since_ms, until_ms, step_ms), timeout
+        )
         return msgspec.convert(answer, QueueHistory)

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import msgspec
 
 from broker import protocol as p
-from broker.client.session.checks import check_name, check_sendable
+from broker.client.session.checks import check_name
 from broker.client.session.session import Session
 from broker.errors import InvalidArgument
 from broker.wire.keys import HOLD_MS_MAX, TOP_KEYS, KeysView, PurgeStep, key_error
@@ -116,7 +116,6 @@ class KeyCalls(Session):
         self, operation: p.ListKeys | p.SetKey | p.HoldKey | p.PurgeKey, timeout: float | None
     ) -> object:
         check_name("queue", operation.queue)
-        check_sendable(operation)
         return self.call(lambda seq: msgspec.structs.replace(operation, seq=seq), timeout)
 
 

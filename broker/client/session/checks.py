@@ -146,6 +146,14 @@ def chunked(items: Iterable[T], size: int) -> Iterator[tuple[T, ...]]:
         yield part
 
 
+def decode_or_none(data: bytes | None, kind: type[T]) -> T | None:
+    """Decode stored JSON. Return None if it is absent or invalid, since any client can write it."""
+    try:
+        return None if data is None else msgspec.json.decode(data, type=kind)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return None
+
+
 def truncate_with_hash(text: str, most: int) -> str:
     """Truncate `text` to at most `most` UTF-8 bytes, appending its SHA-256 if it was altered.
 

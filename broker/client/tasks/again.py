@@ -29,7 +29,7 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from broker.client.queues.messages import Found
-from broker.client.session.checks import KEY_BYTES_MAX, chunked
+from broker.client.session.checks import KEY_BYTES_MAX, chunked, decode_or_none
 from broker.client.tasks.retry_message import build_retry_message, decode_kept_message, retry_id
 from broker.client.tasks.runs import TaskRun
 from broker.client.tasks.surroundings import Surroundings
@@ -487,16 +487,10 @@ def record_retry(client: Client, run: FailedRun, queue: str, new_id: str) -> Non
 
 def read_retry_note(client: Client, new_id: str) -> Note | None:
     """Return the record of a run's retry, or None. `new_id` comes from `retry_id`."""
-    return _decode_note(client.results.get(SENT_KEY + new_id))
+    return decode_or_none(client.results.get(SENT_KEY + new_id), Note)
 
 
 def read_retry_notes(client: Client, new_ids: Iterable[str]) -> list[Note | None]:
     """Return the result of `read_retry_note` for each ID."""
-    return [_decode_note(note) for note in client.results.get_many(SENT_KEY + id for id in new_ids)]
-
-
-def _decode_note(note: bytes | None) -> Note | None:
-    try:
-        return None if note is None else msgspec.json.decode(note, type=Note)
-    except msgspec.DecodeError:
-        return None
+    notes = client.results.get_many(SENT_KEY + id for id in new_ids)
+    return [decode_or_none(note, Note) for note in notes]

@@ -8,7 +8,6 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from broker.client.session.checks import check_sendable
 from broker.client.session.sender import Build
 from broker.client.tasks.runs import RunPage, TaskRun, to_task_run
 from broker.client.tasks.stats import TaskNumbers, aggregate_stats
@@ -39,11 +38,7 @@ class Tasks:
 
     def __init__(self, call: Callable[[Build, float | None], Any]) -> None:
         """Store `call`, the function that sends a request and returns the response."""
-        self._send = call
-
-    def _call(self, build: Build, timeout: float | None) -> Any:
-        check_sendable(build(0))
-        return self._send(build, timeout)
+        self._call = call
 
     # --- task history ---------------------------------------------------------------------
 

@@ -18,7 +18,7 @@ from msgspec.structs import asdict
 from broker.client.queues.messages import Found
 from broker.client.schedule_store import ScheduleStore, applications
 from broker.client.schedules import Entry, encode_entry
-from broker.client.session.checks import KEY_BYTES_MAX, check_sendable, chunked
+from broker.client.session.checks import KEY_BYTES_MAX, chunked
 from broker.client.tasks.again import (
     BATCH,
     FailedRun,
@@ -149,7 +149,6 @@ def _search(
         build = partial(
             wire.FindErasable, source=source, filter=wanted, after=after, embedded=is_address
         )
-        check_sendable(build(0))
         step = msgspec.convert(client.call(build, None), wire.FoundErasable)
         if erases_embedded and is_address and not step.embedded:
             raise PreconditionFailed("upgrade all nodes to erase an address within longer names")
