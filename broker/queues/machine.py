@@ -52,6 +52,7 @@ from broker.wire.settings import (
     QueueSettings,
     options_of,
 )
+from broker.wire.status import count_text
 from broker.wire.task_ends import NAME_MAX
 from broker.wire.unique import CallKind
 
@@ -717,11 +718,11 @@ class QueueMachine(Machine):
         if queue is None:
             return 0
         if command.if_unused and queue.consumers:
-            text = f"the queue has {len(queue.consumers)} consumers"
+            text = f"the queue is still in use by {count_text(len(queue.consumers), 'consumer')}"
             return Refusal(Code.PRECONDITION_FAILED, text)
         count = queue.ready + queue.scheduled + queue.parked
         if command.if_empty and count:
-            text = f"the queue has {count} messages"
+            text = f"the queue is not empty: it has {count_text(count, 'message')}"
             return Refusal(Code.PRECONDITION_FAILED, text)
         queue.schedule_finalization_of_waiting(Ending.QUEUE_DELETED, command.by)
         if (pending := queue.pending_finalizations) is not None:

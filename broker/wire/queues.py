@@ -266,7 +266,7 @@ ENDS_TASKS: Final = "x-ends-tasks"
 """Consumer argument by which a Celery worker declares that it can finalize tasks (`Ending`)."""
 
 ENDS_TASKS_LOGGED: Final = "ends-tasks"
-"""The name of `ENDS_TASKS` in the log, written only if all nodes support `Outcome.BEGUN`.
+"""The name of `ENDS_TASKS` in the log.
 
 Nodes of earlier releases copy `ENDS_TASKS` into the log unchanged. That name must have no effect
 there, because their replicas would not honor it.
@@ -288,10 +288,7 @@ WORKER: Final = "x-worker"
 """Consumer argument with the name of the worker, such as w1@web1."""
 
 WORKER_LOGGED: Final = "worker-host-pid"
-"""The name of `WORKER` in the log, where its value also includes the worker's host and pid.
-
-It is written only if all nodes support it.
-"""
+"""The name of `WORKER` in the log, where its value also includes the worker's host and pid."""
 
 
 class SettleMessages(ClientOperation, frozen=True, tag=7):

@@ -39,7 +39,7 @@ It never lets one replace a new call, so a sender's wrong clock cannot make a re
 """
 
 UNIQUE_LOGGED: Final = "raftmq-unique"
-"""Name of the option that holds a `UniqueCall`. A node writes it only if all nodes support it."""
+"""Name of the option that holds a `UniqueCall`."""
 
 ID_BYTES_MAX: Final = 255
 DELAY_MS_MAX: Final = 366 * 86_400_000

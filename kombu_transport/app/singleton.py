@@ -426,7 +426,7 @@ def _combined(first: type, second: type) -> Any:
 
 
 def singleton(
-    task: Callable[..., Any],
+    task: Callable[..., Callable[..., Any]],
     *,
     key: Key = None,
     on_running: str = "wait",
@@ -439,7 +439,7 @@ def singleton(
     across_tenants: bool = False,
     base: type[Task] | None = None,
     **options: Any,
-) -> Any:
+) -> Callable[[Callable[..., Any]], Any]:
     """Return a decorator that defines a singleton task.
 
     Use `@singleton(app.task, key="user", on_running="skip")` in place of `@app.task`. The arguments

@@ -1,7 +1,4 @@
-"""Validates operations on fairness keys and turns them into commands and queries.
-
-Nothing about fairness keys is written to the log until all nodes support the feature.
-"""
+"""Validates operations on fairness keys and turns them into commands and queries."""
 
 from __future__ import annotations
 
