@@ -95,7 +95,8 @@ class Messages(Session):
             task_id: Match only Celery messages with this task id.
             key: Match only messages with this fairness key.
             older_than: Match only messages published at least this many seconds ago.
-            ids: Match only these message ids, regardless of `state`.
+            ids: Match only these message ids, regardless of `state`. If large messages fill the
+                page, it covers only the first `looked` ids.
             preview: Number of characters of each body to include, at most 65,536.
 
         Raises:

@@ -11,10 +11,10 @@ the action stops after examining the number of messages that `count_in_state` co
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from typing import NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from broker.client.queues.messages import Messages, Page
 from broker.client.session.checks import chunked
@@ -77,23 +77,31 @@ def pages(
     preview: int = 0,
 ) -> Iterator[Page]:
     """Yield the matches in order, in pages of up to `size`, by default without bodies."""
-    for ids in list(chunked(chosen.ids, LIMIT_MAX)) or [()]:
-        while True:
-            page = client.browse(
-                chosen.queue,
-                chosen.state,
-                after,
-                size,
-                task=chosen.task,
-                task_id=chosen.task_id,
-                older_than=chosen.older_than,
-                ids=ids,
-                preview=preview,
-            )
-            yield filter_by_state(page, chosen.state) if ids and chosen.ids_in_state else page
-            after = page.next
-            if after is None:
-                break
+    filters: dict[str, Any] = {
+        "task": chosen.task,
+        "task_id": chosen.task_id,
+        "older_than": chosen.older_than,
+    }
+    for ids in chunked(chosen.ids, LIMIT_MAX):
+        found = messages_by_id(client, chosen.queue, ids, preview, state=chosen.state, **filters)
+        page = Page(list(found), None, len(ids))
+        yield filter_by_state(page, chosen.state) if chosen.ids_in_state else page
+    while not chosen.ids:
+        page = client.browse(chosen.queue, chosen.state, after, size, preview=preview, **filters)
+        yield page
+        if (after := page.next) is None:
+            break
+
+
+def messages_by_id(
+    client: Messages, queue: str, ids: Iterable[int], preview: int = 0, **options: Any
+) -> Iterator[MessageView]:
+    """Yield the messages with these IDs. `options` are further arguments of `browse`."""
+    left = tuple(ids)
+    while part := left[:LIMIT_MAX]:
+        page = client.browse(queue, ids=part, limit=len(part), preview=preview, **options)
+        yield from page.messages
+        left = left[page.looked or len(part) :]  # large messages fill a page early
 
 
 def filter_by_state(page: Page, state: str) -> Page:

@@ -29,6 +29,7 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from broker.client.queues.messages import Found
+from broker.client.queues.selection import messages_by_id
 from broker.client.session.checks import KEY_BYTES_MAX, chunked, decode_or_none
 from broker.client.tasks.retry_message import build_retry_message, decode_kept_message, retry_id
 from broker.client.tasks.runs import TaskRun
@@ -273,9 +274,8 @@ def find_dead_letters(
     use_of = Surroundings(client).use_of
     for queue, found in elsewhere.items():
         with suppress(NotFound, ResourceLocked):
-            for ids in chunked(found, BATCH):
-                seen = client.browse(queue, ids=ids, limit=BATCH, preview=0).messages
-                letters.update(found[each.id] for each in seen if is_dead_letter(each, use_of))
+            seen = messages_by_id(client, queue, found)
+            letters.update(found[each.id] for each in seen if is_dead_letter(each, use_of))
     return letters
 
 

@@ -10,6 +10,8 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker.client.queues.messages import Found
+from broker.client.queues.selection import messages_by_id
+from broker.client.session.checks import chunked
 from broker.client.tasks.again import ProgressReporter
 from broker.errors import NotFound, ResourceLocked
 from broker.task_model.dead_letters import is_dead_letter, may_be_delayed, queue_use
@@ -77,19 +79,12 @@ def _pages(client: Client, queue: str) -> Iterator[tuple[list[MessageView], bool
             page = client.browse(queue, state, after, PAGE_MESSAGES, preview=BODY_CHARS_MAX)
             ids = [id for each in page.messages for id in each.call_ids if id != each.id]
             # Joined calls come first, because the caller may delete the listed messages.
-            for joined in _pages_by_id(client, queue, ids):
-                yield joined, True
+            for part in chunked(ids, PAGE_MESSAGES):
+                yield list(messages_by_id(client, queue, part, BODY_CHARS_MAX)), True
             if page.messages:
                 yield page.messages, all(map(_lists_all_calls, page.messages))
             if (after := page.next) is None:
                 break
-
-
-def _pages_by_id(client: Client, queue: str, ids: list[int]) -> Iterator[list[MessageView]]:
-    while part := ids[:PAGE_MESSAGES]:
-        page = client.browse(queue, ids=part, limit=len(part), preview=BODY_CHARS_MAX)
-        yield page.messages
-        ids = ids[page.looked or len(part) :]  # large messages fill a page early
 
 
 def _lists_all_calls(message: MessageView) -> bool:

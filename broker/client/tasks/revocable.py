@@ -7,12 +7,12 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker.client.queues.messages import Found
-from broker.client.session.checks import chunked
+from broker.client.queues.selection import messages_by_id
 from broker.client.tasks.surroundings import Surroundings
 from broker.errors import Refused
 from broker.task_model import status
 from broker.task_model.status import Source, Status
-from broker.wire.queues import LIMIT_MAX, MessageView
+from broker.wire.queues import MessageView
 
 if TYPE_CHECKING:
     from broker.client.client import Client
@@ -58,12 +58,11 @@ def preview_revocation(client: Client, task_ids: Iterable[str]) -> RevocationPre
 def _read_messages(
     client: Client, places: Iterable[Found]
 ) -> Iterator[tuple[tuple[str, int], MessageView]]:
-    """Yield messages by (queue, ID). A page of large messages may omit some."""
+    """Yield messages by (queue, ID)."""
     by_queue: dict[str, list[int]] = {}
     for place in places:
         by_queue.setdefault(place.queue, []).append(place.id)
     for queue, ids in by_queue.items():
-        for part in chunked(ids, LIMIT_MAX):
-            with suppress(Refused):  # the queue was deleted
-                for message in client.browse(queue, ids=part, limit=len(part), preview=0).messages:
-                    yield (queue, message.id), message
+        with suppress(Refused):  # the queue was deleted
+            for message in messages_by_id(client, queue, ids):
+                yield (queue, message.id), message
