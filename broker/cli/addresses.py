@@ -20,14 +20,12 @@ from functools import partial
 import msgspec
 
 from broker.cli.http_client import TIMEOUT_S, NoHttp, NoTls, access_error, fetch, is_http_url
-from broker.config import WILDCARDS, is_local_host, split_address
-from broker.errors import ConfigError, RaftMQError
+from broker.config import HTTP_PORT, WILDCARDS, is_local_host, split_address
+from broker.errors import ConfigError
 from broker.security.tls import TlsFiles
 from broker.system.host_names import RESOLVER
 from broker.wire.status import NodeStatus, decode_status
 
-HTTP_PORT = 7652
-"""The default HTTP port, which is tried for older nodes that do not report theirs."""
 DISCOVERY_TIMEOUT_S = 2.0
 """Timeout for a node to report its HTTP port."""
 _SCHEMES = ("raftmq", "raftmqs")
@@ -177,10 +175,7 @@ def http_url_of(
             reached = str(probe.getpeername()[0])
     except OSError as error:
         raise NotReachable(f"{node} is not reachable ({error.strerror or error})") from error
-    if trust is None:
-        told = _probe_client_port(reached, port, told_s)
-    else:
-        told = _probe_client_port_tls(node, trust, told_s)
+    told = _probe_client_port(node, trust, told_s)
     if told is None:
         if _speaks_http(_url(host, port, trust), trust):
             return _url(host, port, trust)
@@ -190,12 +185,9 @@ def http_url_of(
     if not http_port:
         http_host, http_port = "", int(address.rpartition(":")[2] or 0)
     if not http_port:
-        usual = _url(host, HTTP_PORT, trust)
-        if (boot := _boot_at(usual)) and boot == _boot_of_session(node):
-            return usual
         raise NotReachable(
             f"the node at {node} does not report its HTTP port because its version is too old: "
-            f"specify the port explicitly, such as {usual}"
+            f"specify the port explicitly, such as {_url(host, HTTP_PORT, trust)}"
         )
     if http_host in WILDCARDS or (trust is not None and http_host == reached):
         return _url(host, http_port, trust)  # use the name; the certificate may not list the IP
@@ -251,8 +243,10 @@ def _client_addresses(url: str) -> tuple[list[str], bool]:
         status = decode_status(answer)
     except NoHttp as error:
         node = _node_of(url)
-        host, port = split_address(node)
-        if port and _probe_client_port(host, port) is not None:
+        if (
+            split_address(node)[1]
+            and _probe_client_port(node, None, DISCOVERY_TIMEOUT_S) is not None
+        ):
             return [node], False
         raise NotReachable(
             f"{url} is neither the HTTP port nor the client port of a node"
@@ -279,51 +273,29 @@ def client_addresses(status: NodeStatus) -> list[str]:
     return [_authority(host, port) for host, port in found if port]
 
 
-def _probe_client_port(
-    host: str, port: int, told_s: float = DISCOVERY_TIMEOUT_S
-) -> tuple[str, int] | None:
-    """Query a client port for (HTTP address, boot ID). Return None if it is not a client port."""
-    # Imported late, because most commands do not need it.
-    import zmq
-
-    from broker.protocol import Denied, ProtocolError, decode_answers
-
-    context = zmq.Context()
-    try:
-        asked = context.socket(zmq.DEALER)
-        asked.set(zmq.IPV6, int(":" in host))
-        asked.connect(f"tcp://{_authority(host, port)}")
-        asked.send(_probe_frame())
-        if not asked.poll(int(told_s * 1000)):
-            return None
-        answers = decode_answers(asked.recv_multipart()[-1])
-    except (zmq.ZMQError, ProtocolError):
-        return None
-    finally:
-        context.destroy(linger=0)
-    denied = next((answer for answer in answers if isinstance(answer, Denied)), None)
-    return (denied.http_address, denied.boot) if denied is not None else None
-
-
-def _probe_client_port_tls(node: str, trust: TlsFiles, told_s: float) -> tuple[str, int] | None:
-    """Query a TLS client port for the node's HTTP address and boot ID.
+def _probe_client_port(node: str, trust: TlsFiles | None, told_s: float) -> tuple[str, int] | None:
+    """Query a client port for the node's HTTP address and boot ID.
 
     Return None if it is not a client port. Raise `NotReachable` if the certificate is invalid.
     """
     # Imported late, because most commands do not need it.
-    from broker.client.session.link import CLOSED_EARLY, NOT_A_CLIENT_PORT
+    import zmq
+
+    from broker.client.session.link import CLOSED_EARLY, NOT_A_CLIENT_PORT, Link
     from broker.client.session.tls_link import TlsLink
     from broker.client.session.wake_signal import WakeSignal
-    from broker.protocol import Denied, ProtocolError, decode_answers
+    from broker.protocol import Denied, Hello, ProtocolError, decode_answers, encode_operations
 
-    link = TlsLink(trust, None, node, WakeSignal())
+    context, wake = zmq.Context(), WakeSignal()
+    link = Link(context, node, wake) if trust is None else TlsLink(trust, None, node, wake)
     ends, asked = time.monotonic() + told_s, False
     try:
         while time.monotonic() < ends and not link.down:
             link.wait(50)
             link.poll_events()
             if link.up and not asked:
-                asked = link.send(_probe_frame())
+                # A node includes its HTTP address when it rejects this invalid handshake.
+                asked = link.send(encode_operations(0, [Hello(0, 0, b"", "/", "", {}, 0, {})]))
             if frame := link.receive():
                 answers = decode_answers(frame)
                 denied = next((each for each in answers if isinstance(each, Denied)), None)
@@ -332,16 +304,10 @@ def _probe_client_port_tls(node: str, trust: TlsFiles, told_s: float) -> tuple[s
         return None
     finally:
         link.close()
+        context.destroy(linger=0)
     if link.down and link.fault not in (CLOSED_EARLY, NOT_A_CLIENT_PORT):
         raise NotReachable(f"{node} is {link.fault}")
     return None
-
-
-def _probe_frame() -> bytes:
-    """Return an invalid handshake frame. A node includes its HTTP address when rejecting it."""
-    from broker.protocol import Hello, encode_operations
-
-    return encode_operations(0, [Hello(0, 0, b"", "/", "", {}, 0, {})])
 
 
 def _speaks_http(url: str, trust: TlsFiles | None = None) -> bool:
@@ -356,17 +322,6 @@ def _boot_at(url: str, trust: TlsFiles | None = None) -> int:
     try:
         return decode_status(fetch(url, "/status", trust=trust)[1]).boot
     except (OSError, msgspec.DecodeError):
-        return 0
-
-
-def _boot_of_session(node: str) -> int:
-    """Return the boot ID of the node at a client address, or 0 if it is unknown."""
-    from broker.client import Client
-
-    try:
-        with Client(f"raftmq://{node}//", name="raftmq") as client:
-            return int(client.inspect("status")["boot"])
-    except RaftMQError:
         return 0
 
 

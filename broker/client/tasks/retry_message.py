@@ -13,6 +13,9 @@ Only JSON bodies are parsed, and argument values are preserved exactly. Nothing 
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 from uuid import UUID, uuid5
 
@@ -38,12 +41,13 @@ _DROPPED_HEADER_PREFIXES: Final = (DEATHS, "x-deduplication-", "x-first-death-",
 """Prefixes of the headers that apply only to the original message."""
 _CHORD_OPTIONS: Final = ("chord", "group_id", "group_index")
 _PART_IDS: Final = ("group_id", "task_id")
-_NULL: Final = Raw(b"null")
 
-_Object = dict[str, Raw]
-_decode_body = msgspec.json.Decoder(tuple[Raw, Raw, _Object]).decode
-_decode_chain = msgspec.json.Decoder(list[_Object] | None).decode
-_decode_object = msgspec.json.Decoder(_Object).decode
+_verbatim = msgspec.json.Decoder(tuple[Raw, Raw, dict[str, Any]], float_hook=Raw)
+_CODECS: Final[tuple[tuple[Callable[[bytes], Any], Callable[[Any], bytes]], ...]] = (
+    (_verbatim.decode, msgspec.json.encode),
+    # For JSON with a lone surrogate or NaN, which msgspec cannot skip over.
+    (partial(decode_task_json, kind=tuple[Any, Any, dict[str, Any]], exact=True), encode_task_json),
+)
 
 
 def retry_id(run: TaskRun) -> str:
@@ -89,42 +93,13 @@ def build_retry_message(old: Content, new_id: str) -> Content:
 
 def _without_chord(body: bytes) -> bytes:
     """Return a message body in which neither the task nor its chain belongs to a chord."""
-    try:
-        args, kwargs, links = _decode_body(body)
-        chain = _decode_chain(links.get("chain", _NULL))
-        for link in chain or ():
-            if link.get("subtask_type", _NULL) != _NULL:
-                return _decoded_without_chord(body)
-            options = _decode_object(link.get("options", b"{}"))
-            if options.get("chord", _NULL) != _NULL:
-                kept = {
-                    name: value for name, value in options.items() if name not in _CHORD_OPTIONS
-                }
-                link["options"] = Raw(msgspec.json.encode(_with_repair_header(kept, options)))
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        return _decoded_without_chord(body)
-    return msgspec.json.encode((args, kwargs, {**links, "chain": chain, "chord": None}))
-
-
-def _with_repair_header(kept: _Object, options: _Object) -> dict[str, Any]:
-    headers = msgspec.json.decode(options.get("headers", _NULL), type=_Object | None) or {}
-    ids = [options.get(name, _NULL) for name in _PART_IDS]
-    return {**kept, "headers": {**headers, REPAIRS_PART: ids}}
-
-
-def _decoded_without_chord(body: bytes) -> bytes:
-    """Detach a body from its chord by fully decoding it.
-
-    This is the slow path of `_without_chord`, for nested workflows and for JSON with a lone
-    surrogate or NaN, which msgspec cannot skip over.
-    """
-    try:
-        args, kwargs, links = decode_task_json(body, tuple[Any, Any, dict[str, Any]], exact=True)
-        for link in msgspec.convert(links.get("chain"), list[Any] | None) or ():
-            _detach(link)
-        return encode_task_json((args, kwargs, {**links, "chord": None}))
-    except UNREADABLE:  # the body may be compressed
-        return body
+    for decode, encode in _CODECS:
+        with suppress(*UNREADABLE):
+            args, kwargs, links = decode(body)
+            for link in msgspec.convert(links.get("chain"), list[Any] | None) or ():
+                _detach(link)
+            return encode((args, kwargs, {**links, "chord": None}))
+    return body  # it may be compressed
 
 
 def _detach(signature: Any) -> None:

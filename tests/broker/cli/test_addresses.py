@@ -19,7 +19,7 @@ import pytest
 import zmq
 from click.testing import CliRunner
 
-from broker.cli import addresses, cli, http_client
+from broker.cli import cli, http_client
 from broker.cli.addresses import (
     NodeSearch,
     NotReachable,
@@ -205,10 +205,7 @@ def test_client_url_fails_for_older_node_without_peers(
         client_url(f"http://127.0.0.1:{http_port}")
 
 
-def test_http_url_lookup_fails_for_older_node(
-    old_node: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(addresses, "HTTP_PORT", free_port())
+def test_http_url_lookup_fails_for_older_node(old_node: int) -> None:
     with pytest.raises(NotReachable, match="does not report its HTTP port"):
         http_url_of(f"127.0.0.1:{old_node}")
 

@@ -58,3 +58,9 @@ def test_body_that_is_not_plain_json_is_unchanged(body: bytes) -> None:
 @pytest.mark.parametrize("payload", [b"\xc1", encode_content(Content(JSON, {}, b"{}"))])
 def test_rerun_requires_task_protocol_2(payload: bytes) -> None:
     assert decode_kept_message(KeptMessage("", "celery", 0, payload)) is None
+
+
+def test_numbers_in_nested_steps_keep_their_digits():
+    step = b'{"subtask_type":"group","kwargs":{"tasks":[{"args":[0.10,123456789012345678901234]}]}}'
+    body = b'[[],{},{"chain":[%s],"chord":null}]' % step
+    assert build_retry_message(Content(JSON, HEADERS, body), "new").body == body
