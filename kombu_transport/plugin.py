@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext, suppress
 from datetime import datetime, timezone
 from functools import wraps
-from itertools import islice
+from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
@@ -313,11 +313,16 @@ def scheduled(
     **_: Any,
 ) -> None:
     """Show scheduled messages, earliest first."""
+    from broker.client.tasks.scheduled import is_scheduled, newest_calls
+    from broker.task_model.headers import eta_ms
+
     found: list[MessageView] = []
     for queue in _queues(client, queues):
-        first = islice(_browse(client, queue["name"], "scheduled", task=task), limit)
-        found += (message for message in first if not message.held)  # those come last
-    found = sorted(found, key=lambda m: m.due_ms or 0)[:limit]
+        messages = _browse(client, queue["name"], "scheduled", task=task)
+        timed = takewhile(lambda m: not m.held, messages)  # held messages come last
+        found += islice(filter(is_scheduled, timed), limit)
+    found = newest_calls(client, sorted(found, key=lambda m: eta_ms(m) or 0)[:limit], PREVIEW)
+    found = [msgspec.structs.replace(m, due_ms=eta_ms(m)) for m in found]
     if as_json:
         _print_json(found)
         return

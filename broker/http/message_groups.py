@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
+from broker.client.tasks.scheduled import is_scheduled, newest_calls
 from broker.client.tasks.surroundings import Surroundings
 from broker.errors import NotFound
 from broker.http.client_pool import UserClient
@@ -105,7 +106,7 @@ class QueueGroups:
     def scheduled(
         self, client: UserClient, limit: int = SCHEDULED, after: str = ""
     ) -> ScheduledView:
-        """List the scheduled messages of all queues, earliest first, except those set aside."""
+        """List scheduled messages of all queues, earliest first, unless set aside or expired."""
         vhost = client.address.vhost
         queues = [
             q
@@ -140,6 +141,7 @@ class QueueGroups:
                 read(name, more)
                 heapify(heap)
         last = found[-1] if found and heap else None
+        found = newest_calls(client, list(filter(is_scheduled, found)))
         return ScheduledView(
             list(map(_without_content, found)) if client.asker.reader else found,
             None if last is None else f"{last.due_ms},{last.id}",

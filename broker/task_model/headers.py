@@ -17,6 +17,7 @@ from broker.wire.task_ends import (
     sanitize_name,
     truncate_text,
 )
+from broker.wire.unique import UNIQUE
 
 Headers: TypeAlias = Mapping[str, Any]
 
@@ -53,13 +54,24 @@ def parse_time_ms(value: object) -> int | None:
 
 def has_expired(message: MessageView) -> bool:
     """Return whether a task's `expires` had passed when its message was read."""
-    expires_ms = parse_time_ms(message.headers.get("expires"))
-    return expires_ms is not None and expires_ms < message.published_ms + message.age_ms
+    expiries = [parse_time_ms(message.headers.get("expires"))]
+    if _has_shared_times(message):
+        expiries.append(message.expires_ms)
+    return all(ms is not None and ms < message.published_ms + message.age_ms for ms in expiries)
 
 
 def eta_ms(message: MessageView) -> int | None:
     """Return a task's ETA, or None. Its message becomes due a few seconds earlier."""
-    return None if message.held else parse_time_ms(message.headers.get("eta")) or message.due_ms
+    if message.held:
+        return None
+    if message.due_ms and _has_shared_times(message):
+        return message.due_ms
+    return parse_time_ms(message.headers.get("eta")) or message.due_ms
+
+
+def _has_shared_times(message: MessageView) -> bool:
+    """Return whether the queue combines a call's due time and expiry with those of other calls."""
+    return message.calls > 1 or (message.headers.get(UNIQUE) is not None and not message.deaths)
 
 
 def delay_delivery(options: dict[str, Any], due_ms: int, now_ms: int) -> None:

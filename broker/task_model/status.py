@@ -19,9 +19,9 @@ from datetime import datetime, timezone
 from enum import Enum
 from typing import Any, Final, NamedTuple
 
-from broker.task_model.dead_letters import UseOf, is_dead_letter, is_dead_place
+from broker.task_model.dead_letters import UseOf, death_reason, is_dead_letter, is_dead_place
 from broker.task_model.headers import eta_ms, has_expired
-from broker.wire.queues import Ending, MessageView
+from broker.wire.queues import UNROUTABLE_TASKS, Ending, MessageView
 
 
 class Status(Enum):
@@ -61,6 +61,7 @@ class Evidence(NamedTuple):
     at_ms: int = 0  #: when the message was observed, or when the run finished
     message_id: int = 0  #: id of the related message, or 0 if unknown
     is_unsent: bool = False  #: a run that had no message
+    may_have_started: bool = False  #: a revoked message that is still in flight
 
 
 NO_EVIDENCE: Final = Evidence(Source.MESSAGE, Status.UNKNOWN)
@@ -95,7 +96,8 @@ def decide(evidence: Iterable[Evidence]) -> Evidence:
     messages = [each for each in found[Source.MESSAGE] if not _is_finished(each, result, runs)]
     if messages:
         message = min(messages, key=lambda each: (_ORDER.index(each.status), -each.sent_ms))
-        if message.status is Status.RESERVED and result and result.status is Status.RUNNING:
+        is_on_worker = message.status is Status.RESERVED or message.may_have_started
+        if is_on_worker and result and result.status is Status.RUNNING:
             return result if _covers(result, message) else message
         return message
     if result is not None and _is_final(result) and not _explains(last_run, result):
@@ -132,7 +134,8 @@ def _covers(result: Evidence, message: Evidence) -> bool:
         is_later = result.sent_ms > message.sent_ms + SLACK_MS
         return is_later or result.message_id == message.message_id
     has_run = message.status in (Status.RUNNING, Status.RESERVED, Status.LOST)
-    return result.sent_ms + (SLACK_MS if has_run else 0) >= message.sent_ms
+    slack_ms = SLACK_MS if has_run or message.may_have_started else 0
+    return result.sent_ms + slack_ms >= message.sent_ms
 
 
 def _is_finished(message: Evidence, result: Evidence | None, runs: list[Evidence]) -> bool:
@@ -194,13 +197,23 @@ def message_evidence(message: MessageView, use_of: UseOf, *, is_running: bool = 
         status = Status.LOST
     elif message.running or is_running:
         status = Status.RUNNING
-    elif message.revoked or (is_waiting and has_expired(message)):
+    elif message.revoked or message.revoked_in_flight or (is_waiting and has_expired(message)):
         status = Status.REVOKED  # the message stays until a worker discards it
     elif status is Status.RESERVED and (eta_ms(message) or 0) > now_ms:
         status = Status.SCHEDULED
     elif is_copy:
         source, status = Source.COPY, Status.DEAD
-    return Evidence(source, status, message.published_ms, now_ms, message.id)
+    evidence = Evidence(source, status, message.published_ms, now_ms, message.id)
+    return evidence._replace(may_have_started=message.revoked_in_flight)
+
+
+def message_reason(message: MessageView, status: Status) -> str:
+    """Return why a message gives its task this status, or "" if that needs no explanation."""
+    if status is Status.REVOKED:
+        return "revoked" if message.revoked or message.revoked_in_flight else "expired"
+    if status is Status.DEAD:
+        return "unroutable" if message.queue == UNROUTABLE_TASKS else death_reason(message)
+    return message.held_text if message.held else message.reason
 
 
 def location_evidence(queue: str, state: str) -> Evidence:

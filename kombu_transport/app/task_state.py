@@ -15,7 +15,6 @@ from celery import states
 
 from broker.client.tasks.lookup import TaskLookup
 from broker.task_model.status import Status
-from broker.wire.queues import removal_reason
 from kombu_transport.results.removed_tasks import PolledTasks
 from kombu_transport.runtime.client import borrow_client
 
@@ -36,7 +35,7 @@ class TaskState(msgspec.Struct, frozen=True, kw_only=True):
     result_state: str  #: state in the result backend; PENDING if there is no result
     name: str = ""  #: task name
     queue: str = ""  #: queue that contains the task's message
-    due: datetime | None = None  #: when a scheduled message becomes ready for delivery
+    due: datetime | None = None  #: a scheduled task's ETA
     #: worker that is running the task or was lost with it; host:pid if its name is unknown
     worker: str = ""
     since: datetime | None = None  #: when the worker received the task, or was lost
@@ -60,32 +59,28 @@ def task_state(app: Any, task_id: str) -> TaskState:
     finally:
         PolledTasks.is_off.reset(token)
     stored = states.PENDING if found.result is None else str(found.result["status"])
-    state = TaskState(id=task_id, state=found.state, result_state=stored)
+    state = TaskState(id=task_id, state=found.state, result_state=stored, reason=found.reason)
     message, removed, gone = found.message, found.removed, found.lost_with
     if state.state == stored in states.READY_STATES:
         return state
     if removed is not None and found.status in (Status.REVOKED, Status.MERGED):
-        reason = removal_reason(removed.ending, removed.detail)
-        return msgspec.structs.replace(state, queue=removed.queue, reason=reason)
+        return msgspec.structs.replace(state, queue=removed.queue)
     if message is None and found.status is Status.RUNNING:
         return msgspec.structs.replace(state, state=stored)  # STARTED or a custom state
     if message is None:
         last = found.past.last
         return state if last is None else msgspec.structs.replace(state, name=last.task)
     worker, since_ms = found.worker, message.holder.since_ms if message.holder else None
-    has_expired = found.status is Status.REVOKED and not message.revoked
-    reason = message.held_text if message.held else message.reason
     if gone is not None and message.lost:
         worker, since_ms = gone.worker, gone.at_ms
     return msgspec.structs.replace(
         state,
         name=message.task,
         queue=message.queue,
-        due=None if message.held else _time(message.due_ms),
+        due=_time(found.due_ms),
         worker=worker,
         since=_time(since_ms),
         deliveries=message.deliveries,
-        reason="expired" if has_expired else reason,
     )
 
 

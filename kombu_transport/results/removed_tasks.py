@@ -206,7 +206,7 @@ def find_removed_tasks(client: Client, task_ids: list[str]) -> dict[str, str]:
                 evidence[message.task_id].append(
                     status.message_evidence(message, lambda _: QueueUse())
                 )
-                reasons[message.task_id] = "revoked" if message.revoked else "expired"
+                reasons[message.task_id] = status.message_reason(message, Status.REVOKED)
                 shown.add((queue, message.id))
     for id, places in traced.items():
         unshown = (p for p in places if isinstance(p, Found) and (p.queue, p.id) not in shown)
@@ -216,5 +216,9 @@ def find_removed_tasks(client: Client, task_ids: list[str]) -> dict[str, str]:
                 continue
             evidence[id].append(status.removal_evidence(removed.ending))
             reasons[id] = removal_reason(removed.ending, removed.detail)
-    decided = ((id, status.decide(found).status) for id, found in evidence.items())
-    return {id: reasons[id] for id, found in decided if found is Status.REVOKED}
+    decided = ((id, status.decide(found)) for id, found in evidence.items())
+    return {
+        id: reasons[id]
+        for id, found in decided
+        if found.status is Status.REVOKED and not found.may_have_started
+    }

@@ -120,7 +120,12 @@ def test_dashboard_matches_table_of_task_situations(open_page, cluster, tmp_path
             page.locator("dt:text-is('State') + dd").get_by_text(badge, exact=True).wait_for()
         for id, listed in column("listed").items():
             state, _, detail = listed.partition(" ")
-            tab_name = {"expired": "queued", "dead-among-live": "queued"}.get(id, state)
+            tab_name = {
+                "expired": "queued",
+                "expired-before-eta": "scheduled",
+                "revoked-prefetched": "queued",
+                "dead-among-live": "queued",
+            }.get(id, state)
             visit(f"state={tab_name}&text={id}")
             word = {"unique": "waiting", "unregistered": "no worker"}.get(detail, detail or state)
             row = page.get_by_role("row").filter(has=page.locator(f"a[href*='id={id}&']"))

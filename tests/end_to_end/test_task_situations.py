@@ -18,9 +18,12 @@ from tests.end_to_end.http_calls import done
 from tests.support.celery_worker import URL, WORKERS
 from tests.support.cluster import ROOT, Cluster, python_environment
 from tests.support.entry_points import python_path
-from tests.support.task_situations import SITUATIONS, column, staged
+from tests.support.task_situations import ETA, SITUATIONS, column, staged
 
 pytestmark = pytest.mark.slow
+
+JOINED = column("is_joined").keys()
+LISTED = {id: listed for id, listed in column("listed").items() if id not in JOINED}
 
 
 @pytest.fixture(scope="module")
@@ -67,12 +70,53 @@ def test_task_state_matches_table(shop):
     assert {id: task_state(shop.app, id).state for id in SITUATIONS} == column("shown")
 
 
+def test_task_state_gives_reason_for_tasks_that_will_not_run(shop):
+    reasons = {id: task_state(shop.app, id).reason for id in shown_as("REVOKED", "DEAD")}
+    assert {id: reason.partition(" by ")[0] for id, reason in reasons.items()} == column("reason")
+
+
+def test_due_time_is_the_eta(shop, get):
+    (listed,) = get("/tasks?state=scheduled&task_id=scheduled")["tasks"]
+    views = listed, get("/tasks/scheduled"), task_command(shop, "show", "scheduled")
+    assert {each["due_ms"] for each in views} == {ETA.timestamp() * 1000}
+    assert task_state(shop.app, "scheduled").due == ETA
+
+
+@pytest.mark.parametrize("id", JOINED)
+def test_task_list_finds_joined_call_by_id(shop, id):
+    state = SITUATIONS[id].listed
+    assert listed_in([task_command(shop, "list", "--state", state, "--task-id", id)]) == {id: state}
+
+
+@pytest.mark.parametrize(
+    ("command", "text"),
+    [
+        ("task list parked", "task show parked"),
+        ("task list --task-id unroutable", "task show unroutable"),
+        ("task show prefetched", "CHECKED_OUT"),
+        ("task show revoked", "succeed was revoked by"),
+        ("schedule list", "debounced-newer"),
+    ],
+)
+def test_text_output_describes_situation(shop, command, text):
+    assert text in CliRunner().invoke(cli, [*command.split(), "--url", shop.url]).output
+
+
+def test_task_show_prints_time_of_stored_result_in_utc(shop):
+    stored = {"status": "REVOKED", "date_done": "2026-01-02T12:00:00.123456+09:00"}
+    shop.app.backend.set(shop.app.backend.get_key_for_task("stored"), json.dumps(stored))
+    assert (
+        "03:00:00" in CliRunner().invoke(cli, ["task", "show", "stored", "--url", shop.url]).output
+    )
+
+
 def test_get_gives_up_only_on_revoked_tasks(shop):
-    assert find_removed_tasks(shop.client, list(SITUATIONS)).keys() == shown_as("REVOKED")
+    removed = shown_as("REVOKED") - {"revoked-prefetched"}  # its worker stores the result
+    assert find_removed_tasks(shop.client, list(SITUATIONS)).keys() == removed
 
 
 def test_only_unfinished_tasks_can_be_revoked(shop):
-    unfinished = shown_as("QUEUED", "SCHEDULED", "CHECKED_OUT", "STARTED")
+    unfinished = shown_as("QUEUED", "SCHEDULED", "CHECKED_OUT", "STARTED") - {"revoked-running"}
     assert set(preview_revocation(shop.client, SITUATIONS).unfinished) == unfinished
 
 
@@ -83,7 +127,7 @@ def test_task_show_matches_table(shop):
 def test_task_list_matches_table(shop):
     filters = [(), *(("--state", state) for state in LIVE_STATES)]
     pages = [task_command(shop, "list", "--limit", "200", *each) for each in filters]
-    assert listed_in(pages) == column("listed")
+    assert listed_in(pages) == LISTED
 
 
 def test_celery_dead_matches_table(shop):
@@ -92,7 +136,9 @@ def test_celery_dead_matches_table(shop):
 
 
 def test_celery_scheduled_matches_table(shop):
-    assert {each["task_id"] for each in celery_command(shop, "scheduled")} == shown_as("SCHEDULED")
+    due = {each["task_id"]: each["due_ms"] for each in celery_command(shop, "scheduled")}
+    assert due.keys() == shown_as("SCHEDULED") - JOINED
+    assert due["scheduled"] == ETA.timestamp() * 1000
 
 
 def test_http_task_matches_table(get):
@@ -101,7 +147,7 @@ def test_http_task_matches_table(get):
 
 def test_http_task_list_matches_table(get):
     filters = ["", *(f"&state={state}" for state in LIVE_STATES)]
-    assert listed_in(get(f"/tasks?limit=200{each}") for each in filters) == column("listed")
+    assert listed_in(get(f"/tasks?limit=200{each}") for each in filters) == LISTED
 
 
 def test_http_dead_letters_match_table(get):
@@ -110,7 +156,8 @@ def test_http_dead_letters_match_table(get):
 
 
 def test_http_scheduled_messages_match_table(get):
-    assert {each["task_id"] for each in get("/scheduled")["messages"]} == shown_as("SCHEDULED")
+    listed = {each["task_id"] for each in get("/scheduled")["messages"]}
+    assert listed == shown_as("SCHEDULED") - JOINED
 
 
 def test_scheduled_counts_exclude_tasks_that_are_set_aside(get):

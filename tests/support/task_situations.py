@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import datetime, timedelta, timezone
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -14,7 +15,7 @@ from kombu import Exchange, Queue
 
 from broker.client.queues.selection import Selection, apply_action, move, redrive
 from broker.wire.queues import ENDS_TASKS
-from broker.wire.unique import UNIQUE
+from broker.wire.unique import QUIET, UNIQUE
 from kombu_transport.worker.report import REPORTED_TASKS_MAX
 from tests.browser.shop import Shop
 from tests.support.celery_worker import Worker
@@ -22,6 +23,7 @@ from tests.support.cluster import eventually
 
 SLOTS = REPORTED_TASKS_MAX + 2
 WAIT_S = 60
+ETA = datetime.now(timezone.utc).replace(microsecond=0) + timedelta(days=1)
 
 
 class Expected(NamedTuple):
@@ -31,6 +33,8 @@ class Expected(NamedTuple):
     listed: str  #: state and detail in the task list; "": not listed
     badge: str  #: on the task's page in the dashboard
     dead_in: str = ""  #: the queue in which the lists of dead letters show it
+    reason: str = ""  #: of a revoked or dead task in `task_state`, without who revoked it
+    is_joined: bool = False  #: lists show a newer call instead, unless they are searched by ID
 
 
 SITUATIONS = {
@@ -42,23 +46,31 @@ SITUATIONS = {
     "held-key": Expected("QUEUED", "queued on hold", "queued"),
     "unregistered": Expected("QUEUED", "queued unregistered", "queued"),
     "behind-unique-run": Expected("QUEUED", "queued unique", "queued"),
-    "expired": Expected("REVOKED", "revoked expired", "revoked"),
+    "expired": Expected("REVOKED", "revoked expired", "revoked", reason="expired"),
+    "expired-before-eta": Expected("REVOKED", "revoked expired", "revoked", reason="expired"),
+    "expired-older-call": Expected("QUEUED", "queued", "queued", is_joined=True),
+    "unexpired-call": Expected("QUEUED", "queued", "queued", is_joined=True),
+    "expired-newer-call": Expected("QUEUED", "queued", "queued"),
+    "debounced-older": Expected("SCHEDULED", "scheduled", "scheduled", is_joined=True),
+    "debounced-newer": Expected("SCHEDULED", "scheduled", "scheduled"),
     "running": Expected("STARTED", "running", "running"),
     "running-unreported": Expected("STARTED", "running", "running"),
     "prefetched": Expected("CHECKED_OUT", "queued reserved", "reserved"),
+    "revoked-prefetched": Expected("REVOKED", "revoked revoked", "revoked", reason="revoked"),
+    "revoked-running": Expected("STARTED", "running", "running"),
     "fetched": Expected("CHECKED_OUT", "queued reserved", "reserved"),
-    "parked": Expected("DEAD", "", "dead", "parked"),
-    "rejected": Expected("DEAD", "", "dead", "rejected.next"),
-    "timed-out": Expected("DEAD", "", "dead", "timed-out.next"),
-    "dead-after-drain": Expected("DEAD", "", "dead", "dead-after-drain.next"),
-    "dead-among-live": Expected("DEAD", "dead", "dead", "dead-among-live.next"),
-    "unroutable": Expected("DEAD", "", "dead", "celery.unroutable"),
+    "parked": Expected("DEAD", "", "dead", "parked", "delivery_limit"),
+    "rejected": Expected("DEAD", "", "dead", "rejected.next", "rejected"),
+    "timed-out": Expected("DEAD", "", "dead", "timed-out.next", "expired"),
+    "dead-after-drain": Expected("DEAD", "", "dead", "dead-after-drain.next", "rejected"),
+    "dead-among-live": Expected("DEAD", "dead", "dead", "dead-among-live.next", "rejected"),
+    "unroutable": Expected("DEAD", "", "dead", "celery.unroutable", "unroutable"),
     "redriven": Expected("QUEUED", "queued", "queued"),
     "redriven-elsewhere": Expected("QUEUED", "queued", "queued"),
-    "archived": Expected("DEAD", "", "dead", "archive"),
+    "archived": Expected("DEAD", "", "dead", "archive", "rejected"),
     "in-delay-queue": Expected("QUEUED", "queued", "queued"),
     "after-delay-queue": Expected("QUEUED", "queued", "queued"),
-    "revoked": Expected("REVOKED", "revoked", "revoked"),
+    "revoked": Expected("REVOKED", "revoked", "revoked", reason="revoked"),
     "succeeded": Expected("SUCCESS", "succeeded", "succeeded"),
     "failed": Expected("FAILURE", "failed", "failed", "celery.failed"),
     "never-sent": Expected("UNKNOWN", "", ""),
@@ -106,7 +118,17 @@ class _Stage(Shop):
 
     def add_waiting(self) -> None:
         self.put("queued", queue="idle")
-        self.put("scheduled", queue="idle", countdown=3600)
+        self.put("scheduled", queue="idle", eta=ETA)
+        self.put("expired-before-eta", queue="idle", eta=ETA, expires=0.01)
+        self.put("debounced-older", queue="idle", headers={UNIQUE: "quiet", QUIET: 3_600_000})
+        self.put("debounced-newer", queue="idle", headers={UNIQUE: "quiet", QUIET: 3_600_000})
+        # The quiet period keeps the first call in the queue until the second one joins it.
+        joining = {UNIQUE: "joined"}
+        self.put(
+            "expired-older-call", queue="idle", headers={**joining, QUIET: 60_000}, expires=0.01
+        )
+        self.put("unexpired-call", queue="idle", headers=joining)
+        self.put("expired-newer-call", queue="idle", headers=joining, expires=0.01)
         self.put("expired", queue="idle", expires=0.01)
         self.put("paused-queue", queue="paused")
         self.client.pause_queue("paused")
@@ -168,9 +190,11 @@ class _Stage(Shop):
         self.wait_until_in("failed", "celery.failed")
         self.wait_for(4)  # with the revoked task
         self.put("running", "block", headers={UNIQUE: "once"})
-        for _ in range(SLOTS - 2):
+        self.put("revoked-running", "block")
+        for _ in range(SLOTS - 3):
             self.send("block")
         self.put("running-unreported", "block")
+        self.put("revoked-prefetched")
         self.put("prefetched")
         self.wait_until_in("prefetched", "celery", "checked_out")
         self.put("behind-unique-run", "block", headers={UNIQUE: "once"})
@@ -181,6 +205,7 @@ class _Stage(Shop):
             return any(s["info"].get("running") == SLOTS for s in self.client.inspect("sessions"))
 
         eventually(is_reported, WAIT_S, "the worker's report")
+        self.client.revoke_tasks(["revoked-prefetched", "revoked-running"])
 
 
 def _leading_to(queue: str) -> dict[str, str]:

@@ -200,6 +200,9 @@ class ListTasks(RunSearch, kw_only=True):
             return f"a task may be hung: see where with `{stack}`, and stop it with `{end}`"
         if answer.tasks:
             return ""
+        id = (self.task_id or self.containing).strip()
+        if id and client.find_tasks([id])[id]:
+            return f"the task is in a queue: see its state with `{command_line('task show', id)}`"
         if self._live_state or not self.limit:
             if answer.counts is None or _has_tasks(answer.counts):
                 return ""

@@ -122,7 +122,7 @@ def view_of(found: TaskLookup) -> TaskView:
         lost = TaskLoss(gone.worker, gone.at_ms)
     elif last is not None and found.status is Status.LOST and message is None:
         lost = TaskLoss(last.worker, last.ended_ms)
-    is_on_worker = is_in_flight or found.status is Status.SCHEDULED
+    is_on_worker = is_in_flight or found.status is Status.REVOKED
     holder = None if message is None else message.holder
     task, arguments = (last.task, last.arguments) if last is not None else ("", "")
     if message is not None:
@@ -137,7 +137,7 @@ def view_of(found: TaskLookup) -> TaskView:
         state=state,
         worker=next(filter(None, workers), ""),
         since_ms=None if holder is None else holder.since_ms,
-        due_ms=None if message is None or message.held else message.due_ms,
+        due_ms=found.due_ms,
         result=result and _displayed(result, arguments, last),
         task=task,
         arguments=arguments,

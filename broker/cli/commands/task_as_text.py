@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -39,17 +40,13 @@ def task_text(seen: TaskView) -> str:
     from broker.client.tasks.history_lookup import TaskHistory
 
     result, run = seen.result, TaskHistory(seen.runs).last
-    state = (
-        f"{seen.state}: {loss_text(seen.lost)}"
-        if seen.lost
-        else seen.state.replace("CHECKED_OUT", "IN FLIGHT")
-    )
+    state = f"{seen.state}: {loss_text(seen.lost)}" if seen.lost else seen.state
     if state == "FAILURE" and run is not None and run.state == "revoked":
         state = "FAILURE: it was revoked while running"
     elif state == "FAILURE" and run is not None and run.state == "expected":
         state = "FAILURE: an expected error, declared in `throws`"
     elif seen.revoked_in_flight:
-        state += ": revoked, so it will not start, but a run that has started continues"
+        state += ": a revoked task does not start, but a run that has started continues"
     elif state == "DEAD" and any(place.queue == UNROUTABLE_TASKS for place in seen.found):
         state += ": its routing key matched no binding"
     elif seen.held:
@@ -100,11 +97,14 @@ def _run_fields(run: TaskRun) -> dict[str, Cell]:
 
 
 def _result_fields(result: TaskResult, *, has_run: bool) -> dict[str, Cell]:
+    from broker.task_model.status import result_time_ms
+
+    done_ms = result_time_ms({"date_done": result.date_done}, time.time())
     cells: dict[str, Cell] = {
         "task": result.name,
         "arguments": None if result.args is None else _json(result.args),
         "kwargs": _json(result.kwargs) if result.kwargs else None,
-        "finished": result.date_done,
+        "finished": None if done_ms is None else timestamp_text(done_ms),
         "retries": result.retries or None,
     }
     if result.argsrepr is not None:

@@ -12,9 +12,10 @@ from broker.client.tasks.history_lookup import TaskHistory, find_lost_worker, re
 from broker.client.tasks.surroundings import Surroundings
 from broker.errors import Refused
 from broker.task_model import status
+from broker.task_model.headers import eta_ms
 from broker.task_model.in_flight import Report
 from broker.task_model.status import Evidence, Source, Status
-from broker.wire.queues import MessageView
+from broker.wire.queues import MessageView, removal_reason
 from broker.wire.tasks import GoneWorker
 
 if TYPE_CHECKING:
@@ -91,6 +92,25 @@ class TaskLookup:
     def worker(self) -> str:
         """Name of the worker that has `message`, or its host:pid if it reports no name."""
         return self._shown_message()[1]
+
+    @property
+    def due_ms(self) -> int | None:
+        """The ETA of a scheduled task."""
+        message = self.message
+        return eta_ms(message) if message and self.status is Status.SCHEDULED else None
+
+    @property
+    def reason(self) -> str:
+        """Why the task will not run or has no due time, or ""."""
+        found, last = self.status, self.past.last
+        for evidence, (message, _) in self._messages.items():
+            if evidence.status is found:
+                return status.message_reason(message, found)
+        if found not in (Status.REVOKED, Status.MERGED):
+            return ""
+        if self.removed is not None:
+            return removal_reason(self.removed.ending, self.removed.detail)
+        return last.message if last and last.state == found.value and last.message else found.value
 
     @property
     def needs_history(self) -> bool:

@@ -6,6 +6,7 @@ A step is limited by counting units of work. One unit corresponds to about a mic
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import cached_property
 from heapq import merge
 from itertools import chain, islice
 from typing import Final
@@ -25,12 +26,12 @@ from broker.queues.waiting import WORKER_ID
 from broker.sessions.queries import View
 from broker.task_model.dead_letters import QueueUse, is_dead_letter
 from broker.task_model.headers import Headers, eta_ms, retries_in, string_in
-from broker.task_model.status import Status, message_evidence
+from broker.task_model.status import Status, message_evidence, message_reason
 from broker.wire import live_tasks as wire
 from broker.wire.commands import command_id
 from broker.wire.keys import KEY, KEYS_PER_QUEUE_MAX
 from broker.wire.live_tasks import LiveTask, ScannedTasks, ScanQuestion, ScanStep, Stage
-from broker.wire.queues import DEATHS, OPERATOR_QUEUES, MessageView, Seen
+from broker.wire.queues import DEATHS, OPERATOR_QUEUES, MessageView, Seen, task_key
 from broker.wire.set_aside import PAUSED
 
 UNITS_MAX: Final = 3500
@@ -187,6 +188,7 @@ class TaskScan:
             expires_ms=seen.expires_ms,
             revoked=seen.revoked,
             lost=seen.lost,
+            calls=seen.calls,
             held=seen.held,
             moved=bool(deaths) and MOVED in (self._view.message(seen.id).options or ()),
             headers=dict(headers),
@@ -198,19 +200,31 @@ class TaskScan:
         question, found = self._question, step.found
         _, id, queue_id = position
         queue, name = self._queues[queue_id]
-        seen = describe_message(queue, id) if isinstance(queue, UniqueQueue) else None
-        # Of a unique task's waiting calls, only the newest will run.
-        headers = self._headers(seen.call_ids[0] if seen and seen.call_ids else id)
+        headers = self._headers(self._listed_call(queue, id))
         is_match = question.filter.queue in ("", name) and self._filter.matches(headers)
         if not question.limit:
             found.matched += is_match
             found.retries += is_match and retries_in(headers) > 0
         elif is_match or question.stage is Stage.IN_FLIGHT:
-            seen = seen or describe_message(queue, id)
+            seen = describe_message(queue, id)
             assert seen is not None
             found.rows.append(row := self._row(queue, seen, headers, is_match=is_match))
             step.positions.append(position)
             self._units += ROW_UNITS + len(row.arguments) // 4
+
+    def _listed_call(self, queue: Queue, id: int) -> int:
+        """Of a unique task's waiting calls, return the requested one or else the one that runs."""
+        if not isinstance(queue, UniqueQueue) or (copy := queue.calls.copy_of(id)) is None:
+            return id
+        calls = queue.calls.copies.get(copy[0], {})
+        newest = next(reversed(calls), id)
+        return next((each for each in self._requested_ids if each in calls), newest)
+
+    @cached_property
+    def _requested_ids(self) -> list[int]:
+        """The IDs of the messages of the task that the filter names, if any."""
+        task_id = self._question.filter.task_id or self._question.filter.text
+        return [id for _, id, _ in self._machine.find(task_key(task_id))] if task_id else []
 
     def _row(self, queue: Queue, seen: Seen, headers: Headers, *, is_match: bool) -> LiveTask:
         machine = self._view.machine
@@ -232,13 +246,13 @@ class TaskScan:
             row.delivered_ms = machine.time_of(command_id(seen.since, 0))
             row.obstacle = wire.REVOKED if seen.revoked_in_flight else ""
         else:
-            status = message_evidence(message, lambda _: _use_of(queue)).status
-            row.obstacle = self._obstacle(queue, seen, status)
+            row.obstacle = self._obstacle(queue, seen, message)
         return row
 
-    def _obstacle(self, queue: Queue, seen: Seen, status: Status) -> str:
+    def _obstacle(self, queue: Queue, seen: Seen, message: MessageView) -> str:
+        status = message_evidence(message, lambda _: _use_of(queue)).status
         if status is Status.REVOKED:
-            return wire.REVOKED if seen.revoked else wire.EXPIRED
+            return message_reason(message, status)
         if status is not Status.QUEUED:
             return {Status.LOST: wire.LOST, Status.DEAD: wire.DEAD}.get(status, "")
         if seen.held:

@@ -65,6 +65,18 @@ CASES = {
     "begun": ([message("checked_out", running=True)], Status.RUNNING),
     "reported": ([message("checked_out", is_running=True)], Status.RUNNING),
     "custom state": ([message("checked_out"), result("PROGRESS")], Status.RUNNING),
+    "revoked after its start": (
+        [message("checked_out", revoked_in_flight=True), result("STARTED")],
+        Status.RUNNING,
+    ),
+    "all calls expired": (
+        [message(calls=2, expires_ms=8000, headers={"expires": "1970-01-01T00:00:06Z"})],
+        Status.REVOKED,
+    ),
+    "another call expires later": (
+        [message(calls=2, expires_ms=9500, headers={"expires": "1970-01-01T00:00:06Z"})],
+        Status.QUEUED,
+    ),
     "started in an earlier run": ([message("checked_out"), result("STARTED", 1)], Status.RESERVED),
     "result before the ack": ([message("checked_out"), result("SUCCESS")], Status.SUCCEEDED),
     "inexact publish time": ([message("checked_out", 5900), result("FAILURE")], Status.FAILED),

@@ -33,6 +33,7 @@ from broker.client.schedules import (
     read_description,
     record_key,
 )
+from broker.client.tasks.scheduled import newest_calls
 from broker.errors import NotFound, PreconditionFailed
 from broker.wire.locks import LockView
 from broker.wire.queues import MessageView
@@ -198,7 +199,8 @@ class ScheduleReader:
         size = min(PAGE, max(1, 2 * limit // max(1, len(names))))
         queued = [self._messages(name, size) for name in names[:QUEUES_MAX]]
         ordered = merge(*queued, key=lambda message: message.due_ms or 0)
-        first = islice(takewhile(lambda message: not message.held, ordered), limit)
+        timed = takewhile(lambda message: not message.held, ordered)
+        first = newest_calls(self._client, list(islice(timed, limit)))
         return [self._with_queue_note(self._now.trace(message).line) for message in first]
 
     def _scheduled_count(self) -> int:

@@ -51,7 +51,7 @@ def tasks_text(page: TaskListPage, state: str) -> str:
 
 
 def _state_text(task: ListedTask) -> str:
-    return f"{task.state} ({task.detail})" if task.detail else task.state
+    return task.state if task.detail in ("", task.state) else f"{task.state} ({task.detail})"
 
 
 _LIVE: Final[Columns] = {

@@ -18,6 +18,7 @@ from broker.actions.tasks.task_list.on_workers import (
     listed,
     position_of,
     read_on_workers,
+    with_final_state,
 )
 from broker.actions.tasks.task_list.time_limits import time_limit_s
 from broker.actions.tasks.task_list.views import TaskListPage
@@ -64,7 +65,7 @@ class LiveTasks:
         seen = self.on_workers
         tasks = [t for t in seen.tasks if t.state == state and position_of(t) > after[1:]]
         page = TaskListPage(
-            tasks=tasks[:limit],
+            tasks=[with_final_state(task) for task in tasks[:limit]],
             next=None if state == views.RUNNING or self.worker else (IN_QUEUES,),
             scanned=seen.scanned,
             unlisted=not seen.is_complete,
@@ -83,7 +84,7 @@ class LiveTasks:
             step = self.client.tasks.scan(stage, wanted, after=page.next[1:], limit=missing)
             page = replace(
                 page,
-                tasks=page.tasks + [listed(row, state) for row in step.rows],
+                tasks=page.tasks + [with_final_state(listed(row, state)) for row in step.rows],
                 next=None if step.next is None else (IN_QUEUES, *step.next),
                 scanned=page.scanned + step.scanned,
                 now_ms=step.now_ms,

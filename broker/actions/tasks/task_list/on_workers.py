@@ -141,16 +141,19 @@ def delayed_state(row: LiveTask) -> str:
     return views.RETRYING if row.retries else views.SCHEDULED
 
 
+def with_final_state(task: ListedTask) -> ListedTask:
+    """Show the outcome of a task that will not run. It is paged and counted as a waiting one."""
+    state, detail = _FINAL_STATES.get(task.detail, (task.state, task.detail))
+    return replace(task, state=state, detail=detail)
+
+
 def listed(row: LiveTask, state: str) -> ListedTask:
     """Convert a scanned message to a row of the list."""
-    detail = row.obstacle
-    if not row.session:
-        state, detail = _FINAL_STATES.get(detail, (state, detail))
     return ListedTask(
         task_id=row.task_id,
         task=row.task,
         state=state,
-        detail=detail,
+        detail=row.obstacle,
         arguments=row.arguments,
         queue=row.queue,
         key=row.key,

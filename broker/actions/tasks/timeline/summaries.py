@@ -114,11 +114,13 @@ def state_text(line: TaskLine, obstacle: StallReason, now_ms: int) -> str:
 
 def _end_text(line: TaskLine) -> str:
     text = _ENDS[line.state][0]
+    detail = error_text(line) or (line.note if line.message_id is not None else "")
+    if line.state in ("revoked", "merged") and detail.startswith(line.state):
+        text, detail = f"was {detail}", ""
     if line.worker:
         text += f" {'with' if line.state == 'lost' else 'on'} {line.worker}"
     if line.begun_ms is not None and line.ended_ms is not None:
         text += f" after {duration_text((line.ended_ms - line.begun_ms) / 1000)}"
-    detail = error_text(line) or (line.note if line.message_id is not None else "")
     return f"{text}: {detail}" if detail else text
 
 

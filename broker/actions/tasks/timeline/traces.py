@@ -107,11 +107,10 @@ def _line(end: TaskEnd, **more: Any) -> TaskLine:
 
 def _note_for(message: MessageView, found: Status) -> str:
     if found in (Status.LOST, Status.REVOKED):
-        has_expired = found is Status.REVOKED and not message.revoked
-        prefix = "expired; " if has_expired else ""
+        prefix = "expired; " if status.message_reason(message, found) == "expired" else ""
         return f"{prefix}a worker will record its final state"
     if message.revoked_in_flight:
-        return "revoked, but still running" if found is Status.RUNNING else "revoked"
+        return "revoked, but still running"
     if found is not Status.DEAD:
         return message.held_text if message.held else ""
     if message.state == "parked":
