@@ -92,7 +92,7 @@ __all__ = [
     *("HELD_MAX", "IDS_MAX", "KEYS_MAX", "OPERATIONS_MAX", "REQUESTS_MAX"),
     *("AWAITED", "UNENCODABLE", "VERSION", "MEMORY_SHARD", "VOLATILE_SHARD"),
     *("encode_operations", "decode_operations", "encode_answer", "join_answers", "decode_answers"),
-    *("encode_content", "decode_content", "content_fault", "headers_of", "task_key"),
+    *("encode_content", "decode_content", "content_of", "content_fault", "headers_of", "task_key"),
 ]
 
 
@@ -221,9 +221,17 @@ def content_fault(payload: bytes, body_bytes_max: int, header_bytes_max: int) ->
     return ""
 
 
+def content_of(payload: bytes) -> Content:
+    """Decode a payload. A payload that is not an encoded `Content` is treated as a bare body."""
+    try:
+        return decode_content(payload)
+    except ProtocolError:
+        return Content({}, {}, payload)
+
+
 def headers_of(payload: bytes) -> dict[str, Any]:
     """Return a payload's headers, or an empty dict if it is not an encoded `Content`."""
     try:
         return _headed.decode(payload).headers
-    except _UNDECODABLE:
+    except (*_UNDECODABLE, TypeError, OverflowError):
         return {}

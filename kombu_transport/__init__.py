@@ -20,7 +20,7 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING, Any
 
-from kombu_transport.old_paths import install_old_paths
+from kombu_transport.old_paths import MovedModuleFinder
 from kombu_transport.register import register
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ __all__ = [
 ]
 
 register()
-install_old_paths(sys.modules[__name__])
+sys.meta_path.append(MovedModuleFinder())
 
 _LATE = {
     "Hold": "kombu_transport.worker.hold",

@@ -10,22 +10,18 @@ from importlib import import_module
 from importlib.abc import Loader
 from importlib.machinery import ModuleSpec
 from types import ModuleType
-from typing import Any, Final
-
-OLD_PATHS: Final = {
-    "app_caches": ("app_cache",),
-    "cancellation": ("is_cancelled",),
-    "celery_settings": ("safe_defaults",),
-    "holds": ("Hold",),
-    "plugin_defaults": ("safe_defaults",),
-    "plugin_worker": ("report_worker",),
-    "singleton_task": ("SingletonTask", "singleton"),
-    "task_states": ("TaskState", "task_state"),
-    "worker_report": ("report_worker",),
-}
-"""Former modules of this package and the public names that each one defined."""
+from typing import Final
 
 MOVED_MODULES: Final = {
+    "app_caches": "app.cache",
+    "cancellation": "worker.cancellation",
+    "celery_settings": "app.settings",
+    "holds": "worker.hold",
+    "plugin_defaults": "app.settings",
+    "plugin_worker": "worker.report",
+    "singleton_task": "app.singleton",
+    "task_states": "app.task_state",
+    "worker_report": "worker.report",
     "app.argument_policy": "publishing.argument_policy",
     "app.client": "runtime.client",
     "app.locks": "runtime.locks",
@@ -46,7 +42,7 @@ MOVED_MODULES: Final = {
 }
 
 
-class _MovedModuleFinder(Loader):
+class MovedModuleFinder(Loader):
     """Imports a moved module under its former name. It is asked only after all other finders."""
 
     def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
@@ -57,24 +53,3 @@ class _MovedModuleFinder(Loader):
     def exec_module(self, module: ModuleType) -> None:
         package, _, name = module.__name__.partition(".")
         sys.modules[module.__name__] = import_module(f"{package}.{MOVED_MODULES[name]}")
-
-
-class _FormerModule(ModuleType):
-    """A stand-in for a module that existed in an earlier release.
-
-    Its names are resolved lazily, because this package is loaded while Celery is being imported.
-    """
-
-    def __getattr__(self, name: str) -> Any:
-        package, _, module = self.__name__.rpartition(".")
-        if name not in OLD_PATHS[module]:
-            raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
-        return getattr(sys.modules[package], name)
-
-
-def install_old_paths(package: ModuleType) -> None:
-    sys.meta_path.append(_MovedModuleFinder())
-    for name in OLD_PATHS:
-        module = _FormerModule(f"{package.__name__}.{name}")
-        sys.modules[module.__name__] = module
-        setattr(package, name, module)

@@ -19,7 +19,15 @@ from functools import partial
 
 import msgspec
 
-from broker.cli.http_client import TIMEOUT_S, NoHttp, NoTls, access_error, fetch, is_http_url
+from broker.cli.http_client import (
+    TIMEOUT_S,
+    NoHttp,
+    NoTls,
+    access_error,
+    fetch,
+    is_http_url,
+    status_of,
+)
 from broker.config import HTTP_PORT, WILDCARDS, is_local_host, split_address
 from broker.errors import ConfigError
 from broker.security.tls import TlsFiles
@@ -192,7 +200,8 @@ def http_url_of(
     if http_host in WILDCARDS or (trust is not None and http_host == reached):
         return _url(host, http_port, trust)  # use the name; the certificate may not list the IP
     url = _url(http_host, http_port, trust)
-    if is_local_host(http_host) and not is_local_host(reached) and _boot_at(url, trust) != boot:
+    may_be_other_node = is_local_host(http_host) and not is_local_host(reached)
+    if may_be_other_node and ((status := status_of(url, trust)) is None or status.boot != boot):
         raise NotReachable(
             f"the node at {node} accepts HTTP only from its own machine, at {address}: run this "
             "command there, or start the node with another --http-host"
@@ -315,14 +324,6 @@ def _speaks_http(url: str, trust: TlsFiles | None = None) -> bool:
         return fetch(url, "/health", trust=trust)[0] == 200
     except OSError:
         return False
-
-
-def _boot_at(url: str, trust: TlsFiles | None = None) -> int:
-    """Return the boot ID of the node at an HTTP URL, or 0 if it is unknown."""
-    try:
-        return decode_status(fetch(url, "/status", trust=trust)[1]).boot
-    except (OSError, msgspec.DecodeError):
-        return 0
 
 
 def _url(host: str, port: int, trust: TlsFiles | None = None) -> str:

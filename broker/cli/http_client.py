@@ -143,10 +143,10 @@ def error_text(code: int, answer: bytes) -> str:
         return f"the node responded with HTTP status {code}"
 
 
-def status_of(url: str) -> NodeStatus | None:
+def status_of(url: str, trust: TlsFiles | None = None) -> NodeStatus | None:
     """Return the status of the node at `url`, or None if it does not respond with one."""
     try:
-        code, body = fetch(url, "/status")
+        code, body = fetch(url, "/status", trust=trust)
         return decode_status(body) if code == 200 else None
     except (OSError, msgspec.DecodeError):
         return None

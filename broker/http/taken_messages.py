@@ -17,7 +17,7 @@ import msgspec
 from msgspec import Meta
 
 from broker.actions.action import DoneView
-from broker.client import Content, Delivery, Outcome
+from broker.client import Delivery, Outcome
 from broker.client.aio import ASYNC_WAITS
 from broker.client.queues.consuming import ConsumerManager
 from broker.client.queues.deliveries import FETCH_CONSUMER_ID, Consumer
@@ -33,7 +33,7 @@ from broker.errors import (
 from broker.http.client_pool import UserClient
 from broker.http.new_messages import NewMessage, RoutedMessage, call_operation, publish_message
 from broker.http.responses import BadRequest
-from broker.protocol import DeclareQueue, ProtocolError
+from broker.protocol import DeclareQueue, content_of
 
 KEEP_S: Final = 60.0
 KEEP_S_MAX: Final = 12 * 3600.0
@@ -334,10 +334,7 @@ async def _wait_for_messages(client: UserClient, queue: str, ends: float, pause:
 
 
 def _message_view(receipt: str, delivery: Delivery) -> TakenMessage:
-    try:
-        content = delivery.content
-    except ProtocolError:  # published by something other than Kombu or this API
-        content = Content({}, {}, delivery.payload)
+    content = content_of(delivery.payload)
     body = coded = None
     try:
         body = content.body.decode()

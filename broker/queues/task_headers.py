@@ -7,10 +7,12 @@ from typing import Any
 import msgspec
 
 from broker.task_model.mapped_tasks import MAPPED
+from broker.wire.keys import KEY
 
 
 class TaskHeaders(msgspec.Struct):
-    task: str
+    task: Any = None
+    key: Any = msgspec.field(default=None, name=KEY)
     eta: Any = None
     shadow: Any = None
     mapped: Any = msgspec.field(default=None, name=MAPPED)
@@ -24,9 +26,9 @@ class _TaskContent(msgspec.Struct, array_like=True):
 _decoder = msgspec.msgpack.Decoder(_TaskContent)
 
 
-def task_headers(payload: bytes) -> TaskHeaders | None:
-    """Decode a Celery task's headers. Return None if the payload is not a task."""
+def task_headers(payload: bytes) -> TaskHeaders:
+    """Decode a payload's headers. Unless it is a Celery task, `task` is not a string."""
     try:
         return _decoder.decode(payload).headers
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        return None
+        return TaskHeaders()

@@ -13,11 +13,10 @@ from typing import Any, Final
 
 from broker.cluster.cluster import Cluster
 from broker.errors import Code
-from broker.protocol import Content, ProtocolError, decode_content
+from broker.protocol import Content, content_of, headers_of
 from broker.queues.dead_letters import MOVED
 from broker.queues.keys.views import keys_view
 from broker.queues.machine import QueueMachine
-from broker.queues.task_list.headers import headers_in
 from broker.queues.task_list.retry_index import RetryIndex
 from broker.queues.task_list.scan import TaskScan
 from broker.queues.timeline import timeline_of
@@ -130,7 +129,7 @@ class QueueViews:
             return False
         record = self._cluster.topology.queue_named(vhost, name)
         had_workers = pending.had_workers or (record is not None and queues.has_workers(record.id))
-        return was_finalized(headers_in(view.message(id).payload), had_workers=had_workers)
+        return was_finalized(headers_of(view.message(id).payload), had_workers=had_workers)
 
     def count(self, view: View, question: wire.CountQuestion) -> tuple[str, int, int] | Refusal:
         """Return (name, ready, consumers), or a `Refusal` if a `Count` command is needed."""
@@ -165,7 +164,7 @@ class QueueViews:
         if question.older_ms and self._cluster.unix_ms - published_ms < question.older_ms:
             return None
         command = view.message(seen.id)
-        content = _content(command.payload)
+        content = content_of(command.payload)
         task, task_id = (_text(content.headers.get(key)) for key in ("task", "id"))
         key = string_in(content.headers, KEY)
         filters = ((question.task, task), (question.task_id, task_id), (question.key, key))
@@ -300,19 +299,11 @@ def _key(key: object) -> str:
     return str(key) if isinstance(key, str | int | float) else f"({type(key).__name__})"
 
 
-def _content(payload: bytes) -> Content:
-    """Decode a payload. A payload that is not an encoded `Content` is treated as a bare body."""
-    try:
-        return decode_content(payload)
-    except ProtocolError:
-        return Content({}, {}, payload)
-
-
 def _newest_arguments(view: View, seen: wire.Seen) -> str:
     """Return the arguments of the newest of a unique task's calls, as its caller described them."""
     if not seen.call_ids:
         return ""
-    headers = _content(view.message(seen.call_ids[0]).payload).headers
+    headers = headers_of(view.message(seen.call_ids[0]).payload)
     args, kwargs = (_text(headers.get(name)) for name in ("argsrepr", "kwargsrepr"))
     return f"{args} {kwargs}".removesuffix(" {}").strip()
 

@@ -13,7 +13,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from broker.protocol import ProtocolError, decode_content
+from broker.protocol import ProtocolError, decode_content, headers_of
 from broker.shard.shard import Shard
 from broker.tasks.blocks import BLOCK_ROWS, decode_open_rows, decode_rows
 from broker.tasks.erasure import recent_counts
@@ -27,7 +27,7 @@ from broker.wire.expected_errors import as_failure
 from broker.wire.phrases import Phrase
 from broker.wire.search_words import searchable_text
 from broker.wire.task_counts import decode_pages, unpack_page
-from broker.wire.task_ends import FAILED, NAME_MAX, EndState, KeptMessage, TaskEnd
+from broker.wire.task_ends import FAILED, NAME_MAX, EndState, TaskEnd
 from broker.wire.tasks import COARSE_MS, EndedTask
 
 PAGES_PER_STEP: Final = 2
@@ -135,7 +135,8 @@ class ErasableSearch:
 
     def _erasable(self, row: EndedTask, number: int = 0) -> Erasable:
         end = as_failure(row.end)  # erased like one, by clients of every version
-        long_id = _stored_id(end.kept) if end.kept and len(end.task_id) == NAME_MAX else ""
+        headers = headers_of(end.kept.payload) if end.kept and len(end.task_id) == NAME_MAX else {}
+        long_id = str(headers.get("id", ""))
         shard = self._shard.number
         return Erasable(
             shard,
@@ -161,10 +162,3 @@ def _has(end: TaskEnd, phrase: Phrase) -> bool:
     except ProtocolError:
         return True
     return phrase.is_in(str(content.headers)) or phrase.is_in_serialized(content.body)
-
-
-def _stored_id(kept: KeptMessage) -> str:
-    try:
-        return str(decode_content(kept.payload).headers.get("id", ""))
-    except ProtocolError:
-        return ""

@@ -159,5 +159,5 @@ def test_breaking_changes_are_reported(before: str, after: str, said: str) -> No
 def test_moved_module_is_importable_under_its_released_name(old, new):
     module = import_module(f"kombu_transport.{old}")
     assert module is import_module(f"kombu_transport.{new}")
-    parent, name = old.split(".")
-    assert getattr(import_module(f"kombu_transport.{parent}"), name) is module
+    parent, _, name = f"kombu_transport.{old}".rpartition(".")
+    assert getattr(import_module(parent), name) is module

@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 import msgspec
+from msgspec.structs import astuple
 
 from broker.cli.commands.completion import queue_names
 from broker.cli.connection import connected, json_option, options, print_result, seconds, url_option
+from broker.protocol import content_of
 from broker.system.text_files import read_limited
 from broker.wire.settings import PRIORITY_MAX
 
@@ -113,7 +115,7 @@ def get(queue: str, count: int, url: str, as_json: bool) -> None:
             if as_json:
                 click.echo(msgspec.json.encode(delivery_as_json(delivery)))
             else:
-                body = _body(delivery)
+                body = content_of(delivery.payload).body
                 click.echo(for_terminal(body) if sys.stdout.isatty() else body)
             sys.stdout.flush()  # raises on a closed pipe, so that the message stays queued
             delivery.ack()
@@ -132,13 +134,7 @@ def for_terminal(data: bytes) -> str:
 
 def delivery_as_json(delivery: Delivery) -> dict[str, Any]:
     """Convert a delivery to JSON data, with `body` for text and `base64` for binary content."""
-    from broker.protocol import ProtocolError
-
-    try:
-        properties, headers = delivery.content.properties, delivery.content.headers
-    except ProtocolError:  # published without properties and headers
-        properties, headers = {}, {}
-    data = _body(delivery)
+    properties, headers, data = astuple(content_of(delivery.payload))
     try:
         body = {"body": data.decode()}
     except UnicodeDecodeError:
@@ -153,12 +149,3 @@ def delivery_as_json(delivery: Delivery) -> dict[str, Any]:
         "properties": properties,
         **body,
     }
-
-
-def _body(delivery: Delivery) -> bytes:
-    from broker.protocol import ProtocolError
-
-    try:
-        return delivery.content.body
-    except ProtocolError:
-        return delivery.payload

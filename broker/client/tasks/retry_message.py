@@ -23,7 +23,7 @@ import msgspec
 from msgspec import Raw
 
 from broker.client.tasks.runs import TaskRun
-from broker.protocol import Content, ProtocolError, decode_content
+from broker.protocol import Content, content_of
 from broker.task_model.task_json import UNREADABLE, decode_task_json, encode_task_json
 from broker.task_model.workflows import parse_signature
 from broker.wire.queues import DEATHS
@@ -57,10 +57,7 @@ def retry_id(run: TaskRun) -> str:
 
 def decode_kept_message(kept: KeptMessage | None) -> Content | None:
     """Decode a stored message. Return None if it is missing or not in Celery's protocol 2."""
-    try:
-        content = None if kept is None else decode_content(kept.payload)
-    except ProtocolError:
-        return None
+    content = None if kept is None else content_of(kept.payload)
     return content if content is not None and {"task", "id"} <= content.headers.keys() else None
 
 

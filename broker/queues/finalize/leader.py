@@ -18,7 +18,7 @@ from typing import Final
 
 from broker.cluster.cluster import Cluster
 from broker.metadata.records import QueueRecord
-from broker.protocol import Content, ProtocolError, decode_content, headers_of
+from broker.protocol import Content, content_of, headers_of
 from broker.queues.finalize.pending import HOUR_MS, PendingFinalizations, RemovalCause
 from broker.queues.machine import QueueMachine
 from broker.shard.shard import Shard
@@ -248,10 +248,7 @@ class FinalizationProposer:
 
 def _decode_task(payload: bytes) -> Content | None:
     """Return a message's content if it is a Celery task, otherwise None."""
-    try:
-        content = decode_content(payload)
-    except ProtocolError:
-        return None
+    content = content_of(payload)
     is_task = isinstance(content.headers.get("task"), str) and "id" in content.headers
     return content if is_task else None
 

@@ -44,7 +44,7 @@ class LimitedTaskAdjuster:
         # can have a hold or limits of its own, which only the queue's shard tracks.
         limits = self._limits_of(targets) if self._topology.has_limits else ()
         headers = task_headers(payload) if limits or KEY_LOGGED in options else None
-        if headers is None:
+        if headers is None or type(headers.task) is not str:
             return options
         if headers.task in MAINTENANCE_TASKS:
             return {**options, KEY_LOGGED: EXEMPT}

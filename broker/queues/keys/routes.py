@@ -9,6 +9,7 @@ import msgspec
 from broker import protocol as p
 from broker.cluster.cluster import Cluster
 from broker.errors import Code
+from broker.queues.task_headers import task_headers
 from broker.wire import commands as c
 from broker.wire import keys as wire
 from broker.wire import plans
@@ -17,21 +18,6 @@ from broker.wire.commands import encode
 from broker.wire.key_limits import RUNNING_MAX, extract_limits, limits_error, rate_of
 
 _PACKED_KEY: Final = msgspec.msgpack.encode(wire.KEY)
-
-
-class _Headers(msgspec.Struct):
-    key: Any = msgspec.field(default=None, name=wire.KEY)
-
-
-class _Content(msgspec.Struct, array_like=True):
-    """A partially decoded `Content`, in which only the fairness key header is read."""
-
-    properties: msgspec.Raw
-    headers: _Headers
-    body: msgspec.Raw
-
-
-_content = msgspec.msgpack.Decoder(_Content)
 
 
 class KeyPlanner:
@@ -45,10 +31,7 @@ class KeyPlanner:
         # Hot path: a message without a key costs only one byte search of its headers.
         if operation.payload.find(_PACKED_KEY, 0, self._cluster.config.header_bytes_max + 1) < 0:
             return operation.options
-        try:
-            key = _content.decode(operation.payload).headers.key
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-            return operation.options  # the payload is not a `Content`
+        key = task_headers(operation.payload).key
         if key is None or key == "":
             return operation.options
         if fault := wire.key_error(key):

@@ -21,7 +21,8 @@ def find_task_names(payload: bytes, names: Collection[str]) -> list[str]:
                 break
         else:
             return []
-    if (headers := task_headers(payload)) is None:
+    headers = task_headers(payload)
+    if type(headers.task) is not str:
         return []
     is_django_task = headers.task == DJANGO_RUNNER and isinstance(headers.shadow, str)
     name = str(headers.shadow) if is_django_task else headers.task

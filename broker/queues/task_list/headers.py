@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 from functools import cache, partial
-from typing import Any
-
-import msgspec
 
 from broker.task_model.headers import (
     Headers,
@@ -22,22 +19,6 @@ from broker.wire.task_ends import EndState
 from broker.wire.tasks import matches_task_name
 
 _SEARCHED = ("task", "shadow", "argsrepr", "kwargsrepr", KEY)
-
-
-class _Content(msgspec.Struct, array_like=True, gc=False):
-    properties: msgspec.Raw
-    headers: dict[str, Any]
-
-
-_decode = msgspec.msgpack.Decoder(_Content).decode
-
-
-def headers_in(payload: bytes) -> Headers:
-    """Return a message's headers, which are empty if the payload has another format."""
-    try:
-        return _decode(payload).headers
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, TypeError, OverflowError):
-        return {}
 
 
 def describe(headers: Headers) -> tuple[str, str, str]:

@@ -12,13 +12,14 @@ from itertools import chain, islice
 from typing import Final
 
 from broker.cluster.cluster import Cluster
+from broker.protocol import headers_of
 from broker.queues.dead_letters import MOVED
 from broker.queues.keys.scheduler import FairScheduler
 from broker.queues.machine import QueueMachine
 from broker.queues.pages import describe_message
 from broker.queues.queue import Queue
 from broker.queues.task_list import sources
-from broker.queues.task_list.headers import HeaderFilter, describe, headers_in
+from broker.queues.task_list.headers import HeaderFilter, describe
 from broker.queues.task_list.retry_index import RetryIndex
 from broker.queues.task_list.sources import Source
 from broker.queues.unique.unique_queue import UniqueQueue
@@ -125,7 +126,7 @@ class TaskScan:
     def _headers(self, id: int) -> Headers:
         payload = self._view.message(id).payload
         self._units += READ_UNITS + len(payload) // BYTES_PER_UNIT
-        return headers_in(payload)
+        return headers_of(payload)
 
     def _sources(self, queue: Queue) -> list[Source]:
         """Return a queue's messages in the requested stage, unless the filter rules them out."""
@@ -164,7 +165,7 @@ class TaskScan:
         first = (id for _, id in islice(source.after((0, 0)), 1 + DEAD_SAMPLES_MAX))
         newest = (ready.last for ready in queue.by_priority if ready)
         for id in chain(first, newest):
-            seen, headers = describe_message(queue, id), headers_in(self._view.message(id).payload)
+            seen, headers = describe_message(queue, id), headers_of(self._view.message(id).payload)
             assert seen is not None
             if not is_dead_letter(self._message(name, seen, headers), lambda _: _use_of(queue)):
                 return queue.ends_tasks or "task" in headers
