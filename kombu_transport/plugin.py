@@ -19,10 +19,8 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import nullcontext, suppress
-from datetime import datetime, timezone
 from functools import wraps
-from itertools import islice, takewhile
+from itertools import islice
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
@@ -65,13 +63,6 @@ def format_age(ms: int | None) -> str:
     from broker.wire.status import age_text
 
     return age_text(time.time() - ms / 1000 if ms else None)
-
-
-def format_time(ms: int | None) -> str:
-    """Format a Unix timestamp in milliseconds as a UTC date and time."""
-    if not ms:
-        return "-"
-    return datetime.fromtimestamp(ms / 1000, timezone.utc).strftime("%Y-%m-%d %H:%M:%SZ")
 
 
 PREVIEW = 200
@@ -279,7 +270,8 @@ def peek(
 ) -> None:
     """Show the next messages in QUEUE without removing them."""
     chosen = {"task": task, "task_id": task_id, "older_than": older_than}
-    found = list(islice(_browse(client, queue, state, must_exist=True, **chosen), limit))
+    client.browse(queue, limit=1)  # raises `NotFound` for a misspelled name
+    found = list(islice(_browse(client, queue, state, **chosen), limit))
     if as_json:
         _print_json(found)
         return
@@ -313,15 +305,15 @@ def scheduled(
     **_: Any,
 ) -> None:
     """Show scheduled messages, earliest first."""
-    from broker.client.tasks.scheduled import is_scheduled, newest_calls
+    from broker.client.tasks.scheduled import by_due_time, is_scheduled, newest_calls
     from broker.task_model.headers import eta_ms
+    from broker.wire.status import timestamp_text
 
-    found: list[MessageView] = []
-    for queue in _queues(client, queues):
-        messages = _browse(client, queue["name"], "scheduled", task=task)
-        timed = takewhile(lambda m: not m.held, messages)  # held messages come last
-        found += islice(filter(is_scheduled, timed), limit)
-    found = newest_calls(client, sorted(found, key=lambda m: eta_ms(m) or 0)[:limit], PREVIEW)
+    names = [queue["name"] for queue in _queues(client, queues)]
+    first = islice(
+        filter(is_scheduled, by_due_time(client, names, limit, task, preview=PREVIEW)), limit
+    )
+    found = newest_calls(client, sorted(first, key=lambda m: eta_ms(m) or 0), PREVIEW)
     found = [msgspec.structs.replace(m, due_ms=eta_ms(m)) for m in found]
     if as_json:
         _print_json(found)
@@ -330,7 +322,7 @@ def scheduled(
         found,
         ("due", "task", "task id", "queue", "arguments"),
         lambda m: (
-            format_time(m.due_ms),
+            timestamp_text(m.due_ms or 0),
             m.task or "-",
             m.task_id or str(m.id),
             m.queue,
@@ -464,16 +456,10 @@ def _queues(client: Client, names: list[str] | None) -> list[dict[str, Any]]:
     return sorted(seen, key=lambda queue: str(queue["name"]))
 
 
-def _browse(
-    client: Client, queue: str, state: str, *, must_exist: bool = False, **chosen: Any
-) -> Iterator[MessageView]:
-    """Yield the matching messages. A missing queue has none, unless `must_exist` is set."""
-    from broker.client.queues.selection import Selection, pages
-    from broker.errors import NotFound
+def _browse(client: Client, queue: str, state: str, **chosen: Any) -> Iterator[MessageView]:
+    from broker.client.queues.selection import Selection, messages_in
 
-    with nullcontext() if must_exist else suppress(NotFound):
-        for page in pages(client, Selection(queue, state, **chosen), preview=PREVIEW):
-            yield from page.messages
+    return messages_in(client, Selection(queue, state, **chosen), preview=PREVIEW)
 
 
 # --- output -------------------------------------------------------------------------------

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from heapq import heapify, heappop, heappush
+from itertools import islice
 from typing import Any, Final
 
 import msgspec
 
-from broker.client.tasks.scheduled import is_scheduled, newest_calls
+from broker.client.queues.selection import Selection, messages_in
+from broker.client.tasks.scheduled import by_due_time, is_scheduled, newest_calls
 from broker.client.tasks.surroundings import Surroundings
-from broker.errors import NotFound
 from broker.http.client_pool import UserClient
 from broker.http.overview import ClusterHandlers
 from broker.task_model.dead_letters import death_queue, death_reason, is_dead_letter
@@ -115,32 +115,9 @@ class QueueGroups:
         ]
         queues.sort(key=lambda queue: queue.scheduled_for_later, reverse=True)
         names = [queue.name for queue in queues[:QUEUES_MAX]]
-        size = max(1, min(limit, 2 * limit // max(1, len(names))))
-        begin = _cursor(after) if after else None
-        # Merge the queues with a heap. A queue's next page is fetched when its current one runs
-        # out.
-        heap: list[tuple[int, int, str, list[MessageView], tuple[int, ...] | None]] = []
-
-        def read(name: str, place: tuple[int, ...] | None) -> None:
-            page = client.browse(name, "scheduled", place, size, preview=0)
-            if messages := [each for each in page.messages if not each.held]:
-                more = None if page.messages[-1].held else page.next  # those come last
-                heap.append((messages[0].due_ms or 0, messages[0].id, name, messages, more))
-
-        for name in names:
-            read(name, begin)
-        heapify(heap)
-        found: list[MessageView] = []
-        while heap and len(found) < limit:
-            _, _, name, messages, more = heappop(heap)
-            found.append(messages.pop(0))
-            if messages:
-                first = messages[0]
-                heappush(heap, (first.due_ms or 0, first.id, name, messages, more))
-            elif more is not None:
-                read(name, more)
-                heapify(heap)
-        last = found[-1] if found and heap else None
+        ordered = by_due_time(client, names, limit, after=_cursor(after) if after else None)
+        found = list(islice(ordered, limit))
+        last = found[-1] if found and next(ordered, None) is not None else None
         found = newest_calls(client, list(filter(is_scheduled, found)))
         return ScheduledView(
             list(map(_without_content, found)) if client.asker.reader else found,
@@ -190,10 +167,7 @@ def dead_letter_queues(
 
 
 def _starts_with_death(client: UserClient, queue: str) -> bool:
-    try:
-        return any(each.deaths for each in client.browse(queue, limit=1, preview=0).messages)
-    except NotFound:  # deleted in the meantime
-        return False
+    return any(each.deaths for each in islice(messages_in(client, Selection(queue), size=1), 1))
 
 
 def _bindings(client: UserClient, queues: Iterable[QueueStatus]) -> list[BindingStatus]:

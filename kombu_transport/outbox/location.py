@@ -11,7 +11,7 @@ from contextvars import Context
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from broker.errors import ConfigError
-from kombu_transport.outbox.background import call_in_thread
+from broker.system.futures import call_in_thread
 from kombu_transport.outbox.rows import TABLE_NAME
 
 Query: TypeAlias = Callable[[str], Sequence[Any]]

@@ -31,9 +31,9 @@ from broker.errors import (
     ResourceExhausted,
     Unavailable,
 )
+from broker.system.futures import call_in_thread
 from broker.system.native_threads import after_fork
 from broker.wire.deduplication import RELEASED_IDS, RELEASED_MAX, SECOND_ID, SECOND_WINDOW_MS
-from kombu_transport.outbox.background import call_in_thread
 from kombu_transport.outbox.rows import BATCH_MAX, Declaration, Row, StoredMessage, Table, now_us
 from kombu_transport.runtime.locks import get_app_link
 

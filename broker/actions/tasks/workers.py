@@ -73,12 +73,14 @@ class ListGoneWorkers(ReadAction):
 
 def _name_tasks(client: Client, unended: list[LostTask]) -> None:
     """Fill in the names and IDs of tasks from their messages, if the user may read messages."""
+    from broker.client.queues.selection import messages_by_id  # late, to keep startup fast
+
     by_queue: dict[str, dict[int, list[LostTask]]] = {}
     for task in unended[:NAMED_MAX]:
         by_queue.setdefault(task.queue, {}).setdefault(task.message, []).append(task)
     for queue, tasks in by_queue.items():
         with suppress(Refused):
-            for seen in client.browse(queue, ids=tasks, limit=NAMED_MAX, preview=0).messages:
+            for seen in messages_by_id(client, queue, tasks):
                 for task in tasks[seen.id]:
                     task.task_id, task.task = seen.task_id, seen.task
 

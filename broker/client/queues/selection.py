@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple, TypeAlias
@@ -91,6 +92,13 @@ def pages(
         yield page
         if (after := page.next) is None:
             break
+
+
+def messages_in(client: Messages, chosen: Selection, **paging: Any) -> Iterator[MessageView]:
+    """Yield the messages of `pages`. A queue that was deleted in the meantime has none."""
+    with suppress(NotFound):
+        for page in pages(client, chosen, **paging):
+            yield from page.messages
 
 
 def messages_by_id(

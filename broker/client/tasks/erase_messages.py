@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker.client.queues.messages import Found
-from broker.client.queues.selection import messages_by_id
+from broker.client.queues.selection import Selection, messages_by_id, pages
 from broker.client.session.checks import chunked
 from broker.client.tasks.again import ProgressReporter
 from broker.errors import NotFound, ResourceLocked
@@ -74,17 +74,14 @@ def search_queue(
 def _pages(client: Client, queue: str) -> Iterator[tuple[list[MessageView], bool]]:
     """Yield (messages, whether all calls that have joined them are yielded too) for each page."""
     for state in _STATES:
-        after = None
-        while True:
-            page = client.browse(queue, state, after, PAGE_MESSAGES, preview=BODY_CHARS_MAX)
+        chosen = Selection(queue, state)
+        for page in pages(client, chosen, size=PAGE_MESSAGES, preview=BODY_CHARS_MAX):
             ids = [id for each in page.messages for id in each.call_ids if id != each.id]
             # Joined calls come first, because the caller may delete the listed messages.
             for part in chunked(ids, PAGE_MESSAGES):
                 yield list(messages_by_id(client, queue, part, BODY_CHARS_MAX)), True
             if page.messages:
                 yield page.messages, all(map(_lists_all_calls, page.messages))
-            if (after := page.next) is None:
-                break
 
 
 def _lists_all_calls(message: MessageView) -> bool:

@@ -2,18 +2,33 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from heapq import merge
+from itertools import takewhile
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from broker.client.queues.selection import Selection, messages_in
 from broker.errors import NotFound
 from broker.task_model.dead_letters import QueueUse
 from broker.task_model.status import Status, message_evidence
-from broker.wire.queues import MessageView
+from broker.wire.queues import LIMIT_MAX, MessageView
 
 if TYPE_CHECKING:
     from broker.client.client import Client
+
+
+def by_due_time(
+    client: Client, queues: Sequence[str], wanted: int, task: str | None = None, **paging: Any
+) -> Iterator[MessageView]:
+    """Yield the queues' scheduled messages, earliest first, in reads sized for `wanted` of them."""
+    size = max(1, min(LIMIT_MAX, 2 * wanted // max(1, len(queues))))
+    chosen = (Selection(queue, "scheduled", task) for queue in queues)
+    streams = [messages_in(client, each, size=size, **paging) for each in chosen]
+    ordered = merge(*streams, key=lambda each: (each.due_ms or 0, each.id))
+    return takewhile(lambda each: not each.held, ordered)  # held messages come last
 
 
 def is_scheduled(message: MessageView) -> bool:

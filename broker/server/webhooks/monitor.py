@@ -22,9 +22,8 @@ from broker.findings.observations import Observation, OverdueSchedules, observe
 from broker.http.client_pool import ANONYMOUS_ADMIN, UserClient, own_url
 from broker.server.engine import Engine
 from broker.server.webhooks.sender import WebhookSender
-from broker.server.webhooks.threads import in_daemon_thread
 from broker.sessions.combined_status import GatheredStatus
-from broker.system.futures import resolve
+from broker.system.futures import call_in_thread, resolve
 from broker.wire.webhooks import WebhookAnnounce
 
 POLL_S: Final = 0.5
@@ -76,7 +75,9 @@ class HealthMonitor:
         gathered: asyncio.Future[GatheredStatus] = asyncio.Future()
         engine.gather("status", partial(resolve, gathered))
         reports = await gathered
-        seen, self._vhosts = await in_daemon_thread(lambda: self._observe(reports))
+        seen, self._vhosts = await asyncio.wrap_future(
+            call_in_thread(lambda: self._observe(reports), "raftmq-webhook")
+        )
         if engine.metadata_term != term:
             return
         valid_s = 2 * self._check_s
@@ -95,7 +96,9 @@ class HealthMonitor:
 
     async def _check_schedules(self) -> None:
         if (vhosts := self._vhosts) and self._engine.webhooks.get(heartbeat=False):
-            self._overdue = await in_daemon_thread(lambda: self._find_overdue(vhosts))
+            self._overdue = await asyncio.wrap_future(
+                call_in_thread(lambda: self._find_overdue(vhosts), "raftmq-webhook")
+            )
 
     def _find_overdue(self, vhosts: Sequence[str]) -> OverdueSchedules | None:
         found = {}

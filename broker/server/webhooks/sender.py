@@ -14,7 +14,7 @@ from broker.findings.webhook_message import encode_message
 from broker.metadata.webhooks import WebhookRecord
 from broker.server.engine import Engine
 from broker.server.webhooks.request import RequestOutcome, send_request, timed_out
-from broker.server.webhooks.threads import in_daemon_thread
+from broker.system.futures import call_in_thread
 from broker.wire.webhooks import WebhookOutcome, webhook_name
 
 FAILURES_REPORTED: Final = 3
@@ -96,7 +96,7 @@ class WebhookSender:
             # A host name lookup cannot be interrupted, and threads must not accumulate.
             return timed_out(timeout_s)
         send = partial(send_request, url, None if self._heartbeat else body, timeout_s)
-        self._request = request = in_daemon_thread(send)
+        self._request = request = asyncio.wrap_future(call_in_thread(send, "raftmq-webhook"))
         await asyncio.wait([request], timeout=timeout_s + 1)
         return request.result() if request.done() else timed_out(timeout_s)
 

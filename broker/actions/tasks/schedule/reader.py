@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
-from contextlib import suppress
-from heapq import merge
 from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
@@ -23,6 +20,7 @@ from broker.actions.tasks.timeline.queues import PAGE, QueueReader
 from broker.actions.tasks.timeline.traces import current_traces, json_of
 from broker.actions.tasks.timeline.views import UNKNOWN, TaskLine
 from broker.client import Client
+from broker.client.queues import selection
 from broker.client.schedule_store import ScheduleStore, Stored, applications
 from broker.client.schedules import (
     DATABASE_IGNORED,
@@ -33,10 +31,9 @@ from broker.client.schedules import (
     read_description,
     record_key,
 )
-from broker.client.tasks.scheduled import newest_calls
-from broker.errors import NotFound, PreconditionFailed
+from broker.client.tasks.scheduled import by_due_time, newest_calls
+from broker.errors import PreconditionFailed
 from broker.wire.locks import LockView
-from broker.wire.queues import MessageView
 from broker.wire.tasks import TaskFilter
 from broker.wire.unique import HELD_MS
 
@@ -196,10 +193,7 @@ class ScheduleReader:
             self._limits.note_gap(
                 f"Scheduled tasks of {len(names) - QUEUES_MAX:,} queues are omitted."
             )
-        size = min(PAGE, max(1, 2 * limit // max(1, len(names))))
-        queued = [self._messages(name, size) for name in names[:QUEUES_MAX]]
-        ordered = merge(*queued, key=lambda message: message.due_ms or 0)
-        timed = takewhile(lambda message: not message.held, ordered)
+        timed = by_due_time(self._client, names[:QUEUES_MAX], limit)
         first = newest_calls(self._client, list(islice(timed, limit)))
         return [self._with_queue_note(self._now.trace(message).line) for message in first]
 
@@ -207,25 +201,13 @@ class ScheduleReader:
         """Count the scheduled messages, except those that are held and so have no due time."""
         queues = self._now.queues.values()
         busy = [queue.name for queue in queues if queue.scheduled_for_later and queue.checked_out]
-        last = (
-            each for name in busy[:QUEUES_MAX] for each in self._messages(name, PAGE, (HELD_MS, 0))
-        )
         total = sum(queue.scheduled_for_later for queue in queues)
-        return max(0, total - sum(each.held for each in last))
-
-    def _messages(
-        self, queue: str, size: int, after: tuple[int, ...] | None = None
-    ) -> Iterator[MessageView]:
-        """Yield a queue's scheduled messages by due time, and then its held unique tasks.
-
-        The messages that are set aside would follow, and are skipped because there can be millions.
-        """
-        with suppress(NotFound):  # the queue was deleted concurrently
-            while True:
-                page = self._client.browse(queue, "scheduled", after, size, preview=0)
-                yield from (each for each in page.messages if not each.set_aside)
-                if (after := page.next) is None or any(each.set_aside for each in page.messages):
-                    return
+        for name in busy[:QUEUES_MAX]:
+            chosen = selection.Selection(name, "scheduled")
+            last = selection.messages_in(self._client, chosen, after=(HELD_MS, 0), size=PAGE)
+            # Messages that are set aside follow the unique tasks, and there can be millions.
+            total -= sum(each.held for each in takewhile(lambda each: not each.set_aside, last))
+        return max(0, total)
 
 
 def _entry(

@@ -21,6 +21,7 @@ from broker.actions.tasks.timeline.summaries import NO_CONSUMER
 from broker.actions.tasks.timeline.traces import Trace, trace_of_message
 from broker.actions.tasks.timeline.views import WAITING
 from broker.client import Client
+from broker.client.queues.selection import messages_by_id
 from broker.client.tasks.surroundings import Surroundings
 from broker.errors import NotFound
 from broker.wire.queues import PREVIEW_MAX, MessageView
@@ -153,8 +154,7 @@ class QueueReader:
         ids = [id for each in messages for id in each.call_ids if id != each.id][:PAGE]
         if not ids:
             return messages
-        joined = self._client.browse(messages[0].queue, ids=ids, limit=PAGE, preview=preview)
-        return messages + joined.messages
+        return [*messages, *messages_by_id(self._client, messages[0].queue, ids, preview)]
 
     def _last_before(self, known: MessageView, since_ms: int) -> int:
         """Return the ID of the last ready message published before `since_ms`.
