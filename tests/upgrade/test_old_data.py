@@ -44,6 +44,7 @@ def cluster_from(name: str, folder: Path) -> Cluster:
         with open_archive(HERE / name) as directory:
             directory.extractall(node.data_dir)
     else:
+        cluster.settings["RAFTMQ_HOLD_UPGRADES"] = "true"  # it must not block an older backup
         words = cluster.arguments(node)
         options = words[words.index("node") + 1 :]
         done = raftmq("restore", unpacked(name, folder), *options, cwd=folder, timeout_s=60.0)

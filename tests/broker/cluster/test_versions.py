@@ -8,7 +8,7 @@ from msgspec import structs
 from broker.cluster.cluster import NOT_FINALIZED
 from broker.cluster.members.changes import OK
 from broker.errors import ConfigError, FormatTooNew
-from broker.wire.commands import UpgradeFinalize
+from broker.wire.commands import FeaturesReach, UpgradeFinalize
 from broker.wire.features import NEWEST, Release
 from broker.wire.peers import decode_peer_frame, encode_peer_frame
 from tests.broker.cluster.membership import ask, settled, start_new
@@ -80,6 +80,15 @@ def test_level_rises_when_last_node_is_upgraded():
         cluster.run(1)
         assert awaits_finalization(cluster) == {False}
     assert levels(cluster) == {NEWEST}
+
+
+def test_every_shard_logs_new_level_with_command_that_stops_older_nodes():
+    cluster = ThreeNodes(older={"n3": Release.V0_2})
+    cluster.older.clear()
+    cluster.run(60)
+    for shard in cluster.start("n1").shards.values():
+        logged = [each for each in shard.unapplied_commands() if isinstance(each, FeaturesReach)]
+        assert set(logged) == {FeaturesReach(31), UpgradeFinalize(int(NEWEST))}
 
 
 def test_level_stays_while_version_of_a_node_is_unknown():
