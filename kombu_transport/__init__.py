@@ -18,9 +18,10 @@ for Celery applications:
 from __future__ import annotations
 
 import sys
+from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from kombu_transport.old_paths import MovedModuleFinder
+from kombu_transport.old_paths import MOVED_MODULES, MovedModuleFinder
 from kombu_transport.register import register
 
 if TYPE_CHECKING:
@@ -73,11 +74,11 @@ imported, and importing Celery at that point would fail.
 
 
 def __getattr__(name: str) -> Any:
+    if name in MOVED_MODULES:
+        return import_module(f"{__name__}.{name}")
     module = _LATE.get(name)
     if module is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from importlib import import_module
-
     from kombu_transport.name_collision import check_name_collision
 
     check_name_collision()

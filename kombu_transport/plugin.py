@@ -306,15 +306,13 @@ def scheduled(
 ) -> None:
     """Show scheduled messages, earliest first."""
     from broker.client.tasks.scheduled import by_due_time, is_scheduled, newest_calls
-    from broker.task_model.headers import eta_ms
     from broker.wire.status import timestamp_text
 
-    names = [queue["name"] for queue in _queues(client, queues)]
+    names = [queue["name"] for queue in _queues(client, queues) if queue["scheduled"]]
     first = islice(
         filter(is_scheduled, by_due_time(client, names, limit, task, preview=PREVIEW)), limit
     )
-    found = newest_calls(client, sorted(first, key=lambda m: eta_ms(m) or 0), PREVIEW)
-    found = [msgspec.structs.replace(m, due_ms=eta_ms(m)) for m in found]
+    found = newest_calls(client, list(first), PREVIEW)
     if as_json:
         _print_json(found)
         return

@@ -183,7 +183,7 @@ def http_url_of(
             reached = str(probe.getpeername()[0])
     except OSError as error:
         raise NotReachable(f"{node} is not reachable ({error.strerror or error})") from error
-    told = _probe_client_port(node, trust, told_s)
+    told = _probe_client_port(_authority(reached, port) if trust is None else node, trust, told_s)
     if told is None:
         if _speaks_http(_url(host, port, trust), trust):
             return _url(host, port, trust)

@@ -156,8 +156,9 @@ def test_http_dead_letters_match_table(get):
 
 
 def test_http_scheduled_messages_match_table(get):
-    listed = {each["task_id"] for each in get("/scheduled")["messages"]}
-    assert listed == shown_as("SCHEDULED") - JOINED
+    due = {each["task_id"]: each["due_ms"] for each in get("/scheduled")["messages"]}
+    assert due.keys() == shown_as("SCHEDULED") - JOINED
+    assert due["scheduled"] == ETA.timestamp() * 1000
 
 
 def test_scheduled_counts_exclude_tasks_that_are_set_aside(get):

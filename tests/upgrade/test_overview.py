@@ -23,6 +23,7 @@ def test_both_versions_report_on_whole_cluster(cluster: MixedVersionCluster) -> 
         done(today, "PUT", f"/queues/%2F/{name}", {})
         done(today, "POST", f"/queues/%2F/{name}/publish", {"body": "a"})
     for node in (today, earlier):
+        assert "Not Found: " in str(node.http("/a/later/route")), "the dashboard recognizes this"
         queues = read(node, "/queues")
         assert {queue["name"]: queue["ready"] for queue in queues} == dict.fromkeys(names, 1)
     seen = read(today, "/overview")

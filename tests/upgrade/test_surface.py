@@ -161,3 +161,8 @@ def test_moved_module_is_importable_under_its_released_name(old, new):
     assert module is import_module(f"kombu_transport.{new}")
     parent, _, name = f"kombu_transport.{old}".rpartition(".")
     assert getattr(import_module(parent), name) is module
+
+
+def test_former_module_is_an_attribute_of_the_package_without_its_own_import():
+    program = "import kombu_transport as k; assert k.holds.Hold is k.Hold"
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from broker.client.queues.selection import Selection, messages_in
 from broker.errors import NotFound
 from broker.task_model.dead_letters import QueueUse
+from broker.task_model.headers import eta_ms
 from broker.task_model.status import Status, message_evidence
 from broker.wire.queues import LIMIT_MAX, MessageView
 
@@ -36,7 +37,7 @@ def is_scheduled(message: MessageView) -> bool:
 
 
 def newest_calls(client: Client, listed: list[MessageView], preview: int = 0) -> list[MessageView]:
-    """Show each unique task as its newest call, which is the one that runs.
+    """Show each task with its ETA, and a unique task as its newest call, which is the one to run.
 
     The message ID remains that of the oldest call, which stands for all of them in the queue.
     """
@@ -46,5 +47,5 @@ def newest_calls(client: Client, listed: list[MessageView], preview: int = 0) ->
         if message.call_ids:
             with suppress(NotFound):  # the queue was deleted
                 newest = client.message(message.queue, message.call_ids[0], preview=preview)
-        shown.append(replace(newest or message, id=message.id))
-    return shown
+        shown.append(replace(newest or message, id=message.id, due_ms=eta_ms(message)))
+    return sorted(shown, key=lambda each: each.due_ms or 0)
