@@ -161,6 +161,11 @@ class Config:
         "After an upgrade, keep new features disabled until you run `raftmq cluster finalize`, so "
         "that the nodes can still be rolled back.",
     )
+    no_auto_repair: bool = setting(
+        False,
+        "Turn off automatic repair, such as rebuilding a node that has lost its data. It is off "
+        "in the whole cluster if any node has this setting.",
+    )
     reset_admin: bool = setting(
         False, "Reset the admin user's password to the one in --admin-password-file on this start."
     )
@@ -601,12 +606,13 @@ def _names(field: str) -> tuple[str, ...]:
     return (field, OLD_NAMES[field]) if field in OLD_NAMES else (field,)
 
 
-def raft_id(node: str) -> int:
-    """Return a node's Raft id, a 48-bit hash of its name.
+def raft_id(node: str, incarnation: int = 0) -> int:
+    """Return a node's Raft id, a 48-bit hash of its name and incarnation.
 
-    The id is permanent, so a replacement node must have a new name.
+    Each data directory of a name is a new incarnation, so that no id forgets its votes.
     """
-    return int.from_bytes(blake2b(node.encode(), digest_size=6).digest(), "big") or 1
+    text = f"{node}#{incarnation}" if incarnation else node
+    return int.from_bytes(blake2b(text.encode(), digest_size=6).digest(), "big") or 1
 
 
 def parse_cluster_nodes(text: str) -> tuple[Peer, ...]:

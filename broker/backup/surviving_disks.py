@@ -91,7 +91,7 @@ def find_replicas(disks: Sequence[Disk]) -> dict[int, list[ShardReplica]]:
 
 def has_majority(disks: Sequence[Disk], copies: dict[int, list[ShardReplica]]) -> bool:
     """Return whether these disks form a quorum for every shard, so that no recovery is needed."""
-    here = {raft_id(disk.node) for disk in disks}
+    here = {raft_id(disk.node, disk.charter.incarnation) for disk in disks}
     for found in copies.values():
         voters = found[0].group.initial_state()[1].voters if found else ()
         if len(here.intersection(voters)) < len(voters) // 2 + 1:

@@ -10,9 +10,10 @@ from typing import NamedTuple
 from broker.cluster.counters import Counters, MalformedFrames
 from broker.cluster.disk_speed import DiskSpeed
 from broker.cluster.leaders import Leaders
+from broker.cluster.notices import Notices
 from broker.cluster.peers import FrameHeader, RemoteNode
 from broker.cluster.pressure import NodePressure, Pressure
-from broker.cluster.replica_moves import Target
+from broker.cluster.replica_moves import Target, majority
 from broker.config import Config, Peer, join_address, raft_id
 from broker.metadata.machine import MetadataMachine
 from broker.metadata.nodes import NodeRecord, NodeState
@@ -28,6 +29,8 @@ from raftlog.node import RawNode
 from raftlog.ready import Role
 
 NOT_FINALIZED = "the upgrade is not finalized: run `raftmq cluster finalize` first"
+FORK_MS = 5000
+"""How long a fork must be seen before it is reported. A lagging node list briefly resembles one."""
 SLEEP_MS_MAX = 200
 """Maximum duration of the ticks that run at once. A much longer gap would look like a pause."""
 STALLED_BYTES_MAX = 1 << 20
@@ -45,6 +48,12 @@ class ReplicaSet(NamedTuple):
     """Version of the node list that this placement matches, or 0 while replicas are moving."""
     voters: tuple[int, ...]
     learners: tuple[int, ...]
+    joint: tuple[tuple[int, ...], ...] = ()  #: the new and the old `voters`, while they change
+
+    def spare_votes(self, ids: set[int]) -> int:
+        """Return by how many the voters among `ids` exceed a majority, or a negative number."""
+        halves = self.joint or (self.voters,)
+        return min(len(ids.intersection(half)) - majority(len(half)) for half in halves)
 
 
 class Cluster:
@@ -64,6 +73,7 @@ class Cluster:
         id: bytes = b"",
         disk: bytes = b"",
         first_nodes: Sequence[Peer] = (),
+        incarnation: int = 0,
     ) -> None:
         """Create a node's view of the cluster.
 
@@ -75,6 +85,7 @@ class Cluster:
         self.config = config
         self.id = id or config.cluster_id
         self.node = config.node_id
+        self.raft_id = raft_id(self.node, incarnation)
         self.address = config.client_address  #: included in every peer frame
         self.boot = boot
         self.now_ms = now_ms  #: monotonic, for measuring durations
@@ -95,6 +106,8 @@ class Cluster:
         self.clock_reports: list[RemoteNode] = []
         """Peers that have reported their time since this node last read its clock."""
         self.log, self.detail = log, detail
+        self.audit: Callable[[str, dict[str, object]], None] = lambda did, what: None
+        """Writes the audit record of a step that the cluster has taken by itself."""
         self.counters = Counters()
         self._malformed = MalformedFrames(self.counters, log)
         self.shards = shards
@@ -108,6 +121,10 @@ class Cluster:
         self.unreached = False
         """Whether this node receives frames from the leader of shard 0 but cannot send to it."""
         self.replica_sets: dict[int, ReplicaSet] = {}  #: keyed by shard number
+        #: shard -> when its leader last reported `Groups.caught_up`, and those members
+        self.caught_up: dict[int, tuple[int, list[int]]] = {}
+        self.waiting_rebuilds = Notices()  #: why nodes cannot be rebuilt yet
+        self.forks = Notices(confirm_ms=FORK_MS)  #: peers whose data contradicts this node's
         self.leaving = False  #: this node is shutting down and transferring its leadership
         self.isolated = False
         """Whether this node has lost contact with the leader of shard 0.
@@ -127,6 +144,8 @@ class Cluster:
         self.dismissed: tuple[int, str] | None = None
         """(exit code, reason) if this node must stop."""
         self.shard_zero = shards[TOPOLOGY]
+        self.is_replaying = self.shard_zero.applied < self.shard_zero.raft.commit
+        """Whether the stored node list is still being replayed. No frames pass until it is."""
         metadata = self.shard_zero.machine[MetadataMachine]
         self.topology, self.registry = metadata.topology, metadata.registry
         self.members, self.access = metadata.members, metadata.access
@@ -151,6 +170,8 @@ class Cluster:
             config.dashboard_address,
             config.zone,
             config.hold_upgrades,
+            incarnation,
+            config.no_auto_repair,
         )
 
     def defer(self, work: Callable[[], None]) -> None:
@@ -185,6 +206,17 @@ class Cluster:
     def listed_nodes(self) -> tuple[NodeRecord, ...]:
         """Return the current node list, or the founding nodes if shard 0 has no list yet."""
         return tuple(self.members.present) or self._founding
+
+    def id_of(self, name: str) -> int:
+        """Return the Raft ID of the incarnation that the node list has for a name."""
+        node = self.members.get(name)
+        return raft_id(name, node.incarnation if node is not None else 0)
+
+    @property
+    def repairs_itself(self) -> bool:
+        """Whether no node has turned off automatic repair."""
+        peers = self.peers.values()
+        return not (self.head.no_auto_repair or any(peer.no_auto_repair for peer in peers))
 
     def need_ticks(self) -> None:
         """Keep the next ticks from being postponed, because some work advances only on ticks."""
@@ -235,7 +267,7 @@ class Cluster:
         voters = self._leader_first(number, self.replicas(number, nodes))
         joining = [node.name for node in listed if node.state is NodeState.JOINING]
         learners = sorted(joining) if number == TOPOLOGY else []
-        return Target(tuple(map(raft_id, voters)), tuple(map(raft_id, learners)))
+        return Target(tuple(map(self.id_of, voters)), tuple(map(self.id_of, learners)))
 
     def _invalidate_placements(self) -> None:
         """Invalidate the cached placements if the node list has changed."""
@@ -305,7 +337,7 @@ class Cluster:
     def live(self) -> set[int]:
         """Return the Raft IDs of this node and of all peers that can participate in a quorum."""
         live = {peer.raft_id for peer in self.peers.values() if self.counts_for_quorum(peer)}
-        return live | {raft_id(self.node)}
+        return live | {self.raft_id}
 
     def live_gauges(self) -> list[tuple[str, NodePressure, Gauge]]:
         return self.pressure.gauges_of(self.live_nodes())
@@ -324,7 +356,7 @@ class Cluster:
         voters = set(self.target(number).voters)
         if (shard := self.shards.get(number)) is not None:
             voters.update(shard.raft.membership.voters)
-        return [node for node in self.live_nodes() if raft_id(node) in voters]
+        return [node for node in self.live_nodes() if self.id_of(node) in voters]
 
     def led_shard(self, number: int) -> Shard | None:
         """Return the shard if this node leads it, even if it is not in service yet, or None."""
@@ -415,7 +447,7 @@ class Cluster:
 
     def connected(self) -> set[int]:
         """Return the Raft IDs of this node and of all connected peers whose disks work."""
-        return {raft_id(self.node)} | {
+        return {self.raft_id} | {
             peer.raft_id
             for peer in self.peers.values()
             if self.is_connected(peer) and self.counts_for_quorum(peer)
@@ -447,7 +479,7 @@ class Cluster:
     def is_only_voter(self) -> bool:
         """Return whether this node is the only voter."""
         membership = self.shard_zero.raft.membership
-        return {*membership.voters, *membership.outgoing} == {raft_id(self.node)}
+        return {*membership.voters, *membership.outgoing} == {self.raft_id}
 
     def why_not_serving(self) -> str:
         """Return a human-readable reason why the node cannot serve clients."""

@@ -10,9 +10,9 @@ it does next:
     have a majority for a different proposal         stops and reports the difference
     disagree, with no majority                       waits until the settings match
     already belong to a different cluster            requests to join it
+    know another data directory of this node         requests to be rebuilt
 
-A mismatch could not be fixed later: the settings are stored permanently, and a node that has voted
-in a cluster may not rejoin it with an empty data directory.
+A mismatch could not be fixed later, because the settings are stored permanently.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class NextStep(Enum):
 
     WAIT = "wait"
     BEGIN = "begin"  #: start with this node's own settings
-    JOIN = "join"  #: the cluster was already created without this node
+    JOIN = "join"  #: the cluster was already created without this data directory
 
 
 class FounderAgreement:
@@ -45,6 +45,7 @@ class FounderAgreement:
         self._others = [name for name, _, _ in own.nodes if name != node]
         self._proposals: dict[str, ClusterIdentity | None] = {}
         """Each node's proposal, or None if its version doesn't send one."""
+        self._is_known = self._is_replaying = False
         self._existing: tuple[str, ClusterIdentity] | None = None
         self._claimed: tuple[str, ClusterIdentity] | None = None
         """An existing cluster reported in a request rather than a response.
@@ -65,7 +66,10 @@ class FounderAgreement:
 
     def record_response(self, node: str, answer: JoinAnswer) -> None:
         """Record another founder's response."""
-        if answer.charter is not None:
+        self._is_known |= answer.is_known
+        if answer.is_replaying:
+            self._is_replaying = True
+        elif answer.charter is not None:
             self._existing = node, answer.charter
         elif answer.founds is not None and answer.exists:
             self._existing = node, answer.founds
@@ -85,7 +89,10 @@ class FounderAgreement:
         if existing is not None:
             node, cluster = existing
             _check_existing_cluster(cluster, self._own, node)
-            return NextStep.BEGIN if cluster.cluster == self._own.cluster else NextStep.JOIN
+            is_late_founder = cluster.cluster == self._own.cluster and not self._is_known
+            return NextStep.BEGIN if is_late_founder else NextStep.JOIN
+        if self._is_replaying:
+            return NextStep.WAIT  # a cluster exists, and may know this node
         unlike = self._dissenters()
         for nodes in unlike.values():
             if len(nodes) >= majority(len(self._others) + 1):

@@ -39,6 +39,8 @@ class FrameHeader:
     page: str = ""  #: host:port of this node's dashboard
     zone: str = ""  #: this node's failure domain (`Config.zone`)
     holds_upgrade: bool = False
+    incarnation: int = 0
+    no_auto_repair: bool = False
 
     def frame(
         self,
@@ -65,6 +67,8 @@ class FrameHeader:
             self.page,
             self.zone,
             self.holds_upgrade,
+            self.incarnation,
+            self.no_auto_repair,
         )
 
 
@@ -80,6 +84,9 @@ class RemoteNode:
     raft_id: int
     features: int = 0  #: the feature level that the peer supports; see `PeerFrame.features`
     holds_upgrade: bool = False
+    no_auto_repair: bool = False
+    incarnation: int = 0  #: the highest one in the node list or in the peer's frames
+    known_since_ms: int = 0  #: when this node learned of that incarnation
     boot: int = 0  #: boot ID in the peer's last frame, or 0 if none has arrived
     number_in: int = 0
     number_out: int = 0

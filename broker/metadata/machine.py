@@ -99,6 +99,8 @@ class MetadataMachine(Machine):
             c.NodeAdd: members.add,
             c.NodePromote: members.promote,
             c.NodeRemove: members.remove,
+            c.NodeReplace: members.replace,
+            c.NodeReturn: members.add_again,
             c.NodeSeen: members.record_contact,
             c.ClusterSettle: members.settle,
             c.NodeDrain: members.drain,

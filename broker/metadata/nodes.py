@@ -11,6 +11,8 @@ from broker.wire import commands as c
 
 NODES_MAX = 64
 """Maximum number of nodes, excluding removed ones. Never change it: all replicas must agree."""
+FORMER_DISKS_MAX = 64
+"""Number of earlier disk IDs kept per node. An older directory is not rebuilt automatically."""
 
 
 class NodeState(str, Enum):
@@ -34,6 +36,12 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True):
     changed: int = 0  #: the list version at which the node entered its state
     drained: bool = False  #: the node leads no shards as long as others can
     zone: str = ""  #: failure domain; "" if the node fails independently
+    incarnation: int = 0  #: part of the node's Raft ID; each has at most one disk ID, ever
+    former: tuple[bytes, ...] = ()  #: disk IDs of earlier incarnations, oldest first
+
+    def has_had(self, disk: bytes) -> bool:
+        """Return whether a disk ID is that of this or an earlier incarnation."""
+        return bool(disk) and (disk == self.disk or disk in self.former)
 
 
 class MembersState(msgspec.Struct, frozen=True, array_like=True):
@@ -109,6 +117,32 @@ class Members:
             )
             self._bump_version()
 
+    def add_again(self, command: c.NodeReturn) -> None:
+        """Add a removed name as an incarnation that gets its disk from `replace`."""
+        node = self._nodes.get(command.name)
+        if (
+            command.version == self.version
+            and self.is_settled()
+            and node is not None
+            and node.state is NodeState.REMOVED
+            and len(self.present) < NODES_MAX
+        ):
+            node = msgspec.structs.replace(
+                _successor(node, b""), host=command.host, port=command.port, drained=False, zone=""
+            )
+            self._set_state(node, NodeState.JOINING)
+
+    def replace(self, command: c.NodeReplace) -> None:
+        """Start a node's next incarnation, even during another change, which may await the node."""
+        node = self._nodes.get(command.name)
+        if (
+            command.version == self.version
+            and node is not None
+            and node.state in (NodeState.JOINING, NodeState.MEMBER)
+            and not node.has_had(command.disk)
+        ):
+            self._set_state(_successor(node, command.disk), node.state)
+
     def promote(self, command: c.NodePromote) -> None:
         node = self._nodes.get(command.name)
         if (
@@ -137,7 +171,7 @@ class Members:
         node = self._nodes.get(command.name)
         if node is None or node.state is NodeState.REMOVED or not command.disk:
             return
-        if node.disk not in (b"", command.disk):
+        if node.disk != command.disk and (node.disk or node.incarnation):
             return
         self._nodes[node.name] = msgspec.structs.replace(
             node, disk=command.disk, host=command.host or node.host, port=command.port or node.port
@@ -208,3 +242,10 @@ class Members:
     def _bump_version(self) -> None:
         self.version += 1
         self.revision += 1
+
+
+def _successor(node: NodeRecord, disk: bytes) -> NodeRecord:
+    former = (*node.former, node.disk)[-FORMER_DISKS_MAX:] if node.disk else node.former
+    return msgspec.structs.replace(
+        node, incarnation=node.incarnation + 1, disk=disk, former=former, founder=False
+    )

@@ -11,7 +11,6 @@ import logging
 import time
 from collections.abc import Collection
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 
 import msgspec
@@ -28,8 +27,16 @@ from broker.cluster.members.identity import (
     encode_join,
     founding_identity,
 )
-from broker.config import Config, join_address
-from broker.server.joining import SILENT_MAX, connect_to_peer, join, proofs_of, startup_context
+from broker.config import Config
+from broker.server.exposure import check_exposure
+from broker.server.joining import (
+    SILENT_MAX,
+    connect_to_peer,
+    join,
+    proofs_of,
+    startup_context,
+    through_peers,
+)
 from broker.server.net.certificates import Certificates, log_incoming_tls_failure
 from broker.server.net.router_socket import Port
 from broker.server.net.socket_watcher import SocketWatcher
@@ -72,12 +79,12 @@ async def bootstrap_cluster(
             meeting.close()
             await asyncio.sleep(0)  # let the canceled tasks finish
     if step is NextStep.JOIN:
-        places = ",".join(join_address(peer.host, peer.peer_port) for peer in others)
-        log.info(
-            "the other nodes in --cluster-nodes have already created a cluster without this node"
-        )
-        return await join(replace(config, join=places), given)
-    return None if step is NextStep.WAIT else (config, charter)
+        log.info("the other nodes in --cluster-nodes have already created a cluster")
+        return await join(through_peers(config), given)
+    if step is NextStep.WAIT:
+        return None
+    check_exposure(config)  # only now is it known that the cluster may have no users
+    return config, charter
 
 
 class _FounderExchange:

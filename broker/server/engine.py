@@ -31,6 +31,7 @@ from broker.cluster.handover import LeadershipHandover
 from broker.cluster.leaders import Leaders
 from broker.cluster.leadership import ShardLeadership
 from broker.cluster.limits import LimitPropagator
+from broker.cluster.members import rebuilds
 from broker.cluster.members.changes import MembershipChanges
 from broker.cluster.members.identity import (
     ClusterIdentity,
@@ -38,6 +39,7 @@ from broker.cluster.members.identity import (
     decode_join_request,
     encode_join,
 )
+from broker.cluster.members.own_membership import REBUILD_CODE
 from broker.config import Config, Peer
 from broker.metadata.users import UserRecord
 from broker.protocol import MEMORY_SHARD
@@ -65,7 +67,7 @@ from broker.shard.shard import Shard
 from broker.wire.access import PasswordHash
 from broker.wire.base import Command
 from broker.wire.commands import encode
-from broker.wire.peers import Leads
+from broker.wire.peers import Cause, Leads
 from broker.wire.plans import TOPOLOGY
 from broker.wire.status import ClusterStatus, NodeStatus
 from raftlog.messages import Membership
@@ -94,6 +96,7 @@ class Engine:
         random: RandomSource,
         cluster_id: bytes = b"",
         first_nodes: Sequence[Peer] = (),
+        incarnation: int = 0,
         log: Callable[[str], None] = lambda text: None,
         detail: Callable[[str], None] = lambda text: None,
         auth: ClientAuth = LOCAL,
@@ -113,6 +116,7 @@ class Engine:
                 founding nodes in `config`.
             first_nodes: The founding nodes stored in the data directory. If empty, those in
                 `config` are used.
+            incarnation: The incarnation stored in the data directory.
             log: Logs a line for operators.
             detail: Logs a debug line.
             auth: Settings and callbacks for authenticating clients.
@@ -125,7 +129,7 @@ class Engine:
         if TOPOLOGY not in store.storages:
             # A joining node starts with an empty metadata shard, which the leader then fills.
             store.add_group(TOPOLOGY, Membership())
-        self.shards = open_shards(config, MACHINES, store.storages, random)
+        self.shards = open_shards(config, MACHINES, store.storages, random, incarnation)
         homes, memory = LocalSessions(), new_machine(config, MACHINES, MEMORY_SHARD)
         self._cluster = cluster = Cluster(
             config,
@@ -139,6 +143,7 @@ class Engine:
             id=cluster_id,
             first_nodes=first_nodes,
             disk=store.disk_id,
+            incarnation=incarnation,
         )
         cluster.unsent_bytes = unsent_bytes
         self.counters = cluster.counters
@@ -147,6 +152,7 @@ class Engine:
         self.record_write = self.disk.record_write
         """Records the duration of a disk write in microseconds. Call it after each write."""
         self._clients = clients = Clients(cluster, homes, (*SERVICES, *OBSERVERS), auth)
+        cluster.audit = lambda did, what: clients.audit.record_action("", "", did, what, "done")
         (queues,) = (each for each in clients.services.all if isinstance(each, QueueService))
         self.queue_history = queues.recorder
         self.backups = BackupQueries(clients.questions, config.shards, wake)
@@ -403,7 +409,10 @@ class Engine:
         """Create an empty replica of a shard. The shard's leader will send the data."""
         self._cluster.log(f"node {self._cluster.node} is creating a replica of shard {number}")
         storage = self._store.add_group(number, Membership())
-        shard = open_shard(self._config, MACHINES, number, storage, self._random, "")
+        own = self._cluster.head.incarnation
+        shard = open_shard(
+            self._config, MACHINES, number, storage, self._random, "", incarnation=own
+        )
         self.shards[number] = shard
         return shard
 
@@ -422,6 +431,8 @@ class Engine:
     def peer_frames(self) -> list[tuple[str, bytes]]:
         """Return one frame for each peer that has pending records."""
         cluster, frames = self._cluster, []
+        if cluster.is_replaying:
+            return []
         head, topology = cluster.head, cluster.shard_zero.applied
         if cluster.detours:
             frames += self._peers.detours.frames()
@@ -476,7 +487,21 @@ class Engine:
         except msgspec.DecodeError as error:
             self.counters.malformed_frames += 1
             return encode_join(JoinAnswer(f"malformed join request: {error}"))
-        return encode_join(self._peers.roster.handle_join_request(ask, charter))
+        return encode_join(self._peers.joins.respond(ask, charter))
+
+    @property
+    def is_rebuilding(self) -> bool:
+        """Whether this node is still taking over from its previous data directory."""
+        return rebuilds.is_rebuilding(self._cluster)
+
+    @property
+    def rebuild_cause(self) -> Cause | None:
+        """Why this dismissed node can ask to be rebuilt, or None if it must exit."""
+        code, _ = self._cluster.dismissed or (None, "")
+        if code == REBUILD_CODE:
+            return Cause.REPLACED
+        is_empty = not any(shard.raft.last_index for shard in self.shards.values())
+        return Cause.EMPTY if is_empty and self._peers.roster.own.has_wrong_directory else None
 
     def cluster_exists(self) -> bool:
         """See `Cluster.exists`."""

@@ -285,6 +285,9 @@ class IterationRunner:
             # A node that lost a founder's disk ID in a restart would trust any disk with that name.
             self._members_revision = cluster.members.revision
             cluster.shard_zero.raft.persist_applied()
+            self._peers.roster.sync_peers()
+        elif cluster.is_replaying:
+            self._peers.roster.sync_peers()
         self._clients.answers.release()
         if cluster.memory.waiting:
             self._apply_in_memory()
@@ -390,7 +393,7 @@ class IterationRunner:
 
     def _queue_message(self, group: int, target: int, message: bytes) -> None:
         peer = self._cluster.peers.get(self._cluster.names.get(target, ""))
-        if peer is not None:
+        if peer is not None and peer.raft_id == target:
             incarnation = self._shards[group].storage.incarnation
             peer.records.append(RaftRecord(group, incarnation, memoryview(message)))
 

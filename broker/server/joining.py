@@ -1,12 +1,14 @@
 """Joins a new node to a cluster by repeating the join request until the node is a member.
 
-The final response contains everything the node needs to start.
+The final response contains everything the node needs to start. If the name has had a data
+directory, the node asks to be rebuilt; see `broker.cluster.members.rebuilds`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import signal
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
@@ -24,14 +26,17 @@ from broker.cluster.members.identity import (
     encode_join,
 )
 from broker.cluster.members.membership import NAME
-from broker.config import Config, Peer, parse_addresses
+from broker.config import Config, Peer, join_address, parse_addresses
 from broker.errors import ConfigError
 from broker.security.credentials import Secret
 from broker.server.net.certificates import peer_context
 from broker.server.net.dealer_socket import PeerLink
 from broker.server.net.peer_auth import PeerAuthenticator
 from broker.server.net.socket_watcher import SocketWatcher
-from raftlog.store.peek import peek
+from broker.server.replaced_data import check_usable, set_aside
+from broker.wire.peers import Cause, RebuildRequest
+from raftlog.store.peek import is_new, peek, peek_disk_id
+from raftlog.store.store import DISK_ID_BYTES
 
 ASK_S = 1.0
 LOOK_S = 0.05
@@ -66,17 +71,30 @@ def stored_owner(path: Path) -> Owner | None:
     return Owner(identity.node, identity.cluster, charter)
 
 
+def through_peers(config: Config) -> Config:
+    """Return the settings with which a node joins through the other nodes that they list."""
+    others = [peer for peer in config.cluster_nodes if peer.id != config.node_id]
+    places = ",".join(join_address(peer.host, peer.peer_port) for peer in others)
+    return replace(config, join=config.join or places)
+
+
 async def join(
-    config: Config, given: Collection[str] = ()
+    config: Config, given: Collection[str] = (), cause: Cause = Cause.EMPTY
 ) -> tuple[Config, ClusterIdentity] | None:
     """Wait until the cluster admits this node, and return its settings and the cluster identity.
 
     Return None if the process was signaled to stop. Raise `ConfigError` if the cluster permanently
-    rejects these settings.
+    rejects these settings. If the node is rebuilt, which `cause` explains, its data is set aside.
     """
     with startup_context() as (watch, stopped):
-        charter = await _request_join(watch, config, stopped)
-    return None if charter is None else (config_from_identity(config, charter, given), charter)
+        charter = await _request_join(watch, config, given, cause, stopped)
+    if charter is None:
+        return None
+    config = config_from_identity(config, charter, given)
+    if charter.incarnation:
+        log.warning("node %s is being rebuilt from the other nodes", config.node_id)
+        set_aside(Path(config.data_dir), config.spare_bytes)
+    return config, charter
 
 
 @contextmanager
@@ -153,32 +171,37 @@ def connect_to_peer(
 
 
 async def _request_join(
-    watch: SocketWatcher, config: Config, stopped: asyncio.Event
+    watch: SocketWatcher,
+    config: Config,
+    given: Collection[str],
+    cause: Cause,
+    stopped: asyncio.Event,
 ) -> ClusterIdentity | None:
     answers: list[bytes] = []
     proofs = proofs_of(config)
     peers = parse_addresses(config.join)
     links = [connect_to_peer(peer, watch, config, proofs, answers.append) for peer in peers]
-    ask, said, count = encode_join(JoinAsk(config.node_id)), "", 0
+    request, said, count = _JoinRequest(config, given, cause), "", 0
     log.info("node %s is joining the cluster through %s", config.node_id, config.join)
     try:
         while not stopped.is_set():
-            text = ""
+            texts = []
             proofs.reload_if_changed()
             for link in links:
                 link.heartbeat(SILENT_MAX)
-                link.send(ask)
+                link.send(encode_join(request.ask))
             for _ in range(int(ASK_S / LOOK_S)):
                 await asyncio.sleep(LOOK_S)
                 while answers:
-                    answer = _parse_response(answers.pop(0))
+                    answer = request.handle_response(answers.pop(0))
                     if isinstance(answer, ClusterIdentity):
                         return answer
-                    text = answer or text
+                    texts.append(answer)
             faults = dict.fromkeys(link.fault for link in links if link.fault)
-            text = text or "; ".join(["no node is responding", *faults])
+            text = max(texts, default="") or "; ".join(["no node is responding", *faults])
             if text != said or count % LOG_EVERY == 0:
-                log.info("node %s cannot join yet: %s", config.node_id, text)
+                level = logging.WARNING if request.ask.rebuild else logging.INFO
+                log.log(level, "node %s cannot join yet: %s", config.node_id, text)
             said, count = text, count + 1 if text == said else 1
         return None
     finally:
@@ -187,18 +210,53 @@ async def _request_join(
         await asyncio.sleep(0)  # let the canceled tasks finish
 
 
-def _parse_response(frame: bytes) -> ClusterIdentity | str:
-    """Decode the response to a join request.
+class _JoinRequest:
+    """A request to join, which becomes a request to be rebuilt if the cluster knows the name."""
 
-    Return the cluster identity if the node was admitted, the reason if it must wait, or "" if the
-    response is malformed. Raise `ConfigError` if the rejection is final.
-    """
-    try:
-        answer = decode_join_response(frame)
-    except msgspec.DecodeError:
-        return ""
-    if answer.charter is not None:
-        return answer.charter
-    if answer.final:
-        raise ConfigError(answer.text)
-    return answer.text
+    def __init__(self, config: Config, given: Collection[str], cause: Cause) -> None:
+        self._config, self._given, self._cause = config, given, cause
+        self.ask = JoinAsk(config.node_id)
+
+    def handle_response(self, frame: bytes) -> ClusterIdentity | str:
+        """Return the cluster identity if the node was admitted, or else why it must wait.
+
+        Return "" if the response is malformed. Raise `ConfigError` if the rejection is final.
+        """
+        try:
+            answer = decode_join_response(frame)
+        except msgspec.DecodeError:
+            return ""
+        charter, rebuild = answer.charter, self.ask.rebuild
+        if charter is not None and rebuild is not None:
+            return self._with_own_addresses(charter) if charter.disk == rebuild.disk else ""
+        if charter is not None and is_new(Path(self._config.data_dir)):
+            return charter
+        charter = charter or (answer.founds if answer.is_known and answer.final else None)
+        if charter is not None:
+            if rebuild is None:
+                self.ask = JoinAsk(self.ask.node, rebuild=self._rebuild_request(charter))
+            return "it must be rebuilt from the other nodes first"
+        if answer.final:
+            raise ConfigError(answer.text)
+        return answer.text
+
+    def _rebuild_request(self, charter: ClusterIdentity) -> RebuildRequest:
+        """Check that the node could start, because a grant retires its previous directory."""
+        config, cause, path = self._config, self._cause, Path(self._config.data_dir)
+        config_from_identity(config, self._with_own_addresses(charter), self._given)
+        check_usable(path)
+        if config.no_auto_repair and cause is not Cause.REQUESTED:
+            raise ConfigError(
+                f"node {config.node_id} must be rebuilt, but has --no-auto-repair: start it with "
+                "its current data directory, or run `raftmq node rebuild` and start it again"
+            )
+        old_disk = b"" if cause is Cause.EMPTY else peek_disk_id(path)
+        return RebuildRequest(cause, os.urandom(DISK_ID_BYTES), old_disk)
+
+    def _with_own_addresses(self, charter: ClusterIdentity) -> ClusterIdentity:
+        """Prefer the addresses in `--cluster-nodes`, because the node may be on a new machine."""
+        if len(self._config.cluster_nodes) == 1:
+            return charter
+        peers = charter.first_nodes(self._config)
+        nodes = tuple((peer.id, peer.host, peer.peer_port) for peer in peers)
+        return msgspec.structs.replace(charter, nodes=nodes)

@@ -33,7 +33,6 @@ from broker.cluster.members.identity import (
     JOIN_BYTE,
     ClusterIdentity,
     encode_identity,
-    founding_identity,
 )
 from broker.cluster.members.membership import NAME
 from broker.cluster.members.own_membership import WIPED_CODE
@@ -42,11 +41,10 @@ from broker.errors import FormatTooNew, StateDiffered, StateDiffers
 from broker.http.aiohttp_version import aiohttp_warning
 from broker.security.credentials import Secret
 from broker.server.audit_writer import AuditWriter
-from broker.server.bootstrap import bootstrap_cluster
 from broker.server.client_auth import client_auth
 from broker.server.engine import Engine
-from broker.server.exposure import Exposure, check_exposure
-from broker.server.joining import join, stored_owner
+from broker.server.exposure import Exposure
+from broker.server.joining import stored_owner
 from broker.server.log_format import SESSIONS, RateLimitedLog
 from broker.server.net.certificates import LOOK_S, Certificates
 from broker.server.net.http_port import HttpPort
@@ -57,9 +55,11 @@ from broker.server.offline_replay import save_commit_indexes, save_initial_limit
 from broker.server.other_cluster import find_other_cluster
 from broker.server.password_checks import PasswordChecks
 from broker.server.queue_history_files import QueueHistoryFiles, delete_queue_history
+from broker.server.rebuilding import finish_rebuild
 from broker.server.resident_memory import ResidentMemory
 from broker.server.resources import ResourceMonitor, balance_ballast, map_bytes
 from broker.server.sighup import TERMINAL, install_startup_handler
+from broker.server.startup import Restart, prepare_start
 from broker.server.web_users import WebUsers
 from broker.server.write_thread import WriteThread
 from broker.shard.opening import voters
@@ -143,6 +143,7 @@ class Node:
             store=self._store,
             cluster_id=charter.cluster,
             first_nodes=charter.first_nodes(config),
+            incarnation=charter.incarnation,
             random=random.Random(),
             log=RateLimitedLog(log, logging.INFO),
             detail=RateLimitedLog(SESSIONS, logging.DEBUG),
@@ -190,6 +191,7 @@ class Node:
         self._exit: asyncio.Future[int] | None = None
         self._http_port: HttpPort | None = None
         self._guard = _Guard(self._stop_on_error)
+        self._restart: Restart | None = None
 
     async def run(self) -> int:
         """Serve until stopped. Return 0 on SIGTERM or SIGINT, or 1 on a disk or internal error."""
@@ -218,6 +220,11 @@ class Node:
         web: AppRunner | None = None
         looking = loop.create_task(self._detect_other_cluster())
         monitoring = loop.create_task(self._monitor_health())
+        rebuilding = loop.create_task(
+            finish_rebuild(
+                self.engine, Path(self.config.data_dir), self._charter, is_new=self._is_new
+            )
+        )
         try:
             web = await self._start_web()
             self._log_startup()
@@ -225,6 +232,7 @@ class Node:
         finally:
             looking.cancel()
             monitoring.cancel()
+            rebuilding.cancel()
             if self._http_port is not None:
                 self._http_port.close()
             if web is not None:
@@ -352,6 +360,7 @@ class Node:
 
     def _start_shutdown(self) -> None:
         """Transfer leadership of all shards and stop. On a second signal, stop immediately."""
+        self._restart = None
         if self._leave_by is not None:
             self._stop(0)
             return
@@ -546,6 +555,11 @@ class Node:
 
     def _stop_dismissed(self, code: int, why: str) -> None:
         """Stop this node because it is not, or is no longer, a member of the cluster."""
+        if (cause := self.engine.rebuild_cause) is not None:
+            log.warning("node %s does not have its current data directory", self.config.node_id)
+            self._restart = Restart(cause, self.engine.endpoints())
+            self._stop(1)
+            return
         log.log(
             logging.ERROR if code else logging.WARNING,
             "node %s is stopping: %s",
@@ -673,10 +687,12 @@ def _open_store(config: Config, charter: ClusterIdentity) -> LmdbStore:
     store = LmdbStore.open(
         path,
         Identity(charter.cluster.hex(), config.node_id),
-        voters(config) if founds else {},
+        voters(config) if founds and not charter.incarnation else {},
         map_bytes=map_bytes(config),
         cache_bytes=config.cache_bytes_max,
         journal_bytes=config.journal_bytes,
+        disk_id=charter.disk,
+        values={NAME: encode_identity(charter)},
     )
     try:
         charter.check(config)
@@ -768,7 +784,13 @@ def run_node(config: Config, given: Collection[str] = ()) -> int:
     install_startup_handler()
     for fault in _environment_warnings(config):
         log.warning("%s", fault)
-    return uvloop.run(_run(config, given))
+    outcome = uvloop.run(_run(config, given, None))
+    while isinstance(outcome, Restart):
+        gc.unfreeze()
+        gc.collect()  # the previous state must not stay in memory beside the new one
+        install_startup_handler()
+        outcome = uvloop.run(_run(config, given, outcome))
+    return outcome
 
 
 def _environment_warnings(config: Config) -> Iterator[str]:
@@ -787,13 +809,10 @@ def _environment_warnings(config: Config) -> Iterator[str]:
         )
 
 
-async def _run(config: Config, given: Collection[str]) -> int:
-    check_exposure(config)
-    owner = stored_owner(Path(config.data_dir))
-    kept = owner.charter if owner is not None else None
-    if kept is not None and kept.name == config.cluster_name:
-        return await Node(config, kept).run()
-    if owner is not None and not config.join:
-        return await Node(config, founding_identity(config)).run()
-    told = await (join if config.join else bootstrap_cluster)(config, given)
-    return 0 if told is None else await Node(*told).run()
+async def _run(config: Config, given: Collection[str], restart: Restart | None) -> int | Restart:
+    told = await prepare_start(config, given, restart)
+    if told is None:
+        return 0
+    node = Node(*told)
+    code = await node.run()
+    return node._restart or code

@@ -10,6 +10,7 @@ from broker.cluster.backup import QUESTION, BackupRequest, BackupSource
 from broker.cluster.cluster import Cluster
 from broker.cluster.detours import Detours
 from broker.cluster.members.changes import MembershipChanges
+from broker.cluster.members.join_requests import JoinRequests
 from broker.cluster.members.membership import NodeList
 from broker.cluster.members.rebalance import Rebalancer
 from broker.cluster.peers import RemoteNode
@@ -86,6 +87,7 @@ class PeerDispatcher:
         )
         self.sender, self.receiver = SnapshotSender(cluster), SnapshotReceiver(cluster)
         self.roster, self.changes = NodeList(cluster), MembershipChanges(cluster)
+        self.joins = JoinRequests(cluster, self.changes)
         self.mover = Rebalancer(cluster, self.roster)
         self.detours, self._unpacking = Detours(cluster), False
         self._parts: dict[type[wire.Record], Callable[[RemoteNode, Any], None]] = {
@@ -142,7 +144,7 @@ class PeerDispatcher:
         older process carry an older term anyway.
         """
         peer.heard_ms, peer.features = self._cluster.now_ms, frame.features
-        peer.holds_upgrade = frame.holds_upgrade
+        peer.holds_upgrade, peer.no_auto_repair = frame.holds_upgrade, frame.no_auto_repair
         if frame.number == 0:
             return True  # a snapshot part, sent over a separate link
         peer.address, peer.page, peer.zone = frame.address, frame.page, frame.zone

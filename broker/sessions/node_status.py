@@ -8,8 +8,9 @@ from collections.abc import Callable
 import msgspec
 
 from broker.cluster.cluster import Cluster
+from broker.cluster.members import rebuilds
 from broker.cluster.snapshots.copy_size import copied_bytes
-from broker.config import join_address, raft_id
+from broker.config import join_address
 from broker.metadata.nodes import NodeRecord
 from broker.sessions.audit_log import RECORDS
 from broker.sessions.combined_status import NodeReport
@@ -25,6 +26,7 @@ from broker.wire.status import (
     MemberStatus,
     NodeStatus,
     PeerStatus,
+    RebuildStatus,
     SessionStatus,
     ShardMove,
     ShardStatus,
@@ -55,6 +57,8 @@ class StatusReporter:
             return False, "this node is stopping"
         if cluster.unreached or cluster.disk_speed.is_stalled:
             return False, cluster.why_not_serving()
+        if cluster.shard_zero.raft.leader and rebuilds.is_rebuilding(cluster):
+            return False, "it is being rebuilt from the other nodes"
         for number, shard in cluster.shards.items():
             if number != TOPOLOGY and not is_voter(shard.raft.membership, shard.raft.id):
                 continue  # still catching up; other nodes serve this shard
@@ -99,6 +103,9 @@ class StatusReporter:
             webhook_failures=cluster.webhooks.failures(),
             replication_factor=cluster.config.replication_factor,
             shards_at_risk=self._shards_at_risk(),
+            failures_tolerated=self._failures_tolerated(),
+            rebuilds=self._rebuilds(),
+            forks=cluster.forks.current(cluster.now_ms),
         )
 
         def make() -> NodeStatus:
@@ -123,7 +130,7 @@ class StatusReporter:
             leads[cluster.leader_of(number)].append(number)
 
         def member(node: NodeRecord) -> MemberStatus:
-            id = raft_id(node.name)
+            id = cluster.id_of(node.name)
             return self._member(node, votes=votes[id], learns=learns[id], leads=leads[node.name])
 
         moving = [
@@ -161,6 +168,7 @@ class StatusReporter:
             page=cluster.head.page if node.name == cluster.node else peer.page if peer else "",
             drained=node.drained,
             zone=node.zone,
+            incarnation=node.incarnation,
             **shards,
         )
 
@@ -212,11 +220,27 @@ class StatusReporter:
 
     def _shards_at_risk(self) -> list[int]:
         cluster = self._cluster
-        down = {peer.raft_id for peer in cluster.peers.values() if not cluster.is_connected(peer)}
+        up = cluster.connected()
         return [
             number
             for number, group in sorted(cluster.replica_sets.items())
-            if 0 < len(down.intersection(group.voters)) == (len(group.voters) - 1) // 2
+            if group.spare_votes(up) == 0 and not up.issuperset(group.voters)
+        ]
+
+    def _failures_tolerated(self) -> int | None:
+        cluster = self._cluster
+        if len(cluster.replica_sets) < cluster.config.shards:
+            return None
+        up = cluster.connected()
+        return max(0, min(group.spare_votes(up) for group in cluster.replica_sets.values()))
+
+    def _rebuilds(self) -> list[RebuildStatus]:
+        cluster = self._cluster
+        left = rebuilds.shards_left(cluster)
+        waiting = cluster.waiting_rebuilds.current(cluster.now_ms)
+        return [
+            RebuildStatus(node=name, shards_left=left.get(name, []), waiting=waiting.get(name, ""))
+            for name in sorted({*left, *waiting})
         ]
 
     def _shards(self) -> list[ShardStatus]:

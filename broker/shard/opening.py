@@ -45,11 +45,14 @@ def open_shards(
     machines: Iterable[type[Machine]],
     storages: Mapping[int, GroupStorage],
     random: RandomSource,
+    incarnation: int = 0,
 ) -> dict[int, Shard]:
     """Open one shard for each item in `storages`, and return them keyed by shard number."""
     preferred = preferred_leaders(config)
     return {
-        number: open_shard(config, machines, number, storage, random, preferred[number])
+        number: open_shard(
+            config, machines, number, storage, random, preferred[number], incarnation=incarnation
+        )
         for number, storage in storages.items()
     }
 
@@ -61,6 +64,8 @@ def open_shard(
     storage: GroupStorage,
     random: RandomSource,
     preferred: str,
+    *,
+    incarnation: int = 0,
 ) -> Shard:
     """Open a shard and restore its latest checkpoint.
 
@@ -70,7 +75,7 @@ def open_shard(
     mark = storage.checkpoint
     raft = RawNode(
         RaftConfig(
-            id=raft_id(config.node_id),
+            id=raft_id(config.node_id, incarnation),
             election_tick=config.election_ticks,
             heartbeat_tick=config.heartbeat_ticks,
             max_entry_bytes_per_message=config.entry_bytes_max,

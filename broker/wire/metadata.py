@@ -441,13 +441,25 @@ class NodeRemove(Command, frozen=True, tag=63):
 class NodeSeen(Command, frozen=True, tag=64):
     """Record a node's disk id and peer address after contact with the node.
 
-    A recorded disk id never changes. An empty host or port 0 leaves that field unchanged.
+    It never changes a recorded disk id. An empty host or port 0 leaves that field unchanged.
     """
 
     name: str
     disk: bytes
     host: str
     port: int
+
+
+class NodeReplace(Command, frozen=True, tag=152):
+    """Give a node a new incarnation, which will use the disk id `disk`."""
+
+    version: int
+    name: str
+    disk: bytes
+
+
+class NodeReturn(NodeAdd, frozen=True, tag=153):
+    """Add a removed name again. Its earlier data directory cannot be used."""
 
 
 class ClusterSettle(Command, frozen=True, tag=65):
@@ -500,7 +512,10 @@ TopologyCommand: TypeAlias = _ExchangeCommand | _QueueCommand | PolicySet | Poli
 _ListCommand: TypeAlias = (
     ClusterFound | NodeAdd | NodePromote | NodeRemove | NodeSeen | ClusterSettle
 )
-ClusterCommand: TypeAlias = _ListCommand | NodeDrain | LeadersChoose | ZonesSet | CopiesSpread
+_RepairCommand: TypeAlias = NodeReplace | NodeReturn
+ClusterCommand: TypeAlias = (
+    _ListCommand | _RepairCommand | NodeDrain | LeadersChoose | ZonesSet | CopiesSpread
+)
 
 METADATA_CHANGES: Final[Mapping[type[ClientOperation], type[TopologyCommand]]] = {
     DeclareExchange: ExchangeDeclare,

@@ -15,6 +15,7 @@ connections, so that they do not delay other traffic. A lost chunk is requested 
 
 from __future__ import annotations
 
+from enum import Enum
 from typing import Any, TypeAlias, cast
 
 import msgspec
@@ -234,17 +235,38 @@ class Groups(Record, frozen=True, tag=16):
     """
 
     groups: list[tuple[int, int, int, list[int], list[int]]]
+    #: for each shard, the members that store all that was committed at the previous announcement
+    caught_up: dict[int, list[int]] = {}
+    #: the new and the old voters of each shard in a joint configuration
+    joint: dict[int, tuple[tuple[int, ...], ...]] = {}
+
+
+class Cause(str, Enum):
+    """Why a node needs a new data directory."""
+
+    EMPTY = "empty"
+    REPLACED = "replaced"  #: the directory belongs to an earlier incarnation
+    REQUESTED = "requested"  #: by `raftmq node rebuild`
+
+
+class RebuildRequest(msgspec.Struct, frozen=True, array_like=True):
+    """A stopped node's request for a new incarnation."""
+
+    cause: Cause
+    disk: bytes  #: the disk id of the directory that the node will create if this is granted
+    old_disk: bytes = b""  #: the disk id of the directory that it will set aside
 
 
 class Change(Record, frozen=True, tag=17):
     """An operator's request for a membership change. It is retried until a response arrives."""
 
     number: int
-    kind: str  #: add, promote, remove, drain, undrain, transfer, rebalance or finalize
+    kind: str  #: add, promote, remove, drain, undrain, transfer, rebalance, finalize or rebuild
     node: str
     host: str = ""
     port: int = 0
     shards: tuple[int, ...] = ()  #: for transfer only; (): all shards that the node hosts
+    rebuild: RebuildRequest | None = None
 
 
 class Changed(Record, frozen=True, tag=18):
@@ -323,6 +345,8 @@ class PeerFrame(msgspec.Struct, frozen=True, array_like=True):
     #: Whether the sender is holding back an upgrade. If so, no node may use a feature that the
     #: metadata shard has not recorded.
     holds_upgrade: bool = False
+    incarnation: int = 0  #: the sender's; see `NodeRecord.incarnation`
+    no_auto_repair: bool = False  #: the sender has this setting
 
 
 _encoder = msgspec.msgpack.Encoder()

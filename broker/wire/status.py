@@ -204,6 +204,7 @@ class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
     leads: list[int] = []  #: shards that it leads
     drained: bool = False  #: it leads no shards as long as other nodes can
     zone: str = ""  #: its failure domain
+    incarnation: int = 0  #: rises whenever the name gets a new data directory
 
 
 class ShardMove(msgspec.Struct, frozen=True, kw_only=True):
@@ -328,6 +329,14 @@ class ShardTasks(msgspec.Struct, frozen=True, kw_only=True):
     history_bytes: int = 0
 
 
+class RebuildStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """A node that is getting a new data directory, or is waiting for one."""
+
+    node: str
+    shards_left: list[int] = []  #: shards in which it does not count toward a majority yet
+    waiting: str = ""  #: why the rebuild cannot start; "": it has started
+
+
 class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The complete cluster status, as seen by one node."""
 
@@ -354,6 +363,10 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     webhook_failures: dict[str, str] = {}  #: why requests to the webhook or heartbeat URL fail
     replication_factor: int = 0  #: replicas per shard; 0: an older version that does not report it
     shards_at_risk: list[int] = []  #: shards that have lost a replica and cannot lose another
+    #: how many more nodes can fail right now without stopping a shard; null: unknown
+    failures_tolerated: int | None = None
+    rebuilds: list[RebuildStatus] = []
+    forks: dict[str, str] = {}  #: nodes whose data contradicts that of others, with the evidence
 
 
 _decoder = msgspec.json.Decoder(NodeStatus)

@@ -72,8 +72,8 @@ def encode_head(disk_id: bytes, size: int) -> bytes:
     return seal(HEAD_KEY, _HEAD.pack(JOURNAL_FORMAT, size, disk_id)).ljust(PAGE_BYTES, b"\0")
 
 
-def check_head(data: bytes, disk_id: bytes) -> None:
-    """Verify the journal's header and disk ID, or raise `JournalDamaged` or `JournalTooNew`."""
+def decode_head(data: bytes) -> tuple[int, bytes]:
+    """Return a journal's size and disk ID, or raise `JournalDamaged` or `JournalTooNew`."""
     end = len(seal(HEAD_KEY, b"")) + _HEAD.size
     try:
         format, size, owner = _HEAD.unpack(unseal(HEAD_KEY, data[:end]))
@@ -83,6 +83,12 @@ def check_head(data: bytes, disk_id: bytes) -> None:
         raise JournalDamaged(f"invalid header: {error}") from error
     if format != JOURNAL_FORMAT:
         raise JournalTooNew(f"format {format}")
+    return size, owner
+
+
+def check_head(data: bytes, disk_id: bytes) -> None:
+    """Verify the journal's header and disk ID, or raise `JournalDamaged` or `JournalTooNew`."""
+    size, owner = decode_head(data)
     if owner != disk_id:
         raise JournalDamaged("it belongs to another data directory")
     if len(data) != size:

@@ -159,6 +159,9 @@ class LmdbStore:
         map_bytes: int,
         cache_bytes: int,
         journal_bytes: int = JOURNAL_BYTES,
+        *,
+        disk_id: bytes = b"",
+        values: Mapping[str, bytes] | None = None,
     ) -> LmdbStore:
         """Open or create a data directory, and add any groups that it does not contain.
 
@@ -170,6 +173,8 @@ class LmdbStore:
             map_bytes: Maximum size of the store.
             cache_bytes: Memory for caching recent entries.
             journal_bytes: Size of the journal file. With 0, all writes go directly to LMDB.
+            disk_id: The ID of a new directory. By default it is random.
+            values: Values for `read_meta` that a new directory must never be without.
 
         Raises:
             StoreFailed: A disk operation failed.
@@ -195,9 +200,9 @@ class LmdbStore:
                 # LMDB fsyncs its file, but not the directory entries that lead to it.
                 for place in (path, *(place.parent for place in absent)):
                     sync_directory(place)
-            disk_id = store._disk_id or os.urandom(DISK_ID_BYTES)
+            disk_id = store._disk_id or disk_id or os.urandom(DISK_ID_BYTES)
             store._ensure_journal(disk_id, journal_bytes)
-            store._create_missing(identity, groups, disk_id)
+            store._create_missing(identity, groups, disk_id, values or {})
             if put_back:
                 store._commit(lambda txn: None)
             clear_failed_commit(path)
@@ -626,7 +631,11 @@ class LmdbStore:
         self._check_journal_fits()
 
     def _create_missing(
-        self, identity: Identity, groups: Mapping[int, Iterable[int]], disk_id: bytes
+        self,
+        identity: Identity,
+        groups: Mapping[int, Iterable[int]],
+        disk_id: bytes,
+        values: Mapping[str, bytes],
     ) -> None:
         """Create missing metadata and groups in one transaction, if anything is missing."""
         assert all(0 <= group <= GROUP_MAX for group in groups)
@@ -646,6 +655,8 @@ class LmdbStore:
                 records.put_meta(txn, DISK_KEY, disk_id)
             if not self._format:
                 records.put_meta(txn, IDENTITY_KEY, _encode(identity))
+                for name, value in values.items():
+                    records.put_meta(txn, VALUE_PREFIX + name.encode(), value)
             for group, state in new.items():
                 records.put_state(txn, group, _encode(state))
 

@@ -92,6 +92,7 @@ class ThreeNodes:
         self.disks = {name: (disks or empty)(config) for name, config in self.configs.items()}
         self.engines: dict[str, Engine] = {}
         self.boots = 0
+        self.incarnations: dict[bytes, int] = {}  #: by disk ID; 0 by default
         self.flushes_at_once = True  #: if false, low-priority work waits for the next tick
         self.write_ms: dict[str, float] = {}  #: duration of each background write, by node
         self.writing: dict[str, tuple[int, list[GroupWrite]]] = {}  #: start time and batch
@@ -110,6 +111,7 @@ class ThreeNodes:
             boot=self.boots,
             now_ms=self.now_ms,
             store=self.disks[name],
+            incarnation=self.incarnations.get(self.disks[name].disk_id, 0),
             random=random.Random(self.boots),
             log=lambda text: self.logs.append(f"{name}: {text}"),
             auth=self.doors.get(name, LOCAL),

@@ -68,6 +68,7 @@ def repair_node(config: Config, say: Callable[[str], None]) -> int:
     """Repair a data directory and return the exit code. `say` receives a line for each step."""
     # Imported late, because other commands need neither LMDB nor ZeroMQ.
     from broker.cli.node.repair_link import RepairLink
+    from broker.server.joining import stored_owner
     from raftlog.store.repair import open_repair
     from raftlog.store.verify import verify_directory
 
@@ -76,6 +77,8 @@ def repair_node(config: Config, say: Callable[[str], None]) -> int:
     say(as_text(report_as_json(path, report)).splitlines()[0])
     if not report.damages:
         return 0
+    stored = stored_owner(path)
+    incarnation = stored.charter.incarnation if stored and stored.charter else 0
     with open_repair(path) as opened:
         owner = opened.identity
         if owner.node != config.node_id:
@@ -84,7 +87,9 @@ def repair_node(config: Config, say: Callable[[str], None]) -> int:
                 "correct it, or set another --data-dir"
             )
         cluster = bytes.fromhex(owner.cluster)
-        with RepairLink(config, cluster=cluster, disk=opened.disk_id) as link:
+        with RepairLink(
+            config, cluster=cluster, disk=opened.disk_id, incarnation=incarnation
+        ) as link:
             repair_records(opened, link, [damage.place for damage in report.damages], say)
     found = build_report(path)
     say(as_text(found) if not found.damages else f"{as_text(found)}\n{REPLACE}")

@@ -42,7 +42,9 @@ class RepairLink:
     of a running node.
     """
 
-    def __init__(self, config: Config, *, cluster: bytes, disk: bytes) -> None:
+    def __init__(
+        self, config: Config, *, cluster: bytes, disk: bytes, incarnation: int = 0
+    ) -> None:
         """Open the peer port, using the cluster and disk IDs stored in the data directory.
 
         Raises:
@@ -51,7 +53,13 @@ class RepairLink:
         own = config.peer(config.node_id)
         # Advertise no client address, so that no client is redirected here.
         self._head = FrameHeader(
-            cluster, config.node_id, time.time_ns(), "", disk, join_address(own.host, own.peer_port)
+            cluster,
+            config.node_id,
+            time.time_ns(),
+            "",
+            disk,
+            join_address(own.host, own.peer_port),
+            incarnation=incarnation,
         )
         self._number = 0
         self._frames = 0

@@ -24,6 +24,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from broker.cluster.cluster import Cluster
+from broker.cluster.members import rebuilds
 from broker.cluster.peers import RemoteNode
 from broker.cluster.replica_moves import majority
 from broker.config import NODE_NAME, PORT_MAX, WILDCARDS, is_loopback, join_address, raft_id
@@ -36,11 +37,13 @@ from broker.wire.commands import (
     NodeDrain,
     NodePromote,
     NodeRemove,
+    NodeReplace,
+    NodeReturn,
     UpgradeFinalize,
     encode,
 )
-from broker.wire.features import NEWEST
-from broker.wire.peers import Change, Changed
+from broker.wire.features import NEWEST, Release
+from broker.wire.peers import Change, Changed, RebuildRequest
 from broker.wire.plans import TOPOLOGY
 
 OK = 0
@@ -72,13 +75,20 @@ class MembershipChanges:
     # --- requests made at this node --------------------------------------------------------
 
     def begin(
-        self, kind: str, node: str, host: str, port: int, shards: tuple[int, ...] = ()
+        self,
+        kind: str,
+        node: str,
+        host: str,
+        port: int,
+        shards: tuple[int, ...] = (),
+        *,
+        rebuild: RebuildRequest | None = None,
     ) -> int:
         """Register a change request and return its number, for use with `poll`."""
         self._count += 1
         if len(self._pending) >= PENDING_MAX:
             self.end(next(iter(self._pending)))
-        self._pending[self._count] = Change(self._count, kind, node, host, port, shards)
+        self._pending[self._count] = Change(self._count, kind, node, host, port, shards, rebuild)
         return self._count
 
     def poll(self, number: int) -> Verdict | None:
@@ -100,6 +110,10 @@ class MembershipChanges:
                 )
             peer.records.append(change)
         return None
+
+    def is_pending(self, number: int) -> bool:
+        """Return whether a request has neither been ended nor displaced by newer ones."""
+        return number in self._pending
 
     def end(self, number: int) -> None:
         """Discard a request whose response is no longer needed."""
@@ -132,6 +146,8 @@ class MembershipChanges:
                 return self._promote(change.node)
             case "remove":
                 return self._remove(change.node)
+            case "rebuild" if change.rebuild is not None:
+                return self._rebuild(change.node, change.rebuild)
             case "finalize":
                 return self._finalize()
             case kind if kind in LEADER_CHANGES:
@@ -146,6 +162,18 @@ class MembershipChanges:
         if why := cluster.outdated_node(NEWEST):
             return _rejection(why)
         cluster.submit(TOPOLOGY, encode(UpgradeFinalize(int(NEWEST))))
+        return None
+
+    def _rebuild(self, name: str, request: RebuildRequest) -> Verdict | None:
+        cluster = self._cluster
+        node = cluster.members.get(name)
+        if node is None or node.state not in (NodeState.JOINING, NodeState.MEMBER):
+            return self._not_listed(name)
+        if node.has_had(request.disk):
+            return Verdict(OK, "")
+        if why := rebuilds.why_not_granted(cluster, node, request):
+            return _rejection(why)
+        cluster.submit(TOPOLOGY, encode(NodeReplace(cluster.members.version, name, request.disk)))
         return None
 
     def _add(self, change: Change) -> Verdict | None:
@@ -169,9 +197,11 @@ class MembershipChanges:
             )
             return Verdict(Code.INVALID_ARGUMENT, text)
         known = members.get(name)
-        if known is not None:
+        if known is not None and known.state is not NodeState.REMOVED:
             return self._add_known(known, change)
-        if raft_id(name) in map(raft_id, (node.name for node in members)):
+        if known is not None and (why := self._cluster.lacks(Release.V0_3)):
+            return _rejection(f"{name} was removed, and cannot be added again yet, because {why}")
+        if known is None and raft_id(name) in map(raft_id, (node.name for node in members)):
             return _rejection(
                 f"{name} has the same internal ID as another node: choose a different name"
             )
@@ -191,7 +221,8 @@ class MembershipChanges:
         running = self._change_in_progress()
         if running:
             return _rejection(running)
-        command = NodeAdd(members.version, name, change.host, change.port)
+        kind = NodeAdd if known is None else NodeReturn
+        command = kind(members.version, name, change.host, change.port)
         self._cluster.submit(TOPOLOGY, encode(command))
         return None
 
@@ -207,10 +238,6 @@ class MembershipChanges:
 
     def _add_known(self, known: NodeRecord, change: Change) -> Verdict:
         name = known.name
-        if known.state is NodeState.REMOVED:
-            return _rejection(
-                f"{name} was removed, and node names cannot be reused: choose a different name"
-            )
         if known.state is NodeState.JOINING and (known.host, known.port) == (
             change.host,
             change.port,
@@ -235,7 +262,7 @@ class MembershipChanges:
         if node.state is NodeState.MEMBER:
             return Verdict(OK, f"{name} is a member and will receive its share of the shards")
         if node.state is NodeState.LEAVING:
-            return _rejection(f"{name} is leaving: add a new node with a different name")
+            return _rejection(f"{name} is leaving: add it again once it has been removed")
         running = self._change_in_progress()
         if running:
             return _rejection(running)
@@ -334,7 +361,9 @@ class MembershipChanges:
     def _transfer(self, name: str, shards: tuple[int, ...]) -> Verdict | None:
         cluster = self._cluster
         stored = [
-            number for number, kept in cluster.replica_sets.items() if raft_id(name) in kept.voters
+            number
+            for number, kept in cluster.replica_sets.items()
+            if cluster.id_of(name) in kept.voters
         ]
         if missing := sorted(set(shards).difference(stored)):
             return _rejection(
@@ -355,7 +384,7 @@ class MembershipChanges:
 
     def _drain_error(self, name: str) -> str:
         """Return why a node cannot be drained, or "" if other nodes can lead its shards."""
-        cluster, own = self._cluster, raft_id(name)
+        cluster, own = self._cluster, self._cluster.id_of(name)
         names = {id: cluster.names.get(id, "") for id in cluster.connected()}
         able = {id for id, other in names.items() if not cluster.is_drained(other)}
         for number, kept in sorted(cluster.replica_sets.items()):
@@ -372,7 +401,7 @@ class MembershipChanges:
         return [node.name for node in self._cluster.members.in_state(NodeState.MEMBER)]
 
     def _is_live(self, name: str) -> bool:
-        return raft_id(name) in self._cluster.live()
+        return self._cluster.id_of(name) in self._cluster.live()
 
     def _not_listed(self, name: str) -> Verdict:
         names = ", ".join(node.name for node in self._cluster.members.present)
@@ -383,8 +412,9 @@ class MembershipChanges:
         members = self._cluster.members
         if members.is_settled():
             return ""
+        rebuilding = rebuilds.shards_left(self._cluster)
         what = [
-            f"{node.name} is {node.state.value}"
+            f"{node.name} is {'rebuilding' if node.name in rebuilding else node.state.value}"
             for node in members.present
             if node.changed == members.version and members.version > 1
         ]
@@ -413,13 +443,13 @@ class MembershipChanges:
             if kept is None:
                 return f"the replicas of shard {number} are not known yet: try again"
             now = [node for node in kept.voters if node in live]
-            if len(now) < majority(len(kept.voters)):
+            if kept.spare_votes(live) < 0:
                 return (
                     f"shard {number} has no majority because only {len(now)} of its "
                     f"{len(kept.voters)} nodes are running: start the other nodes first"
                 )
             after = cluster.replicas(number, voters, is_even=is_even)
-            silent = sorted(node for node in after if raft_id(node) not in live)
+            silent = sorted(node for node in after if cluster.id_of(node) not in live)
             if len(after) - len(silent) < majority(len(after)):
                 return (
                     f"shard {number} would have no majority: its nodes would be "

@@ -4,6 +4,9 @@ A new node sends a `JoinAsk` to any node of the cluster. If its name is in the n
 `JoinAnswer` contains the cluster identity. The new node stores the identity and no longer needs
 `--join`. Otherwise the response gives the reason for the rejection, and the new node retries.
 
+A node whose name has had a data directory is told so, and repeats its request with a
+`RebuildRequest`; see `broker.cluster.members.rebuilds`.
+
 Founding nodes write the identity when they first start. The settings that a cluster was created
 with never change, and the stored ID applies even if `--cluster-nodes` is changed later.
 """
@@ -16,6 +19,7 @@ import msgspec
 
 from broker.config import Config, Peer
 from broker.errors import ConfigError
+from broker.wire.peers import RebuildRequest
 
 JOIN_BYTE = b"J"
 """First byte of a join frame. All other frames start with their protocol version."""
@@ -31,6 +35,9 @@ class ClusterIdentity(msgspec.Struct, frozen=True, array_like=True):
     #: (name, host, peer port) of each node at the time the identity was stored
     nodes: tuple[tuple[str, str, int], ...]
     secured: bool = False  #: security was on when the identity was stored
+    incarnation: int = 0  #: of the node that owns the directory
+    disk: bytes = b""  #: the disk ID that a later incarnation was granted
+    cause: str = ""  #: why it was needed; see `Cause`
 
     def peers(self) -> tuple[Peer, ...]:
         """Return the nodes in the form that `Config` uses."""
@@ -74,6 +81,7 @@ class JoinAsk(msgspec.Struct, frozen=True, array_like=True):
     founds: ClusterIdentity | None = None  #: the cluster that a founding node proposes
     limits: dict[str, int] = {}  #: the limits that a founding node proposes
     exists: bool = False  #: the sender already belongs to the cluster in `founds`
+    rebuild: RebuildRequest | None = None
 
 
 class JoinAnswer(msgspec.Struct, frozen=True, array_like=True):
@@ -86,6 +94,8 @@ class JoinAnswer(msgspec.Struct, frozen=True, array_like=True):
     """In a response to a founding node: the cluster that the sender proposes or belongs to."""
     exists: bool = False  #: the cluster in `founds` has already been created
     limits: dict[str, int] = {}  #: the limits that a founding node proposes
+    is_known: bool = False  #: the name has had a data directory in the cluster in `founds`
+    is_replaying: bool = False  #: the sender cannot report `is_known` yet
 
 
 _ask = msgspec.msgpack.Decoder(JoinAsk)

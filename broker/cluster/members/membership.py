@@ -5,6 +5,8 @@
     for another disk         dropped; see `OwnMembership`
     for another node         dropped: the sender's list has an outdated address
     from a listed node       accepted; with the wrong disk ID, dropped and the sender dismissed
+    from a former disk       dropped, and the sender told to rebuild
+    from a later incarnation accepted if it is addressed to this disk: this list is outdated
     from a removed node      dropped, and the sender dismissed
     from an older version    see `broker.cluster.versions`
     from an unlisted node    accepted, since this list may be outdated, but its votes don't count
@@ -14,19 +16,21 @@ node may vote before it is registered, because otherwise no first leader could b
 then, the disk ID in its first frame is used. A node that loses its disk and returns empty under its
 old name is therefore distrusted by every node that has applied its registration, or that has seen
 it since starting.
+
+Empty founders that cannot reach the others may create a second cluster with the same ID. Neither
+side has the other's disk IDs, so their frames are dropped, and reported as a fork.
 """
 
 from __future__ import annotations
 
-import msgspec
-
 from broker.cluster.cluster import Cluster
-from broker.cluster.members.identity import ClusterIdentity, JoinAnswer, JoinAsk
 from broker.cluster.members.own_membership import (
+    REBUILD_CODE,
     REMOVED_CODE,
     WIPED_CODE,
     OwnMembership,
     removed_message,
+    replaced_message,
     wrong_directory_message,
 )
 from broker.cluster.peers import RemoteNode
@@ -71,6 +75,7 @@ class NodeList:
             peer.id: (peer.host, peer.peer_port) for peer in cluster.config.cluster_nodes
         }
         self._began_ms = cluster.now_ms
+        self._stored_commit = cluster.shard_zero.raft.commit
         self._seen = -1  #: the last node list revision that `sync_peers` has applied
         self._refused: set[str] = set()  #: nodes whose rejection has been logged
         self.sync_peers()
@@ -80,11 +85,17 @@ class NodeList:
     def sync_peers(self) -> None:
         """Update the peers if the node list has changed."""
         cluster, members = self._cluster, self._cluster.members
+        cluster.is_replaying = cluster.shard_zero.applied < self._stored_commit
         if self._seen == members.revision:
             return
         self._seen = members.revision
         listed = cluster.listed_nodes()
-        names = {raft_id(node.name): node.name for node in (*members, *listed)}
+        names = {
+            raft_id(node.name, incarnation): node.name
+            for node in (*members, *listed)
+            for incarnation in range(node.incarnation + 1)
+        }
+        names[cluster.raft_id] = cluster.node
         names |= {raft_id(peer.id): peer.id for peer in cluster.config.cluster_nodes}
         names |= {peer.raft_id: peer.node for peer in self._unlisted.values()}
         cluster.names.update(names)
@@ -99,10 +110,21 @@ class NodeList:
                     peer = cluster.peers[node.name] = self._peer(node.name)
                 peer.listed, peer.unlisted = (node.host, node.port), False
                 peer.host, peer.port = self._address_of(peer)
-                peer.known_disk = node.disk
+                self._set_incarnation(peer, node.incarnation, node.disk)
         own = members.get(cluster.node)
         if own is not None:
             self._check_own_disk(own)
+
+    def _set_incarnation(self, peer: RemoteNode, incarnation: int, disk: bytes) -> None:
+        """Record a peer's incarnation and disk ID, unless a later one is already known."""
+        cluster = self._cluster
+        if incarnation > peer.incarnation:
+            peer.incarnation, peer.raft_id = incarnation, raft_id(peer.node, incarnation)
+            peer.disk, peer.known_since_ms = b"", cluster.now_ms
+            peer.heard_ms = min(peer.heard_ms, cluster.now_ms - cluster.config.link_lost_ms)
+            cluster.names[peer.raft_id] = peer.node
+        if incarnation == peer.incarnation:
+            peer.known_disk = disk
 
     def _check_own_disk(self, own: NodeRecord) -> None:
         """Stop this node if the node list records a different disk ID for it.
@@ -110,7 +132,11 @@ class NodeList:
         The list may have been created without this node's participation.
         """
         cluster = self._cluster
-        if own.disk and cluster.head.disk != own.disk:
+        if own.incarnation < cluster.head.incarnation:
+            return  # a rebuilt node is still replaying the time before it existed
+        if cluster.head.disk in own.former:
+            cluster.dismissed = (REBUILD_CODE, replaced_message(own.name))
+        elif (own.disk or own.incarnation) and cluster.head.disk != own.disk:
             cluster.dismissed = (WIPED_CODE, wrong_directory_message(own.name))
 
     def expire(self) -> None:
@@ -155,7 +181,10 @@ class NodeList:
     def admit(self, frame: PeerFrame) -> RemoteNode | None:
         """Return the peer that sent a frame, or None if the frame must be dropped."""
         cluster, name = self._cluster, frame.sender
+        if cluster.is_replaying:
+            return None
         if frame.cluster != cluster.id or name == cluster.node:
+            self.own.handle_other_cluster(frame)
             self._log_rejection(name, "it belongs to another cluster")
             return None
         if frame.target and frame.target != cluster.node:
@@ -165,14 +194,11 @@ class NodeList:
                 "address",
             )
             return None
-        if not self.own.is_for_this_disk(frame):
-            return None
         record = cluster.members.get(name)
-        if record is not None and record.state is NodeState.REMOVED:
-            self._log_rejection(name, "it was removed")
-            self._dismiss(
-                self._unlisted_peer(frame), REMOVED_CODE, removed_message(name), frame.disk
-            )
+        if record is not None and self._dismiss_if_retired(record, frame):
+            return None
+        if not self.own.is_for_this_disk(frame):
+            self._check_for_fork(record, frame)
             return None
         peer = cluster.peers.get(name)
         if peer is None:
@@ -180,12 +206,18 @@ class NodeList:
             if peer is None:
                 self._log_rejection(name, "it is not a member of the cluster")
                 return None
-        known = record.disk if record is not None else b""
-        if (known or peer.disk) and frame.disk != (known or peer.disk):
+        if frame.incarnation > peer.incarnation:
+            if not frame.target_disk:  # only this cluster's node list has this node's disk ID
+                self._check_for_fork(record, frame)
+                return None
+            self._set_incarnation(peer, frame.incarnation, frame.disk)
+        known = peer.known_disk
+        if frame.incarnation < peer.incarnation or frame.disk != (known or peer.disk or frame.disk):
             self._log_rejection(
                 name, "its data directory is not the one registered with the cluster"
             )
             self._dismiss(peer, WIPED_CODE, wrong_directory_message(name), frame.disk)
+            self._check_for_fork(record, frame)
             return None
         peer.disk, peer.endpoint = frame.disk, frame.endpoint
         level = self._versions.level
@@ -199,6 +231,30 @@ class NodeList:
         self._refused.discard(name)
         peer.trusted = not peer.unlisted and (bool(known) or record is None or record.founder)
         return peer
+
+    def _dismiss_if_retired(self, node: NodeRecord, frame: PeerFrame) -> bool:
+        """Dismiss a sender that was removed or replaced, and return whether it was."""
+        name = node.name
+        if node.state is NodeState.REMOVED and frame.incarnation <= node.incarnation:
+            self._log_rejection(name, "it was removed")
+            peer, code, text = self._unlisted_peer(frame), REMOVED_CODE, removed_message(name)
+        elif frame.disk in node.former:
+            self._log_rejection(name, "its data directory was replaced")
+            peer, code, text = self._cluster.peers.get(name), REBUILD_CODE, replaced_message(name)
+        else:
+            return False
+        self._dismiss(peer, code, text, frame.disk)
+        return True
+
+    def _check_for_fork(self, node: NodeRecord | None, frame: PeerFrame) -> None:
+        """Report the sender of a dropped frame if it has data on a disk that was never listed."""
+        cluster, name = self._cluster, excerpt(frame.sender)
+        own = cluster.members.get(cluster.node)
+        if own is None or own.disk != cluster.head.disk or frame.target_disk in own.former:
+            return
+        if frame.topology and (node is None or not node.has_had(frame.disk)):
+            text = f"{name} and {cluster.node} belong to two clusters that were created separately"
+            cluster.forks.record(name, text, cluster.now_ms)
 
     def _unlisted_peer(self, frame: PeerFrame) -> RemoteNode | None:
         """Return a `RemoteNode` for a sender that is not in the node list, or None.
@@ -223,6 +279,7 @@ class NodeList:
         peer = self._known.get(name)
         if peer is None:
             peer = self._known[name] = RemoteNode(name, raft_id(name))
+            peer.known_since_ms = self._cluster.now_ms
         else:
             # Nothing could be sent to this peer for a while. Skip a sequence number so that it
             # detects a lost frame and its clients request the deliveries they missed.
@@ -242,30 +299,6 @@ class NodeList:
         if self._cluster.now_ms - peer.dismissed_ms >= DISMISS_MS:
             peer.dismissed_ms = self._cluster.now_ms
             peer.records.append(Dismissed(code, text, disk))
-
-    def handle_join_request(self, ask: JoinAsk, charter: ClusterIdentity) -> JoinAnswer:
-        """Return the response to a join request."""
-        answer = self._join_response(ask.node, charter)
-        if ask.founds is None:
-            return answer
-        return msgspec.structs.replace(answer, founds=charter, exists=self._cluster.exists())
-
-    def _join_response(self, name: str, charter: ClusterIdentity) -> JoinAnswer:
-        cluster = self._cluster
-        record = cluster.members.get(name)
-        if not cluster.serving():
-            return JoinAnswer(f"node {cluster.node} has no connection to the leader of shard 0 yet")
-        if record is None:
-            return JoinAnswer(
-                f"node {name} has not been added to the cluster: run `raftmq cluster add {name} "
-                "HOST:PEERPORT` with the address at which the other nodes can reach it"
-            )
-        if record.state in (NodeState.REMOVED, NodeState.LEAVING):
-            return JoinAnswer(removed_message(name), final=True)
-        if record.disk:
-            return JoinAnswer(wrong_directory_message(name), final=True)
-        nodes = tuple((node.name, node.host, node.port) for node in cluster.listed_nodes())
-        return JoinAnswer(charter=msgspec.structs.replace(charter, nodes=nodes))
 
     # --- node list updates by the leader of shard 0 ---------------------------------------
 
@@ -296,7 +329,7 @@ class NodeList:
         anyway.
         """
         cluster, members = self._cluster, self._cluster.members
-        missing = {raft_id(node.name) for node in members.present if not node.disk}
+        missing = {cluster.id_of(node.name) for node in members.present if not node.disk}
         zones = [cluster.head.zone, *(peer.zone for peer in cluster.peers.values())]
         if members.version != 1 or not missing or all(zones) or not cluster.pending_moves():
             return
@@ -323,5 +356,5 @@ class NodeList:
     def _record_contact(self, node: NodeRecord, disk: bytes, endpoint: str) -> None:
         host, port = split_address(endpoint)
         moved = bool(host) and (host, port) != (node.host, node.port)
-        if disk and ((node.disk == disk and moved) or not node.disk):
+        if disk and ((node.disk == disk and moved) or not (node.disk or node.incarnation)):
             self._cluster.submit(TOPOLOGY, encode(NodeSeen(node.name, disk, host, port)))

@@ -5,7 +5,8 @@ of a node's data directory). A single frame never stops a node, regardless of it
 outcome depends on this node's own replica of the node list:
 
 - If the list has a different disk ID for this node, the node stops.
-- If the list has this node's disk ID, the peers are mistaken and nothing happens.
+- If the list has this node's disk ID, the peers are mistaken, unless they report that this
+  very disk was removed or replaced since. Such a report is confirmed as in the next case.
 - If the list has no disk ID for this node, the node stops once a majority of its peers dismiss it.
   It also stops if a minority keeps dismissing it for `CONFIRM_DISMISSAL_MS` and there is no leader.
 
@@ -25,6 +26,8 @@ REMOVED_CODE = 0
 """Exit code of a removed node. This is a normal exit, and the node should not be restarted."""
 WIPED_CODE = 2
 """Exit code of a node with an unexpected data directory, which requires operator action."""
+REBUILD_CODE = 3
+"""Not an exit code: the node stops in order to be rebuilt, and its process continues."""
 
 CONFIRM_DISMISSAL_MS = 10_000
 ANY_BOOT = 0
@@ -48,6 +51,7 @@ class OwnMembership:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
+        self.has_wrong_directory = False  #: this is why the peers have dismissed the node
         self._reports: dict[str, _MembershipReport] = {}
         self._disputes: dict[str, int] = {}
         """Peers that expect this node to have a different disk ID, each mapped to its boot ID."""
@@ -66,6 +70,7 @@ class OwnMembership:
                 f"dropped a frame from {frame.sender[:64]!r} because the frame is addressed to a "
                 "different data directory"
             )
+            self._handle_dismissals(frame)
             return False
         if frame.target_disk:
             self._record_dispute(frame.sender, frame.boot)
@@ -78,23 +83,37 @@ class OwnMembership:
         elif self._disputes:
             # A peer that has restarted since this node's removal no longer sends the old disk ID,
             # so only its `Dismissed` record can stop this node.
-            for record in frame.records:
-                if isinstance(record, Dismissed):
-                    self.handle_dismissal(frame.sender, record)
+            self._handle_dismissals(frame)
         return not self._disputes
+
+    def handle_other_cluster(self, frame: PeerFrame) -> None:
+        """Stop an empty founder if its peers have had a node of its name under another cluster ID.
+
+        A restored or grown cluster's ID is not the one that a founder derives from its settings.
+        """
+        cluster = self._cluster
+        if frame.target == cluster.node and frame.target_disk and not cluster.exists():
+            self._record_report(frame.sender, WIPED_CODE, wrong_directory_message(cluster.node))
+
+    def _handle_dismissals(self, frame: PeerFrame) -> None:
+        for record in frame.records:
+            if isinstance(record, Dismissed):
+                self.handle_dismissal(frame.sender, record)
 
     def handle_dismissal(self, sender: str, record: Dismissed) -> None:
         """Process a peer's notice that this node was removed or has the wrong data directory."""
         if record.disk != self._cluster.head.disk:
             return  # addressed to another process that used this name
-        if record.code != REMOVED_CODE:
+        if record.code not in (REMOVED_CODE, REBUILD_CODE):
             if self._is_registered():
                 return
             self._record_dispute(sender, ANY_BOOT)
         self._record_report(sender, record.code, record.text)
 
     def _is_registered(self) -> bool:
-        """Return whether the node list records this node's disk ID. It never changes once set."""
+        """Return whether the node list has recorded this node's disk ID."""
+        if self._cluster.head.incarnation:
+            return True  # before the directory was created
         own = self._cluster.members.get(self._cluster.node)
         return own is not None and own.disk == self._cluster.head.disk
 
@@ -128,6 +147,7 @@ class OwnMembership:
         )
         if len(same) >= majority(len(others)) or is_sure:
             cluster.dismissed = (code, text)
+            self.has_wrong_directory = code == WIPED_CODE
 
     def _others(self) -> set[str]:
         """Return the names of the other nodes in the local node list."""
@@ -138,8 +158,13 @@ def removed_message(name: str) -> str:
     """Return the message for a node that was removed."""
     return (
         f"node {name} was removed from the cluster; you can delete its data directory. To use "
-        "this machine in the cluster again, add it under a new name."
+        f"the name again, run `raftmq cluster add {name} HOST:PEERPORT`"
     )
+
+
+def replaced_message(name: str) -> str:
+    """Return the message for a node that was started with the directory of a predecessor."""
+    return f"the cluster has replaced this data directory of node {name}"
 
 
 def wrong_directory_message(name: str) -> str:
@@ -147,6 +172,5 @@ def wrong_directory_message(name: str) -> str:
     return (
         f"node {name} is not using the data directory that is registered with the cluster, so its "
         "votes and acknowledgements do not count. Start the node with its original directory. If "
-        f"that directory is lost, run `raftmq cluster remove {name}`, add this machine under a "
-        "new name, and start it with --join and an empty directory"
+        "that directory is lost, start it with an empty one and the version of the other nodes"
     )

@@ -6,7 +6,6 @@ from broker.cluster.cluster import Cluster, ReplicaSet
 from broker.cluster.members.membership import NodeList
 from broker.cluster.peers import RemoteNode
 from broker.cluster.replica_moves import HandOver, NothingToDo, Target, majority, next_move
-from broker.config import raft_id
 from broker.metadata.nodes import NodeState
 from broker.shard.shard import Shard, is_caught_up
 from broker.wire.commands import (
@@ -37,6 +36,7 @@ class Rebalancer:
         self.given_up: set[int] = set()  #: shards whose local replica must be deleted
         self._announced_ms = 0
         self._announced: dict[int, ReplicaSet] = {}
+        self._commits: dict[int, int] = {}  #: of the led shards, at the last announcement
         self._handed_over_ms: dict[int, int] = {}
         self._logged: dict[int, str] = {}
 
@@ -79,7 +79,7 @@ class Rebalancer:
         kept = [cluster.replica_sets.get(number) for number in range(1, cluster.config.shards)]
         busy = [
             id
-            for id in (raft_id(n.name) for n in cluster.members.in_state(NodeState.LEAVING))
+            for id in (cluster.id_of(n.name) for n in cluster.members.in_state(NodeState.LEAVING))
             if any(group is None or id in (*group.voters, *group.learners) for group in kept)
         ]
         return Target(
@@ -153,10 +153,23 @@ class Rebalancer:
             [
                 (number, kept.term, kept.version, list(kept.voters), list(kept.learners))
                 for number, kept in led.items()
-            ]
+            ],
+            self._caught_up_members(),
+            {number: kept.joint for number, kept in led.items() if kept.joint},
         )
         for peer in cluster.peers.values():
             peer.records.append(record)
+
+    def _caught_up_members(self) -> dict[int, list[int]]:
+        """Return `Groups.caught_up`. Under load, few members ever have the very latest commit."""
+        cluster, before, found = self._cluster, self._commits, {}
+        self._commits = {number: cluster.shards[number].raft.commit for number in self._announced}
+        for number, commit in self._commits.items():
+            progress = cluster.shards[number].raft.status().progress
+            index = before.get(number, commit)
+            found[number] = [id for id, each in progress.items() if each.match >= index]
+            cluster.caught_up[number] = cluster.now_ms, found[number]
+        return found
 
     def _replica_set(self, shard: Shard) -> ReplicaSet:
         raft, membership = shard.raft, shard.raft.membership
@@ -176,7 +189,8 @@ class Rebalancer:
         if not _matches_target(membership, target) or not _is_safe(raft.status(), shard.changed_at):
             version = 0
         voters = tuple(sorted({*membership.voters, *membership.outgoing}))
-        return ReplicaSet(raft.term, version, voters, membership.learners)
+        joint = (membership.voters, membership.outgoing) if membership.outgoing else ()
+        return ReplicaSet(raft.term, version, voters, membership.learners, joint)
 
     def handle_groups(self, peer: RemoteNode, record: Groups) -> None:
         """Record the replica sets that a leader reports, and mark obsolete local replicas."""
@@ -185,8 +199,11 @@ class Rebalancer:
             known = cluster.replica_sets.get(number)
             if known is not None and known.term > term:
                 continue
-            cluster.replica_sets[number] = ReplicaSet(term, version, tuple(voters), tuple(learners))
-            shard, own = cluster.shards.get(number), raft_id(cluster.node)
+            cluster.replica_sets[number] = ReplicaSet(
+                term, version, tuple(voters), tuple(learners), record.joint.get(number, ())
+            )
+            cluster.caught_up[number] = cluster.now_ms, record.caught_up.get(number, [])
+            shard, own = cluster.shards.get(number), cluster.raft_id
             if (
                 number != TOPOLOGY
                 and shard is not None
@@ -203,7 +220,7 @@ class Rebalancer:
         if not 0 <= number < self._cluster.config.shards:
             return False
         target = self._cluster.target(number)
-        return raft_id(self._cluster.node) in (*target.voters, *target.learners)
+        return self._cluster.raft_id in (*target.voters, *target.learners)
 
     def _settle(self) -> None:
         """Complete a membership change once all groups match the new node list."""

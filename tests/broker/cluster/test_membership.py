@@ -18,6 +18,7 @@ from broker.shard.opening import voters
 from broker.wire.features import NEWEST
 from broker.wire.peers import (
     AnyRecord,
+    Cause,
     Dismissed,
     PeerFrame,
     RaftRecord,
@@ -109,7 +110,7 @@ def test_removed_leader_hands_over_and_is_dismissed() -> None:
     assert three_nodes.engines[other].shards[0].raft.membership.voters == tuple(
         sorted(raft_id(name) for name in three_nodes.engines if name != gone)
     )
-    assert ask(three_nodes, "add", gone, 9, at=other)[0] == 406, "a name is never used again"
+    assert ask(three_nodes, "add", gone, 9, at=other)[0] == OK, "the name can be used again"
 
 
 def test_clients_of_removed_node_receive_resync() -> None:
@@ -168,7 +169,7 @@ def test_known_node_with_empty_disk_is_dismissed() -> None:
     three_nodes.run_until(lambda: engine.dismissed is not None)
     assert engine.dismissed is not None
     assert engine.dismissed[0] == 2
-    assert f"cluster remove {wiped}" in engine.dismissed[1]
+    assert engine.rebuild_cause is Cause.EMPTY
     assert engine.shards[0].applied == 0, "the node applied no entries"
 
 

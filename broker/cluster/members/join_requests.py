@@ -1,0 +1,118 @@
+"""Responds to nodes that ask to join the cluster or to be rebuilt."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from broker.cluster.cluster import Cluster
+from broker.cluster.members.changes import MembershipChanges
+from broker.cluster.members.identity import ClusterIdentity, JoinAnswer, JoinAsk
+from broker.cluster.members.own_membership import removed_message, wrong_directory_message
+from broker.cluster.members.rebuilds import NO_MAJORITY, why_not_rebuilt
+from broker.metadata.nodes import NodeRecord, NodeState
+from broker.wire.features import Release
+from broker.wire.peers import RebuildRequest
+
+
+@dataclass(slots=True)
+class _Waiting:
+    """A rebuild request that has not been granted."""
+
+    request: RebuildRequest
+    since_ms: int
+    number: int = 0  #: of the change that awaits the leader's response, if any
+    why: str = "the leader of shard 0 has not responded yet"
+
+
+class JoinRequests:
+    """Responds from the local node list, and passes rebuild requests to the leader of shard 0."""
+
+    def __init__(self, cluster: Cluster, changes: MembershipChanges) -> None:
+        self._cluster, self._changes = cluster, changes
+        self._waiting: dict[str, _Waiting] = {}
+
+    def respond(self, ask: JoinAsk, charter: ClusterIdentity) -> JoinAnswer:
+        """Return the response to a request. `charter` is this node's cluster identity."""
+        cluster = self._cluster
+        charter = replace(charter, incarnation=0, disk=b"", cause="")
+        nodes = tuple((node.name, node.host, node.port) for node in cluster.listed_nodes())
+        current = replace(charter, nodes=nodes)
+        answer = self._response(ask, current)
+        if answer.is_known:
+            return replace(answer, founds=current, exists=True)
+        if ask.founds is None:
+            return answer
+        return replace(answer, founds=charter, exists=cluster.exists())
+
+    def _response(self, ask: JoinAsk, charter: ClusterIdentity) -> JoinAnswer:
+        cluster, name = self._cluster, ask.node
+        node, peer = cluster.members.get(name), cluster.peers.get(name)
+        if cluster.is_replaying:
+            return JoinAnswer(f"node {cluster.node} is starting", is_replaying=True)
+        if node is not None:
+            if node.state in (NodeState.REMOVED, NodeState.LEAVING):
+                return JoinAnswer(removed_message(name), is_known=True)
+            if ask.rebuild is not None:
+                return self._rebuild_response(node, ask.rebuild, charter)
+            if node.disk or node.incarnation or (peer is not None and peer.disk):
+                # This is final only for earlier releases, which cannot be rebuilt.
+                return JoinAnswer(wrong_directory_message(name), final=True, is_known=True)
+        if not cluster.serving():
+            return JoinAnswer(f"node {cluster.node} has no connection to the leader of shard 0 yet")
+        if node is None:
+            return JoinAnswer(
+                f"node {name} has not been added to the cluster: run `raftmq cluster add {name} "
+                "HOST:PEERPORT` with the address at which the other nodes can reach it"
+            )
+        return JoinAnswer(charter=charter)
+
+    def _rebuild_response(
+        self, node: NodeRecord, request: RebuildRequest, charter: ClusterIdentity
+    ) -> JoinAnswer:
+        cluster, name = self._cluster, node.name
+        if request.disk and request.disk == node.disk:
+            self._forget(name)
+            return JoinAnswer(
+                charter=replace(
+                    charter, incarnation=node.incarnation, disk=node.disk, cause=request.cause.value
+                )
+            )
+        waiting = self._waiting.get(name)
+        if waiting is None or waiting.request != request:
+            self._forget(name)
+            waiting = self._waiting[name] = _Waiting(request, cluster.now_ms)
+        # A second process must not keep waiting, or it would take over when the first restarts.
+        peer = cluster.peers.get(name)
+        is_taken = (
+            peer is not None and peer.heard_ms > waiting.since_ms + cluster.config.link_lost_ms
+        )
+        if is_taken or name == cluster.node or request.disk in node.former:
+            return JoinAnswer(
+                f"another process is running as node {name}: stop it first, or choose a different "
+                "--node-id",
+                final=True,
+            )
+        if not cluster.serving():
+            waiting.why = f"node {cluster.node} cannot reach a majority: {NO_MAJORITY}"
+        elif cluster.lacks(Release.V0_3):  # the leader may not understand the request
+            waiting.why = why_not_rebuilt(cluster, node, request)
+        else:
+            self._ask_leader(name, waiting)
+        cluster.waiting_rebuilds.record(name, waiting.why, cluster.now_ms)
+        return JoinAnswer(waiting.why)
+
+    def _ask_leader(self, name: str, waiting: _Waiting) -> None:
+        changes = self._changes
+        self._cluster.idle = False
+        if not changes.is_pending(waiting.number):
+            waiting.number = changes.begin("rebuild", name, "", 0, rebuild=waiting.request)
+        if (verdict := changes.poll(waiting.number)) is not None:
+            changes.end(waiting.number)
+            waiting.why = verdict.text or waiting.why
+
+    def _forget(self, name: str) -> None:
+        self._cluster.waiting_rebuilds.discard(name)
+        if (waiting := self._waiting.pop(name, None)) is not None:
+            self._changes.end(waiting.number)

@@ -1,0 +1,122 @@
+"""Decides when a node may return under its name with a new data directory.
+
+1. The node draws a disk ID and sends a `RebuildRequest`, while it takes no part in the cluster.
+2. The leader of shard 0 commits `NodeReplace`, which binds the next incarnation to that disk ID.
+3. The node sets its old data aside and creates a directory without any shard.
+4. The incarnation has its own Raft ID, so `Rebalancer` adds it to each shard as a learner and then
+   swaps it for its predecessor.
+
+The safety argument is in docs/internals/decisions.md.
+"""
+
+from __future__ import annotations
+
+from broker.cluster.cluster import Cluster
+from broker.metadata.nodes import NodeRecord, NodeState
+from broker.wire.features import Release
+from broker.wire.peers import Cause, RebuildRequest
+
+NO_MAJORITY = (
+    "start the other nodes with their data directories. If most directories are lost, run `raftmq "
+    "node recover` on the remaining ones"
+)
+
+
+def shards_left(cluster: Cluster) -> dict[str, list[int]]:
+    """Return the members that are being rebuilt, with the shards in which a predecessor votes."""
+    left: dict[str, list[int]] = {}
+    for node in cluster.members.in_state(NodeState.MEMBER):
+        if not node.incarnation:
+            continue
+        current = cluster.id_of(node.name)
+        for number, kept in sorted(cluster.replica_sets.items()):
+            if any(id != current and cluster.names.get(id) == node.name for id in kept.voters):
+                left.setdefault(node.name, []).append(number)
+    return left
+
+
+def is_rebuilding(cluster: Cluster) -> bool:
+    """Return whether this node may not have taken over from its predecessor yet."""
+    if not cluster.head.incarnation:
+        return False
+    if cluster.id_of(cluster.node) != cluster.raft_id:
+        return True
+    if cluster.members.is_settled():
+        return False
+    return len(cluster.replica_sets) < cluster.config.shards or cluster.node in shards_left(cluster)
+
+
+def why_not_granted(cluster: Cluster, node: NodeRecord, request: RebuildRequest) -> str:
+    """Return why the leader of shard 0 must not replace a node's incarnation now, or ""."""
+    if why := why_not_rebuilt(cluster, node, request):
+        return why
+    if _is_added_again(node):
+        return ""
+    peer = cluster.peers.get(node.name)
+    if peer is None:
+        return f"another process is running as {node.name}"
+    gone_ms = max(peer.heard_ms, peer.known_since_ms) + cluster.config.link_lost_ms
+    if cluster.now_ms < gone_ms:
+        return f"the cluster is checking that no other process is running as {node.name}"
+    if request.old_disk and any(at_ms < gone_ms for at_ms, _ in cluster.caught_up.values()):
+        return f"the cluster is checking that the other nodes have all data of {node.name}"
+    return ""
+
+
+def why_not_rebuilt(cluster: Cluster, node: NodeRecord, request: RebuildRequest) -> str:
+    """Return why a node could not be rebuilt now even if it had stopped, or ""."""
+    name = node.name
+    if why := _why_needed(cluster, name, has_data=bool(request.old_disk)):
+        return why
+    if cluster.lacks(Release.V0_3):
+        return (
+            "the upgrade is not finalized: upgrade the other nodes and run `raftmq cluster "
+            f"finalize`. If that waits for {name}, remove {name} first and add it again afterward"
+        )
+    if request.cause is not Cause.REQUESTED and (why := _why_manual(cluster, node, request)):
+        return f"{why}: run `raftmq node rebuild` on {name} to rebuild it anyway"
+    for other in shards_left(cluster):
+        # The other rebuild could not finish if its node is down, or its shards wait for this one.
+        is_running = other != name and cluster.id_of(other) in cluster.connected()
+        if is_running and not _is_awaited(cluster, name):
+            return f"{other} is being rebuilt first"
+    return ""
+
+
+def _why_needed(cluster: Cluster, name: str, *, has_data: bool) -> str:
+    """Name a shard that has no majority without a node, or no majority that has its data."""
+    others = {id for id in cluster.connected() if cluster.names.get(id) != name}
+    for number in range(cluster.config.shards):
+        kept = cluster.replica_sets.get(number)
+        if kept is None or kept.spare_votes(others) < 0:
+            return f"shard {number} has no majority without {name}: {NO_MAJORITY}"
+        _, caught_up = cluster.caught_up.get(number, (0, []))
+        if has_data and kept.spare_votes(others.intersection(caught_up)) < 0:
+            return f"the other replicas of shard {number} are still catching up"
+    return ""
+
+
+def _why_manual(cluster: Cluster, node: NodeRecord, request: RebuildRequest) -> str:
+    """Return why only an operator may have a node rebuilt, or ""."""
+    if not cluster.repairs_itself and not _is_added_again(node):
+        return "a node has --no-auto-repair"
+    if request.cause is Cause.EMPTY:
+        return ""
+    if not node.has_had(request.old_disk):
+        return "the cluster does not recognize its data directory, which may hold other data"
+    if cluster.forks.current(cluster.now_ms):
+        return "the cluster has forked, so its data may still be needed"
+    return ""
+
+
+def _is_added_again(node: NodeRecord) -> bool:
+    return node.incarnation > 0 and not node.disk
+
+
+def _is_awaited(cluster: Cluster, name: str) -> bool:
+    """Return whether a shard's move cannot finish until a node has caught up."""
+    id = cluster.id_of(name)
+    return any(
+        id in cluster.target(number).voters and id not in kept.voters
+        for number, kept in cluster.replica_sets.items()
+    )

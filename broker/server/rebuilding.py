@@ -1,0 +1,34 @@
+"""The steps of a rebuild that a running node takes in its data directory."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from pathlib import Path
+from typing import Final
+
+from broker.cluster.members.identity import ClusterIdentity
+from broker.server.engine import Engine
+from broker.server.replaced_data import delete_replaced
+
+CHECK_S: Final = 0.5
+log = logging.getLogger("raftmq.node")
+
+
+async def finish_rebuild(
+    engine: Engine, path: Path, charter: ClusterIdentity, *, is_new: bool
+) -> None:
+    """Audit a rebuild, and delete the previous data once this node has taken over."""
+    if not charter.incarnation:
+        return
+    what = {"incarnation": charter.incarnation, "cause": charter.cause}
+    if is_new:
+        engine.audit.record_action("", "", "start rebuild", what, "done")
+    was_rebuilding = is_new
+    while not engine.readiness()[0]:
+        await asyncio.sleep(CHECK_S)
+        was_rebuilding |= engine.is_rebuilding and engine.serving()
+    await asyncio.to_thread(delete_replaced, path)
+    if was_rebuilding:
+        log.info("node %s has been rebuilt", engine.node)
+        engine.audit.record_action("", "", "finish rebuild", what, "done")
