@@ -6,6 +6,32 @@
 groups:
   - name: raftmq
     rules:
+      - alert: RaftMQClusterForked
+        expr: raftmq_forked_nodes > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has detected a fork, so confirmed tasks may be missing."
+          advice: Stop the producers, and save the data of both sides before you rebuild a node.
+          runbook: docs/operations/runbook.md#the-cluster-has-forked
+
+      - alert: RaftMQRebuildBlocked
+        expr: max by (job, peer) (raftmq_rebuild_waiting) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The rebuild of {{ $labels.peer }} cannot start; run `raftmq status` for the reason.
+          advice: The node keeps trying, so restarting it will not help.
+          runbook: docs/operations/runbook.md#a-rebuild-cannot-start
+
+      - alert: RaftMQNodeRebuilding
+        expr: max by (job, peer) (raftmq_rebuild_shards_left) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.peer }} is still being rebuilt, so the cluster tolerates fewer failures."
+          advice: Keep the other nodes running until it has finished.
+          runbook: docs/operations/runbook.md#a-node-does-not-catch-up
+
       - alert: RaftMQClusterSilent
         expr: group by (job) (up == 0 and on (job, instance) max_over_time(raftmq_ready[7d])) unless on (job) raftmq_ready or on () absent(raftmq_ready)
         for: 1m
@@ -141,7 +167,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot reach {{ $labels.peer }}; one more failure may cause an outage."
-          advice: Restart the node, or replace it if its machine is lost.
+          advice: Check its log. If it is down, start it, with an empty disk if its own is lost.
           runbook: docs/operations/runbook.md#a-node-is-down
 
       - alert: RaftMQDiskSlow
@@ -175,7 +201,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The data directory of {{ $labels.instance }} contains damaged records.
-          advice: Stop this node and run `raftmq node repair`.
+          advice: Check its disk and memory. The node rebuilds itself if the others can continue without it.
           runbook: docs/operations/runbook.md#a-record-is-corrupted
 
       - alert: RaftMQReplicasDiffer
@@ -183,7 +209,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Replicas of a shard have diverged; see the log of {{ $labels.instance }} for details.
-          advice: Replace the node that stopped itself. If none has stopped, do not restart any node.
+          advice: Rebuild the node that stopped itself. If none has stopped, do not restart any node.
           runbook: docs/operations/runbook.md#replicas-have-diverged
 
       - alert: RaftMQDiskFills

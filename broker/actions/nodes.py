@@ -119,10 +119,10 @@ class PromoteNode(NodeAction):
 
 
 class RemoveNode(NodeAction):
-    """Remove a node permanently. The other nodes take over its data, and then it shuts down.
+    """Remove a node. The other nodes take over its data, and then it shuts down.
 
     In a terminal, the command asks for confirmation. Otherwise it requires --yes if fewer than
-    three members would remain.
+    three members would remain. The node can return only if it is added again.
     """
 
     command = "cluster remove"
@@ -139,7 +139,7 @@ class RemoveNode(NodeAction):
         if not left:
             raise PreconditionFailed(f"cannot remove {self.node} because it is the only member")
         is_safe = states[self.node] == "joining" or left >= MEMBERS_SAFE
-        question = f"Remove {self.node} permanently?"
+        question = f"Remove {self.node} from the cluster?"
         text = removal_text(self.node, left, seen.cluster, seen.replication_factor)
         return NodePlan(text, question, not is_safe)
 

@@ -22,6 +22,7 @@ from broker.findings import (
     hung_tasks,
     nodes,
     queues,
+    rebuilds,
     schedules,
     set_aside,
     tasks,
@@ -55,6 +56,7 @@ __all__ = [
 ALERTS: Final = [
     alert
     for subject in (
+        rebuilds,
         availability,
         tasks,
         hung_tasks,

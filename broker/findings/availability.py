@@ -46,7 +46,8 @@ def _check_scrape_only(seen: CheckInput) -> CheckResults:
     severity=CRITICAL,
 )
 def _check_readiness(seen: CheckInput) -> CheckResults:
-    if not seen.status.ready and not seen.is_outdated:  # a stalled disk has its own check
+    has_own_check = seen.is_outdated or seen.status.is_rebuilding
+    if not seen.status.ready and not has_own_check:
         text = f"Node {seen.status.node} cannot serve clients: {seen.status.reason}."
         yield CRITICAL, text, "/ready"
 

@@ -46,6 +46,17 @@ def _check_finalized(seen: CheckInput) -> CheckResults:
         )
 
 
+@rule("operations/cluster.md#add-a-node", "Add a third node.", scope=Scope.ALL_NODES)
+def _check_two_nodes(seen: CheckInput) -> CheckResults:
+    is_pair = len(seen.status.peers) == 1 and seen.status.failures_tolerated == 0
+    if is_pair and not seen.measured.members:  # otherwise, `_check_member_count` applies
+        yield (
+            WARNING,
+            "The cluster has only two nodes, so it tolerates no failure.",
+            "/cluster/members",
+        )
+
+
 # --- Checks that only `raftmq doctor` runs ------------------------------------------------
 
 

@@ -36,14 +36,17 @@ from broker.wire.status import age_text, count_text, percent_text
     severity=CRITICAL,
 )
 def _check_leaders(seen: CheckInput) -> CheckResults:
-    shards = [str(shard.shard) for shard in seen.status.shards if not shard.leader]
+    status = seen.status
+    # A new replica has no leader until the leader first contacts it.
+    new = {n for each in status.rebuilds if each.node == status.node for n in each.shards_left}
+    shards = [str(each.shard) for each in status.shards if not (each.leader or each.shard in new)]
     if shards and not seen.is_outdated:
         yield CRITICAL, f"There is no leader for {list_text('shard', shards)}.", "/status"
 
 
 @rule(
     "operations/runbook.md#a-node-is-down",
-    "Restart the node, or replace it if its machine is lost.",
+    "Check its log. If it is down, start it, with an empty disk if its own is lost.",
     "RaftMQPeerAway",
     "raftmq_peer_connected",
     "== 0",
@@ -54,7 +57,9 @@ def _check_leaders(seen: CheckInput) -> CheckResults:
 def _check_peers(seen: CheckInput) -> CheckResults:
     peers = seen.status.peers
     away = [peer for peer in peers if not peer.connected]
-    if not away:
+    running = {*seen.status.forks, *(each.node for each in seen.status.rebuilds if each.waiting)}
+    silent = [peer for peer in away if peer.node not in running]
+    if not silent:
         return
     if 0 < seen.status.replication_factor <= len(peers):  # each shard is on only some nodes
         shards = [str(number) for number in seen.status.shards_at_risk]
@@ -62,7 +67,7 @@ def _check_peers(seen: CheckInput) -> CheckResults:
     else:
         risk = "will stop the cluster" if len(away) == len(peers) // 2 else ""
     # With a single warning, the downtimes of a rolling restart would add up to the webhook's delay.
-    for group in [[peer] for peer in away] if seen.for_webhook else [away]:
+    for group in [[peer] for peer in silent] if seen.for_webhook else [silent]:
         heard = [peer.last_heard_ms for peer in group if peer.last_heard_ms is not None]
         since = f" for {age_text(max(heard) / 1000)}" if heard else ""
         nodes = list_text("node", [peer.node for peer in group])
@@ -146,7 +151,7 @@ def _check_elections(seen: CheckInput) -> CheckResults:
 
 @rule(
     "operations/runbook.md#a-record-is-corrupted",
-    "Stop this node and run `raftmq node repair`.",
+    "Check its disk and memory. The node rebuilds itself if the others can continue without it.",
     "RaftMQRecordsDamaged",
     "raftmq_damaged_records_total",
     "> 0",
@@ -163,7 +168,7 @@ def _check_damaged_records(seen: CheckInput) -> CheckResults:
 
 @rule(
     "operations/runbook.md#replicas-have-diverged",
-    "Replace the node that stopped itself. If none has stopped, do not restart any node.",
+    "Rebuild the node that stopped itself. If none has stopped, do not restart any node.",
     "RaftMQReplicasDiffer",
     "raftmq_audits_different_total",
     "> 0",

@@ -193,7 +193,10 @@ def _node_families(status: NodeStatus) -> Iterator[Metric]:
     )
     info.add_metric([status.version, status.node, status.cluster], 1)
     yield info
-    yield _gauge("ready", "1 while this node serves clients.", status.ready)
+    # Deployed alerting rules treat 0 as critical, which a rebuild is not.
+    text = "1 while this node serves clients. Absent while it is being rebuilt."
+    yield _gauge("ready", text, None if status.is_rebuilding else status.ready)
+    yield from _redundancy_families(status)
     signs = status.signs
     text = "1 while this node's shards reject new messages because it is out of space or memory."
     yield _gauge("no_room", text, bool(signs.no_room))
@@ -214,6 +217,18 @@ def _node_families(status: NodeStatus) -> Iterator[Metric]:
     yield _gauges("sessions", text, "state", states)
     peers = [(peer.node, peer.connected) for peer in status.peers]
     yield _gauges("peer_connected", "1 while the link to a peer is up.", "peer", peers)
+
+
+def _redundancy_families(status: NodeStatus) -> Iterator[Metric]:
+    text = "Further nodes that can fail now without stopping a shard. Absent if unknown."
+    yield _gauge("failures_tolerated", text, status.failures_tolerated)
+    text = "Shards that a node has yet to copy. Absent unless it is being rebuilt."
+    left = [(each.node, len(each.shards_left)) for each in status.rebuilds]
+    yield _gauges("rebuild_shards_left", text, "peer", left)
+    text = "1 while a node's rebuild cannot start. Absent unless it needs one."
+    waiting = [(each.node, bool(each.waiting)) for each in status.rebuilds]
+    yield _gauges("rebuild_waiting", text, "peer", waiting)
+    yield _gauge("forked_nodes", "Nodes whose data contradicts that of others.", len(status.forks))
 
 
 def _pressure_families(signs: Signs) -> Iterator[Metric]:

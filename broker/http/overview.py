@@ -29,7 +29,7 @@ from broker.http.client_pool import UserClient
 from broker.http.last_hour import LastHour, last_hour
 from broker.sessions.combined_status import GatheredStatus
 from broker.wire.access import ALL_VHOSTS
-from broker.wire.status import QueueStatus, SessionStatus, Signs
+from broker.wire.status import QueueStatus, RebuildStatus, SessionStatus, Signs
 
 ANSWER_S: Final = 10.0
 OLDEST: Final = 5
@@ -89,6 +89,9 @@ class NodesView(msgspec.Struct, frozen=True):
     nodes: dict[str, Signs]
     used: dict[str, int] = {}
     """Current usage of each limit. Per-shard limits report the fullest shard."""
+    failures_tolerated: int | None = None  #: how many more nodes can fail now; null: unknown
+    rebuilds: list[RebuildStatus] = []
+    forks: dict[str, str] = {}  #: nodes whose data contradicts that of others, with the evidence
 
 
 class ClusterSnapshot:
@@ -231,7 +234,15 @@ class ClusterHandlers:
         signs = look.known.signs
         leaders = {each.shard: each.leader for each in look.status.shards}
         leaders |= {shard: node for node, own in signs.items() for shard in own.behind}
-        return NodesView(leaders, signs, limit_usage(look.status))
+        status = look.status
+        return NodesView(
+            leaders,
+            signs,
+            limit_usage(status),
+            status.failures_tolerated,
+            status.rebuilds,
+            status.forks,
+        )
 
     def overview(self, client: UserClient) -> bytes:
         """Return health warnings, queue totals and message counts for the last hour.
@@ -257,6 +268,7 @@ def _overview(look: ClusterSnapshot, sees: frozenset[str]) -> OverviewView:
             paused_tasks=[each for each in status.paused_tasks if is_visible(sees, each.vhost)],
             shards=[],
             peers=[],
+            rebuilds=[],
             limits={},
             webhook_failures={},
             tasks=filter_by_vhosts(status.tasks, sees),

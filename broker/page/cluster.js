@@ -54,7 +54,14 @@ function Nodes() {
       return html`<span key=${shard} class=${behind > LATE ? "warning" : ""} title=${text}>${sign}</span>`;
     })}
   </span>`;
+  const rebuilds = seen?.rebuilds ?? [];
+  const forks = new Map(Object.entries(seen?.forks ?? {}));
+  const tolerated = seen?.failures_tolerated;
   const state = (node) => {
+    const rebuild = rebuilds.find((each) => each.node === node.node);
+    if (forks.has(node.node)) return html`<span class="word critical">forked</span>`;
+    if (rebuild?.waiting) return html`<span class="word critical">awaiting rebuild</span>`;
+    if (rebuild && node.connected) return html`<span class="word warning">rebuilding</span>`;
     if (node.state !== "removed" && !node.connected) return html`<span class="word critical">disconnected</span>`;
     return html`<span class=${`word ${node.state === "member" ? "good" : "warning"}`}>${node.state}</span>`;
   };
@@ -82,10 +89,15 @@ function Nodes() {
   return html`
     <${Table} label="Nodes" columns=${columns} rows=${data.nodes} id=${(node) => node.node} empty="The member list is not available yet." />
     ${hasRole("*", "admin") && html`<button onClick=${() => setChange(["add", { node: "" }])}>Add a node…</button>`}
+    ${tolerated != null && html`<p class="faint">Node failures tolerated now: ${tolerated}</p>`}
+    ${[...forks].map(([node, evidence]) => html`<p key=${node} class="fault">The cluster has forked: ${evidence}.</p>`)}
+    ${rebuilds.map(({ node, waiting, shards_left: left }) => waiting
+      ? html`<p key=${node} class="fault">The rebuild of ${node} cannot start: ${waiting}.</p>`
+      : html`<p key=${node} class="note">The rebuild of ${node} has ${left.length} ${left.length === 1 ? "shard" : "shards"} left to copy.</p>`)}
     ${leaderless.length > 0 && html`<p class="fault">
       There is no leader for ${leaderless.length === 1 ? "shard" : "shards"} ${leaderless.join(", ")}. The affected queues are unavailable.
     </p>`}
-    ${data.moving.length > 0 && html`<p class="note">
+    ${data.moving.length > 0 && !rebuilds.length && html`<p class="note">
       ${data.moving.length === 1 ? "A shard is" : `${data.moving.length} shards are`} moving to other nodes: ${data.moving.join(", ")}.
     </p>`}
     ${change && html`<${ChangeNode} kind=${change[0]} node=${change[1]} close=${() => setChange(null)} />`}
@@ -99,7 +111,7 @@ const CHANGES = {
   promote: ["Promote this node to a member?", "Promote", "The node will vote and host replicas like the other members."],
   drain: ["Drain this node?", "Drain", "Other nodes take over the shards that it leads. You can then stop it without interrupting clients. It will not lead any shard until you undrain it."],
   undrain: ["Undrain this node?", "Undrain", "The node will resume leading its share of the shards."],
-  remove: ["Remove this node?", "Remove node", "Its shards move to other nodes. A removed node cannot rejoin, and its name cannot be reused. To reuse the machine, add a node with a new name and an empty data directory."],
+  remove: ["Remove this node?", "Remove node", "Its shards move to other nodes. It can return only if you add it again. A node that has lost its disk need not be removed: start it with an empty one."],
 };
 
 function ChangeNode({ kind, node, close }) {

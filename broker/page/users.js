@@ -116,11 +116,13 @@ function Security({ security: { on, sessions, nodes }, close }) {
 }
 
 export function Audit() {
+  const actor = ({ user, address, node }) =>
+    user ? html`<${Name} of=${user} />` : html`<span class="faint">${address ? "anonymous" : `node ${node}`}</span>`;
   const { data, fault } = useLive("audit", 10000);
   if (!data) return html`<${RequestStatus} fault=${fault} />`;
   const columns = [
     { name: "Time", cell: (each) => html`<${Time} ms=${Date.parse(each.at)} />` },
-    { name: "User", cell: (each) => html`<${Name} of=${each.user} />` },
+    { name: "User", cell: actor },
     { name: "Action", cell: (each) => each.did },
     { name: "Details", cell: (each) => html`<code><${Name} of=${JSON.stringify(each.what)} /></code>`, rank: 2 },
     { name: "Outcome", cell: (each) => html`<${Name} of=${each.outcome} />`, rank: 2 },

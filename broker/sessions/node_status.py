@@ -22,6 +22,7 @@ from broker.version import __version__
 from broker.wire.base import convert_struct
 from broker.wire.plans import TOPOLOGY
 from broker.wire.status import (
+    REBUILDING,
     ClusterStatus,
     MemberStatus,
     NodeStatus,
@@ -58,7 +59,7 @@ class StatusReporter:
         if cluster.unreached or cluster.disk_speed.is_stalled:
             return False, cluster.why_not_serving()
         if cluster.shard_zero.raft.leader and rebuilds.is_rebuilding(cluster):
-            return False, "it is being rebuilt from the other nodes"
+            return False, REBUILDING
         for number, shard in cluster.shards.items():
             if number != TOPOLOGY and not is_voter(shard.raft.membership, shard.raft.id):
                 continue  # still catching up; other nodes serve this shard

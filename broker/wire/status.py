@@ -329,6 +329,10 @@ class ShardTasks(msgspec.Struct, frozen=True, kw_only=True):
     history_bytes: int = 0
 
 
+REBUILDING: Final = "it is being rebuilt from the other nodes"
+"""The reason why a node is not ready during its rebuild."""
+
+
 class RebuildStatus(msgspec.Struct, frozen=True, kw_only=True):
     """A node that is getting a new data directory, or is waiting for one."""
 
@@ -367,6 +371,11 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     failures_tolerated: int | None = None
     rebuilds: list[RebuildStatus] = []
     forks: dict[str, str] = {}  #: nodes whose data contradicts that of others, with the evidence
+
+    @property
+    def is_rebuilding(self) -> bool:
+        """Whether this node is not ready because it is being rebuilt."""
+        return self.reason == REBUILDING
 
 
 _decoder = msgspec.json.Decoder(NodeStatus)

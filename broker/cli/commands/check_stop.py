@@ -108,6 +108,15 @@ def evaluate_stop(
     for each in members.nodes:
         for shard in each.votes:
             voters.setdefault(shard, []).append(each.node)
+    rebuilds = [rebuild for status in nodes.values() for rebuild in status.rebuilds]
+    for rebuild in rebuilds:
+        for shard in rebuild.shards_left:  # its previous disk still counts as a voter
+            if rebuild.node not in voters.setdefault(shard, []):
+                voters[shard].append(rebuild.node)
+    rebuilding = {
+        each.node: f"{each.node} is {'waiting to be' if each.waiting else 'being'} rebuilt"
+        for each in rebuilds
+    }
     committed: dict[int, int] = {}
     for status in nodes.values():
         for view in status.shards:
@@ -116,7 +125,9 @@ def evaluate_stop(
     spare = []
     for shard, votes in sorted(voters.items()):
         others = [node for node in votes if node != name]
-        faults = [_fault(node, shard, committed, nodes, silent) for node in others]
+        faults = [
+            rebuilding.get(node) or _fault(node, shard, committed, nodes, silent) for node in others
+        ]
         spare.append(faults.count("") - (len(votes) // 2 + 1))
         if spare[-1] < 0:
             why = ", and ".join(filter(None, faults)) or "too few other nodes have a replica"

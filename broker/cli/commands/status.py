@@ -106,10 +106,13 @@ def describe(seen: NodeStatus, signs: Mapping[str, Signs] | None = None) -> str:
     if seen.ready and _rejects_messages(seen, signs or {}):
         state = "ready, but new messages are rejected"
     sessions = f"{sum(s.connected for s in seen.sessions)} of {len(seen.sessions)} connected"
+    counts = f"sessions: {sessions}   queues: {len(seen.queues)}"
+    if seen.failures_tolerated is not None:
+        counts += f"   node failures tolerated now: {seen.failures_tolerated}"
     parts = [
         f"node {seen.node} of cluster {seen.cluster!r}, version {seen.version}: {state}",
         "\n".join(map(format_finding, found)) or "no problems found",
-        f"sessions: {sessions}   queues: {len(seen.queues)}",
+        counts,
         table(
             ("PEER", "CONNECTED", "LAST SEEN MS", "CLIENT ADDRESS"),
             [(p.node, p.connected, p.last_heard_ms, p.client_address) for p in seen.peers],

@@ -163,9 +163,19 @@ def _certificate(config: Config) -> str:
 def _exposure(config: Config) -> str:
     """Describe who can access the node, or raise if its security settings would prevent startup."""
     # Imported late to keep startup fast.
-    from broker.server.exposure import check_exposure
+    from broker.server.exposure import ADMIN_PASSWORD_OPTION, check_exposure
+    from broker.server.joining import through_peers
 
-    return check_exposure(config)
+    try:
+        return check_exposure(config)
+    except ConfigError:
+        if list(config.missing_security) != [ADMIN_PASSWORD_OPTION]:
+            raise
+        check_exposure(through_peers(config))
+    return (
+        f"warning: without {ADMIN_PASSWORD_OPTION}, the node can join a running cluster, but exits "
+        "if it has to create one"
+    )
 
 
 def _directory(config: Config) -> str:
@@ -191,6 +201,17 @@ def _directory(config: Config) -> str:
         return f"{path} contains the data of node {owner.node} of cluster {charter.name!r}"
     if (path / DATA_FILE).exists():
         return f"{path} contains data that cannot be read: run `raftmq node verify` to see why"
+    return f"{path} is new: {_first_start(config)}"
+
+
+def _first_start(config: Config) -> str:
+    """Describe what a node does with an empty data directory."""
+    plan = f"the node will create cluster {config.cluster_name!r}"
     if config.join:
-        return f"{path} is new: the node will ask {config.join} to join the cluster"
-    return f"{path} is new: the node will create cluster {config.cluster_name!r}"
+        plan = f"the node will ask {config.join} to join the cluster"
+    elif len(config.cluster_nodes) > 1:
+        plan += ", or join it if the other nodes are running it"
+    else:
+        return f"{plan}, because its settings list no other node"
+    when = " after `raftmq node rebuild`" if config.no_auto_repair else ""
+    return f"{plan}. If {config.node_id} has had data there, it will be rebuilt{when}"

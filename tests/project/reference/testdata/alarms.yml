@@ -80,3 +80,21 @@ tests:
           - {labels: '{alertname="RaftMQStoreFills", instance="n3", severity="warning"}', value: 1}
           - {labels: '{alertname="RaftMQNoRoom", instance="n4", severity="critical"}', value: 1}
       - {expr: count(ALERTS), eval_time: 15m}
+
+  - name: a rebuild runs, another cannot start, and a node has forked
+    interval: 1m
+    input_series:
+      - {series: 'raftmq_ready{job="raftmq",instance="n1"}', values: "1x30"}
+      - {series: 'raftmq_rebuild_shards_left{job="raftmq",instance="n1",peer="n3"}', values: "2x30"}
+      - {series: 'raftmq_rebuild_waiting{job="raftmq",instance="n1",peer="n3"}', values: "0x30"}
+      - {series: 'raftmq_rebuild_waiting{job="raftmq",instance="n1",peer="n4"}', values: "0x10 1x20"}
+      - {series: 'raftmq_rebuild_waiting{job="raftmq",instance="n2",peer="n4"}', values: "0x10 1x20"}
+      - {series: 'raftmq_forked_nodes{job="raftmq",instance="n1"}', values: "0x10 1x20"}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 10m}
+      - expr: sum by (alertname, peer, severity) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="RaftMQNodeRebuilding", peer="n3", severity="warning"}', value: 1}
+          - {labels: '{alertname="RaftMQRebuildBlocked", peer="n4", severity="critical"}', value: 1}
+          - {labels: '{alertname="RaftMQClusterForked", severity="critical"}', value: 1}

@@ -1,0 +1,66 @@
+"""Health checks for nodes that are being rebuilt, and for forks."""
+
+from __future__ import annotations
+
+from broker.findings.rules import CRITICAL, WARNING, CheckInput, CheckResults, Scope, rule
+from broker.wire.status import count_text
+
+
+@rule(
+    "operations/runbook.md#the-cluster-has-forked",
+    "Stop the producers, and save the data of both sides before you rebuild a node.",
+    "RaftMQClusterForked",
+    "raftmq_forked_nodes",
+    "> 0",
+    "{{ $labels.instance }} has detected a fork, so confirmed tasks may be missing.",
+    severity=CRITICAL,
+    scope=Scope.ALL_NODES,
+)
+def _check_forks(seen: CheckInput) -> CheckResults:
+    statuses = (*seen.measured.nodes.values(), seen.status)
+    forks = {node: text for status in statuses for node, text in status.forks.items()}
+    if forks:
+        evidence = "; ".join(sorted(set(forks.values())))
+        text = f"The cluster has forked, so confirmed tasks may be missing: {evidence}."
+        yield CRITICAL, text, "/cluster/members"
+
+
+@rule(
+    "operations/runbook.md#a-rebuild-cannot-start",
+    "The node keeps trying, so restarting it will not help.",
+    "RaftMQRebuildBlocked",
+    "max by (job, peer) (raftmq_rebuild_waiting)",
+    "== 1",
+    "The rebuild of {{ $labels.peer }} cannot start; run `raftmq status` for the reason.",
+    lasts="1m",
+    severity=CRITICAL,
+    scope=Scope.PEER,
+)
+def _check_waiting_rebuilds(seen: CheckInput) -> CheckResults:
+    severity = WARNING if seen.status.failures_tolerated else CRITICAL
+    for each in seen.status.rebuilds:
+        if each.waiting:
+            text = f"The rebuild of node {each.node} cannot start: {each.waiting}."
+            yield severity, text, "/cluster/members", {"node": each.node}
+
+
+@rule(
+    "operations/runbook.md#a-node-does-not-catch-up",
+    "Keep the other nodes running until it has finished.",
+    "RaftMQNodeRebuilding",
+    "max by (job, peer) (raftmq_rebuild_shards_left)",
+    "> 0",
+    "{{ $labels.peer }} is still being rebuilt, so the cluster tolerates fewer failures.",
+    lasts="15m",
+    scope=Scope.PEER,
+)
+def _check_running_rebuilds(seen: CheckInput) -> CheckResults:
+    status = seen.status
+    away = {peer.node for peer in status.peers if not peer.connected}
+    left = {each.node: len(each.shards_left) for each in status.rebuilds if not each.waiting}
+    if status.is_rebuilding:
+        left.setdefault(status.node, 0)  # it may not have the node list yet
+    for node in sorted(left.keys() - away):
+        progress = f", with {count_text(left[node], 'shard')} left to copy" if left[node] else ""
+        text = f"Node {node} is being rebuilt{progress}."
+        yield WARNING, text, "/cluster/members", {"node": node}
