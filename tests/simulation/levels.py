@@ -10,6 +10,7 @@ from tests.simulation.cache import scenario as cache
 from tests.simulation.keys import scenario as keys
 from tests.simulation.locks import scenario as locks
 from tests.simulation.raft import scenario as raft
+from tests.simulation.repair import scenario as repair
 from tests.simulation.rules import scenario as rules
 from tests.simulation.schedule import Fault
 from tests.simulation.set_aside import scenario as set_aside
@@ -52,6 +53,7 @@ LEVELS: dict[str, Level] = {
     "raft": Level(raft.run, raft.draw, raft.CHAOS_MS),
     "cluster": Level(scenario.run, scenario.draw, scenario.CHAOS_MS),
     "absences": Level(absences.run, absences.draw, absences.CHAOS_MS),
+    "repair": Level(repair.run, repair.draw, repair.CHAOS_MS),
     "fanout": Level(fanout.run, fanout.draw, fanout.CHAOS_MS),
     "rules": Level(rules.run, rules.draw, rules.CHAOS_MS),
     "keys": Level(keys.run, keys.draw, keys.CHAOS_MS),

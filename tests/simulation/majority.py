@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from broker.config import raft_id
 from tests.simulation.network import FOREVER, between
 from tests.simulation.violation import Violation
 
@@ -34,7 +33,6 @@ REPLAY_MS = 5.0
 POLL_MS = 500.0
 AGAIN_MS = 15_000.0
 """Time after which an undelivered probe is republished, as a delayed purge may have removed it."""
-CHANGES = ("join", "leave", "replace")
 
 FAILURE_MODES = (
     "crashed",
@@ -86,7 +84,7 @@ class MajorityPhase:
     def _settles(self) -> bool:
         """Wait for any membership changes to finish, and return whether they did."""
         scene = self._scene
-        if not any(scene.counts[kind] for kind in CHANGES):
+        if not any(scene.counts[kind] for kind in scene.changes):
             return True
         scene.heal()
         end = scene.world.now + SETTLE_MS
@@ -99,7 +97,7 @@ class MajorityPhase:
     def _members(self) -> list[str]:
         """Return the names of the cluster members, excluding learners."""
         zero = self._voters()[0]
-        return [name for name in self._scene.nodes if raft_id(name) in zero]
+        return [name for name, node in self._scene.nodes.items() if node.raft_id in zero]
 
     def _voters(self) -> dict[int, set[int]]:
         """Return the voters of each shard according to its most up-to-date replica."""
@@ -117,7 +115,7 @@ class MajorityPhase:
         members, left = self._members(), list(self._voters().values())
         names: list[str] = []
         for name in self._chance.sample(members, len(members)):
-            ids = {raft_id(other) for other in [*names, name]}
+            ids = {self._scene.nodes[other].raft_id for other in [*names, name]}
             if all(2 * len(voters - ids) > len(voters) for voters in left):
                 names.append(name)
         return names

@@ -14,7 +14,7 @@ from typing import Protocol
 
 import msgspec
 
-from broker.config import Config
+from broker.config import Config, Peer, raft_id
 from broker.server.engine import Engine
 from broker.shard.opening import voters
 from broker.shard.shard import Shard
@@ -83,6 +83,8 @@ class SimNode:
         self.wiped = False  #: the disk was lost
         self.gone = False  #: the cluster has dismissed this node
         self._cluster_id = (founding or config).cluster_id
+        self._first_nodes: tuple[Peer, ...] = ()
+        self.incarnation = 0
         self.disk = MemoryStore({} if founding else voters(config), self._disk_id(0))
         self._inbox: list[Callable[[Engine], None]] = []
         self._busy = False  #: the loop is blocked on a disk write
@@ -98,6 +100,10 @@ class SimNode:
         self.dies_installing_ms = 0.0  #: downtime of a crash at the next snapshot installation
         self.died_installing = self.writes = self.ticks = 0
         self.installed = 0  #: number of snapshots installed
+
+    @property
+    def raft_id(self) -> int:
+        return raft_id(self.name, self.incarnation)
 
     def _disk_id(self, number: int) -> bytes:
         return f"{self.name}/{number}".encode()
@@ -116,6 +122,8 @@ class SimNode:
             store=self.disk,
             random=self._chance,
             cluster_id=self._cluster_id,
+            first_nodes=self._first_nodes,
+            incarnation=self.incarnation,
             log=lambda text: self._world.note(f"{self.name}: {text}"),
         )
         if self.earlier:
@@ -390,9 +398,13 @@ class SimNode:
             frame = _as_earlier_release(frame)
 
         def deliver() -> None:
-            node.take(lambda engine: engine.peer_frame(frame))
+            node.take(partial(node.receive, frame))
 
         self._network.send(self.name, target, deliver, parts=parts)
+
+    def receive(self, frame: bytes, engine: Engine) -> None:
+        """Pass a peer's frame to the engine."""
+        engine.peer_frame(frame)
 
 
 def _as_earlier_release(data: bytes) -> bytes:

@@ -96,7 +96,7 @@ class Operator:
             self._done()  # rejected or timed out; the node may be listed but never starts
             return
         scene = self._scene
-        node = scene.nodes[name] = SimNode(
+        node = scene.nodes[name] = scene.node(
             scene.world, scene.network, self._config(name), scene.nodes, founding=self._founding()
         )
         node.earlier = scene.setting.earlier

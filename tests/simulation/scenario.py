@@ -68,6 +68,8 @@ class Scenario:
     """Simulation of one seed. `faults` and `setting` override the generated ones."""
 
     client = SimClient
+    node = SimNode
+    changes: tuple[str, ...] = ("join", "leave", "replace")  #: faults that change the membership
 
     def __init__(
         self,
@@ -83,7 +85,7 @@ class Scenario:
         self.queues = self.setting.queues
         self.nodes: dict[str, SimNode] = {}
         for config in self.setting.configs():
-            self.nodes[config.node_id] = SimNode(self.world, self.network, config, self.nodes)
+            self.nodes[config.node_id] = self.node(self.world, self.network, config, self.nodes)
             self.nodes[config.node_id].earlier = self.setting.earlier
         self.clients: dict[str, SimClient] = {}
         self.history = History()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from broker.config import raft_id
 from raftlog.ready import Role
 from tests.simulation.faults.catalogue import CLUSTER
 from tests.simulation.faults.membership import PLACES
@@ -17,13 +16,14 @@ if TYPE_CHECKING:
 @CLUSTER.kind(3_000, shard=a_shard, node=a_node)
 def transfer(scene: Scenario, shard: int, node: str) -> bool:
     """Transfer the leadership of a shard to another node."""
+    id = scene.nodes[node].raft_id
     for each in scene.nodes.values():
         engine = each.engine
         if engine is None or each.paused or shard not in engine.shards:
             continue
         raft = engine.shards[shard].raft
         if raft.role is Role.LEADER and each.name != node:
-            each.take(lambda engine: engine.shards[shard].raft.transfer_leader(raft_id(node)))
+            each.take(lambda engine: engine.shards[shard].raft.transfer_leader(id))
             return True
     return False
 

@@ -1,0 +1,1 @@
+"""Simulation of a cluster that repairs itself after faults of its disks."""

@@ -1,0 +1,102 @@
+"""Invariants of repairs, in addition to those of every cluster.
+
+- No Raft ID votes or stores entries on two disks.
+- A node discards data only if a majority without it has the committed entries among that data.
+- No node reports a fork, because the faults never destroy the data of a majority.
+- After healing, every member votes in its shards again, without a command.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from broker.metadata.machine import MetadataMachine
+from broker.metadata.nodes import Members, NodeState
+from broker.shard.shard import Shard
+from raftlog.memory_store import MemoryStore
+from raftlog.messages import Membership
+from tests.simulation.checks import Checker
+from tests.simulation.repair.node import RepairNode
+from tests.simulation.violation import Violation
+
+
+class RepairChecker(Checker):
+    nodes: dict[str, RepairNode]
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._stores: dict[int, MemoryStore] = {}  #: by Raft ID
+        self._mounted: dict[str, MemoryStore] = {}
+        self._memberships: dict[int, tuple[int, Membership]] = {}  #: with the applied index
+
+    @property
+    def members(self) -> Members:
+        """The committed node list."""
+        return self.books[0].machine[MetadataMachine].members
+
+    def voter_sets(self) -> Iterator[tuple[int, tuple[int, ...]]]:
+        """Yield each shard with its committed voters, and also the outgoing ones of a change."""
+        for number, (_, membership) in self._memberships.items():
+            for voters in filter(None, (membership.voters, membership.outgoing)):
+                yield number, voters
+
+    def check_iteration(self, node: RepairNode, shards: list[Shard]) -> None:
+        if self._mounted.get(node.name) is not node.disk:
+            self._mounted[node.name] = node.disk
+            self.durable = {key: each for key, each in self.durable.items() if key[0] != node.name}
+        while node.discarded:
+            self._check_discarded(node.discarded.pop().store)
+        for shard in shards:
+            self._check_identity(node.disk, shard)
+            if shard.applied > self._memberships.get(shard.number, (0,))[0]:
+                self._memberships[shard.number] = shard.applied, shard.raft.membership
+        super().check_iteration(node, shards)
+
+    def step(self) -> None:
+        super().step()
+        for node in self.nodes.values():
+            cluster = node.engine and node.engine._cluster
+            if cluster and (forks := cluster.forks.current(cluster.now_ms)):
+                raise Violation("no false fork", f"{node.name} reports {forks}")
+
+    def _check_identity(self, store: MemoryStore, shard: Shard) -> None:
+        if shard.raft.last_index or shard.storage.initial_state()[0].vote:
+            first = self._stores.setdefault(shard.raft.id, store)
+            if first.disk_id != store.disk_id:
+                text = f"{first.disk_id!r} and {store.disk_id!r} in shard {shard.number}"
+                raise Violation("one disk per Raft ID", text)
+
+    def _check_discarded(self, store: MemoryStore) -> None:
+        others = {id: each for id, each in self._stores.items() if each.disk_id != store.disk_id}
+        for number, voters in self.voter_sets():
+            index = self._last_committed(store, number)
+            copies = sum(self._last_committed(others.get(id), number) >= index for id in voters)
+            if 2 * copies <= len(voters):
+                text = f"{copies} of {len(voters)} voters have entry {index} of shard {number}"
+                raise Violation("a majority has discarded data", f"{store.disk_id!r}: {text}")
+
+    def _last_committed(self, store: MemoryStore | None, number: int) -> int:
+        """Return the index up to which a store has the committed history of a shard."""
+        log, book = store and store.storages.get(number), self.books[number]
+        if log is None:
+            return 0
+        index = min(log.last_index(), book.index)
+        while index >= log.first_index() and log.term(index) != book.history[index].term:
+            index -= 1
+        return index
+
+    def missing_redundancy(self) -> list[str]:
+        """Describe what the cluster lacks to tolerate as many failures as its size allows."""
+        members = [self.nodes[each.name] for each in self.members.in_state(NodeState.MEMBER)]
+        missing = [
+            f"{node.name} is not repaired ({node.last_response})"
+            for node in members
+            if node.engine is None or node.wiped
+        ]
+        ids = {node.raft_id for node in members}
+        copies = min(len(members), members[0].config.replication_factor)
+        return missing + [
+            f"shard {number} lacks a voter"
+            for number, voters in self.voter_sets()
+            if len(voters) < copies or not ids.issuperset(voters)
+        ]

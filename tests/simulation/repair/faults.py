@@ -1,0 +1,104 @@
+"""Faults of data directories. Each asks `scene.may_lose` first, so a majority keeps its data."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from tests.simulation import network
+from tests.simulation.faults.membership import PLACES
+from tests.simulation.repair.node import RepairNode
+from tests.simulation.schedule import FaultCatalog, a_shard, between, one_of
+
+if TYPE_CHECKING:
+    from tests.simulation.repair.scenario import RepairScenario
+
+REPAIR: FaultCatalog[RepairScenario] = FaultCatalog()
+DOWN_MS = between(10, 2_000)
+POLL_MS = 50.0
+
+
+@REPAIR.kind(20_000, place=PLACES, down_ms=DOWN_MS)
+def wipe(scene: RepairScenario, place: int, down_ms: float) -> bool:
+    """Restart a node with an empty disk."""
+    return _wipe(scene, scene.node_at(place), down_ms)
+
+
+@REPAIR.kind(25_000, place=PLACES, for_ms=between(5_500, 8_000))
+def wipe_isolated(scene: RepairScenario, place: int, for_ms: float) -> bool:
+    """Wipe a founder and cut it off for so long that it begins a cluster alone."""
+    node = scene.node_at(place)
+    if not node.founds or not _wipe(scene, node, 10):
+        return False
+    scene.network.block(network.between([node.name], scene.nodes), for_ms)
+    return True
+
+
+@REPAIR.kind(25_000, later_ms=between(0, 1_000), down_ms=DOWN_MS)
+def wipe_again(scene: RepairScenario, later_ms: float, down_ms: float) -> bool:
+    """Wipe the next node that is being rebuilt."""
+    _during_rebuild(scene, "wipe_again", later_ms, lambda node: _wipe(scene, node, down_ms))
+    return False
+
+
+@REPAIR.kind(15_000, shard=a_shard, later_ms=between(0, 1_000), down_ms=DOWN_MS)
+def crash_rebuilder(scene: RepairScenario, shard: int, later_ms: float, down_ms: float) -> bool:
+    """Crash the leader of a shard during the next rebuild."""
+
+    def crash(_: RepairNode) -> bool:
+        running = [node for node in scene.nodes.values() if node.engine is not None]
+        return any(
+            node.crash_for(down_ms) for node in running if node.engine._cluster.led_shard(shard)
+        )
+
+    _during_rebuild(scene, "crash_rebuilder", later_ms, crash)
+    return False
+
+
+@REPAIR.kind(12_000, place=PLACES, down_ms=DOWN_MS)
+def old_disk(scene: RepairScenario, place: int, down_ms: float) -> bool:
+    """Restart a node with a directory that it had before, whether or not that was replaced."""
+    found = [(node, each) for node in scene.nodes.values() for each in node.unmounted]
+    if not found:
+        return False
+    node, directory = found[place % len(found)]
+    if not scene.may_lose(node):
+        return False
+    node.wiped = True
+    node.mount(directory)
+    scene.world.after(down_ms, node.restart)
+    return True
+
+
+@REPAIR.kind(40_000, place=PLACES, keeps_disk=one_of(False, True))
+def remove_and_add(scene: RepairScenario, place: int, keeps_disk: bool) -> bool:
+    """Remove a member and add its name again, with its old directory or an empty one."""
+    return scene.operator.remove_and_add(place, keeps_disk=keeps_disk)
+
+
+def _wipe(scene: RepairScenario, node: RepairNode, down_ms: float) -> bool:
+    if not scene.may_lose(node):
+        return False
+    node.lose_disk()
+    scene.world.after(down_ms, node.restart)
+    return True
+
+
+def _during_rebuild(
+    scene: RepairScenario, kind: str, later_ms: float, act: Callable[[RepairNode], bool]
+) -> None:
+    """Call `act` with a node that has been rebuilding for `later_ms`, and count it if it hits."""
+
+    def rebuilding() -> list[RepairNode]:
+        nodes = scene.nodes.values()
+        return [node for node in nodes if node.wiped and node.engine and node.engine.is_rebuilding]
+
+    def poll(waited_ms: float) -> None:
+        nodes = rebuilding()
+        if nodes and waited_ms >= later_ms and act(nodes[0]):
+            scene.counts[kind] += 1
+        else:
+            waited_ms += POLL_MS if nodes else 0
+            scene.world.after(POLL_MS, lambda: scene.while_chaos(poll, waited_ms))
+
+    poll(0)

@@ -1,0 +1,155 @@
+"""Simulated node that starts, and is rebuilt, as `broker.server.startup` has a process do it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from broker.cluster.members.identity import (
+    ClusterIdentity,
+    decode_join_response,
+    encode_join,
+    founding_identity,
+)
+from broker.server.engine import Engine
+from broker.shard.opening import voters
+from broker.wire.peers import Cause, decode_peer_frame
+from raftlog.memory_store import MemoryStore
+from tests.simulation.node import SimNode
+from tests.simulation.repair.startup import Founding, Joining
+from tests.simulation.violation import Violation
+
+
+@dataclass(eq=False)
+class Directory:
+    """Contents of a data directory."""
+
+    store: MemoryStore
+    charter: ClusterIdentity
+
+
+class RepairNode(SimNode):
+    """Node whose data directory can be exchanged. It counts as `wiped` until it is whole again."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self.founds = bool(self.disk.storages)  #: it has `--cluster-nodes` instead of `--join`
+        charter = founding_identity(self.config)
+        self.directory = Directory(self.disk, charter) if self.founds else None
+        self.unmounted: list[Directory] = []  #: earlier directories, which may reappear
+        self.discarded: list[Directory] = []  #: given up by the node itself, and not checked yet
+        self.startup: Founding | Joining | None = None
+        self.last_response = ""
+        self.seen: Counter[str] = Counter()
+        self._disks = 0
+
+    # --- data directory -------------------------------------------------------------------
+
+    def new_disk_id(self) -> bytes:
+        self._disks += 1
+        return self._disk_id(self._disks)
+
+    def mount(self, directory: Directory | None) -> None:
+        """Kill the process and exchange its data directory. None is an empty one."""
+        self.crash()
+        if self.directory is not None:
+            self.unmounted.append(self.directory)
+        self.unmounted = [each for each in self.unmounted if each is not directory]
+        self.directory = directory
+        self.disk = directory.store if directory else MemoryStore({}, b"")
+        self._world.note(f"{self.name} has the disk {self.disk.disk_id!r}")
+
+    def lose_disk(self) -> None:
+        self.wiped = True
+        self.mount(None)
+
+    def create_directory(self, charter: ClusterIdentity, *, founds: bool = False) -> None:
+        """Set any data aside, and start with a new directory."""
+        if self.directory is not None:
+            self.discarded.append(self.directory)
+        store = MemoryStore(
+            voters(self.config) if founds else {}, charter.disk or self.new_disk_id()
+        )
+        self.mount(Directory(store, charter))
+        self.start()
+
+    # --- lifecycle ------------------------------------------------------------------------
+
+    def start(self) -> None:
+        if self.startup is not None:
+            return
+        if self.directory is None:
+            # An operator who removes a founder also corrects the settings that name it.
+            self.founds &= not any(node.gone for node in self._nodes.values())
+            self.begin_startup(
+                Founding(self) if self.founds else Joining(self, self._nodes, Cause.EMPTY)
+            )
+            return
+        charter = self.directory.charter
+        self._first_nodes, self.incarnation = charter.first_nodes(self.config), charter.incarnation
+        super().start()
+
+    def crash(self) -> None:
+        self.startup = None
+        if self.engine is not None:
+            super().crash()
+
+    def crash_for(self, down_ms: float) -> bool:
+        if self.startup is None:
+            return super().crash_for(down_ms)
+        self.crash()
+        self._world.after(down_ms, self.restart)
+        return True
+
+    def _leave(self, engine: Engine) -> None:
+        cause = engine.rebuild_cause
+        if cause is None:
+            super()._leave(engine)
+            return
+        self._world.note(f"{self.name} stops to be rebuilt: {cause.value}")
+        self.crash()
+        self.begin_startup(Joining(self, engine.endpoints(), cause))
+
+    # --- frames ---------------------------------------------------------------------------
+
+    def begin_startup(self, startup: Founding | Joining) -> None:
+        self.startup = startup
+        self._ask(startup, self._world.now)
+
+    def _ask(self, startup: Founding | Joining, since_ms: float) -> None:
+        if self.startup is startup:
+            startup.step(self._world.now - since_ms)
+        if self.startup is not startup:
+            return
+        for name in startup.peers:
+            peer = self._nodes.get(name)
+            if peer is not None and peer is not self:
+                then = partial(self._handle_response, startup, name)
+                respond = partial(peer.respond, self.name, encode_join(startup.ask), then)
+                self._network.send(self.name, name, partial(peer.take, respond))
+        self._world.after(startup.interval_ms, partial(self._ask, startup, since_ms))
+
+    def respond(self, to: str, frame: bytes, then: Callable[[bytes], None], engine: Engine) -> None:
+        """Respond to a join request."""
+        response = engine.handle_join_request(frame, self.directory.charter)
+        self._network.send(self.name, to, partial(then, response))
+
+    def _handle_response(self, startup: Founding | Joining, sender: str, frame: bytes) -> None:
+        if self.startup is startup:
+            answer = decode_join_response(frame)
+            self.last_response = answer.text
+            self._world.detail(f"{sender} to {self.name}: {answer.text or answer.charter}")
+            startup.handle_response(sender, answer)
+
+    def receive(self, frame: bytes, engine: Engine) -> None:
+        """Also check that a frame is dropped if this node knows that its disk was replaced."""
+        cluster, head = engine._cluster, decode_peer_frame(frame)
+        record, peer = cluster.members.get(head.sender), cluster.peers.get(head.sender)
+        before = peer and (peer.boot, peer.number_in)
+        super().receive(frame, engine)
+        if record and peer and head.disk in record.former and before != (peer.boot, peer.number_in):
+            text = f"{self.name} accepted a frame from {head.disk!r}"
+            raise Violation("a replaced disk takes no part", text)

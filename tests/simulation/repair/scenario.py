@@ -1,0 +1,132 @@
+"""Cluster scenario with faults of data directories, which the nodes must repair by themselves.
+
+Add faults to `faults.py`, what a process does about them to `node.py`, and invariants to
+`checks.py`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import replace
+from random import Random
+
+from broker.metadata.nodes import NodeState
+from broker.wire.features import Release
+from tests.simulation.repair.checks import RepairChecker
+from tests.simulation.repair.faults import REPAIR
+from tests.simulation.repair.node import RepairNode
+from tests.simulation.repair.operator import RepairOperator
+from tests.simulation.scenario import CHECK_INTERVAL_MS, WARM_UP_MS, Outcome, Scenario
+from tests.simulation.schedule import Fault
+from tests.simulation.setting import Setting, draw_setting
+
+CHAOS_MS = 40_000.0
+
+
+def run(
+    seed: int,
+    chaos_ms: float = CHAOS_MS,
+    faults: list[Fault] | None = None,
+    tell: Callable[[str], None] | None = None,
+) -> Outcome:
+    """Simulate one seed, raising `Violation` for any kind of failure."""
+    return RepairScenario(seed, chaos_ms, faults, tell).run()
+
+
+def draw(seed: int, chaos_ms: float) -> list[Fault]:
+    """Return the fault schedule for a seed."""
+    return RepairScenario(seed, chaos_ms).faults
+
+
+def _draw_setting(seed: int) -> Setting:
+    """Limit the load, because repairs need long runs. With five replicas, two disks may fail."""
+    setting = draw_setting(seed)
+    factor = Random(f"{seed}/setting/replicas").choice([3, setting.nodes])
+    return replace(
+        setting,
+        publishes_per_s=min(setting.publishes_per_s, 3.0),
+        config={**setting.config, "replication_factor": factor},
+    )
+
+
+class RepairScenario(Scenario):
+    node = RepairNode
+    changes = (*Scenario.changes, *REPAIR.kinds)
+    nodes: dict[str, RepairNode]
+    checker: RepairChecker
+
+    def __init__(
+        self,
+        seed: int,
+        chaos_ms: float = CHAOS_MS,
+        faults: list[Fault] | None = None,
+        tell: Callable[[str], None] | None = None,
+    ) -> None:
+        super().__init__(seed, chaos_ms, faults, tell, _draw_setting(seed))
+        self.operator = RepairOperator(self)
+        self._is_founded = False
+        self.world.after(CHECK_INTERVAL_MS, self._track_repairs)
+
+    def _new_checker(self) -> RepairChecker:
+        return RepairChecker(self.nodes, self.history)
+
+    def _draw(self, seed: int) -> list[Fault]:
+        """Thin out the cluster faults, under all of which few repairs would even begin."""
+        chance = self.world.random_stream("repair/faults")
+        share = chance.choice([0.1, 0.3, 0.6])
+        faults = [fault for fault in super()._draw(seed) if chance.random() < share]
+        faults += REPAIR.draw(seed, self.place, WARM_UP_MS, WARM_UP_MS + self.chaos_ms)
+        return sorted(faults, key=lambda fault: (fault.at_ms, fault.kind))
+
+    def _do(self, fault: Fault) -> bool:
+        return REPAIR.strike(self, fault) if fault.kind in REPAIR.kinds else super()._do(fault)
+
+    # --- limits of the faults -------------------------------------------------------------
+
+    def node_at(self, place: int) -> RepairNode:
+        nodes = [node for node in self.nodes.values() if not node.gone]
+        return nodes[place % len(nodes)]
+
+    def may_lose(self, node: RepairNode) -> bool:
+        """Return whether a fault may destroy a node's data now."""
+        return self._is_founded and not node.gone and self.tolerates(node)
+
+    def tolerates(self, *victims: RepairNode, removals: int = 0) -> bool:
+        """Return whether the lost disks would be a minority of all present and future voters."""
+        lost = {*victims, *(node for node in self.nodes.values() if node.wiped and not node.gone)}
+        members = self.checker.members
+        staying = len(members.in_state(NodeState.MEMBER)) - removals - self.operator.is_removing
+        sizes = [len(voters) for _, voters in self.checker.voter_sets()]
+        return 2 * len(lost) < min([staying, *sizes])
+
+    def _track_repairs(self) -> None:
+        """Count a node as whole once it reports that, and stop one that was removed meanwhile."""
+        self.world.after(CHECK_INTERVAL_MS, self._track_repairs)
+        members = self.checker.members
+        if not self._is_founded and self.checker.books[0].machine.features >= Release.V0_3:
+            self._is_founded = self.operator.is_cluster_healthy()
+        for node in self.nodes.values():
+            record = members.get(node.name)
+            if not node.wiped or node.gone or record is None:
+                continue
+            if record.state is NodeState.REMOVED:
+                node.gone = True
+                node.crash()
+            elif node.engine and members.is_settled() and record.disk == node.disk.disk_id:
+                node.wiped = not node.engine.readiness()[0]
+
+    # --- recovery phase -------------------------------------------------------------------
+
+    def _pending_work(self) -> list[str]:
+        starting = [
+            f"{node.name} is starting ({node.last_response})"
+            for node in self.nodes.values()
+            if node.engine is None and not node.gone
+        ]
+        return starting or self.checker.missing_redundancy() + super()._pending_work()
+
+    def outcome(self) -> Outcome:
+        outcome = super().outcome()
+        seen = sum((node.seen for node in self.nodes.values()), Counter())
+        return replace(outcome, seen={**outcome.seen, **seen})

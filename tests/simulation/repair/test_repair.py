@@ -1,0 +1,59 @@
+"""Runs each fault of the repair simulation at a fixed time, so that it is certain to happen.
+
+To run random schedules, use `python -m tests.simulation run 1-500 --level repair`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from tests.simulation.repair.scenario import run
+from tests.simulation.schedule import Fault
+
+pytestmark = pytest.mark.slow
+
+THREE_NODES, FIVE_REPLICAS = 21, 39
+"""Seeds with few shards, a light load and fast snapshots."""
+
+
+def at(seconds: float, kind: str, **arguments: object) -> Fault:
+    return Fault(1000 * seconds, kind, arguments)
+
+
+def simulate(*faults: Fault, seed: int = THREE_NODES) -> dict[str, int]:
+    """Check that all faults happen and the invariants hold, and return the notable events."""
+    outcome = run(seed, faults[-1].at_ms + 6000, list(faults))
+    assert outcome.faults == Counter(fault.kind for fault in faults)
+    assert outcome.confirmed
+    return outcome.seen
+
+
+def test_rebuild_completes_despite_lost_frames_second_wipe_and_leader_crash() -> None:
+    seen = simulate(
+        at(4, "wipe", place=2, down_ms=100),
+        at(4, "loss", share=0.1, for_ms=8000),
+        at(4, "wipe_again", later_ms=100, down_ms=100),
+        at(11, "crash_rebuilder", shard=0, later_ms=100, down_ms=500),
+    )
+    assert seen["rebuilds: empty"] == 2
+
+
+def test_founder_that_began_alone_and_its_old_disk_are_rebuilt() -> None:
+    seen = simulate(
+        at(4, "wipe_isolated", place=0, for_ms=6000), at(18, "old_disk", place=0, down_ms=100)
+    )
+    assert seen["founders that began alone"] == 1
+    assert (seen["rebuilds: empty"], seen["rebuilds: replaced"]) == (1, 1)
+
+
+@pytest.mark.parametrize(("keeps_disk", "cause"), [(False, "empty"), (True, "replaced")])
+def test_removed_name_is_added_again(keeps_disk: bool, cause: str) -> None:
+    seen = simulate(at(4, "remove_and_add", place=1, keeps_disk=keeps_disk))
+    assert seen[f"rebuilds: {cause}"] == 1
+
+
+def test_five_replicas_lose_two_disks_at_once() -> None:
+    wipes = [at(4, "wipe", place=place, down_ms=100) for place in (0, 3)]
+    assert simulate(*wipes, seed=FIVE_REPLICAS)["rebuilds: empty"] == 2
