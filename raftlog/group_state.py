@@ -46,6 +46,7 @@ class GroupState(msgspec.Struct, frozen=True, array_like=True):
     checkpoint_term: int = 0
     checkpoint_chunks: int = 0
     dropped: bool = False  #: the group was dropped; only this node's voting state remains
+    writes: int = 0  #: this group's share of `GroupStore.write_count`
 
     @property
     def checkpoint(self) -> Mark | None:
@@ -84,6 +85,7 @@ def dropped_state(state: GroupState, last_term: int) -> GroupState:
         hard_state=state.hard_state.after_drop(last_term, state.last_index),
         edition=state.edition + 1,
         dropped=True,
+        writes=state.writes,
     )
 
 

@@ -244,13 +244,26 @@ class MemoryStore:
         self.disk_id = disk_id
         self.storages = {group: MemoryGroup(voters) for group, voters in groups.items()}
         self._dropped: dict[int, HardState] = {}
+        self.write_count = 0
+        self._meta: dict[str, bytes] = {}
+        self._later: dict[str, bytes] = {}
+
+    def read_meta(self, name: str) -> bytes | None:
+        return self._meta.get(name)
+
+    def write_meta_later(self, name: str, value: bytes) -> None:
+        self._later[name] = value
 
     def write(self, batch: Sequence[GroupWrite]) -> None:
         assert len({write.group for write in batch}) == len(batch), "duplicate group in batch"
         for write in batch:
             self.storages[write.group].check(write)
         for write in batch:
-            self.storages[write.group].write(write)
+            storage = self.storages[write.group]
+            self.write_count += write.is_binding(storage.initial_state()[0])
+            storage.write(write)
+        if batch:
+            self._meta |= self._later
 
     def add_group(self, group: int, membership: Membership) -> MemoryGroup:
         assert group not in self.storages, group

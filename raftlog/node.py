@@ -17,6 +17,7 @@ from typing import Final
 from raftlog.config import Config
 from raftlog.errors import (
     ChangeInvalid,
+    Compacted,
     ConfigError,
     DropReason,
     ProposalDropped,
@@ -176,6 +177,16 @@ class RawNode:
     @property
     def membership(self) -> Membership:
         return self._raft.membership
+
+    def contradicts(self, index: int, term: int) -> bool:
+        """Return whether a log with this entry cannot contain all entries committed here."""
+        log = self._raft.log
+        if index > log.committed:
+            return term < log.term(log.committed)
+        try:
+            return term != log.term(index)
+        except Compacted:
+            return term > log.term(log.first_index() - 1)
 
     def compactable_to(self) -> int:
         """Return the highest index that can be compacted without forcing a snapshot transfer.

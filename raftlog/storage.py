@@ -138,6 +138,19 @@ class GroupStore(Protocol):
         ...
 
     @property
+    def write_count(self) -> int:
+        """The number of durable binding writes, which is lower in an old copy of the store."""
+        ...
+
+    def read_meta(self, name: str) -> bytes | None:
+        """Return a small named value, or None."""
+        ...
+
+    def write_meta_later(self, name: str, value: bytes) -> None:
+        """Store a small named value along with a later write. A crash may lose it."""
+        ...
+
+    @property
     def storages(self) -> Mapping[int, GroupStorage]:
         """The storage of each group, by group ID."""
         ...

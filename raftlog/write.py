@@ -60,6 +60,13 @@ class GroupWrite(NamedTuple):
     #: index 0 and no chunks only sets the initial membership.
     install: Mark | None = None
 
+    def is_binding(self, old: HardState) -> bool:
+        """Return whether peers may rely on this write: it stores entries, a term or a vote."""
+        if self.entries or self.install is not None:
+            return True
+        new = self.hard_state or old
+        return (new.term, new.vote) != (old.term, old.vote)
+
 
 class LogBounds(NamedTuple):
     """The bounds and hard state of a group's log, against which a write is validated."""

@@ -26,6 +26,7 @@ from broker.shard.opening import open_shard
 from broker.shard.shard import Shard, has_commands
 from broker.version import __version__
 from broker.wire.commands import Batch
+from raftlog.quorum import VoteResult, joint_vote
 from raftlog.randomness import SeededRandom
 from raftlog.storage import GroupStorage
 from raftlog.store.store import LmdbStore
@@ -40,6 +41,7 @@ class Disk(NamedTuple):
     node: str
     store: LmdbStore
     charter: ClusterIdentity
+    can_vote: bool = True  #: the directory is neither outdated nor in conflict with its peers
 
 
 class ShardReplica(NamedTuple):
@@ -91,10 +93,12 @@ def find_replicas(disks: Sequence[Disk]) -> dict[int, list[ShardReplica]]:
 
 def has_majority(disks: Sequence[Disk], copies: dict[int, list[ShardReplica]]) -> bool:
     """Return whether these disks form a quorum for every shard, so that no recovery is needed."""
-    here = {raft_id(disk.node, disk.charter.incarnation) for disk in disks}
+    here = {raft_id(disk.node, disk.charter.incarnation): True for disk in disks if disk.can_vote}
     for found in copies.values():
-        voters = found[0].group.initial_state()[1].voters if found else ()
-        if len(here.intersection(voters)) < len(voters) // 2 + 1:
+        if not found:
+            return False
+        membership = found[0].group.initial_state()[1]
+        if joint_vote(membership.voters, membership.outgoing, here) is not VoteResult.WON:
             return False
     return True
 

@@ -22,6 +22,7 @@ from broker.shard.memory import MemoryShard
 from broker.shard.shard import Shard
 from broker.wire.commands import decode
 from broker.wire.features import NEWEST, Release
+from broker.wire.peers import Cause
 from broker.wire.placement import replicas_of, succession, zoned_placement
 from broker.wire.plans import TOPOLOGY, Place
 from broker.wire.pressure import MEMORY, Gauge, Level
@@ -124,6 +125,9 @@ class Cluster:
         #: shard -> when its leader last reported `Groups.caught_up`, and those members
         self.caught_up: dict[int, tuple[int, list[int]]] = {}
         self.waiting_rebuilds = Notices()  #: why nodes cannot be rebuilt yet
+        self.wanted_rebuilds: set[Cause] = set()  #: why this node is to be rebuilt when it can
+        self.plans_rebuild = False  #: see `PlannedRebuild`
+        self.is_outdated = False  #: this node was dismissed because it has lost writes
         self.forks = Notices(confirm_ms=FORK_MS)  #: peers whose data contradicts this node's
         self.leaving = False  #: this node is shutting down and transferring its leadership
         self.isolated = False
@@ -217,6 +221,10 @@ class Cluster:
         """Whether no node has turned off automatic repair."""
         peers = self.peers.values()
         return not (self.head.no_auto_repair or any(peer.no_auto_repair for peer in peers))
+
+    def forks_seen(self) -> dict[str, str]:
+        """Return the nodes whose data contradicts that of others, with the evidence."""
+        return {self.node: self.head.fork} if self.head.fork else self.forks.current(self.now_ms)
 
     def need_ticks(self) -> None:
         """Keep the next ticks from being postponed, because some work advances only on ticks."""
@@ -483,6 +491,8 @@ class Cluster:
 
     def why_not_serving(self) -> str:
         """Return a human-readable reason why the node cannot serve clients."""
+        if self.head.fork:
+            return self.head.fork
         if self.disk_speed.is_stalled:
             seconds = self.disk_speed.writing_ms // 1000
             text = f"a disk write on node {self.node} has been stalled for {seconds} s"
@@ -499,5 +509,5 @@ class Cluster:
     def serving(self) -> bool:
         """Return whether this node is in contact with shard 0's leader and so can serve clients."""
         zero = self.shard_zero
-        known = zero.raft.leader != 0 and TOPOLOGY in self.leaders
+        known = zero.raft.leader != 0 and TOPOLOGY in self.leaders and not self.head.fork
         return known and not (zero.receiving or self.unreached or self.disk_speed.is_stalled)

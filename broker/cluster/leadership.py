@@ -95,6 +95,7 @@ class ShardLeadership:
             write_us=disk.write_us,
             is_slow=disk.is_slow,
             crowded=cluster.crowded,
+            plans_rebuild=cluster.plans_rebuild,
             pressure=cluster.pressure.report,
         )
         for peer in cluster.peers.values():

@@ -26,7 +26,7 @@ from broker.wire.peers import (
 )
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class FrameHeader:
     """The header fields of every frame that this node sends."""
 
@@ -41,6 +41,8 @@ class FrameHeader:
     holds_upgrade: bool = False
     incarnation: int = 0
     no_auto_repair: bool = False
+    writes: int | None = None
+    fork: str = ""
 
     def frame(
         self,
@@ -49,6 +51,8 @@ class FrameHeader:
         records: list[AnyRecord],
         target_disk: bytes = b"",
         target: str = "",
+        *,
+        target_writes: int = 0,
     ) -> PeerFrame:
         """Build a frame with this header. A `number` of 0 marks the frame as unsequenced."""
         return PeerFrame(
@@ -69,6 +73,9 @@ class FrameHeader:
             self.holds_upgrade,
             self.incarnation,
             self.no_auto_repair,
+            self.writes,
+            target_writes,
+            self.fork,
         )
 
 
@@ -87,6 +94,8 @@ class RemoteNode:
     no_auto_repair: bool = False
     incarnation: int = 0  #: the highest one in the node list or in the peer's frames
     known_since_ms: int = 0  #: when this node learned of that incarnation
+    writes: int = 0  #: the highest write count that this incarnation has reported
+    plans_rebuild: bool = False
     boot: int = 0  #: boot ID in the peer's last frame, or 0 if none has arrived
     number_in: int = 0
     number_out: int = 0
@@ -210,5 +219,12 @@ class RemoteNode:
         self, head: FrameHeader, number: int, topology: int, records: list[AnyRecord]
     ) -> bytes:
         return encode_peer_frame(
-            head.frame(number, topology, records, self.known_disk, target=self.node)
+            head.frame(
+                number,
+                topology,
+                records,
+                self.known_disk,
+                target=self.node,
+                target_writes=self.writes,
+            )
         )

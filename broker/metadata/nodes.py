@@ -11,6 +11,8 @@ from broker.wire import commands as c
 
 NODES_MAX = 64
 """Maximum number of nodes, excluding removed ones. Never change it: all replicas must agree."""
+REPAIRS_MAX = 3
+"""Maximum number of times per day that a node's data is replaced without an operator."""
 FORMER_DISKS_MAX = 64
 """Number of earlier disk IDs kept per node. An older directory is not rebuilt automatically."""
 
@@ -38,6 +40,7 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True):
     zone: str = ""  #: failure domain; "" if the node fails independently
     incarnation: int = 0  #: part of the node's Raft ID; each has at most one disk ID, ever
     former: tuple[bytes, ...] = ()  #: disk IDs of earlier incarnations, oldest first
+    repaired_ms: tuple[int, ...] = ()  #: the latest `NodeReplace.at_ms`, oldest first
 
     def has_had(self, disk: bytes) -> bool:
         """Return whether a disk ID is that of this or an earlier incarnation."""
@@ -141,6 +144,9 @@ class Members:
             and node.state in (NodeState.JOINING, NodeState.MEMBER)
             and not node.has_had(command.disk)
         ):
+            if command.at_ms:
+                times = (*node.repaired_ms, command.at_ms)[-REPAIRS_MAX:]
+                node = msgspec.structs.replace(node, repaired_ms=times)
             self._set_state(_successor(node, command.disk), node.state)
 
     def promote(self, command: c.NodePromote) -> None:

@@ -156,7 +156,7 @@ class Engine:
         (queues,) = (each for each in clients.services.all if isinstance(each, QueueService))
         self.queue_history = queues.recorder
         self.backups = BackupQueries(clients.questions, config.shards, wake)
-        self._peers = peers = PeerDispatcher(cluster, clients, self._open_group)
+        self._peers = peers = PeerDispatcher(cluster, clients, self._open_group, store)
         self._sender, self._receiver = peers.sender, peers.receiver
         self._limiter = limiter = LimitPropagator(cluster)
         handshake, expiry, services = clients.handshake, clients.expiry, clients.services
@@ -499,9 +499,31 @@ class Engine:
         """Why this dismissed node can ask to be rebuilt, or None if it must exit."""
         code, _ = self._cluster.dismissed or (None, "")
         if code == REBUILD_CODE:
-            return Cause.REPLACED
+            return Cause.OUTDATED if self._cluster.is_outdated else Cause.REPLACED
         is_empty = not any(shard.raft.last_index for shard in self.shards.values())
         return Cause.EMPTY if is_empty and self._peers.roster.own.has_wrong_directory else None
+
+    def plan_rebuild(self, cause: Cause) -> None:
+        """Have this node rebuilt once the cluster can do without it; see `due_rebuild`."""
+        self._cluster.wanted_rebuilds.add(cause)
+
+    def cancel_rebuild(self, cause: Cause) -> None:
+        """Withdraw a cause that was passed to `plan_rebuild`."""
+        self._cluster.wanted_rebuilds.discard(cause)
+
+    @property
+    def due_rebuild(self) -> Cause | None:
+        """Why this node should now stop gracefully and ask to be rebuilt, or None."""
+        return self._peers.planned_rebuild.due
+
+    @property
+    def fork(self) -> str:
+        """Why this node has withdrawn to preserve its data, or "". Set it again after a restart."""
+        return self._cluster.head.fork
+
+    @fork.setter
+    def fork(self, evidence: str) -> None:
+        self._cluster.head.fork = evidence
 
     def cluster_exists(self) -> bool:
         """See `Cluster.exists`."""

@@ -15,7 +15,7 @@ from broker.sessions.metadata_changes import MetadataChanges
 from broker.shard.machine import ShardMachine
 from broker.shard.maintenance import Maintenance
 from broker.shard.shard import Shard
-from broker.wire.peers import RaftRecord
+from broker.wire.peers import RaftRecord, TermStart
 from raftlog.messages import Entry, EntryKind, Snapshot, SnapshotRequest, encode_message
 from raftlog.node import RawNode
 from raftlog.ready import Ready, Role
@@ -143,9 +143,11 @@ class IterationRunner:
     def _queue_early_messages(self, shard: Shard, ready: Ready) -> None:
         """Queue the Raft messages that may be sent before the write."""
         for message in ready.messages:
+            terms: tuple[TermStart, ...] = ()
             if type(message) is SnapshotRequest:
                 self._sender.record_offer(shard, message)
-            self._queue_message(shard.number, message.target, encode_message(message))
+                terms = self._peers.forks.terms[shard.number]
+            self._queue_message(shard.number, message.target, encode_message(message), terms)
 
     def _append_write(self, shard: Shard, ready: Ready) -> GroupWrite | None:
         """Return a shard's write for a fast path iteration, or None if no fsync is needed."""
@@ -233,6 +235,7 @@ class IterationRunner:
         """
         assert not self._promised
         self._promised, promised = True, False
+        self._peers.counts.update()
         if self._disk.is_writing:
             if self._disk.is_stalled:
                 self._cluster.log(
@@ -343,6 +346,8 @@ class IterationRunner:
     def _apply(self, shard: Shard, entry: Entry) -> None:
         raft = shard.raft
         applied = shard.apply(entry)
+        if not entry.data:
+            self._peers.forks.record_term(shard, entry)
         if shard is self._cluster.shard_zero:
             self._metadata.on_entry_applied(applied)
         if applied.in_service:
@@ -391,11 +396,13 @@ class IterationRunner:
         if shard is self._cluster.shard_zero:
             self._metadata.on_snapshot_restored()
 
-    def _queue_message(self, group: int, target: int, message: bytes) -> None:
+    def _queue_message(
+        self, group: int, target: int, message: bytes, terms: tuple[TermStart, ...] = ()
+    ) -> None:
         peer = self._cluster.peers.get(self._cluster.names.get(target, ""))
         if peer is not None and peer.raft_id == target:
             incarnation = self._shards[group].storage.incarnation
-            peer.records.append(RaftRecord(group, incarnation, memoryview(message)))
+            peer.records.append(RaftRecord(group, incarnation, memoryview(message), terms))
 
 
 def _is_far_ahead(raft: RawNode) -> bool:

@@ -29,6 +29,7 @@ from broker.cluster.members.membership import NAME
 from broker.config import Config, Peer, join_address, parse_addresses
 from broker.errors import ConfigError
 from broker.security.credentials import Secret
+from broker.server.markers import Marker
 from broker.server.net.certificates import peer_context
 from broker.server.net.dealer_socket import PeerLink
 from broker.server.net.peer_auth import PeerAuthenticator
@@ -186,6 +187,7 @@ async def _request_join(
     try:
         while not stopped.is_set():
             texts = []
+            request.update()
             proofs.reload_if_changed()
             for link in links:
                 link.heartbeat(SILENT_MAX)
@@ -217,6 +219,13 @@ class _JoinRequest:
         self._config, self._given, self._cause = config, given, cause
         self.ask = JoinAsk(config.node_id)
 
+    def update(self) -> None:
+        """Apply a `raftmq node rebuild`, which an operator may run while the node is waiting."""
+        if self._cause is not Cause.REQUESTED and Marker.REQUESTED.is_in(
+            Path(self._config.data_dir)
+        ):
+            self._cause, self.ask = Cause.REQUESTED, JoinAsk(self.ask.node)
+
     def handle_response(self, frame: bytes) -> ClusterIdentity | str:
         """Return the cluster identity if the node was admitted, or else why it must wait.
 
@@ -233,6 +242,12 @@ class _JoinRequest:
             return charter
         charter = charter or (answer.founds if answer.is_known and answer.final else None)
         if charter is not None:
+            check_usable(Path(self._config.data_dir))
+            if self._config.no_auto_repair and self._cause is not Cause.REQUESTED:
+                return (
+                    "it must be rebuilt, but has --no-auto-repair: start it with its current data "
+                    "directory, or run `raftmq node rebuild`"
+                )
             if rebuild is None:
                 self.ask = JoinAsk(self.ask.node, rebuild=self._rebuild_request(charter))
             return "it must be rebuilt from the other nodes first"
@@ -244,12 +259,6 @@ class _JoinRequest:
         """Check that the node could start, because a grant retires its previous directory."""
         config, cause, path = self._config, self._cause, Path(self._config.data_dir)
         config_from_identity(config, self._with_own_addresses(charter), self._given)
-        check_usable(path)
-        if config.no_auto_repair and cause is not Cause.REQUESTED:
-            raise ConfigError(
-                f"node {config.node_id} must be rebuilt, but has --no-auto-repair: start it with "
-                "its current data directory, or run `raftmq node rebuild` and start it again"
-            )
         old_disk = b"" if cause is Cause.EMPTY else peek_disk_id(path)
         return RebuildRequest(cause, os.urandom(DISK_ID_BYTES), old_disk)
 

@@ -46,6 +46,7 @@ from broker.server.engine import Engine
 from broker.server.exposure import Exposure
 from broker.server.joining import stored_owner
 from broker.server.log_format import SESSIONS, RateLimitedLog
+from broker.server.markers import Marker
 from broker.server.net.certificates import LOOK_S, Certificates
 from broker.server.net.http_port import HttpPort
 from broker.server.net.peer_auth import PeerAuthenticator
@@ -55,15 +56,16 @@ from broker.server.offline_replay import save_commit_indexes, save_initial_limit
 from broker.server.other_cluster import find_other_cluster
 from broker.server.password_checks import PasswordChecks
 from broker.server.queue_history_files import QueueHistoryFiles, delete_queue_history
-from broker.server.rebuilding import finish_rebuild
+from broker.server.rebuilding import finish_rebuild, wait_for_rebuild
 from broker.server.resident_memory import ResidentMemory
 from broker.server.resources import ResourceMonitor, balance_ballast, map_bytes
 from broker.server.sighup import TERMINAL, install_startup_handler
-from broker.server.startup import Restart, prepare_start
+from broker.server.startup import Restart, prepare_start, restart_after
 from broker.server.web_users import WebUsers
 from broker.server.write_thread import WriteThread
 from broker.shard.opening import voters
 from broker.wire.access import AuditRecord
+from broker.wire.peers import Cause
 from broker.wire.pressure import DISK
 from raftlog.store.environment import DATA_FILE
 from raftlog.store.pending_write import PendingWrite
@@ -108,29 +110,33 @@ class Node:
 
         The ports are bound first so that a node that cannot listen leaves its data untouched.
         """
+        with contextlib.ExitStack() as opened:
+            self._open(config, charter, opened)
+            opened.pop_all()
+
+    def _open(self, config: Config, charter: ClusterIdentity, opened: contextlib.ExitStack) -> None:
         self.config = config
         self._certificates = Certificates(config) if config.tls_cert else None
         secret = Secret(config, "cluster_secret")
         # `_exposure` needs the store, but no peer is served until the store is open.
         proofs = PeerAuthenticator(secret, lambda: self._exposure.requires_peer_auth())
         self._transport = Transport(config, self._certificates, proofs)
-        try:
-            self._is_new = stored_owner(Path(config.data_dir)) is None
-            self._store = _open_store(config, charter)
-            _reject_diverged_state(self._store)
-            self._exposure = Exposure(
-                config,
-                self._store,
-                # The flag is not reliable in data directories created by older versions.
-                secured=charter.secured and self._is_new,
-                is_secured=lambda: self.engine.secured,
-                is_ready=lambda: self.engine.readiness()[0],
-            )
-        except BaseException:
-            self._transport.close()
-            raise
+        opened.callback(self._transport.close)
+        self._is_new = stored_owner(Path(config.data_dir)) is None
+        self._store = _open_store(config, charter)
+        opened.callback(self._store.close)
+        _reject_diverged_state(self._store)
+        self._exposure = Exposure(
+            config,
+            self._store,
+            # The flag is not reliable in data directories created by older versions.
+            secured=charter.secured and self._is_new,
+            is_secured=lambda: self.engine.secured,
+            is_ready=lambda: self.engine.readiness()[0],
+        )
         self._charter = charter
         self._audit = AuditWriter(Path(config.data_dir))
+        opened.callback(self._audit.close)
         if restored := self._store.read_meta(RESTORED):
             self._audit.write(msgspec.json.decode(restored, type=AuditRecord))
         self._auth = client_auth(
@@ -152,6 +158,7 @@ class Node:
             wake=self._wake,
             unsent_bytes=self._transport.unsent_bytes,
         )
+        self.engine.fork = Marker.KEEP.read(Path(config.data_dir))
         if self._is_new:
             delete_queue_history(Path(config.data_dir))
         recorder = self.engine.queue_history
@@ -225,6 +232,7 @@ class Node:
                 self.engine, Path(self.config.data_dir), self._charter, is_new=self._is_new
             )
         )
+        planning = loop.create_task(self._stop_for_rebuild())
         try:
             web = await self._start_web()
             self._log_startup()
@@ -233,6 +241,7 @@ class Node:
             looking.cancel()
             monitoring.cancel()
             rebuilding.cancel()
+            planning.cancel()
             if self._http_port is not None:
                 self._http_port.close()
             if web is not None:
@@ -244,6 +253,13 @@ class Node:
             self._store.close()
             self._audit.close()
             self._queue_history.close()
+
+    async def _stop_for_rebuild(self) -> None:
+        cause = await wait_for_rebuild(self.engine, Path(self.config.data_dir))
+        if self._leave_by is None and self._exit is not None and not self._exit.done():
+            log.warning("node %s will be rebuilt (%s)", self.config.node_id, cause.value)
+            self._start_shutdown()
+            self._restart = Restart(self.config, cause, self.engine.endpoints(), may_resume=True)
 
     def _has_spare_disk_space(self) -> bool:
         gauges = self.engine.pressure.report.gauges
@@ -451,10 +467,12 @@ class Node:
         counters = self.engine.counters
         for damage in self._scrubber.run(_boot_ms()):
             counters.damaged_records += 1
+            if self._endpoints:
+                self.engine.plan_rebuild(Cause.DAMAGED)
             log.error(
                 "%s in %s. The node continues to run because it does not currently need this "
-                "record. When convenient, stop the node and run `raftmq node verify` and `raftmq "
-                "node repair`",
+                "record. Unless the other nodes rebuild it, stop it and run `raftmq node verify` "
+                "and `raftmq node repair`",
                 damage,
                 self.config.data_dir,
             )
@@ -529,8 +547,11 @@ class Node:
         self._run_iteration()
 
     def _stop_on_error(self, error: Exception) -> None:
+        if self._leave_by is None or self._restart is not None:  # not after SIGTERM
+            self._restart = restart_after(error, self.config, self._endpoints)
         if isinstance(error, StateDiffers):
             self._announce_failure(error)
+            Marker.KEEP.try_write(Path(self.config.data_dir), str(error))
             with contextlib.suppress(StoreError):
                 self._thread.close()
                 self._store.write_meta(DIFFERED, str(error).encode())
@@ -556,8 +577,11 @@ class Node:
     def _stop_dismissed(self, code: int, why: str) -> None:
         """Stop this node because it is not, or is no longer, a member of the cluster."""
         if (cause := self.engine.rebuild_cause) is not None:
-            log.warning("node %s does not have its current data directory", self.config.node_id)
-            self._restart = Restart(cause, self.engine.endpoints())
+            log.warning("%s", "the data directory is empty" if cause is Cause.EMPTY else why)
+            if cause is Cause.OUTDATED:
+                Marker.OUTDATED.try_write(Path(self.config.data_dir), why)
+            if self._leave_by is None or self._restart is not None:
+                self._restart = Restart(self.config, cause, self.engine.endpoints())
             self._stop(1)
             return
         log.log(
@@ -712,7 +736,6 @@ def _reject_diverged_state(store: LmdbStore) -> None:
     """
     differed = store.read_meta(DIFFERED)
     if differed is not None:
-        store.close()
         raise StateDiffered(f"this node must not be restarted: {differed.decode()}")
 
 
@@ -789,7 +812,7 @@ def run_node(config: Config, given: Collection[str] = ()) -> int:
         gc.unfreeze()
         gc.collect()  # the previous state must not stay in memory beside the new one
         install_startup_handler()
-        outcome = uvloop.run(_run(config, given, outcome))
+        outcome = uvloop.run(_run(outcome.config, given, outcome))
     return outcome
 
 
@@ -813,6 +836,12 @@ async def _run(config: Config, given: Collection[str], restart: Restart | None) 
     told = await prepare_start(config, given, restart)
     if told is None:
         return 0
-    node = Node(*told)
+    try:
+        node = Node(*told)
+    except (StoreError, StateDiffered) as error:
+        if (restart := restart_after(error, told[0], {})) is None:
+            raise
+        log.error("%s", error)
+        return restart
     code = await node.run()
     return node._restart or code

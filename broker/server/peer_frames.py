@@ -9,15 +9,18 @@ from typing import Any, Final, get_args
 from broker.cluster.backup import QUESTION, BackupRequest, BackupSource
 from broker.cluster.cluster import Cluster
 from broker.cluster.detours import Detours
+from broker.cluster.fork_check import ForkCheck
 from broker.cluster.members.changes import MembershipChanges
 from broker.cluster.members.join_requests import JoinRequests
 from broker.cluster.members.membership import NodeList
+from broker.cluster.members.planned_rebuild import PlannedRebuild
 from broker.cluster.members.rebalance import Rebalancer
 from broker.cluster.peers import RemoteNode
 from broker.cluster.repair_source import RepairSource
 from broker.cluster.replica_audit import Auditor
 from broker.cluster.snapshots.receiver import SnapshotReceiver
 from broker.cluster.snapshots.sender import SnapshotSender
+from broker.cluster.write_counts import WriteCounts
 from broker.errors import Code
 from broker.protocol import MEMORY_SHARD
 from broker.server.fast_path import FollowerFastPath
@@ -40,6 +43,7 @@ from raftlog.messages import (
     decode_message,
 )
 from raftlog.ready import Role
+from raftlog.storage import GroupStore
 
 TOPOLOGY_ONLY: Final = frozenset(
     get_args(SessionCommand)
@@ -67,7 +71,11 @@ class PeerDispatcher:
     """
 
     def __init__(
-        self, cluster: Cluster, clients: Clients, open_group: Callable[[int], Shard]
+        self,
+        cluster: Cluster,
+        clients: Clients,
+        open_group: Callable[[int], Shard],
+        store: GroupStore,
     ) -> None:
         """Create the components that communicate with peers.
 
@@ -86,7 +94,9 @@ class PeerDispatcher:
             WEIGHT_PER_ITERATION,
         )
         self.sender, self.receiver = SnapshotSender(cluster), SnapshotReceiver(cluster)
-        self.roster, self.changes = NodeList(cluster), MembershipChanges(cluster)
+        self.counts, self.forks = WriteCounts(cluster, store), ForkCheck(cluster, store)
+        self.planned_rebuild = PlannedRebuild(cluster)
+        self.roster, self.changes = NodeList(cluster, self.counts), MembershipChanges(cluster)
         self.joins = JoinRequests(cluster, self.changes)
         self.mover = Rebalancer(cluster, self.roster)
         self.detours, self._unpacking = Detours(cluster), False
@@ -172,7 +182,7 @@ class PeerDispatcher:
     ) -> None:
         match record:
             case wire.RaftRecord(group=group, incarnation=incarnation, message=message):
-                self._step(peer, group, incarnation, message)
+                self._step(peer, group, incarnation, message, record.terms)
             case wire.Forward(shard=number, commands=commands):
                 self._handle_forward(peer, number, commands, frame.topology)
             case wire.Relay(session=session, answers=answers, epoch=epoch):
@@ -191,7 +201,7 @@ class PeerDispatcher:
                 peer.leaving = leaving
                 peer.unheard = record.unheard
                 peer.stopped, peer.is_stalled = record.stopped, record.is_stalled
-                peer.crowded = record.crowded
+                peer.crowded, peer.plans_rebuild = record.crowded, record.plans_rebuild
                 self._cluster.pressure.record_peer_report(
                     peer.node, record.pressure, self._cluster.shards
                 )
@@ -232,9 +242,16 @@ class PeerDispatcher:
                 self._parts[type(record)](peer, record)
 
     def _step(
-        self, peer: RemoteNode, group: int, incarnation: int, message: bytes | memoryview
+        self,
+        peer: RemoteNode,
+        group: int,
+        incarnation: int,
+        message: bytes | memoryview,
+        terms: tuple[wire.TermStart, ...],
     ) -> None:
         cluster = self._cluster
+        if cluster.head.fork or cluster.is_outdated:
+            return  # detected earlier in this frame
         if cluster.disk_speed.is_stalled:
             return  # Don't respond, because leaders retain their logs for every follower that does.
         try:
@@ -253,7 +270,7 @@ class PeerDispatcher:
             shard is None and isinstance(opened, LEADER_MESSAGES) and self.mover.should_hold(group)
         )
         if cluster.disk_speed.is_writing and (opens or isinstance(opened, SnapshotRequest)):
-            cluster.between_writes(self._step, peer, group, incarnation, bytes(message))
+            cluster.between_writes(self._step, peer, group, incarnation, bytes(message), terms)
             return
         if opens:
             shard = self._open_group(group)
@@ -261,6 +278,8 @@ class PeerDispatcher:
             return
         if incarnation != shard.storage.incarnation:
             cluster.counters.other_incarnation += 1
+        elif isinstance(opened, LEADER_MESSAGES) and not self.forks.accepts(shard, opened, terms):
+            cluster.idle = False
         elif isinstance(opened, SnapshotRequest):
             cluster.idle = False
             self.receiver.handle_offer(peer, shard, opened)

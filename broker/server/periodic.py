@@ -48,6 +48,8 @@ class PeriodicWork:
             self._clients.retry_requests()
         if self._is_due("move", MOVE_MS):
             self._peers.mover.run()
+            self._peers.counts.save()
+            self._peers.planned_rebuild.update()
         if self._is_due("leads", ANNOUNCE_MS):
             self._leadership.announce()
         if self._is_due("beat", self._cluster.config.beat_ms):

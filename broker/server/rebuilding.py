@@ -9,7 +9,9 @@ from typing import Final
 
 from broker.cluster.members.identity import ClusterIdentity
 from broker.server.engine import Engine
+from broker.server.markers import Marker
 from broker.server.replaced_data import delete_replaced
+from broker.wire.peers import Cause
 
 CHECK_S: Final = 0.5
 log = logging.getLogger("raftmq.node")
@@ -32,3 +34,20 @@ async def finish_rebuild(
     if was_rebuilding:
         log.info("node %s has been rebuilt", engine.node)
         engine.audit.record_action("", "", "finish rebuild", what, "done")
+
+
+async def wait_for_rebuild(engine: Engine, path: Path) -> Cause:
+    """Return once this node should stop in order to be rebuilt. Meanwhile, record any fork."""
+    fork = ""
+    while (cause := engine.due_rebuild) is None:
+        if engine.fork != fork:
+            fork = engine.fork
+            log.error("node %s has withdrawn to keep its data: %s", engine.node, fork)
+            engine.audit.record_action("", "", "report fork", {"evidence": fork}, "done")
+            await asyncio.to_thread(Marker.KEEP.try_write, path, fork)
+        if Marker.REQUESTED.is_in(path):
+            engine.plan_rebuild(Cause.REQUESTED)
+        else:
+            engine.cancel_rebuild(Cause.REQUESTED)
+        await asyncio.sleep(CHECK_S)
+    return cause

@@ -11,6 +11,7 @@ import shutil
 from pathlib import Path
 from typing import Final
 
+from broker.server.markers import Marker
 from raftlog.store.disk_sync import sync_directory
 from raftlog.store.environment import DATA_FILE, FAILED_FILE, take_lock
 from raftlog.store.journal import JOURNAL_FILE
@@ -18,7 +19,7 @@ from raftlog.store.permissions import DIRECTORY_MODE
 from raftlog.store_errors import StoreUnusable
 
 REPLACED: Final = "replaced"
-_FILES: Final = (DATA_FILE, JOURNAL_FILE, FAILED_FILE, "lock.mdb")
+_FILES: Final = (DATA_FILE, JOURNAL_FILE, FAILED_FILE, "lock.mdb", *(each.value for each in Marker))
 """The data file comes first: without it, a node that crashes in between restarts as empty."""
 log = logging.getLogger("raftmq.node")
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import logging
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -9,18 +11,43 @@ from typing import NamedTuple
 
 from broker.cluster.members.identity import ClusterIdentity, founding_identity
 from broker.config import Config, join_address
+from broker.errors import ConfigError, StateDiffered
 from broker.server.bootstrap import bootstrap_cluster
 from broker.server.exposure import check_exposure
 from broker.server.joining import join, stored_owner, through_peers
+from broker.server.markers import Marker
 from broker.wire.peers import Cause
 from raftlog.store.peek import is_new
+from raftlog.store_errors import StoreCorrupt
+
+GRANT_S = 15.0
+"""How long a node that could still serve waits for its rebuild to be granted."""
+log = logging.getLogger("raftmq.node")
 
 
 class Restart(NamedTuple):
     """Why a node has stopped in order to start again in the same process."""
 
+    config: Config  #: including what the node has received by joining
     cause: Cause
-    peers: Mapping[str, tuple[str, int]]  #: the (host, port) of the other nodes, if known
+    peers: Mapping[str, tuple[str, int]] = {}  #: the (host, port) of the other nodes, if known
+    may_resume: bool = False  #: the directory is used again unless the rebuild is granted soon
+
+
+def restart_after(
+    error: Exception, config: Config, peers: Mapping[str, tuple[str, int]]
+) -> Restart | None:
+    """Return the rebuild that would fix an error of the data directory, or None."""
+    path = Path(config.data_dir)
+    if not isinstance(error, StoreCorrupt | StateDiffered) or not (
+        peers or through_peers(config).join
+    ):
+        return None
+    if Marker.REQUESTED.is_in(path):
+        return Restart(config, Cause.REQUESTED, peers)
+    if isinstance(error, StateDiffered) or config.no_auto_repair or Marker.KEEP.is_in(path):
+        return None
+    return Restart(config, Cause.DAMAGED, peers)
 
 
 async def prepare_start(
@@ -31,12 +58,23 @@ async def prepare_start(
     Raise `ConfigError` or a `StoreError` if the node cannot start.
     """
     path = Path(config.data_dir)
+    check_exposure(through_peers(config))
+    if restart is None and Marker.OUTDATED.is_in(path):
+        log.warning("%s", Marker.OUTDATED.read(path))
+        restart = Restart(config, Cause.OUTDATED)
     if restart is not None:
         places = ",".join(join_address(*place) for place in restart.peers.values())
-        return await join(
-            through_peers(replace(config, join=places or config.join)), given, restart.cause
-        )
-    check_exposure(through_peers(config))
+        asking = through_peers(replace(config, join=places or config.join))
+        if not asking.join:
+            raise ConfigError(
+                f"node {config.node_id} must be rebuilt: list the other nodes in --cluster-nodes"
+            )
+        timeout_s = GRANT_S if restart.may_resume else None
+        try:
+            return await asyncio.wait_for(join(asking, given, restart.cause), timeout_s)
+        except asyncio.TimeoutError:
+            # If the grant was only late, the peers report that the directory was replaced.
+            log.warning("node %s continues with its data for now", config.node_id)
     if is_new(path):
         return await (join if config.join else bootstrap_cluster)(config, given)
     owner = stored_owner(path)

@@ -56,7 +56,7 @@ class StatusReporter:
         cluster = self._cluster
         if cluster.leaving:
             return False, "this node is stopping"
-        if cluster.unreached or cluster.disk_speed.is_stalled:
+        if cluster.unreached or cluster.head.fork or cluster.disk_speed.is_stalled:
             return False, cluster.why_not_serving()
         if cluster.shard_zero.raft.leader and rebuilds.is_rebuilding(cluster):
             return False, REBUILDING
@@ -106,7 +106,7 @@ class StatusReporter:
             shards_at_risk=self._shards_at_risk(),
             failures_tolerated=self._failures_tolerated(),
             rebuilds=self._rebuilds(),
-            forks=cluster.forks.current(cluster.now_ms),
+            forks=cluster.forks_seen(),
         )
 
         def make() -> NodeStatus:

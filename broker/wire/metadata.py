@@ -456,6 +456,7 @@ class NodeReplace(Command, frozen=True, tag=152):
     version: int
     name: str
     disk: bytes
+    at_ms: int = 0  #: the time, if this counts toward the limit on automatic rebuilds
 
 
 class NodeReturn(NodeAdd, frozen=True, tag=153):

@@ -36,12 +36,21 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Base class of the records in a peer frame."""
 
 
+class TermStart(msgspec.Struct, frozen=True, array_like=True):
+    """The committed entry with which a leader began its term."""
+
+    term: int
+    index: int
+    leader: int  #: Raft ID; 0: unknown
+
+
 class RaftRecord(Record, frozen=True, tag=1):
     """A message of a Raft group, encoded by `raftlog.messages`."""
 
     group: int
     incarnation: int
     message: memoryview  #: a view into the received frame
+    terms: tuple[TermStart, ...] = ()  #: with a snapshot offer, the latest terms of its history
 
 
 class Forward(Record, frozen=True, tag=2):
@@ -116,6 +125,7 @@ class Leads(Record, frozen=True, tag=8):
     is_stalled: bool = False  #: a disk write is hanging, so the sender is out of all groups
     crowded: bool = False  #: the sender is in a reconnect storm, so grace periods are suspended
     pressure: PressureReport = PressureReport()
+    plans_rebuild: bool = False  #: the sender is about to stop in order to be rebuilt
 
 
 class Lost(Record, frozen=True, tag=9):
@@ -246,6 +256,8 @@ class Cause(str, Enum):
 
     EMPTY = "empty"
     REPLACED = "replaced"  #: the directory belongs to an earlier incarnation
+    DAMAGED = "damaged"
+    OUTDATED = "outdated"  #: the directory is an old copy of the current one
     REQUESTED = "requested"  #: by `raftmq node rebuild`
 
 
@@ -347,6 +359,9 @@ class PeerFrame(msgspec.Struct, frozen=True, array_like=True):
     holds_upgrade: bool = False
     incarnation: int = 0  #: the sender's; see `NodeRecord.incarnation`
     no_auto_repair: bool = False  #: the sender has this setting
+    writes: int | None = None  #: the sender's write count; see `broker.cluster.write_counts`
+    target_writes: int = 0  #: the highest write count that `target_disk` has reported
+    fork: str = ""  #: the evidence, if the sender's log contradicts that of a leader
 
 
 _encoder = msgspec.msgpack.Encoder()

@@ -320,7 +320,11 @@ class LmdbGroup:
         """Validate and encode a `GroupWrite`. An invalid one is a bug and fails an assertion."""
         old = self.state
         check_write(write, old.extent)
-        state = msgspec.structs.replace(old, hard_state=write.hard_state or old.hard_state)
+        state = msgspec.structs.replace(
+            old,
+            hard_state=write.hard_state or old.hard_state,
+            writes=old.writes + write.is_binding(old.hard_state),
+        )
         mark = write.install or write.mark
         self._check_mark(write, mark)
         if write.install is not None:

@@ -113,6 +113,7 @@ class LmdbStore:
         "_is_writing",
         "_journal",
         "_journal_fits",
+        "_later",
         "_lock",
         "journaled",
         "low_space_bytes",
@@ -121,6 +122,7 @@ class LmdbStore:
         "records",
         "storages",
         "tail",
+        "write_count",
     )
 
     def __init__(self, path: Path, env: lmdb.Environment, lock: int, cache_bytes: int) -> None:
@@ -143,6 +145,8 @@ class LmdbStore:
         self._before: Txn | None = None  # read view of LMDB from before the pending commit
         self._file_usage: FileUsage | None = None  # cached until the next commit
         self._journal_fits = False  # whether LMDB has space to merge a full journal
+        self._later: dict[str, bytes] = {}  # values for the next LMDB transaction
+        self.write_count = 0  #: see `GroupStore.write_count`
         self.journaled = 0  #: number of batches written to the journal
         self.low_space_bytes = 0
         """Free space below which a write that may delete records is followed by an empty commit.
@@ -225,6 +229,8 @@ class LmdbStore:
             if self.is_writable:
                 with suppress(StoreFailed):  # the data is already durable in the journal
                     self.merge_journal()
+                    if self._later:
+                        self._commit(lambda txn: None)
             self.journal.close()
             self._env.close()
             os.close(self._lock)
@@ -359,6 +365,10 @@ class LmdbStore:
         key = VALUE_PREFIX + name.encode()
         self._commit(lambda txn: self.records.put_meta(txn, key, value))
 
+    def write_meta_later(self, name: str, value: bytes) -> None:
+        """Persist a named value with the next LMDB transaction, or when the store is closed."""
+        self._later[name] = value
+
     def add_group(self, group: int, membership: Membership) -> LmdbGroup:
         """Add an empty group. See `GroupStore.add_group`."""
         self._raise_if_failed()
@@ -456,6 +466,7 @@ class LmdbStore:
         self.journal.record_appended(turn, puts)
         self.journaled += 1
         for plan in plans:
+            self.write_count += plan.state.writes - plan.group.state.writes
             plan.group.apply_to_memory(plan)
 
     def _start_plans(self, plans: list[WritePlan]) -> PendingWrite:
@@ -468,6 +479,7 @@ class LmdbStore:
     def _on_committed(self, plans: list[WritePlan]) -> None:
         """Update the in-memory state after a batch has been committed to LMDB."""
         for plan in plans:
+            self.write_count += plan.state.writes - plan.group.state.writes
             plan.group.apply_to_memory(plan)
             plan.group.merged_index = plan.state.last_index
             if plan.write.install is not None or plan.write.mark is not None:
@@ -513,6 +525,7 @@ class LmdbStore:
         """Prepare an LMDB transaction that merges the journal and then runs `fill`."""
         assert not self._is_writing, "another write is in progress"
         journal, turn = self._journal, 0
+        later, self._later = self._later, {}
         releases_pages = may_delete and self._is_low_on_space()
         with translating_errors(self.path):
             before = self._before = self._env.begin()
@@ -523,6 +536,8 @@ class LmdbStore:
             def put(txn: Txn) -> None:
                 if journal is not None:
                     journal.put(txn, self.records)
+                for name, value in later.items():
+                    self.records.put_meta(txn, VALUE_PREFIX + name.encode(), value)
                 fill(txn)
                 filled()
 
@@ -607,6 +622,7 @@ class LmdbStore:
         for key in records.state_keys(txn):
             state = records.group_state(txn, key)
             group = int.from_bytes(key, "big")
+            self.write_count += state.writes
             if state.dropped:
                 self._dropped[group] = state
             else:

@@ -92,6 +92,7 @@ def _open_disks(opened: ExitStack, directories: Sequence[str]) -> list[Disk]:
     """Open the data directories. Raise `ConfigError` unless all belong to the same cluster."""
     from broker.backup.surviving_disks import Disk
     from broker.server.joining import stored_owner
+    from broker.server.markers import Marker
     from raftlog.store.store import Identity, LmdbStore
 
     disks: list[Disk] = []
@@ -106,7 +107,8 @@ def _open_disks(opened: ExitStack, directories: Sequence[str]) -> list[Disk]:
         store = opened.enter_context(
             LmdbStore.open(path, identity, {}, map_bytes=MAP_BYTES, cache_bytes=CACHE_BYTES)
         )
-        disks.append(Disk(owner.node, store, owner.charter))
+        can_vote = not (Marker.OUTDATED.is_in(path) or Marker.KEEP.is_in(path))
+        disks.append(Disk(owner.node, store, owner.charter, can_vote))
     return disks
 
 

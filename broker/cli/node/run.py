@@ -3,6 +3,7 @@
     raftmq node --node-id ...                 run a node
     raftmq node --check ...                   validate and show the settings without starting
     raftmq node compact | verify | repair     maintain the data directory of a stopped node
+    raftmq node rebuild                       replace a node's data with that of the others
     raftmq node recover                       salvage a cluster that has lost its majority
 
 Exit codes: 0 after SIGTERM or SIGINT, 1 after a disk error or a bug, 2 if a setting is invalid or
@@ -23,6 +24,7 @@ from broker.cli.environment import LoadedSettings
 from broker.cli.node.check import check
 from broker.cli.node.compact import compact
 from broker.cli.node.platform_check import reject_windows
+from broker.cli.node.rebuild import rebuild
 from broker.cli.node.recover import recover
 from broker.cli.node.repair import repair
 from broker.cli.node.verify import verify
@@ -124,4 +126,5 @@ def run(config: Config, given: Collection[str] = ()) -> int:
 node.add_command(compact)
 node.add_command(verify)
 node.add_command(repair)
+node.add_command(rebuild)
 node.add_command(recover)

@@ -173,7 +173,9 @@ class MembershipChanges:
             return Verdict(OK, "")
         if why := rebuilds.why_not_granted(cluster, node, request):
             return _rejection(why)
-        cluster.submit(TOPOLOGY, encode(NodeReplace(cluster.members.version, name, request.disk)))
+        at_ms = cluster.unix_ms if rebuilds.is_limited(node, request.cause) else 0
+        command = NodeReplace(cluster.members.version, name, request.disk, at_ms)
+        cluster.submit(TOPOLOGY, encode(command))
         return None
 
     def _add(self, change: Change) -> Verdict | None:

@@ -8,6 +8,8 @@
     from a former disk       dropped, and the sender told to rebuild
     from a later incarnation accepted if it is addressed to this disk: this list is outdated
     from a removed node      dropped, and the sender dismissed
+    from an old disk copy    see `broker.cluster.write_counts`
+    from a forked node       dropped and reported; see `broker.cluster.fork_check`
     from an older version    see `broker.cluster.versions`
     from an unlisted node    accepted, since this list may be outdated, but its votes don't count
 
@@ -35,6 +37,7 @@ from broker.cluster.members.own_membership import (
 )
 from broker.cluster.peers import RemoteNode
 from broker.cluster.versions import VersionCheck, outdated_message
+from broker.cluster.write_counts import WriteCounts
 from broker.config import raft_id, split_address
 from broker.metadata.nodes import NodeRecord, NodeState
 from broker.wire.commands import ClusterFound, CopiesSpread, NodeSeen, ZonesSet, encode
@@ -55,6 +58,7 @@ LOGGED_REJECTIONS_MAX = 64
 UNLISTED_PEER_MS = 10_000
 """How long a peer that is not in the node list is remembered after its last frame."""
 DISMISS_MS = 1000
+FORK_CHARACTERS_MAX = 400
 ADDRESS_MS = 2000
 """How long to try one address of an unreachable peer before moving on to the next."""
 
@@ -62,8 +66,8 @@ ADDRESS_MS = 2000
 class NodeList:
     """Keeps the peers in sync with the node list, and tracks unlisted nodes that send frames."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster = cluster
+    def __init__(self, cluster: Cluster, counts: WriteCounts) -> None:
+        self._cluster, self._counts = cluster, counts
         self.own = OwnMembership(cluster)
         self._versions = VersionCheck(cluster)
         self._unlisted: dict[
@@ -120,11 +124,12 @@ class NodeList:
         cluster = self._cluster
         if incarnation > peer.incarnation:
             peer.incarnation, peer.raft_id = incarnation, raft_id(peer.node, incarnation)
-            peer.disk, peer.known_since_ms = b"", cluster.now_ms
+            peer.disk, peer.writes, peer.known_since_ms = b"", 0, cluster.now_ms
             peer.heard_ms = min(peer.heard_ms, cluster.now_ms - cluster.config.link_lost_ms)
             cluster.names[peer.raft_id] = peer.node
         if incarnation == peer.incarnation:
             peer.known_disk = disk
+            peer.writes = max(peer.writes, self._counts.saved_count(disk))
 
     def _check_own_disk(self, own: NodeRecord) -> None:
         """Stop this node if the node list records a different disk ID for it.
@@ -181,7 +186,7 @@ class NodeList:
     def admit(self, frame: PeerFrame) -> RemoteNode | None:
         """Return the peer that sent a frame, or None if the frame must be dropped."""
         cluster, name = self._cluster, frame.sender
-        if cluster.is_replaying:
+        if cluster.is_replaying or cluster.head.fork:
             return None
         if frame.cluster != cluster.id or name == cluster.node:
             self.own.handle_other_cluster(frame)
@@ -220,6 +225,13 @@ class NodeList:
             self._check_for_fork(record, frame)
             return None
         peer.disk, peer.endpoint = frame.disk, frame.endpoint
+        if frame.fork:
+            cluster.forks.record(name, frame.fork[:FORK_CHARACTERS_MAX], cluster.now_ms)
+            return None
+        if not self._counts.accepts(peer, frame):
+            if not cluster.is_outdated:
+                self._log_rejection(name, "it has an old copy of its data directory")
+            return None
         level = self._versions.level
         if frame.features < level:
             self._log_rejection(name, "it runs an earlier version of RaftMQ: upgrade it")

@@ -12,10 +12,11 @@ The safety argument is in docs/internals/decisions.md.
 from __future__ import annotations
 
 from broker.cluster.cluster import Cluster
-from broker.metadata.nodes import NodeRecord, NodeState
+from broker.metadata.nodes import REPAIRS_MAX, NodeRecord, NodeState
 from broker.wire.features import Release
 from broker.wire.peers import Cause, RebuildRequest
 
+DAY_MS = 86_400_000
 NO_MAJORITY = (
     "start the other nodes with their data directories. If most directories are lost, run `raftmq "
     "node recover` on the remaining ones"
@@ -88,6 +89,11 @@ def _why_needed(cluster: Cluster, name: str, *, has_data: bool) -> str:
     others = {id for id in cluster.connected() if cluster.names.get(id) != name}
     for number in range(cluster.config.shards):
         kept = cluster.replica_sets.get(number)
+        if kept and kept.spare_votes(set(kept.voters) - {cluster.id_of(name)}) < 0:
+            return (
+                f"shard {number} has fewer than three replicas, so it cannot do without {name}. If "
+                "its data is lost, run `raftmq node recover` on the other nodes"
+            )
         if kept is None or kept.spare_votes(others) < 0:
             return f"shard {number} has no majority without {name}: {NO_MAJORITY}"
         _, caught_up = cluster.caught_up.get(number, (0, []))
@@ -104,9 +110,17 @@ def _why_manual(cluster: Cluster, node: NodeRecord, request: RebuildRequest) -> 
         return ""
     if not node.has_had(request.old_disk):
         return "the cluster does not recognize its data directory, which may hold other data"
-    if cluster.forks.current(cluster.now_ms):
+    if cluster.forks_seen():
         return "the cluster has forked, so its data may still be needed"
+    recent = [at_ms for at_ms in node.repaired_ms if cluster.unix_ms - at_ms < DAY_MS]
+    if len(recent) >= REPAIRS_MAX and is_limited(node, request.cause):
+        return f"it was already rebuilt {REPAIRS_MAX} times in 24 hours, so its disk may be failing"
     return ""
+
+
+def is_limited(node: NodeRecord, cause: Cause) -> bool:
+    """Return whether a rebuild counts toward `REPAIRS_MAX`, because it could repeat by itself."""
+    return cause not in (Cause.EMPTY, Cause.REQUESTED) and not _is_added_again(node)
 
 
 def _is_added_again(node: NodeRecord) -> bool:

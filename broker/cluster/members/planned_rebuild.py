@@ -1,0 +1,60 @@
+"""Decides when a node that still works may stop in order to be rebuilt.
+
+It keeps serving until the cluster would grant the rebuild. Two nodes that stopped together could
+cost the majority, so each first announces its plan, and gives way to nodes with lower names.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from broker.cluster.cluster import Cluster
+from broker.cluster.members import rebuilds
+from broker.wire.peers import Cause, RebuildRequest
+
+NOTICE_MS: Final = 2000
+"""How long a plan is announced before the node stops: several heartbeats."""
+
+
+class PlannedRebuild:
+    """Turns `Cluster.wanted_rebuilds` into `due`, and reports why it has to wait."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._since_ms = 0
+        self._logged = ""
+        self.due: Cause | None = None  #: the node should hand over its shards, stop and ask
+
+    def update(self) -> None:
+        cluster, wanted = self._cluster, self._cluster.wanted_rebuilds
+        cause = Cause.REQUESTED if Cause.REQUESTED in wanted else min(wanted, default=None)
+        if cluster.leaving:
+            return
+        why = "" if cause is None else self._why_waiting(cause)
+        if why:
+            cluster.waiting_rebuilds.record(cluster.node, why, cluster.now_ms)
+            if why != self._logged:
+                cluster.log(f"node {cluster.node} cannot be rebuilt yet: {why}")
+        self._logged = why
+        if not cluster.plans_rebuild:
+            self._since_ms = cluster.now_ms
+        cluster.plans_rebuild = cause is not None and not why
+        is_due = cluster.plans_rebuild and cluster.now_ms - self._since_ms >= NOTICE_MS
+        self.due = cause if is_due else None
+
+    def _why_waiting(self, cause: Cause) -> str:
+        cluster = self._cluster
+        peers = [peer for peer in cluster.peers.values() if cluster.is_connected(peer)]
+        if cause is Cause.REQUESTED and not peers and cluster.forks_seen():
+            return ""  # only the other side of the fork can decide
+        node = cluster.members.get(cluster.node)
+        if node is None:
+            return "it does not have the node list yet"
+        for peer in peers:
+            if peer.leaving:
+                return f"{peer.node} is stopping"
+            if peer.plans_rebuild and peer.node < cluster.node:
+                return f"{peer.node} is being rebuilt first"
+        return rebuilds.why_not_rebuilt(
+            cluster, node, RebuildRequest(cause, b"", cluster.head.disk)
+        )

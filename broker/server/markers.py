@@ -1,0 +1,47 @@
+"""Small files that record what must happen to a data directory.
+
+They are outside the store, so that they work while it is damaged or locked by a running node.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from enum import Enum
+from pathlib import Path
+
+from raftlog.store.disk_sync import sync_directory, sync_file
+
+log = logging.getLogger("raftmq.node")
+
+
+class Marker(str, Enum):
+    """The names of the files. A rebuild removes them."""
+
+    REQUESTED = "rebuild.requested"  #: an operator has asked for a rebuild
+    OUTDATED = "rebuild.required"  #: the store has lost writes, and must not vote again
+    KEEP = "keep"  #: the store contradicts its peers, so only an operator may replace it
+
+    def is_in(self, directory: Path) -> bool:
+        return os.path.exists(directory / self.value)  # unlike `Path.exists`, this never raises
+
+    def read(self, directory: Path) -> str:
+        """Return the recorded reason, or "" if the directory does not have this marker."""
+        if not self.is_in(directory):
+            return ""
+        path = directory / self.value
+        return path.read_text("utf-8", "replace").strip() or f"{path} exists"
+
+    def write(self, directory: Path, reason: str) -> None:
+        """Create the marker durably. Raise `OSError` on failure."""
+        with (directory / self.value).open("wb", buffering=0) as file:
+            file.write(f"{reason}\n".encode())
+            sync_file(file.fileno())
+        sync_directory(directory)
+
+    def try_write(self, directory: Path, reason: str) -> None:
+        """Create the marker, or log why that failed."""
+        try:
+            self.write(directory, reason)
+        except OSError as error:
+            log.error("cannot write %s: %s", directory / self.value, error)
