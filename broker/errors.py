@@ -79,9 +79,9 @@ class StateDiffers(RaftMQError):
     def __init__(self, node: str, shard: int, index: int, seen: str) -> None:
         super().__init__(
             f"the state of shard {shard} on node {node} after entry {index} differs from the "
-            f"other replicas ({seen}). The other nodes keep running. Do not restart this node. "
-            "Keep its data directory for inspection, remove the node from the cluster, and add a "
-            "replacement with a new name and an empty data directory"
+            f"other replicas ({seen}). The other nodes keep running. "
+            "Copy this node's data directory for inspection, run `raftmq node rebuild`, and start "
+            "the node again"
         )
         self.shard = shard
         self.index = index

@@ -20,18 +20,17 @@ from typing import NamedTuple
 from raftlog.errors import RaftError
 
 _UNCHANGED_NOTE = "Nothing was changed, and the other nodes are not affected."
-_DOUBLE_VOTE_WARNING = (
-    "Never start this node with an empty directory or an older copy of its data: the node could "
-    "vote twice in one election."
+_REBUILD_HINT = (
+    "In a cluster, the node rebuilds itself from the others when it runs; with --no-auto-repair, "
+    "run `raftmq node rebuild` first. For a single node, restore a backup."
 )
 CORRUPTION_HINT = (
-    f"{_UNCHANGED_NOTE} `raftmq node verify` lists all damaged records, and `raftmq node repair` "
-    "replaces them with copies from other nodes. If any record cannot be replaced, remove this "
-    f"node and add a replacement with a new name. {_DOUBLE_VOTE_WARNING}"
+    f"{_UNCHANGED_NOTE} {_REBUILD_HINT} `raftmq node verify` lists all damaged records, and "
+    "`raftmq node repair` replaces only those."
 )
 RESTORE_FILE_HINT = (
-    f"{_UNCHANGED_NOTE} Restore the file exactly as this node last wrote it. If the file is lost, "
-    f"remove this node and add a replacement with a new name. {_DOUBLE_VOTE_WARNING}"
+    f"{_UNCHANGED_NOTE} If you can, restore the file exactly as this node last wrote it. "
+    f"{_REBUILD_HINT}"
 )
 
 

@@ -42,6 +42,7 @@ MOVED: Final = {
     "runbook.md": "operations/runbook.md",
     "runbook.md#a-queue-grows": "operations/runbook.md#a-queue-is-growing",
     "runbook.md#a-record-is-damaged": "operations/runbook.md#a-record-is-corrupted",
+    "runbook.md#backpressure-levels": "reference/limits.md#backpressure-levels",
     "runbook.md#messages-are-dead": "operations/runbook.md#messages-are-parked",
     "runbook.md#prometheus-gets-no-answer": "operations/runbook.md#prometheus-cannot-scrape-a-node",
     "runbook.md#replicas-differ": "operations/runbook.md#replicas-have-diverged",

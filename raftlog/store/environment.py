@@ -104,8 +104,8 @@ def check_file_meta_pages(file: Path) -> bool:
     except UnsupportedFormat as error:
         raise StoreTooNew(
             f"{file} has {error}. LMDB_DEFAULT_LIB_VERSION may have been set when the file was "
-            "created. Remove this node from the cluster, and add a replacement with a new name "
-            "and an empty directory"
+            "created. If the other nodes of its cluster are running, start this node with an "
+            "empty directory, so that it is rebuilt"
         ) from error
     except MetaDamaged as error:
         raise StoreCorrupt(

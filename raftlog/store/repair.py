@@ -218,7 +218,7 @@ class Repair:
         except CorruptRecord as error:
             raise RepairRefused(
                 f"the state of group {group} is damaged, so replacements cannot be verified: "
-                "remove this node from the cluster and add a replacement with a new name"
+                "run `raftmq node rebuild` instead"
             ) from error
 
     def _commit(self, fill: Callable[[Txn], None]) -> None:

@@ -523,3 +523,11 @@ def test_single_node_can_restart_with_different_peer_port(run: Run, tmp_path: Pa
     done = run("node", "--check", "--data-dir", "n1", *ports)
     assert done.code == 0, done.err
     assert done.setting("cluster-nodes")[0] == f"n1:127.0.0.1:{port}"
+
+
+def test_check_explains_what_empty_directory_leads_to(check: Run) -> None:
+    assert "create cluster 'raftmq', because its settings list no other node" in check().out
+    port = free_port()
+    peers = ("--peer-port", port, "--cluster-nodes", f"n1:127.0.0.1:{port},n2:127.0.0.2:{port}")
+    assert "running it. If n1 has had data there, it will be rebuilt\n" in check(*peers).out
+    assert "rebuilt after `raftmq node rebuild`" in check(*peers, "--no-auto-repair").out

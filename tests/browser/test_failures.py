@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -66,6 +67,22 @@ def test_cluster_page_shows_lagging_node(open_page: Open, cluster: Cluster) -> N
         cluster.restart(gone)
         cluster.wait_ready()
         row.get_by_text("member").wait_for()
+
+
+def test_cluster_page_follows_rebuild(open_page: Open, cluster: Cluster) -> None:
+    page = open_page("#/cluster")
+    page.get_by_text("Node failures tolerated now: 1").wait_for()
+    for name in ("n2", "n3"):
+        cluster.kill(name)
+    shutil.rmtree(cluster.node("n3").data_dir)
+    cluster.restart("n3")
+    page.get_by_text(re.compile("The rebuild of n3 cannot start: .*majority")).wait_for()
+    page.get_by_text("Node failures tolerated now: 0").wait_for()
+    cluster.restart("n2")
+    cluster.wait_ready()
+    page.get_by_text("Node failures tolerated now: 1").wait_for()
+    page.get_by_role("tab", name="Audit log").click()
+    page.locator("tbody tr").filter(has_text="start rebuild").get_by_text("node n3").wait_for()
 
 
 def test_thousands_of_queues_are_filtered_and_sorted_quickly(

@@ -116,6 +116,7 @@ def evaluate_stop(
     rebuilding = {
         each.node: f"{each.node} is {'waiting to be' if each.waiting else 'being'} rebuilt"
         for each in rebuilds
+        if each.shards_left or each.node not in nodes  # otherwise, it serves while it waits
     }
     committed: dict[int, int] = {}
     for status in nodes.values():

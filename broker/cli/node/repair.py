@@ -30,9 +30,8 @@ if TYPE_CHECKING:
     from raftlog.store.repair import Repair
 
 REPLACE = (
-    "The remaining damage cannot be repaired. Keep this directory for inspection, remove this "
-    "node from the cluster (raftmq cluster remove) and add a node under a new name with an empty "
-    "directory (raftmq cluster add). The other nodes keep running in the meantime."
+    "The remaining damage cannot be repaired. Run `raftmq node rebuild` and start the node, which "
+    "then copies all of its data from the other nodes."
 )
 PAGE = 100
 """Number of records fetched per request."""

@@ -99,7 +99,7 @@ def stops_alone(odd: str) -> None:
     assert error.shard == QUEUES
     text = str(error)
     assert f"shard {QUEUES} on node {odd} after entry {error.index}" in text
-    assert "with a new name" in text and "Keep its data directory" in text
+    assert "`raftmq node rebuild`" in text and "data directory for inspection" in text
     others = [name for name in NODES if name != odd]
     three_nodes.run(100)
     if "n1" in others:

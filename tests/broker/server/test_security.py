@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 
-from broker.config import Config
+from broker.cli.node.check import _exposure
+from broker.config import Config, Peer
 from broker.errors import ConfigError
 from broker.server import exposure
 from broker.server.exposure import OFF, ON, SECURED, Exposure, check_exposure, is_local
@@ -134,6 +135,17 @@ def test_check_reports_that_node_is_local_only(check: Run) -> None:
     assert done.code == 0
     done = check("--require-security")
     assert done.code == 0
+
+
+def test_check_accepts_missing_admin_password_only_if_node_can_join(tmp_path: Path) -> None:
+    alone = Config(data_dir=str(tmp_path), http_host="0.0.0.0", require_security=True, **ALL)
+    alone = replace(alone, admin_password_file="")
+    with pytest.raises(ConfigError, match="set --admin-password-file"):
+        _exposure(alone)
+    member = replace(alone, cluster_nodes=(*alone.cluster_nodes, Peer("n2", "127.0.0.2", 1)))
+    assert "can join a running cluster, but exits if it has to create one" in _exposure(member)
+    with pytest.raises(ConfigError, match="set --cluster-secret-file"):
+        _exposure(replace(member, cluster_secret=""))
 
 
 IN_A_NETWORK = """

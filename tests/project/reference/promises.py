@@ -242,9 +242,16 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/end_to_end/test_disk_full.py::test_cluster_with_full_disks_restarts_and_worker_drains_backlog",
             "tests/broker/sessions/test_admission.py::test_memory_pressure_rejects_publishes_like_disk_pressure",
         ],
-        "A disk fails, or a node needs a corrupt record | The node stops": [
+        "A disk fails | The node stops": [
             "tests/end_to_end/test_disk_error.py::test_cluster_survives_disk_error_and_node_rejoins",
-            "tests/end_to_end/test_damage.py::test_corrupt_entry_is_never_served_and_stops_only_its_node",
+        ],
+        "A node's data is lost, corrupt or an old copy": [
+            "tests/broker/cluster/test_rebuilds.py::test_data_survives_wiping_each_node_in_turn",
+            "tests/broker/cluster/test_old_disks.py::test_old_copy_is_rebuilt_without_writing_anything",
+            "tests/broker/cluster/test_old_disks.py::test_running_nodes_stop_for_rebuilds_one_at_a_time",
+        ],
+        "keeps its data and reports the fork": [
+            "tests/broker/cluster/test_old_disks.py::test_node_with_lost_entries_reports_fork_and_keeps_them",
         ],
         "A disk is slow or hangs": [
             "tests/end_to_end/test_slow_disk.py::test_clients_and_leadership_move_away_from_slow_node",
@@ -258,7 +265,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/broker/test_failure_guarantees.py::test_full_disk_keeps_exclusive_queue",
             "tests/end_to_end/test_disk_full.py::test_full_disk_without_reserve_stops_only_its_node",
         ],
-        "if the disk is lost | Emptied on that node": [
+        "with a working disk | Emptied on that node": [
             "tests/end_to_end/test_disk_error.py::test_cluster_survives_disk_error_and_node_rejoins",
             "tests/broker/test_failure_guarantees.py::test_crash_empties_only_exclusive_queues_of_that_node",
         ],

@@ -304,7 +304,7 @@ def test_repair_is_rejected_if_group_state_is_corrupt(path: Path) -> None:
     flip(path, "log", entry_key(7, 1, 60), -1)
     flip(path, "state", group_key(7), -1)
     with (
-        pytest.raises(RepairRefused, match="with a new name"),
+        pytest.raises(RepairRefused, match="raftmq node rebuild"),
         open_repair(path / "data") as repair,
     ):
         repair.repair_entry(7, 60, entry(60))
