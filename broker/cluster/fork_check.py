@@ -4,8 +4,9 @@ Raft rules that out unless a voter has lost writes unnoticed. This node may then
 of confirmed messages, so it withdraws from all shards before it stores anything from that leader.
 It stays up, and its frames carry the evidence to its peers.
 
-Appends are compared by their terms. A snapshot has no entries to compare, so its offer lists where
-the latest terms of its history began.
+Entries are compared by their terms. But a snapshot has no entries, and a voter that forgot its vote
+can give one term two leaders. So snapshot offers, and appends that follow an earlier term, also
+list the first index and the leader of the latest terms.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ class ForkCheck:
         if type(message) is HeartbeatRequest and message.commit > raft.last_index:
             dismiss_as_outdated(self._cluster, leader)
             return False
-        if terms:
+        if type(message) is SnapshotRequest:
             self._remember(shard.number, terms)
         return True
 

@@ -17,6 +17,7 @@ from broker.queues.machine import QueueMachine
 from broker.results.archive.erasure import block_rewrites
 from broker.server.joining import stored_owner
 from broker.server.offline_replay import replay_committed
+from broker.server.replaced_data import REPLACED
 from broker.shard.erasure import erasing_writes
 from broker.shard.shard import Shard, has_commands
 from broker.wire import commands as c
@@ -111,6 +112,11 @@ def _open_verified(path: Path) -> tuple[LmdbStore, int]:
     owner = stored_owner(path)
     if owner is None or owner.charter is None:
         raise StoreUnusable(f"{path} has no cluster identity: start its node once, and stop it")
+    if (path / REPLACED).exists():
+        raise StoreUnusable(
+            f"{path / REPLACED} still has the node's previous data: start the node, wait until it "
+            "has been rebuilt, and stop it"
+        )
     journal = path / JOURNAL_FILE
     journal_bytes = journal.stat().st_size if journal.exists() else JOURNAL_BYTES
     identity = Identity(owner.cluster, owner.node)

@@ -16,7 +16,14 @@ from broker.shard.machine import ShardMachine
 from broker.shard.maintenance import Maintenance
 from broker.shard.shard import Shard
 from broker.wire.peers import RaftRecord, TermStart
-from raftlog.messages import Entry, EntryKind, Snapshot, SnapshotRequest, encode_message
+from raftlog.messages import (
+    AppendRequest,
+    Entry,
+    EntryKind,
+    Snapshot,
+    SnapshotRequest,
+    encode_message,
+)
 from raftlog.node import RawNode
 from raftlog.ready import Ready, Role
 from raftlog.storage import GroupStore
@@ -146,6 +153,8 @@ class IterationRunner:
             terms: tuple[TermStart, ...] = ()
             if type(message) is SnapshotRequest:
                 self._sender.record_offer(shard, message)
+                terms = self._peers.forks.terms[shard.number]
+            elif type(message) is AppendRequest and message.prev_term != message.term:
                 terms = self._peers.forks.terms[shard.number]
             self._queue_message(shard.number, message.target, encode_message(message), terms)
 

@@ -50,7 +50,7 @@ class RaftRecord(Record, frozen=True, tag=1):
     group: int
     incarnation: int
     message: memoryview  #: a view into the received frame
-    terms: tuple[TermStart, ...] = ()  #: with a snapshot offer, the latest terms of its history
+    terms: tuple[TermStart, ...] = ()  #: see `broker.cluster.fork_check`
 
 
 class Forward(Record, frozen=True, tag=2):

@@ -145,3 +145,25 @@ def test_damaged_node_keeps_serving_while_it_is_needed():
     assert "no majority without n1" in engine.status().rebuilds[0].waiting
     nodes.start("n3")
     nodes.run_until(lambda: engine.due_rebuild is Cause.DAMAGED)
+
+
+@pytest.mark.parametrize("has_later_term", [False, True])
+def test_fork_within_one_term_is_reported(has_later_term):
+    """Both sides elect a leader in the same term, so their entries match by index and term."""
+    nodes = settled(audit_ms=0)
+    nodes.run(20)
+    copies, lagging = deepcopy(nodes.disks), leader(nodes, 1)
+    del nodes.engines[lagging]
+    write(nodes, 20)
+    keeper, term = leader(nodes, 1), nodes.leader_replica(1).raft.term
+    (restored,) = set(NODES) - {keeper, lagging}
+    nodes.engines.clear()
+    nodes.disks[restored] = copies[restored]
+    nodes.start(restored), nodes.start(lagging)
+    write(nodes, 40)
+    assert nodes.leader_replica(1).raft.term == term
+    if has_later_term:
+        nodes.start(leader(nodes, 1))
+        write(nodes, 40)
+    engine = nodes.start(keeper)
+    nodes.run_until(lambda: "shard 1" in engine.fork)
