@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 from collections.abc import Iterator
+from concurrent.futures import Future
 from itertools import count
 from typing import Any
 from unittest import mock
 
-from celery.contrib.testing.worker import start_worker
+from celery._state import _set_task_join_will_block
+from celery.contrib.testing.worker import TestWorkController, start_worker
 from celery.utils.nodenames import anon_nodename
 from celery.worker import state
 from kombu import pools
+from kombu.asynchronous import get_event_loop, set_event_loop
 
 from kombu_transport.app.cache import reset_app_caches
 from kombu_transport.config.celery_settings import assign_setting
@@ -29,23 +33,72 @@ VARIABLES = (
 _numbers = count(1)
 
 
+class _WatchedWorker(TestWorkController):  # type: ignore[misc]
+    """A worker that reports a failed start, for which Celery's test worker would wait forever."""
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        self._exited: Future[None] = Future()
+        self._exit_cause: BaseException | None = None
+        self._earlier_loop = get_event_loop()
+        super().__init__(*args, **options)
+
+    def start(self) -> None:
+        try:
+            super().start()
+        finally:
+            self._exited.set_result(None)
+            self._on_started.set()
+
+    def stop(self, *args: Any, **options: Any) -> None:
+        # Celery shuts down while it handles the exception, and then discards it.
+        self._exit_cause = self._exit_cause or sys.exc_info()[1]
+        super().stop(*args, **options)
+
+    def terminate(self, *args: Any, **options: Any) -> None:
+        self._exit_cause = self._exit_cause or sys.exc_info()[1]
+        super().terminate(*args, **options)
+
+    def ensure_started(self) -> None:
+        super().ensure_started()
+        if self._exited.done():
+            _set_task_join_will_block(False)  # Celery does this only after a successful start
+            if self._earlier_loop is None:  # the next worker would adopt this one's event loop
+                set_event_loop(None)
+            raise RuntimeError(
+                f"worker {self.hostname} stopped before it was ready: {self._exit_cause!r}"
+            ) from self._exit_cause
+
+
 @contextlib.contextmanager
 def running_worker(app: Any, **options: Any) -> Iterator[Any]:
     """Run a worker for `app` for the duration of the block.
 
-    `options`, such as `queues` and `concurrency`, are passed to Celery's `start_worker`.
+    `options`, such as `queues` and `concurrency`, are passed to Celery's `start_worker`. Raises
+    `RuntimeError` if the worker stops before it is ready.
     """
     # Give each worker a unique name. With the default name, a second worker would wait for the
     # first.
     name = anon_nodename(prefix=f"test{next(_numbers)}-")
-    given = {"perform_ping_check": False, "hostname": name, **options}
-    with start_worker(app, **given) as worker:
+    given = {
+        "perform_ping_check": False,
+        "hostname": name,
+        "WorkController": _WatchedWorker,
+        **options,
+    }
+    with contextlib.ExitStack() as after, start_worker(app, **given) as worker:
+        if isinstance(worker, _WatchedWorker):
+            # If the shutdown times out, Celery leaves its flag set, which stops every later worker.
+            after.callback(worker._exited.add_done_callback, _clear_stop_flag)
         try:
             yield worker
         finally:
             # Celery sets this flag too, but an idle worker checks it only once a second.
             state.should_terminate = 0
             app.control.broadcast("heartbeat")
+
+
+def _clear_stop_flag(_: object) -> None:
+    state.should_terminate = None
 
 
 @contextlib.contextmanager

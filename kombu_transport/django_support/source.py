@@ -16,6 +16,7 @@ from pathlib import Path
 
 from django.apps import apps
 from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
 
 
 @cache  # a deploy may replace the files while this process still runs the old code
@@ -23,8 +24,10 @@ def source_version() -> str:
     """Return a hash of the Python files in the installed apps and in the project's package."""
     configs = apps.get_app_configs() if apps.ready else ()
     roots = {each.path for each in configs if not each.name.startswith("django.")}
-    project = sys.modules.get((getattr(settings, "SETTINGS_MODULE", "") or "").partition(".")[0])
-    roots.update(getattr(project, "__path__", ()))
+    # The runner is a shared task, so workers without a Django project can have it too.
+    with suppress(ImproperlyConfigured):
+        package = (getattr(settings, "SETTINGS_MODULE", "") or "").partition(".")[0]
+        roots.update(getattr(sys.modules.get(package), "__path__", ()))
     digests = set()
     for root in roots:
         for path in _source_files(root):

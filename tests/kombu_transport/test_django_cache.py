@@ -18,6 +18,7 @@ import pytest
 from django.conf import settings
 from django.core.cache import BaseCache, caches
 from django.core.exceptions import ImproperlyConfigured
+from django.test import override_settings
 
 from broker.client import Client
 from broker.errors import InvalidArgument, LockLost, LockTimeout, NotHolder
@@ -31,17 +32,19 @@ BACKEND = "kombu_transport.django_cache.RaftMQCache"
 
 
 @pytest.fixture(scope="module", autouse=True)
-def django(triple: Cluster) -> None:
-    """Configure Django's settings, which is possible only once per process."""
+def django(triple: Cluster) -> Iterator[None]:
+    if not settings.configured:  # possible only once per process
+        settings.configure()
     default = {"BACKEND": BACKEND, "LOCATION": triple.url}
-    settings.configure(
+    with override_settings(
         CACHES={
             "default": {**default, "TIMEOUT": 60},
             "other": {**default, "LOCATION": [triple.url], "KEY_PREFIX": "other", "VERSION": 2},
             "short": {**default, "TIMEOUT": 0.3, "OPTIONS": {"name": "short", "policy": "lfu"}},
             "plain": {**default, "OPTIONS": {"name": "plain", "serializer": "json"}},
         }
-    )
+    ):
+        yield
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster import ROOT, python_environment
+from tests.support.cluster import ROOT, Cluster, python_environment
 from tests.support.entry_points import python_path
 
 PROJECT = "tests/kombu_transport/django_project"
@@ -20,9 +20,28 @@ PROJECT = "tests/kombu_transport/django_project"
 
 HAS_TASKS = find_spec("django") and (find_spec("django.tasks") or find_spec("django_tasks"))
 
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not HAS_TASKS, reason="Django before version 6, without django-tasks"),
+]
 
-@pytest.mark.slow
-@pytest.mark.skipif(not HAS_TASKS, reason="Django before version 6, without django-tasks")
+WITHOUT_PROJECT = """
+import sys
+import raftmq.django_tasks
+from broker.testing.celery_worker import running_worker
+from celery import Celery
+
+app = Celery(broker=sys.argv[1], backend=sys.argv[1])
+
+@app.task
+def add(x, y):
+    return x + y
+
+with running_worker(app):
+    assert add.delay(2, 3).get(timeout=30) == 5
+"""
+
+
 @pytest.mark.parametrize("prefix", ["", "outbox_"], ids=["plain", "outbox"])
 def test_django_project_checks_pass(prefix: str, tmp_path: Path) -> None:
     settings = f"{PROJECT.replace('/', '.')}.{prefix}settings"
@@ -40,3 +59,8 @@ def test_django_project_checks_pass(prefix: str, tmp_path: Path) -> None:
         timeout=240,
     )
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_imported_backend_does_not_stop_worker_without_django_settings(single: Cluster) -> None:
+    command = [sys.executable, "-c", WITHOUT_PROJECT, single.url]
+    subprocess.run(command, cwd=ROOT, env=python_environment(), timeout=120, check=True)
