@@ -269,9 +269,11 @@ def peek(
     **_: Any,
 ) -> None:
     """Show the next messages in QUEUE without removing them."""
-    chosen = {"task": task, "task_id": task_id, "older_than": older_than}
-    client.browse(queue, limit=1)  # raises `NotFound` for a misspelled name
-    found = list(islice(_browse(client, queue, state, **chosen), limit))
+    from broker.client.queues.selection import Selection, pages
+
+    chosen = Selection(queue, state, task=task, task_id=task_id, older_than=older_than)
+    messages = (each for page in pages(client, chosen, preview=PREVIEW) for each in page.messages)
+    found = list(islice(messages, limit))
     if as_json:
         _print_json(found)
         return

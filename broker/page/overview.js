@@ -70,7 +70,7 @@ function Messages({ data: { sums, oldest }, vhost, since, deploys }) {
     <div class="card large"><${Facts}
       of=${[
         ["Ready", html`<${Count} of=${sums.ready} />`],
-        ["Scheduled", html`<${Count} of=${sums.scheduled_for_later} />`],
+        ["Scheduled", html`<${Count} of=${sums.scheduled_for_later ?? sums.scheduled - (sums.set_aside ?? 0)} />`],
         ...(sums.set_aside ? [["Set aside", html`<${Count} of=${sums.set_aside} />`]] : []),
         ["In flight", html`<${Count} of=${sums.checked_out} />`],
         [html`<a href="#/dead">Dead letters</a>`, html`<a href="#/dead"><${Count} of=${sums.parked} /></a>`],

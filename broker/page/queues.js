@@ -14,7 +14,8 @@ import { Messages, STATES } from "./messages.js";
 /** Return whether a queue is temporary, like those for replies, events and remote control. */
 export const isTemporary = (queue) => queue.exclusive || (queue.auto_delete && !queue.durable);
 
-const scheduledCount = (queue) => queue.scheduled_for_later;
+// During an upgrade, a 0.2.0 node may answer, and it does not send `scheduled_for_later`.
+const scheduledCount = (queue) => queue.scheduled_for_later ?? queue.scheduled - setAsideCount(queue);
 
 const SPARKS_MAX = 25; // each needs a request, so longer lists have none
 

@@ -108,7 +108,7 @@ def build_run_record(
     application's own rules have been applied to the headers.
     """
     get = headers.get
-    id, root_id, retries = sanitize_name(get("id")), get("root_id"), get("retries")
+    id, root_id = sanitize_name(get("id")), get("root_id")
     name, shadow = listed_task_name(headers), get("shadow")
     arguments = _arguments(get("argsrepr"), get("kwargsrepr"))
     if not is_redacted:
@@ -126,7 +126,7 @@ def build_run_record(
         sent_ms,
         sanitize_name(worker),
         arguments,
-        retries if type(retries) is int and 0 <= retries <= 1 << 53 else 0,
+        retries_in(headers),
         sanitize_name(get("parent_id")),
         "" if root_id == id else sanitize_name(root_id),
         sanitize_name(get("group")),
