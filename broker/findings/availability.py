@@ -46,7 +46,7 @@ def _check_scrape_only(seen: CheckInput) -> CheckResults:
     severity=CRITICAL,
 )
 def _check_readiness(seen: CheckInput) -> CheckResults:
-    has_own_check = seen.is_outdated or seen.status.is_rebuilding
+    has_own_check = seen.is_outdated or seen.status.is_rebuilding or seen.status.forks
     if not seen.status.ready and not has_own_check:
         text = f"Node {seen.status.node} cannot serve clients: {seen.status.reason}."
         yield CRITICAL, text, "/ready"

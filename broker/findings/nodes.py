@@ -40,7 +40,7 @@ def _check_leaders(seen: CheckInput) -> CheckResults:
     # A new replica has no leader until the leader first contacts it.
     new = {n for each in status.rebuilds if each.node == status.node for n in each.shards_left}
     shards = [str(each.shard) for each in status.shards if not (each.leader or each.shard in new)]
-    if shards and not seen.is_outdated:
+    if shards and not (seen.is_outdated or status.forks):
         yield CRITICAL, f"There is no leader for {list_text('shard', shards)}.", "/status"
 
 

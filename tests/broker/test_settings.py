@@ -531,3 +531,9 @@ def test_check_explains_what_empty_directory_leads_to(check: Run) -> None:
     peers = ("--peer-port", port, "--cluster-nodes", f"n1:127.0.0.1:{port},n2:127.0.0.2:{port}")
     assert "running it. If n1 has had data there, it will be rebuilt\n" in check(*peers).out
     assert "rebuilt after `raftmq node rebuild`" in check(*peers, "--no-auto-repair").out
+
+
+def test_check_reports_requested_rebuild(run: Run, check: Run) -> None:
+    Path("empty").mkdir()
+    assert run("node", "rebuild", "--data-dir", "empty", "--yes").code == 0
+    assert "is marked to be rebuilt" in check("--data-dir", "empty").out

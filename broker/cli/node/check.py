@@ -183,6 +183,7 @@ def _directory(config: Config) -> str:
     # Imported late to keep startup fast.
     from broker.cluster.members.identity import founding_identity
     from broker.server.joining import stored_owner
+    from broker.server.markers import Marker
     from raftlog.group_state import Identity
     from raftlog.store.peek import check_unlocked_and_owned
 
@@ -198,6 +199,11 @@ def _directory(config: Config) -> str:
     check_unlocked_and_owned(path, stored, Identity(charter.cluster.hex(), config.node_id))
     if owner is not None:
         charter.check(config)
+    if Marker.REQUESTED.is_in(path) or Marker.OUTDATED.is_in(path):
+        return f"{path} is marked to be rebuilt from the other nodes"
+    if why := Marker.KEEP.read(path):
+        return f"warning: the node will not serve clients from {path}: {why}"
+    if owner is not None:
         return f"{path} contains the data of node {owner.node} of cluster {charter.name!r}"
     if (path / DATA_FILE).exists():
         return f"{path} contains data that cannot be read: run `raftmq node verify` to see why"

@@ -64,7 +64,7 @@ def test_blocked_rebuild_is_reported_with_reason_instead_of_lost_node():
     assert 'raftmq_rebuild_waiting{peer="n3"} 1.0' in metrics_of(nodes.engines["n1"])
 
 
-def test_fork_is_first_critical_warning_on_all_nodes():
+def test_fork_is_critical_and_only_warning_on_all_nodes():
     nodes = settled()
     nodes.engines.clear()
     for name in ("n1", "n2"):
@@ -76,7 +76,7 @@ def test_fork_is_first_critical_warning_on_all_nodes():
     for name, others in {"n1": 1, "n2": 1, "n3": 2}.items():
         first, *rest = run_health_checks(nodes.engines[name].status())
         assert (first.name, first.severity) == ("RaftMQClusterForked", Severity.CRITICAL)
-        assert "RaftMQPeerAway" not in [each.name for each in rest]
+        assert rest == []
         assert f"raftmq_forked_nodes {others}.0" in metrics_of(nodes.engines[name])
 
 

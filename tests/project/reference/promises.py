@@ -27,7 +27,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/end_to_end/test_long_tasks.py::test_long_task_survives_restart_or_loss_of_node_serving_its_worker",
             "tests/kombu_transport/results/test_failover.py::test_get_and_chord_survive_node_failures",
         ],
-        "It also runs on [a single server]": [
+        "also runs on [a single server]": [
             "tests/end_to_end/test_growth.py::test_cluster_grows_from_one_node_to_three_and_back_under_load",
         ],
         "kill a node under load and count the lost tasks": [
