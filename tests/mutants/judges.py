@@ -157,6 +157,14 @@ RAFT = Judge("raft", lambda seed: LEVELS["raft"].run(seed), seeds=300)
 CLUSTER = Judge("cluster", lambda seed: scenario.run(seed, CHAOS_MS), seeds=100)
 """Simulation of the whole cluster with its clients; a few seconds per seed."""
 
+REPAIR = Judge("repair", lambda _: _run_tests("tests/simulation/repair"), seeds=1)
+"""Cluster simulation with faults of data directories, on fixed schedules."""
+
+OLD_DISKS = Judge(
+    "old disks", lambda _: _run_tests("tests/broker/cluster/test_old_disks.py"), seeds=1
+)
+"""Three-engine tests of forks, which take more faults at once than the simulation allows."""
+
 FANOUT = Judge("fanout", lambda seed: fanout.run(seed, CHAOS_MS), seeds=100)
 """Cluster simulation with fanout to all shards from clients that switch nodes."""
 

@@ -3,6 +3,8 @@
 - No Raft ID votes or stores entries on two disks.
 - A node discards data only if a majority without it has the committed entries among that data.
 - No node reports a fork, because the faults never destroy the data of a majority.
+- An old copy of a disk stores nothing, and no other disk is taken for one (`node.py`).
+- Frames from a replaced disk are dropped (`node.py`).
 - After healing, every member votes in its shards again, without a command.
 """
 
@@ -27,6 +29,7 @@ class RepairChecker(Checker):
         super().__post_init__()
         self._stores: dict[int, MemoryStore] = {}  #: by Raft ID
         self._mounted: dict[str, MemoryStore] = {}
+        self._old_copies: dict[MemoryStore, int] = {}  #: with their write counts
         self._memberships: dict[int, tuple[int, Membership]] = {}  #: with the applied index
 
     @property
@@ -44,6 +47,9 @@ class RepairChecker(Checker):
         if self._mounted.get(node.name) is not node.disk:
             self._mounted[node.name] = node.disk
             self.durable = {key: each for key, each in self.durable.items() if key[0] != node.name}
+        count = node.disk.write_count
+        if node.directory.is_old_copy and self._old_copies.setdefault(node.disk, count) != count:
+            raise Violation("an old copy takes no part", f"{node.disk.disk_id!r} was written to")
         while node.discarded:
             self._check_discarded(node.discarded.pop().store)
         for shard in shards:
@@ -56,7 +62,7 @@ class RepairChecker(Checker):
         super().step()
         for node in self.nodes.values():
             cluster = node.engine and node.engine._cluster
-            if cluster and (forks := cluster.forks.current(cluster.now_ms)):
+            if cluster and (forks := cluster.forks_seen()):
                 raise Violation("no false fork", f"{node.name} reports {forks}")
 
     def _check_identity(self, store: MemoryStore, shard: Shard) -> None:
@@ -91,7 +97,9 @@ class RepairChecker(Checker):
         missing = [
             f"{node.name} is not repaired ({node.last_response})"
             for node in members
-            if node.engine is None or node.wiped
+            if node.engine is None
+            or node.wiped
+            or (len(members) >= 3 and node.directory.awaits_rebuild)
         ]
         ids = {node.raft_id for node in members}
         copies = min(len(members), members[0].config.replication_factor)

@@ -1,10 +1,15 @@
-"""Faults of data directories. Each asks `scene.may_lose` first, so a majority keeps its data."""
+"""Faults of data directories. Those that destroy data ask `scene.may_lose` first."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import deepcopy
 from typing import TYPE_CHECKING
 
+import msgspec
+
+from broker.cluster import write_counts
+from broker.wire.peers import Cause
 from tests.simulation import network
 from tests.simulation.faults.membership import PLACES
 from tests.simulation.repair.node import RepairNode
@@ -74,6 +79,66 @@ def old_disk(scene: RepairScenario, place: int, down_ms: float) -> bool:
 def remove_and_add(scene: RepairScenario, place: int, keeps_disk: bool) -> bool:
     """Remove a member and add its name again, with its old directory or an empty one."""
     return scene.operator.remove_and_add(place, keeps_disk=keeps_disk)
+
+
+@REPAIR.kind(25_000, place=PLACES)
+def fatal_damage(scene: RepairScenario, place: int) -> bool:
+    """Damage a record that a node needs, whether it is running or not."""
+    node = scene.node_at(place)
+    if node.directory is None or not scene.is_listed(node) or not scene.may_lose(node):
+        return False
+    node.wiped, node.directory.unusable = True, Cause.DAMAGED
+    if node.engine is not None:
+        node.stop_for_rebuild(Cause.DAMAGED)
+    return True
+
+
+@REPAIR.kind(30_000, place=PLACES)
+def scrubbed_damage(scene: RepairScenario, place: int) -> bool:
+    """Damage an unused record. It is up to the cluster when it can do without the node."""
+    directory = scene.node_at(place).directory
+    if directory is not None:
+        directory.has_damaged_record = True
+    return directory is not None
+
+
+@REPAIR.kind(30_000, place=PLACES)
+def request_rebuild(scene: RepairScenario, place: int) -> bool:
+    """Run `raftmq node rebuild`, regardless of the state of the other nodes."""
+    directory = scene.node_at(place).directory
+    if directory is not None:
+        directory.is_requested = True
+    return directory is not None
+
+
+@REPAIR.kind(15_000, place=PLACES, age_ms=between(100, 6_000), down_ms=DOWN_MS)
+def roll_back(scene: RepairScenario, place: int, age_ms: float, down_ms: float) -> bool:
+    """Copy a disk, and restart its node from the copy once all peers have stored a later count."""
+    node = scene.node_at(place)
+    original, copy = node.directory, deepcopy(node.directory)
+
+    def restore() -> None:
+        if copy is None or node.directory is not original:
+            return
+        peers = [each for each in scene.nodes.values() if each is not node and not each.gone]
+        known = min(_stored_count(peer, copy.store.disk_id) for peer in peers)
+        if known <= copy.store.write_count or not scene.may_lose(node):
+            scene.world.after(POLL_MS, lambda: scene.while_chaos(restore))
+            return
+        scene.counts["roll_back"] += 1
+        node.wiped = copy.is_old_copy = True
+        node.mount(copy)
+        scene.world.after(down_ms, node.restart)
+
+    scene.world.after(age_ms, lambda: scene.while_chaos(restore))
+    return False
+
+
+def _stored_count(peer: RepairNode, disk: bytes) -> int:
+    data = peer.disk.read_meta(write_counts._KEY)
+    return (
+        msgspec.msgpack.decode(data, type=write_counts._Saved).by_disk.get(disk, 0) if data else 0
+    )
 
 
 def _wipe(scene: RepairScenario, node: RepairNode, down_ms: float) -> bool:

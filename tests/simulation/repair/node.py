@@ -15,6 +15,7 @@ from broker.cluster.members.identity import (
     founding_identity,
 )
 from broker.server.engine import Engine
+from broker.server.rebuilding import CHECK_S
 from broker.shard.opening import voters
 from broker.wire.peers import Cause, decode_peer_frame
 from raftlog.memory_store import MemoryStore
@@ -29,6 +30,14 @@ class Directory:
 
     store: MemoryStore
     charter: ClusterIdentity
+    is_old_copy: bool = False  #: it lacks writes, which the node has to find out
+    has_damaged_record: bool = False  #: which only the scrubber reads
+    is_requested: bool = False  #: `raftmq node rebuild` has marked it
+    unusable: Cause | None = None  #: it cannot be opened, or is marked as outdated
+
+    @property
+    def awaits_rebuild(self) -> bool:
+        return self.has_damaged_record or self.is_requested
 
 
 class RepairNode(SimNode):
@@ -88,9 +97,13 @@ class RepairNode(SimNode):
                 Founding(self) if self.founds else Joining(self, self._nodes, Cause.EMPTY)
             )
             return
+        if self.directory.unusable:
+            self.begin_startup(Joining(self, self._nodes, self.directory.unusable))
+            return
         charter = self.directory.charter
         self._first_nodes, self.incarnation = charter.first_nodes(self.config), charter.incarnation
         super().start()
+        self._plan_rebuild(self.engine)
 
     def crash(self) -> None:
         self.startup = None
@@ -109,9 +122,41 @@ class RepairNode(SimNode):
         if cause is None:
             super()._leave(engine)
             return
+        if cause is Cause.OUTDATED:
+            self.directory.unusable = cause
+        self.stop_for_rebuild(cause)
+
+    def stop_for_rebuild(self, cause: Cause, *, may_resume: bool = False) -> None:
         self._world.note(f"{self.name} stops to be rebuilt: {cause.value}")
+        if cause is Cause.OUTDATED and not self.directory.is_old_copy:
+            raise Violation("no false outdated disk", f"{self.disk.disk_id!r} has all its writes")
+        peers, self.wiped = self.engine.endpoints(), True
         self.crash()
-        self.begin_startup(Joining(self, engine.endpoints(), cause))
+        self.begin_startup(Joining(self, peers, cause, may_resume=may_resume))
+
+    def _plan_rebuild(self, engine: Engine) -> None:
+        """Do the work of the scrubber and of `wait_for_rebuild`, as long as an engine runs."""
+        if self.engine is not engine:
+            return
+        if (cause := engine.due_rebuild) is not None and not self.paused:
+            self.take(Engine.leave)
+            self._hand_over(engine, cause, self._world.now + self.config.leave_ms)
+            return
+        if self.directory.has_damaged_record:
+            engine.plan_rebuild(Cause.DAMAGED)
+        if self.directory.is_requested:
+            engine.plan_rebuild(Cause.REQUESTED)
+        self._world.after(1000 * CHECK_S, partial(self._plan_rebuild, engine))
+
+    def _hand_over(self, engine: Engine, cause: Cause, until_ms: float) -> None:
+        if self.engine is not engine:
+            return
+        if not self.paused and (engine.has_left() or self._world.now > until_ms):
+            self.stop_for_rebuild(cause, may_resume=True)
+        else:
+            self._world.after(
+                self.config.tick_ms, partial(self._hand_over, engine, cause, until_ms)
+            )
 
     # --- frames ---------------------------------------------------------------------------
 

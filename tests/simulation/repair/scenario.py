@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from random import Random
 
-from broker.metadata.nodes import NodeState
+from broker.metadata.nodes import REPAIRS_MAX, NodeState
 from broker.wire.features import Release
 from tests.simulation.repair.checks import RepairChecker
 from tests.simulation.repair.faults import REPAIR
@@ -88,6 +88,10 @@ class RepairScenario(Scenario):
         nodes = [node for node in self.nodes.values() if not node.gone]
         return nodes[place % len(nodes)]
 
+    def is_listed(self, node: RepairNode) -> bool:
+        """Return whether the cluster knows a node's disk. Only an operator may discard others."""
+        return self.checker.members.get(node.name).has_had(node.disk.disk_id)
+
     def may_lose(self, node: RepairNode) -> bool:
         """Return whether a fault may destroy a node's data now."""
         return self._is_founded and not node.gone and self.tolerates(node)
@@ -108,13 +112,16 @@ class RepairScenario(Scenario):
             self._is_founded = self.operator.is_cluster_healthy()
         for node in self.nodes.values():
             record = members.get(node.name)
+            if record and len(record.repaired_ms) >= REPAIRS_MAX and node.directory:
+                # Only the daily limit calls for an operator.
+                node.directory.is_requested |= bool(node.startup) or node.directory.awaits_rebuild
             if not node.wiped or node.gone or record is None:
                 continue
             if record.state is NodeState.REMOVED:
                 node.gone = True
                 node.crash()
             elif node.engine and members.is_settled() and record.disk == node.disk.disk_id:
-                node.wiped = not node.engine.readiness()[0]
+                node.wiped = node.directory.is_old_copy or not node.engine.readiness()[0]
 
     # --- recovery phase -------------------------------------------------------------------
 

@@ -13,6 +13,7 @@ from broker.cluster.founders import FounderAgreement, NextStep
 from broker.cluster.members.identity import JoinAnswer, JoinAsk, founding_identity
 from broker.server.bootstrap import ABSENT_S, REQUEST_INTERVAL_S
 from broker.server.joining import ASK_S
+from broker.server.startup import GRANT_S
 from broker.wire.peers import Cause, RebuildRequest
 
 if TYPE_CHECKING:
@@ -47,8 +48,10 @@ class Joining:
 
     interval_ms = 1000 * ASK_S
 
-    def __init__(self, node: RepairNode, peers: Iterable[str], cause: Cause) -> None:
-        self._node, self._cause = node, cause
+    def __init__(
+        self, node: RepairNode, peers: Iterable[str], cause: Cause, *, may_resume: bool = False
+    ) -> None:
+        self._node, self._cause, self._may_resume = node, cause, may_resume
         self.peers = list(peers)
         self.ask = JoinAsk(node.name)
 
@@ -70,4 +73,10 @@ class Joining:
             node.crash_for(self.interval_ms)  # its supervisor starts it again
 
     def step(self, waited_ms: float) -> None:
-        pass
+        node = self._node
+        if node.directory and node.directory.is_requested and self._cause is not Cause.REQUESTED:
+            self._cause, self.ask = Cause.REQUESTED, JoinAsk(node.name)
+        if self._may_resume and waited_ms >= 1000 * GRANT_S:
+            node.seen["postponed rebuilds"] += 1
+            node.startup = None
+            node.start()

@@ -14,7 +14,7 @@ from tests.simulation.schedule import Fault
 
 pytestmark = pytest.mark.slow
 
-THREE_NODES, FIVE_REPLICAS = 21, 39
+THREE_NODES, FIVE_NODES, FIVE_REPLICAS = 21, 151, 39
 """Seeds with few shards, a light load and fast snapshots."""
 
 
@@ -57,3 +57,25 @@ def test_removed_name_is_added_again(keeps_disk: bool, cause: str) -> None:
 def test_five_replicas_lose_two_disks_at_once() -> None:
     wipes = [at(4, "wipe", place=place, down_ms=100) for place in (0, 3)]
     assert simulate(*wipes, seed=FIVE_REPLICAS)["rebuilds: empty"] == 2
+
+
+def test_damaged_node_keeps_its_data_until_other_replicas_have_it() -> None:
+    """Shard 2 is on n2, n3 and n4. Shard 0 keeps its majority, so it could grant the rebuild."""
+    seen = simulate(
+        at(6, "crash", node="n2", down_ms=15_000),
+        at(12, "fatal_damage", place=2),
+        seed=FIVE_NODES,
+    )
+    assert seen["rebuilds: damaged"] == 1
+
+
+def test_working_nodes_are_rebuilt_when_majority_can_spare_them() -> None:
+    seen = simulate(at(4, "scrubbed_damage", place=0), at(4, "request_rebuild", place=1))
+    assert (seen["rebuilds: damaged"], seen["rebuilds: requested"]) == (1, 1)
+
+
+def test_old_copy_is_rebuilt_although_all_nodes_restart() -> None:
+    seen = simulate(
+        at(4, "roll_back", place=2, age_ms=3000, down_ms=2000), at(8, "blackout", down_ms=500)
+    )
+    assert seen["rebuilds: outdated"] == 1
