@@ -5,22 +5,24 @@ of confirmed messages, so it withdraws from all shards before it stores anything
 It stays up, and its frames carry the evidence to its peers.
 
 Entries are compared by their terms. But a snapshot has no entries, and a voter that forgot its vote
-can give one term two leaders. So snapshot offers, and appends that follow an earlier term, also
-list the first index and the leader of the latest terms.
+can let a term begin twice. So snapshot offers, and appends that follow an earlier term, also list
+where and with which data the latest terms began.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from typing import Final
+from zlib import crc32
 
 import msgspec
 
 from broker.cluster.cluster import Cluster
 from broker.cluster.write_counts import dismiss_as_outdated
 from broker.shard.shard import Shard
+from broker.wire.commands import Audit
 from broker.wire.peers import TermStart
-from raftlog.messages import AppendRequest, Entry, HeartbeatRequest, SnapshotRequest
+from raftlog.messages import AppendReply, AppendRequest, Entry, HeartbeatRequest, SnapshotRequest
 from raftlog.storage import GroupStore
 
 TERMS_KEPT: Final = 128
@@ -39,10 +41,21 @@ class ForkCheck:
                 msgspec.msgpack.decode(data, type=tuple[TermStart, ...]) if data else ()
             )
 
-    def record_term(self, shard: Shard, entry: Entry) -> None:
-        """Record that a leader's first entry has been applied."""
-        leader = shard.raft.leader if entry.term == shard.raft.term else 0
-        self._remember(shard.number, [TermStart(entry.term, entry.index, leader)])
+    def record_entry(self, shard: Shard, entry: Entry) -> None:
+        """Record an applied entry if it is one of the first two of its term."""
+        own = self.terms[shard.number]
+        if not entry.data:
+            self._remember(shard.number, [TermStart(entry.term, entry.index)])
+        elif own and own[-1].index + 1 == entry.index:
+            self._remember(shard.number, [TermStart(entry.term, own[-1].index, crc32(entry.data))])
+
+    def accepts_reply(self, shard: Shard, reply: AppendReply) -> bool:
+        """Return False if a follower acknowledges entries that this leader never wrote."""
+        if reply.index <= shard.raft.last_index or not shard.raft.leads_in(reply.term):
+            return True
+        if shard.in_service and not self.terms[shard.number][-1].checksum:
+            shard.submit(Audit())  # any entry gives the follower a checksum to compare
+        return False
 
     def accepts(
         self,
@@ -52,7 +65,7 @@ class ForkCheck:
     ) -> bool:
         """Return whether a leader's message is consistent with this replica, or else withdraw."""
         raft, own = shard.raft, self.terms[shard.number]
-        is_known = bool(own) and (own[-1].term, own[-1].leader) == (message.term, message.sender)
+        is_known = not terms and bool(own) and own[-1].term == message.term
         if (is_known and type(message) is AppendRequest) or message.term < raft.term:
             return True
         leader = self._cluster.names[message.sender]
@@ -68,10 +81,10 @@ class ForkCheck:
 
     def differs(self, shard: Shard, terms: tuple[TermStart, ...]) -> bool:
         """Return whether another replica's terms contradict the entries committed here."""
-        own = {each.term: each.leader for each in self.terms[shard.number]} if terms else {}
+        own = {each.term: each.checksum for each in self.terms[shard.number]} if terms else {}
         return any(
             shard.raft.contradicts(each.index, each.term)
-            or (each.leader and own.get(each.term, 0) not in (0, each.leader))
+            or (each.checksum and own.get(each.term, 0) not in (0, each.checksum))
             for each in terms
         )
 
@@ -85,9 +98,7 @@ class ForkCheck:
     def _contradicts(
         self, shard: Shard, message: AppendRequest | HeartbeatRequest | SnapshotRequest
     ) -> bool:
-        raft, own = shard.raft, self.terms[shard.number]
-        if own and own[-1].term == message.term and own[-1].leader not in (0, message.sender):
-            return True
+        raft = shard.raft
         if isinstance(message, SnapshotRequest):
             return raft.contradicts(message.snapshot.index, message.snapshot.term)
         if isinstance(message, HeartbeatRequest):
@@ -100,7 +111,8 @@ class ForkCheck:
         )
 
     def _remember(self, number: int, terms: Iterable[TermStart]) -> None:
-        by_term = {each.term: each for each in (*terms, *self.terms[number])}
+        by_term = {each.term: each for each in self.terms[number]}
+        by_term |= {each.term: each for each in terms if each.checksum or each.term not in by_term}
         kept = tuple(by_term[term] for term in sorted(by_term)[-TERMS_KEPT:])
         if kept != self.terms[number]:
             self.terms[number] = kept

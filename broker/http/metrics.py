@@ -193,9 +193,9 @@ def _node_families(status: NodeStatus) -> Iterator[Metric]:
     )
     info.add_metric([status.version, status.node, status.cluster], 1)
     yield info
-    # Deployed alerting rules treat 0 as critical, which a rebuild is not.
-    text = "1 while this node serves clients. Absent while it is being rebuilt."
-    yield _gauge("ready", text, None if status.is_rebuilding else status.ready)
+    # A node that is being rebuilt serves clients. It is "not ready" only to hold back a rollout.
+    is_serving = status.ready or status.is_rebuilding
+    yield _gauge("ready", "1 while this node serves clients.", is_serving)
     yield from _redundancy_families(status)
     signs = status.signs
     text = "1 while this node's shards reject new messages because it is out of space or memory."

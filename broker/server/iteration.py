@@ -355,8 +355,7 @@ class IterationRunner:
     def _apply(self, shard: Shard, entry: Entry) -> None:
         raft = shard.raft
         applied = shard.apply(entry)
-        if not entry.data:
-            self._peers.forks.record_term(shard, entry)
+        self._peers.forks.record_entry(shard, entry)
         if shard is self._cluster.shard_zero:
             self._metadata.on_entry_applied(applied)
         if applied.in_service:

@@ -34,6 +34,7 @@ from broker.wire.base import ClientCommand
 from broker.wire.commands import AnyCommand, ClusterCommand, SessionCommand, TopologyCommand, decode
 from broker.wire.plans import TOPOLOGY, place_of
 from raftlog.messages import (
+    AppendReply,
     AppendRequest,
     HeartbeatRequest,
     MessageInvalid,
@@ -278,7 +279,9 @@ class PeerDispatcher:
             return
         if incarnation != shard.storage.incarnation:
             cluster.counters.other_incarnation += 1
-        elif isinstance(opened, LEADER_MESSAGES) and not self.forks.accepts(shard, opened, terms):
+        elif (
+            isinstance(opened, LEADER_MESSAGES) and not self.forks.accepts(shard, opened, terms)
+        ) or (type(opened) is AppendReply and not self.forks.accepts_reply(shard, opened)):
             cluster.idle = False
         elif isinstance(opened, SnapshotRequest):
             cluster.idle = False

@@ -58,7 +58,7 @@ class StatusReporter:
             return False, "this node is stopping"
         if cluster.unreached or cluster.head.fork or cluster.disk_speed.is_stalled:
             return False, cluster.why_not_serving()
-        if cluster.shard_zero.raft.leader and rebuilds.is_rebuilding(cluster):
+        if cluster.serving() and rebuilds.is_rebuilding(cluster):
             return False, REBUILDING
         for number, shard in cluster.shards.items():
             if number != TOPOLOGY and not is_voter(shard.raft.membership, shard.raft.id):

@@ -41,7 +41,7 @@ class TermStart(msgspec.Struct, frozen=True, array_like=True):
 
     term: int
     index: int
-    leader: int  #: Raft ID; 0: unknown
+    checksum: int = 0  #: of the next entry of the term, which has a timestamp; 0: unknown
 
 
 class RaftRecord(Record, frozen=True, tag=1):

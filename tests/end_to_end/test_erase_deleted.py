@@ -23,7 +23,7 @@ from broker.wire.task_ends import EndState, TaskEnd
 from raftlog.membership import Change, Step, StepKind, encode_change
 from raftlog.messages import Entry, EntryKind
 from raftlog.store.store import LmdbStore
-from raftlog.store_errors import StoreFailed
+from raftlog.store_errors import StoreFailed, StoreUnusable
 from raftlog.write import GroupWrite
 from tests.end_to_end.disks import erase, open_store, places_of, small
 from tests.support.cluster import Cluster, eventually
@@ -180,6 +180,12 @@ def test_erase_interrupted_after_every_write_loses_nothing(
     assert 6 < interruptions < 99
     assert places_of(SECRET, directory) == set()
     assert contents(directory) == before
+
+
+def test_erase_refuses_while_rebuild_keeps_previous_data(directory: Path) -> None:
+    (directory / "replaced").mkdir()
+    with pytest.raises(StoreUnusable, match="still has the node's previous data"):
+        erasure.erase_deleted(directory, lambda text: None)
 
 
 def test_erase_keeps_and_reports_uncommitted_entry_and_partial_snapshot(directory: Path) -> None:

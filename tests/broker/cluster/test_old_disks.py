@@ -147,8 +147,9 @@ def test_damaged_node_keeps_serving_while_it_is_needed():
     nodes.run_until(lambda: engine.due_rebuild is Cause.DAMAGED)
 
 
-@pytest.mark.parametrize("has_later_term", [False, True])
-def test_fork_within_one_term_is_reported(has_later_term):
+@pytest.mark.parametrize("has_same_leader", [False, True])
+@pytest.mark.parametrize(("later", "has_later_term"), [(0, False), (25, False), (25, True)])
+def test_fork_within_one_term_is_reported(later, has_later_term, has_same_leader):
     """Both sides elect a leader in the same term, so their entries match by index and term."""
     nodes = settled(audit_ms=0)
     nodes.run(20)
@@ -157,11 +158,16 @@ def test_fork_within_one_term_is_reported(has_later_term):
     write(nodes, 20)
     keeper, term = leader(nodes, 1), nodes.leader_replica(1).raft.term
     (restored,) = set(NODES) - {keeper, lagging}
+    if has_same_leader:
+        keeper, restored = restored, keeper
     nodes.engines.clear()
     nodes.disks[restored] = copies[restored]
     nodes.start(restored), nodes.start(lagging)
-    write(nodes, 40)
-    assert nodes.leader_replica(1).raft.term == term
+    nodes.run(1)
+    nodes.engines[restored].shards[1].raft.campaign()
+    nodes.run_until(lambda: nodes.engines[restored].readiness()[0])
+    write(nodes, later)
+    assert nodes.engines[restored].shards[1].raft.leads_in(term)
     if has_later_term:
         nodes.start(leader(nodes, 1))
         write(nodes, 40)

@@ -44,7 +44,7 @@ def test_running_rebuild_is_one_warning_with_progress(rebuilding, name):
     assert warnings_of(engine) == [(Severity.WARNING, text)]
     assert "node failures tolerated now: 0" in describe(engine.status())
     assert 'raftmq_rebuild_shards_left{peer="n3"} 1.0' in metrics_of(engine)
-    assert "raftmq_ready 0.0" not in metrics_of(engine)
+    assert "raftmq_ready 1.0" in metrics_of(engine)
 
 
 def test_stop_check_counts_rebuilding_node_as_down(rebuilding):
