@@ -207,7 +207,7 @@ evidence: $(DEV_TOOLS)
 
 BENCHMARKS := backlog backup cache capacity catch-up churn crowd deep-queue depth failover fleet \
 	free-pages full-disks history keys locks low-priority memory memory-limit outbox overload \
-	paused-tasks price production-load report results scale schedule slow-disk store \
+	paused-tasks price production-load rebuild report results scale schedule slow-disk store \
 	stored-schedules task-list versions wakeups workers write-thread
 BENCH := $(BIN)/python -m tests.bench
 

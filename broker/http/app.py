@@ -20,7 +20,7 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
-from aiohttp import web
+from aiohttp import web, web_app
 
 from broker.http.access import (
     ACCESS,
@@ -144,7 +144,14 @@ def application(
                 app[PUBLIC_HANDLERS].add(answer)
     if clients is not None:
         app.on_shutdown.append(clients.close)
+    app.on_cleanup.append(_release_handlers)
     return app
+
+
+async def _release_handlers(_: web.Application) -> None:
+    """Clear aiohttp's global cache, which would keep a rebuilt node's previous state in memory."""
+    if cache := getattr(web_app, "_cached_build_middleware", None):  # not in every version
+        cache.cache_clear()
 
 
 @web.middleware

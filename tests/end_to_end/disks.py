@@ -1,4 +1,4 @@
-"""Fills, inspects and restores the data directories of real nodes."""
+"""Fills, damages, inspects and restores the data directories of real nodes."""
 
 from __future__ import annotations
 
@@ -10,13 +10,15 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+import lmdb
 import pytest
 from click.testing import CliRunner, Result
 
 from broker.cli.node.compact import compact
 from broker.server.joining import stored_owner
+from raftlog.record import group_key, pack_txn_id, seal
 from raftlog.store.store import Identity, LmdbStore
-from tests.support.cluster import Cluster
+from tests.support.cluster import Cluster, ClusterNode
 from tests.support.commands import raftmq
 
 DISK_OF_ONE_BYTES = 64 << 20
@@ -60,6 +62,28 @@ def fill_disk(disk: Path, left: int = 0) -> Path:
         free = os.statvfs(disk)
         os.posix_fallocate(file.fileno(), file.tell(), free.f_bavail * free.f_frsize - left)
     return path
+
+
+def flip_a_bit(node: ClusterNode, needle: bytes) -> None:
+    """Flip a bit wherever `needle` occurs in a node's data file, even if it is running."""
+    with (node.data_dir / "data.mdb").open("r+b") as file:
+        data = file.read()
+        places = [found.start() for found in re.finditer(re.escape(needle), data)]
+        assert places, "the bytes are not in the file"
+        for place in places:
+            file.seek(place)
+            file.write(bytes([data[place] ^ 1]))
+
+
+def damage_the_state(node: ClusterNode, group: int) -> None:
+    """Flip a bit in a group's state record by writing it through LMDB."""
+    with lmdb.open(str(node.data_dir), max_dbs=8, map_size=1 << 30) as env:
+        states = env.open_db(b"state")
+        with env.begin(write=True) as txn:
+            record = bytearray(txn.get(group_key(group), db=states))
+            record[-1] ^= 1
+            txn.put(group_key(group), bytes(record), db=states)
+            txn.put(b"turn", seal(b"turn", pack_txn_id(txn.id())))
 
 
 def open_store(path: Path) -> LmdbStore:

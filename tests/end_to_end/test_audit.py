@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.end_to_end.rebuilds import request_rebuild, wait_rebuilt
 from tests.end_to_end.traffic import Publisher, assert_each_once, publish, receive
 from tests.support.cluster import ROOT, Cluster, ClusterNode, eventually
 
@@ -54,13 +55,16 @@ def test_diverged_replica_stops_and_logs_recovery_steps(tmp_path: Path) -> None:
         last_words = odd.log()[-2000:]
         shard = cluster.queue("other").shard
         assert f"the state of shard {shard} on node n3 after entry" in last_words
-        assert "Keep its data directory" in last_words and "with a new name" in last_words
+        assert "raftmq node rebuild" in last_words
         assert [node.id for node in cluster.running] == ["n1", "n2"]
 
-        # The node must never start again, because its data cannot be trusted.
+        # The node must not start on this data, and only an operator may discard it.
         cluster.odd = ""
         cluster.restart(odd)
         eventually(lambda: not odd.running, 15, "the odd node to refuse to start")
         assert odd.process.returncode == 1
         assert "this node must not be restarted" in odd.log().splitlines()[-1]
+        request_rebuild(odd)
+        cluster.restart(odd)
+        wait_rebuilt(cluster, odd)
         assert_each_once(receive(cluster.url, "work", publisher.confirmed), publisher.confirmed)

@@ -9,17 +9,18 @@ import sys
 from pathlib import Path
 from typing import Any
 
-import lmdb
 import pytest
 from kombu import Connection
 
-from raftlog.record import group_key, pack_txn_id, seal
+from tests.end_to_end.disks import damage_the_state, flip_a_bit
 from tests.end_to_end.members import is_settled
+from tests.end_to_end.rebuilds import wait_rebuilt
 from tests.end_to_end.traffic import queue_named, receive
 from tests.support.cluster import NODES, ROOT, Cluster, ClusterNode, eventually, python_environment
 
 pytestmark = pytest.mark.slow
 
+MANUAL = {"RAFTMQ_NO_AUTO_REPAIR": "1"}
 COUNT = 60
 BODY_BYTES = 20_000
 DAMAGED = 5  # old enough not to be in any node's memory
@@ -27,17 +28,6 @@ DAMAGED = 5  # old enough not to be in any node's memory
 
 def body(number: int) -> str:
     return f"<{number:05}>".ljust(BODY_BYTES, "x")
-
-
-def flip_a_bit(node: ClusterNode, needle: bytes) -> None:
-    """Flip a bit wherever `needle` occurs in a node's data file, even if it is running."""
-    with (node.data_dir / "data.mdb").open("r+b") as file:
-        data = file.read()
-        places = [found.start() for found in re.finditer(re.escape(needle), data)]
-        assert places, "the bytes are not in the file"
-        for place in places:
-            file.seek(place)
-            file.write(bytes([data[place] ^ 1]))
 
 
 def publish_all(cluster: Cluster) -> None:
@@ -49,7 +39,7 @@ def publish_all(cluster: Cluster) -> None:
             )
 
 
-def test_corrupt_entry_is_never_served_and_stops_only_its_node(tmp_path: Path) -> None:
+def test_corrupt_entry_is_never_served_and_its_node_is_rebuilt(tmp_path: Path) -> None:
     # With a minimal cache, every body is read from disk.
     settings = {"RAFTMQ_CACHE_BYTES_MAX": "1", "RAFTMQ_SCRUB_BYTES_PER_S": "0"}
     with Cluster(tmp_path, settings=settings) as cluster:
@@ -63,17 +53,13 @@ def test_corrupt_entry_is_never_served_and_stops_only_its_node(tmp_path: Path) -
         flip_a_bit(damaged, body(DAMAGED)[:7].encode())
         received = receive(cluster.url, "work", COUNT)
         assert sorted(text for text, _ in received) == [body(number) for number in range(COUNT)]
-        eventually(lambda: not damaged.running, 10, "the damaged node to stop")
-        assert damaged.process is not None
-        assert damaged.process.returncode == 1
-        last_words = damaged.log().splitlines()[-1]
-        assert re.search(rf"entry \d+ of group {shard} in .* is damaged: its checksum", last_words)
-        assert "Traceback" not in damaged.log()
-        assert len(cluster.running) == 2
+        wait_rebuilt(cluster, damaged)
+        reason = rf"entry \d+ of group {shard} in .* is damaged: its checksum"
+        assert re.search(reason, damaged.log())
 
 
 def test_scrub_finds_corruption_without_stopping_node(tmp_path: Path) -> None:
-    settings = {"RAFTMQ_SCRUB_PASS_MS": "100", "RAFTMQ_CACHE_BYTES_MAX": "1"}
+    settings = MANUAL | {"RAFTMQ_SCRUB_PASS_MS": "100", "RAFTMQ_CACHE_BYTES_MAX": "1"}
     with Cluster(tmp_path, settings=settings) as cluster:
         cluster.wait_ready()
         publish_all(cluster)
@@ -205,7 +191,7 @@ def test_corrupt_node_is_repaired_from_peers_and_serves_again(tmp_path: Path) ->
 
 def test_repair_reports_unverifiable_record_and_leaves_it_unchanged(tmp_path: Path) -> None:
     """No neighboring record can verify a peer's copy of a group's state."""
-    with Cluster(tmp_path) as cluster:
+    with Cluster(tmp_path, settings=MANUAL) as cluster:
         cluster.wait_ready()
         publish_all(cluster)
         node = cluster.node("n2")
@@ -222,7 +208,7 @@ def test_repair_reports_unverifiable_record_and_leaves_it_unchanged(tmp_path: Pa
             f"the state of group {shard}: not repaired: this record cannot be copied"
             in refused.stdout
         )
-        assert "under a new name" in refused.stdout
+        assert "raftmq node rebuild" in refused.stdout
         assert (node.data_dir / "data.mdb").read_bytes() == before
         cluster.restart(node)
         eventually(lambda: not node.running, 15, "the damaged node to refuse to start")
@@ -230,14 +216,3 @@ def test_repair_reports_unverifiable_record_and_leaves_it_unchanged(tmp_path: Pa
         assert node.process.returncode == 1
         assert f"the state of group {shard}" in node.log().splitlines()[-1]
         assert len(cluster.running) == 2
-
-
-def damage_the_state(node: ClusterNode, group: int) -> None:
-    """Flip a bit in a group's state record by writing it through LMDB."""
-    with lmdb.open(str(node.data_dir), max_dbs=8, map_size=1 << 30) as env:
-        states = env.open_db(b"state")
-        with env.begin(write=True) as txn:
-            record = bytearray(txn.get(group_key(group), db=states))
-            record[-1] ^= 1
-            txn.put(group_key(group), bytes(record), db=states)
-            txn.put(b"turn", seal(b"turn", pack_txn_id(txn.id())))

@@ -21,6 +21,7 @@ from tests.end_to_end.members import (
     wait_ended,
     wait_settled,
 )
+from tests.end_to_end.rebuilds import wait_logged, wait_rebuilt
 from tests.end_to_end.traffic import Publisher, assert_each_once, receive
 from tests.support import commands
 from tests.support.cluster import (
@@ -107,7 +108,7 @@ def test_unlisted_node_waits_and_logs_how_to_add_it(tmp_path: Path) -> None:
         assert state_of(cluster, "n4") == "joining"
 
 
-def test_node_with_lost_disk_can_only_return_under_new_name(tmp_path: Path) -> None:
+def test_removed_name_returns_only_when_it_is_added_again(tmp_path: Path) -> None:
     with Cluster(tmp_path, nodes=3, shards=4) as cluster:
         cluster.wait_ready()
         wait_settled(cluster)
@@ -118,21 +119,19 @@ def test_node_with_lost_disk_can_only_return_under_new_name(tmp_path: Path) -> N
             shutil.rmtree(lost.data_dir)
             traffic.wait_more(20)
 
-            cluster.restart(lost)
-            assert wait_ended(lost) == 2, "an empty disk under the old name is rejected"
-            assert f"cluster remove {lost.id}" in lost.log()
-            traffic.wait_more(20)
-
             done(cluster, "remove", lost.id, "--yes")
             wait_settled(cluster)
-            add(cluster, "n4")
-            assert [n.node for n in members(cluster).nodes if n.state == "member"].count("n4") == 1
+            assert cluster.status(cluster.running[0]).failures_tolerated == 0
+            cluster.restart(lost)
+            wait_logged(lost, f"cluster add {lost.id}")
+            assert not lost.data_dir.exists()
+
+            done(cluster, "add", lost.id, f"127.0.0.1:{lost.peer_port}")
+            done(cluster, "promote", lost.id)
+            wait_rebuilt(cluster, lost, 2)
             traffic.wait_more(50)
         confirmed = traffic.confirmed
         assert_each_once(receive(cluster.url, QUEUE, confirmed), confirmed)
-        refused = raftmq(cluster, "add", lost.id, "127.0.0.1:9")
-        assert refused.returncode == 1
-        assert "cannot be reused" in refused.stderr
 
 
 def test_removal_that_would_lose_quorum_is_rejected(tmp_path: Path) -> None:

@@ -1,0 +1,19 @@
+"""`raftmq node` that prints the number of engines in its memory on SIGUSR1."""
+
+from __future__ import annotations
+
+import gc
+import signal
+
+from broker.cli import main
+from broker.server.engine import Engine
+
+
+def print_engines(*_: object) -> None:
+    gc.unfreeze()  # frozen objects are not listed
+    print(f"engines in memory: {sum(type(each) is Engine for each in gc.get_objects())}")
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGUSR1, print_engines)
+    main()
