@@ -25,6 +25,7 @@ from raftlog.store.meta import (
     check_meta_pages,
     seal_txn_id,
 )
+from raftlog.store.truncation import is_truncated
 from raftlog.store_errors import (
     CORRUPTION_HINT,
     StoreCorrupt,
@@ -153,7 +154,9 @@ def open_readonly(path: Path) -> lmdb.Environment:
 
 def _open_or_raise(path: Path, opening: Callable[[], lmdb.Environment]) -> lmdb.Environment:
     try:
-        return opening()
+        env = opening()
+        if not is_truncated(path / DATA_FILE, env.stat()["psize"]):
+            return env
     except lmdb.VersionMismatchError as error:
         raise StoreTooNew(f"{path} was written by another version of LMDB: {error}") from error
     except (lmdb.InvalidError, lmdb.CorruptedError) as error:
@@ -162,6 +165,8 @@ def _open_or_raise(path: Path, opening: Callable[[], lmdb.Environment]) -> lmdb.
         ) from error
     except (lmdb.Error, OSError) as error:
         raise StoreFailed(f"cannot open {path}: {error}") from error
+    env.close()
+    raise StoreCorrupt(f"{path / DATA_FILE} is truncated. {CORRUPTION_HINT}")
 
 
 def commit(env: lmdb.Environment, fill: Callable[[lmdb.Transaction[bytes]], None]) -> int:

@@ -122,7 +122,7 @@ def test_node_whose_old_disk_reappears_is_rebuilt_again(cluster: Cluster) -> Non
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("damage", ["header", "pages", "no data file", "journal"])
+@pytest.mark.parametrize("damage", ["header", "pages", "truncated", "no data file", "journal"])
 def test_node_with_an_unreadable_file_is_rebuilt(cluster: Cluster, damage: str) -> None:
     publish(cluster.url, "kept", range(50))
     wait_settled(cluster)

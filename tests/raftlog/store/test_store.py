@@ -402,7 +402,7 @@ def test_flipped_bit_is_reported_on_open(opened: Open, tmp_path: Path, size: int
     fill(store, 7, 9, size=size)
     store.close()
     flip(tmp_path, b"1/6;.", at)
-    with pytest.raises(CorruptRecord, match=r"entry 6 of group 7.*empty directory") as caught:
+    with pytest.raises(CorruptRecord, match=r"entry 6 of group 7.*node rebuild") as caught:
         opened()
     assert (caught.value.group, caught.value.index) == (7, 6)
 
