@@ -9,6 +9,7 @@
         CorruptRecord      a specific record is corrupt; see `place`
       RepairRefused        the replacement for a corrupt record cannot be verified
       StoreFailed          a read or write failed; the store rejects all further writes
+        DiskFull           the write failed for lack of disk space
 
 Except for `StoreFailed` and the two corruption errors, all are raised before anything is changed.
 """
@@ -114,3 +115,7 @@ class StoreFailed(StoreError):
 
     A failed fsync cannot be retried, because the unwritten data may already have been discarded.
     """
+
+
+class DiskFull(StoreFailed):
+    """A write failed for lack of disk space. The store can be opened again once there is some."""

@@ -11,6 +11,7 @@ earlier lines. Rejected requests are kept separately so that they cannot evict s
 
 from __future__ import annotations
 
+import errno
 import json
 import logging
 import os
@@ -18,6 +19,7 @@ import re
 import time
 from collections import OrderedDict
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -127,6 +129,7 @@ class AuditWriter:
         self._clock = clock
         self._path = folder / FILE if folder is not None else None
         self._in_file = 0
+        self._is_incomplete = False  #: the file lacks records because the disk was full
         self._read()
 
     def records(self) -> list[AuditRecord]:
@@ -164,6 +167,8 @@ class AuditWriter:
         """Log all merged records that have unlogged changes."""
         for repeated in self._repeated.values():
             self._log_merged(repeated)
+        if self._is_incomplete and self._path is not None:
+            self._rewrite_file()
 
     def _log_merged(self, repeated: _MergedRecord) -> None:
         """Log a merged record if it has changed since it was last logged."""
@@ -197,7 +202,7 @@ class AuditWriter:
         try:
             lines = self._path.read_bytes().splitlines()
         except OSError as error:
-            self._disable_file(error)
+            self._handle_file_error(error)
             return
         for line in lines:
             try:
@@ -210,7 +215,7 @@ class AuditWriter:
     def _write(self, line: str) -> None:
         if self._path is None:
             return
-        if self._in_file >= FILE_RECORDS_MAX:
+        if self._is_incomplete or self._in_file >= FILE_RECORDS_MAX:
             self._rewrite_file()
             return
         self._in_file += 1
@@ -218,7 +223,7 @@ class AuditWriter:
             with open(self._path, "a", encoding="utf-8", opener=_open) as file:
                 file.write(f"{line}\n")
         except OSError as error:
-            self._disable_file(error)
+            self._handle_file_error(error)
 
     def _rewrite_file(self) -> None:
         assert self._path is not None
@@ -228,12 +233,20 @@ class AuditWriter:
             with open(new, "w", encoding="utf-8", opener=_open) as file:
                 file.writelines(lines)
             new.replace(self._path)
+            self._is_incomplete = False
         except OSError as error:
-            self._disable_file(error)
+            with suppress(OSError):
+                new.unlink()
+            self._handle_file_error(error)
         self._in_file = len(lines)
 
-    def _disable_file(self, error: OSError) -> None:
-        """Stop using the file. The node can continue because its main log has the same lines."""
+    def _handle_file_error(self, error: OSError) -> None:
+        """Give up on the file, unless the disk is only full. The main log has the same lines."""
+        if error.errno == errno.ENOSPC:
+            if not self._is_incomplete:
+                faults.warning("audit records are not saved while the disk is full")
+            self._is_incomplete = True
+            return
         faults.warning(
             "cannot use the audit log file, so audit records will not survive a restart: %s", error
         )

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import os
+from contextlib import suppress
 from enum import Enum
 from pathlib import Path
 
@@ -35,7 +36,8 @@ class Marker(str, Enum):
     def write(self, directory: Path, reason: str) -> None:
         """Create the marker durably. Raise `OSError` on failure."""
         with (directory / self.value).open("wb", buffering=0) as file:
-            file.write(f"{reason}\n".encode())
+            with suppress(OSError):  # an empty marker counts too, and fits on a full disk
+                file.write(f"{reason}\n".encode())
             sync_file(file.fileno())
         sync_directory(directory)
 

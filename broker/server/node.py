@@ -60,7 +60,7 @@ from broker.server.rebuilding import finish_rebuild, wait_for_rebuild
 from broker.server.resident_memory import ResidentMemory
 from broker.server.resources import ResourceMonitor, balance_ballast, map_bytes
 from broker.server.sighup import TERMINAL, install_startup_handler
-from broker.server.startup import Restart, prepare_start, restart_after
+from broker.server.startup import Restart, pause_before_reopening, prepare_start, restart_after
 from broker.server.web_users import WebUsers
 from broker.server.write_thread import WriteThread
 from broker.shard.opening import voters
@@ -836,12 +836,18 @@ async def _run(config: Config, given: Collection[str], restart: Restart | None) 
     told = await prepare_start(config, given, restart)
     if told is None:
         return 0
-    try:
-        node = Node(*told)
-    except (StoreError, StateDiffered) as error:
-        if (restart := restart_after(error, told[0], {})) is None:
-            raise
-        log.error("%s", error)
-        return restart
+    peers = restart.peers if restart is not None else {}
+    while True:  # keeps `told`, because asking again would use up another rebuild
+        try:
+            node = Node(*told)
+            break
+        except (StoreError, StateDiffered) as error:
+            if (restart := restart_after(error, told[0], peers)) is None:
+                raise
+            log.error("%s", error)
+        if restart.cause is not None:
+            return restart
+        if not await pause_before_reopening(config):
+            return 0
     code = await node.run()
     return node._restart or code

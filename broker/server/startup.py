@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
@@ -14,14 +15,16 @@ from broker.config import Config, join_address
 from broker.errors import ConfigError, StateDiffered
 from broker.server.bootstrap import bootstrap_cluster
 from broker.server.exposure import check_exposure
-from broker.server.joining import join, stored_owner, through_peers
+from broker.server.joining import join, startup_context, stored_owner, through_peers
 from broker.server.markers import Marker
 from broker.wire.peers import Cause
 from raftlog.store.peek import is_new
-from raftlog.store_errors import StoreCorrupt
+from raftlog.store_errors import DiskFull, StoreCorrupt
 
 GRANT_S = 15.0
 """How long a node that could still serve waits for its rebuild to be granted."""
+REOPEN_S = 5.0
+"""Pause between a write that failed on a full disk and the next attempt to open the store."""
 log = logging.getLogger("raftmq.node")
 
 
@@ -29,7 +32,7 @@ class Restart(NamedTuple):
     """Why a node has stopped in order to start again in the same process."""
 
     config: Config  #: including what the node has received by joining
-    cause: Cause
+    cause: Cause | None  #: of the rebuild, or None if the disk was full and the data is kept
     peers: Mapping[str, tuple[str, int]] = {}  #: the (host, port) of the other nodes, if known
     may_resume: bool = False  #: the directory is used again unless the rebuild is granted soon
 
@@ -37,17 +40,30 @@ class Restart(NamedTuple):
 def restart_after(
     error: Exception, config: Config, peers: Mapping[str, tuple[str, int]]
 ) -> Restart | None:
-    """Return the rebuild that would fix an error of the data directory, or None."""
+    """Return the restart that would fix an error of the data directory, or None."""
     path = Path(config.data_dir)
-    if not isinstance(error, StoreCorrupt | StateDiffered) or not (
+    if not isinstance(error, StoreCorrupt | StateDiffered | DiskFull) or not (
         peers or through_peers(config).join
     ):
         return None
     if Marker.REQUESTED.is_in(path):
-        return Restart(config, Cause.REQUESTED, peers)
+        return Restart(config, Cause.REQUESTED, peers, may_resume=isinstance(error, DiskFull))
+    if isinstance(error, DiskFull):
+        return Restart(config, None, peers) if config.spare_bytes else None
     if isinstance(error, StateDiffered) or config.no_auto_repair or Marker.KEEP.is_in(path):
         return None
     return Restart(config, Cause.DAMAGED, peers)
+
+
+async def pause_before_reopening(config: Config) -> bool:
+    """Wait after a full disk has made a write fail. Return False if signaled to stop.
+
+    The write is never retried. The node opens its store again, which to Raft is a crash.
+    """
+    with startup_context() as (_, stopped), suppress(asyncio.TimeoutError):
+        log.warning("node %s will start again in %.0f s", config.node_id, REOPEN_S)
+        await asyncio.wait_for(stopped.wait(), REOPEN_S)
+    return not stopped.is_set()
 
 
 async def prepare_start(
@@ -59,10 +75,14 @@ async def prepare_start(
     """
     path = Path(config.data_dir)
     check_exposure(through_peers(config))
+    if restart is not None and restart.cause is None:
+        if not await pause_before_reopening(config):
+            return None
+        restart = None
     if restart is None and Marker.OUTDATED.is_in(path):
         log.warning("%s", Marker.OUTDATED.read(path))
         restart = Restart(config, Cause.OUTDATED)
-    if restart is not None:
+    if restart is not None and restart.cause is not None:
         places = ",".join(join_address(*place) for place in restart.peers.values())
         asking = through_peers(replace(config, join=places or config.join))
         if not asking.join:

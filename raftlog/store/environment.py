@@ -28,6 +28,7 @@ from raftlog.store.meta import (
 from raftlog.store.truncation import is_truncated
 from raftlog.store_errors import (
     CORRUPTION_HINT,
+    DiskFull,
     StoreCorrupt,
     StoreFailed,
     StoreLocked,
@@ -116,6 +117,10 @@ def check_file_meta_pages(file: Path) -> bool:
 
 def open_environment(path: Path, map_bytes: int) -> lmdb.Environment:
     """Open LMDB with full durability: without nosync, nometasync, map_async or writemap."""
+    is_new = not (path / "lock.mdb").exists()
+    if is_new and os.statvfs(path).f_blocks and free_bytes(path) < FULL_BELOW_BYTES:
+        # LMDB writes its lock file through a memory map, so the process would die of SIGBUS.
+        raise _disk_full(path, "cannot create the store")
     return _open_or_raise(
         path,
         lambda: lmdb.open(
@@ -229,21 +234,25 @@ def translating_errors(path: Path) -> Iterator[None]:
         raise StoreFailed(f"cannot read from {path}: {error}") from error
 
 
-def describe_write_error(env: lmdb.Environment, path: Path, error: Exception) -> str:
-    """Return a message that gives the cause of a failed write and the remedy."""
+def write_failure(env: lmdb.Environment, path: Path, error: Exception) -> StoreFailed:
+    """Return an exception that gives the cause of a failed write and the remedy."""
     if isinstance(error, lmdb.MapFullError):
         size = env.info()["map_size"]
-        return (
+        return StoreFailed(
             f"the store in {path} is full ({size} bytes): increase store_bytes_max and restart "
             "this node. Confirmed data is safe."
         )
     # LMDB reports a partial write to a full disk as a generic I/O error.
     if isinstance(error, lmdb.DiskError) or free_bytes(path) < FULL_BELOW_BYTES:
-        return (
-            f"the disk that holds {path} is full: free some space or enlarge the disk, and restart "
-            f"this node. Confirmed data is safe. ({error})"
-        )
-    return f"cannot write to {path}; check the disk: {error}"
+        return _disk_full(path, error)
+    return StoreFailed(f"cannot write to {path}; check the disk: {error}")
+
+
+def _disk_full(path: Path, detail: object) -> DiskFull:
+    return DiskFull(
+        f"the disk that holds {path} is full: free some space or enlarge the disk. Confirmed data "
+        f"is safe. ({detail})"
+    )
 
 
 def free_map_bytes(env: lmdb.Environment) -> int:

@@ -42,13 +42,13 @@ from raftlog.store.environment import (
     check_file_meta_pages,
     clear_failed_commit,
     commit,
-    describe_write_error,
     free_map_bytes,
     open_environment,
     read_transaction,
     record_failed_commit,
     take_lock,
     translating_errors,
+    write_failure,
 )
 from raftlog.store.garbage import DELETE_BATCH_SIZE, collect, has_garbage
 from raftlog.store.group import LmdbGroup, WritePlan
@@ -139,7 +139,7 @@ class LmdbStore:
         self._disk_id: bytes | None = None
         self._dropped: dict[int, GroupState] = {}
         self._garbage: dict[int, GroupState] = {}  # groups to collect, in round-robin order
-        self._failure: str | None = None
+        self._failure: StoreFailed | None = None
         self._journal: Journal | None = None  # None only while the store is being opened
         self._is_writing = False  # a `PendingWrite` is in progress
         self._before: Txn | None = None  # read view of LMDB from before the pending commit
@@ -457,8 +457,8 @@ class LmdbStore:
         try:
             self.journal.sync(turn)
         except OSError as error:
-            self._failure = describe_write_error(self._env, self.path, error)
-            raise StoreFailed(self._failure) from error
+            self._failure = write_failure(self._env, self.path, error)
+            raise self._failure from error
 
     def _on_journaled(self, turn: bytes, puts: list[Put], plans: list[WritePlan]) -> None:
         """Update the in-memory state after a batch has been written to the journal."""
@@ -546,10 +546,10 @@ class LmdbStore:
                 if releases_pages:
                     turn = commit(self._env, lambda txn: None)
             except (lmdb.Error, OSError) as error:
-                self._failure = describe_write_error(self._env, self.path, error)
+                self._failure = write_failure(self._env, self.path, error)
                 if not isinstance(error, lmdb.MapFullError):
                     record_failed_commit(self._env, self.path)
-                raise StoreFailed(self._failure) from error
+                raise self._failure from error
 
         def end() -> None:
             self._is_writing, self._before, self._file_usage = False, None, None
@@ -581,7 +581,7 @@ class LmdbStore:
 
     def _raise_if_failed(self) -> None:
         if self._failure is not None:
-            raise StoreFailed(f"an earlier write failed: {self._failure}")
+            raise type(self._failure)(f"an earlier write failed: {self._failure}")
 
     # --- opening -------------------------------------------------------------------------
 
@@ -641,7 +641,7 @@ class LmdbStore:
             try:
                 self._journal = make_journal(self.path, disk_id, size, base)
             except OSError as error:
-                raise StoreFailed(describe_write_error(self._env, self.path, error)) from error
+                raise write_failure(self._env, self.path, error) from error
             if old is not None:
                 old.close()
         self._check_journal_fits()

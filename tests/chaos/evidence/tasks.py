@@ -40,7 +40,7 @@ SLOW_EVERY, SLOW_S = 20, 0.25
 CUT_S = (0.2, 8.0)
 """Range of durations for a cut connection, which can exceed the grace period."""
 FULL_S = 20.0
-"""Time to wait for a node with a full disk to stop at its next write."""
+"""Time to wait for a node with a full disk to go out of service."""
 GRACE_S = 90.0
 """Time after the last fault within which all tasks must have run."""
 
@@ -219,9 +219,7 @@ class TaskFaults(Faults):
         self.disk.fill()
         self.counts["disks filled up"] += 1
         try:
-            eventually(lambda: self._poll() or not node.running, FULL_S, "the node to stop")
+            eventually(lambda: self._poll() or node.http("/ready")[0] != 200, FULL_S, "an outage")
         finally:
             self.disk.free()
-            if not node.running:
-                self._cluster.restart(node)
         self._await_ready()

@@ -1,0 +1,85 @@
+"""Tests that a node survives a disk on which another program has taken the last byte."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from broker.server.audit_writer import AuditWriter
+from broker.server.markers import Marker
+from broker.server.resources import BALLAST_FILE
+from broker.wire.access import AuditRecord
+from tests.end_to_end.disks import DISK_OF_ONE_BYTES, fill_disk, small
+from tests.end_to_end.rebuilds import empty, request_rebuild, wait_logged, wait_rebuilt
+from tests.end_to_end.traffic import assert_each_once, publish, receive
+from tests.support.cluster import READY_S, Cluster, eventually
+
+pytestmark = pytest.mark.slow
+
+PAUSE = "node n3 will start again in 5 s"
+
+
+@pytest.fixture
+def disk(tmp_path: Path) -> Iterator[Path]:
+    yield from small(tmp_path / "n3" / "data", DISK_OF_ONE_BYTES)
+
+
+def take_last_byte(cluster: Cluster, disk: Path) -> Path:
+    """Leave n3 no space to merge its journal, not even that of the ballast file."""
+    cluster.pause("n3")
+    (disk / BALLAST_FILE).unlink()
+    other = fill_disk(disk)
+    cluster.resume("n3")
+    return other
+
+
+@pytest.mark.long
+def test_store_that_cannot_be_opened_is_rebuilt_on_request(tmp_path: Path, disk: Path) -> None:
+    with Cluster(tmp_path) as cluster:
+        cluster.wait_ready()
+        node = cluster.node("n3")
+        publish(cluster.url, "work", range(200))
+        other = take_last_byte(cluster, disk)
+        eventually(lambda: node.log().count(PAUSE) == 2, READY_S, "opening to fail too")
+        assert cluster.terminate(node, timeout_s=3) == 0
+        request_rebuild(node)
+        cluster.restart(node)
+        wait_logged(node, "deleting the previous data")
+        other.unlink()
+        wait_rebuilt(cluster, node)
+        assert_each_once(receive(cluster.url, "work", 200), 200)
+
+
+@pytest.mark.long
+def test_empty_node_waits_for_space_within_one_rebuild(tmp_path: Path, disk: Path) -> None:
+    with Cluster(tmp_path) as cluster:
+        cluster.wait_ready()
+        node = cluster.node("n3")
+        cluster.kill(node)
+        empty(node)
+        other = fill_disk(disk)
+        cluster.restart(node)
+        wait_logged(node, PAUSE)
+        other.unlink()
+        wait_rebuilt(cluster, node, incarnation=1)
+
+
+def test_marker_needs_no_free_block(disk: Path) -> None:
+    fill_disk(disk)
+    Marker.KEEP.write(disk, "forked")
+    assert Marker.KEEP.read(disk) == f"{disk / 'keep'} exists"
+
+
+def test_audit_file_is_completed_once_there_is_space(disk: Path) -> None:
+    def write(action: str) -> None:
+        fields = {"at": "2026-01-01T12:00:00Z", "node": "n3", "user": "", "address": ""}
+        audit.write(AuditRecord(**fields, did=action, what={}, outcome="done"))
+
+    audit, other = AuditWriter(disk), fill_disk(disk)
+    write("first")
+    write("second")
+    other.unlink()
+    write("third")
+    assert [each.did for each in AuditWriter(disk).records()] == ["first", "second", "third"]
