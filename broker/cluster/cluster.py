@@ -12,8 +12,9 @@ from broker.cluster.disk_speed import DiskSpeed
 from broker.cluster.leaders import Leaders
 from broker.cluster.notices import Notices
 from broker.cluster.peers import FrameHeader, RemoteNode
-from broker.cluster.pressure import NodePressure, Pressure
+from broker.cluster.pressure import NodePressure, Pressure, Stance
 from broker.cluster.replica_moves import Target, majority
+from broker.cluster.write_budget import WriteBudget
 from broker.config import Config, Peer, join_address, raft_id
 from broker.metadata.machine import MetadataMachine
 from broker.metadata.nodes import NodeRecord, NodeState
@@ -25,7 +26,7 @@ from broker.wire.features import NEWEST, Release
 from broker.wire.peers import Cause
 from broker.wire.placement import replicas_of, succession, zoned_placement
 from broker.wire.plans import TOPOLOGY, Place
-from broker.wire.pressure import MEMORY, Gauge, Level
+from broker.wire.pressure import Gauge, ShardSize
 from raftlog.node import RawNode
 from raftlog.ready import Role
 
@@ -107,6 +108,7 @@ class Cluster:
         self.clock_reports: list[RemoteNode] = []
         """Peers that have reported their time since this node last read its clock."""
         self.log, self.detail = log, detail
+        self.warn = log
         self.audit: Callable[[str, dict[str, object]], None] = lambda did, what: None
         """Writes the audit record of a step that the cluster has taken by itself."""
         self.counters = Counters()
@@ -124,6 +126,11 @@ class Cluster:
         self.replica_sets: dict[int, ReplicaSet] = {}  #: keyed by shard number
         #: shard -> when its leader last reported `Groups.caught_up`, and those members
         self.caught_up: dict[int, tuple[int, list[int]]] = {}
+        self.shard_sizes: dict[int, ShardSize] = {}  #: as estimated by each shard's leader
+        #: shard -> when a node last announced that it leads the shard
+        self.claimed_ms = dict.fromkeys(range(config.shards), now_ms)
+        #: while this node stands aside, the shards whose leaders have all that it has committed
+        self.unforked: set[int] = set()
         self.waiting_rebuilds = Notices()  #: why nodes cannot be rebuilt yet
         self.wanted_rebuilds: set[Cause] = set()  #: why this node is to be rebuilt when it can
         self.plans_rebuild = False  #: see `PlannedRebuild`
@@ -140,6 +147,7 @@ class Cluster:
         """Work that must wait until the background write has finished."""
         self.crowded = False  #: many clients are waiting to connect; see `GraceClock`
         self.pressure = Pressure(self.node)
+        self.budget = WriteBudget()
         self.unsent_bytes: Callable[[], dict[bytes | str, int]] = dict
         """A callback that returns the number of bytes in each connection's send buffer.
 
@@ -328,8 +336,19 @@ class Cluster:
         node = self.members.get(name)
         return node is not None and node.drained
 
+    @property
+    def is_out(self) -> bool:
+        """Whether this node ignores Raft, because its disk has stalled or it stands aside."""
+        return self.disk_speed.is_stalled or self.pressure.stance is Stance.ASIDE
+
+    def aside_nodes(self) -> list[str]:
+        """Return the connected nodes that stand aside, which may include this one."""
+        return list(filter(self.pressure.stands_aside, self.live_nodes()))
+
     def should_offload(self, name: str) -> bool:
-        """Return whether a node should shed its work because it is drained or its disk is slow."""
+        """Return whether a node should shed its work because it is drained, slow or full."""
+        if name == self.node and self.pressure.stance is not Stance.IN:
+            return True
         judged = self.disk_speed if name == self.node else self.peers.get(name)
         return (judged is not None and judged.is_slow) or self.is_drained(name)
 
@@ -345,15 +364,19 @@ class Cluster:
     def live(self) -> set[int]:
         """Return the Raft IDs of this node and of all peers that can participate in a quorum."""
         live = {peer.raft_id for peer in self.peers.values() if self.counts_for_quorum(peer)}
-        return live | {self.raft_id}
+        return live | self._own_vote()
+
+    def _own_vote(self) -> set[int]:
+        return set() if self.pressure.stance is Stance.ASIDE else {self.raft_id}
 
     def live_gauges(self) -> list[tuple[str, NodePressure, Gauge]]:
-        return self.pressure.gauges_of(self.live_nodes())
+        """Return the gauges of the connected nodes that do not stand aside."""
+        gauges = self.pressure.gauges_of(self.live_nodes())
+        return [(node, known, gauge) for node, known, gauge in gauges if not known.report.is_aside]
 
     def is_disk_critical(self) -> bool:
-        """Return whether a connected node's disk is too full for work that can wait."""
-        gauges = self.live_gauges()
-        return any(each.level >= Level.CRITICAL and each.resource != MEMORY for *_, each in gauges)
+        """Return whether a disk that the cluster needs is too full for work that can wait."""
+        return self.pressure.is_disk_critical
 
     def live_nodes(self) -> list[str]:
         """Return the names of this node and its connected peers."""
@@ -379,8 +402,7 @@ class Cluster:
         """Send a command to a shard's leader. If there is none, drop it; the sender retries."""
         shard = self.shards.get(number)
         if shard is not None and shard.raft.role is Role.LEADER:
-            is_stalled = self.disk_speed.is_stalled
-            if not is_stalled or session or shard.inbox.size_of(0) < STALLED_BYTES_MAX:
+            if session or not self.is_out or shard.inbox.size_of(0) < STALLED_BYTES_MAX:
                 shard.inbox.add(session, command, self.shard_zero.applied)
             return
         peer = self.peers.get(self.leader_of(number))
@@ -455,7 +477,7 @@ class Cluster:
 
     def connected(self) -> set[int]:
         """Return the Raft IDs of this node and of all connected peers whose disks work."""
-        return {self.raft_id} | {
+        return self._own_vote() | {
             peer.raft_id
             for peer in self.peers.values()
             if self.is_connected(peer) and self.counts_for_quorum(peer)
@@ -496,6 +518,8 @@ class Cluster:
         if self.disk_speed.is_stalled:
             seconds = self.disk_speed.writing_ms // 1000
             text = f"a disk write on node {self.node} has been stalled for {seconds} s"
+        elif self.pressure.aside_text:
+            text = self.pressure.aside_text
         elif self.unreached:
             text = f"the other nodes are not receiving messages from node {self.node}"
         elif self.shard_zero.receiving:
@@ -510,4 +534,4 @@ class Cluster:
         """Return whether this node is in contact with shard 0's leader and so can serve clients."""
         zero = self.shard_zero
         known = zero.raft.leader != 0 and TOPOLOGY in self.leaders and not self.head.fork
-        return known and not (zero.receiving or self.unreached or self.disk_speed.is_stalled)
+        return known and not (zero.receiving or self.unreached or self.is_out)

@@ -9,7 +9,8 @@ A node gives up its shards in five situations:
 - Its disk is slow (see `disk_speed.py`). It behaves as if drained until the disk recovers, but
   keeps a shard if every majority includes a disk that is nearly as slow and an election would take
   seconds.
-- Its disk has stalled. All shards go to any node that can lead.
+- Its disk has stalled, or it is full (see `standing_aside.py`). All shards go to any node that
+  can lead.
 - It has had no contact with a leader of shard 0 for `link_lost_ms`. Such an *isolated* node cannot
   learn of new sessions and so cannot serve them. It resumes when it finds a leader again.
 """
@@ -20,6 +21,7 @@ from broker.cluster.cluster import Cluster
 from broker.cluster.election_order import timeouts_for_votes
 from broker.cluster.leadership import ShardLeadership
 from broker.cluster.peers import RemoteNode
+from broker.cluster.pressure import Stance
 from broker.shard.shard import Shard
 from broker.wire.placement import succession
 from raftlog.node import RawNode
@@ -44,8 +46,8 @@ class LeadershipHandover:
         isolated = self._is_isolated()
         if isolated is not cluster.isolated:
             cluster.isolated = isolated
-            # a stalled disk has already been logged as the cause
-            if not cluster.disk_speed.is_stalled:
+            # a stalled or full disk has already been logged as the cause
+            if not cluster.is_out:
                 cluster.log(f"node {cluster.node} {_ISOLATED if isolated else _FOUND}")
             self._leadership.announce()
         self._check_disk()
@@ -91,7 +93,8 @@ class LeadershipHandover:
     def _must_step_down(self) -> bool:
         """Return whether this node must give up its shards, even to a drained or slow node."""
         cluster = self._cluster
-        return cluster.leaving or cluster.isolated or cluster.disk_speed.is_stalled
+        is_full = cluster.pressure.stance is not Stance.IN
+        return cluster.leaving or cluster.isolated or cluster.disk_speed.is_stalled or is_full
 
     def begin(self) -> None:
         """Start a graceful shutdown. From now on, this node must not lead any shard."""

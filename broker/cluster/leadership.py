@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable
 
 from broker.cluster.cluster import Cluster
 from broker.cluster.limits import LimitPropagator
+from broker.cluster.pressure import Stance
 from broker.shard.shard import Shard
 from broker.wire.peers import Leads
 
@@ -89,11 +90,13 @@ class ShardLeadership:
         cluster = self._cluster
         leaving = cluster.leaving or cluster.isolated
         disk = cluster.disk_speed
+        for number, _ in shards:
+            cluster.claimed_ms[number] = cluster.now_ms
         leads = Leads(
             *(shards, leaving, cluster.clock_ms, True, cluster.unheard, busy_ms),
-            is_stalled=disk.is_stalled,
+            is_stalled=cluster.is_out,
             write_us=disk.write_us,
-            is_slow=disk.is_slow,
+            is_slow=disk.is_slow or cluster.pressure.stance is not Stance.IN,
             crowded=cluster.crowded,
             plans_rebuild=cluster.plans_rebuild,
             pressure=cluster.pressure.report,

@@ -11,15 +11,13 @@ how a command is applied, so replicas cannot diverge.
 from __future__ import annotations
 
 import math
-from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
+from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from broker.cluster.peer_lag import PeerLag
 from broker.errors import NO_SPACE_FOR
-from broker.shard.shard import Shard
 from broker.wire.pressure import (
     CACHE,
     DISK,
@@ -44,6 +42,8 @@ Without it, the threshold of `LOW_SHARE` of the capacity would be too high for l
 BUFFER_SHARE: Final = 1 / 8
 CHECKPOINT_COPIES: Final = 2
 """Memory needed to encode a checkpoint, as a multiple of its size."""
+SHORT: Final = 0.5
+"""The `room` below which a node stands aside if it can. Evictions and rejections start later."""
 
 _CAUSES: Final = {
     DISK: ("its disk is nearly full", "free some space on the disk"),
@@ -74,6 +74,24 @@ def level_of(gauge: Gauge, previous: int) -> Level:
     return Level.NORMAL
 
 
+def free_at(gauge: Gauge, steps: int) -> int:
+    """Return the free bytes at which a resource has `steps` of `room`."""
+    return int(gauge.reserve + steps * _step(gauge))
+
+
+def room(gauge: Gauge) -> float:
+    """Return the free space beyond the reserve, in reserves or, for memory, quarters of it."""
+    return (gauge.free - gauge.reserve) / _step(gauge) if gauge.reserve else math.inf
+
+
+def _step(gauge: Gauge) -> float:
+    return gauge.reserve / 4 if gauge.resource == MEMORY else gauge.reserve
+
+
+def is_short(gauge: Gauge) -> bool:
+    return room(gauge) < SHORT
+
+
 def scarcity(gauge: Gauge) -> tuple[int, float]:
     """Return a sort key that is greatest for the resource closest to running out."""
     return gauge.level, -gauge.free / gauge.reserve if gauge.reserve else -math.inf
@@ -84,6 +102,12 @@ def size_in(resource: str, usage: Usage) -> int:
     return usage.memory if resource == MEMORY else usage.bytes
 
 
+def cause_text(gauge: Gauge) -> str:
+    """Return a phrase such as "its disk is nearly full"."""
+    cause, _ = _CAUSES.get(gauge.resource, (f"it is low on {gauge.resource}", ""))
+    return cause.format(capacity=bytes_text(gauge.capacity))
+
+
 def shortage_text(
     node: str, gauge: Gauge, largest: Usage | None, what: str = "messages", vhost: str | None = None
 ) -> str:
@@ -92,9 +116,8 @@ def shortage_text(
     `vhost` is the virtual host of the client that receives the message. Queues in other virtual
     hosts are not named.
     """
-    cause, remedy = _CAUSES.get(gauge.resource, (f"it is low on {gauge.resource}", "add capacity"))
-    cause = cause.format(capacity=bytes_text(gauge.capacity))
-    text = f"node {node} {NO_SPACE_FOR} {what} because {cause}"
+    _, remedy = _CAUSES.get(gauge.resource, ("", "add capacity"))
+    text = f"node {node} {NO_SPACE_FOR} {what} because {cause_text(gauge)}"
     if largest is None:
         return f"{text}: {_REMEDIES[QUEUE]}, or {remedy}"
     if largest.name and vhost not in (None, largest.vhost):
@@ -112,7 +135,14 @@ class NodePressure(NamedTuple):
 
     report: PressureReport
     admitted: int  #: `Pressure.admitted` when the report was made or received
-    disk_baseline: int  #: `admitted` minus the node's lag; see `PeerLag`
+
+
+class Stance(Enum):
+    """Whether a node takes part in its shards; see `broker.cluster.standing_aside`."""
+
+    IN = auto()
+    YIELDING = auto()  #: it hands over its shards and clients
+    ASIDE = auto()  #: it ignores Raft
 
 
 class Pressure:
@@ -120,8 +150,13 @@ class Pressure:
 
     def __init__(self, node: str) -> None:
         self._node = node
-        self.known: dict[str, NodePressure] = {node: NodePressure(PressureReport(), 0, 0)}
-        self._lags: defaultdict[str, PeerLag] = defaultdict(PeerLag)
+        self.known: dict[str, NodePressure] = {node: NodePressure(PressureReport(), 0)}
+        self.stance = Stance.IN
+        self.aside_text = ""  #: why this node stands aside, and until when
+        self.outvoted: set[str] = set()  #: this node's scarce resources that the cluster ignores
+        self.ignored_ms: dict[str, int] = {}  #: node -> when its shortage was last ignored
+        self.stored_bytes = 0  #: the used part of the data file, which a rebuild would free
+        self.is_disk_critical = False  #: see `Cluster.is_disk_critical`
         self.usage: list[Usage] = []  #: space used in this node's replicas, largest first
         self.admitted = 0  #: total bytes that this node's clients have sent to shards
         self.unchecked_until = 0.0
@@ -155,8 +190,9 @@ class Pressure:
     @property
     def rejection(self) -> str:
         """The reason why this node's shards reject new messages, or "" if they don't."""
-        gauge = self.scarcest
-        if gauge is None or gauge.level < Level.FULL:
+        binding = (each for each in self.report.gauges if each.resource not in self.outvoted)
+        gauge = max(binding, key=scarcity, default=None)
+        if gauge is None or gauge.level < Level.FULL or self.report.is_aside:
             return ""
         return shortage_text(self._node, gauge, self.report.largest)
 
@@ -167,7 +203,6 @@ class Pressure:
         unwritten: int,
         incoming: int,
         checkpoint: int,
-        log_ends: tuple[tuple[int, int], ...],
     ) -> None:
         """Update this node's report from new measurements.
 
@@ -182,27 +217,17 @@ class Pressure:
                 due = CHECKPOINT_COPIES * checkpoint
             gauge = replace(gauge, free=max(0, gauge.free - due))
             gauges.append(replace(gauge, level=level_of(gauge, previous.get(gauge.resource, 0))))
-        self.record_report(
-            self._node, PressureReport(tuple(gauges), unwritten, self._largest(gauges), log_ends)
-        )
+        largest = self._largest(gauges)
+        report = replace(self.report, gauges=tuple(gauges), unwritten=unwritten, largest=largest)
+        self.record_report(self._node, report)
 
     def record_report(self, node: str, report: PressureReport) -> None:
-        self.known[node] = NodePressure(report, self.admitted, self.admitted)
+        self.known[node] = NodePressure(report, self.admitted)
         self.unchecked_until = 0.0
 
-    def record_peer_report(
-        self, node: str, report: PressureReport, shards: Mapping[int, Shard]
-    ) -> None:
-        """Record a peer's report, allowing for the data in `shards` that it has yet to receive."""
-        self.record_report(node, report)
-        self._lags[node].set_positions(report.log_ends, shards)
-        self.count_lag(node, shards)
-
-    def count_lag(self, node: str, shards: Mapping[int, Shard]) -> None:
-        """Count the entries that a peer's last report does not cover as used space."""
-        known, baseline = self.known[node], self.admitted - self._lags[node].update(shards)
-        # Writes that were admitted since the report may not be in the local logs yet.
-        self.known[node] = known._replace(disk_baseline=min(known.disk_baseline, baseline))
+    def stands_aside(self, node: str) -> bool:
+        """Return whether a node's last report says that it stands aside."""
+        return node in self.known and self.known[node].report.is_aside
 
     def gauges_of(self, nodes: Iterable[str]) -> list[tuple[str, NodePressure, Gauge]]:
         """Return the given nodes' resource gauges, omitting those that have no reserve.

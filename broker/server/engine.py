@@ -99,6 +99,7 @@ class Engine:
         incarnation: int = 0,
         log: Callable[[str], None] = lambda text: None,
         detail: Callable[[str], None] = lambda text: None,
+        warn: Callable[[str], None] | None = None,
         auth: ClientAuth = LOCAL,
         open_to_everybody: Callable[[], str] = lambda: "",
         wake: Callable[[], None] = lambda: None,
@@ -119,6 +120,7 @@ class Engine:
             incarnation: The incarnation stored in the data directory.
             log: Logs a line for operators.
             detail: Logs a debug line.
+            warn: Logs a warning. Defaults to `log`.
             auth: Settings and callbacks for authenticating clients.
             open_to_everybody: See `NodeStatus`. Supplied by the process, which owns the sockets.
             wake: Schedules a loop iteration because there is output to send.
@@ -145,7 +147,7 @@ class Engine:
             disk=store.disk_id,
             incarnation=incarnation,
         )
-        cluster.unsent_bytes = unsent_bytes
+        cluster.unsent_bytes, cluster.warn = unsent_bytes, warn or log
         self.counters = cluster.counters
         self.webhooks = cluster.webhooks
         self.disk = cluster.disk_speed
@@ -198,6 +200,11 @@ class Engine:
     def now_ms(self) -> int:
         """The monotonic time of the last tick."""
         return self._cluster.now_ms
+
+    @property
+    def no_room(self) -> str:
+        """Why this node's shards reject new messages, or "" if they don't."""
+        return self.pressure.rejection
 
     # --- input ----------------------------------------------------------------------------
 

@@ -342,7 +342,14 @@ class IterationRunner:
         cluster = self._cluster
         if shard.in_service:
             topology = cluster.shard_zero.applied
-            if shard.can_propose(topology):
+            if not shard.can_propose(topology):
+                return
+            # Admission does not protect a node that is outvoted.
+            if cluster.pressure.outvoted and not cluster.budget.take(
+                shard.number, shard.inbox.size
+            ):
+                shard.full = True
+            else:
                 shard.propose(unix_ms, topology, cluster.is_open)
         elif shard.serving_term:
             shard.leave_service()

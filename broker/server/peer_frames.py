@@ -99,7 +99,7 @@ class PeerDispatcher:
         self.planned_rebuild = PlannedRebuild(cluster)
         self.roster, self.changes = NodeList(cluster, self.counts), MembershipChanges(cluster)
         self.joins = JoinRequests(cluster, self.changes)
-        self.mover = Rebalancer(cluster, self.roster)
+        self.mover = Rebalancer(cluster, self.roster, self.forks)
         self.detours, self._unpacking = Detours(cluster), False
         self._parts: dict[type[wire.Record], Callable[[RemoteNode, Any], None]] = {
             wire.Groups: self.mover.handle_groups,
@@ -203,9 +203,7 @@ class PeerDispatcher:
                 peer.unheard = record.unheard
                 peer.stopped, peer.is_stalled = record.stopped, record.is_stalled
                 peer.crowded, peer.plans_rebuild = record.crowded, record.plans_rebuild
-                self._cluster.pressure.record_peer_report(
-                    peer.node, record.pressure, self._cluster.shards
-                )
+                self._cluster.pressure.record_report(peer.node, record.pressure)
                 peer.write_us, peer.is_slow = record.write_us, record.is_slow
                 busy_ms = min(record.busy_ms, self._cluster.config.link_lost_ms)
                 peer.busy_until_ms = max(peer.busy_until_ms, self._cluster.now_ms + busy_ms)
@@ -213,7 +211,8 @@ class PeerDispatcher:
                 self._cluster.clock_reports.append(peer)
                 for number, term in shards:
                     self._cluster.leaders.record_leader(number, term, peer.node)
-                if peer.trusted and not self._cluster.disk_speed.is_stalled:
+                    self._cluster.claimed_ms[number] = self._cluster.now_ms
+                if peer.trusted and not (peer.is_stalled or self._cluster.is_out):
                     terms = dict(shards)
                     for number, shard in self._cluster.shards.items():
                         shard.raft.on_liveness_signal(peer.raft_id, leads_in=terms.get(number, 0))
@@ -253,7 +252,7 @@ class PeerDispatcher:
         cluster = self._cluster
         if cluster.head.fork or cluster.is_outdated:
             return  # detected earlier in this frame
-        if cluster.disk_speed.is_stalled:
+        if cluster.is_out:
             return  # Don't respond, because leaders retain their logs for every follower that does.
         try:
             opened = decode_message(message)
@@ -287,6 +286,12 @@ class PeerDispatcher:
             cluster.idle = False
             self.receiver.handle_offer(peer, shard, opened)
         else:
+            has_entries = type(opened) is AppendRequest and opened.entries
+            if has_entries and not cluster.budget.take(group, len(message)):
+                assert isinstance(opened, AppendRequest)
+                if (prefix := cluster.budget.take_prefix(group, opened)) is None:
+                    return
+                opened = prefix
             shard.raft.step(opened)
             if type(opened) in _REPLICATION and FollowerFastPath.is_eligible(shard):
                 cluster.appended[group] = shard

@@ -13,18 +13,21 @@ from __future__ import annotations
 
 import math
 from collections.abc import Generator, Iterator, Sequence
+from contextlib import suppress
 from typing import Final
 
 from msgspec.structs import replace
 
 from broker.cluster.pressure import HYSTERESIS, scarcity
+from broker.cluster.snapshots.copy_size import copied_bytes
+from broker.cluster.space_quorum import binds
 from broker.queues.machine import QueueMachine
 from broker.results.machine import ResultMachine
 from broker.sessions.service import Host, Service
 from broker.shard.shard import Shard
 from broker.shard.usage import estimate_usage
 from broker.tasks.maintenance import trim
-from broker.wire.commands import EndsForget, ResultsEvict
+from broker.wire.commands import BatchError, EndsForget, ResultsEvict
 from broker.wire.pressure import (
     HISTORY,
     MEMORY,
@@ -33,16 +36,22 @@ from broker.wire.pressure import (
     RESULTS,
     Gauge,
     Level,
+    ShardSize,
     Usage,
     resource_text,
 )
 from broker.wire.status import percent_text
+from raftlog.store_errors import CorruptRecord
 
 COST_PER_TICK: Final = 1000
 """Work that `estimate_usage` may do per tick, in its cost units. This takes about a millisecond."""
 PAUSE_MS: Final = 30_000
 SHORT_PAUSE_MS: Final = 2000
 """Interval between usage estimates while space is low, which allows deletions to take effect."""
+ASIDE_PAUSE_MS: Final = 5000
+"""Interval between usage estimates while a node waits for the live data to fit."""
+GRACE_MS: Final = 300_000
+"""How long nothing is deleted for a full node that is needed again, as during a peer's reboot."""
 QUEUES_MAX: Final = 10
 """Maximum number of queues whose space usage is reported individually."""
 SHED_UNTIL: Final = 1.75
@@ -129,17 +138,26 @@ class SpaceService(Service):
         self._shed()
 
     def _scarcest(self, but: str = "") -> tuple[str, Gauge] | None:
-        gauges = self._cluster.live_gauges()
-        pairs = ((node, gauge) for node, _, gauge in gauges if gauge.resource != but)
+        """Return the scarcest of the resources for which data may be deleted."""
+        cluster = self._cluster
+        pairs = (
+            (node, gauge)
+            for node, _, gauge in cluster.live_gauges()
+            if gauge.resource != but
+            and cluster.now_ms - cluster.pressure.ignored_ms.get(node, -math.inf) >= GRACE_MS
+            and binds(cluster, node, gauge)
+        )
         return max(pairs, key=lambda each: scarcity(each[1]), default=None)
 
     def _is_due(self) -> bool:
         waited_ms = self._cluster.now_ms - self._finished_ms
         if waited_ms < SHORT_PAUSE_MS:
             return False
-        if (scarcest := self._scarcest()) is None:
+        if waited_ms >= ASIDE_PAUSE_MS and self._cluster.aside_nodes():
+            return True
+        gauge = max((each for *_, each in self._cluster.live_gauges()), key=scarcity, default=None)
+        if gauge is None:
             return waited_ms >= PAUSE_MS
-        _, gauge = scarcest
         has_moved = abs(gauge.free - self._free) > gauge.capacity / 20
         if waited_ms < PAUSE_MS and not has_moved and gauge.free >= SHED_UNTIL * gauge.reserve:
             return False
@@ -162,6 +180,12 @@ class SpaceService(Service):
             del estimates[number]
         parts = [part for _, of_shard in estimates.values() for part in of_shard]
         self._cluster.pressure.usage = _merged(parts)
+        for number, (_, usage) in estimates.items():
+            if self._cluster.peers and (led := self._cluster.led_shard(number)):
+                with suppress(CorruptRecord, BatchError, IndexError):  # left to the scrubber
+                    size = ShardSize(copied_bytes(led), sum(each.memory for each in usage))
+                    self._cluster.shard_sizes[number] = size
+                yield COST_PER_TICK // 4
 
     def _shed(self) -> None:
         if (scarcest := self._scarcest()) is not None:
@@ -181,6 +205,9 @@ class SpaceService(Service):
             for shard in cluster.shards.values()
             if shares and shard.in_service and node in cluster.live_voters(shard.number)
         ]
+        if node != cluster.node and node in cluster.pressure.ignored_ms:
+            # A deletion frees nothing on a node that cannot store the entries before it.
+            led = [shard for shard in led if shard.is_caught_up(cluster.id_of(node))]
         if not led:
             return
         if RESULTS in shares:
@@ -195,7 +222,8 @@ class SpaceService(Service):
             f"all {kind}" if kind == REMOVED else f"the oldest {percent_text(share)} of the {kind}"
             for kind, share in shares.items()
         )
-        cluster.log(f"node {node} is low on {resource_text(gauge.resource)}: deleting {what}")
+        log = cluster.warn if RESULTS in shares else cluster.log
+        log(f"node {node} is low on {resource_text(gauge.resource)}: deleting {what}")
 
     def _evict_results(self) -> None:
         number, left = self._evictions.popitem()

@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from broker.cluster.cluster import SLEEP_MS_MAX, Cluster
+from broker.cluster.pressure import Stance
 from broker.shard.shard import Shard
 from raftlog.ready import Role
 
@@ -46,6 +47,8 @@ class TickSchedule:
         """Return the number of ticks until the next one must run."""
         cluster = self._cluster
         if self.is_interrupted or cluster.leaving or cluster.isolated or cluster.pressure.level:
+            return 1
+        if cluster.pressure.stance is not Stance.IN:
             return 1
         tick_ms = cluster.config.tick_ms
         ticks = min(max(1, SLEEP_MS_MAX // tick_ms), *map(_idle_ticks, cluster.shards.values()))

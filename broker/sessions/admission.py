@@ -1,8 +1,9 @@
 """Admission control for operations that add data while a node is low on disk space or memory.
 
-A shard's pressure level is the worst level among its live voters. Operations that help drain the
-backlog are admitted for longer than those that add to it. Operations that add no data, such as
-acknowledgments, purges and deletions, are always admitted, as are new sessions and consumers.
+A shard's pressure level is the worst level among its live voters, except those that it can do
+without (see `broker.cluster.space_quorum`). Operations that help drain the backlog are admitted for
+longer than those that add to it. Operations that add no data, such as acknowledgments, purges and
+deletions, are always admitted, as are new sessions and consumers.
 
 A backlog of workflows grows at first, because each step publishes the next one to the back of the
 queue. Once workers have used a quarter of the reserve, their messages are therefore prioritized so
@@ -19,6 +20,7 @@ from msgspec.structs import replace
 from broker import protocol as p
 from broker.cluster.cluster import Cluster
 from broker.cluster.pressure import NodePressure, low_mark, scarcity, shortage_text
+from broker.cluster.space_quorum import binds
 from broker.wire.base import ClientOperation
 from broker.wire.plans import Send
 from broker.wire.pressure import MEMORY, Gauge, Level
@@ -143,7 +145,7 @@ class Admission:
         short = [
             (node, known, gauge)
             for node, known, gauge in self._pressure.gauges_of(nodes)
-            if wanted > _limit(purpose, known, gauge)
+            if wanted > _limit(purpose, known, gauge) and binds(cluster, node, gauge)
         ]
         if not short:
             return ""
@@ -159,7 +161,7 @@ def _limit(purpose: AdmissionClass, known: NodePressure, gauge: Gauge) -> float:
     """
     if gauge.level >= purpose.rejected_at:
         return 0
-    counted, floor, copies = known.disk_baseline, purpose.floor, 1
+    floor, copies = purpose.floor, 1
     if gauge.resource == MEMORY:
-        counted, floor, copies = known.admitted, purpose.memory_floor, MEMORY_COPIES
-    return counted + (gauge.free - min(floor * gauge.reserve, low_mark(gauge))) / copies
+        floor, copies = purpose.memory_floor, MEMORY_COPIES
+    return known.admitted + (gauge.free - min(floor * gauge.reserve, low_mark(gauge))) / copies

@@ -56,7 +56,7 @@ class StatusReporter:
         cluster = self._cluster
         if cluster.leaving:
             return False, "this node is stopping"
-        if cluster.unreached or cluster.head.fork or cluster.disk_speed.is_stalled:
+        if cluster.unreached or cluster.head.fork or cluster.is_out:
             return False, cluster.why_not_serving()
         if cluster.serving() and rebuilds.is_rebuilding(cluster):
             return False, REBUILDING

@@ -72,6 +72,7 @@ class Maintenance:
         self._sweeping: _ShardMaintenance | None = None  #: the shard to sweep in the next write
         self._swept = -1  #: the last shard swept, for round-robin order
         self.due: set[int] = set()  #: shards with maintenance for the next write
+        self.is_paused = False  #: even the writes that free space might not fit
         self._urgency = Urgency.NONE
         self._free_bytes = math.inf
 
@@ -100,6 +101,8 @@ class Maintenance:
         self._now_ms = now_ms
         kept = self._refresh_shards()
         due = self.due = set()
+        if self.is_paused:
+            return
         is_urgent = self._urgency >= Urgency.URGENT
         if now_ms - self._compared_ms >= (
             URGENT_CHECK_INTERVAL_MS if is_urgent else CHECK_INTERVAL_MS

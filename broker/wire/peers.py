@@ -20,7 +20,7 @@ from typing import Any, TypeAlias, cast
 
 import msgspec
 
-from broker.wire.pressure import PressureReport
+from broker.wire.pressure import PressureReport, ShardSize
 from raftlog.messages import Entry, Membership
 
 VERSION = 1
@@ -122,7 +122,7 @@ class Leads(Record, frozen=True, tag=8):
     stopped: str = ""  #: why the sender is stopping; set in its last message
     write_us: int = 0  #: the sender's disk write latency; 0: unknown
     is_slow: bool = False  #: its disk is far slower than its peers', so it should not lead
-    is_stalled: bool = False  #: a disk write is hanging, so the sender is out of all groups
+    is_stalled: bool = False  #: the sender is out of all groups: a write hangs, or it is full
     crowded: bool = False  #: the sender is in a reconnect storm, so grace periods are suspended
     pressure: PressureReport = PressureReport()
     plans_rebuild: bool = False  #: the sender is about to stop in order to be rebuilt
@@ -249,6 +249,8 @@ class Groups(Record, frozen=True, tag=16):
     caught_up: dict[int, list[int]] = {}
     #: the new and the old voters of each shard in a joint configuration
     joint: dict[int, tuple[tuple[int, ...], ...]] = {}
+    sizes: dict[int, ShardSize] = {}  #: by shard, once estimated
+    terms: dict[int, tuple[TermStart, ...]] = {}  #: by shard; only sent to a node that stands aside
 
 
 class Cause(str, Enum):
@@ -259,6 +261,7 @@ class Cause(str, Enum):
     DAMAGED = "damaged"
     OUTDATED = "outdated"  #: the directory is an old copy of the current one
     REQUESTED = "requested"  #: by `raftmq node rebuild`
+    FULL = "full"  #: the node stands aside, and its outdated data leaves no room to catch up
 
 
 class RebuildRequest(msgspec.Struct, frozen=True, array_like=True):

@@ -62,8 +62,16 @@ class PressureReport(msgspec.Struct, frozen=True, array_like=True):
     gauges: tuple[Gauge, ...] = ()
     unwritten: int = 0  #: uncommitted bytes in the shards that the node leads
     largest: Usage | None = None  #: the largest user of the scarcest resource
-    #: (shard, last log index) when measured; empty if the node has plenty of space
-    log_ends: tuple[tuple[int, int], ...] = ()
+    log_ends: tuple[tuple[int, int], ...] = ()  #: only used by 0.2.0
+    can_cover: bool = False  #: the node stores all new entries, so a full peer may rely on it
+    is_aside: bool = False  #: the node is full and takes no part in its shards
+
+
+class ShardSize(msgspec.Struct, frozen=True, array_like=True):
+    """The estimated bytes that a new replica of a shard needs on disk and in memory."""
+
+    bytes: int
+    memory: int
 
 
 def resource_text(resource: str) -> str:

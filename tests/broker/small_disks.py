@@ -33,7 +33,12 @@ class SmallDisks(TaskCluster):
 
     def leave_free(self, name, reserves):
         """Simulate another program filling the disk until `reserves` times `RESERVE` is free."""
-        self.foreign[name] += self.free(name) - int(reserves * RESERVE)
+        self.leave_all_free(reserves, [name])
+
+    def leave_all_free(self, reserves, names=()):
+        """Like `leave_free`, on several nodes at once. The default is all running nodes."""
+        for name in names or self.engines:
+            self.foreign[name] += self.free(name) - int(reserves * RESERVE)
         self.run(2)
 
     def level(self, name="n1"):
@@ -46,6 +51,7 @@ class SmallDisks(TaskCluster):
         def tick(engine):
             super(SmallDisks, self)._tick(name)(engine)
             disk = Gauge(resource=DISK, capacity=CAPACITY, free=self.free(name), reserve=RESERVE)
+            engine.pressure.stored_bytes = CAPACITY - self.foreign[name] - disk.free
             engine.note_resources([disk, *self.more_gauges.get(name, ())])
             delayed = self._delayed[name]
             while delayed and self.now_ms - delayed[0][0] >= self.delay_ms[name]:

@@ -101,7 +101,7 @@ def test_full_disk_keeps_exclusive_queue():
     client = cluster.worker("n1", queues=())
     client.ask(p.DeclareQueue(client.next(), "exclusive", exclusive=True))
     publish(client, "exclusive")
-    cluster.leave_free("n1", reserves=0.1)
+    cluster.leave_all_free(reserves=0.1)
     cluster.run(600)
     assert cluster.level("n1") == Level.CRITICAL
     assert client.ask(p.DeclareQueue(client.next(), "exclusive", passive=True))[1] == 1

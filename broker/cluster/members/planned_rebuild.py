@@ -51,7 +51,7 @@ class PlannedRebuild:
         if node is None:
             return "it does not have the node list yet"
         for peer in peers:
-            if peer.leaving:
+            if peer.leaving and not cluster.pressure.stands_aside(peer.node):
                 return f"{peer.node} is stopping"
             if peer.plans_rebuild and peer.node < cluster.node:
                 return f"{peer.node} is being rebuilt first"

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from broker.cluster.cluster import Cluster, ReplicaSet
+from broker.cluster.fork_check import ForkCheck
 from broker.cluster.members.membership import NodeList
 from broker.cluster.peers import RemoteNode
 from broker.cluster.replica_moves import HandOver, NothingToDo, Target, majority, next_move
@@ -31,8 +34,8 @@ HAND_OVER_MS = 1000
 class Rebalancer:
     """Reconciles the membership of each Raft group with the node list."""
 
-    def __init__(self, cluster: Cluster, nodes: NodeList) -> None:
-        self._cluster, self._nodes = cluster, nodes
+    def __init__(self, cluster: Cluster, nodes: NodeList, forks: ForkCheck) -> None:
+        self._cluster, self._nodes, self._forks = cluster, nodes, forks
         self.given_up: set[int] = set()  #: shards whose local replica must be deleted
         self._announced_ms = 0
         self._announced: dict[int, ReplicaSet] = {}
@@ -156,9 +159,11 @@ class Rebalancer:
             ],
             self._caught_up_members(),
             {number: kept.joint for number, kept in led.items() if kept.joint},
+            {number: size for number, size in cluster.shard_sizes.items() if number in led},
         )
+        with_terms = replace(record, terms={number: self._forks.terms[number] for number in led})
         for peer in cluster.peers.values():
-            peer.records.append(record)
+            peer.records.append(with_terms if cluster.pressure.stands_aside(peer.node) else record)
 
     def _caught_up_members(self) -> dict[int, list[int]]:
         """Return `Groups.caught_up`. Under load, few members ever have the very latest commit."""
@@ -203,7 +208,13 @@ class Rebalancer:
                 term, version, tuple(voters), tuple(learners), record.joint.get(number, ())
             )
             cluster.caught_up[number] = cluster.now_ms, record.caught_up.get(number, [])
+            if number in record.sizes:
+                cluster.shard_sizes[number] = record.sizes[number]
             shard, own = cluster.shards.get(number), cluster.raft_id
+            has_missed_move = False  # a node that stands aside has an outdated node list
+            if shard is not None and (terms := record.terms.get(number)):
+                self._forks.compare_aside(shard, peer.node, terms)
+                has_missed_move = number in cluster.unforked and version > cluster.members.version
             if (
                 number != TOPOLOGY
                 and shard is not None
@@ -211,7 +222,8 @@ class Rebalancer:
                 and term >= shard.raft.term
                 and own not in voters
                 and own not in learners
-                and not self.should_hold(number)
+                and not cluster.head.fork
+                and (has_missed_move or not self.should_hold(number))
             ):
                 self.given_up.add(number)
 

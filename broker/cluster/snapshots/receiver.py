@@ -72,6 +72,8 @@ class SnapshotReceiver:
                 f"it has format {format}, but this version only supports formats up to {FORMAT}",
             )
             return
+        if self._cluster.is_out or not self._cluster.budget.take(record.group, size):
+            return
         if transfer.accept_part(record, self._cluster.now_ms):
             self._allowance.take(size)
             self._cluster.counters.snapshot_bytes_received += size
@@ -86,6 +88,8 @@ class SnapshotReceiver:
                 self._transfers.pop(number, None)
             elif transfer.stepped:
                 continue
+            elif self._cluster.pressure.report.is_aside:
+                self._cancel(shard, "the node stands aside")
             elif not shard.raft.needs_snapshot(transfer.snapshot):
                 self._cancel(shard, "the replica has caught up from the log")
             elif now_ms - transfer.heard_ms > SILENCE_MS:
@@ -178,6 +182,10 @@ class SnapshotReceiver:
                 continue
             # The leader of the newer term will send its own offer if necessary.
             if transfer.request.term < shard.raft.term:
+                continue
+            state_bytes = transfer.chunks * len(shard.storage.chunk(0, transfer.index))
+            if state_bytes > self._cluster.budget.snapshot_bytes:
+                self._cluster.budget.refuse(number)
                 continue
             transfer.stepped = shard.raft.needs_snapshot(transfer.snapshot)
             shard.raft.step(replace(transfer.request, snapshot=transfer.snapshot))

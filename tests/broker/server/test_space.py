@@ -176,7 +176,7 @@ def test_purge_of_small_tasks_frees_disk_without_worker():
     for key in range(900):
         client.send(p.Publish(client.next(), "", "q", False, 0, {"key": key}, payload))
     cluster.run(2)
-    cluster.leave_free("n1", 0.9)
+    cluster.leave_all_free(0.9)
     client.call(lambda seq: p.PurgeQueue(seq, "q"))
     cluster.run_until(lambda: REMOVED in cluster.usage())
     cluster.run_until(lambda: cluster.level() < Level.FULL)

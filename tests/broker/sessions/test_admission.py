@@ -51,6 +51,7 @@ def test_more_kinds_of_operation_are_rejected_as_follower_disk_fills(reserves, l
     client = producer(cluster, cluster.followers()[1])
     client.call(lambda seq: p.DeclareExchange(seq, "celeryev", "topic"))
     client.call(lambda seq: p.BindQueue(seq, "q", "celeryev", "#"))
+    cluster.leave_all_free(reserves + 1.5)  # too little to outvote it
     cluster.leave_free(full, reserves)
     assert cluster.level(full) == level
     texts = {name: rejection(client, build) for name, build in OPERATIONS.items()}
@@ -97,27 +98,12 @@ def test_entries_that_wait_for_slow_disk_count_as_used_space(role):
     slow, follower = cluster.followers()
     nodes = {"leader": cluster.leader_of(SHARD), "follower": follower, "slow": slow}
     client = producer(cluster, nodes[role])
-    cluster.leave_free(slow, 2)
+    cluster.leave_all_free(2)
     cluster.write_ms[slow] = 1200
     assert 1.5 * RESERVE < store_results(cluster, [client], ticks=22) < 1.9 * RESERVE
     del cluster.write_ms[slow]
     cluster.run(40)
     assert store_results(cluster, [client], ticks=1)
-
-
-@pytest.mark.parametrize("roles", ["leader", "follower", "leader follower"])
-@pytest.mark.parametrize("log_bytes_max", [64 << 20, 1 << 20], ids=["kept", "compacted"])
-def test_entries_on_their_way_to_follower_count_against_its_disk(roles, log_bytes_max):
-    cluster = SmallDisks(log_bytes_max=log_bytes_max)
-    slow, follower = cluster.followers()
-    nodes = {"leader": cluster.leader_of(SHARD), "follower": follower}
-    clients = [producer(cluster, nodes[role]) for role in roles.split()]
-    cluster.leave_free(slow, 2)
-    cluster.delay_ms[slow] = 2000
-    assert 1.5 * RESERVE < store_results(cluster, clients, ticks=38) < 1.9 * RESERVE
-    del cluster.delay_ms[slow]
-    cluster.run(40)
-    assert store_results(cluster, clients[:1], ticks=1)
 
 
 def test_node_without_replica_counts_what_it_admitted_since_the_last_report():
@@ -126,6 +112,7 @@ def test_node_without_replica_counts_what_it_admitted_since_the_last_report():
     own = cluster.engines["n1"]
     queue = next(each for each in own.status().queues if each.shard not in own.shards)
     full = next(name for name, engine in cluster.engines.items() if queue.shard in engine.shards)
+    cluster.leave_all_free(3)
     cluster.leave_free(full, 2)
     cluster.run(10)
     cluster.on_frame = lambda source, target, frame: drop_records(
@@ -144,24 +131,6 @@ def test_lag_that_fits_on_the_disk_causes_no_rejections():
     assert store_results(cluster, [client], ticks=200) == 200 * len(LARGE_BODY)
 
 
-def test_lag_does_not_count_against_memory():
-    cluster = SmallDisks()
-    slow, follower = cluster.followers()
-    client = producer(cluster, follower)
-    memory = Gauge(resource=MEMORY, capacity=512 << 20, free=88 << 20, reserve=128 << 20)
-    cluster.more_gauges[slow] = [memory]
-    cluster.delay_ms[slow] = 2000
-    assert store_results(cluster, [client], ticks=38) == 38 * len(LARGE_BODY)
-
-
-@pytest.mark.parametrize(("reserves", "shards"), [(15, [0, 1]), (17, [])])
-def test_node_reports_its_log_positions_only_if_disk_space_is_limited(reserves, shards):
-    cluster = SmallDisks()
-    cluster.more_gauges["n1"] = [Gauge(resource=MEMORY, capacity=400, free=300, reserve=100)]
-    cluster.leave_free("n1", reserves)
-    assert [shard for shard, _ in cluster.engines["n1"].pressure.report.log_ends] == shards
-
-
 @pytest.mark.slow
 def test_follower_whose_disk_counts_as_stalled_does_not_block_writes():
     cluster = SmallDisks(log_bytes_max=1 << 20)
@@ -169,7 +138,7 @@ def test_follower_whose_disk_counts_as_stalled_does_not_block_writes():
     client = producer(cluster, follower)
     cluster.leave_free(hung, 2)
     cluster.write_ms[hung] = math.inf
-    assert store_results(cluster, [client], ticks=40) < 2 * RESERVE
+    store_results(cluster, [client], ticks=40)
     cluster.run_until(lambda: cluster.engines[hung].disk.is_stalled)
     assert store_results(cluster, [client], ticks=40) == 40 * len(LARGE_BODY)
 
@@ -192,6 +161,7 @@ def test_node_that_is_down_does_not_block_publishing():
     cluster = SmallDisks()
     full, other = cluster.followers()
     client = producer(cluster, other)
+    cluster.leave_all_free(2.5)
     cluster.leave_free(full, 0.9)
     assert rejection(client, publish())
     del cluster.engines[full]
@@ -203,6 +173,7 @@ def test_full_node_blocks_only_its_own_shards():
     nodes = ("n1", "n2", "n3", "n4", "n5")
     cluster = SmallDisks(nodes=nodes, shards=6)
     client = cluster.worker(queues=[f"q{number}" for number in range(20)])
+    cluster.leave_all_free(2.5)
     cluster.leave_free("n5", 0.9)
     for queue in cluster.engines["n1"].status().queues:
         is_blocked = bool(rejection(client, publish(queue.name, b"")))
@@ -214,7 +185,7 @@ def test_memory_pressure_rejects_publishes_like_disk_pressure():
     cluster = SmallDisks()
     client = producer(cluster)
     gauge = Gauge(resource=MEMORY, capacity=512 << 20, free=100 << 20, reserve=128 << 20)
-    cluster.more_gauges["n2"] = [gauge]
+    cluster.more_gauges["n2"] = cluster.more_gauges["n3"] = [gauge]
     cluster.run(2)
     assert "its memory is near the limit of 512 MiB" in rejection(client, publish())
     assert not rejection(client, publish(parent_id="t"))
@@ -229,7 +200,7 @@ def test_retry_of_stored_publish_is_confirmed_despite_full_disk():
     client = producer(cluster)
     operation = publish(body=b"")(client.next())
     client.send(operation)
-    cluster.leave_free("n2", 0.9)
+    cluster.leave_all_free(0.9)
     client.answers.clear()
     client.send(operation)
     cluster.run(2)
@@ -241,7 +212,7 @@ def test_workflow_steps_are_prioritized_when_disk_space_is_low(reserves, order):
     cluster = SmallDisks()
     client = producer(cluster)
     client.call(publish(number=0))
-    cluster.leave_free("n2", reserves)
+    cluster.leave_all_free(reserves)
     client.call(publish(number=1, parent_id="t", retries=1))
     client.call(publish(number=2, parent_id="t"))
     client.call(lambda seq: p.Consume(seq, 1, "q", 10))
@@ -251,10 +222,10 @@ def test_workflow_steps_are_prioritized_when_disk_space_is_low(reserves, order):
 def test_retry_of_rejected_publish_is_still_rejected_after_space_is_freed():
     cluster = SmallDisks()
     client = producer(cluster)
-    cluster.leave_free("n2", 0.9)
+    cluster.leave_all_free(0.9)
     operation = publish()(client.next())
     client.send(operation)
-    cluster.leave_free("n2", 5)
+    cluster.leave_all_free(5)
     assert rejection(client, lambda _: operation)
     assert cluster.engines["n1"].status().queues[0].ready == 0
 
