@@ -152,6 +152,7 @@ class Node:
             incarnation=charter.incarnation,
             random=random.Random(),
             log=RateLimitedLog(log, logging.INFO),
+            warn=RateLimitedLog(log, logging.WARNING),
             detail=RateLimitedLog(SESSIONS, logging.DEBUG),
             auth=self._auth,
             open_to_everybody=self._exposure.warning,

@@ -8,10 +8,13 @@ from pathlib import Path
 from typing import Final
 
 from broker.cluster.members.identity import ClusterIdentity
+from broker.cluster.pressure import room
+from broker.cluster.standing_aside import REBUILT
 from broker.server.engine import Engine
 from broker.server.markers import Marker
 from broker.server.replaced_data import delete_replaced
 from broker.wire.peers import Cause
+from broker.wire.pressure import DISK
 
 CHECK_S: Final = 0.5
 log = logging.getLogger("raftmq.node")
@@ -20,7 +23,7 @@ log = logging.getLogger("raftmq.node")
 async def finish_rebuild(
     engine: Engine, path: Path, charter: ClusterIdentity, *, is_new: bool
 ) -> None:
-    """Audit a rebuild, and delete the previous data once this node has taken over."""
+    """Audit a rebuild, and delete the previous data once it is unneeded or in the way."""
     if not charter.incarnation:
         return
     what = {"incarnation": charter.incarnation, "cause": charter.cause}
@@ -29,6 +32,9 @@ async def finish_rebuild(
     was_rebuilding = is_new
     while not engine.readiness()[0]:
         await asyncio.sleep(CHECK_S)
+        gauges = engine.pressure.report.gauges
+        if any(each.resource == DISK and room(each) < REBUILT for each in gauges):
+            await asyncio.to_thread(delete_replaced, path)
         was_rebuilding |= engine.is_rebuilding and engine.serving()
     await asyncio.to_thread(delete_replaced, path)
     if was_rebuilding:

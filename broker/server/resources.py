@@ -157,6 +157,7 @@ class ResourceMonitor:
             counters.disk_free = None
             return []
         file = self._store.file_usage()
+        self._engine.pressure.stored_bytes = file.size - file.free
         growth = {STORE: (config.store_bytes_max, config.store_bytes_max - file.size)}
         if disk.f_blocks:
             growth[DISK] = disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize
@@ -185,6 +186,8 @@ class ResourceMonitor:
     def _log_level(self) -> None:
         pressure, node = self._engine.pressure, self._config.node_id
         level, before, gauge = pressure.level, self._logged, pressure.scarcest
+        if not pressure.rejection:
+            level = min(level, Level.LOW)  # the other nodes continue without this one
         if level == before or gauge is None:
             return
         self._logged = level
