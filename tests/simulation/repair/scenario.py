@@ -66,6 +66,7 @@ class RepairScenario(Scenario):
         super().__init__(seed, chaos_ms, faults, tell, _draw_setting(seed))
         self.operator = RepairOperator(self)
         self._is_founded = False
+        self._settled_size = len(self.nodes)  #: a new member adds no safety until its change ends
         self.world.after(CHECK_INTERVAL_MS, self._track_repairs)
 
     def _new_checker(self) -> RepairChecker:
@@ -102,12 +103,14 @@ class RepairScenario(Scenario):
         members = self.checker.members
         staying = len(members.in_state(NodeState.MEMBER)) - removals - self.operator.is_removing
         sizes = [len(voters) for _, voters in self.checker.voter_sets()]
-        return 2 * len(lost) < min([staying, *sizes])
+        return 2 * len(lost) < min([staying, self._settled_size, *sizes])
 
     def _track_repairs(self) -> None:
         """Count a node as whole once it reports that, and stop one that was removed meanwhile."""
         self.world.after(CHECK_INTERVAL_MS, self._track_repairs)
         members = self.checker.members
+        if members.version and members.is_settled():
+            self._settled_size = len(members.in_state(NodeState.MEMBER))
         if not self._is_founded and self.checker.books[0].machine.features >= Release.V0_3:
             self._is_founded = self.operator.is_cluster_healthy()
         for node in self.nodes.values():
