@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.end_to_end.celery_load import celery_load
+from tests.end_to_end.members import done
 from tests.end_to_end.rebuilds import FAULTS, fail_in_turn, start_from, take_snapshot, wait_rebuilt
 from tests.upgrade.earlier import LATEST, MixedVersionCluster, NoHistory, check_out
 from tests.upgrade.rolling import replace
@@ -19,13 +20,14 @@ def test_upgraded_nodes_are_rebuilt(tmp_path: Path) -> None:
         code = check_out(tmp_path / "earlier", LATEST)
     except NoHistory as why:
         pytest.skip(str(why))
-    with MixedVersionCluster(tmp_path / "cluster", code) as cluster:
+    with MixedVersionCluster(tmp_path / "cluster", code, RAFTMQ_HOLD_UPGRADES="true") as cluster:
         cluster.wait_ready()
         first = cluster.node("n1")
         with celery_load(cluster.url, tmp_path) as load:
             before_upgrade = take_snapshot(cluster, first)
             for node in cluster.nodes:
                 replace(cluster, node.id, kill=False)
+            done(cluster, "finalize", "--yes")
             fail_in_turn(cluster, FAULTS, load)
             start_from(cluster, first, before_upgrade)
             wait_rebuilt(cluster, first, 2)
