@@ -10,7 +10,8 @@ import asyncio
 import logging
 import time
 from collections.abc import Collection
-from contextlib import suppress
+from contextlib import closing, suppress
+from dataclasses import replace
 from functools import partial
 
 import msgspec
@@ -27,7 +28,7 @@ from broker.cluster.members.identity import (
     encode_join,
     founding_identity,
 )
-from broker.config import Config
+from broker.config import Config, single_node_members, split_address
 from broker.server.exposure import check_exposure
 from broker.server.joining import (
     SILENT_MAX,
@@ -38,10 +39,12 @@ from broker.server.joining import (
     through_peers,
 )
 from broker.server.net.certificates import Certificates, log_incoming_tls_failure
+from broker.server.net.peer_auth import PeerAuthenticator
 from broker.server.net.router_socket import Port
 from broker.server.net.socket_watcher import SocketWatcher
 from broker.shard.limits import limits_as_dict
 from broker.shard.opening import initial_limits
+from broker.wire.peers import PeerProtocolError, decode_peer_frame
 from broker.wire.zmtp import UNKNOWN_SENDER_BYTES_MAX
 
 REQUEST_INTERVAL_S = 0.25
@@ -50,6 +53,8 @@ ABSENT_S = 5.0
 
 The wait costs nothing, because the node could not serve clients alone.
 """
+CALLERS_S = 3.0
+"""Seconds that a node which lists no peers listens for any. They reconnect twice per second."""
 ANSWERS_MAX = 100
 """Maximum number of unsent responses per connection. Beyond it, the connection is closed."""
 log = logging.getLogger("raftmq.node")
@@ -87,6 +92,47 @@ async def bootstrap_cluster(
     return config, charter
 
 
+async def with_callers(config: Config) -> Config:
+    """Return the settings, with `join` set if they list no peers but a peer contacts this node.
+
+    The first node of a cluster that grew from one may still list only itself. Without its data, it
+    would create a second cluster. A node at the default address is spared the wait.
+    """
+    is_local = config.cluster_nodes == single_node_members(config.node_id, config.peer_port)
+    if is_local or through_peers(config).join:
+        return config
+    port = _open_peer_port(config, proofs_of(config))
+    if port is None:
+        return config
+    with closing(SocketWatcher(asyncio.get_running_loop())) as watch, closing(port):
+        port.listen(watch, lambda: None)
+        for _ in range(int(CALLERS_S / REQUEST_INTERVAL_S)):
+            await asyncio.sleep(REQUEST_INTERVAL_S)
+            for _, data in port.take():
+                with suppress(PeerProtocolError):
+                    frame = decode_peer_frame(data)
+                    is_member = frame.target == config.node_id and frame.target_disk
+                    if is_member and all(split_address(frame.endpoint)):
+                        return replace(config, join=frame.endpoint)
+    return config
+
+
+def _open_peer_port(config: Config, proofs: PeerAuthenticator) -> Port | None:
+    certificates = Certificates(config) if config.tls_cert else None
+    try:
+        return Port(
+            config.peer_host,
+            config.peer_port,
+            frames_max=ANSWERS_MAX,
+            message_bytes_max=UNKNOWN_SENDER_BYTES_MAX,
+            tls=certificates.server if certificates is not None else lambda: None,
+            on_fault=log_incoming_tls_failure,
+            proofs=proofs,
+        )
+    except OSError:
+        return None  # `Node` reports the error when it binds the same address
+
+
 class _FounderExchange:
     """Exchanges join requests with the other founders over the regular peer ports."""
 
@@ -98,26 +144,14 @@ class _FounderExchange:
         self._ask = encode_join(own)
         self._node, self._came = config.node_id, asyncio.Event()
         self._proofs = proofs = proofs_of(config)
-        certificates = Certificates(config) if config.tls_cert else None
         self._links = [
             connect_to_peer(peer, watch, config, proofs, partial(self._handle_response, peer.id))
             for peer in config.cluster_nodes
             if peer.id != config.node_id
         ]
-        self._port: Port | None = None
-        try:
-            self._port = Port(
-                config.peer_host,
-                config.peer_port,
-                frames_max=ANSWERS_MAX,
-                message_bytes_max=UNKNOWN_SENDER_BYTES_MAX,
-                tls=certificates.server if certificates is not None else lambda: None,
-                on_fault=log_incoming_tls_failure,
-                proofs=proofs,
-            )
-        except OSError:
-            return  # `Node` reports the error when it binds the same address
-        self._port.listen(watch, self._came.set)
+        self._port = _open_peer_port(config, proofs)
+        if self._port is not None:
+            self._port.listen(watch, self._came.set)
 
     async def negotiate(self, stopped: asyncio.Event) -> NextStep:
         """Poll the other founders until the next step is decided, and return that step.

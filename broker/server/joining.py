@@ -41,6 +41,7 @@ from raftlog.store.store import DISK_ID_BYTES
 
 ASK_S = 1.0
 LOOK_S = 0.05
+REBUILD_ASK_STEPS = 2
 SILENT_MAX = 5
 """Number of join requests after which a link that has received nothing is reconnected."""
 LOG_EVERY = 15
@@ -191,8 +192,11 @@ async def _request_join(
             proofs.reload_if_changed()
             for link in links:
                 link.heartbeat(SILENT_MAX)
-                link.send(encode_join(request.ask))
-            for _ in range(int(ASK_S / LOOK_S)):
+            for step in range(int(ASK_S / LOOK_S)):
+                # A rebuild takes several exchanges, during which the cluster has a copy too few.
+                if step == 0 or (request.ask.rebuild and step % REBUILD_ASK_STEPS == 0):
+                    for link in links:
+                        link.send(encode_join(request.ask))
                 await asyncio.sleep(LOOK_S)
                 while answers:
                     answer = request.handle_response(answers.pop(0))

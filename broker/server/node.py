@@ -41,6 +41,7 @@ from broker.errors import FormatTooNew, StateDiffered, StateDiffers
 from broker.http.aiohttp_version import aiohttp_warning
 from broker.security.credentials import Secret
 from broker.server.audit_writer import AuditWriter
+from broker.server.bootstrap import with_callers
 from broker.server.client_auth import client_auth
 from broker.server.engine import Engine
 from broker.server.exposure import Exposure
@@ -843,7 +844,8 @@ async def _run(config: Config, given: Collection[str], restart: Restart | None) 
             node = Node(*told)
             break
         except (StoreError, StateDiffered) as error:
-            if (restart := restart_after(error, told[0], peers)) is None:
+            config = told[0] if peers else await with_callers(told[0])
+            if (restart := restart_after(error, config, peers)) is None:
                 raise
             log.error("%s", error)
         if restart.cause is not None:

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from broker.cluster.members.identity import ClusterIdentity, founding_identity
 from broker.config import Config, join_address
 from broker.errors import ConfigError, StateDiffered
-from broker.server.bootstrap import bootstrap_cluster
+from broker.server.bootstrap import bootstrap_cluster, with_callers
 from broker.server.exposure import check_exposure
 from broker.server.joining import join, startup_context, stored_owner, through_peers
 from broker.server.markers import Marker
@@ -74,6 +74,8 @@ async def prepare_start(
     Raise `ConfigError` or a `StoreError` if the node cannot start.
     """
     path = Path(config.data_dir)
+    if is_new(path) or Marker.OUTDATED.is_in(path):
+        config = await with_callers(config)
     check_exposure(through_peers(config))
     if restart is not None and restart.cause is None:
         if not await pause_before_reopening(config):

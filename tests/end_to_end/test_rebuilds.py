@@ -152,7 +152,11 @@ def test_node_that_began_as_a_single_server_is_rebuilt(tmp_path: Path, fault: Fa
         first = cluster.node("n1")
         add(cluster, "n2")
         add(cluster, "n3")
-        cluster.founders = cluster.nodes  # as docs/operations/single-server.md prescribes
+        # It lists only itself, and like a node on its own machine, not at the default address.
+        arguments = cluster.arguments
+        cluster.arguments = lambda node: [
+            word.replace("n1:127.0.0.1", "n1:localhost") for word in arguments(node)
+        ]
         with celery_load(cluster.url, tmp_path):
             fault(cluster, first)
             wait_rebuilt(cluster, first)
