@@ -11,6 +11,7 @@ from broker.server.audit_writer import AuditWriter
 from broker.server.markers import Marker
 from broker.server.resources import BALLAST_FILE
 from broker.wire.access import AuditRecord
+from tests.end_to_end.celery_load import celery_load
 from tests.end_to_end.disks import DISK_OF_ONE_BYTES, fill_disk, small
 from tests.end_to_end.rebuilds import empty, request_rebuild, wait_logged, wait_rebuilt
 from tests.end_to_end.traffic import assert_each_once, publish, receive
@@ -33,6 +34,24 @@ def take_last_byte(cluster: Cluster, disk: Path) -> Path:
     other = fill_disk(disk)
     cluster.resume("n3")
     return other
+
+
+@pytest.mark.parametrize(
+    "settings", [{}, pytest.param({"RAFTMQ_WRITE_THREAD_US": "0"}, marks=pytest.mark.long)]
+)
+def test_failed_write_does_not_end_process(
+    tmp_path: Path, disk: Path, settings: dict[str, str]
+) -> None:
+    with Cluster(tmp_path, settings=settings) as cluster:
+        cluster.wait_ready()
+        node = cluster.node("n3")
+        with celery_load(cluster.url, tmp_path) as load:
+            publish(cluster.url, "work", range(200))
+            other = take_last_byte(cluster, disk)
+            wait_logged(node, PAUSE)
+            load.wait_more()
+            other.unlink()
+            wait_rebuilt(cluster, node, incarnation=0)
 
 
 @pytest.mark.long

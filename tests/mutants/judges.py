@@ -160,6 +160,16 @@ CLUSTER = Judge("cluster", lambda seed: scenario.run(seed, CHAOS_MS), seeds=100)
 REPAIR = Judge("repair", lambda _: _run_tests("tests/simulation/repair"), seeds=1)
 """Cluster simulation with faults of data directories, on fixed schedules."""
 
+FULL_NODES = Judge(
+    "full nodes", lambda _: _run_tests("tests/simulation/repair", "-k", "full_node"), seeds=1
+)
+"""The schedules of `REPAIR` that fill a disk or memory."""
+
+STANDING_ASIDE = Judge(
+    "standing aside", lambda _: _run_tests("tests/broker/cluster/test_standing_aside.py"), seeds=1
+)
+"""Engine tests of full nodes with results and forks, which the repair simulation lacks."""
+
 OLD_DISKS = Judge(
     "old disks", lambda _: _run_tests("tests/broker/cluster/test_old_disks.py"), seeds=1
 )

@@ -41,6 +41,8 @@ FAILURE_MODES = (
     "deaf",  # can send to other nodes, but not receive
     "mute",  # can receive from other nodes, but not send
     "bridge",  # reaches only one node of the majority, which relays its messages
+    "full disk",
+    "full memory",
 )
 
 
@@ -133,6 +135,10 @@ class MajorityPhase:
             node.hold()
             node.pause()
             return
+        if way.startswith("full"):
+            fill = node.fill_disk if way == "full disk" else node.fill_memory
+            fill(0 if node.earlier else 0.5)  # at an earlier level, it would block publishing
+            return
         known = majority[0] if way == "bridge" else ""
         to = [(name, other) for other in others if other != known and way != "deaf"]
         back = [(other, name) for other in others if other != known and way != "mute"]
@@ -166,7 +172,10 @@ class MajorityPhase:
             (shard := node.engine.shards.get(number)) is not None and shard.in_service
             for node in self._scene.nodes.values()
             if node.engine is not None
-            and (node.name not in self.broken or self.broken[node.name].startswith("bridge"))
+            and (
+                node.name not in self.broken
+                or self.broken[node.name].startswith(("bridge", "full"))
+            )
         )
 
     def _probe(self, client: SimClient, queue: str) -> str:

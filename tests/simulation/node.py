@@ -16,12 +16,13 @@ import msgspec
 
 from broker.config import Config, Peer, raft_id
 from broker.server.engine import Engine
+from broker.server.resources import MEMORY_SHARE
 from broker.shard.opening import voters
 from broker.shard.shard import Shard
 from broker.wire.commands import Batch
 from broker.wire.features import Release
 from broker.wire.peers import Detour, decode_peer_frame, encode_peer_frame
-from broker.wire.pressure import DISK, Gauge
+from broker.wire.pressure import DISK, MEMORY, Gauge
 from raftlog.memory_store import MemoryStore
 from raftlog.messages import EntryKind
 from raftlog.write import GroupWrite
@@ -80,6 +81,8 @@ class SimNode:
         self._chance = world.random_stream(self.name)
         self._write_ms, self._slow_until, self._stalled_until = WRITE_MS, 0.0, 0.0
         self._capacity = 0  #: disk capacity; 0 means unlimited
+        self._reserve = RESERVE
+        self._free_memory = 0  #: 0 means unlimited
         self.wiped = False  #: the disk was lost
         self.gone = False  #: the cluster has dismissed this node
         self._cluster_id = (founding or config).cluster_id
@@ -201,9 +204,14 @@ class SimNode:
         """Prevent new writes from completing until `for_ms` has passed."""
         self._stalled_until = self._world.now + for_ms
 
-    def fill_disk(self, reserves: float) -> None:
+    def fill_disk(self, reserves: float, reserve: int = RESERVE) -> None:
         """Fill the disk until only `reserves` times the reserve is free; 0 frees the disk."""
-        self._capacity = reserves and stored_bytes(self.disk) + int(reserves * RESERVE)
+        self._capacity = reserves and stored_bytes(self.disk) + int(reserves * reserve)
+        self._reserve = reserve
+
+    def fill_memory(self, reserves: float) -> None:
+        """Use memory until only `reserves` times the reserve is free; 0 frees the memory."""
+        self._free_memory = int(reserves * RESERVE)
 
     def hold(self) -> None:
         """Ignore scheduled restarts and resumptions until `repair` is called."""
@@ -211,7 +219,7 @@ class SimNode:
 
     def repair(self) -> None:
         """Clear the node's disk and process faults, and resume or restart it."""
-        self.held, self._capacity = False, 0
+        self.held, self._capacity, self._free_memory = False, 0, 0
         self._slow_until = self._stalled_until = self.dies_installing_ms = 0.0
         self.resume()
         self.restart()
@@ -248,12 +256,18 @@ class SimNode:
         self.ticks += 1
         engine.tick(int(self.clock.now), self._unix_ms(), self._passed)
         self._idle_ticks, self._passed, self._has_ticked = 1, 0, True
-        if self._capacity:
-            free = self._capacity - stored_bytes(self.disk)
-            gauge = Gauge(resource=DISK, capacity=self._capacity, free=free, reserve=RESERVE)
-            engine.note_resources([gauge])
-        elif engine.pressure.report.gauges:
-            engine.note_resources([])
+        self._measure(engine)
+
+    def _measure(self, engine: Engine) -> None:
+        gauges = []
+        if capacity := self._capacity:
+            used = engine.pressure.stored_bytes = stored_bytes(self.disk)
+            free = max(0, capacity - used)
+            gauges.append(Gauge(resource=DISK, capacity=capacity, free=free, reserve=self._reserve))
+        if free := self._free_memory:
+            limit = MEMORY_SHARE * RESERVE
+            gauges.append(Gauge(resource=MEMORY, capacity=limit, free=free, reserve=RESERVE))
+        engine.note_resources(gauges)
 
     # --- frames ---------------------------------------------------------------------------
 

@@ -10,6 +10,8 @@ from tests.simulation.schedule import a_node, between, one_of
 if TYPE_CHECKING:
     from tests.simulation.scenario import Scenario
 
+RESERVES = one_of(0.3, 0.6, 0.9, 1.000004, 1.5)
+
 
 @CLUSTER.kind(8_000, node=a_node, write_ms=one_of(10.0, 50.0, 400.0), for_ms=between(500, 8_000))
 def slow_disk(scene: Scenario, node: str, write_ms: float, for_ms: float) -> None:
@@ -30,13 +32,18 @@ def stalled_disk(scene: Scenario, node: str, for_ms: float) -> None:
     scene.nodes[node].stall_disk(for_ms)
 
 
-@CLUSTER.kind(
-    12_000, node=a_node, reserves=one_of(0.3, 0.6, 0.9, 1.000004, 1.5), for_ms=between(500, 5_000)
-)
+@CLUSTER.kind(20_000, node=a_node, reserves=RESERVES, for_ms=between(500, 20_000))
 def full_disk(scene: Scenario, node: str, reserves: float, for_ms: float) -> None:
-    """Fill the disk externally, so that the node rejects data and reclaims space early."""
+    """Fill the disk externally, so that the node stands aside or, if needed, rejects data."""
     scene.nodes[node].fill_disk(reserves)
     scene.world.after(for_ms, lambda: scene.nodes[node].fill_disk(0))
+
+
+@CLUSTER.kind(30_000, reserves=RESERVES, for_ms=between(500, 5_000))
+def full_disks(scene: Scenario, reserves: float, for_ms: float) -> None:
+    """Fill all disks, so that the cluster rejects data and reclaims space early."""
+    for node in scene.nodes:
+        full_disk(scene, node, reserves, for_ms)
 
 
 @CLUSTER.kind(8_000, node=a_node, skew_ms=one_of(-60_000, 0, 60_000))

@@ -5,6 +5,7 @@
 - No node reports a fork, because the faults never destroy the data of a majority.
 - An old copy of a disk stores nothing, and no other disk is taken for one (`node.py`).
 - Frames from a replaced disk are dropped (`node.py`).
+- A node that the majority can do without accepts no entries that overflow its disk (`node.py`).
 - After healing, every member votes in its shards again, without a command.
 """
 

@@ -13,6 +13,7 @@ from broker.wire.peers import Cause
 from tests.simulation import network
 from tests.simulation.faults.membership import PLACES
 from tests.simulation.repair.node import RepairNode
+from tests.simulation.scenario import PUBLISHERS
 from tests.simulation.schedule import FaultCatalog, a_shard, between, one_of
 
 if TYPE_CHECKING:
@@ -131,6 +132,55 @@ def roll_back(scene: RepairScenario, place: int, age_ms: float, down_ms: float) 
         scene.world.after(down_ms, node.restart)
 
     scene.world.after(age_ms, lambda: scene.while_chaos(restore))
+    return False
+
+
+@REPAIR.kind(
+    30_000,
+    place=PLACES,
+    reserve=one_of(1_000, 3_000),
+    reserves=one_of(2, 4, 8),
+    backlog=one_of(0, 100, 600),
+    for_ms=between(5_000, 40_000),
+)
+def small_disk(
+    scene: RepairScenario, place: int, reserve: int, reserves: int, backlog: int, for_ms: float
+) -> bool:
+    """Shrink a disk and publish a burst of messages, so that the node's own data fills it."""
+    node, client = scene.node_at(place), scene.clients[PUBLISHERS[0]]
+
+    def publish() -> None:
+        for _ in range(backlog if client.may_publish else 0):
+            client.publish(scene.queues[0])
+
+    node.fill_disk(reserves, reserve)
+    scene.world.after(1000, lambda: scene.while_chaos(publish))
+    scene.world.after(for_ms, lambda: node.fill_disk(0))
+    return True
+
+
+@REPAIR.kind(60_000, place=PLACES, reserves=one_of(0.4, 0.9, 1.1), for_ms=between(500, 15_000))
+def full_memory(scene: RepairScenario, place: int, reserves: float, for_ms: float) -> bool:
+    """Let another program use most of a node's memory."""
+    node = scene.node_at(place)
+    node.fill_memory(reserves)
+    scene.world.after(for_ms, lambda: node.fill_memory(0))
+    return True
+
+
+@REPAIR.kind(25_000, place=PLACES, down_ms=between(500, 8_000))
+def crash_beside_full(scene: RepairScenario, place: int, down_ms: float) -> bool:
+    """Wait until a node stands aside, and crash another."""
+
+    def poll() -> None:
+        running = [node for node in scene.nodes.values() if node.engine is not None]
+        others = [node for node in running if not node.engine.pressure.report.is_aside]
+        if others and others != running:
+            scene.counts["crash_beside_full"] += others[place % len(others)].crash_for(down_ms)
+        else:
+            scene.world.after(POLL_MS, lambda: scene.while_chaos(poll))
+
+    poll()
     return False
 
 

@@ -16,12 +16,15 @@ from broker.cluster.members.identity import (
 )
 from broker.server.engine import Engine
 from broker.server.rebuilding import CHECK_S
+from broker.server.startup import REOPEN_S
 from broker.shard.opening import voters
 from broker.wire.peers import Cause, decode_peer_frame
+from broker.wire.pressure import DISK
 from raftlog.memory_store import MemoryStore
 from tests.simulation.node import SimNode
 from tests.simulation.repair.startup import Founding, Joining
 from tests.simulation.violation import Violation
+from tests.support.stored_bytes import stored_bytes
 
 
 @dataclass(eq=False)
@@ -54,6 +57,7 @@ class RepairNode(SimNode):
         self.last_response = ""
         self.seen: Counter[str] = Counter()
         self._disks = 0
+        self._guarded_bytes = 0  #: the capacity, if the node has had to keep a reserve of it
 
     # --- data directory -------------------------------------------------------------------
 
@@ -84,6 +88,30 @@ class RepairNode(SimNode):
         )
         self.mount(Directory(store, charter))
         self.start()
+
+    # --- space ----------------------------------------------------------------------------
+
+    def _measure(self, engine: Engine) -> None:
+        was_aside = engine.pressure.report.is_aside
+        super()._measure(engine)
+        self.seen["nodes that stood aside"] += engine.pressure.report.is_aside and not was_aside
+        if DISK not in engine.pressure.outvoted:
+            self._guarded_bytes = 0
+        elif not self._writing and not engine.has_work():
+            self._guarded_bytes = self._capacity
+
+    def _end(self, boot: int) -> None:
+        """Fail a write whose entries exceed the disk, which restarts the node."""
+        size = sum(len(entry.data) for write in self._writing for entry in write.entries)
+        is_running = self.boots == boot and not self.paused
+        if not (is_running and size and 0 < self._capacity < stored_bytes(self.disk) + size):
+            super()._end(boot)
+            return
+        if self._guarded_bytes == self._capacity and size > self._reserve:
+            raise Violation("an outvoted disk does not overflow", f"{size} bytes on {self.name}")
+        self.seen["failed writes"] += 1
+        self._writing = []
+        self.crash_for(1000 * REOPEN_S)
 
     # --- lifecycle ------------------------------------------------------------------------
 

@@ -139,4 +139,5 @@ class RepairScenario(Scenario):
     def outcome(self) -> Outcome:
         outcome = super().outcome()
         seen = sum((node.seen for node in self.nodes.values()), Counter())
+        seen["rejected messages"] = len(self.history.rejected)
         return replace(outcome, seen={**outcome.seen, **seen})

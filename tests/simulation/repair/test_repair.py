@@ -22,12 +22,12 @@ def at(seconds: float, kind: str, **arguments: object) -> Fault:
     return Fault(1000 * seconds, kind, arguments)
 
 
-def simulate(*faults: Fault, seed: int = THREE_NODES) -> dict[str, int]:
+def simulate(*faults: Fault, seed: int = THREE_NODES) -> Counter[str]:
     """Check that all faults happen and the invariants hold, and return the notable events."""
     outcome = run(seed, faults[-1].at_ms + 6000, list(faults))
     assert outcome.faults == Counter(fault.kind for fault in faults)
     assert outcome.confirmed
-    return outcome.seen
+    return Counter(outcome.seen)
 
 
 def test_rebuild_completes_despite_lost_frames_second_wipe_and_leader_crash() -> None:
@@ -79,3 +79,33 @@ def test_old_copy_is_rebuilt_although_all_nodes_restart() -> None:
         at(4, "roll_back", place=2, age_ms=3000, down_ms=2000), at(8, "blackout", down_ms=500)
     )
     assert seen["rebuilds: outdated"] == 1
+
+
+def test_one_full_node_causes_no_rejections() -> None:
+    seen = simulate(at(4, "full_disk", node="n1", reserves=0.6, for_ms=5000))
+    assert (seen["nodes that stood aside"], seen["rejected messages"]) == (1, 0)
+
+
+@pytest.mark.parametrize("reserves", [0.9, 1.6])
+def test_full_node_does_not_stand_aside_without_roomy_majority(reserves: float) -> None:
+    seen = simulate(
+        at(4, "full_disk", node="n1", reserves=reserves, for_ms=20_000),
+        at(4, "full_disk", node="n2", reserves=0.9, for_ms=20_000),
+    )
+    assert seen["rejected messages"] and not seen["nodes that stood aside"]
+
+
+def test_full_node_returns_while_another_is_down() -> None:
+    seen = simulate(
+        at(4, "full_memory", place=2, reserves=0.9, for_ms=20_000),
+        at(9, "crash_beside_full", place=0, down_ms=1000),
+    )
+    assert seen["nodes that stood aside"] == 2
+
+
+def test_full_node_is_rebuilt_when_backlog_that_filled_it_is_gone() -> None:
+    seen = simulate(
+        at(4, "small_disk", place=2, reserve=4000, reserves=8, backlog=1000, for_ms=90_000),
+        at(45, "loss", share=0.05, for_ms=1000),
+    )
+    assert seen["rebuilds: full"] == 1 and "failed writes" not in seen
