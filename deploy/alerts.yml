@@ -67,6 +67,22 @@ groups:
           advice: Workers can still drain the backlog, and publishing resumes automatically.
           runbook: docs/operations/runbook.md#a-disk-is-full
 
+      - alert: RaftMQNodeStandsAside
+        expr: raftmq_standing_aside == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} is full and stands aside, so its shards have one copy fewer."
+          advice: Give the node more space or memory, or reduce the backlog. It returns automatically.
+          runbook: docs/operations/runbook.md#a-disk-is-full
+
+      - alert: RaftMQResultsEvicted
+        expr: max by (job) (increase(raftmq_results_evicted_total[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has evicted unexpired task results in the last hour."
+          advice: Lower result_expires, add space, or raise the limit with `raftmq cluster limits`.
+          runbook: docs/operations/runbook.md#a-disk-is-full
+
       - alert: RaftMQTasksFail
         expr: max by (job, vhost, task) (raftmq_task_failing_ratio) > 0
         for: 1m

@@ -142,10 +142,6 @@ class MemoryGroup:
     def log_bytes(self) -> int:
         return self._log_bytes
 
-    def bytes_between(self, after: int, last: int) -> int:
-        indices = range(max(after + 1, self.first_index()), min(last, self.last_index()) + 1)
-        return sum(len(self._entries[index].data) for index in indices)
-
     def _check(self, index: int) -> None:
         if index <= self._before[0]:
             raise Compacted(f"entry {index} was compacted (first index {self.first_index()})")

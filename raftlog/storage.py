@@ -124,10 +124,6 @@ class GroupStorage(Storage, Protocol):
         """Total data size of the entries that have not been compacted."""
         ...
 
-    def bytes_between(self, after: int, last: int) -> int:
-        """Return the total data size of the uncompacted entries with `after < index <= last`."""
-        ...
-
 
 class GroupStore(Protocol):
     """The durable storage for all of a node's groups."""

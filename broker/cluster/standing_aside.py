@@ -86,7 +86,7 @@ class StandingAside:
         cluster.unforked.clear()
         pressure.stance, pressure.aside_text = Stance.ASIDE, self._describe()
         cluster.warn(pressure.aside_text)
-        cluster.audit("node.stand_aside", {"node": cluster.node})
+        cluster.audit("stand aside", {"node": cluster.node})
 
     def _update_aside(self) -> None:
         cluster, now_ms = self._cluster, self._cluster.now_ms
@@ -115,7 +115,7 @@ class StandingAside:
         cluster = self._cluster
         self._pressure.stance, self._pressure.aside_text = Stance.IN, ""
         cluster.log(f"node {cluster.node} no longer stands aside because {why}")
-        cluster.audit("node.resume", {"node": cluster.node, "reason": why})
+        cluster.audit("stop standing aside", {"node": cluster.node, "reason": why})
 
     def _can_rebuild(self) -> bool:
         """Return whether the live data would fit, and the local data is known to be no fork."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.findings.rules import CRITICAL, CheckInput, CheckResults, Scope, rule
+from broker.findings.rules import CRITICAL, WARNING, CheckInput, CheckResults, Scope, rule
+from broker.wire.status import count_text
 
 _SILENT: Final = "up == 0 and on (job, instance) max_over_time(raftmq_ready[7d])"
 """PromQL that selects the nodes that Prometheus cannot scrape.
@@ -69,3 +70,37 @@ def _check_full(seen: CheckInput) -> CheckResults:
             yield CRITICAL, f"N{why[1:]}.", "/queues"
     if not seen.signs and seen.status.signs.no_room:  # the user cannot see all virtual hosts
         yield CRITICAL, f"Node {seen.status.node} is full and rejecting new messages.", "/queues"
+
+
+@rule(
+    "operations/runbook.md#a-disk-is-full",
+    "Give the node more space or memory, or reduce the backlog. It returns automatically.",
+    "RaftMQNodeStandsAside",
+    "raftmq_standing_aside",
+    "== 1",
+    "{{ $labels.instance }} is full and stands aside, so its shards have one copy fewer.",
+    severity=CRITICAL,
+    scope=Scope.NODE,
+)
+def _check_standing_aside(seen: CheckInput) -> CheckResults:
+    risk = "Its shards have one copy fewer"
+    if seen.status.failures_tolerated == 0:
+        risk += ", and another failure can stop them"
+    for signs in {**seen.signs, seen.status.node: seen.status.signs}.values():
+        if why := signs.aside:
+            yield CRITICAL, f"N{why[1:]}. {risk}.", "/status"
+
+
+@rule(
+    "operations/runbook.md#a-disk-is-full",
+    "Lower result_expires, add space, or raise the limit with `raftmq cluster limits`.",
+    "RaftMQResultsEvicted",
+    "max by (job) (increase(raftmq_results_evicted_total[1h]))",
+    "> 0",
+    "{{ $labels.job }} has evicted unexpired task results in the last hour.",
+    scope=Scope.ALL_NODES,
+)
+def _check_evictions(seen: CheckInput) -> CheckResults:
+    if count := max((signs.results_evicted for signs in seen.signs.values()), default=0):
+        results = count_text(count, "unexpired task result")
+        yield WARNING, f"The cluster has evicted at least {results} in the last hour.", "/status"

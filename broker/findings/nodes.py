@@ -217,7 +217,7 @@ def _check_disk_space(seen: CheckInput) -> CheckResults:
 def _check_store_space(seen: CheckInput) -> CheckResults:
     for node, signs in seen.signs.items():
         free = signs.store_free
-        if free is not None and free < DISK_FREE and not signs.no_room:
+        if free is not None and free < DISK_FREE and not (signs.no_room or signs.aside):
             text = f"The data file of node {node} has {percent_text(free)} of store_bytes_max free."
             yield _severity_for_free_space(free), text, "/status"
 
@@ -234,7 +234,11 @@ def _check_store_space(seen: CheckInput) -> CheckResults:
 )
 def _check_growth(seen: CheckInput) -> CheckResults:
     for node, signs in seen.signs.items():
-        if signs.full_in_s is not None and signs.full_in_s < FULL_SOON_S and not signs.no_room:
+        if (
+            signs.full_in_s is not None
+            and signs.full_in_s < FULL_SOON_S
+            and not (signs.no_room or signs.aside)
+        ):
             hours = round(signs.full_in_s / 3600)
             when = f"about {count_text(hours, 'hour')}" if hours else "less than an hour"
             text = f"Node {node} will be full in {when} at this rate"

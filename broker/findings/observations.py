@@ -78,7 +78,9 @@ def observe(
                 warnings[key] = WarningEvent(key, severity.value, excerpt(text, TEXT_LENGTH_MAX))
     members = {status.node, *(peer.node for peer in status.peers)}
     # The checks omit a node's lesser problems while it is full or stalled.
-    known = {node for node, each in signs.items() if not (each.no_room or each.stalled_s)}
+    known = {
+        node for node, each in signs.items() if not (each.no_room or each.aside or each.stalled_s)
+    }
     led = {shard for each in signs.values() for shard in each.behind}
     return Observation(
         warnings, len(led) == shards, frozenset(members - known), overdue is not None

@@ -132,8 +132,8 @@ class CheckInput(NamedTuple):
 
     @property
     def is_outdated(self) -> bool:
-        """Whether `status` may be out of date because the reporting node's disk has stalled."""
-        return bool(self.status.signs.stalled_s)
+        """Whether `status` may be out of date because the reporting node is stalled or full."""
+        return bool(self.status.signs.stalled_s or self.status.signs.aside)
 
     @property
     def is_on_one_machine(self) -> bool:

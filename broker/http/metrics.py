@@ -200,6 +200,8 @@ def _node_families(status: NodeStatus) -> Iterator[Metric]:
     signs = status.signs
     text = "1 while this node's shards reject new messages because it is out of space or memory."
     yield _gauge("no_room", text, bool(signs.no_room))
+    text = "1 while this node is out of space or memory and its shards continue without it."
+    yield _gauge("standing_aside", text, bool(signs.aside))
     yield from _pressure_families(signs)
     text = "Duration of the stalled disk write that is keeping this node out of service; 0 if none."
     yield _gauge("disk_stalled_seconds", text, signs.stalled_s)

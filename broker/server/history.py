@@ -17,6 +17,7 @@ from broker.cache.metrics import CacheCounts
 from broker.cluster.cluster import Cluster
 from broker.queues.machine import QueueMachine
 from broker.queues.metrics import QueueCounts
+from broker.results.machine import ResultMachine
 from broker.sessions.lost_clients_log import LostWorkers
 from broker.sessions.service import Host, Service
 from broker.shard.limits import limits_as_dict
@@ -41,6 +42,7 @@ SUMS: Final = (
     "snapshots_failed",
     "tasks_lost",
     "throttled_ms",
+    "results_evicted",
 )
 """The statistics that are counters. Each row stores their increase during its 10 seconds."""
 DAY_MS: Final = 24 * 60 * 60 * 1000
@@ -166,6 +168,9 @@ class HistoryService(Service):
             throttled=min(1.0, round(history.recent_sum("throttled_ms", MINUTE) / 60_000, 2)),
             awaits_finalization=self._cluster.awaits_finalization,
             full_in_s=pressure.full_in_s,
+            aside=pressure.aside_text,
+            # The total drops when a replica is removed.
+            results_evicted=max(0, history.recent_sum("results_evicted", ROWS)),
         )
 
     def _follower_lag(self, led: Status) -> dict[str, int]:
@@ -191,6 +196,10 @@ def _totals(cluster: Cluster) -> dict[str, int]:
         "snapshots_failed": counters.snapshots_failed,
         "tasks_lost": queues.lost,
         "throttled_ms": int(1000 * counters.cpu_throttled_seconds),
+        "results_evicted": sum(
+            shard.machine[ResultMachine].sizes()["results_evicted"]
+            for shard in cluster.shards.values()
+        ),
         "ready": sum(
             machine[QueueMachine].view.counts(queue)[0]
             for machine in led

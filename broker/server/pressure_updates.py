@@ -107,8 +107,7 @@ class PressureUpdater:
             if gauge.resource == MEMORY:
                 if is_outvoted:
                     left = min(left, (gauge.free - gauge.reserve) / MEMORY_COPIES)
-                if self._is_receiving() and space_quorum.is_covered(cluster):
-                    snapshot_bytes = gauge.free / CHECKPOINT_COPIES
+                snapshot_bytes = gauge.free / CHECKPOINT_COPIES
             elif is_outvoted or is_starting:
                 left = min(left, gauge.free - gauge.reserve)
             else:

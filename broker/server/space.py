@@ -183,7 +183,9 @@ class SpaceService(Service):
         for number, (_, usage) in estimates.items():
             if self._cluster.peers and (led := self._cluster.led_shard(number)):
                 with suppress(CorruptRecord, BatchError, IndexError):  # left to the scrubber
-                    size = ShardSize(copied_bytes(led), sum(each.memory for each in usage))
+                    # `usage` omits the log, but samples bodies of mixed sizes more evenly.
+                    stored = max(copied_bytes(led), sum(each.bytes for each in usage))
+                    size = ShardSize(stored, sum(each.memory for each in usage))
                     self._cluster.shard_sizes[number] = size
                 yield COST_PER_TICK // 4
 

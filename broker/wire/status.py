@@ -276,6 +276,8 @@ class Signs(msgspec.Struct, frozen=True, kw_only=True):
 
     A resource counts as full when only its reserve is left.
     """
+    aside: str = ""  #: why the full node takes no part in its shards, and until when; "": it does
+    results_evicted: int = 0  #: unexpired results that its replicas deleted in the last hour
 
 
 class Hour(msgspec.Struct, frozen=True, array_like=True):

@@ -157,10 +157,6 @@ class LmdbGroup:
     def last_index(self) -> int:
         return self.state.last_index
 
-    def bytes_between(self, after: int, last: int) -> int:
-        before = self.state.before_index
-        return sum(self._sizes[max(0, after - before) : max(0, last - before)])
-
     def snapshot(self) -> Snapshot:
         state = self.state
         if state.checkpoint_index:

@@ -8,6 +8,7 @@ from broker.cluster.cluster import Cluster
 from broker.cluster.peers import RemoteNode
 from broker.cluster.snapshots.incoming_snapshot import IncomingSnapshot, empty_progress_chunk
 from broker.cluster.snapshots.token_bucket import TokenBucket
+from broker.cluster.space_quorum import is_covered
 from broker.shard.machine import FORMAT, format_of
 from broker.shard.shard import Shard
 from broker.wire.peers import Bodies, State
@@ -184,7 +185,7 @@ class SnapshotReceiver:
             if transfer.request.term < shard.raft.term:
                 continue
             state_bytes = transfer.chunks * len(shard.storage.chunk(0, transfer.index))
-            if state_bytes > self._cluster.budget.snapshot_bytes:
+            if state_bytes > self._cluster.budget.snapshot_bytes and is_covered(self._cluster):
                 self._cluster.budget.refuse(number)
                 continue
             transfer.stepped = shard.raft.needs_snapshot(transfer.snapshot)

@@ -30,7 +30,6 @@ def view(storage: GroupStorage, highest: int) -> list[object]:
         mark,
         answer(storage.snapshot),
         storage.log_bytes,
-        [storage.bytes_between(index, index + 3) for index in range(highest + 2)],
         storage.kept_entries(0, ALL),
         storage.kept_entries(first // 2, 2),
         storage.body_ids(0, ALL),
