@@ -238,7 +238,11 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/end_to_end/test_failures.py::test_backlog_survives_shutdown_or_crash_of_all_nodes",
             "tests/raftlog/store/test_journal.py::test_acknowledged_writes_survive_power_loss",
         ],
-        "Any node's disk or memory fills up": [
+        "One node's disk or memory fills up": [
+            "tests/end_to_end/test_one_full_node.py::test_full_node_stands_aside_and_resumes",
+            "tests/end_to_end/test_last_byte.py::test_failed_write_does_not_end_process",
+        ],
+        "No majority has free disk space and memory": [
             "tests/end_to_end/test_disk_full.py::test_cluster_with_full_disks_restarts_and_worker_drains_backlog",
             "tests/broker/sessions/test_admission.py::test_memory_pressure_rejects_publishes_like_disk_pressure",
         ],
@@ -261,9 +265,8 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/end_to_end/test_audit.py::test_diverged_replica_stops_and_logs_recovery_steps",
             "tests/broker/cluster/test_replica_audit.py::test_large_state_is_audited_less_often",
         ],
-        "the disk counts as failed | Kept": [
+        "old results can be evicted | Kept": [
             "tests/broker/test_failure_guarantees.py::test_full_disk_keeps_exclusive_queue",
-            "tests/end_to_end/test_disk_full.py::test_full_disk_without_reserve_stops_only_its_node",
         ],
         "with a working disk | Emptied on that node": [
             "tests/end_to_end/test_disk_error.py::test_cluster_survives_disk_error_and_node_rejoins",
