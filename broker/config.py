@@ -166,6 +166,9 @@ class Config:
         "Turn off automatic repair, such as rebuilding a node that has lost its data. It is off "
         "in the whole cluster if any node has this setting.",
     )
+    absent_ms: int = setting(
+        900_000, "Time after which the replicas of an absent node are recreated on spare nodes."
+    )
     reset_admin: bool = setting(
         False, "Reset the admin user's password to the one in --admin-password-file on this start."
     )
@@ -176,7 +179,9 @@ class Config:
         8, "Number of shards that queues are distributed across. It cannot be changed later."
     )
     replication_factor: int = setting(
-        3, "Number of replicas of each shard. It cannot be changed later."
+        3,
+        "Number of replicas of each shard in a new cluster. To change it later, run "
+        "`raftmq cluster replicas`.",
     )
     tick_ms: int = setting(
         50, "Duration of a tick, the unit of --heartbeat-ticks and --election-ticks."

@@ -24,7 +24,13 @@ from broker.shard.shard import Shard
 from broker.wire.commands import decode
 from broker.wire.features import NEWEST, Release
 from broker.wire.peers import Cause
-from broker.wire.placement import replicas_of, succession, zoned_placement
+from broker.wire.placement import (
+    StandInRow,
+    replicas_of,
+    succession,
+    with_stand_ins,
+    zoned_placement,
+)
 from broker.wire.plans import TOPOLOGY, Place
 from broker.wire.pressure import Gauge, ShardSize
 from raftlog.node import RawNode
@@ -76,13 +82,15 @@ class Cluster:
         disk: bytes = b"",
         first_nodes: Sequence[Peer] = (),
         incarnation: int = 0,
+        founding_factor: int = 0,
     ) -> None:
         """Create a node's view of the cluster.
 
         `shards` holds this node's replicas and always includes shard 0. `memory` holds the
         in-memory queues of this node's sessions. `id` is the cluster ID; if empty, it is derived
         from the founding nodes in `config`. `disk` is the ID of this node's data directory.
-        `first_nodes` are the founding nodes and default to those in `config`.
+        `first_nodes` and `founding_factor` are the nodes and the replication factor with which the
+        cluster was created, and default to those in `config`.
         """
         self.config = config
         self.id = id or config.cluster_id
@@ -163,6 +171,7 @@ class Cluster:
         self.members, self.access = metadata.members, metadata.access
         self.webhooks = metadata.webhooks
         self.first_nodes = tuple(first_nodes) or config.cluster_nodes
+        self.founding_factor = founding_factor or config.replication_factor
         self._founding = tuple(
             NodeRecord(peer.id, peer.host, peer.peer_port, NodeState.MEMBER, founder=True)
             for peer in self.first_nodes
@@ -269,6 +278,15 @@ class Cluster:
             return f"node {node.name} runs an earlier version of RaftMQ: upgrade it first"
         return ""
 
+    @property
+    def replication_factor(self) -> int:
+        """The current factor. It is never the setting, on which the nodes may disagree."""
+        return self.members.factors[-1] if self.members.factors else self.founding_factor
+
+    def member_names(self) -> list[str]:
+        """Return the nodes that are neither joining nor leaving."""
+        return [node.name for node in self.listed_nodes() if node.state is NodeState.MEMBER]
+
     def target(self, number: int) -> Target:
         """Return the nodes that should hold a shard's replicas."""
         self._invalidate_placements()
@@ -279,11 +297,33 @@ class Cluster:
 
     def _new_target(self, number: int) -> Target:
         listed = self.listed_nodes()
-        nodes = [node.name for node in listed if node.state is NodeState.MEMBER]
-        voters = self._leader_first(number, self.replicas(number, nodes))
+        placed, rows = self.placement(number, self.member_names())
+        voters = self._leader_first(number, placed)
         joining = [node.name for node in listed if node.state is NodeState.JOINING]
-        learners = sorted(joining) if number == TOPOLOGY else []
+        learners = sorted(joining) if number == TOPOLOGY else [absent for _, absent, _ in rows]
         return Target(tuple(map(self.id_of, voters)), tuple(map(self.id_of, learners)))
+
+    def placement(
+        self, number: int, names: Sequence[str], *, is_even: bool = False, factor: int = 0
+    ) -> tuple[list[str], list[StandInRow]]:
+        """Return `replicas` with the stand-ins applied, and the rows that had an effect."""
+        home = self.replicas(number, names, is_even=is_even, factor=factor)
+        rows = (row for row in self.members.stand_ins if row[0] == number)
+        return with_stand_ins(home, rows, names)
+
+    def stand_ins(self) -> list[StandInRow]:
+        """Return the stand-ins that are in effect, by shard."""
+        names, numbers = self.member_names(), sorted({row[0] for row in self.members.stand_ins})
+        return [row for number in numbers for row in self.placement(number, names)[1]]
+
+    def shards_awaiting(self, name: str) -> list[int]:
+        """Return the shards whose move cannot finish until a node has caught up."""
+        id = self.id_of(name)
+        return [
+            number
+            for number, kept in self.replica_sets.items()
+            if id in self.target(number).voters and id not in kept.voters
+        ]
 
     def _invalidate_placements(self) -> None:
         """Invalidate the cached placements if the node list has changed."""
@@ -299,8 +339,8 @@ class Cluster:
         """
         self._invalidate_placements()
         if self._pending_moves is None:
-            names = [node.name for node in self.listed_nodes() if node.state is NodeState.MEMBER]
-            is_done = self.members.even or len(names) <= self.config.replication_factor
+            names = self.member_names()
+            is_done = self.members.even or len(names) <= self.replication_factor
             self._pending_moves = {}
             for number in range(0 if is_done else self.config.shards):
                 now = set(self.replicas(number, names))
@@ -310,13 +350,14 @@ class Cluster:
         return self._pending_moves
 
     def replicas(
-        self, number: int, names: Sequence[str], *, is_even: bool = False
+        self, number: int, names: Sequence[str], *, is_even: bool = False, factor: int = 0
     ) -> tuple[str, ...]:
         """Return which of the given nodes should hold a shard, with the preferred leader first.
 
-        With `is_even`, use the placement that applies after `CopiesSpread`.
+        With `is_even`, use the placement that applies after `CopiesSpread`. `factor` defaults to
+        the current replication factor.
         """
-        factor, listed = self.config.replication_factor, map(self.members.get, names)
+        factor, listed = factor or self.replication_factor, map(self.members.get, names)
         zones = {node.name: node.zone for node in listed if node is not None}
         is_even = is_even or self.members.even or any(zones.values())
         if not is_even or len(names) <= factor:

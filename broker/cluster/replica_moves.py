@@ -67,7 +67,11 @@ def next_move(
         return None
     late = tuple(node for node in coming if node not in level)
     if late:
-        return NothingToDo("a new replica is catching up", late)
+        coming = [node for node in coming if node not in late and node in live]
+        if not coming or any(node in live for node in late):
+            return NothingToDo("a new replica is catching up", late)
+        # A newcomer that is down must not hold up the others. They replace no running voter.
+        going = [node for node in going if node not in live][: len(coming)]
     if leader in going:
         heir = _successor(target.voters, voters, level, live)
         if heir is not None:

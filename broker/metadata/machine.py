@@ -101,6 +101,8 @@ class MetadataMachine(Machine):
             c.NodeRemove: members.remove,
             c.NodeReplace: members.replace,
             c.NodeReturn: members.add_again,
+            c.ReplicasSet: members.set_replicas,
+            c.StandInsSet: members.set_stand_ins,
             c.NodeSeen: members.record_contact,
             c.ClusterSettle: members.settle,
             c.NodeDrain: members.drain,

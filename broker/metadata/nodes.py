@@ -8,6 +8,7 @@ from enum import Enum
 import msgspec
 
 from broker.wire import commands as c
+from broker.wire.placement import StandInRow
 
 NODES_MAX = 64
 """Maximum number of nodes, excluding removed ones. Never change it: all replicas must agree."""
@@ -41,6 +42,7 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True):
     incarnation: int = 0  #: part of the node's Raft ID; each has at most one disk ID, ever
     former: tuple[bytes, ...] = ()  #: disk IDs of earlier incarnations, oldest first
     repaired_ms: tuple[int, ...] = ()  #: the latest `NodeReplace.at_ms`, oldest first
+    promotes: bool = False  #: the node was added with `NodeAdd.promote`
 
     def has_had(self, disk: bytes) -> bool:
         """Return whether a disk ID is that of this or an earlier incarnation."""
@@ -55,6 +57,8 @@ class MembersState(msgspec.Struct, frozen=True, array_like=True):
     nodes: list[NodeRecord] = []
     leaders: tuple[tuple[int, str], ...] = ()  #: (shard, node) pairs chosen by operators
     even: bool = False  #: replicas are spread evenly; see `Members.even`
+    factors: tuple[int, ...] = ()
+    stand_ins: tuple[StandInRow, ...] = ()
 
 
 class Members:
@@ -69,6 +73,9 @@ class Members:
         """For each shard, the node that an operator chose as its preferred leader."""
         #: replicas are spread evenly across the nodes, as in a cluster with zones
         self.even = False
+        #: each replication factor that an operator has set, once; the last is the current one
+        self.factors: tuple[int, ...] = ()
+        self.stand_ins: tuple[StandInRow, ...] = ()  #: applied in order; see `with_stand_ins`
 
     # --- views ----------------------------------------------------------------------------
 
@@ -117,6 +124,7 @@ class Members:
                 command.port,
                 NodeState.JOINING,
                 changed=self.version + 1,
+                promotes=command.promote,
             )
             self._bump_version()
 
@@ -131,7 +139,12 @@ class Members:
             and len(self.present) < NODES_MAX
         ):
             node = msgspec.structs.replace(
-                _successor(node, b""), host=command.host, port=command.port, drained=False, zone=""
+                _successor(node, b""),
+                host=command.host,
+                port=command.port,
+                drained=False,
+                zone="",
+                promotes=command.promote,
             )
             self._set_state(node, NodeState.JOINING)
 
@@ -224,17 +237,33 @@ class Members:
             self.even = True
             self._bump_version()
 
+    def set_replicas(self, command: c.ReplicasSet) -> None:
+        """Set the replication factor, even during another change, which this may undo."""
+        if command.version == self.version:
+            earlier = (factor for factor in self.factors if factor != command.factor)
+            self.factors = (*earlier, command.factor)
+            self._bump_version()
+
+    def set_stand_ins(self, command: c.StandInsSet) -> None:
+        """Set the stand-ins, even during another change, which may await an absent node."""
+        if command.version == self.version:
+            self.stand_ins = command.stand_ins
+            self._bump_version()
+
     # --- checkpoints ----------------------------------------------------------------------
 
     def state(self) -> MembersState:
         nodes, leaders = list(self._nodes.values()), tuple(sorted(self.leaders.items()))
-        return MembersState(self.version, self.settled, nodes, leaders, self.even)
+        return MembersState(
+            self.version, self.settled, nodes, leaders, self.even, self.factors, self.stand_ins
+        )
 
     def load(self, state: MembersState) -> None:
         """Restore the node list from a checkpoint."""
         self.version, self.settled = state.version, state.settled
         self._nodes = {node.name: node for node in state.nodes}
         self.leaders, self.even = dict(state.leaders), state.even
+        self.factors, self.stand_ins = state.factors, state.stand_ins
         self.revision += 1
 
     # --- helpers --------------------------------------------------------------------------

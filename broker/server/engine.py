@@ -97,6 +97,7 @@ class Engine:
         cluster_id: bytes = b"",
         first_nodes: Sequence[Peer] = (),
         incarnation: int = 0,
+        founding_factor: int = 0,
         log: Callable[[str], None] = lambda text: None,
         detail: Callable[[str], None] = lambda text: None,
         warn: Callable[[str], None] | None = None,
@@ -118,6 +119,8 @@ class Engine:
             first_nodes: The founding nodes stored in the data directory. If empty, those in
                 `config` are used.
             incarnation: The incarnation stored in the data directory.
+            founding_factor: The replication factor stored in the data directory. If 0, the one in
+                `config` is used.
             log: Logs a line for operators.
             detail: Logs a debug line.
             warn: Logs a warning. Defaults to `log`.
@@ -146,6 +149,7 @@ class Engine:
             first_nodes=first_nodes,
             disk=store.disk_id,
             incarnation=incarnation,
+            founding_factor=founding_factor,
         )
         cluster.unsent_bytes, cluster.warn = unsent_bytes, warn or log
         self.counters = cluster.counters

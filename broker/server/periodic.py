@@ -7,6 +7,8 @@ from broker.cluster.cluster import Cluster
 from broker.cluster.leadership import ShardLeadership
 from broker.cluster.limits import LimitPropagator
 from broker.cluster.link_log import PeerLog
+from broker.cluster.members.promotion import AutoPromotion
+from broker.cluster.members.stand_ins import StandIns
 from broker.server.peer_frames import PeerDispatcher
 from broker.sessions.clients import Clients
 from broker.wire.plans import TOPOLOGY
@@ -33,6 +35,7 @@ class PeriodicWork:
         self._cluster, self._clients, self._peers = cluster, clients, peers
         self._leadership, self._limiter = leadership, limiter
         self._silence, self.timekeeper = PeerLog(cluster), TickProposer(cluster)
+        self._stand_ins, self._promotion = StandIns(cluster), AutoPromotion(cluster)
         self._due: dict[str, int] = {}
         self._metadata_term = 0
 
@@ -47,6 +50,8 @@ class PeriodicWork:
         if self._is_due("retry", RETRY_MS):
             self._clients.retry_requests()
         if self._is_due("move", MOVE_MS):
+            self._stand_ins.run()
+            self._promotion.run()
             self._peers.mover.run()
             self._peers.counts.save()
             self._peers.planned_rebuild.update()

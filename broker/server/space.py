@@ -155,6 +155,8 @@ class SpaceService(Service):
             return False
         if waited_ms >= ASIDE_PAUSE_MS and self._cluster.aside_nodes():
             return True
+        if self._lacks_sizes():
+            return True
         gauge = max((each for *_, each in self._cluster.live_gauges()), key=scarcity, default=None)
         if gauge is None:
             return waited_ms >= PAUSE_MS
@@ -163,6 +165,13 @@ class SpaceService(Service):
             return False
         self._free = gauge.free
         return True
+
+    def _lacks_sizes(self) -> bool:
+        """Return whether a led shard could be copied to a spare node, but has no known size."""
+        cluster = self._cluster
+        unknown = cluster.shards.keys() - cluster.shard_sizes.keys()
+        has_spares = len(cluster.peers) >= cluster.replication_factor
+        return has_spares and any(map(cluster.led_shard, unknown))
 
     def _estimate(self) -> Generator[int, None, None]:
         shards, estimates = self._cluster.shards, self._estimates

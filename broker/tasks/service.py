@@ -195,7 +195,8 @@ class TaskService(Service):
         every shard, and so has the data already.
         """
         cluster = self._cluster
-        if what != "status" or len(cluster.listed_nodes()) <= cluster.config.replication_factor:
+        is_everywhere = len(cluster.listed_nodes()) <= cluster.replication_factor
+        if what != "status" or (is_everywhere and cluster.members.is_settled()):
             return {}
         shards = [led.shard for led in self._serving()]
         return {"tasks": {each.number: snapshot_status(each, cluster.unix_ms)() for each in shards}}

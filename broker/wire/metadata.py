@@ -421,6 +421,7 @@ class NodeAdd(Command, frozen=True, tag=61):
     name: str
     host: str
     port: int
+    promote: bool = False  #: promote the node as soon as it has caught up
 
 
 class NodePromote(Command, frozen=True, tag=62):
@@ -500,6 +501,20 @@ class CopiesSpread(Command, frozen=True, tag=69):
     version: int
 
 
+class ReplicasSet(Command, frozen=True, tag=154):
+    """Change the replication factor."""
+
+    version: int
+    factor: int
+
+
+class StandInsSet(Command, frozen=True, tag=155):
+    """Replace the table of spare nodes that hold the replicas of absent nodes."""
+
+    version: int
+    stand_ins: tuple[tuple[int, str, str], ...]  #: (shard, absent node, spare node)
+
+
 _SessionOperation: TypeAlias = Hello | Goodbye | Describe | Inspect
 _ExchangeOperation: TypeAlias = DeclareExchange | DeleteExchange | BindExchange | UnbindExchange
 _QueueOperation: TypeAlias = DeclareQueue | DeleteQueue | BindQueue | UnbindQueue | PauseQueue
@@ -513,7 +528,7 @@ TopologyCommand: TypeAlias = _ExchangeCommand | _QueueCommand | PolicySet | Poli
 _ListCommand: TypeAlias = (
     ClusterFound | NodeAdd | NodePromote | NodeRemove | NodeSeen | ClusterSettle
 )
-_RepairCommand: TypeAlias = NodeReplace | NodeReturn
+_RepairCommand: TypeAlias = NodeReplace | NodeReturn | ReplicasSet | StandInsSet
 ClusterCommand: TypeAlias = (
     _ListCommand | _RepairCommand | NodeDrain | LeadersChoose | ZonesSet | CopiesSpread
 )

@@ -276,12 +276,15 @@ class Change(Record, frozen=True, tag=17):
     """An operator's request for a membership change. It is retried until a response arrives."""
 
     number: int
-    kind: str  #: add, promote, remove, drain, undrain, transfer, rebalance, finalize or rebuild
+    #: add, promote, remove, drain, undrain, transfer, rebalance, finalize, rebuild or replicas
+    kind: str
     node: str
     host: str = ""
     port: int = 0
     shards: tuple[int, ...] = ()  #: for transfer only; (): all shards that the node hosts
     rebuild: RebuildRequest | None = None
+    replicas: int = 0  #: the new replication factor
+    promote: bool = False  #: for add only; see `NodeAdd.promote`
 
 
 class Changed(Record, frozen=True, tag=18):

@@ -14,9 +14,13 @@ separate algorithm below.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import lru_cache
 from hashlib import blake2b
+from typing import TypeAlias
+
+StandInRow: TypeAlias = tuple[int, str, str]
+"""A shard, an absent node, and the spare node that votes in its place."""
 
 
 def shard_of(vhost: str, queue: str, shards: int) -> int:
@@ -53,6 +57,22 @@ def replicas_of(shard: int, nodes: Sequence[str], factor: int) -> tuple[str, ...
     # Adding shards does not move the existing ones, so it is enough to cache the placements for
     # shard counts that are powers of two.
     return _placement(ordered, factor, 1 << shard.bit_length())[shard]
+
+
+def with_stand_ins(
+    home: Sequence[str], rows: Iterable[StandInRow], members: Collection[str]
+) -> tuple[list[str], list[StandInRow]]:
+    """Apply one shard's rows to its usual nodes. Return its voters and the rows that had an effect.
+
+    Outdated rows have no effect, so other membership changes need not maintain the table.
+    """
+    voters, used, effective = list(home), set(home), []
+    for shard, absent, spare in rows:
+        if absent in voters and spare in members and spare not in used:
+            voters[voters.index(absent)] = spare
+            used.add(spare)
+            effective.append((shard, absent, spare))
+    return voters, effective
 
 
 def preferred_leader(replicas: Sequence[str]) -> str:

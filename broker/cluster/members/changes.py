@@ -24,9 +24,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from broker.cluster.cluster import Cluster
-from broker.cluster.members import rebuilds
+from broker.cluster.members import promotion, rebuilds
+from broker.cluster.members.move_checks import change_in_progress, factor_error, quorum_error
 from broker.cluster.peers import RemoteNode
-from broker.cluster.replica_moves import majority
 from broker.config import NODE_NAME, PORT_MAX, WILDCARDS, is_loopback, join_address, raft_id
 from broker.errors import Code
 from broker.metadata.nodes import NODES_MAX, NodeRecord, NodeState
@@ -35,10 +35,10 @@ from broker.wire.commands import (
     LeadersChoose,
     NodeAdd,
     NodeDrain,
-    NodePromote,
     NodeRemove,
     NodeReplace,
     NodeReturn,
+    ReplicasSet,
     UpgradeFinalize,
     encode,
 )
@@ -48,6 +48,7 @@ from broker.wire.plans import TOPOLOGY
 
 OK = 0
 PENDING_MAX = 64
+MOVING: Final = "replicas are moving; run `raftmq cluster members` to see the progress"
 LEADER_CHANGES: Final = ("drain", "undrain", "transfer", "rebalance")
 
 
@@ -81,6 +82,8 @@ class MembershipChanges:
         host: str,
         port: int,
         shards: tuple[int, ...] = (),
+        replicas: int = 0,
+        promote: bool = False,
         *,
         rebuild: RebuildRequest | None = None,
     ) -> int:
@@ -88,7 +91,9 @@ class MembershipChanges:
         self._count += 1
         if len(self._pending) >= PENDING_MAX:
             self.end(next(iter(self._pending)))
-        self._pending[self._count] = Change(self._count, kind, node, host, port, shards, rebuild)
+        self._pending[self._count] = Change(
+            self._count, kind, node, host, port, shards, rebuild, replicas, promote
+        )
         return self._count
 
     def poll(self, number: int) -> Verdict | None:
@@ -104,7 +109,9 @@ class MembershipChanges:
             return verdict
         peer = cluster.peers.get(cluster.leader_of(TOPOLOGY))
         if peer is not None:
-            if change.kind == "finalize" and 0 < peer.features < NEWEST:
+            needed = NEWEST if change.kind == "finalize" else Release.V0_3
+            is_gated = change.kind in ("finalize", "replicas") or change.promote
+            if is_gated and 0 < peer.features < needed:
                 return _rejection(
                     f"node {peer.node} runs an earlier version of RaftMQ: upgrade it first"
                 )
@@ -148,6 +155,8 @@ class MembershipChanges:
                 return self._remove(change.node)
             case "rebuild" if change.rebuild is not None:
                 return self._rebuild(change.node, change.rebuild)
+            case "replicas":
+                return self._set_replicas(change.replicas)
             case "finalize":
                 return self._finalize()
             case kind if kind in LEADER_CHANGES:
@@ -198,6 +207,8 @@ class MembershipChanges:
                 f"name or IP address of {name}"
             )
             return Verdict(Code.INVALID_ARGUMENT, text)
+        if change.promote and (why := self._cluster.lacks(Release.V0_3)):
+            return _rejection(f"--promote cannot be used yet, because {why}")
         known = members.get(name)
         if known is not None and known.state is not NodeState.REMOVED:
             return self._add_known(known, change)
@@ -220,11 +231,11 @@ class MembershipChanges:
             return _rejection(
                 f"the cluster has reached the limit of {NODES_MAX} nodes: remove a node first"
             )
-        running = self._change_in_progress()
+        running = change_in_progress(self._cluster)
         if running:
             return _rejection(running)
         kind = NodeAdd if known is None else NodeReturn
-        command = kind(members.version, name, change.host, change.port)
+        command = kind(members.version, name, change.host, change.port, change.promote)
         self._cluster.submit(TOPOLOGY, encode(command))
         return None
 
@@ -240,15 +251,20 @@ class MembershipChanges:
 
     def _add_known(self, known: NodeRecord, change: Change) -> Verdict:
         name = known.name
-        if known.state is NodeState.JOINING and (known.host, known.port) == (
-            change.host,
-            change.port,
-        ):
+        is_same = (known.host, known.port) == (change.host, change.port)
+        if is_same and known.state is NodeState.MEMBER and known.promotes and change.promote:
+            return Verdict(OK, f"{name} has joined and is a member")
+        if is_same and known.state is NodeState.JOINING:
+            then = f"run `raftmq cluster promote {name}`"
+            if known.promotes:
+                then = "it is promoted automatically"
+            if known.promotes != change.promote:
+                how = "with" if known.promotes else "without"
+                return _rejection(f"{name} was added {how} --promote: once it is running, {then}")
             return Verdict(
                 OK,
                 f"{name} can now join: start it with an empty data directory, --node-id {name} "
-                "and --join set to the peer address of an existing node; then run `raftmq "
-                f"cluster promote {name}`",
+                f"and --join set to the peer address of an existing node; then {then}",
             )
         return _rejection(
             f"{name} already exists at {join_address(known.host, known.port)} (state: "
@@ -265,25 +281,22 @@ class MembershipChanges:
             return Verdict(OK, f"{name} is a member and will receive its share of the shards")
         if node.state is NodeState.LEAVING:
             return _rejection(f"{name} is leaving: add it again once it has been removed")
-        running = self._change_in_progress()
-        if running:
-            return _rejection(running)
-        peer = cluster.peers.get(name)
-        if not node.disk or peer is None or not cluster.counts_for_quorum(peer):
-            return _rejection(
-                f"{name} cannot be reached at {join_address(node.host, node.port)}: start it with "
-                f"--node-id {name} and --join, then promote it"
-            )
-        if not cluster.shard_zero.is_caught_up(peer.raft_id):
-            return _rejection(f"{name} is still catching up on shard 0: try again in a moment")
-        voters = [*self._voters(), name]
-        # Until now every member held every shard. All replicas are being placed for the first time,
-        # so they can be placed evenly.
-        is_even = len(voters) == cluster.config.replication_factor + 1
-        fault = self._quorum_error(voters, is_even=is_even)
-        if fault:
-            return _rejection(f"cannot promote {name}: {fault}")
-        cluster.submit(TOPOLOGY, encode(NodePromote(members.version, name, is_even)))
+        if why := promotion.why_not_promoted(cluster, node):
+            return _rejection(why)
+        promotion.propose(cluster, name)
+        return None
+
+    def _set_replicas(self, factor: int) -> Verdict | None:
+        cluster = self._cluster
+        if factor == cluster.replication_factor:
+            text = f"the replication factor is {factor}"
+            return Verdict(OK, text if cluster.members.is_settled() else f"{text}, and {MOVING}")
+        if not 1 <= factor <= NODES_MAX:
+            text = f"the number of replicas must be between 1 and {NODES_MAX}, not {factor}"
+            return Verdict(Code.INVALID_ARGUMENT, text)
+        if why := factor_error(cluster, factor):
+            return _rejection(f"cannot change the replication factor to {factor}: {why}")
+        cluster.submit(TOPOLOGY, encode(ReplicasSet(cluster.members.version, factor)))
         return None
 
     def _remove(self, name: str) -> Verdict | None:
@@ -299,15 +312,15 @@ class MembershipChanges:
                 f"{name} is leaving: it will stop automatically once its replicas have moved to "
                 "other nodes; run `raftmq cluster members` to see the progress",
             )
-        left = [other for other in self._voters() if other != name]
+        left = [other for other in self._cluster.member_names() if other != name]
         if not left:
             return _rejection(f"cannot remove {name} because it is the only member")
-        running = self._change_in_progress()
+        running = change_in_progress(self._cluster)
         # Allow removing a failed node during another change, or groups that are moving to it would
         # wait forever.
         if running and node.changed != members.version and self._is_live(name):
             return _rejection(running)
-        fault = self._quorum_error(left)
+        fault = quorum_error(self._cluster, left)
         if fault:
             return _rejection(f"cannot remove {name}: {fault}")
         self._cluster.submit(TOPOLOGY, encode(NodeRemove(members.version, name)))
@@ -350,10 +363,9 @@ class MembershipChanges:
         if not cluster.pending_moves():
             if members.is_settled():
                 return Verdict(OK, "shard leaders will be spread evenly across the nodes")
-            text = "replicas are moving; run `raftmq cluster members` to see the progress"
-            return Verdict(OK, text)
-        why = self._change_in_progress()
-        if not why and (fault := self._quorum_error(self._voters(), is_even=True)):
+            return Verdict(OK, MOVING)
+        why = change_in_progress(self._cluster)
+        if not why and (fault := quorum_error(cluster, cluster.member_names(), is_even=True)):
             why = f"after rebalancing, {fault}"
         if why:
             return _rejection(f"cannot move replicas: {why}")
@@ -399,63 +411,9 @@ class MembershipChanges:
 
     # --- checks ---------------------------------------------------------------------------
 
-    def _voters(self) -> list[str]:
-        return [node.name for node in self._cluster.members.in_state(NodeState.MEMBER)]
-
     def _is_live(self, name: str) -> bool:
         return self._cluster.id_of(name) in self._cluster.live()
 
     def _not_listed(self, name: str) -> Verdict:
         names = ", ".join(node.name for node in self._cluster.members.present)
         return Verdict(Code.NOT_FOUND, f"node {name} not found; the cluster's nodes are {names}")
-
-    def _change_in_progress(self) -> str:
-        """Describe the change in progress, or return "" if there is none."""
-        members = self._cluster.members
-        if members.is_settled():
-            return ""
-        rebuilding = rebuilds.shards_left(self._cluster)
-        what = [
-            f"{node.name} is {'rebuilding' if node.name in rebuilding else node.state.value}"
-            for node in members.present
-            if node.changed == members.version and members.version > 1
-        ]
-        moving = [
-            str(number)
-            for number in range(self._cluster.config.shards)
-            if (kept := self._cluster.replica_sets.get(number)) is None
-            or kept.version != members.version
-        ]
-        shards = f"shards {', '.join(moving)} have" if moving else "it has"
-        other = "replicas are moving" if members.version > 1 else "the cluster is being created"
-        return (
-            f"another change is in progress ({'; '.join(what) or other}) and {shards} not "
-            "finished: wait until `raftmq cluster members` shows that the change is complete"
-        )
-
-    def _quorum_error(self, voters: list[str], *, is_even: bool = False) -> str:
-        """Return an error if a shard lacks a quorum or would lose it, otherwise "".
-
-        `voters` are the nodes that would hold the cluster's replicas after the change.
-        """
-        cluster = self._cluster
-        live = cluster.connected()
-        for number in range(cluster.config.shards):
-            kept = cluster.replica_sets.get(number)
-            if kept is None:
-                return f"the replicas of shard {number} are not known yet: try again"
-            now = [node for node in kept.voters if node in live]
-            if kept.spare_votes(live) < 0:
-                return (
-                    f"shard {number} has no majority because only {len(now)} of its "
-                    f"{len(kept.voters)} nodes are running: start the other nodes first"
-                )
-            after = cluster.replicas(number, voters, is_even=is_even)
-            silent = sorted(node for node in after if cluster.id_of(node) not in live)
-            if len(after) - len(silent) < majority(len(after)):
-                return (
-                    f"shard {number} would have no majority: its nodes would be "
-                    f"{', '.join(sorted(after))}, but {', '.join(silent)} cannot be reached; "
-                    "start or remove the unreachable nodes first"
-                )
-        return ""

@@ -55,6 +55,11 @@ class PlannedRebuild:
                 return f"{peer.node} is stopping"
             if peer.plans_rebuild and peer.node < cluster.node:
                 return f"{peer.node} is being rebuilt first"
-        return rebuilds.why_not_rebuilt(
-            cluster, node, RebuildRequest(cause, b"", cluster.head.disk)
-        )
+        why = rebuilds.why_not_rebuilt(cluster, node, RebuildRequest(cause, b"", cluster.head.disk))
+        # Two nodes that are both awaited must not wait for each other.
+        if why or cause is Cause.REQUESTED or cluster.shards_awaiting(cluster.node):
+            return why
+        for peer in peers:
+            if cluster.counts_for_quorum(peer) and cluster.shards_awaiting(peer.node):
+                return f"{peer.node} is still receiving replicas"
+        return ""

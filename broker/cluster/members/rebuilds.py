@@ -79,7 +79,7 @@ def why_not_rebuilt(cluster: Cluster, node: NodeRecord, request: RebuildRequest)
     for other in shards_left(cluster):
         # The other rebuild could not finish if its node is down, or its shards wait for this one.
         is_running = other != name and cluster.id_of(other) in cluster.connected()
-        if is_running and not _is_awaited(cluster, name):
+        if is_running and not cluster.shards_awaiting(name):
             return f"{other} is being rebuilt first"
     return ""
 
@@ -125,12 +125,3 @@ def is_limited(node: NodeRecord, cause: Cause) -> bool:
 
 def _is_added_again(node: NodeRecord) -> bool:
     return node.incarnation > 0 and not node.disk
-
-
-def _is_awaited(cluster: Cluster, name: str) -> bool:
-    """Return whether a shard's move cannot finish until a node has caught up."""
-    id = cluster.id_of(name)
-    return any(
-        id in cluster.target(number).voters and id not in kept.voters
-        for number, kept in cluster.replica_sets.items()
-    )
