@@ -104,7 +104,8 @@ class Shard:
         self.applied = raft.applied
         self.serving_term = 0  #: term in which this node is the active leader, or 0
         self.full = False  #: Raft dropped a proposal; retry after the next applied entry
-        self.changed_at = 0  #: index of the last applied membership change
+        self.changed_at = 0  #: end of the log when the last membership change was applied
+        self.changed_in_term = 0  #: this node's term at that time
         self.receiving = ""  #: name of the node that is sending a snapshot, if any
         self.pulled_ms = -1_000_000_000  #: when a peer last fetched part of the checkpoint
         self.replay = ReplayBacklog()
@@ -176,7 +177,7 @@ class Shard:
         self.full = False
         if entry.kind == EntryKind.CHANGE:
             self.raft.apply_conf_change(decode_change(entry.data))
-            self.changed_at = entry.index
+            self.changed_at, self.changed_in_term = self.raft.last_index, self.raft.term
         if not has_commands(entry):
             return self._make_applied_entry([], [])
         batch = self._cache_batch(entry.index, self._parse_batch(entry), len(entry.data))

@@ -8,11 +8,12 @@ from broker.cluster.cluster import Cluster, ReplicaSet
 from broker.cluster.fork_check import ForkCheck
 from broker.cluster.members.membership import NodeList
 from broker.cluster.peers import RemoteNode
-from broker.cluster.replica_moves import HandOver, NothingToDo, Target, majority, next_move
+from broker.cluster.replica_moves import HandOver, NothingToDo, Target, next_move
 from broker.metadata.nodes import NodeState
 from broker.shard.shard import Shard, is_caught_up
 from broker.wire.commands import (
     ClusterSettle,
+    Tick,
     encode,
 )
 from broker.wire.peers import Groups
@@ -95,6 +96,8 @@ class Rebalancer:
         membership = shard.raft.membership
         if _matches_target(membership, target):
             self._log_progress(shard, "")
+            if not _is_safe(shard) and shard.raft.last_index == shard.changed_at:
+                shard.submit(Tick())  # an idle shard has no other entry to prove it
             return False
         status = shard.raft.status()
         move = next_move(
@@ -191,7 +194,7 @@ class Rebalancer:
             # a completed move stays complete, so skip the check of the replicas' progress
             return told
         target = self._cluster.target(shard.number)
-        if not _matches_target(membership, target) or not _is_safe(raft.status(), shard.changed_at):
+        if not _matches_target(membership, target) or not _is_safe(shard):
             version = 0
         voters = tuple(sorted({*membership.voters, *membership.outgoing}))
         joint = (membership.voters, membership.outgoing) if membership.outgoing else ()
@@ -257,8 +260,11 @@ def _caught_up(status: Status) -> set[int]:
     return {node for node, progress in status.progress.items() if is_caught_up(progress, status)}
 
 
-def _is_safe(status: Status, changed_at: int) -> bool:
-    """Return whether a majority of the voters has the log up to the last membership change."""
-    voters, progress = status.membership.voters, status.progress
-    have = sum(node in progress and progress[node].match >= changed_at for node in voters)
-    return have >= majority(len(voters))
+def _is_safe(shard: Shard) -> bool:
+    """Return whether a majority of a led shard knows that its last membership change is committed.
+
+    Until then, an election needs the former voters. Followers store the commit index with each
+    entry, so the proof is a committed entry that was appended after the change was applied. The
+    first entry of a later term is one.
+    """
+    return shard.raft.term > shard.changed_in_term or shard.raft.commit > shard.changed_at
