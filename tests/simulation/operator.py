@@ -39,10 +39,11 @@ class Operator:
         self._scene = scene
         self._count = len(scene.nodes)
         self._tries = 0
+        self._promoting: set[str] = set()  #: nodes that are added with `--promote`
 
     # --- operations -----------------------------------------------------------------------
 
-    def join(self) -> bool:
+    def join(self, *, promote: bool = False) -> bool:
         """Start adding a new node. Return False if that is not possible now."""
         members = self._members()
         if self.busy or members is None or len(members.present) >= NODES_MAX:
@@ -50,6 +51,8 @@ class Operator:
         self._count += 1
         name = f"n{self._count}"
         self.busy = f"{name} joins"
+        if promote:
+            self._promoting.add(name)
         self._request("add", name, lambda code: self._added(name, code))
         return True
 
@@ -105,7 +108,10 @@ class Operator:
         self._promote(name)
 
     def _promote(self, name: str) -> None:
-        self._request("promote", name, lambda code: self._promoted(name, code))
+        if name in self._promoting:
+            self._promoted(name, None)  # only wait
+        else:
+            self._request("promote", name, lambda code: self._promoted(name, code))
 
     def _promoted(self, name: str, code: int | None) -> None:
         members = self._members()
@@ -136,15 +142,17 @@ class Operator:
         name: str,
         then: Callable[[int | None], None],
         shards: tuple[int, ...] = (),
+        replicas: int = 0,
     ) -> None:
         """Submit a change to a running node and pass its code, or None on timeout, to `then`."""
         world = self._scene.world
         node = self._some_node()
         if node is None or node.engine is None:
-            world.after(ASK_MS, lambda: self._request(kind, name, then, shards))
+            world.after(ASK_MS, lambda: self._request(kind, name, then, shards, replicas))
             return
         engine, end = node.engine, world.now + ANSWER_MS
-        number = engine.changes.begin(kind, name, "sim", int(name[1:] or 0), shards)
+        port, promote = int(name[1:] or 0), kind == "add" and name in self._promoting
+        number = engine.changes.begin(kind, name, "sim", port, shards, replicas, promote)
         answers: list[Verdict | None] = []
 
         def poll() -> None:
@@ -206,7 +214,7 @@ class Operator:
             all(node.engine is not None and not node.wiped for node in nodes)
             and any(node.engine and node.engine.shards[0].in_service for node in nodes)
             and len({members.version for members in lists}) == 1
-            and all(members.is_settled() for members in lists)
+            and all(members.is_settled() and not members.stand_ins for members in lists)
             and all(record.disk for members in lists for record in members.present)
         )
 

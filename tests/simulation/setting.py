@@ -37,6 +37,7 @@ class Setting:
     config: dict[str, Any]
     earlier: bool = False
     """Use the feature level of 0.2.0, and move neither the first replicas nor their leaders."""
+    zones: int = 0  #: the nodes are assigned to this many zones in turn
 
     @property
     def queues(self) -> list[str]:
@@ -69,6 +70,7 @@ class Setting:
             shards=self.shards,
             advertise_host=own.id,
             grace_ms=5000,
+            zone=f"z{own.peer_port % self.zones}" if self.zones else "",
             **self.config,
         )
 

@@ -6,13 +6,17 @@
 - An old copy of a disk stores nothing, and no other disk is taken for one (`node.py`).
 - Frames from a replaced disk are dropped (`node.py`).
 - A node that the majority can do without accepts no entries that overflow its disk (`node.py`).
-- After healing, every member votes in its shards again, without a command.
+- Stand-ins are chosen for one node at a time, and never worsen a shard's spread over the zones.
+- After healing, every member votes in its shards again, without a command. No stand-in or surplus
+  replica remains.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 
+from broker.cluster.cluster import Cluster
 from broker.metadata.machine import MetadataMachine
 from broker.metadata.nodes import Members, NodeState
 from broker.shard.shard import Shard
@@ -32,11 +36,24 @@ class RepairChecker(Checker):
         self._mounted: dict[str, MemoryStore] = {}
         self._old_copies: dict[MemoryStore, int] = {}  #: with their write counts
         self._memberships: dict[int, tuple[int, Membership]] = {}  #: with the applied index
+        self._stand_ins: set[tuple[int, str, str]] = set()
+        self._factors: tuple[int, ...] = ()
+        self.seen: Counter[str] = Counter()
 
     @property
     def members(self) -> Members:
         """The committed node list."""
         return self.books[0].machine[MetadataMachine].members
+
+    @property
+    def factor(self) -> int:
+        """The committed replication factor."""
+        return (self.nodes["n1"].config.replication_factor, *self.members.factors)[-1]
+
+    def voters(self, number: int) -> set[str]:
+        """Return the nodes that vote in a shard with their present disks."""
+        ids = self._memberships[number][1].voters
+        return {name for name, node in self.nodes.items() if node.raft_id in ids}
 
     def voter_sets(self) -> Iterator[tuple[int, tuple[int, ...]]]:
         """Yield each shard with its committed voters, and also the outgoing ones of a change."""
@@ -58,6 +75,12 @@ class RepairChecker(Checker):
             if shard.applied > self._memberships.get(shard.number, (0,))[0]:
                 self._memberships[shard.number] = shard.applied, shard.raft.membership
         super().check_iteration(node, shards)
+        members = self.members
+        rows = set(members.stand_ins)
+        if added := rows - self._stand_ins:
+            self._check_stand_ins(node.engine._cluster, added)
+        self.seen["changes of the factor"] += members.factors != self._factors
+        self._stand_ins, self._factors = rows, members.factors
 
     def step(self) -> None:
         super().step()
@@ -65,6 +88,18 @@ class RepairChecker(Checker):
             cluster = node.engine and node.engine._cluster
             if cluster and (forks := cluster.forks_seen()):
                 raise Violation("no false fork", f"{node.name} reports {forks}")
+
+    def _check_stand_ins(self, cluster: Cluster, added: set[tuple[int, str, str]]) -> None:
+        self.seen["choices of stand-ins"] += 1
+        if len({absent for _, absent, _ in added}) > 1:
+            raise Violation("one absent node at a time", f"{sorted(added)}")
+        zones = {each.name: each.zone or each.name for each in self.members.present}
+        for number, absent, spare in added:
+            voters = {cluster.names[id] for id in cluster.target(number).voters}
+            others = [zones[name] for name in voters - {spare}]
+            if others.count(zones[spare]) > others.count(zones[absent]):
+                text = f"{spare} for {absent} in shard {number} on {sorted(voters)}"
+                raise Violation("stand-ins keep the spread over zones", text)
 
     def _check_identity(self, store: MemoryStore, shard: Shard) -> None:
         if shard.raft.last_index or shard.storage.initial_state()[0].vote:
@@ -102,10 +137,9 @@ class RepairChecker(Checker):
             or node.wiped
             or (len(members) >= 3 and node.directory.awaits_rebuild)
         ]
-        ids = {node.raft_id for node in members}
-        copies = min(len(members), members[0].config.replication_factor)
-        return missing + [
-            f"shard {number} lacks a voter"
-            for number, voters in self.voter_sets()
-            if len(voters) < copies or not ids.issuperset(voters)
-        ]
+        for number, voters in self.voter_sets():
+            copies = min(len(members), self.factor) if number else len(members)
+            holders = {node.raft_id for node in members if number in node.disk.storages}
+            if len(voters) != copies or holders != set(voters):
+                missing.append(f"shard {number} has {len(voters)} voters, {len(holders)} replicas")
+        return missing + [f"stand-in {row} remains" for row in self.members.stand_ins]

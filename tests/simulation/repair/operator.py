@@ -1,4 +1,4 @@
-"""Simulated operator that also adds removed names again. It never repairs a node."""
+"""Simulated operator that also adds removed names and sets the replicas. It repairs no node."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ from tests.simulation.operator import PROMOTE_AGAIN_MS, Operator
 
 
 class RepairOperator(Operator):
+    requested_factor = 0  #: of the last request, which the node list may not show yet
+
     @property
     def is_removing(self) -> bool:
         """Whether a removal is requested, which the node list may not show yet."""
@@ -14,6 +16,14 @@ class RepairOperator(Operator):
 
     def leave(self, place: int) -> bool:
         return self._scene.tolerates(removals=1) and super().leave(place)
+
+    def set_replicas(self, factor: int) -> bool:
+        """Request a replication factor, also while a node joins or leaves."""
+        if not self._scene.tolerates(factor=factor):
+            return False
+        self.requested_factor = factor
+        self._request("replicas", "", lambda code: None, replicas=factor)
+        return True
 
     def remove_and_add(self, place: int, *, keeps_disk: bool) -> bool:
         """Start removing a member, which is then added again under its name."""

@@ -1,22 +1,25 @@
 """Cluster scenario with faults of data directories, which the nodes must repair by themselves.
 
-Add faults to `faults.py`, what a process does about them to `node.py`, and invariants to
-`checks.py`.
+Even seeds have spare nodes, which stand in for absent ones after a few seconds.
+
+Add faults to `faults.py` or `replica_faults.py`, what a process does about them to `node.py`, and
+invariants to `checks.py`.
 """
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random
 
 from broker.metadata.nodes import REPAIRS_MAX, NodeState
 from broker.wire.features import Release
+from tests.simulation.faults import CLUSTER
 from tests.simulation.repair.checks import RepairChecker
 from tests.simulation.repair.faults import REPAIR
 from tests.simulation.repair.node import RepairNode
 from tests.simulation.repair.operator import RepairOperator
+from tests.simulation.repair.replica_faults import REPLICAS
 from tests.simulation.scenario import CHECK_INTERVAL_MS, WARM_UP_MS, Outcome, Scenario
 from tests.simulation.schedule import Fault
 from tests.simulation.setting import Setting, draw_setting
@@ -43,6 +46,14 @@ def _draw_setting(seed: int) -> Setting:
     """Limit the load, because repairs need long runs. With five replicas, two disks may fail."""
     setting = draw_setting(seed)
     factor = Random(f"{seed}/setting/replicas").choice([3, setting.nodes])
+    if seed % 2 == 0:
+        chance, factor = Random(f"{seed}/setting/spares"), 3
+        setting = replace(
+            setting,
+            nodes=chance.choice([4, 5, 5, 6]),
+            zones=chance.choice([0, 0, 3]),
+            config={**setting.config, "absent_ms": chance.choice([2000, 5000])},
+        )
     return replace(
         setting,
         publishes_per_s=min(setting.publishes_per_s, 3.0),
@@ -52,7 +63,7 @@ def _draw_setting(seed: int) -> Setting:
 
 class RepairScenario(Scenario):
     node = RepairNode
-    changes = (*Scenario.changes, *REPAIR.kinds)
+    changes = (*CLUSTER.kinds, *REPAIR.kinds, *REPLICAS.kinds)  # any absence can move replicas
     nodes: dict[str, RepairNode]
     checker: RepairChecker
 
@@ -77,11 +88,15 @@ class RepairScenario(Scenario):
         chance = self.world.random_stream("repair/faults")
         share = chance.choice([0.1, 0.3, 0.6])
         faults = [fault for fault in super()._draw(seed) if chance.random() < share]
-        faults += REPAIR.draw(seed, self.place, WARM_UP_MS, WARM_UP_MS + self.chaos_ms)
+        end_ms = WARM_UP_MS + self.chaos_ms
+        faults += REPAIR.draw(seed, self.place, WARM_UP_MS, end_ms)
+        always = ["outstay"] if "absent_ms" in self.setting.config else []
+        faults += REPLICAS.draw(seed, self.place, WARM_UP_MS, end_ms, always)
         return sorted(faults, key=lambda fault: (fault.at_ms, fault.kind))
 
     def _do(self, fault: Fault) -> bool:
-        return REPAIR.strike(self, fault) if fault.kind in REPAIR.kinds else super()._do(fault)
+        catalog = next(each for each in (REPAIR, REPLICAS, CLUSTER) if fault.kind in each.kinds)
+        return catalog.strike(self, fault)
 
     # --- limits of the faults -------------------------------------------------------------
 
@@ -97,12 +112,13 @@ class RepairScenario(Scenario):
         """Return whether a fault may destroy a node's data now."""
         return self._is_founded and not node.gone and self.tolerates(node)
 
-    def tolerates(self, *victims: RepairNode, removals: int = 0) -> bool:
+    def tolerates(self, *victims: RepairNode, removals: int = 0, factor: int = 0) -> bool:
         """Return whether the lost disks would be a minority of all present and future voters."""
         lost = {*victims, *(node for node in self.nodes.values() if node.wiped and not node.gone)}
         members = self.checker.members
         staying = len(members.in_state(NodeState.MEMBER)) - removals - self.operator.is_removing
         sizes = [len(voters) for _, voters in self.checker.voter_sets()]
+        sizes += filter(None, (factor, self.operator.requested_factor, self.checker.factor))
         return 2 * len(lost) < min([staying, self._settled_size, *sizes])
 
     def _track_repairs(self) -> None:
@@ -138,6 +154,6 @@ class RepairScenario(Scenario):
 
     def outcome(self) -> Outcome:
         outcome = super().outcome()
-        seen = sum((node.seen for node in self.nodes.values()), Counter())
+        seen = sum((node.seen for node in self.nodes.values()), self.checker.seen)
         seen["rejected messages"] = len(self.history.rejected)
         return replace(outcome, seen={**outcome.seen, **seen})

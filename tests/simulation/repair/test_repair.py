@@ -14,7 +14,7 @@ from tests.simulation.schedule import Fault
 
 pytestmark = pytest.mark.slow
 
-THREE_NODES, FIVE_NODES, FIVE_REPLICAS = 21, 151, 39
+THREE_NODES, FIVE_NODES, FIVE_REPLICAS, SPARES, SPARES_IN_ZONES = 21, 151, 39, 34, 434
 """Seeds with few shards, a light load and fast snapshots."""
 
 
@@ -109,3 +109,35 @@ def test_full_node_is_rebuilt_when_backlog_that_filled_it_is_gone() -> None:
         at(45, "loss", share=0.05, for_ms=1000),
     )
     assert seen["rebuilds: full"] == 1 and "failed writes" not in seen
+
+
+def test_factor_changes_while_nodes_fail_and_join() -> None:
+    seen = simulate(
+        at(6, "set_replicas", factor=5),
+        at(6.3, "outstay", place=4, way="crashed", for_ms=5000),
+        at(6.3, "wipe", place=1, down_ms=100),
+        at(18, "join_promoted"),
+        at(28, "set_replicas", factor=3),
+        seed=FIVE_NODES,
+    )
+    assert (seen["changes of the factor"], seen["rebuilds: empty"]) == (2, 1)
+
+
+def test_spare_that_dies_while_copying_is_replaced() -> None:
+    seen = simulate(
+        at(6, "outstay", place=2, way="wiped", for_ms=20_000),
+        at(6, "lose_spare", later_ms=0, way="crashed", for_ms=20_000),
+        at(18, "loss", share=0.05, for_ms=1000),
+        seed=SPARES,
+    )
+    assert seen["choices of stand-ins"] >= 2 and seen["rebuilds: empty"] == 1
+
+
+def test_spare_in_same_zone_stays_when_returning_node_fails_again() -> None:
+    seen = simulate(
+        at(6, "outstay", place=2, way="full", for_ms=8000),
+        at(13, "lose_returning", later_ms=0, way="cut off", for_ms=10_000),
+        at(22, "loss", share=0.05, for_ms=1000),
+        seed=SPARES_IN_ZONES,
+    )
+    assert seen["choices of stand-ins"] == 2
