@@ -15,11 +15,11 @@ from msgspec import Meta
 
 from broker.actions.action import ActionDefinition
 from broker.actions.fields import ONLY_COMMAND, InCommand
-from broker.actions.nodes_as_text import moves_text, removal_text, spread_text
+from broker.actions.nodes_as_text import moves_text, removal_text, replicas_text, spread_text
 from broker.errors import ConfigError, NotFound, PreconditionFailed
 from broker.tables import ranges_text
 from broker.wire.access import Role
-from broker.wire.status import ClusterStatus, MemberStatus, ShardMove, decode_cluster
+from broker.wire.status import ClusterStatus, MemberStatus, ShardMove, decode_cluster, decode_status
 
 MEMBERS_SAFE: Final = 3
 """Minimum number of members that a cluster needs to survive the failure of one node."""
@@ -27,13 +27,22 @@ MEMBERS_SAFE: Final = 3
 HttpGet: TypeAlias = Callable[[str], bytes]
 """A function that sends a GET request for a path and returns the response body."""
 NodeName = Annotated[str, InCommand(name="name")]
+ReplicaCount = Annotated[int, Meta(ge=1, le=64)]
 
 
-class NodeChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+# Defaults are omitted because nodes of 0.2.0 reject `promote`.
+class NodeChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """A request to change cluster membership."""
 
     node: str
     address: str = ""  #: host:port for peer connections; used only by `add`
+    promote: bool = False  #: promote the node when it has caught up; used only by `add`
+
+
+class ReplicaChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A request to change the replication factor."""
+
+    replicas: ReplicaCount
 
 
 class LeaderChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -68,7 +77,7 @@ class NodeAction(ActionDefinition, kw_only=True):
         """
         return None
 
-    def request(self) -> NodeChange | LeaderChange:
+    def request(self) -> NodeChange | LeaderChange | ReplicaChange:
         """Return the request body to post."""
         raise NotImplementedError
 
@@ -92,8 +101,8 @@ class NodeAction(ActionDefinition, kw_only=True):
 class AddNode(NodeAction):
     """Allow a new node to join the cluster. It does not vote until it is promoted.
 
-    NAME must not have been used in this cluster before. HOST:PEERPORT is the address at which the
-    other nodes can reach the new one.
+    NAME must not be in use in this cluster. HOST:PEERPORT is the address at which the other nodes
+    can reach the new one.
     """
 
     command = "cluster add"
@@ -101,9 +110,12 @@ class AddNode(NodeAction):
 
     node: NodeName
     address: Annotated[str, InCommand(metavar="HOST:PEERPORT")]
+    promote: Annotated[
+        bool, Meta(description="Promote the node automatically when it has caught up.")
+    ] = False
 
     def request(self) -> NodeChange:
-        return NodeChange(self.node, self.address)
+        return NodeChange(self.node, self.address, self.promote)
 
 
 class PromoteNode(NodeAction):
@@ -145,6 +157,38 @@ class RemoveNode(NodeAction):
 
     def request(self) -> NodeChange:
         return NodeChange(self.node)
+
+
+class SetReplicas(NodeAction):
+    """Change the number of replicas of each shard. Three tolerate one failure, and five two.
+
+    The cluster needs at least that many members. It copies or deletes replicas in the background,
+    and continues even if nodes restart.
+    """
+
+    command = "cluster replicas"
+    path = "/cluster/replicas"
+    operation_name = "setReplicas"
+    record = "set replicas"
+
+    replicas: ReplicaCount
+
+    def plan(self, ask: HttpGet) -> NodePlan:
+        seen = _cluster(ask)
+        if self.replicas == seen.replication_factor:
+            return NodePlan(f"the replication factor is already {self.replicas}", question="")
+        members = [node for node in seen.nodes if node.state == "member"]
+        if self.replicas > len(members):
+            raise PreconditionFailed(
+                f"{self.replicas} replicas need {self.replicas} members, but the cluster has "
+                f"{len(members)}: add nodes first"
+            )
+        down = [node.node for node in members if not node.connected]
+        tolerated = decode_status(ask("/status")).failures_tolerated
+        return NodePlan(replicas_text(self.replicas, down, tolerated))
+
+    def request(self) -> ReplicaChange:
+        return ReplicaChange(self.replicas)
 
 
 class DrainNode(NodeAction):
@@ -288,6 +332,7 @@ ACTIONS: Final[tuple[type[NodeAction], ...]] = (
     AddNode,
     PromoteNode,
     RemoveNode,
+    SetReplicas,
     DrainNode,
     UndrainNode,
     TransferLeaders,

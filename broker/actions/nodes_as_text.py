@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from broker.tables import ranges_text, table
-from broker.wire.status import ClusterStatus, ShardMove, printable
+from broker.wire.status import ClusterStatus, ShardMove, count_text, printable
 
 
 def describe(seen: ClusterStatus) -> str:
@@ -18,6 +18,8 @@ def describe(seen: ClusterStatus) -> str:
     else:
         shards = ", ".join(map(str, seen.moving)) or "none known to this node"
         state = f"membership version {seen.version}, not settled; shards being moved: {shards}"
+    if seen.version and seen.replication_factor:
+        state += f"; replication factor {seen.replication_factor}"
     has_zones = any(node.zone for node in seen.nodes)
     rows = [
         (
@@ -43,7 +45,37 @@ def describe(seen: ClusterStatus) -> str:
         "VOTER IN",
         "LEARNER IN",
     )
-    return f"{state}\n\n{table((*heads, 'ZONE') if has_zones else heads, rows)}"
+    notes = [
+        f"shard {each.shard}: {each.spare} {'has taken' if each.complete else 'is taking'} over "
+        f"the replica of {each.absent}"
+        for each in seen.stand_ins
+    ]
+    notes += [
+        f"{node.node} will be promoted automatically"
+        + (f"; not yet, because {printable(node.waiting)}" if node.waiting else "")
+        for node in seen.nodes
+        if node.promotes
+    ]
+    parts = state, table((*heads, "ZONE") if has_zones else heads, rows), "\n".join(notes)
+    return "\n\n".join(filter(None, parts))
+
+
+def replicas_text(replicas: int, down: Sequence[str], tolerated: int | None) -> str:
+    """Describe how many failures a new replication factor tolerates, compared with `tolerated`."""
+
+    def failures(count: int) -> str:
+        return count_text(count, "failure") if count > 0 else "no failure"
+
+    most = (replicas - 1) // 2
+    text = f"with {count_text(replicas, 'replica')} per shard, the cluster will tolerate "
+    text += failures(most)
+    if tolerated is not None:
+        text += f" (now: {tolerated})"
+    if down and most:
+        text += f", but possibly {failures(most - len(down))} without {', '.join(down)}"
+    if replicas % 2 == 0:
+        text += f"; {replicas} replicas tolerate no more failures than {replicas - 1}"
+    return text
 
 
 def removal_text(name: str, left: int, cluster: str = "", replicas: int = 0) -> str:

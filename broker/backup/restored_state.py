@@ -67,6 +67,7 @@ class RestoredCluster(NamedTuple):
     shards: list[RestoredShard]  #: ordered by shard number
     is_secured: bool  #: whether clients must log in
     had_webhooks: bool = False  #: the backup has a webhook or heartbeat URL, which is not restored
+    replication_factor: int = 0  #: as last set by `raftmq cluster replicas`; 0: never
 
 
 @dataclass(slots=True)
@@ -105,7 +106,8 @@ def rebuild_cluster(backup: Backup) -> RestoredCluster:
         for number, replay in enumerate(replays)
     ]
     metadata = replays[TOPOLOGY].machine[MetadataMachine]
-    return RestoredCluster(shards, metadata.access.on, any(metadata.webhooks))
+    factor = metadata.members.factors[-1] if metadata.members.factors else 0
+    return RestoredCluster(shards, metadata.access.on, any(metadata.webhooks), factor)
 
 
 def _replay(backup: Backup, end: ShardEnd, config: Config) -> ReplayedShard:

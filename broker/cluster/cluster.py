@@ -193,6 +193,7 @@ class Cluster:
             config.hold_upgrades,
             incarnation,
             config.no_auto_repair,
+            founding_factor=self.founding_factor,
         )
 
     def defer(self, work: Callable[[], None]) -> None:

@@ -105,6 +105,10 @@ class FounderAgreement:
             return NextStep.BEGIN
         return NextStep.WAIT
 
+    def founding_factor(self) -> int:
+        """Return the replication factor that determines the first voters of each shard."""
+        return (self._existing[1] if self._existing else self._own).replication_factor
+
     def differences(self) -> str:
         """Describe how the other founders' settings differ, or return "" if they match."""
         return "; ".join(

@@ -43,6 +43,7 @@ class FrameHeader:
     no_auto_repair: bool = False
     writes: int | None = None
     fork: str = ""
+    founding_factor: int = 0
 
     def frame(
         self,
@@ -76,6 +77,7 @@ class FrameHeader:
             self.writes,
             target_writes,
             self.fork,
+            self.founding_factor,
         )
 
 

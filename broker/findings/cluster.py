@@ -57,6 +57,21 @@ def _check_two_nodes(seen: CheckInput) -> CheckResults:
         )
 
 
+@rule(
+    "operations/cluster.md#change-the-number-of-replicas",
+    "Remove the setting, or change the factor with `raftmq cluster replicas`.",
+    scope=Scope.NODE,
+)
+def _check_replication_factor(seen: CheckInput) -> CheckResults:
+    for node, status in sorted({**seen.measured.nodes, seen.status.node: seen.status}.items()):
+        if factor := status.ignored_replication_factor:
+            text = (
+                f"Node {node} has --replication-factor {factor}, which has no effect: the "
+                f"cluster's is {status.replication_factor}."
+            )
+            yield WARNING, text, "/cluster/members"
+
+
 # --- Checks that only `raftmq doctor` runs ------------------------------------------------
 
 

@@ -22,7 +22,7 @@ from broker.findings.rules import (
 )
 from broker.findings.text import list_text
 from broker.wire.pressure import MEMORY, Level, bytes_text, owner_text
-from broker.wire.status import age_text, count_text, percent_text
+from broker.wire.status import NodeStatus, age_text, count_text, percent_text
 
 
 @rule(
@@ -61,23 +61,35 @@ def _check_peers(seen: CheckInput) -> CheckResults:
     silent = [peer for peer in away if peer.node not in running]
     if not silent:
         return
-    if 0 < seen.status.replication_factor <= len(peers):  # each shard is on only some nodes
-        shards = [str(number) for number in seen.status.shards_at_risk]
-        risk = f"can stop {list_text('shard', shards)}" if shards else ""
-    else:
-        risk = "will stop the cluster" if len(away) == len(peers) // 2 else ""
+    shards = [str(number) for number in seen.status.shards_at_risk]
+    risk = f"can stop {list_text('shard', shards)}" if shards else ""
+    has_spares = 0 < seen.status.replication_factor <= len(peers)
+    if not has_spares and len(away) == len(peers) // 2:
+        risk = "will stop the cluster"
     # With a single warning, the downtimes of a rolling restart would add up to the webhook's delay.
     for group in [[peer] for peer in silent] if seen.for_webhook else [silent]:
         heard = [peer.last_heard_ms for peer in group if peer.last_heard_ms is not None]
         since = f" for {age_text(max(heard) / 1000)}" if heard else ""
         nodes = list_text("node", [peer.node for peer in group])
         text = f"node {seen.status.node} has had no contact with {nodes}{since}."
+        text += "".join(_stand_ins_text(seen.status, peer.node) for peer in group)
         about = {"node": group[0].node} if seen.for_webhook else {}
         if risk:
             text = f"One more failure {risk}: {text}"
             yield CRITICAL, text, "/cluster/members", about
         else:
             yield WARNING, f"N{text[1:]}", "/cluster/members", about
+
+
+def _stand_ins_text(status: NodeStatus, absent: str) -> str:
+    rows = [each for each in status.stand_ins if each.absent == absent]
+    if not rows:
+        return ""
+    spares = list_text("node", sorted({each.spare for each in rows}))
+    done = sum(each.complete for each in rows)
+    if done == len(rows):
+        return f" Replicas of {absent} were recreated on {spares}."
+    return f" Replicas of {absent} are being recreated on {spares} ({done} of {len(rows)} done)."
 
 
 @rule(

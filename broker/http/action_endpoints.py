@@ -14,7 +14,7 @@ from aiohttp import web
 
 from broker.actions.action import Action, ReadAction
 from broker.actions.fields import check_lengths, split_annotation
-from broker.actions.nodes import LeaderChange, NodeAction, NodeChange
+from broker.actions.nodes import LeaderChange, NodeAction, NodeChange, ReplicaChange
 from broker.actions.tasks.run_filters import FILTER_NAMES, RunFilters
 from broker.client.tasks.runs import RunPage
 from broker.client.tasks.stats import TaskNumbers
@@ -44,6 +44,7 @@ _DEFERRED_TYPES: Final = {"Client": UserClient, "RunPage": RunPage, "TaskNumbers
 _NUMBER: Final = number(ID_MAX)
 _NODE: Final = Body(NodeChange, "send a node name")
 _LEADER: Final = Body(LeaderChange, "send `node` and, for a transfer, `shards`")
+_REPLICAS: Final = Body(ReplicaChange, "send `replicas`")
 
 
 def endpoint(
@@ -125,8 +126,12 @@ def _query_field(field: msgspec.structs.FieldInfo) -> Field:
 
 def node_endpoint(action: type[NodeAction], node: NodeHandlers) -> Endpoint:
     """Build the endpoint for a membership or leadership action."""
-    is_member_change = get_type_hints(action.request)["return"] is NodeChange
-    change = node.change_members if is_member_change else node.change_leaders
+    by_type: dict[type, tuple[Body, Callable[..., Any]]] = {
+        NodeChange: (_NODE, node.change_members),
+        LeaderChange: (_LEADER, node.change_leaders),
+        ReplicaChange: (_REPLICAS, node.change_replicas),
+    }
+    expected, change = by_type[get_type_hints(action.request)["return"]]
 
     async def answer(request: web.Request, body: Any) -> object:
         return await change(request, body, kind=action.verb())
@@ -137,7 +142,7 @@ def node_endpoint(action: type[NodeAction], node: NodeHandlers) -> Endpoint:
         action.operation_id(),
         action.role,
         answer,
-        body=_NODE if is_member_change else _LEADER,
+        body=expected,
         about=action.help(),
     )
 

@@ -15,7 +15,7 @@ from typing import Any, Final, Literal, Protocol
 import msgspec
 from aiohttp import web
 
-from broker.actions.nodes import LeaderChange, NodeChange
+from broker.actions.nodes import LeaderChange, NodeChange, ReplicaChange
 from broker.cluster.backup import BackupPull, BackupTicket
 from broker.cluster.counters import Counters
 from broker.cluster.members.changes import OK, MembershipChanges
@@ -197,7 +197,15 @@ class NodeHandlers:
                 f"address {body.address!r}: `add` requires host:peer-port, such as 192.0.2.4:7651; "
                 "other operations take no address"
             )
-        return await self._change(kind, body.node, host, port)
+        if body.promote and kind != "add":
+            raise BadRequest("promote: only `add` accepts this field")
+        return await self._change(kind, body.node, host, port, promote=body.promote)
+
+    async def change_replicas(
+        self, request: web.Request, body: ReplicaChange, *, kind: str
+    ) -> object:
+        """Change the replication factor."""
+        return await self._change(kind, "", "", 0, replicas=body.replicas)
 
     async def change_leaders(
         self, request: web.Request, body: LeaderChange, *, kind: str
@@ -221,9 +229,9 @@ class NodeHandlers:
         known = await sizes if moves else {}
         return [msgspec.structs.replace(move, bytes=known.get(move.shard)) for move in moves]
 
-    async def _change(self, kind: str, *body: Any) -> object:
+    async def _change(self, kind: str, *body: Any, **options: Any) -> object:
         changes = self._view.changes
-        number = changes.begin(kind, *body)
+        number = changes.begin(kind, *body, **options)
         try:
             for _ in range(int(MEMBERS_S / MEMBERS_POLL_S)):
                 verdict = changes.poll(number)

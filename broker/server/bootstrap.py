@@ -89,7 +89,8 @@ async def bootstrap_cluster(
     if step is NextStep.WAIT:
         return None
     check_exposure(config)  # only now is it known that the cluster may have no users
-    return config, charter
+    config = replace(config, replication_factor=first_nodes.founding_factor())
+    return config, founding_identity(config)
 
 
 async def with_callers(config: Config) -> Config:

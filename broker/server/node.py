@@ -33,6 +33,7 @@ from broker.cluster.members.identity import (
     JOIN_BYTE,
     ClusterIdentity,
     encode_identity,
+    wrong_factor_message,
 )
 from broker.cluster.members.membership import NAME
 from broker.cluster.members.own_membership import WIPED_CODE
@@ -151,6 +152,7 @@ class Node:
             cluster_id=charter.cluster,
             first_nodes=charter.first_nodes(config),
             incarnation=charter.incarnation,
+            founding_factor=charter.replication_factor,
             random=random.Random(),
             log=RateLimitedLog(log, logging.INFO),
             warn=RateLimitedLog(log, logging.WARNING),
@@ -228,6 +230,7 @@ class Node:
         self._timer = loop.call_soon(self._tick)
         web: AppRunner | None = None
         looking = loop.create_task(self._detect_other_cluster())
+        checking = loop.create_task(self._check_factor())
         monitoring = loop.create_task(self._monitor_health())
         rebuilding = loop.create_task(
             finish_rebuild(
@@ -241,6 +244,7 @@ class Node:
             return await self._exit
         finally:
             looking.cancel()
+            checking.cancel()
             monitoring.cancel()
             rebuilding.cancel()
             planning.cancel()
@@ -296,6 +300,20 @@ class Node:
             self._stop_dismissed(WIPED_CODE, other.text)
         else:
             log.warning("%s", other.text)
+
+    async def _check_factor(self) -> None:
+        """Report a `--replication-factor` that the cluster never had, once the log is applied."""
+        if self.config.replication_factor == self._charter.replication_factor:
+            return
+        while not self.engine.readiness()[0]:  # noqa: ASYNC110 - the engine has no events
+            await asyncio.sleep(self.config.tick_ms / 1000)
+        status = self.engine.status()
+        if given := status.ignored_replication_factor:
+            text = wrong_factor_message(given, status.replication_factor)
+            if self.engine.is_only_voter():
+                self._stop_dismissed(WIPED_CODE, text)
+            else:
+                log.warning("%s", text)
 
     async def _check_http_port(self) -> None:
         """Raise `OSError` if the HTTP port is in use, before the node joins any Raft group."""

@@ -8,10 +8,10 @@ from collections.abc import Callable
 import msgspec
 
 from broker.cluster.cluster import Cluster
-from broker.cluster.members import rebuilds
+from broker.cluster.members import promotion, rebuilds
 from broker.cluster.snapshots.copy_size import copied_bytes
 from broker.config import join_address
-from broker.metadata.nodes import NodeRecord
+from broker.metadata.nodes import NodeRecord, NodeState
 from broker.sessions.audit_log import RECORDS
 from broker.sessions.combined_status import NodeReport
 from broker.sessions.handshake import Handshakes
@@ -31,6 +31,7 @@ from broker.wire.status import (
     SessionStatus,
     ShardMove,
     ShardStatus,
+    StandIn,
 )
 from raftlog.membership import is_voter
 
@@ -102,7 +103,9 @@ class StatusReporter:
             client_address=cluster.address,
             tls=bool(cluster.config.tls_cert),
             webhook_failures=cluster.webhooks.failures(),
-            replication_factor=cluster.config.replication_factor,
+            replication_factor=cluster.replication_factor,
+            ignored_replication_factor=self._ignored_factor() if ready else 0,
+            stand_ins=self._stand_ins(),
             shards_at_risk=self._shards_at_risk(),
             failures_tolerated=self._failures_tolerated(),
             rebuilds=self._rebuilds(),
@@ -148,7 +151,8 @@ class StatusReporter:
                 member(node) for node in (members if members.version else cluster.listed_nodes())
             ],
             cluster=cluster.config.cluster_name,
-            replication_factor=cluster.config.replication_factor,
+            replication_factor=cluster.replication_factor,
+            stand_ins=self._stand_ins(),
             chosen=dict(members.leaders),
             uneven=[
                 ShardMove(shard=number, comes=sorted(then - now), goes=sorted(now - then))
@@ -159,6 +163,7 @@ class StatusReporter:
     def _member(self, node: NodeRecord, **shards: list[int]) -> MemberStatus:
         cluster = self._cluster
         peer = cluster.peers.get(node.name)
+        promotes = node.promotes and node.state is NodeState.JOINING
         return MemberStatus(
             node=node.name,
             address=join_address(node.host, node.port),
@@ -170,6 +175,8 @@ class StatusReporter:
             drained=node.drained,
             zone=node.zone,
             incarnation=node.incarnation,
+            promotes=promotes,
+            waiting=promotion.why_not_promoted(cluster, node) if promotes else "",
             **shards,
         )
 
@@ -234,6 +241,24 @@ class StatusReporter:
             return None
         up = cluster.connected()
         return max(0, min(group.spare_votes(up) for group in cluster.replica_sets.values()))
+
+    def _ignored_factor(self) -> int:
+        cluster = self._cluster
+        given = cluster.config.replication_factor
+        return 0 if given in (cluster.founding_factor, *cluster.members.factors) else given
+
+    def _stand_ins(self) -> list[StandIn]:
+        cluster = self._cluster
+        return [
+            StandIn(
+                shard=number,
+                absent=absent,
+                spare=spare,
+                complete=(kept := cluster.replica_sets.get(number)) is not None
+                and cluster.id_of(absent) not in kept.voters,
+            )
+            for number, absent, spare in cluster.stand_ins()
+        ]
 
     def _rebuilds(self) -> list[RebuildStatus]:
         cluster = self._cluster

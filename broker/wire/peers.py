@@ -368,6 +368,7 @@ class PeerFrame(msgspec.Struct, frozen=True, array_like=True):
     writes: int | None = None  #: the sender's write count; see `broker.cluster.write_counts`
     target_writes: int = 0  #: the highest write count that `target_disk` has reported
     fork: str = ""  #: the evidence, if the sender's log contradicts that of a leader
+    founding_factor: int = 0  #: the replication factor in the sender's cluster identity
 
 
 _encoder = msgspec.msgpack.Encoder()

@@ -205,6 +205,17 @@ class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
     drained: bool = False  #: it leads no shards as long as other nodes can
     zone: str = ""  #: its failure domain
     incarnation: int = 0  #: rises whenever the name gets a new data directory
+    promotes: bool = False  #: it is joining, and will be promoted automatically
+    waiting: str = ""  #: why that has not happened yet; "": unknown
+
+
+class StandIn(msgspec.Struct, frozen=True, kw_only=True):
+    """A replica that a spare node holds in place of an absent node."""
+
+    shard: int
+    absent: str
+    spare: str
+    complete: bool  #: the spare has copied the shard and replaced the absent node as a voter
 
 
 class ShardMove(msgspec.Struct, frozen=True, kw_only=True):
@@ -227,6 +238,7 @@ class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
     chosen: dict[int, str] = {}  #: shard -> leader chosen with `raftmq cluster transfer`
     uneven: list[ShardMove] = []  #: what `raftmq cluster rebalance` would move, without sizes
     replication_factor: int = 0  #: replicas per shard; 0: an older version that does not report it
+    stand_ins: list[StandIn] = []
 
 
 class LostWorker(msgspec.Struct, frozen=True, kw_only=True):
@@ -373,6 +385,9 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     failures_tolerated: int | None = None
     rebuilds: list[RebuildStatus] = []
     forks: dict[str, str] = {}  #: nodes whose data contradicts that of others, with the evidence
+    stand_ins: list[StandIn] = []
+    #: this node's `--replication-factor` if the cluster has never had that factor, otherwise 0
+    ignored_replication_factor: int = 0
 
     @property
     def is_rebuilding(self) -> bool:

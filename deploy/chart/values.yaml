@@ -1,7 +1,7 @@
 # Default values. They produce the same resources as deploy/kubernetes.yaml.
 
-# The initial number of nodes: 3 tolerate one failure, and 5 tolerate two. See docs/operations/kubernetes.md
-# for how to change it later.
+# The initial number of nodes: 3 tolerate one failure, and 5 tolerate two after `raftmq cluster replicas 5`.
+# See docs/operations/kubernetes.md for how to change it later.
 nodes: 3
 
 # Build the image with `make image`. pullSecrets lists the credentials for a private registry.

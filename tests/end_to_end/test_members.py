@@ -82,15 +82,15 @@ def test_node_with_mismatched_settings_neither_joins_nor_starts(
         def refused(*words: str) -> None:
             result = commands.raftmq(*cluster.arguments(node)[3:], *words, cwd=tmp_path)
             assert result.returncode == 2, result.stderr
-            assert f"raftmq: {words[0]} is {words[1]}, but the cluster was" in result.stderr
+            assert f"raftmq: {words[0]} is {words[1]}, but the cluster" in result.stderr
 
         refused("--shards", "8")
+        refused("--replication-factor", "5")
         assert not node.data_dir.exists()
         cluster.restart(node)
         cluster.wait_ready(nodes=[node])
         assert cluster.terminate(node) == 0
         refused("--shards", "8")
-        refused("--replication-factor", "5")
         refused("--cluster-name", "other")
         cluster.restart(node)
         cluster.wait_ready(nodes=[node])

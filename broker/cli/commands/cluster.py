@@ -24,10 +24,9 @@ def cluster() -> None:
 
     \b
     To move to larger machines without downtime, repeat for each new one:
-      raftmq cluster add n4 192.0.2.4:7651   then install and start n4 there
-      raftmq cluster promote n4              once n4 has copied its initial data
-      raftmq cluster members                 wait until it shows "settled"
-      raftmq cluster remove n1               an old node, which then shuts down
+      raftmq cluster add n4 192.0.2.4:7651 --promote    then start n4 there
+      raftmq cluster members      wait for n4 to be a member, and for "settled"
+      raftmq cluster remove n1    an old node, which then shuts down
 
     Before you remove the last old node, update the URLs in your applications. Running clients
     discover the new addresses automatically, but newly started ones do not.

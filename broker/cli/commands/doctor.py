@@ -65,6 +65,7 @@ class DoctorReport(msgspec.Struct, frozen=True, kw_only=True):
     findings: list[Finding]
     members: list[str] = []
     policy_conflicts: list[PolicyConflict] = []
+    suggestions: list[str] = []  #: optional improvements, which do not affect the exit code
 
 
 @click.command("doctor", cls=RepeatableCommand)
@@ -101,10 +102,22 @@ def doctor(url: str, as_json: bool) -> None:
         findings=found,
         members=members,
         policy_conflicts=conflicts,
+        suggestions=_suggestions(len(members), first.replication_factor),
     )
     print_result(_as_json(seen), as_json, lambda: describe(seen), found)
     warn_if_unoptimized(err=True)
     sys.exit(1 if found else 0)
+
+
+def _suggestions(members: int, factor: int) -> list[str]:
+    for replicas, failures in ((5, "two failures"), (3, "a failure")):
+        if 0 < factor < replicas <= members:
+            text = (
+                f"the cluster has {members} members but a replication factor of {factor}: to "
+                f"tolerate {failures}, run `raftmq cluster replicas {replicas}`"
+            )
+            return [text]
+    return []
 
 
 # --- clock comparison --------------------------------------------------------------
@@ -251,6 +264,7 @@ def describe(seen: DoctorReport) -> str:
         parts.append(
             "this is the only node, so its disk has the only copy of the data: make backups"
         )
+    parts += seen.suggestions
     if overrides := [str(each) for each in seen.policy_conflicts if each.is_override]:
         parts.append("\n".join(overrides))
     parts.append("\n".join(map(format_finding, seen.findings)) or "no problems found")
@@ -300,4 +314,5 @@ def _as_json(seen: DoctorReport) -> dict[str, object]:
         "write_ms": seen.write_ms,
         "findings": seen.findings,
         "policy_conflicts": seen.policy_conflicts,
+        "suggestions": seen.suggestions,
     }

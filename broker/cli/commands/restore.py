@@ -76,6 +76,11 @@ def restore(file: Path, cluster_id: str, **settings: Any) -> None:
             "The webhook and heartbeat URLs were not restored. Unless this is a drill, set them "
             "again with `raftmq webhook set`."
         )
+    if (factor := restored.replication_factor) not in (0, config.replication_factor):
+        click.echo(
+            f"The replication factor was {factor} and is now {config.replication_factor}. To "
+            f"change it back, run `raftmq cluster replicas {factor}` on the new cluster."
+        )
     others = [peer.id for peer in config.cluster_nodes if peer.id != config.node_id]
     if others and not cluster_id:
         click.echo(

@@ -204,7 +204,13 @@ def _directory(config: Config) -> str:
     if why := Marker.KEEP.read(path):
         return f"warning: the node will not serve clients from {path}: {why}"
     if owner is not None:
-        return f"{path} contains the data of node {owner.node} of cluster {charter.name!r}"
+        text = f"{path} contains the data of node {owner.node} of cluster {charter.name!r}"
+        if (factor := config.replication_factor) != charter.replication_factor:
+            text += (
+                f"; --replication-factor {factor} is valid only if `raftmq cluster replicas "
+                f"{factor}` has been run"
+            )
+        return text
     if (path / DATA_FILE).exists():
         return f"{path} contains data that cannot be read: run `raftmq node verify` to see why"
     return f"{path} is new: {_first_start(config)}"

@@ -173,6 +173,8 @@ def _with_stored_settings(given: dict[str, Any]) -> dict[str, Any]:
             "cluster_nodes": single_node_members(node_id, given.get("peer_port", PEER_PORT)),
         }
     given = {**given, "join": ""}
+    # The factor may have changed while the node was down, so the running node checks it.
+    factor = given.pop("replication_factor", owner.charter.replication_factor)
     if all(peer.id != owner.node for peer in given.get("cluster_nodes", ())):
         owner.charter.check_given(given)
         peers = owner.charter.peers()
@@ -180,4 +182,4 @@ def _with_stored_settings(given: dict[str, Any]) -> dict[str, Any]:
             own = partial(replace, peer_port=given["peer_port"])
             peers = tuple(own(peer) if peer.id == node_id else peer for peer in peers)
         given |= {"cluster_nodes": peers, **owner.charter.fixed_settings()}
-    return given
+    return {**given, "replication_factor": factor}

@@ -31,13 +31,15 @@ class ClusterIdentity(msgspec.Struct, frozen=True, array_like=True):
     cluster: bytes  #: the cluster ID, which is included in every peer frame
     name: str  #: the `cluster_name` setting
     shards: int
-    replication_factor: int
+    replication_factor: int  #: the one that the cluster was created with
     #: (name, host, peer port) of each node at the time the identity was stored
     nodes: tuple[tuple[str, str, int], ...]
     secured: bool = False  #: security was on when the identity was stored
     incarnation: int = 0  #: of the node that owns the directory
     disk: bytes = b""  #: the disk ID that a later incarnation was granted
     cause: str = ""  #: why it was needed; see `Cause`
+    #: the factors set by `raftmq cluster replicas` until then, ending with the current one
+    later_factors: tuple[int, ...] = ()
 
     def peers(self) -> tuple[Peer, ...]:
         """Return the nodes in the form that `Config` uses."""
@@ -60,12 +62,18 @@ class ClusterIdentity(msgspec.Struct, frozen=True, array_like=True):
         }
 
     def check(self, config: Config) -> None:
-        """Raise `ConfigError` if `config` has the wrong shard count or replication factor."""
-        self.check_given({"shards": config.shards, "replication_factor": config.replication_factor})
+        """Raise `ConfigError` if `config` has the wrong shard count."""
+        self.check_given({"shards": config.shards})
 
     def check_given(self, given: Mapping[str, object]) -> None:
-        """Raise `ConfigError` if any of the given settings differs from the cluster's."""
-        for field, own in self.fixed_settings().items():
+        """Raise `ConfigError` if any of the given settings differs from the cluster's.
+
+        Every replication factor that the cluster has had is accepted.
+        """
+        factors = (self.replication_factor, *self.later_factors)
+        if (factor := given.get("replication_factor", factors[0])) not in factors:
+            raise ConfigError(wrong_factor_message(factor, factors[-1]))
+        for field, own in (("cluster_name", self.name), ("shards", self.shards)):
             if given.get(field, own) != own:
                 option = "--" + field.replace("_", "-")
                 raise ConfigError(
@@ -113,6 +121,14 @@ def founding_identity(config: Config) -> ClusterIdentity:
         config.replication_factor,
         nodes,
         not config.missing_security,
+    )
+
+
+def wrong_factor_message(given: object, current: int) -> str:
+    """Return the message for a `--replication-factor` that the cluster has never had."""
+    return (
+        f"--replication-factor is {given}, but the cluster's is {current}, and only `raftmq "
+        f"cluster replicas {given}` changes it: set --replication-factor {current}"
     )
 
 

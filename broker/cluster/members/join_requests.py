@@ -36,7 +36,9 @@ class JoinRequests:
     def respond(self, ask: JoinAsk, charter: ClusterIdentity) -> JoinAnswer:
         """Return the response to a request. `charter` is this node's cluster identity."""
         cluster = self._cluster
-        charter = replace(charter, incarnation=0, disk=b"", cause="")
+        charter = replace(
+            charter, incarnation=0, disk=b"", cause="", later_factors=cluster.members.factors
+        )
         nodes = tuple((node.name, node.host, node.port) for node in cluster.listed_nodes())
         current = replace(charter, nodes=nodes)
         answer = self._response(ask, current)

@@ -202,6 +202,11 @@ class NodeList:
         record = cluster.members.get(name)
         if record is not None and self._dismiss_if_retired(record, frame):
             return None
+        if not self.own.agrees_on_first_voters(frame):
+            self._log_rejection(
+                name, f"it was created with --replication-factor {frame.founding_factor}"
+            )
+            return None
         if not self.own.is_for_this_disk(frame):
             self._check_for_fork(record, frame)
             return None

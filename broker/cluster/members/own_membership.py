@@ -95,6 +95,21 @@ class OwnMembership:
         if frame.target == cluster.node and frame.target_disk and not cluster.exists():
             self._record_report(frame.sender, WIPED_CODE, wrong_directory_message(cluster.node))
 
+    def agrees_on_first_voters(self, frame: PeerFrame) -> bool:
+        """Return False if this is an empty founder with another factor than a frame's sender.
+
+        Such a node started while its peers were unreachable. Its groups have the wrong voters, so
+        it must be rebuilt if the others have created the cluster.
+        """
+        cluster = self._cluster
+        if frame.founding_factor in (0, cluster.founding_factor) or cluster.exists():
+            return True
+        if cluster.raft_id not in cluster.shard_zero.raft.membership.voters:
+            return True  # it receives its groups from their leaders
+        if frame.topology:
+            self._record_report(frame.sender, WIPED_CODE, wrong_directory_message(cluster.node))
+        return False
+
     def _handle_dismissals(self, frame: PeerFrame) -> None:
         for record in frame.records:
             if isinstance(record, Dismissed):

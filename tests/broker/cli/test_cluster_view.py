@@ -110,8 +110,18 @@ def test_immutable_settings_are_checked_at_every_start() -> None:
     CHARTER.check(Config(shards=5))
     with pytest.raises(ConfigError, match=r"--shards is 8.*created with 5"):
         CHARTER.check(Config(shards=8))
-    with pytest.raises(ConfigError, match=r"--replication-factor is 5.*created with 3"):
-        CHARTER.check(Config(shards=5, replication_factor=5))
+
+
+def test_joining_node_accepts_every_factor_that_the_cluster_has_had() -> None:
+    charter = msgspec.structs.replace(CHARTER, later_factors=(5, 4))
+
+    def join_with(factor: int) -> Config:
+        asked = Config(node_id="n4", join="a:1", peer_port=4, replication_factor=factor)
+        return config_from_identity(asked, charter, ["replication_factor"])
+
+    assert [join_with(factor).replication_factor for factor in (3, 4, 5)] == [3, 3, 3]
+    with pytest.raises(ConfigError, match=r"is 7, but the cluster's is 4.*cluster replicas 7"):
+        join_with(7)
 
 
 @pytest.mark.parametrize("text", ["", "a", "a:", ":7", "a:0", "a:70000", "a:b", ","])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import msgspec
 import pytest
 
 from broker.cluster.founders import FounderAgreement, NextStep
@@ -115,3 +116,11 @@ def test_foreign_node_using_peer_name_does_not_affect_bootstrap() -> None:
         nodes.record_response("n1", JoinAnswer(founds=OWN))
         nodes.record_response("n2", JoinAnswer(founds=OWN))
         assert nodes.next_step(is_late=True) is NextStep.BEGIN
+
+
+def test_late_founder_with_the_current_factor_starts_with_the_founding_one() -> None:
+    nodes = FounderAgreement("n3", founding_identity(replace(CONFIG, replication_factor=2)))
+    theirs = msgspec.structs.replace(OWN, later_factors=(2,))
+    nodes.record_response("n1", JoinAnswer(founds=theirs, exists=True))
+    assert nodes.next_step(is_late=False) is NextStep.BEGIN
+    assert nodes.founding_factor() == 3

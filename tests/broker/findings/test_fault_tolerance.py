@@ -2,9 +2,9 @@
 
 import pytest
 
-from broker.actions.nodes import RemoveNode
+from broker.actions.nodes import RemoveNode, SetReplicas
 from broker.findings import DoctorMeasurements, Severity, run_health_checks
-from broker.wire.status import encode_cluster
+from broker.wire.status import encode_cluster, encode_status
 from tests.broker.three_nodes import ThreeNodes
 
 
@@ -52,3 +52,25 @@ def test_even_node_count_is_accepted_if_it_adds_capacity(nodes, replicas, warns)
     measured = DoctorMeasurements(members=list(cluster.engines))
     warnings = run_health_checks(cluster.engines["n1"].status(), measured=measured)
     assert any("no more failures" in each.text for each in warnings) == warns
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "down", "text"),
+    [
+        (3, 5, (), "2 failures (now: 1)"),
+        (3, 1, (), "no failure (now: 1)"),
+        (3, 4, (), "1 failure (now: 1); 4 replicas tolerate no more failures than 3"),
+        (5, 3, ("n2",), "1 failure (now: 1), but possibly no failure without n2"),
+    ],
+)
+def test_replica_prompt_counts_running_nodes(before, after, down, text):
+    cluster = cluster_of(5, before)
+    for name in down:
+        del cluster.engines[name]
+    cluster.run(100)
+    observer = cluster.engines["n1"]
+    responses = {
+        "/cluster/members": encode_cluster(observer.members()),
+        "/status": encode_status(observer.status()),
+    }
+    assert SetReplicas(replicas=after).plan(responses.get).text.endswith(f"will tolerate {text}")

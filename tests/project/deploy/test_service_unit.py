@@ -41,3 +41,9 @@ def test_unit_passes_systemd_verify(tmp_path: Path) -> None:
     )
     about_it = [line for line in done.stderr.splitlines() if UNIT.name in line]
     assert (done.returncode, about_it) == (0, [])
+
+
+def test_unit_restarts_a_failed_node_unless_it_needs_an_operator() -> None:
+    unit, service = (set(part.splitlines()) for part in UNIT.read_text().split("[Service]"))
+    assert "StartLimitIntervalSec=0" in unit
+    assert {"Restart=on-failure", "RestartPreventExitStatus=2"} <= service
