@@ -11,7 +11,7 @@ import pytest
 from broker.client import Client
 from broker.errors import StorageFull
 from tests.end_to_end.celery_load import celery_load
-from tests.end_to_end.disks import fill_disk, small
+from tests.end_to_end.disks import damage_the_state, fill_disk, small
 from tests.end_to_end.rebuilds import wait_logged, wait_rebuilt
 from tests.support.certificates import PASSWORD, Authority, secured_by
 from tests.support.cluster import READY_S, Cluster, ClusterNode, eventually
@@ -22,6 +22,7 @@ pytestmark = pytest.mark.slow
 DISK_BYTES = 100 << 20
 LEFT_BYTES = 8 << 20  # less than the reserve, which is a tenth of the disk
 BODY = bytes(256 << 10)
+OVERSIZED = int(1.4 * DISK_BYTES / len(BODY))  # messages
 RESULT = bytes(10_000)
 REBUILD_S = 120.0
 
@@ -87,7 +88,6 @@ def test_full_node_stands_aside_and_resumes(tmp_path: Path, disk: Path, kind: st
 def test_node_is_rebuilt_once_oversized_backlog_is_purged(
     tmp_path: Path, kind: str, is_away: bool
 ) -> None:
-    count = int(1.4 * DISK_BYTES / len(BODY))
     with (
         running(tmp_path, kind) as (cluster, url),
         celery_load(url, tmp_path) as load,
@@ -97,14 +97,32 @@ def test_node_is_rebuilt_once_oversized_backlog_is_purged(
         client.declare_queue("large")
         if is_away:
             cluster.terminate(node)
-        for _ in range(count):
+        for _ in range(OVERSIZED):
             client.publish(BODY, "", "large")
         if is_away:
             cluster.restart(node)
         wait_aside(node)
         load.wait_more()
-        assert client.purge_queue("large") == count
+        assert client.purge_queue("large") == OVERSIZED
         wait_rebuilt(cluster, node, timeout_s=REBUILD_S)
+
+
+@pytest.mark.long
+def test_rebuild_that_does_not_fit_is_repeated_after_purge(tmp_path: Path, disk: Path) -> None:
+    with running(tmp_path) as (cluster, url), Client(url) as client:
+        node = cluster.node("n3")
+        client.declare_queue("large")
+        cluster.terminate(node)
+        for _ in range(OVERSIZED):
+            client.publish(BODY, "", "large")
+        damage_the_state(node, 0)
+        cluster.settings["RAFTMQ_SPARE_BYTES"] = str(DISK_BYTES // 10)
+        cluster.restart(node)
+        wait_logged(node, "keeping the previous data")
+        wait_aside(node)
+        assert not (disk / "replaced").exists()
+        client.purge_queue("large")
+        wait_rebuilt(cluster, node, incarnation=2, timeout_s=REBUILD_S)
 
 
 @pytest.mark.long

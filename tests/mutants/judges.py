@@ -166,7 +166,9 @@ FULL_NODES = Judge(
 """The schedules of `REPAIR` that fill a disk or memory."""
 
 STANDING_ASIDE = Judge(
-    "standing aside", lambda _: _run_tests("tests/broker/cluster/test_standing_aside.py"), seeds=1
+    "standing aside",
+    lambda _: _run_tests("tests/broker/cluster/test_standing_aside.py", "-k", "evict or forgotten"),
+    seeds=1,
 )
 """Engine tests of full nodes with results and forks, which the repair simulation lacks."""
 

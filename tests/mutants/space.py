@@ -47,6 +47,6 @@ def full_node_is_rebuilt_without_fork_check(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(STANDING_ASIDE)
 def eviction_follows_scarcest_node(patch: pytest.MonkeyPatch) -> None:
-    """Results are evicted on all nodes because one is full."""
+    """Results are evicted for a full node that is outvoted, or needed only briefly."""
     edit(patch, SpaceService, "_scarcest", "binds(cluster, node, gauge)", "True")
     edit(patch, SpaceService, "_scarcest", "GRACE_MS", "0")
