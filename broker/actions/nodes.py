@@ -42,7 +42,7 @@ class NodeChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
 class ReplicaChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A request to change the replication factor."""
 
-    replicas: ReplicaCount
+    replicas: ReplicaCount  #: number of replicas of each shard
 
 
 class LeaderChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
