@@ -74,7 +74,7 @@ def level_of(gauge: Gauge, previous: int) -> Level:
     return Level.NORMAL
 
 
-def free_at(gauge: Gauge, steps: int) -> int:
+def free_at(gauge: Gauge, steps: float) -> int:
     """Return the free bytes at which a resource has `steps` of `room`."""
     return int(gauge.reserve + steps * _step(gauge))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from typing import Any
 
 from broker.cluster.members.changes import OK
 from broker.config import Config, Peer
@@ -33,10 +34,11 @@ def ask(
     port: int = 0,
     at: str = "n2",
     shards: tuple[int, ...] = (),
+    **options: Any,
 ) -> tuple[int, str]:
     """Submit a membership command to node `at` and poll for its code and message."""
     changes = three_nodes.engines[at].changes
-    number = changes.begin(kind, name, "here" if port else "", port, shards)
+    number = changes.begin(kind, name, "here" if port else "", port, shards, **options)
     for _ in range(ANSWER_TICKS):
         verdict = changes.poll(number)
         if verdict is not None:

@@ -46,6 +46,15 @@ def test_move_waits_for_new_replica_to_catch_up() -> None:
     )
 
 
+def test_newcomer_that_is_down_does_not_block_the_others() -> None:
+    learning, level = Membership(voters=(1, 2, 3), learners=(4, 5)), ALL - {5}
+    add = (StepKind.ADD_VOTER, 4)
+    assert isinstance(move(learning, 1, 4, 5, level=level), NothingToDo)
+    assert move(learning, 1, 4, 5, level=level, live=level) == change(add)
+    swap = change(add, (StepKind.REMOVE, 3))
+    assert move(learning, 1, 4, 5, level=level, live=level - {3}) == swap
+
+
 def test_voter_replacement_is_one_joint_change() -> None:
     learning = Membership(voters=(1, 2, 3), learners=(4,))
     assert move(learning, 1, 2, 4) == change((StepKind.ADD_VOTER, 4), (StepKind.REMOVE, 3))
