@@ -38,7 +38,7 @@ def is_truncated(file: Path, page_bytes: int) -> bool:
             free = {page for page in _free_pages(fd, root, page_bytes) if present <= page <= last}
         except (struct.error, OverflowError, RecursionError):
             return True  # the free list is empty, or is itself cut off
-        return len(free) <= last - present
+        return len(free) <= int(last) - present
 
 
 def _free_pages(fd: int, number: int, page_bytes: int) -> Iterator[int]:
