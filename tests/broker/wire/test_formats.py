@@ -40,7 +40,7 @@ from raftlog.memory_store import FIRST_INCARNATION, MemoryGroup
 from raftlog.messages import Entry
 from tests.broker.three_nodes import CLIENT, ThreeNodes, hello
 
-HASHES = ["08e5e67bbf52d77c6c182f0b130d91b0", "dc1f817875daac7602ff2bb5d62b216b"]
+HASHES = ["1f0cc9b6db46cfbe4daa6f822d8f2404", "50d10d798d8a196cdc37b34a5f9e3abc"]
 
 
 class AnotherGroup(MemoryGroup):
