@@ -172,6 +172,20 @@ STANDING_ASIDE = Judge(
 )
 """Engine tests of full nodes with results and forks, which the repair simulation lacks."""
 
+STAND_INS = Judge(
+    "stand-ins", lambda _: _run_tests("tests/broker/cluster/test_stand_ins.py"), seeds=1
+)
+"""Engine tests of which spares replace an absent node, and when."""
+
+REPLICA_MOVES = Judge(
+    "replica moves",
+    lambda _: _run_tests(
+        "tests/broker/cluster/test_completed_moves.py", "tests/broker/cluster/test_replica_count.py"
+    ),
+    seeds=1,
+)
+"""Engine tests in which nodes fail while the voters of a shard change."""
+
 OLD_DISKS = Judge(
     "old disks", lambda _: _run_tests("tests/broker/cluster/test_old_disks.py"), seeds=1
 )

@@ -18,11 +18,20 @@ class RepairOperator(Operator):
         return self._scene.tolerates(removals=1) and super().leave(place)
 
     def set_replicas(self, factor: int) -> bool:
-        """Request a replication factor, also while a node joins or leaves."""
-        if not self._scene.tolerates(factor=factor):
+        """Request a factor until it is set or another is wanted, even during other changes."""
+        scene = self._scene
+        if not scene.tolerates(factor=factor):
             return False
-        self.requested_factor = factor
-        self._request("replicas", "", lambda code: None, replicas=factor)
+        factor = self.requested_factor = min(factor, max(3, len(scene.checker.members.present)))
+
+        def request() -> None:
+            if self.requested_factor == factor != scene.checker.factor:
+                self._request("replicas", "", again, replicas=factor)
+
+        def again(code: int | None) -> None:
+            scene.world.after(PROMOTE_AGAIN_MS, lambda: scene.while_chaos(request))
+
+        request()
         return True
 
     def remove_and_add(self, place: int, *, keeps_disk: bool) -> bool:
