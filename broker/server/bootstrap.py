@@ -83,11 +83,11 @@ async def bootstrap_cluster(
         finally:
             meeting.close()
             await asyncio.sleep(0)  # let the canceled tasks finish
+    if stopped.is_set():
+        return None
     if step is NextStep.JOIN:
         log.info("the other nodes in --cluster-nodes have already created a cluster")
         return await join(through_peers(config), given)
-    if step is NextStep.WAIT:
-        return None
     check_exposure(config)  # only now is it known that the cluster may have no users
     config = replace(config, replication_factor=first_nodes.founding_factor())
     return config, founding_identity(config)
@@ -102,7 +102,10 @@ async def with_callers(config: Config) -> Config:
     is_local = config.cluster_nodes == single_node_members(config.node_id, config.peer_port)
     if is_local or through_peers(config).join:
         return config
-    port = _open_peer_port(config, proofs_of(config))
+    proofs = proofs_of(config)
+    if config.tls_cert and proofs.own:
+        proofs.asked = lambda: True  # the caller decides which cluster this node joins
+    port = _open_peer_port(config, proofs)
     if port is None:
         return config
     with closing(SocketWatcher(asyncio.get_running_loop())) as watch, closing(port):

@@ -166,7 +166,7 @@ class Engine:
         self._sender, self._receiver = peers.sender, peers.receiver
         self._limiter = limiter = LimitPropagator(cluster)
         handshake, expiry, services = clients.handshake, clients.expiry, clients.services
-        self._metadata = MetadataChanges(handshake, expiry, limiter, services)
+        self._metadata = MetadataChanges(handshake, expiry, limiter, services, clients.first_admin)
         lead = (clients.first_admin.lead, expiry.remove_closed_sessions_in, *services.lead)
         self._leadership = ShardLeadership(cluster, limiter, lead)
         self._leaving = LeadershipHandover(cluster, self._leadership)
@@ -248,6 +248,11 @@ class Engine:
     def secured(self) -> bool:
         """Whether security is on, so that clients and peers must authenticate."""
         return self._cluster.access.on
+
+    @property
+    def has_reset_admin(self) -> bool:
+        """Whether `--reset-admin` has taken effect."""
+        return self._clients.first_admin.has_reset
 
     def serves(self, identity: bytes) -> bool:
         """Return whether the client with this identity has a session on this node."""

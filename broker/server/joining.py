@@ -9,9 +9,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import signal
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
@@ -35,6 +34,7 @@ from broker.server.net.dealer_socket import PeerLink
 from broker.server.net.peer_auth import PeerAuthenticator
 from broker.server.net.socket_watcher import SocketWatcher
 from broker.server.replaced_data import check_usable, set_aside
+from broker.server.signals import STOP_SIGNALS, handling
 from broker.wire.peers import Cause, RebuildRequest
 from raftlog.store.peek import is_new, peek, peek_disk_id
 from raftlog.store.store import DISK_ID_BYTES
@@ -47,6 +47,10 @@ SILENT_MAX = 5
 LOG_EVERY = 15
 """Number of identical responses to join requests after which the response is logged again."""
 log = logging.getLogger("raftmq.node")
+
+
+class NotRebuilt(Exception):
+    """A rebuild was canceled or not granted in time, so the node keeps its data directory."""
 
 
 class Owner(NamedTuple):
@@ -81,17 +85,25 @@ def through_peers(config: Config) -> Config:
 
 
 async def join(
-    config: Config, given: Collection[str] = (), cause: Cause = Cause.EMPTY
+    config: Config,
+    given: Collection[str] = (),
+    cause: Cause = Cause.EMPTY,
+    timeout_s: float | None = None,
 ) -> tuple[Config, ClusterIdentity] | None:
     """Wait until the cluster admits this node, and return its settings and the cluster identity.
 
     Return None if the process was signaled to stop. Raise `ConfigError` if the cluster permanently
     rejects these settings. If the node is rebuilt, which `cause` explains, its data is set aside.
+    Raise `NotRebuilt` after `timeout_s`, or if the operator cancels the request.
     """
-    with startup_context() as (watch, stopped):
-        charter = await _request_join(watch, config, given, cause, stopped)
-    if charter is None:
+    charter = None
+    with startup_context() as (watch, stopped), suppress(asyncio.TimeoutError):
+        asking = _request_join(watch, config, given, cause, stopped)
+        charter = await asyncio.wait_for(asking, timeout_s)
+    if stopped.is_set():
         return None
+    if charter is None:
+        raise NotRebuilt
     config = config_from_identity(config, charter, given)
     if charter.incarnation:
         log.warning("node %s is being rebuilt from the other nodes", config.node_id)
@@ -106,16 +118,11 @@ def startup_context() -> Iterator[tuple[SocketWatcher, asyncio.Event]]:
     The event is set on SIGTERM or SIGINT.
     """
     stopped = asyncio.Event()
-    loop = asyncio.get_running_loop()
-    watch = SocketWatcher(loop)
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stopped.set)
-    try:
+    watch = SocketWatcher(asyncio.get_running_loop())
+    with closing(watch), handling(STOP_SIGNALS, stopped.set) as received:
         yield watch, stopped
-    finally:
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.remove_signal_handler(number)
-        watch.close()
+    if received:
+        stopped.set()
 
 
 def config_from_identity(
@@ -186,9 +193,8 @@ async def _request_join(
     request, said, count = _JoinRequest(config, given, cause), "", 0
     log.info("node %s is joining the cluster through %s", config.node_id, config.join)
     try:
-        while not stopped.is_set():
+        while not stopped.is_set() and request.update():
             texts = []
-            request.update()
             proofs.reload_if_changed()
             for link in links:
                 link.heartbeat(SILENT_MAX)
@@ -221,14 +227,16 @@ class _JoinRequest:
 
     def __init__(self, config: Config, given: Collection[str], cause: Cause) -> None:
         self._config, self._given, self._cause = config, given, cause
+        self._first_cause = cause
         self.ask = JoinAsk(config.node_id)
 
-    def update(self) -> None:
-        """Apply a `raftmq node rebuild`, which an operator may run while the node is waiting."""
-        if self._cause is not Cause.REQUESTED and Marker.REQUESTED.is_in(
-            Path(self._config.data_dir)
-        ):
-            self._cause, self.ask = Cause.REQUESTED, JoinAsk(self.ask.node)
+    def update(self) -> bool:
+        """Apply a `raftmq node rebuild` or its cancellation. Return whether to keep asking."""
+        is_requested = Marker.REQUESTED.is_in(Path(self._config.data_dir))
+        cause = Cause.REQUESTED if is_requested else self._first_cause
+        if cause is not self._cause:
+            self._cause, self.ask = cause, JoinAsk(self.ask.node)
+        return is_requested or cause is not Cause.REQUESTED
 
     def handle_response(self, frame: bytes) -> ClusterIdentity | str:
         """Return the cluster identity if the node was admitted, or else why it must wait.
@@ -247,6 +255,12 @@ class _JoinRequest:
         charter = charter or (answer.founds if answer.is_known and answer.final else None)
         if charter is not None:
             check_usable(Path(self._config.data_dir))
+            fork = Marker.KEEP.read(Path(self._config.data_dir))
+            if fork and self._cause not in (Cause.REQUESTED, Cause.EMPTY):
+                return (
+                    f"it may have the only copy of confirmed tasks ({fork}): save them with "
+                    "`raftmq node recover`, or discard them with `raftmq node rebuild`"
+                )
             if self._config.no_auto_repair and self._cause is not Cause.REQUESTED:
                 return (
                     "it must be rebuilt, but has --no-auto-repair: start it with its current data "

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import gc
 import logging
 import os
@@ -62,6 +63,7 @@ from broker.server.rebuilding import finish_rebuild, wait_for_rebuild
 from broker.server.resident_memory import ResidentMemory
 from broker.server.resources import ResourceMonitor, balance_ballast, map_bytes
 from broker.server.sighup import TERMINAL, install_startup_handler
+from broker.server.signals import STOP_SIGNALS, exit_on_sigterm, handling
 from broker.server.startup import Restart, pause_before_reopening, prepare_start, restart_after
 from broker.server.web_users import WebUsers
 from broker.server.write_thread import WriteThread
@@ -132,7 +134,7 @@ class Node:
             config,
             self._store,
             # The flag is not reliable in data directories created by older versions.
-            secured=charter.secured and self._is_new,
+            secured=charter.secured and (self._is_new or charter.incarnation > 0),
             is_secured=lambda: self.engine.secured,
             is_ready=lambda: self.engine.readiness()[0],
         )
@@ -206,12 +208,22 @@ class Node:
 
     async def run(self) -> int:
         """Serve until stopped. Return 0 on SIGTERM or SIGINT, or 1 on a disk or internal error."""
+        with (
+            handling(STOP_SIGNALS, self._start_shutdown) as received,
+            handling([signal.SIGHUP], self._handle_sighup),
+        ):
+            code = await self._serve()
+        if received:
+            self._restart = None
+        elif self._restart is not None and self.engine.has_reset_admin:
+            config = dataclasses.replace(self._restart.config, reset_admin=False)
+            self._restart = self._restart._replace(config=config)
+        return code
+
+    async def _serve(self) -> int:
         self._loop = loop = asyncio.get_running_loop()
         self._exit = loop.create_future()
         self._thread = WriteThread(loop, self._finish_background_write, self._stop_on_error)
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, self._start_shutdown)
-        loop.add_signal_handler(signal.SIGHUP, self._handle_sighup)
         await self._check_http_port()
         transport = self._transport
         transport.serve(
@@ -255,6 +267,8 @@ class Node:
             self._transport.close()
             if not self._thread.close(LAST_WRITE_S):
                 self._exit_during_write()
+            if self.engine.fork:  # it may have been found while the node was stopping
+                Marker.KEEP.try_write(Path(self.config.data_dir), self.engine.fork)
             self._save_commit_indexes()
             self._store.close()
             self._audit.close()
@@ -397,7 +411,7 @@ class Node:
     def _start_shutdown(self) -> None:
         """Transfer leadership of all shards and stop. On a second signal, stop immediately."""
         self._restart = None
-        if self._leave_by is not None:
+        if self._leave_by is not None or (self._exit is not None and self._exit.done()):
             self._stop(0)
             return
         if self.engine.has_left():
@@ -825,13 +839,13 @@ def run_node(config: Config, given: Collection[str] = ()) -> int:
     import uvloop
 
     install_startup_handler()
+    exit_on_sigterm()
     for fault in _environment_warnings(config):
         log.warning("%s", fault)
     outcome = uvloop.run(_run(config, given, None))
     while isinstance(outcome, Restart):
         gc.unfreeze()
         gc.collect()  # the previous state must not stay in memory beside the new one
-        install_startup_handler()
         outcome = uvloop.run(_run(outcome.config, given, outcome))
     return outcome
 

@@ -15,7 +15,7 @@ from broker.config import Config, join_address
 from broker.errors import ConfigError, StateDiffered
 from broker.server.bootstrap import bootstrap_cluster, with_callers
 from broker.server.exposure import check_exposure
-from broker.server.joining import join, startup_context, stored_owner, through_peers
+from broker.server.joining import NotRebuilt, join, startup_context, stored_owner, through_peers
 from broker.server.markers import Marker
 from broker.wire.peers import Cause
 from raftlog.store.peek import is_new
@@ -93,10 +93,11 @@ async def prepare_start(
             )
         timeout_s = GRANT_S if restart.may_resume else None
         try:
-            return await asyncio.wait_for(join(asking, given, restart.cause), timeout_s)
-        except asyncio.TimeoutError:
+            return await join(asking, given, restart.cause, timeout_s)
+        except NotRebuilt:
             # If the grant was only late, the peers report that the directory was replaced.
             log.warning("node %s continues with its data for now", config.node_id)
+        return await prepare_start(config, given, None)
     if is_new(path):
         return await (join if config.join else bootstrap_cluster)(config, given)
     owner = stored_owner(path)

@@ -35,9 +35,14 @@ class FirstAdmin:
 
     def __init__(self, cluster: Cluster, auth: ClientAuth, reads: TopologyReads) -> None:
         self._cluster, self._auth, self._reads = cluster, auth, reads
-        self._is_reset = False  #: the password was reset; repeating that would undo later changes
+        self.has_reset = False  #: the password was reset; repeating that would undo later changes
         self._is_reading = False  #: a read of the current users is in progress
         self._leaves_open = False  #: the admin was created without enabling security
+
+    def access_changed(self) -> None:
+        """Notice the reset before a later change of the password hides it."""
+        user = self._cluster.access.get(p.ADMIN_NAME)
+        self.has_reset |= user is not None and self._auth.admin in user.passwords
 
     def lead(self, shard: Shard) -> None:
         """Create the admin user when this node becomes the leader of a new metadata shard."""
@@ -53,11 +58,8 @@ class FirstAdmin:
             self._leaves_open = False
             if not cluster.access.on:
                 self._auth.warn(SECURITY_OFF_WARNING)
-        if self._auth.resets_admin and not self._is_reset:
-            user = cluster.access.get(p.ADMIN_NAME)
-            self._is_reset = user is not None and admin in user.passwords
-            if not self._is_reset:
-                self._create_admin(on=False, again=True)
+        if self._auth.resets_admin and not self.has_reset:
+            self._create_admin(on=False, again=True)
         elif not cluster.access.changed and not self._is_reading:
             # This node's replica may be stale, and the cluster may already have users and clients.
             self._is_reading = True

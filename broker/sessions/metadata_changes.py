@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from broker.cluster.limits import LimitPropagator
 from broker.sessions.expiry import SessionExpiry
+from broker.sessions.first_admin import FirstAdmin
 from broker.sessions.handshake import Handshakes
 from broker.sessions.service import Services
 from broker.shard.applied_entry import AppliedEntry
@@ -20,9 +21,11 @@ class MetadataChanges:
         expiry: SessionExpiry,
         limits: LimitPropagator,
         services: Services,
+        first_admin: FirstAdmin,
     ) -> None:
         self._handshakes, self._expiry = handshakes, expiry
         self._limits, self._services = limits, services
+        self._first_admin = first_admin
 
     def on_entry_applied(self, applied: AppliedEntry) -> None:
         """Handle an applied entry of the metadata shard."""
@@ -35,6 +38,7 @@ class MetadataChanges:
                     self._handshakes.on_session_refused(effect)
                 case fx.AccessChanged():
                     self._handshakes.access_changed()
+                    self._first_admin.access_changed()
         if any(isinstance(command, (SetLimits, FeaturesReach)) for command in applied.commands):
             self._limits.run()
         for changed in self._services.metadata_changed:
@@ -51,6 +55,7 @@ class MetadataChanges:
         self._expiry.reset_orphans()
         self._handshakes.reconcile_sessions()
         self._handshakes.access_changed()
+        self._first_admin.access_changed()
         self._expiry.remove_closed_sessions()
         self._limits.run()
         for restored in self._services.metadata_restored:

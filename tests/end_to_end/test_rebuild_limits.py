@@ -16,6 +16,8 @@ from tests.end_to_end.rebuilds import (
     corrupt,
     empty,
     request_rebuild,
+    start_from,
+    take_snapshot,
     wait_logged,
     wait_rebuilt,
 )
@@ -74,6 +76,22 @@ def test_second_cluster_of_two_empty_nodes_leaves_the_third_untouched(cluster: C
     eventually(lambda: last.http("/status")[0] == 200, READY_S, "the third node to start")
     eventually(lambda: all(cluster.status(n).forks for n in cluster.nodes), READY_S, "the fork")
     assert_recoverable(cluster, last)
+
+
+@pytest.mark.long
+def test_snapshots_of_different_moments_leave_the_newest_recoverable(cluster: Cluster) -> None:
+    wait_settled(cluster)
+    *older, newest = cluster.nodes
+    snapshots = [take_snapshot(cluster, node) for node in older]
+    fill(cluster)
+    for node in older:
+        cluster.kill(node)
+    assert cluster.terminate(newest) == 0
+    cluster.restart(newest)
+    for node, snapshot in zip(older, snapshots, strict=True):
+        start_from(cluster, node, snapshot)
+        wait_logged(node, "raftmq node recover")
+    assert_recoverable(cluster, newest)
 
 
 @pytest.mark.long
