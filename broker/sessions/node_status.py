@@ -284,7 +284,7 @@ class StatusReporter:
                 in_service=shard.in_service,
                 **shard.machine.sizes(),
             )
-            for number, shard in self._cluster.shards.items()
+            for number, shard in sorted(self._cluster.shards.items())
         ]
 
     def _session_statuses(self) -> Callable[[], list[SessionStatus]]:

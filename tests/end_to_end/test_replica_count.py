@@ -54,6 +54,8 @@ def test_five_replicas_survive_two_failures_and_return_to_three(tmp_path: Path, 
         with celery_load(url, tmp_path) as load:
             set_replicas(cluster, url, 5)
             assert json.loads(output(cluster, url, "doctor", "--json"))["suggestions"] == []
+            for node in cluster.nodes:
+                assert [each.shard for each in cluster.status(node).shards] == [0, 1, 2, 3]
             majority = voters_of(before, 1)[:2]
             survive(cluster, majority, load)
             for name, factor in zip(majority, "35", strict=True):
