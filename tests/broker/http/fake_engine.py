@@ -89,7 +89,7 @@ class FakeChanges:
     wishes: list[tuple[Any, ...]] = field(default_factory=list)
     ended: list[int] = field(default_factory=list)
 
-    def begin(self, kind: str, *wish: Any) -> int:
+    def begin(self, kind: str, *wish: Any, **options: Any) -> int:
         self.wishes.append((kind, *wish))
         return len(self.wishes)
 

@@ -26,6 +26,7 @@ from broker.wire.pressure import Gauge
 from broker.wire.queues import Reason
 from broker.wire.set_aside import SetAsideCount
 from broker.wire.status import (
+    RebuildStatus,
     ShardMove,
     ShardTasks,
     Signs,
@@ -140,7 +141,8 @@ def test_metrics_used_in_alerts_dashboard_and_docs_exist(page: str) -> None:
     )
     hung = {"hung": [{"task_id": "1", "task": "pay", "ran_s": 60}]}
     sessions = [msgspec.structs.replace(STATUS.sessions[0], info=hung)]
-    view = View(shown=msgspec.structs.replace(shown, sessions=sessions))
+    rebuilds = [RebuildStatus(node="n2")]
+    view = View(shown=msgspec.structs.replace(shown, sessions=sessions, rebuilds=rebuilds))
     view.counters.certificate_left_s, view.counters.disk_free = 86_400.0, 0.5
     view.counters.store_free = 0.5
     seen = {name.removesuffix("_bucket") for name, _ in scrape(view)}
