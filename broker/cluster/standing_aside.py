@@ -153,5 +153,6 @@ class StandingAside:
         size = f" ({bytes_text(live)})" if live else ""
         return (
             f"{start} {cause_text(gauge)} ({bytes_text(gauge.free)} free). It resumes with "
-            f"{bytes_text(free_at(gauge, RESUME))} free, or rebuilds when the live data{size} fits"
+            f"{bytes_text(free_at(gauge, RESUME))} free, or rebuilds when the live data{size} "
+            f"would leave {bytes_text(free_at(gauge, REBUILT))} free"
         )

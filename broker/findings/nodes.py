@@ -211,7 +211,7 @@ def _severity_for_free_space(free: float) -> Severity:
 )
 def _check_disk_space(seen: CheckInput) -> CheckResults:
     for node, signs in seen.signs.items():
-        if signs.disk_free is not None and signs.disk_free < DISK_FREE:
+        if signs.disk_free is not None and signs.disk_free < DISK_FREE and not signs.aside:
             text = f"Node {node} has {percent_text(signs.disk_free)} of its disk space free."
             yield _severity_for_free_space(signs.disk_free), text, "/status"
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from broker.findings.rules import CRITICAL, WARNING, CheckInput, CheckResults, Scope, rule
-from broker.wire.status import count_text
+from broker.wire.status import all_rebuilds, count_text
 
 
 @rule(
@@ -38,8 +38,8 @@ def _check_forks(seen: CheckInput) -> CheckResults:
 )
 def _check_waiting_rebuilds(seen: CheckInput) -> CheckResults:
     severity = WARNING if seen.status.failures_tolerated else CRITICAL
-    for each in seen.status.rebuilds:
-        if each.waiting:
+    for each in all_rebuilds(seen.status, seen.signs):
+        if each.waiting and not each.is_routine:
             text = f"The rebuild of node {each.node} cannot start: {each.waiting}."
             yield severity, text, "/cluster/members", {"node": each.node}
 
@@ -56,6 +56,10 @@ def _check_waiting_rebuilds(seen: CheckInput) -> CheckResults:
 )
 def _check_running_rebuilds(seen: CheckInput) -> CheckResults:
     status = seen.status
+    for each in all_rebuilds(status, seen.signs):
+        if each.is_routine:
+            text = f"Node {each.node} is waiting for its rebuild: {each.waiting}."
+            yield WARNING, text, "/cluster/members", {"node": each.node}
     away = {peer.node for peer in status.peers if not peer.connected}
     left = {each.node: len(each.shards_left) for each in status.rebuilds if not each.waiting}
     if status.is_rebuilding:

@@ -29,7 +29,7 @@ from broker.http.client_pool import UserClient
 from broker.http.last_hour import LastHour, last_hour
 from broker.sessions.combined_status import GatheredStatus
 from broker.wire.access import ALL_VHOSTS
-from broker.wire.status import QueueStatus, RebuildStatus, SessionStatus, Signs
+from broker.wire.status import QueueStatus, RebuildStatus, SessionStatus, Signs, all_rebuilds
 
 ANSWER_S: Final = 10.0
 OLDEST: Final = 5
@@ -240,7 +240,7 @@ class ClusterHandlers:
             signs,
             limit_usage(status),
             status.failures_tolerated,
-            status.rebuilds,
+            all_rebuilds(status, signs),
             status.forks,
         )
 

@@ -60,9 +60,10 @@ function Nodes() {
   const state = (node) => {
     const rebuild = rebuilds.find((each) => each.node === node.node);
     if (forks.has(node.node)) return html`<span class="word critical">forked</span>`;
-    if (rebuild?.waiting) return html`<span class="word critical">awaiting rebuild</span>`;
+    if (rebuild?.waiting) return html`<span class=${`word ${rebuild.is_routine ? "warning" : "critical"}`}>awaiting rebuild</span>`;
     if (rebuild && node.connected) return html`<span class="word warning">rebuilding</span>`;
     if (node.state !== "removed" && !node.connected) return html`<span class="word critical">disconnected</span>`;
+    if (signs(node).aside) return html`<span class="word critical" title=${signs(node).aside}>standing aside</span>`;
     return html`<span class=${`word ${node.state === "member" ? "good" : "warning"}`}>${node.state}</span>`;
   };
   const columns = [
@@ -91,8 +92,8 @@ function Nodes() {
     ${hasRole("*", "admin") && html`<button onClick=${() => setChange(["add", { node: "" }])}>Add a node…</button>`}
     ${tolerated != null && html`<p class="faint">Node failures tolerated now: ${tolerated}</p>`}
     ${[...forks].map(([node, evidence]) => html`<p key=${node} class="fault">The cluster has forked: ${evidence}.</p>`)}
-    ${rebuilds.map(({ node, waiting, shards_left: left }) => waiting
-      ? html`<p key=${node} class="fault">The rebuild of ${node} cannot start: ${waiting}.</p>`
+    ${rebuilds.map(({ node, waiting, is_routine: routine, shards_left: left }) => waiting
+      ? html`<p key=${node} class=${routine ? "note" : "fault"}>The rebuild of ${node} ${routine ? "is pending" : "cannot start"}: ${waiting}.</p>`
       : html`<p key=${node} class="note">The rebuild of ${node} has ${left.length} ${left.length === 1 ? "shard" : "shards"} left to copy.</p>`)}
     ${leaderless.length > 0 && html`<p class="fault">
       There is no leader for ${leaderless.length === 1 ? "shard" : "shards"} ${leaderless.join(", ")}. The affected queues are unavailable.

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from broker.cache.metrics import CacheCounts
 from broker.cluster.cluster import Cluster
+from broker.cluster.members import rebuilds
 from broker.queues.machine import QueueMachine
 from broker.queues.metrics import QueueCounts
 from broker.results.machine import ResultMachine
@@ -136,6 +137,7 @@ class HistoryService(Service):
         history, counters, pressure = self._history, self._cluster.counters, self._cluster.pressure
         (files_open, files_max), disk = self._files, self._cluster.disk_speed
         commits, since_ms = history.recent_sum("commits"), self._cluster.unix_ms - DAY_MS
+        rebuild = rebuilds.statuses(self._cluster).get(self._cluster.node)
         return Signs(
             commit_ms=round(history.recent_sum("commit_us") / commits / 1000, 1)
             if commits
@@ -169,6 +171,7 @@ class HistoryService(Service):
             awaits_finalization=self._cluster.awaits_finalization,
             full_in_s=pressure.full_in_s,
             aside=pressure.aside_text,
+            waiting_rebuild=rebuild if rebuild and rebuild.waiting else None,
             # The total drops when a replica is removed.
             results_evicted=max(0, history.recent_sum("results_evicted", ROWS)),
         )

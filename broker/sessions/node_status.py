@@ -27,7 +27,6 @@ from broker.wire.status import (
     MemberStatus,
     NodeStatus,
     PeerStatus,
-    RebuildStatus,
     SessionStatus,
     ShardMove,
     ShardStatus,
@@ -108,7 +107,7 @@ class StatusReporter:
             stand_ins=self._stand_ins(),
             shards_at_risk=self._shards_at_risk(),
             failures_tolerated=self._failures_tolerated(),
-            rebuilds=self._rebuilds(),
+            rebuilds=list(rebuilds.statuses(self._cluster).values()),
             forks=cluster.forks_seen(),
         )
 
@@ -258,15 +257,6 @@ class StatusReporter:
                 and cluster.id_of(absent) not in kept.voters,
             )
             for number, absent, spare in cluster.stand_ins()
-        ]
-
-    def _rebuilds(self) -> list[RebuildStatus]:
-        cluster = self._cluster
-        left = rebuilds.shards_left(cluster)
-        waiting = cluster.waiting_rebuilds.current(cluster.now_ms)
-        return [
-            RebuildStatus(node=name, shards_left=left.get(name, []), waiting=waiting.get(name, ""))
-            for name in sorted({*left, *waiting})
         ]
 
     def _shards(self) -> list[ShardStatus]:

@@ -7,6 +7,7 @@ own replica of the queue's shard, so the shard leader has the most recent counts
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from datetime import datetime, timezone
 from typing import Any, Final
 
@@ -290,6 +291,7 @@ class Signs(msgspec.Struct, frozen=True, kw_only=True):
     """
     aside: str = ""  #: why the full node takes no part in its shards, and until when; "": it does
     results_evicted: int = 0  #: unexpired results that its replicas deleted in the last hour
+    waiting_rebuild: RebuildStatus | None = None  #: its own, while it keeps running
 
 
 class Hour(msgspec.Struct, frozen=True, array_like=True):
@@ -353,6 +355,15 @@ class RebuildStatus(msgspec.Struct, frozen=True, kw_only=True):
     node: str
     shards_left: list[int] = []  #: shards in which it does not count toward a majority yet
     waiting: str = ""  #: why the rebuild cannot start; "": it has started
+    is_routine: bool = False  #: the wait is a normal step, which ends without an operator
+
+
+def all_rebuilds(status: NodeStatus, signs: Mapping[str, Signs]) -> list[RebuildStatus]:
+    """Return `status.rebuilds`, and those that only the waiting node itself reports."""
+    others = {peer.node for peer in status.peers if peer.connected and peer.node in signs}
+    others -= {each.node for each in status.rebuilds}
+    waiting = (signs[node].waiting_rebuild for node in sorted(others))
+    return [*status.rebuilds, *filter(None, waiting)]
 
 
 class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):

@@ -535,5 +535,6 @@ def test_check_explains_what_empty_directory_leads_to(check: Run) -> None:
 
 def test_check_reports_requested_rebuild(run: Run, check: Run) -> None:
     Path("empty").mkdir()
-    assert run("node", "rebuild", "--data-dir", "empty", "--yes").code == 0
+    done = run("node", "rebuild", "--data-dir", "empty", "--yes")
+    assert done.code == 0 and "empty is empty; check --data-dir" in done.err
     assert "is marked to be rebuilt" in check("--data-dir", "empty").out

@@ -6,6 +6,9 @@ import re
 import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
 
 import psutil
 import pytest
@@ -13,6 +16,7 @@ import pytest
 from broker.client import Client
 from tests.browser.conftest import Open
 from tests.browser.pages import hide, settle
+from tests.end_to_end.disks import fill_disk, small
 from tests.end_to_end.operations import publish
 from tests.support.cluster import Cluster
 
@@ -83,6 +87,15 @@ def test_cluster_page_follows_rebuild(open_page: Open, cluster: Cluster) -> None
     page.get_by_text("Node failures tolerated now: 1").wait_for()
     page.get_by_role("tab", name="Audit log").click()
     page.locator("tbody tr").filter(has_text="start rebuild").get_by_text("node n3").wait_for()
+
+
+def test_cluster_page_marks_full_node(chromium: Any, tmp_path: Path) -> None:
+    mounted = contextmanager(small)(tmp_path / "n3" / "data", 100 << 20)
+    with mounted as disk, Cluster(tmp_path) as cluster, chromium.new_page() as page:
+        cluster.wait_ready()
+        fill_disk(disk, 8 << 20)
+        page.goto(f"{cluster.nodes[0].http_url}/#/cluster")
+        page.locator("tbody tr").filter(has_text="n3").get_by_text("standing aside").wait_for()
 
 
 def test_thousands_of_queues_are_filtered_and_sorted_quickly(

@@ -72,6 +72,7 @@ def test_full_node_stands_aside_and_resumes(tmp_path: Path, disk: Path, kind: st
         status = raftmq("status", "--url", url, cwd=tmp_path).stdout
         assert "critical: Node n3 stands aside because its disk is nearly full" in status
         assert "rejected" not in status
+        assert "node compact" not in status  # it needs free space
         checked = raftmq("cluster", "check-stop", "n1", "--url", url, cwd=tmp_path)
         assert checked.returncode == 1 and "n3" in checked.stdout + checked.stderr
 

@@ -20,6 +20,8 @@ def rebuild(data_dir: str, yes: bool, dry_run: bool) -> None:
 
     A running node starts as soon as every shard has a majority without it, and a stopped node after
     you start it. Until then, its data is untouched. `raftmq status` shows the progress.
+
+    This needs at least three replicas. On a single server, use `raftmq node compact`.
     """
     # Imported late, so that other commands start without loading the store.
     from broker.server.markers import Marker
@@ -31,6 +33,11 @@ def rebuild(data_dir: str, yes: bool, dry_run: bool) -> None:
         if names and not names & {DATA_FILE, LOCK_FILE, Marker.REQUESTED.value}:
             raise ConfigError(f"{path} is not the data directory of a node: correct --data-dir")
         plan = f"The data in {path} will be replaced with that of the other nodes."
+        if not names:
+            click.echo(
+                f"warning: {path} is empty; check --data-dir unless the node has lost its data",
+                err=True,
+            )
         if why := Marker.KEEP.read(path):
             plan += f" It may be the only copy of confirmed tasks: {why}."
         if dry_run:

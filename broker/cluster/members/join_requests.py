@@ -10,7 +10,7 @@ from broker.cluster.cluster import Cluster
 from broker.cluster.members.changes import MembershipChanges
 from broker.cluster.members.identity import ClusterIdentity, JoinAnswer, JoinAsk
 from broker.cluster.members.own_membership import removed_message, wrong_directory_message
-from broker.cluster.members.rebuilds import NO_MAJORITY, why_not_rebuilt
+from broker.cluster.members.rebuilds import NO_MAJORITY, UNANSWERED, why_not_rebuilt
 from broker.metadata.nodes import NodeRecord, NodeState
 from broker.wire.features import Release
 from broker.wire.peers import RebuildRequest
@@ -23,7 +23,7 @@ class _Waiting:
     request: RebuildRequest
     since_ms: int
     number: int = 0  #: of the change that awaits the leader's response, if any
-    why: str = "the leader of shard 0 has not responded yet"
+    why: str = UNANSWERED
 
 
 class JoinRequests:

@@ -35,6 +35,8 @@ class PlannedRebuild:
             cluster.waiting_rebuilds.record(cluster.node, why, cluster.now_ms)
             if why != self._logged:
                 cluster.log(f"node {cluster.node} cannot be rebuilt yet: {why}")
+        else:
+            cluster.waiting_rebuilds.discard(cluster.node)
         self._logged = why
         if not cluster.plans_rebuild:
             self._since_ms = cluster.now_ms
@@ -54,7 +56,7 @@ class PlannedRebuild:
             if peer.leaving and not cluster.pressure.stands_aside(peer.node):
                 return f"{peer.node} is stopping"
             if peer.plans_rebuild and peer.node < cluster.node:
-                return f"{peer.node} is being rebuilt first"
+                return f"{peer.node} {rebuilds.QUEUED}"
         why = rebuilds.why_not_rebuilt(cluster, node, RebuildRequest(cause, b"", cluster.head.disk))
         # Two nodes that are both awaited must not wait for each other.
         if why or cause is Cause.REQUESTED or cluster.shards_awaiting(cluster.node):

@@ -15,12 +15,35 @@ from broker.cluster.cluster import Cluster
 from broker.metadata.nodes import REPAIRS_MAX, NodeRecord, NodeState
 from broker.wire.features import Release
 from broker.wire.peers import Cause, RebuildRequest
+from broker.wire.status import RebuildStatus
 
 DAY_MS = 86_400_000
 NO_MAJORITY = (
     "start the other nodes with their data directories. If most directories are lost, run `raftmq "
     "node recover` on the remaining ones"
 )
+UNANSWERED = "the leader of shard 0 has not responded yet"
+QUEUED = "is being rebuilt first"
+_CHECKING = "the cluster is checking that"
+
+
+def is_routine(why: str) -> bool:
+    """Return whether a reason to wait is a normal step. Nodes exchange reasons only as text."""
+    return why == UNANSWERED or why.startswith(_CHECKING) or why.endswith(QUEUED)
+
+
+def statuses(cluster: Cluster) -> dict[str, RebuildStatus]:
+    """Return the running rebuilds, and the waiting ones that this node has a record of."""
+    left, waiting = shards_left(cluster), cluster.waiting_rebuilds.current(cluster.now_ms)
+    return {
+        name: RebuildStatus(
+            node=name,
+            shards_left=left.get(name, []),
+            waiting=waiting.get(name, ""),
+            is_routine=is_routine(waiting.get(name, "")),
+        )
+        for name in sorted({*left, *waiting})
+    }
 
 
 def shards_left(cluster: Cluster) -> dict[str, list[int]]:
@@ -58,9 +81,9 @@ def why_not_granted(cluster: Cluster, node: NodeRecord, request: RebuildRequest)
         return f"another process is running as {node.name}"
     gone_ms = max(peer.heard_ms, peer.known_since_ms) + cluster.config.link_lost_ms
     if cluster.now_ms < gone_ms:
-        return f"the cluster is checking that no other process is running as {node.name}"
+        return f"{_CHECKING} no other process is running as {node.name}"
     if request.old_disk and any(at_ms < gone_ms for at_ms, _ in cluster.caught_up.values()):
-        return f"the cluster is checking that the other nodes have all data of {node.name}"
+        return f"{_CHECKING} the other nodes have all data of {node.name}"
     return ""
 
 
@@ -80,7 +103,7 @@ def why_not_rebuilt(cluster: Cluster, node: NodeRecord, request: RebuildRequest)
         # The other rebuild could not finish if its node is down, or its shards wait for this one.
         is_running = other != name and cluster.id_of(other) in cluster.connected()
         if is_running and not cluster.shards_awaiting(name):
-            return f"{other} is being rebuilt first"
+            return f"{other} {QUEUED}"
     return ""
 
 
@@ -90,16 +113,37 @@ def _why_needed(cluster: Cluster, name: str, *, has_data: bool) -> str:
     for number in range(cluster.config.shards):
         kept = cluster.replica_sets.get(number)
         if kept and kept.spare_votes(set(kept.voters) - {cluster.id_of(name)}) < 0:
-            return (
-                f"shard {number} has fewer than three replicas, so it cannot do without {name}. If "
-                "its data is lost, run `raftmq node recover` on the other nodes"
-            )
+            why = f"shard {number} has fewer than three replicas, so it cannot do without {name}"
+            return f"{why}. {_advice_for_few_replicas(cluster, name)}"
         if kept is None or kept.spare_votes(others) < 0:
-            return f"shard {number} has no majority without {name}: {NO_MAJORITY}"
+            return _why_no_majority(cluster, name, number)
         _, caught_up = cluster.caught_up.get(number, (0, []))
         if has_data and kept.spare_votes(others.intersection(caught_up)) < 0:
             return f"the other replicas of shard {number} are still catching up"
     return ""
+
+
+def _advice_for_few_replicas(cluster: Cluster, name: str) -> str:
+    if name == cluster.node and Cause.REQUESTED in cluster.wanted_rebuilds:
+        return (
+            "To cancel the request, delete `rebuild.requested` in its data directory. To shrink "
+            "its data file, use `raftmq node compact`"
+        )
+    if not cluster.peers:
+        return "If its data is damaged, restore a backup"
+    return "If its data is lost, run `raftmq node recover` on the other nodes"
+
+
+def _why_no_majority(cluster: Cluster, name: str, shard: int) -> str:
+    why = f"shard {shard} has no majority without {name}"
+    if name != cluster.node:
+        return f"{why}: {NO_MAJORITY}"
+    # This node still runs, so it must not suggest a recovery, which abandons the cluster.
+    for other, each in statuses(cluster).items():
+        is_copying = each.shards_left and cluster.id_of(other) in cluster.connected()
+        if other != name and (each.is_routine or is_copying):
+            return f"{other} {QUEUED}"
+    return f"{why}: start any node that is down"
 
 
 def _why_manual(cluster: Cluster, node: NodeRecord, request: RebuildRequest) -> str:

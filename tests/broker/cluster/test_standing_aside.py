@@ -97,6 +97,7 @@ def test_one_full_node_rejects_and_evicts_nothing_and_returns_with_space(resourc
         cluster.run(5)
     is_ready, reason = cluster.engines["n3"].readiness()
     assert not is_ready and reason.startswith(f"node n3 stands aside because its {resource}")
+    assert resource == "disk" or reason.endswith("would leave 37.5 MiB free")
     for name, engine in cluster.engines.items():
         assert (engine.no_room, engine.status().failures_tolerated) == ("", 0)
         assert not engine.pressure.expedites and not engine.pressure.is_disk_critical

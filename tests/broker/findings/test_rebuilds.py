@@ -5,13 +5,14 @@ import pytest
 from broker.cli.commands.check_stop import evaluate_stop
 from broker.cli.commands.status import describe
 from broker.cluster.counters import Counters
+from broker.cluster.members.identity import JoinAsk
 from broker.findings import Severity, run_health_checks
 from broker.http.metrics import measure, render_metrics
 from broker.shard.opening import voters
-from broker.wire.peers import RaftRecord
+from broker.wire.peers import Cause, RaftRecord, RebuildRequest
 from raftlog.memory_store import MemoryStore
 from tests.broker.cluster.membership import ask, settled
-from tests.broker.cluster.rebuilding import request_rebuild, start_rebuild
+from tests.broker.cluster.rebuilding import join_response, request_rebuild, start_rebuild
 from tests.broker.three_nodes import NODES, drop_records
 
 
@@ -62,6 +63,51 @@ def test_blocked_rebuild_is_reported_with_reason_instead_of_lost_node():
     assert severity is Severity.CRITICAL
     assert text.startswith("The rebuild of node n3 cannot start: a node has --no-auto-repair")
     assert 'raftmq_rebuild_waiting{peer="n3"} 1.0' in metrics_of(nodes.engines["n1"])
+
+
+def cluster_warnings(nodes, at):
+    signs = {name: engine.status().signs for name, engine in nodes.engines.items()}
+    found = run_health_checks(nodes.engines[at].status(), signs)
+    return [(each.severity, each.text) for each in found]
+
+
+def test_routine_waits_are_warnings_and_include_other_nodes():
+    nodes = settled()
+    for engine in nodes.engines.values():
+        engine.plan_rebuild(Cause.REQUESTED)
+    nodes.run_until(lambda: nodes.engines["n1"].due_rebuild)
+    del nodes.engines["n1"]
+    nodes.run(150)
+    request = RebuildRequest(Cause.REQUESTED, b"new", nodes.disks["n1"].disk_id)
+    for name in nodes.engines:
+        join_response(nodes, name, JoinAsk("n1", rebuild=request))
+    nodes.run(20)
+    unanswered = "the leader of shard 0 has not responded yet"
+    assert cluster_warnings(nodes, "n2") == [
+        (Severity.WARNING, f"Node n1 is waiting for its rebuild: {unanswered}."),
+        (Severity.WARNING, "Node n2 is waiting for its rebuild: n1 is being rebuilt first."),
+        (Severity.WARNING, "Node n3 is waiting for its rebuild: n1 is being rebuilt first."),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("is_removed", "advice"),
+    [(False, "start any node that is down"), (True, "delete `rebuild.requested`")],
+)
+def test_blocked_request_is_reported_by_all_nodes_until_canceled(is_removed, advice):
+    nodes = settled()
+    if is_removed:
+        ask(nodes, "remove", "n3")
+        nodes.run(200)
+    nodes.engines.pop("n3", None)
+    nodes.engines["n2"].plan_rebuild(Cause.REQUESTED)
+    nodes.run(150)
+    for name in nodes.engines:
+        (text,) = [text for _, text in cluster_warnings(nodes, name) if "rebuild of" in text]
+        assert advice in text and "recover" not in text
+    nodes.engines["n2"].cancel_rebuild(Cause.REQUESTED)
+    nodes.run(20)
+    assert nodes.engines["n2"].status().rebuilds == []
 
 
 def test_fork_is_critical_and_only_warning_on_all_nodes():
