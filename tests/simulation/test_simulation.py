@@ -106,7 +106,7 @@ def test_detects_leader_that_does_not_step_down_after_losing_quorum(
 ) -> None:
     """The leader receives nothing, but its heartbeats keep the others from electing a new one."""
     monkeypatch.setattr(Leader, "_check_quorum", lambda self: True)
-    _majority_must_catch(range(19, 60))
+    _majority_must_catch(range(571, 651))
 
 
 @pytest.mark.slow
