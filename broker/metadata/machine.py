@@ -8,9 +8,9 @@ Nodes:
                     +-------------------- remove ----------------+
 
 `version` counts membership changes, and `settled` is the version that all Raft groups have reached.
-A new change must wait until the two are equal. Removals are exempt, because otherwise a node that
-dies while joining could never be removed. A name that gets a new disk also gets a new incarnation,
-and with it a new Raft ID, so that no ID votes twice.
+A new change must wait until the two are equal. Removals, repairs and replica counts are exempt,
+because a change may be waiting for a node that has died. A name that gets a new disk also gets a
+new incarnation, and with it a new Raft ID, so that no ID votes twice.
 
 Sessions:
 

@@ -92,6 +92,8 @@ async def prepare_start(
                 f"node {config.node_id} must be rebuilt: list the other nodes in --cluster-nodes"
             )
         timeout_s = GRANT_S if restart.may_resume else None
+        if restart.cause is not Cause.EMPTY:
+            given = set(given) - {"replication_factor"}  # a node with data only warns about it
         try:
             return await join(asking, given, restart.cause, timeout_s)
         except NotRebuilt:

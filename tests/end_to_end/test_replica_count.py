@@ -12,7 +12,7 @@ from tests.end_to_end.celery_load import celery_load
 from tests.end_to_end.disks import fill_disk, small
 from tests.end_to_end.http_calls import call
 from tests.end_to_end.members import done, members, state_of, wait_ended, wait_settled
-from tests.end_to_end.rebuilds import wait_logged, wait_rebuilt, wipe
+from tests.end_to_end.rebuilds import corrupt, wait_logged, wait_rebuilt, wipe
 from tests.end_to_end.replicas import set_replicas, survive, voters_of, wait_replicas
 from tests.support.certificates import PASSWORD, Authority, secured_by
 from tests.support.cluster import READY_S, Cluster, eventually
@@ -135,6 +135,14 @@ def test_wiped_node_starts_with_a_factor_that_was_set_later(cluster: Cluster) ->
         set_replicas(cluster, cluster.url, count)
     cluster.settings[FACTOR] = "2"
     wipe(cluster, cluster.node("n3"))
+    wait_rebuilt(cluster, cluster.node("n3"))
+
+
+@pytest.mark.long
+def test_ignored_factor_does_not_prevent_a_rebuild(cluster: Cluster) -> None:
+    wait_replicas(cluster, 3)
+    cluster.settings[FACTOR] = "5"
+    corrupt(cluster, cluster.node("n3"))
     wait_rebuilt(cluster, cluster.node("n3"))
 
 

@@ -14,8 +14,8 @@ Once the node list has changed, the replicas follow:
 2. A node drops a replica when the group's leader reports that the replica has moved.
 3. The leader of shard 0 completes the change once all groups match the new list (`ClusterSettle`).
 
-A group counts as moved only when a majority of its new nodes has the log up to the last membership
-change. Otherwise data that the old nodes had acknowledged would be on fewer disks than before.
+A group counts as moved only when a majority of its new voters knows that the change is committed.
+Until then, an election needs the old voters, and they may have data that the new ones lack.
 """
 
 from __future__ import annotations

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from broker.cluster.cluster import Cluster
 from broker.cluster.members.absences import Absences
 from broker.cluster.members.move_checks import space_error
+from broker.cluster.members.rebuilds import shards_left
 from broker.cluster.pressure import is_short
 from broker.wire.commands import StandInsSet, encode
 from broker.wire.features import Release
@@ -85,7 +86,9 @@ class StandIns:
         cluster = self._cluster
         for name in sorted({spare for *_, spare in rows}):
             if self._absences.has_failed(name) or cluster.pressure.stands_aside(name):
-                awaiting = cluster.shards_awaiting(name)
+                # A spare that is being rebuilt has been a voter, and may only just have returned.
+                rebuilt = shards_left(cluster).get(name, ())
+                awaiting = set(cluster.shards_awaiting(name)).difference(rebuilt)
                 if own := [row for row in rows if row[2] == name and row[0] in awaiting]:
                     self._barred_until[name] = cluster.now_ms + cluster.config.absent_ms
                     return _Step("withdraw replicas", name, own)

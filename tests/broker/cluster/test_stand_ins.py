@@ -197,6 +197,16 @@ def test_spare_that_fills_up_while_copying_is_withdrawn():
     assert nodes.repairs()[1] == ("withdraw replicas", spare)
 
 
+def test_spare_that_returns_wiped_is_rebuilt_instead_of_withdrawn():
+    nodes, absent, spare = replaced()
+    nodes.stop(spare)
+    nodes.run_for(SILENT_S + STEADY_S + 1)
+    start_rebuild(nodes, spare)
+    nodes.run_until(lambda: nodes.view.members.is_settled())
+    assert nodes.repairs() == [("recreate replicas", absent)]
+    assert nodes.voters() == {spare, *nodes.home[1:]}
+
+
 def test_lost_spare_is_replaced_in_turn():
     nodes, absent, spare = replaced()
     nodes.stop(spare)
