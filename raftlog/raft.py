@@ -320,14 +320,14 @@ class Raft:
         elif self.role is Role.CANDIDATE and term == self.term and self.id not in self._votes:
             self._count_vote(self.id, granted=True)
 
-    def _in_leader_lease(self) -> bool:
+    def _in_leader_lease(self, candidate: int) -> bool:
         """Return whether to ignore vote requests because the leader was recently active.
 
-        See thesis §4.2.3.
+        See thesis §4.2.3. If the leader itself campaigns for a later term, it has stepped down.
         """
         return (
             self.config.check_quorum
-            and self.leader != NO_NODE
+            and self.leader not in (NO_NODE, candidate)
             and not self._leader_suspected
             and (self.leading is not None or self.election_elapsed < self.config.election_tick)
         )
@@ -427,15 +427,20 @@ class Raft:
         """Handle a message from a higher term. Return False if it must be ignored."""
         match message:
             case PreVoteRequest():
-                return not self._in_leader_lease()
+                return not self._in_leader_lease(message.sender)
             case PreVoteReply(granted=True):
                 return True  # carries the prospective term, not a real one
             case VoteRequest():
-                if self._in_leader_lease() and not message.transfer:
+                if self._in_leader_lease(message.sender) and not message.transfer:
                     return False
                 self.become_follower(message.term, NO_NODE)
             case AppendRequest() | HeartbeatRequest() | SnapshotRequest():
                 self.become_follower(message.term, message.sender)
+            case StaleTerm() if self.leading and message.sender in self.membership.learners:
+                # A recreated replica starts in the next term (`HardState.after_drop`), so there is
+                # probably no other leader to wait for. If there is one, the pre-vote fails.
+                self.become_follower(message.term, NO_NODE)
+                self.campaign()
             case _:
                 self.become_follower(message.term, NO_NODE)
         return True

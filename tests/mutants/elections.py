@@ -91,7 +91,7 @@ def pre_vote_bumps_the_term(patch: pytest.MonkeyPatch) -> None:
         patch,
         Raft,
         "_handle_higher_term",
-        "return not self._in_leader_lease()",
+        "return not self._in_leader_lease(message.sender)",
         "self.become_follower(message.term, NO_NODE)",
     )
 
@@ -123,7 +123,7 @@ def pre_candidate_keeps_its_leader(patch: pytest.MonkeyPatch) -> None:
 @mutant(GROUP)
 def no_leader_stickiness(patch: pytest.MonkeyPatch) -> None:
     """A node with a live leader still votes, so one broken link makes leadership flap."""
-    patch.setattr(Raft, "_in_leader_lease", lambda self: False)
+    patch.setattr(Raft, "_in_leader_lease", lambda self, candidate: False)
 
 
 @mutant(GROUP)

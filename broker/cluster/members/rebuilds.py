@@ -24,12 +24,13 @@ NO_MAJORITY = (
 )
 UNANSWERED = "the leader of shard 0 has not responded yet"
 QUEUED = "is being rebuilt first"
+_CATCHING_UP = "are still catching up"
 _CHECKING = "the cluster is checking that"
 
 
 def is_routine(why: str) -> bool:
     """Return whether a reason to wait is a normal step. Nodes exchange reasons only as text."""
-    return why == UNANSWERED or why.startswith(_CHECKING) or why.endswith(QUEUED)
+    return why == UNANSWERED or why.startswith(_CHECKING) or why.endswith((QUEUED, _CATCHING_UP))
 
 
 def statuses(cluster: Cluster) -> dict[str, RebuildStatus]:
@@ -119,7 +120,7 @@ def _why_needed(cluster: Cluster, name: str, *, has_data: bool) -> str:
             return _why_no_majority(cluster, name, number)
         _, caught_up = cluster.caught_up.get(number, (0, []))
         if has_data and kept.spare_votes(others.intersection(caught_up)) < 0:
-            return f"the other replicas of shard {number} are still catching up"
+            return f"the other replicas of shard {number} {_CATCHING_UP}"
     return ""
 
 
@@ -140,8 +141,7 @@ def _why_no_majority(cluster: Cluster, name: str, shard: int) -> str:
         return f"{why}: {NO_MAJORITY}"
     # This node still runs, so it must not suggest a recovery, which abandons the cluster.
     for other, each in statuses(cluster).items():
-        is_copying = each.shards_left and cluster.id_of(other) in cluster.connected()
-        if other != name and (each.is_routine or is_copying):
+        if other != name and (each.is_routine or each.shards_left):
             return f"{other} {QUEUED}"
     return f"{why}: start any node that is down"
 

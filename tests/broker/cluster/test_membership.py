@@ -32,6 +32,7 @@ from tests.broker.cluster.membership import (
     ask,
     is_settled,
     leader,
+    led_by,
     promote,
     settled,
     start_new,
@@ -444,6 +445,22 @@ def test_replicas_move_to_new_node_and_back_after_its_removal() -> None:
         for number in numbers:
             hard_state, _ = three_nodes.disks[name].storages[number].initial_state()
             assert hard_state.floor_index > 0
+
+
+def test_returning_replica_does_not_leave_shard_without_leader() -> None:
+    """The replica returns in the next term, which makes the leader step down."""
+    nodes = settled()
+    ask(nodes, "replicas", "", replicas=2)
+    engines = nodes.engines.values()
+    nodes.run_until(lambda: is_settled(nodes) and sum(1 in each.shards for each in engines) == 2)
+    shard = nodes.engines[leader(nodes, 1)].shards[1]
+    term, ticks_without_leader = shard.raft.term, 0
+    assert ask(nodes, "replicas", "", replicas=3)[0] == OK
+    for _ in range(100):
+        nodes.run(1)
+        ticks_without_leader += not any(1 in led_by(nodes, name) for name in nodes.engines)
+    assert shard.raft.term > term and len(shard.raft.membership.voters) == 3
+    assert ticks_without_leader <= 2
 
 
 def test_leaving_node_gives_up_metadata_shard_last() -> None:

@@ -110,6 +110,25 @@ def test_blocked_request_is_reported_by_all_nodes_until_canceled(is_removed, adv
     assert nodes.engines["n2"].status().rebuilds == []
 
 
+def test_queued_rebuild_is_never_blocked_by_the_previous_one():
+    nodes = settled()
+    engine = nodes.engines["n2"]
+    start_rebuild(nodes, "n1")
+    del nodes.engines["n1"]  # it takes a while to open its new directory
+    engine.plan_rebuild(Cause.REQUESTED)
+    nodes.run(20)
+    texts = {text for _, text in warnings_of(engine)}
+    nodes.start("n1")
+
+    def is_due():
+        texts.update(text for _, text in warnings_of(engine))
+        return engine.due_rebuild
+
+    nodes.run_until(is_due)
+    assert "Node n2 is waiting for its rebuild: n1 is being rebuilt first." in texts
+    assert [text for text in texts if "cannot start" in text] == []
+
+
 def test_fork_is_critical_and_only_warning_on_all_nodes():
     nodes = settled()
     nodes.engines.clear()
