@@ -58,10 +58,13 @@ class PlannedRebuild:
             if peer.plans_rebuild and peer.node < cluster.node:
                 return f"{peer.node} {rebuilds.QUEUED}"
         why = rebuilds.why_not_rebuilt(cluster, node, RebuildRequest(cause, b"", cluster.head.disk))
+        # The leaders' reports decide, because a node that stands aside has an outdated node list.
+        moving = [kept for kept in cluster.replica_sets.values() if not kept.version]
+        awaited = {id for kept in moving for id in kept.learners}
         # Two nodes that are both awaited must not wait for each other.
-        if why or cause is Cause.REQUESTED or cluster.shards_awaiting(cluster.node):
+        if why or cause is Cause.REQUESTED or cluster.raft_id in awaited:
             return why
         for peer in peers:
-            if cluster.counts_for_quorum(peer) and cluster.shards_awaiting(peer.node):
-                return f"{peer.node} is still receiving replicas"
+            if cluster.counts_for_quorum(peer) and peer.raft_id in awaited:
+                return f"{peer.node} {rebuilds.RECEIVING}"
         return ""

@@ -24,13 +24,18 @@ NO_MAJORITY = (
 )
 UNANSWERED = "the leader of shard 0 has not responded yet"
 QUEUED = "is being rebuilt first"
+RECEIVING = "is still receiving replicas"
 _CATCHING_UP = "are still catching up"
 _CHECKING = "the cluster is checking that"
 
 
 def is_routine(why: str) -> bool:
     """Return whether a reason to wait is a normal step. Nodes exchange reasons only as text."""
-    return why == UNANSWERED or why.startswith(_CHECKING) or why.endswith((QUEUED, _CATCHING_UP))
+    return (
+        why == UNANSWERED
+        or why.startswith(_CHECKING)
+        or why.endswith((QUEUED, RECEIVING, _CATCHING_UP))
+    )
 
 
 def statuses(cluster: Cluster) -> dict[str, RebuildStatus]:
@@ -51,13 +56,17 @@ def shards_left(cluster: Cluster) -> dict[str, list[int]]:
     """Return the members that are being rebuilt, with the shards in which a predecessor votes."""
     left: dict[str, list[int]] = {}
     for node in cluster.members.in_state(NodeState.MEMBER):
-        if not node.incarnation:
-            continue
-        current = cluster.id_of(node.name)
+        current = _latest_id(cluster, node.name)
         for number, kept in sorted(cluster.replica_sets.items()):
             if any(id != current and cluster.names.get(id) == node.name for id in kept.voters):
                 left.setdefault(node.name, []).append(number)
     return left
+
+
+def _latest_id(cluster: Cluster, name: str) -> int:
+    """Return a node's Raft ID, which its frames can reveal before the local node list does."""
+    peer = cluster.peers.get(name)
+    return cluster.id_of(name) if peer is None else peer.raft_id
 
 
 def is_rebuilding(cluster: Cluster) -> bool:
@@ -102,7 +111,7 @@ def why_not_rebuilt(cluster: Cluster, node: NodeRecord, request: RebuildRequest)
         return f"{why}: run `raftmq node rebuild` on {name} to rebuild it anyway"
     for other in shards_left(cluster):
         # The other rebuild could not finish if its node is down, or its shards wait for this one.
-        is_running = other != name and cluster.id_of(other) in cluster.connected()
+        is_running = other != name and _latest_id(cluster, other) in cluster.connected()
         if is_running and not cluster.shards_awaiting(name):
             return f"{other} {QUEUED}"
     return ""
