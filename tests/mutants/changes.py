@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from broker.backup import surviving_disks
 from broker.cluster import replica_audit
 from raftlog import leader, membership, quorum, raft
 from raftlog.leader import Leader
@@ -38,6 +39,7 @@ def joint_votes_of_the_new_voters_alone(patch: pytest.MonkeyPatch) -> None:
         leader,
         raft,
         replica_audit,
+        surviving_disks,
     )
 
 
