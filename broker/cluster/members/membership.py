@@ -218,8 +218,7 @@ class NodeList:
                 return None
         if frame.incarnation > peer.incarnation:
             if not frame.target_disk:  # only this cluster's node list has this node's disk ID
-                self._check_for_fork(record, frame)
-                return None
+                return None  # no sign of a fork: the sender may still be copying that list
             self._set_incarnation(peer, frame.incarnation, frame.disk)
         known = peer.known_disk
         if frame.incarnation < peer.incarnation or frame.disk != (known or peer.disk or frame.disk):

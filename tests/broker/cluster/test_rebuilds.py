@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from broker import protocol as p
 from broker.cluster.founders import FounderAgreement, NextStep
@@ -11,7 +12,7 @@ from broker.cluster.members.identity import JoinAsk, founding_identity
 from broker.config import raft_id
 from broker.shard.opening import voters
 from broker.wire.features import Release
-from broker.wire.peers import Cause, RaftRecord
+from broker.wire.peers import Cause, RaftRecord, decode_peer_frame, encode_peer_frame
 from raftlog.memory_store import MemoryStore
 from tests.broker.cluster.membership import ask, is_settled, leader, promote, settled
 from tests.broker.cluster.rebuilding import (
@@ -203,3 +204,18 @@ def test_no_rebuild_before_upgrade_is_finalized():
     nodes = settled(older={"n2": Release.V0_2})
     del nodes.engines["n3"]
     assert "not finalized" in request_rebuild(nodes, "n3").text
+
+
+def test_rebuilt_node_with_partial_node_list_is_no_fork_to_lagging_node():
+    nodes = settled(**FIVE)
+
+    def lag(source, target, frame):
+        if (source, target) == ("n2", "n3"):  # as if n2 had not reached the registration of n3
+            return encode_peer_frame(replace(decode_peer_frame(frame), target_disk=b"", records=[]))
+        return b"" if "n3" in (source, target) else frame
+
+    nodes.on_frame = lag
+    start_rebuild(nodes, "n2")
+    nodes.run(200)
+    assert incarnation_of(nodes, "n2", at="n3") == 0
+    assert nodes.engines["n3"].status().forks == {}
