@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.cluster import READY_S, eventually
+from tests.support.commands import raftmq
 from tests.upgrade.earlier import MixedVersionCluster, NoHistory, check_out
 
 
@@ -46,3 +48,9 @@ def upgrade_stopped(cluster: MixedVersionCluster) -> None:
     for node in cluster.nodes:
         cluster.restart(node)
     cluster.wait_ready()
+
+
+def finalize(cluster, folder):
+    """Wait until the running version has recorded its level, which can be after it is ready."""
+    words = ("cluster", "finalize", "--yes", "--url", cluster.nodes[0].http_url)
+    eventually(lambda: raftmq(*words, cwd=folder).returncode == 0, READY_S, "the finalization")

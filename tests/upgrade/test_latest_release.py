@@ -14,7 +14,7 @@ from broker.errors import AccessRefused
 from tests.support.cluster import NODES, READY_S, eventually, python_environment
 from tests.upgrade import task_workload
 from tests.upgrade.earlier import LATEST, MixedVersionCluster, NoHistory, check_out
-from tests.upgrade.rolling import replace
+from tests.upgrade.rolling import finalize, replace
 from tests.upgrade.task_workload import OUTCOMES, PASSWORD
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -115,6 +115,7 @@ def test_upgrade_can_be_rolled_back_while_hold_upgrades_is_set(tmp_path: Path) -
                 runs = {(run.task_id, run.state) for run in client.tasks.runs()}
                 return [client.results.get_many(keys), runs]
 
+        finalize(cluster, tmp_path)
         often = {"RAFTMQ_RECENT_RESULTS": "4", "RAFTMQ_REPLAY_COMMANDS_MAX": "20"}
         restart(is_earlier=False, RAFTMQ_HOLD_UPGRADES="true", **often)
         run_workload(cluster, tmp_path, "new")

@@ -32,7 +32,7 @@ from tests.upgrade.earlier import (
     check_out,
 )
 from tests.upgrade.programs import Programs, assert_nothing_is_lost
-from tests.upgrade.rolling import cluster, replace
+from tests.upgrade.rolling import cluster, finalize, replace
 
 __all__ = ["cluster"]
 
@@ -98,6 +98,7 @@ def test_rolling_upgrade_does_not_lose_duplicate_or_reorder_messages(
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("release", [LATEST])
 def test_held_upgrade_and_its_rollback_lose_nothing_under_load(cluster, tmp_path):
+    finalize(cluster, tmp_path)
     programs = Programs(cluster, tmp_path / "programs", 0.05)
     cluster.settings |= {"RAFTMQ_HOLD_UPGRADES": "true", "RAFTMQ_REPLAY_COMMANDS_MAX": "50"}
     for id in ("n1", "n2", "n3"):

@@ -3,10 +3,9 @@
 import pytest
 
 from broker.client import Client
-from tests.support.cluster import READY_S, eventually
-from tests.support.commands import raftmq
+from tests.support.cluster import READY_S
 from tests.upgrade.earlier import FIRST, FOURTH, LATEST, SECOND, check_out
-from tests.upgrade.rolling import cluster, replace, upgrade_stopped
+from tests.upgrade.rolling import cluster, finalize, replace, upgrade_stopped
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 __all__ = ["cluster"]
@@ -30,11 +29,6 @@ def rejected_start(cluster, id, *, is_earlier=False):
     code, output = node.process.wait(READY_S), node.log()[before:]
     assert "Traceback" not in output
     return code, output
-
-
-def finalize(cluster, folder):
-    words = ("cluster", "finalize", "--yes", "--url", cluster.nodes[0].http_url)
-    eventually(lambda: raftmq(*words, cwd=folder).returncode == 0, READY_S, "the finalization")
 
 
 @pytest.mark.parametrize(
