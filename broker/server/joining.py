@@ -33,9 +33,10 @@ from broker.server.net.certificates import peer_context
 from broker.server.net.dealer_socket import PeerLink
 from broker.server.net.peer_auth import PeerAuthenticator
 from broker.server.net.socket_watcher import SocketWatcher
-from broker.server.replaced_data import check_usable, set_aside
+from broker.server.replaced_data import set_aside
 from broker.server.signals import STOP_SIGNALS, handling
 from broker.wire.peers import Cause, RebuildRequest
+from raftlog.store.opening import create_and_lock
 from raftlog.store.peek import is_new, peek, peek_disk_id
 from raftlog.store.store import DISK_ID_BYTES
 
@@ -254,7 +255,7 @@ class _JoinRequest:
             return charter
         charter = charter or (answer.founds if answer.is_known and answer.final else None)
         if charter is not None:
-            check_usable(Path(self._config.data_dir))
+            os.close(create_and_lock(Path(self._config.data_dir)))  # fail before any grant
             fork = Marker.KEEP.read(Path(self._config.data_dir))
             if fork and self._cause not in (Cause.REQUESTED, Cause.EMPTY):
                 return (

@@ -64,7 +64,13 @@ from broker.server.resident_memory import ResidentMemory
 from broker.server.resources import ResourceMonitor, balance_ballast, map_bytes
 from broker.server.sighup import TERMINAL, install_startup_handler
 from broker.server.signals import STOP_SIGNALS, exit_on_sigterm, handling
-from broker.server.startup import Restart, pause_before_reopening, prepare_start, restart_after
+from broker.server.startup import (
+    RESTARTABLE,
+    Restart,
+    pause_before_reopening,
+    prepare_start,
+    restart_after,
+)
 from broker.server.web_users import WebUsers
 from broker.server.write_thread import WriteThread
 from broker.shard.opening import voters
@@ -875,7 +881,7 @@ async def _run(config: Config, given: Collection[str], restart: Restart | None) 
         try:
             node = Node(*told)
             break
-        except (StoreError, StateDiffered) as error:
+        except RESTARTABLE as error:
             config = told[0] if peers else await with_callers(told[0])
             if (restart := restart_after(error, config, peers)) is None:
                 raise

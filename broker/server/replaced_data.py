@@ -24,15 +24,6 @@ _FILES: Final = (DATA_FILE, JOURNAL_FILE, FAILED_FILE, "lock.mdb", *(each.value 
 log = logging.getLogger("raftmq.node")
 
 
-def check_usable(path: Path) -> None:
-    """Raise a `StoreError` unless a store could be created in a directory."""
-    try:
-        path.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
-        os.close(take_lock(path))
-    except OSError as error:
-        raise StoreUnusable(f"cannot use {path}: {error}; choose another directory") from error
-
-
 def set_aside(path: Path, spare_bytes: int) -> None:
     """Move the store away, or delete it if the disk has no room for a second one.
 

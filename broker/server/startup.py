@@ -25,6 +25,8 @@ GRANT_S = 15.0
 """How long a node that could still serve waits for its rebuild to be granted."""
 REOPEN_S = 5.0
 """Pause between a write that failed on a full disk and the next attempt to open the store."""
+RESTARTABLE = (StoreCorrupt, StateDiffered, DiskFull)
+"""The errors of a data directory that a restart or a rebuild can fix."""
 log = logging.getLogger("raftmq.node")
 
 
@@ -42,9 +44,7 @@ def restart_after(
 ) -> Restart | None:
     """Return the restart that would fix an error of the data directory, or None."""
     path = Path(config.data_dir)
-    if not isinstance(error, StoreCorrupt | StateDiffered | DiskFull) or not (
-        peers or through_peers(config).join
-    ):
+    if not isinstance(error, RESTARTABLE) or not (peers or through_peers(config).join):
         return None
     if Marker.REQUESTED.is_in(path):
         return Restart(config, Cause.REQUESTED, peers, may_resume=isinstance(error, DiskFull))
@@ -74,7 +74,8 @@ async def prepare_start(
     Raise `ConfigError` or a `StoreError` if the node cannot start.
     """
     path = Path(config.data_dir)
-    if is_new(path) or Marker.OUTDATED.is_in(path):
+    is_empty = is_new(path)
+    if is_empty or Marker.OUTDATED.is_in(path):
         config = await with_callers(config)
     check_exposure(through_peers(config))
     if restart is not None and restart.cause is None:
@@ -100,7 +101,7 @@ async def prepare_start(
             # If the grant was only late, the peers report that the directory was replaced.
             log.warning("node %s continues with its data for now", config.node_id)
         return await prepare_start(config, given, None)
-    if is_new(path):
+    if is_empty:
         return await (join if config.join else bootstrap_cluster)(config, given)
     owner = stored_owner(path)
     kept = owner.charter if owner is not None else None

@@ -6,12 +6,15 @@ from pathlib import Path
 
 from raftlog.group_state import GroupState, Identity
 from raftlog.messages import Entry
+from raftlog.store.environment import take_lock
+from raftlog.store.permissions import DIRECTORY_MODE
 from raftlog.store.records import Records, Txn
 from raftlog.store_errors import (
     CorruptRecord,
     RecordLocation,
     StoreOfOtherCluster,
     StoreOfOtherNode,
+    StoreUnusable,
 )
 
 TAIL_ENTRIES = 64
@@ -96,3 +99,12 @@ def _verified_tail(txn: Txn, records: Records, group: int, state: GroupState) ->
             "it does not follow the beginning of the log",
         )
     return entries[::-1]
+
+
+def create_and_lock(path: Path) -> int:
+    """Create a data directory if needed, and lock it. Raise a `StoreError` on failure."""
+    try:
+        path.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
+        return take_lock(path)
+    except OSError as error:
+        raise StoreUnusable(f"cannot use {path}: {error}; choose another directory") from error

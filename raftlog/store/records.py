@@ -89,6 +89,10 @@ class Records:
                 raise StoreCorrupt(f"{self.path} is damaged: {error}. {CORRUPTION_HINT}") from error
             except lmdb.Error as error:
                 raise StoreFailed(f"cannot open {self.path}: {error}") from error
+        if self.meta is None and env.stat()["entries"]:  # all are created in one transaction
+            raise StoreCorrupt(
+                f"{self.path} is damaged: its metadata is missing. {CORRUPTION_HINT}"
+            )
 
     def create(self, env: lmdb.Environment, txn: Txn) -> None:
         """Create any missing databases."""

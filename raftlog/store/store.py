@@ -46,7 +46,6 @@ from raftlog.store.environment import (
     open_environment,
     read_transaction,
     record_failed_commit,
-    take_lock,
     translating_errors,
     write_failure,
 )
@@ -62,9 +61,9 @@ from raftlog.store.journal import (
     read_journal,
 )
 from raftlog.store.journal_record import Put, round_up_to_pages
-from raftlog.store.opening import check_owner, load_group
+from raftlog.store.opening import check_owner, create_and_lock, load_group
 from raftlog.store.pending_write import PendingWrite
-from raftlog.store.permissions import DIRECTORY_MODE, restrict_permissions
+from raftlog.store.permissions import restrict_permissions
 from raftlog.store.records import (
     DISK_KEY,
     FORMAT_KEY,
@@ -78,7 +77,6 @@ from raftlog.store.verify import count_and_verify
 from raftlog.store_errors import (
     CorruptRecord,
     StoreFailed,
-    StoreUnusable,
 )
 from raftlog.write import GroupWrite
 
@@ -188,11 +186,7 @@ class LmdbStore:
         """
         path = Path(path)
         absent = [place for place in (path, *path.parents) if not place.exists()]
-        try:
-            path.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
-            lock = take_lock(path)
-        except OSError as error:
-            raise StoreUnusable(f"cannot use {path}: {error}; choose another directory") from error
+        lock = create_and_lock(path)
         env: lmdb.Environment | None = None
         store: LmdbStore | None = None
         try:

@@ -35,7 +35,7 @@ def incarnation_is_not_in_raft_id(patch: pytest.MonkeyPatch) -> None:
 def rebuild_without_majority(patch: pytest.MonkeyPatch) -> None:
     """A node discards its data although a shard has no majority without it."""
     edit(patch, rebuilds, "_why_needed", "range(cluster.config.shards)", "()")
-    edit(patch, rebuilds, "why_not_granted", "request.old_disk and", "False and")
+    edit(patch, rebuilds, "why_not_granted", "has_data and", "False and")
 
 
 @mutant(REPAIR)

@@ -96,6 +96,8 @@ class JoinRequests:
                 "--node-id",
                 final=True,
             )
+        if cluster.is_out:
+            return JoinAnswer("")  # its view is outdated, so the other nodes give the reason
         if not cluster.serving():
             waiting.why = f"node {cluster.node} cannot reach a majority: {NO_MAJORITY}"
         elif cluster.lacks(Release.V0_3):  # the leader may not understand the request

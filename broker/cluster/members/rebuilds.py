@@ -92,7 +92,8 @@ def why_not_granted(cluster: Cluster, node: NodeRecord, request: RebuildRequest)
     gone_ms = max(peer.heard_ms, peer.known_since_ms) + cluster.config.link_lost_ms
     if cluster.now_ms < gone_ms:
         return f"{_CHECKING} no other process is running as {node.name}"
-    if request.old_disk and any(at_ms < gone_ms for at_ms, _ in cluster.caught_up.values()):
+    has_data = request.cause is not Cause.EMPTY
+    if has_data and any(at_ms < gone_ms for at_ms, _ in cluster.caught_up.values()):
         return f"{_CHECKING} the other nodes have all data of {node.name}"
     return ""
 
@@ -100,7 +101,7 @@ def why_not_granted(cluster: Cluster, node: NodeRecord, request: RebuildRequest)
 def why_not_rebuilt(cluster: Cluster, node: NodeRecord, request: RebuildRequest) -> str:
     """Return why a node could not be rebuilt now even if it had stopped, or ""."""
     name = node.name
-    if why := _why_needed(cluster, name, has_data=bool(request.old_disk)):
+    if why := _why_needed(cluster, name, has_data=request.cause is not Cause.EMPTY):
         return why
     if cluster.lacks(Release.V0_3):
         return (

@@ -122,6 +122,8 @@ def test_data_is_not_replaced_while_other_replica_lacks_it():
     write(nodes, 3)
     del nodes.engines[damaged]
     assert "still catching up" in request_rebuild(nodes, damaged, Cause.DAMAGED).text
+    unreadable_id = request_rebuild(nodes, damaged, Cause.REQUESTED, old_disk=b"")
+    assert "still catching up" in unreadable_id.text
 
 
 def test_running_nodes_stop_for_rebuilds_one_at_a_time():

@@ -21,6 +21,7 @@ from raftlog.record import (
     part_number,
 )
 from raftlog.store.compaction import compact_directory
+from raftlog.store.peek import is_new
 from raftlog.store.records import delete_record, put_record
 from raftlog.store.repair import open_repair
 from raftlog.store.store import LmdbStore
@@ -403,3 +404,11 @@ def test_format_1_directory_is_upgraded(path: Path) -> None:
         assert store.verify(7) == 4
         state_now: GroupState = store.group(7).state
         assert state_now.edition == 1
+
+
+def test_store_without_metadata_is_damaged_rather_than_new(path):
+    with lmdb.open(str(path / "data"), max_dbs=16) as env, env.begin(write=True) as txn:
+        txn.drop(env.open_db(b"meta", txn=txn))
+    assert not is_new(path / "data")
+    with pytest.raises(StoreCorrupt, match="its metadata is missing"):
+        open_store(path)
