@@ -616,7 +616,11 @@ def raft_id(node: str, incarnation: int = 0) -> int:
 
     Each data directory of a name is a new incarnation, so that no id forgets its votes.
     """
-    text = f"{node}#{incarnation}" if incarnation else node
+    return _hash_id(f"{node}#{incarnation}" if incarnation else node)
+
+
+@lru_cache(maxsize=1024)
+def _hash_id(text: str) -> int:
     return int.from_bytes(blake2b(text.encode(), digest_size=6).digest(), "big") or 1
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -33,6 +33,7 @@ from broker.wire.placement import (
 )
 from broker.wire.plans import TOPOLOGY, Place
 from broker.wire.pressure import Gauge, ShardSize
+from raftlog.messages import Membership
 from raftlog.node import RawNode
 from raftlog.ready import Role
 
@@ -57,6 +58,13 @@ class ReplicaSet(NamedTuple):
     voters: tuple[int, ...]
     learners: tuple[int, ...]
     joint: tuple[tuple[int, ...], ...] = ()  #: the new and the old `voters`, while they change
+
+    @classmethod
+    def from_membership(cls, membership: Membership, term: int = 0, version: int = 0) -> ReplicaSet:
+        """Convert a Raft membership. During a change, both the new and the old voters count."""
+        voters = tuple(sorted({*membership.voters, *membership.outgoing}))
+        joint = (membership.voters, membership.outgoing) if membership.outgoing else ()
+        return cls(term, version, voters, membership.learners, joint)
 
     def spare_votes(self, ids: set[int]) -> int:
         """Return by how many the voters among `ids` exceed a majority, or a negative number."""
@@ -316,6 +324,11 @@ class Cluster:
         """Return the stand-ins that are in effect, by shard."""
         names, numbers = self.member_names(), sorted({row[0] for row in self.members.stand_ins})
         return [row for number in numbers for row in self.placement(number, names)[1]]
+
+    def has_majorities(self, sets: Iterable[ReplicaSet], ids: Iterable[int], without: str) -> bool:
+        """Return whether `ids` are a majority of each set, not counting the node `without`."""
+        others = {id for id in ids if self.names.get(id) != without}
+        return all(kept.spare_votes(others) >= 0 for kept in sets)
 
     def shards_awaiting(self, name: str) -> list[int]:
         """Return the shards whose move cannot finish until a node has caught up."""

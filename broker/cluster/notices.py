@@ -16,15 +16,15 @@ class _Notice(NamedTuple):
 
 
 class Notices:
-    """One text per node, which expires unless it is repeated."""
+    """One notice per node, which expires unless it is repeated."""
 
     def __init__(self, confirm_ms: int = 0) -> None:
-        """A text is reported once it has been repeated for `confirm_ms`."""
+        """A notice is reported once it has been repeated for `confirm_ms`."""
         self._confirm_ms = confirm_ms
         self._notices: dict[str, _Notice] = {}
 
     def record(self, node: str, text: str, now_ms: int) -> None:
-        """Add or renew a node's text. Nodes beyond `NODES_MAX` are ignored."""
+        """Add or renew a node's notice. Nodes beyond `NODES_MAX` are ignored."""
         self._expire(now_ms)
         old = self._notices.get(node)
         if old is not None or len(self._notices) < NODES_MAX:
@@ -34,7 +34,7 @@ class Notices:
         self._notices.pop(node, None)
 
     def current(self, now_ms: int) -> dict[str, str]:
-        """Return the confirmed texts by node."""
+        """Return the confirmed notices by node."""
         self._expire(now_ms)
         return {
             node: notice.text

@@ -1,6 +1,6 @@
 """Decides whether the shards can do without a node that is short of disk space or memory.
 
-A node's gauge is *outvoted* if a majority of each of its shards has clearly more room. Nodes of
+A node's gauge is *outvoted* if a majority of each of its shards has clearly more space. Nodes of
 equal size therefore fill up together, and the best majority of a shard is never outvoted.
 """
 
@@ -20,7 +20,7 @@ def binds(cluster: Cluster, node: str, gauge: Gauge) -> bool:
 
 
 def is_outvoted(cluster: Cluster, node: str, gauge: Gauge) -> bool:
-    """Return whether a majority of each of a node's shards has clearly more room than `gauge`."""
+    """Return whether a majority of each of a node's shards has clearly more space than `gauge`."""
     roomy = (id for id, report in _covering(cluster).items() if _has_more_room(report, gauge))
     return _have_majorities(cluster, roomy, without=node)
 
@@ -67,8 +67,7 @@ def _gap(gauge: Gauge) -> float:
 
 
 def _have_majorities(cluster: Cluster, ids: Iterable[int], *, without: str) -> bool:
-    others = {id for id in ids if cluster.names.get(id) != without}
-    return all(kept.spare_votes(others) >= 0 for kept in _shards_of(cluster, without).values())
+    return cluster.has_majorities(_shards_of(cluster, without).values(), ids, without)
 
 
 def _shards_of(cluster: Cluster, node: str) -> dict[int, ReplicaSet]:
@@ -78,9 +77,7 @@ def _shards_of(cluster: Cluster, node: str) -> dict[int, ReplicaSet]:
     """
     sets = dict(cluster.replica_sets)
     for number in cluster.shards.keys() - sets.keys():
-        own = cluster.shards[number].raft.membership
-        joint = (own.voters, own.outgoing) if own.outgoing else ()
-        sets[number] = ReplicaSet(0, 0, own.voters + own.outgoing, own.learners, joint)
+        sets[number] = ReplicaSet.from_membership(cluster.shards[number].raft.membership)
     return {
         number: kept
         for number, kept in sets.items()

@@ -44,7 +44,7 @@ class StandingAside:
         self._cluster, self._pressure = cluster, cluster.pressure
         self._yielded_ms = 0
         self._needed_ms = self._resumed_ms = -math.inf
-        self._short_ms = 0  #: when the node last lacked the room to resume
+        self._short_ms = 0  #: when the node last lacked the free space to resume
         self._unfit_ms = 0  #: when a rebuild last would not have helped
         self._hold_ms = HOLD_MS
         self._was_starved = False
@@ -98,7 +98,7 @@ class StandingAside:
         self._pressure.aside_text = self._describe()
         if lacks_room := any(room(each) < RESUME for each in self._pressure.report.gauges):
             self._short_ms = now_ms
-        # A node can have room, and still fail to store a snapshot beside its old data.
+        # A node can have free space, and still fail to store a snapshot beside its old data.
         keeps_starving = self._was_starved and self._hold_ms > HOLD_MS
         waits_ms = self._hold_ms
         if (lacks_room or keeps_starving) and self._can_rebuild():
@@ -148,7 +148,7 @@ class StandingAside:
         start = f"node {self._cluster.node} stands aside because"
         gauge = min(self._pressure.report.gauges, key=room, default=None)
         if gauge is None or room(gauge) >= RESUME:
-            return f"{start} it had no room for new data. It will try again shortly"
+            return f"{start} it had no space for new data. It will try again shortly"
         live = self._live_bytes(gauge)
         size = f" ({bytes_text(live)})" if live else ""
         return (

@@ -205,11 +205,6 @@ class Engine:
         """The monotonic time of the last tick."""
         return self._cluster.now_ms
 
-    @property
-    def no_room(self) -> str:
-        """Why this node's shards reject new messages, or "" if they don't."""
-        return self.pressure.rejection
-
     # --- input ----------------------------------------------------------------------------
 
     def client_frame(self, identity: bytes, frame: bytes) -> None:

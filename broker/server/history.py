@@ -24,6 +24,7 @@ from broker.sessions.service import Host, Service
 from broker.shard.limits import limits_as_dict
 from broker.version import __version__
 from broker.wire.status import Hour, Signs
+from broker.wire.tasks import DAY_MS
 from raftlog.ready import Status
 
 ROW_MS: Final = 10_000
@@ -46,7 +47,6 @@ SUMS: Final = (
     "results_evicted",
 )
 """The statistics that are counters. Each row stores their increase during its 10 seconds."""
-DAY_MS: Final = 24 * 60 * 60 * 1000
 LEVELS: Final = ("ready", "lock_waiters")
 """The statistics that are gauges. Each row stores their value at the end of its 10 seconds."""
 SHOWN: Final = ("published", "delivered", "acked", "ready")

@@ -9,6 +9,7 @@ import msgspec
 
 from broker.cluster.cluster import Cluster
 from broker.cluster.members import promotion, rebuilds
+from broker.cluster.members.identity import is_accepted_factor
 from broker.cluster.snapshots.copy_size import copied_bytes
 from broker.config import join_address
 from broker.metadata.nodes import NodeRecord, NodeState
@@ -244,7 +245,8 @@ class StatusReporter:
     def _ignored_factor(self) -> int:
         cluster = self._cluster
         given = cluster.config.replication_factor
-        return 0 if given in (cluster.founding_factor, *cluster.members.factors) else given
+        is_accepted = is_accepted_factor(given, cluster.founding_factor, cluster.members.factors)
+        return 0 if is_accepted else given
 
     def _stand_ins(self) -> list[StandIn]:
         cluster = self._cluster

@@ -261,7 +261,7 @@ class Cause(str, Enum):
     DAMAGED = "damaged"
     OUTDATED = "outdated"  #: the directory is an old copy of the current one
     REQUESTED = "requested"  #: by `raftmq node rebuild`
-    FULL = "full"  #: the node stands aside, and its outdated data leaves no room to catch up
+    FULL = "full"  #: the node stands aside, and its outdated data leaves no space to catch up
 
 
 class RebuildRequest(msgspec.Struct, frozen=True, array_like=True):

@@ -36,7 +36,7 @@ class SmallDisks(TaskCluster):
         self.leave_all_free(reserves, [name])
 
     def leave_all_free(self, reserves, names=()):
-        """Like `leave_free`, on several nodes at once. The default is all running nodes."""
+        """Like `leave_free`, on several nodes. The default is all running nodes."""
         for name in names or self.engines:
             self.foreign[name] += self.free(name) - int(reserves * RESERVE)
         self.run(2)

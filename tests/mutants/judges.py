@@ -189,7 +189,7 @@ REPLICA_MOVES = Judge(
 OLD_DISKS = Judge(
     "old disks", lambda _: _run_tests("tests/broker/cluster/test_old_disks.py"), seeds=1
 )
-"""Three-engine tests of forks, which take more faults at once than the simulation allows."""
+"""Three-engine tests of forks, which need more concurrent faults than the simulation allows."""
 
 FANOUT = Judge("fanout", lambda seed: fanout.run(seed, CHAOS_MS), seeds=100)
 """Cluster simulation with fanout to all shards from clients that switch nodes."""

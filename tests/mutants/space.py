@@ -21,7 +21,7 @@ def full_node_is_never_needed(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(FULL_NODES)
 def one_node_outvotes_another(patch: pytest.MonkeyPatch) -> None:
-    """A node stands aside although only a minority has more room."""
+    """A node stands aside although only a minority has more free space."""
     old = "_have_majorities(cluster, roomy, without=node)"
     edit(patch, space_quorum, "is_outvoted", old, "any(roomy)")
 

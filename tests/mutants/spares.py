@@ -17,7 +17,13 @@ from tests.mutants.mutant import mutant
 @mutant(STAND_INS)
 def stand_in_without_majorities(patch: pytest.MonkeyPatch) -> None:
     """Replicas start to move although a shard has no majority."""
-    edit(patch, StandIns, "_replace", "self._has_majorities_without(name)", "True")
+    edit(
+        patch,
+        StandIns,
+        "_replace",
+        "cluster.has_majorities(sets, cluster.connected(), name)",
+        "True",
+    )
 
 
 @mutant(STAND_INS)

@@ -66,13 +66,11 @@ class ClusterIdentity(msgspec.Struct, frozen=True, array_like=True):
         self.check_given({"shards": config.shards})
 
     def check_given(self, given: Mapping[str, object]) -> None:
-        """Raise `ConfigError` if any of the given settings differs from the cluster's.
-
-        Every replication factor that the cluster has had is accepted.
-        """
-        factors = (self.replication_factor, *self.later_factors)
-        if (factor := given.get("replication_factor", factors[0])) not in factors:
-            raise ConfigError(wrong_factor_message(factor, factors[-1]))
+        """Raise `ConfigError` if any of the given settings differs from the cluster's."""
+        founding, later = self.replication_factor, self.later_factors
+        factor = given.get("replication_factor", founding)
+        if not is_accepted_factor(factor, founding, later):
+            raise ConfigError(wrong_factor_message(factor, later[-1] if later else founding))
         for field, own in (("cluster_name", self.name), ("shards", self.shards)):
             if given.get(field, own) != own:
                 option = "--" + field.replace("_", "-")
@@ -122,6 +120,11 @@ def founding_identity(config: Config) -> ClusterIdentity:
         nodes,
         not config.missing_security,
     )
+
+
+def is_accepted_factor(given: object, founding: int, later: tuple[int, ...]) -> bool:
+    """Return whether a `--replication-factor` is valid: the cluster has it, or has had it."""
+    return given == founding or given in later
 
 
 def wrong_factor_message(given: object, current: int) -> str:

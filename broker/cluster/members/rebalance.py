@@ -196,9 +196,7 @@ class Rebalancer:
         target = self._cluster.target(shard.number)
         if not _matches_target(membership, target) or not _is_safe(shard):
             version = 0
-        voters = tuple(sorted({*membership.voters, *membership.outgoing}))
-        joint = (membership.voters, membership.outgoing) if membership.outgoing else ()
-        return ReplicaSet(raft.term, version, voters, membership.learners, joint)
+        return ReplicaSet.from_membership(membership, raft.term, version)
 
     def handle_groups(self, peer: RemoteNode, record: Groups) -> None:
         """Record the replica sets that a leader reports, and mark obsolete local replicas."""

@@ -110,17 +110,17 @@ class StandIns:
 
     def _replace(self) -> _Step | None:
         """Find spares for the first failed member that has any."""
-        cluster = self._cluster
+        cluster, sets = self._cluster, self._cluster.replica_sets.values()
         for name in sorted(filter(self._absences.has_failed, cluster.member_names())):
             # A change that waits for the node must not block its repair.
             is_next = cluster.members.is_settled() or cluster.shards_awaiting(name)
-            if is_next and self._has_majorities_without(name) and (rows := self._rows_for(name)):
+            if (
+                is_next
+                and cluster.has_majorities(sets, cluster.connected(), name)
+                and (rows := self._rows_for(name))
+            ):
                 return _Step("recreate replicas", name, rows)
         return None
-
-    def _has_majorities_without(self, name: str) -> bool:
-        others = self._cluster.connected() - {self._cluster.id_of(name)}
-        return all(kept.spare_votes(others) >= 0 for kept in self._cluster.replica_sets.values())
 
     def _rows_for(self, name: str) -> list[StandInRow]:
         """Choose a spare for each of a node's shards, where there is one.

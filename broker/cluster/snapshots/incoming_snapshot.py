@@ -77,6 +77,7 @@ class IncomingSnapshot:
     stepped: bool = False  #: the request was passed to Raft, which will install the snapshot
     asked_ms: int | None = None  #: when the outstanding pull was sent
     heard_ms: int = field(default=0)  #: when the last part or offer arrived
+    _chunk_bytes: int | None = None  #: size of the first state chunk, once it has been read
 
     @classmethod
     def begin(
@@ -117,6 +118,7 @@ class IncomingSnapshot:
     def _switch_checkpoint(self, index: int) -> None:
         """Switch to another checkpoint or sender. The state is fetched again; bodies are kept."""
         self.index, self.chunks, self.mark, self.asked_ms = index, 0, None, None
+        self._chunk_bytes = None
         if isinstance(self.part, State):
             self.part = None
 
@@ -138,6 +140,12 @@ class IncomingSnapshot:
         if mark is None:
             return self.request.snapshot
         return Snapshot(mark.index, mark.term, mark.membership)
+
+    def state_bytes(self) -> int:
+        """Estimate the size of the state. Its first chunk must be on disk."""
+        if self._chunk_bytes is None:
+            self._chunk_bytes = len(self.storage.chunk(0, self.index))
+        return self.chunks * self._chunk_bytes
 
     def pull(self) -> PullBodies | PullState:
         """Return the request for the next part."""

@@ -184,7 +184,7 @@ class SnapshotReceiver:
             # The leader of the newer term will send its own offer if necessary.
             if transfer.request.term < shard.raft.term:
                 continue
-            state_bytes = transfer.chunks * len(shard.storage.chunk(0, transfer.index))
+            state_bytes = transfer.state_bytes()
             if state_bytes > self._cluster.budget.snapshot_bytes and is_covered(self._cluster):
                 self._cluster.budget.refuse(number)
                 continue

@@ -99,7 +99,7 @@ def test_one_full_node_rejects_and_evicts_nothing_and_returns_with_space(resourc
     assert not is_ready and reason.startswith(f"node n3 stands aside because its {resource}")
     assert resource == "disk" or reason.endswith("would leave 37.5 MiB free")
     for name, engine in cluster.engines.items():
-        assert (engine.no_room, engine.status().failures_tolerated) == ("", 0)
+        assert (engine.pressure.rejection, engine.status().failures_tolerated) == ("", 0)
         assert not engine.pressure.expedites and not engine.pressure.is_disk_critical
         assert warnings(cluster, name)["RaftMQNodeStandsAside", "n3"] == "critical"
     cluster.more_gauges["n3"] = memory(65)
@@ -118,10 +118,11 @@ def test_full_node_rejects_publishes_unless_both_others_can_cover(other):
     cluster.more_gauges["n2"] = memory(73 if other == "out of memory" else 10)
     cluster.leave_all_free(0.9, ["n2", "n3"] if other == "full" else ["n3"])
     cluster.run(4 * TICKS_PER_S)
-    assert rejection(client, publish()) and cluster.engines["n3"].no_room
+    assert rejection(client, publish()) and cluster.engines["n3"].pressure.rejection
     assert not times_aside(cluster) and not times_aside(cluster, "n2")
 
 
+@pytest.mark.slow
 def test_equal_disks_fill_up_together_and_accept_a_purge():
     cluster = SmallDisks()
     client = producer(cluster)
@@ -263,6 +264,7 @@ def test_node_with_room_is_rebuilt_if_it_keeps_starving():
     rebuild(cluster, "n3", Cause.FULL)
 
 
+@pytest.mark.slow
 def test_snapshot_is_not_loaded_without_the_memory_for_it():
     cluster, client = started(replay_commands_max=100)
     cluster.cut_off("n3")
