@@ -407,8 +407,8 @@ def test_format_1_directory_is_upgraded(path: Path) -> None:
 
 
 def test_store_without_metadata_is_damaged_rather_than_new(path):
-    with lmdb.open(str(path / "data"), max_dbs=16) as env, env.begin(write=True) as txn:
-        txn.drop(env.open_db(b"meta", txn=txn))
+    file = path / "data" / "data.mdb"
+    file.write_bytes(file.read_bytes().replace(b"meta", b"metb"))
     assert not is_new(path / "data")
     with pytest.raises(StoreCorrupt, match="its metadata is missing"):
         open_store(path)
