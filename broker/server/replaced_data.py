@@ -25,7 +25,7 @@ log = logging.getLogger("raftmq.node")
 
 
 def set_aside(path: Path, spare_bytes: int) -> None:
-    """Move the store away, or delete it if the disk has no room for a second one.
+    """Move the store away, or delete it if the disk has no space for a second one.
 
     Call this only after the cluster has granted a rebuild, because only that shows that the store,
     and any that was set aside earlier, is not the only copy. Raise a `StoreError` on failure.
@@ -37,7 +37,7 @@ def set_aside(path: Path, spare_bytes: int) -> None:
         with os.fdopen(take_lock(path)):
             size = sum(512 * file.stat().st_blocks for file in files)
             if shutil.disk_usage(path).free < 2 * (size + spare_bytes):
-                log.warning("deleting the previous data in %s to make room for the rebuild", path)
+                log.warning("deleting the previous data in %s to free space for the rebuild", path)
                 for file in files:
                     file.unlink()
                 delete_replaced(path)

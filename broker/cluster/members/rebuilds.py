@@ -16,8 +16,8 @@ from broker.metadata.nodes import REPAIRS_MAX, NodeRecord, NodeState
 from broker.wire.features import Release
 from broker.wire.peers import Cause, RebuildRequest
 from broker.wire.status import RebuildStatus
+from broker.wire.tasks import DAY_MS
 
-DAY_MS = 86_400_000
 NO_MAJORITY = (
     "start the other nodes with their data directories. If most directories are lost, run `raftmq "
     "node recover` on the remaining ones"

@@ -16,7 +16,12 @@ from broker.wire.peers import Cause, Groups, RaftRecord, decode_peer_frame, enco
 from broker.wire.pressure import MEMORY, STORE, Gauge
 from raftlog.messages import AppendRequest, Entry
 from tests.broker.cluster.membership import ask
-from tests.broker.cluster.rebuilding import rebuild, start_rebuild, wait_until_whole
+from tests.broker.cluster.rebuilding import (
+    rebuild,
+    request_rebuild,
+    start_rebuild,
+    wait_until_whole,
+)
 from tests.broker.cluster.slow_disks import TICKS_PER_S
 from tests.broker.publishers import producer
 from tests.broker.small_disks import BODY, CAPACITY, RESERVE, SmallDisks, fill, publish, rejection
@@ -356,3 +361,13 @@ def test_append_is_cut_to_the_entries_that_fit(left, count):
     prefix = budget.take_prefix(1, AppendRequest(1, 2, 1, 0, 0, 3, entries))
     assert (prefix.entries if prefix else ()) == entries[:count]
     assert (budget.left, budget.is_refusing) == (left - 10 * count, not count)
+
+
+@pytest.mark.slow
+def test_full_node_does_not_report_lost_majority_to_node_that_needs_rebuild():
+    cluster, _ = started(nodes=FIVE, replication_factor=5)
+    fill_n3(cluster)
+    del cluster.engines["n5"]
+    assert request_rebuild(cluster, "n5", at="n3").text == ""
+    assert not cluster.engines["n3"].status().rebuilds
+    assert request_rebuild(cluster, "n5", at="n1").charter.incarnation == 1
