@@ -7,11 +7,12 @@ import ssl
 import urllib.error
 import urllib.request
 from base64 import b64encode
+from contextlib import suppress
 from urllib.parse import urlsplit
 
 import msgspec
 
-from broker.config import is_local_host
+from broker.config import is_local_host, split_address
 from broker.errors import ConfigError
 from broker.http.cookies import COOKIE, node_cookie
 from broker.security.credentials import (
@@ -34,6 +35,10 @@ LOGIN_NEEDS_TLS = (
 
 # Bypass any proxy, because it could read passwords and responses.
 _opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+# The hosts that recipients of the cluster secret's cookie have reported as nodes. The environment
+# does not list nodes that were added later.
+_reported_hosts: set[str] = set()
 
 
 class NoTls(OSError):
@@ -96,7 +101,11 @@ def fetch(
             secure = urllib.request.HTTPSHandler(context=context_for(trust or TlsFiles()))
             opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), secure)
         with opener.open(request, timeout=timeout_s) as answer:
-            return answer.status, answer.read(BODY_BYTES_MAX)
+            content = answer.read(BODY_BYTES_MAX)
+            is_redirected = answer.url != request.full_url
+            if path == "/status" and "Cookie" in headers and not is_redirected:
+                _record_node_hosts(content)
+            return answer.status, content
     except urllib.error.HTTPError as error:
         with error:
             if error.code == 401 and not is_sealed and _authorization(host, login):
@@ -123,11 +132,20 @@ def _authorization(host: str, login: tuple[str, bytes] | None) -> dict[str, str]
     if password:
         return {"Authorization": f"Basic {b64encode(user.encode() + b':' + password).decode()}"}
     # The cookie is derived from the secret, so it may be sent only to the cluster's own nodes.
-    if (is_local_host(host) or host.lower() in node_hosts_from_environment()) and (
+    nodes = node_hosts_from_environment() | _reported_hosts
+    if (is_local_host(host) or host.lower() in nodes) and (
         secret := cluster_secret_from_environment()
     ):
         return {"Cookie": f"{COOKIE}={node_cookie(secret)}"}
     return {}
+
+
+def _record_node_hosts(content: bytes) -> None:
+    """Allow the cookie for the nodes in the status that a recipient of the cookie returned."""
+    with suppress(msgspec.DecodeError):  # the caller of `fetch` reports an invalid status
+        status = decode_status(content)
+        addresses = [status.client_address, *(peer.client_address for peer in status.peers)]
+        _reported_hosts.update(split_address(each)[0].lower() for each in addresses if each)
 
 
 def access_error(code: int, answer: bytes) -> str:

@@ -80,8 +80,10 @@ def _check_replication_factor(seen: CheckInput) -> CheckResults:
     "Make sure that this machine can reach the node's HTTP port, then check its disk and load.",
 )
 def _check_http_reachable(seen: CheckInput) -> CheckResults:
-    for node in seen.measured.silent:
+    for node, error in seen.measured.silent.items():
         text = f"Node {node} is unreachable over HTTP and was not checked."
+        if error:
+            text = f"Node {node} was not checked: {error.rstrip('.')}."
         yield WARNING, text, "/cluster/members"
 
 

@@ -107,7 +107,7 @@ class DoctorMeasurements(NamedTuple):
     nodes: Mapping[str, NodeStatus] = {}
     members: Sequence[str] = ()
     pairs: Sequence[NodePair] = ()
-    silent: Sequence[str] = ()  #: nodes that are running but unreachable over HTTP
+    silent: Mapping[str, str] = {}  #: running node without a status -> its error; "": unreachable
     shadowed_policies: Sequence[str] = ()  #: one message per unintended policy conflict
     overdue_schedules: Sequence[str] = ()  #: one message per application with overdue entries
 

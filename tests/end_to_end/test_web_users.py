@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from broker.actions.tasks.new_task import NewTask, build_task_message
-from broker.cli import cli
+from broker.cli import cli, http_client
 from broker.protocol import headers_of
 from broker.security.tls import TlsFiles
 from broker.task_model.headers import build_run_record
@@ -30,7 +30,7 @@ USERS = {
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    trust = Authority(tmp_path_factory.mktemp("tls") / "ca").issue("node", "127.0.0.1")
+    trust = Authority(tmp_path_factory.mktemp("tls") / "ca").issue("node", "127.0.0.1", "localhost")
     with Cluster(tmp_path_factory.mktemp("cluster"), settings=secured_by(trust)) as cluster:
         cluster.wait_ready()
         with client_of(cluster) as client:
@@ -225,6 +225,31 @@ def test_check_stop_accepts_cluster_secret_instead_of_login(cluster: Cluster) ->
         env = {"RAFTMQ_CLUSTER_SECRET": said, **none}
         result = CliRunner(env=env).invoke(cli, words)
         assert result.exit_code == code, result.output
+
+
+def test_cluster_secret_reaches_nodes_missing_from_environment(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The environment lists n1 as localhost, and n1 reports its peers as 127.0.0.1."""
+    monkeypatch.setattr(http_client, "is_local_host", lambda host: False)
+    env = dict.fromkeys(("RAFTMQ_USER", "RAFTMQ_PASSWORD", "RAFTMQ_PASSWORD_FILE")) | {
+        "RAFTMQ_CLUSTER_SECRET": cluster.settings["RAFTMQ_CLUSTER_SECRET"],
+        "RAFTMQ_CA": cluster.settings["RAFTMQ_TLS_CA"],
+        "RAFTMQ_JOIN": "localhost:7651",
+    }
+    url = f"raftmqs://{cluster.nodes[0].address.replace('127.0.0.1', 'localhost')}"
+
+    def run(*words: str) -> str:
+        monkeypatch.setattr(http_client, "_reported_hosts", set())
+        return CliRunner(env=env).invoke(cli, ["cluster", *words, "--url", url]).output
+
+    assert "yes, n1 can stop" in run("check-stop", "n1", "--wait", "10s")
+    assert run("log-level").split()[3:] == ["n1", "info", "n2", "info", "n3", "info"]
+
+    # Without the cookie, the peers reject the request, which differs from not responding.
+    monkeypatch.setattr(http_client, "_record_node_hosts", lambda content: None)
+    assert "n2 could not be checked (" in run("check-stop", "n1")
+    assert "no response" not in run("log-level")
 
 
 @pytest.mark.slow

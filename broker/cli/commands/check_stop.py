@@ -7,7 +7,7 @@ each shard in which the node votes, enough of the other voters must therefore be
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from typing import Final
 
 import click
@@ -68,12 +68,12 @@ def check_stop(name: str, patience: str | None, url: str, as_json: bool) -> None
     ends = time.monotonic() + (seconds(patience, "--wait") or 0.0)
     with ProgressLine() as say:
         while True:
-            seen, fault = None, None
+            seen, fault, is_final = None, None, False
             try:
-                seen = _query_and_check(name, url)
+                seen, is_final = _query_and_check(name, url)
             except NoResponse as error:
                 fault = error
-            if (seen is not None and seen.safe) or time.monotonic() + POLL_INTERVAL_S > ends:
+            if is_final or time.monotonic() + POLL_INTERVAL_S > ends:
                 break
             say(f"waiting: {seen.reasons[0]}" if seen and seen.reasons else "no node is responding")
             time.sleep(POLL_INTERVAL_S)
@@ -85,24 +85,35 @@ def check_stop(name: str, patience: str | None, url: str, as_json: bool) -> None
         raise SystemExit(1)
 
 
-def _query_and_check(name: str, url: str) -> StopCheck:
-    """Query every node once and evaluate the responses."""
+def _query_and_check(name: str, url: str) -> tuple[StopCheck, bool]:
+    """Query every node once, and return (the result, whether there is nothing to wait for)."""
     members = fetch_members(url)
     if name not in [each.node for each in members.nodes if each.state != "removed"]:
         known = ", ".join(each.node for each in members.nodes if each.state != "removed")
         raise click.ClickException(f"there is no node '{name}'; the cluster has {known}")
     nodes, silent = fetch_node_statuses(url)
-    return evaluate_stop(name, members, nodes, silent)
+    seen = evaluate_stop(name, members, nodes, silent)
+    return seen, seen.safe or _is_indispensable(name, members)
+
+
+def _is_indispensable(name: str, members: ClusterStatus) -> bool:
+    """Return whether a shard needs the node for a majority even if all others are healthy."""
+    votes = {each.node: each.votes for each in members.nodes if each.state != "removed"}
+    if not members.settled or any(each.state == "joining" for each in members.nodes):
+        return False
+    if min(len(votes), members.replication_factor or len(votes)) > 2:
+        return False  # a missing voter is temporary, for example during a rebuild
+    return any(sum(shard in each for each in votes.values()) <= 2 for shard in votes[name])
 
 
 def evaluate_stop(
-    name: str, members: ClusterStatus, nodes: Mapping[str, NodeStatus], silent: Collection[str]
+    name: str, members: ClusterStatus, nodes: Mapping[str, NodeStatus], silent: Mapping[str, str]
 ) -> StopCheck:
     """Check whether the cluster stays available without the named node.
 
     Args:
         nodes: The status of each node.
-        silent: Nodes that are running but do not respond over HTTP.
+        silent: The error of each running node without a status, or "" if it did not respond.
     """
     voters: dict[int, list[str]] = {}
     for each in members.nodes:
@@ -156,10 +167,12 @@ def _fault(
     shard: int,
     committed: Mapping[int, int],
     nodes: Mapping[str, NodeStatus],
-    silent: Collection[str],
+    silent: Mapping[str, str],
 ) -> str:
     """Return why a node cannot currently serve a shard, or "" if it can."""
     if node in silent:
+        if silent[node]:
+            return f"{node} could not be checked ({silent[node]})"
         return f"{node} does not respond over HTTP, so its data could not be checked"
     if node not in nodes:
         return f"{node} is down"

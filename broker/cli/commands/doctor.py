@@ -184,8 +184,10 @@ def _write_ms(client: Client) -> float | None:
     return round(median(times) * 1000, 1)
 
 
-def fetch_node_statuses(url: str) -> tuple[dict[str, NodeStatus], list[str]]:
-    """Return the status of each node, and the names of running nodes that do not respond over HTTP.
+def fetch_node_statuses(url: str) -> tuple[dict[str, NodeStatus], dict[str, str]]:
+    """Return the status of each node, and the error of each running node that returned none.
+
+    The error, such as a rejected login, is "" if the node does not respond over HTTP.
 
     The node that responds at `url` comes first in the result. HTTP addresses in `url` are used as
     given, because the first release does not report its HTTP port.
@@ -197,14 +199,14 @@ def fetch_node_statuses(url: str) -> tuple[dict[str, NodeStatus], list[str]]:
         with suppress(click.ClickException):
             if (status := _status_at(address, PEER_TIMEOUT_S)).node in peers:
                 nodes[status.node] = status
-    silent = []
+    silent = {}
     url = client_url(url)
     for node, address in peers.items():
         if address and node not in nodes:
             try:
                 nodes[node] = _status_at(with_nodes(url, address), PEER_TIMEOUT_S)
-            except click.ClickException:
-                silent.append(node)
+            except click.ClickException as error:
+                silent[node] = "" if isinstance(error, NoResponse) else error.message
     return nodes, silent
 
 

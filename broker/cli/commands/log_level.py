@@ -46,7 +46,9 @@ def log_level(level: str | None, only: tuple[str, ...], url: str) -> None:
     wanted = sorted(set(only) or {*nodes, *silent})
     if level is None:
         rows = [
-            (name, _level(with_nodes(url, nodes[name].client_address)) if name in nodes else SILENT)
+            (name, _level(with_nodes(url, nodes[name].client_address)))
+            if name in nodes
+            else (name, silent[name] or SILENT)
             for name in wanted
         ]
         click.echo(table(("NODE", "LOG LEVEL"), rows))
@@ -56,8 +58,9 @@ def log_level(level: str | None, only: tuple[str, ...], url: str) -> None:
         if name in nodes:
             request_any_node(with_nodes(url, nodes[name].client_address), "/log", request, "PUT")
     if missing := [name for name in wanted if name not in nodes]:
+        errors = "; ".join(sorted({silent[name] or "no response over HTTP" for name in missing}))
         raise click.ClickException(
-            f"{', '.join(missing)} did not respond over HTTP and kept the previous level; the "
+            f"{', '.join(missing)} kept the previous level ({errors}); the "
             f"others now log at level {level}"
         )
     click.echo(f"{', '.join(wanted)} log{'s' * (len(wanted) == 1)} at level {level}")

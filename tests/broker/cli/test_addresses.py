@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import ssl
 import subprocess
 import sys
 import threading
@@ -36,6 +37,7 @@ from broker.client.session.url import parse_url
 from broker.errors import ConfigError
 from broker.system.host_names import Resolver
 from broker.wire.status import NodeStatus, PeerStatus, encode_status
+from tests.support.certificates import Authority
 from tests.support.ports import free_port
 
 DOCKERFILE = Path(__file__).parents[3] / "deploy" / "Dockerfile"
@@ -138,6 +140,27 @@ def test_cluster_secret_cookie_is_sent_only_to_known_nodes(monkeypatch: pytest.M
         monkeypatch.delenv(f"RAFTMQ_{name}")
     assert not http_client._authorization("192.0.2.1", None)
     assert "Authorization" in http_client._authorization("192.0.2.9", ("shop", b"own"))
+
+
+@pytest.mark.parametrize(("listed", "is_sent"), [("127.0.0.1", True), ("127.0.0.9", False)])
+def test_only_recipient_of_cookie_can_report_further_nodes(
+    listed: str, is_sent: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("USER", "PASSWORD", "PASSWORD_FILE", "CLUSTER_SECRET_FILE"):
+        monkeypatch.delenv(f"RAFTMQ_{name}", raising=False)
+    monkeypatch.setenv("RAFTMQ_CLUSTER_SECRET", "a secret of the nodes")
+    monkeypatch.setenv("RAFTMQ_JOIN", f"{listed}:7651")
+    monkeypatch.setattr(http_client, "is_local_host", lambda host: False)
+    monkeypatch.setattr(http_client, "_reported_hosts", set())
+    trust = Authority(tmp_path / "ca").issue("node", "127.0.0.1")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(trust.cert, trust.key)
+    with HTTPServer(("127.0.0.1", 0), Page) as server:
+        server.socket = context.wrap_socket(server.socket, server_side=True)
+        threading.Thread(target=server.handle_request, daemon=True).start()
+        assert http_client.status_of(f"https://127.0.0.1:{server.server_port}", trust) == STATUS
+    assert bool(http_client._authorization("192.0.2.2", None)) == is_sent
+    assert not http_client._authorization("192.0.2.9", None)
 
 
 def test_command_explains_that_credentials_were_withheld(

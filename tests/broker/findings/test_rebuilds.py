@@ -50,7 +50,7 @@ def test_running_rebuild_is_one_warning_with_progress(rebuilding, name):
 
 def test_stop_check_counts_rebuilding_node_as_down(rebuilding):
     statuses = {name: engine.status() for name, engine in rebuilding.engines.items()}
-    check = evaluate_stop("n1", rebuilding.engines["n1"].members(), statuses, [])
+    check = evaluate_stop("n1", rebuilding.engines["n1"].members(), statuses, {})
     assert not check.safe
     assert [each.partition(": ")[2] for each in check.reasons[:-1]] == ["n3 is being rebuilt"]
 
