@@ -10,16 +10,15 @@
 # Clients connect to raftmqs://PUBLIC_HOST:7650,PUBLIC_HOST:7660,PUBLIC_HOST:7670// with the CA in
 # deploy/secrets/ca.crt. The password of the first user, admin, is in deploy/secrets/admin.password.
 #
+# To use an image from a registry, `docker pull` it, set RAFTMQ_IMAGE to its name and omit `--build`.
+#
 # Requires Docker Compose 1.29 or newer. Three containers on one machine survive a process crash but
 # not a machine failure. See docs/operations/cluster.md for a three-machine setup.
 
 x-node: &node
   image: ${RAFTMQ_IMAGE:-raftmq:latest}
-  build:
-    context: ..
-    dockerfile: deploy/Dockerfile
-    args:
-      BASE_IMAGE: ${BASE_IMAGE:-python:3.11-slim}
+  # Docker would look up the default name on Docker Hub, where it is not this project's image.
+  pull_policy: never
   restart: unless-stopped
   # A node needs a second or two to finish its current work and close its sockets and store.
   stop_grace_period: 20s
@@ -46,6 +45,12 @@ x-node-environment: &node-environment
 services:
   n1:
     <<: *node
+    # The other services use the image that this one builds.
+    build:
+      context: ..
+      dockerfile: deploy/Dockerfile
+      args:
+        BASE_IMAGE: ${BASE_IMAGE:-python:3.11-slim}
     hostname: n1
     environment:
       <<: *node-environment

@@ -4,6 +4,8 @@
 #     docker compose -f deploy/compose.yaml up --build --detach
 #     docker compose -f deploy/compose.yaml exec worker python -m examples.tally send 1000
 #
+# To use an image from a registry, `docker pull` it, set RAFTMQ_IMAGE to its name and omit `--build`.
+#
 # Docker Compose before 2.24, such as Debian 12's docker-compose, needs an older `env_file` syntax.
 # Generate a compatible copy of this file and use that instead:
 #
@@ -16,11 +18,8 @@
 
 x-node: &node
   image: ${RAFTMQ_IMAGE:-raftmq:latest}
-  build:
-    context: ..
-    dockerfile: deploy/Dockerfile
-    args:
-      BASE_IMAGE: ${BASE_IMAGE:-python:3.11-slim}
+  # Docker would look up the default name on Docker Hub, where it is not this project's image.
+  pull_policy: never
   restart: unless-stopped
   # A node needs a second or two to finish its current work and close its sockets and store.
   stop_grace_period: 20s
@@ -41,6 +40,12 @@ x-node-environment: &node-environment
 services:
   n1:
     <<: *node
+    # The other services use the image that this one builds.
+    build:
+      context: ..
+      dockerfile: deploy/Dockerfile
+      args:
+        BASE_IMAGE: ${BASE_IMAGE:-python:3.11-slim}
     hostname: n1
     environment:
       <<: *node-environment
@@ -74,6 +79,7 @@ services:
 
   worker:
     image: ${RAFTMQ_IMAGE:-raftmq:latest}
+    pull_policy: never
     entrypoint: ["celery"]
     command:
       - --app=${CELERY_APP:-examples.tally}

@@ -3,19 +3,18 @@
 # deploy/compose.yaml with Prometheus from deploy/monitoring/compose.yaml, and then three nodes with
 # TLS and users from deploy/compose.secure.yaml.
 #
-#   engine running? --no--> start one --fails--> "SKIP: reason", exit 0
-#        |                          |
-#        '--> base image --> wheels --> image --> up --> healthy
-#             --> send tasks, kill the queue's leader midway --> did each task run once?
-#             --> restart it --> caught up? --> scraped by Prometheus? --> clean shutdown
+#   find or start an engine --> base image --> `up --build` --> built once, nothing pulled?
+#        --> send tasks, kill the queue's leader midway --> did each task run once?
+#        --> restart it --> caught up? --> scraped by Prometheus? --> clean shutdown
 #        --> with TLS: add a user --> its tasks run once --> others are rejected --> clean up
 #
-# Requires Python 3. Missing system packages are installed only with INSTALL=yes or after an interactive
-# confirmation. No images are pulled: the base image is built from Debian packages unless BASE_IMAGE
-# names a local one, and Prometheus also comes from Debian. Slow build products are cached in
-# RAFTMQ_CONTAINERS_DIR (default /var/tmp/raftmq-containers). If the script starts a container engine,
-# it isolates it in its own network namespace and stops it at the end. An engine that was already
-# running is left as it was.
+# Requires Python 3, Docker and Compose on Debian or Ubuntu. A step that cannot run is an error. Missing
+# system packages are installed only with INSTALL=yes or after an interactive confirmation.
+#
+# No images are pulled: Prometheus comes from apt, and the base image is built from Debian packages
+# unless BASE_IMAGE names a local one. Both are cached in RAFTMQ_CONTAINERS_DIR (default
+# /var/tmp/raftmq-containers). If no engine is running, the script starts one in its own network
+# namespace and stops it at the end. Users other than root need a running engine and BASE_IMAGE.
 set -euo pipefail
 
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
@@ -25,17 +24,17 @@ PAUSE_MS=2
 PROJECT=raftmq-test-$$
 IMAGE=raftmq:test-$$
 OWN_BASE=raftmq-test-base:bookworm
-PYTHON_OF_OWN_BASE=3.11
 LIMIT_S=90 # timeout for each wait
 
 say() { printf '\n== %s (after %d s)\n' "$*" "$SECONDS"; }
 fail() { printf 'FAILED: %s\n' "$*" >&2; exit 1; }
-skip() { printf 'SKIP: %s\n' "$*"; exit 0; }
 
 WORK=$(mktemp -d "${TMPDIR:-/tmp}/raftmq-containers.XXXXXX")
 engine_pid=
 composed=
 good=
+secrets=
+images=()
 
 # --- Cleanup on any exit -------------------------------------------------------------------------
 
@@ -45,12 +44,13 @@ finish() {
   set +e
   if [ -n "$composed" ]; then
     if [ -z "$good" ]; then
-      compose ps
+      compose ps -a
       compose logs --no-color --tail=60
     fi
     remove_containers
   fi
-  [ -n "${IMAGE_BUILT:-}" ] && docker rmi --force "$IMAGE" "$IMAGE-prometheus" >/dev/null 2>&1
+  [ -n "$secrets" ] && own_secrets "$(id -u)"
+  [ "${#images[@]}" = 0 ] || docker rmi --force "${images[@]}" >/dev/null 2>&1
   [ -n "$engine_pid" ] && stop_engine
   rm -rf "$WORK"
   exit "$code"
@@ -99,7 +99,7 @@ try_engine() {
   mkdir -p "$run" "$KEPT/engine"
   # shellcheck disable=SC2016  # the inner shell expands it
   unshare --net sh -c 'ip link set lo up && exec "$@"' sh dockerd --data-root "$KEPT/engine" --exec-root "$run/exec" --pidfile "$run/pid" \
-    --host "unix://$run/docker.sock" --bridge=none "$@" >"$run/log" 2>&1 &
+    --host "unix://$run/docker.sock" "$@" >"$run/log" 2>&1 &
   engine_pid=$!
   export DOCKER_HOST=unix://$run/docker.sock
   local end=$((SECONDS + 40))
@@ -146,12 +146,12 @@ engine_runs_containers() {
 find_engine() {
   if docker info >/dev/null 2>&1; then
     say "a container engine is already running"
-    engine_runs_containers || skip "the engine is running but cannot start a container: $(tail -n 1 "$WORK/try.log")"
+    engine_runs_containers || fail "the engine is running but cannot start a container: $(tail -n 1 "$WORK/try.log")"
     return
   fi
-  [ "$(id -u)" = 0 ] || skip "no container engine is running, and only root can start one."
+  [ "$(id -u)" = 0 ] || fail "no container engine is running, and only root can start one."
   if ! command -v dockerd >/dev/null; then
-    install docker.io iptables iproute2 || skip "no container engine is installed; INSTALL=yes installs docker.io."
+    install docker.io iptables iproute2 || fail "no container engine is installed; INSTALL=yes installs docker.io."
   fi
   say "starting a container engine"
   local options
@@ -170,7 +170,7 @@ find_engine() {
 --storage-driver=vfs
 --storage-driver=vfs --exec-opt native.cgroupdriver=cgroupfs --iptables=false --ip6tables=false
 OPTIONS
-  skip "no container engine can run here: $(tail -n 1 "$WORK/engine.log" 2>/dev/null || tail -n 1 "$WORK/try.log" 2>/dev/null || true)"
+  fail "no container engine can run here: $(tail -n 1 "$WORK/engine.log" 2>/dev/null || tail -n 1 "$WORK/try.log" 2>/dev/null || true)"
 }
 
 find_compose() {
@@ -178,7 +178,7 @@ find_compose() {
     COMPOSE="docker compose"
   else
     command -v docker-compose >/dev/null || install docker-compose || install docker-compose-plugin ||
-      skip "Docker Compose is not installed; INSTALL=yes installs it."
+      fail "Docker Compose is not installed; INSTALL=yes installs it."
     COMPOSE=docker-compose
     docker compose version >/dev/null 2>&1 && COMPOSE="docker compose"
   fi
@@ -187,11 +187,25 @@ find_compose() {
 
 compose() {
   # shellcheck disable=SC2086  # two words in one of the cases
-  $COMPOSE --project-name "$PROJECT" --project-directory "$compose_folder" --env-file "$WORK/env" \
-    "${compose_files[@]/#/--file=}" "$@"
+  RAFTMQ_IMAGE=$compose_image BASE_IMAGE=$IMAGE-base $COMPOSE --project-name "$PROJECT" \
+    --project-directory "$compose_folder" --env-file "$WORK/env" "${compose_files[@]/#/--file=}" "$@"
 }
+compose_image=$IMAGE
 compose_folder=$ROOT/deploy
 compose_files=("$ROOT/deploy/compose.yaml")
+
+# up BUILDS ARGUMENT...: run `compose up`, and check that it pulls nothing and builds BUILDS times.
+up() {
+  local expected=$1 builds
+  shift
+  composed=1
+  compose up "$@" >"$WORK/up.log" 2>&1 || { tail -n 40 "$WORK/up.log"; fail "compose up"; }
+  ! grep -w Pulling "$WORK/up.log" || fail "Compose tried to pull an image"
+  # The first pattern is the classic builder's. The second is BuildKit's, which may repeat a step's line.
+  builds=$(awk '/Successfully tagged / || (/ naming to / && !seen[$1]++) {n++} END {print n + 0}' "$WORK/up.log")
+  [ "$builds" = "$expected" ] || { cat "$WORK/up.log"; fail "Compose ran $builds builds instead of $expected"; }
+  echo "up $*: $builds built, none pulled"
+}
 
 remove_containers() {
   [ -z "${program:-}" ] || docker rm --force "$program" >/dev/null 2>&1
@@ -202,17 +216,15 @@ remove_containers() {
 # --- Images --------------------------------------------------------------------------------------
 
 make_base_image() {
-  [ "$BASE_IMAGE" = "$OWN_BASE" ] || { echo "no image $BASE_IMAGE" >"$WORK/try.log"; return 1; }
+  [ "$BASE_IMAGE" = "$OWN_BASE" ] || fail "the engine has no image $BASE_IMAGE; pull it first."
   local tar="$KEPT/base-bookworm.tar"
   if [ ! -s "$tar" ]; then
+    [ "$(id -u)" = 0 ] || fail "only root can build the base image; pull python:3.11-slim and set BASE_IMAGE to it."
     say "building a base image from Debian packages"
-    command -v debootstrap >/dev/null || install debootstrap || {
-      echo "debootstrap is missing; INSTALL=yes installs it" >"$WORK/try.log"
-      return 1
-    }
+    command -v debootstrap >/dev/null || install debootstrap || fail "debootstrap is missing; INSTALL=yes installs it."
     local tree="$WORK/base"
     debootstrap --variant=minbase --include=python3,python3-venv bookworm "$tree" \
-      </dev/null >"$WORK/debootstrap.log" 2>&1 || { tail -n 5 "$WORK/debootstrap.log"; return 1; }
+      </dev/null >"$WORK/debootstrap.log" 2>&1 || { tail -n 5 "$WORK/debootstrap.log"; fail "debootstrap"; }
     tar --create --file "$tar.part" --directory "$tree" --one-file-system \
       --exclude='./var/cache/apt/*' --exclude='./var/lib/apt/lists/*' --exclude='./usr/share/doc/*' .
     mv "$tar.part" "$tar"
@@ -221,68 +233,63 @@ make_base_image() {
   docker import "$tar" "$BASE_IMAGE" >/dev/null
 }
 
-# Prepare the build context with every required wheel, because the build has no network access.
-make_context() {
-  local context="$WORK/context" wheels="$WORK/context/deploy/wheels" part
-  mkdir -p "$wheels" "$KEPT/wheels"
-  for part in setup.cfg pyproject.toml LICENSE README.md broker raftlog raftmq kombu_transport examples .dockerignore; do
-    [ ! -e "$ROOT/$part" ] || cp -r "$ROOT/$part" "$context/"
-  done
-  [ -e "$context/README.md" ] || : >"$context/README.md"
-  cp "$ROOT/deploy/Dockerfile" "$context/deploy/"
+build_image() { # build_image NAME FOLDER
+  images+=("$1")
+  docker build --network none --tag "$1" "$2" >"$WORK/build.log" 2>&1 ||
+    { tail -n 30 "$WORK/build.log"; fail "could not build $1"; }
+}
+
+# Add the dependencies' wheels to the base image, so that deploy/Dockerfile can build RaftMQ from the
+# checkout as it does for a user, but without network access.
+make_offline_base_image() {
+  local folder="$WORK/offline"
   local python=python3 version
   if ! "$python" -m pip --version >/dev/null 2>&1; then
-    "$python" -m venv "$WORK/python" || skip "Python has neither pip nor venv."
+    "$python" -m venv "$WORK/python" || fail "Python has neither pip nor venv."
     python="$WORK/python/bin/python"
   fi
   version=$(docker run --rm --network none "$BASE_IMAGE" python3 -c 'import sys; print("%d.%d" % sys.version_info[:2])')
-  "$python" -m pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir "$wheels" "$context" \
-    >"$WORK/pip.log" 2>&1 || { tail -n 5 "$WORK/pip.log"; fail "could not build the raftmq wheel"; }
-  rm -rf "$context/build" "$context"/*.egg-info
   local machine platform=()
   machine=$(uname -m)
   for tag in manylinux2014 manylinux_2_17 manylinux_2_24 manylinux_2_26 manylinux_2_28 manylinux_2_34; do
     platform+=(--platform "${tag}_$machine")
   done
+  # pip evaluates markers for the Python that runs it, so a newer one would omit typing-extensions.
   "$python" -m pip download --quiet --disable-pip-version-check --only-binary=:all: \
-    --python-version "$version" "${platform[@]}" --find-links "$KEPT/wheels" \
-    --dest "$wheels" "$wheels"/raftmq-*.whl \
+    --python-version "$version" "${platform[@]}" --dest "$folder/wheels" \
+    "${ROOT}[server]" setuptools typing-extensions \
     >"$WORK/pip.log" 2>&1 || { tail -n 5 "$WORK/pip.log"; fail "could not download the dependencies"; }
-  find "$wheels" -name '*.whl' ! -name 'raftmq-*' -exec cp {} "$KEPT/wheels/" \;
-  echo "wheels: $(find "$wheels" -name '*.whl' | wc -l), for Python $version"
+  cat >"$folder/Dockerfile" <<DOCKERFILE
+FROM $BASE_IMAGE
+COPY wheels /wheels
+ENV PIP_NO_INDEX=1 PIP_FIND_LINKS=/wheels
+DOCKERFILE
+  build_image "$IMAGE-base" "$folder"
 }
 
-build_image() {
-  local builder=0
-  ! docker buildx version >/dev/null 2>&1 || builder=1
-  DOCKER_BUILDKIT=$builder docker build --network none --file "$WORK/context/deploy/Dockerfile" \
-    --build-arg "BASE_IMAGE=$BASE_IMAGE" --tag "$IMAGE" "$WORK/context" >"$WORK/build.log" 2>&1 ||
-    { tail -n 30 "$WORK/build.log"; fail "the image build failed"; }
-  IMAGE_BUILT=1
-  docker image inspect --format '{{.Config.User}} {{.Config.Entrypoint}}' "$IMAGE"
-  [ "$(docker run --rm --network none --entrypoint id "$IMAGE" -u)" = 10001 ] || fail "the image does not run as uid 10001"
+find_prometheus() {
+  mkdir -p "$KEPT/packages"
+  compgen -G "$KEPT/packages/prometheus_*.deb" >/dev/null ||
+    (cd "$KEPT/packages" && apt-get download prometheus) >"$WORK/apt.log" 2>&1 ||
+    fail "could not download Prometheus: $(tail -n 1 "$WORK/apt.log")"
 }
 
-# Build an image of Debian's Prometheus that mimics the one in deploy/monitoring/compose.yaml.
+# Build an image of the packaged Prometheus that mimics the one in deploy/monitoring/compose.yaml.
 make_prometheus_image() {
   local folder="$WORK/prometheus"
-  mkdir -p "$folder" "$KEPT/packages"
-  if ! ls "$KEPT"/packages/prometheus_*.deb >/dev/null 2>&1; then
-    (cd "$KEPT/packages" && apt-get download prometheus) >"$WORK/apt.log" 2>&1 || return 1
-  fi
-  dpkg-deb --extract "$KEPT"/packages/prometheus_*.deb "$folder/files" || return 1
+  mkdir -p "$folder"
+  dpkg-deb --extract "$KEPT"/packages/prometheus_*.deb "$folder/files"
   cat >"$folder/Dockerfile" <<DOCKERFILE
 FROM $BASE_IMAGE
 COPY files/usr/bin/prometheus /usr/bin/prometheus
 ENTRYPOINT ["prometheus", "--config.file=/etc/prometheus/prometheus.yml", "--storage.tsdb.path=/prometheus"]
 DOCKERFILE
-  DOCKER_BUILDKIT=0 docker build --network none --tag "$IMAGE-prometheus" "$folder" >"$WORK/build.log" 2>&1 ||
-    { tail -n 5 "$WORK/build.log"; return 1; }
+  build_image "$IMAGE-prometheus" "$folder"
 }
 
 # --- Cluster queries -----------------------------------------------------------------------------
 
-container() { compose ps -q "$1"; }
+container() { compose ps -a -q "$1"; }
 status() { curl_status "${HTTP[$1]}"; }
 curl_status() {
   near_engine python3 -c 'import sys, urllib.request as r; sys.stdout.write(r.urlopen(sys.argv[1], timeout=2).read().decode())' \
@@ -339,13 +346,15 @@ at_least() { # at_least COUNT: check for at least COUNT runs, failing early if t
 # --- The test ------------------------------------------------------------------------------------
 
 BASE_IMAGE=${BASE_IMAGE:-$OWN_BASE}
-mkdir -p "$KEPT"
-find_engine
+! compgen -G "$ROOT/deploy/wheels/raftmq-*.whl" ||
+  fail "the image would contain this wheel instead of the checkout; remove it."
 find_compose
+find_prometheus
+find_engine
 
-say "building the image"
-make_context
-build_image
+say "preparing the base image and Prometheus"
+make_offline_base_image
+make_prometheus_image
 
 read -r -a ports < <(python3 -c '
 import random, socket
@@ -362,7 +371,6 @@ while len(found) < 7:
 print(*found)')
 declare -A HTTP=([n1]=${ports[3]} [n2]=${ports[4]} [n3]=${ports[5]})
 cat >"$WORK/env" <<ENV
-RAFTMQ_IMAGE=$IMAGE
 RAFTMQ_CLUSTER_NAME=$PROJECT
 RAFTMQ_SHARDS=4
 BIND_ADDRESS=127.0.0.1
@@ -383,8 +391,9 @@ if ! compose config >/dev/null 2>&1; then # Compose before 2.24; see the note in
 fi
 
 say "three nodes and a worker"
-composed=1
-compose up --no-build --detach >"$WORK/up.log" 2>&1 || { cat "$WORK/up.log"; fail "compose up"; }
+images+=("$IMAGE")
+up 1 --build --detach
+[ "$(docker exec "$(container n1)" id -u)" = 10001 ] || fail "the image does not run as uid 10001"
 for node in n1 n2 n3; do wait_for "$node healthy" is_healthy "$node"; done
 for node in n1 n2 n3; do wait_for "$node ready" is_ready "$node"; done
 worker=$(container worker)
@@ -418,22 +427,19 @@ wait_for "$victim caught up" level
 echo "$victim has caught up with the other nodes"
 
 say "Prometheus"
-if make_prometheus_image; then
-  sed "s|image: prom/.*|image: $IMAGE-prometheus|" "$ROOT/deploy/monitoring/compose.yaml" >"$WORK/monitoring.yaml"
-  compose_files+=("$WORK/monitoring.yaml")
-  compose up --no-build --detach --no-deps prometheus >"$WORK/up.log" 2>&1 || { cat "$WORK/up.log"; fail "compose up"; }
-  wait_for "Prometheus sees three nodes" prometheus_says "query?query=raftmq_ready==1" 'len(data["result"]) == 3'
-  wait_for "all alerts are evaluated" prometheus_says rules \
-    'data["groups"] and all(r["health"] == "ok" for g in data["groups"] for r in g["rules"])'
-  echo "Prometheus scrapes three ready nodes and evaluates all alerts"
-else
-  echo "skipped: the Prometheus package could not be downloaded"
-fi
+sed "s|image: prom/.*|image: $IMAGE-prometheus|" "$ROOT/deploy/monitoring/compose.yaml" >"$WORK/monitoring.yaml"
+compose_files+=("$WORK/monitoring.yaml")
+# Without --build, n1 uses the image that the engine has, as it would after `docker pull`.
+up 0 --detach --no-recreate n1 prometheus
+wait_for "Prometheus sees three nodes" prometheus_says "query?query=raftmq_ready==1" 'len(data["result"]) == 3'
+wait_for "all alerts are evaluated" prometheus_says rules \
+  'data["groups"] and all(r["health"] == "ok" for g in data["groups"] for r in g["rules"])'
+echo "Prometheus scrapes three ready nodes and evaluates all alerts"
 
 say "clean shutdown"
 compose stop --timeout 20 >"$WORK/stop.log" 2>&1 || { cat "$WORK/stop.log"; fail "compose stop"; }
 for node in n1 n2 n3; do
-  code=$(docker inspect --format '{{.State.ExitCode}}' "$(compose ps -a -q "$node" 2>/dev/null || container "$node")")
+  code=$(docker inspect --format '{{.State.ExitCode}}' "$(container "$node")")
   [ "$code" = 0 ] || fail "$node stopped with code $code"
 done
 echo "all nodes stopped with code 0"
@@ -445,15 +451,18 @@ compose_folder=$WORK/secured
 mkdir -p "$compose_folder/secrets"
 (cd "$compose_folder/secrets" && "$ROOT/deploy/certificates.sh" n1,localhost n2,localhost n3,localhost) >/dev/null
 # Publish the ports on localhost only.
-sed -E 's/"([0-9]+:[0-9]+)"/"127.0.0.1:\1"/g' "$ROOT/deploy/compose.secure.yaml" >"$compose_folder/compose.yaml"
+sed -E -e 's/"([0-9]+:[0-9]+)"/"127.0.0.1:\1"/g' -e "s|context: |&$ROOT/deploy/|" \
+  "$ROOT/deploy/compose.secure.yaml" >"$compose_folder/compose.yaml"
 compose_files=("$compose_folder/compose.yaml")
 own_secrets() { # own_secrets USER: chown the secrets, so that containers can read them or we can delete them
-  docker run --rm --network none --user 0 --entrypoint chown --volume "$compose_folder/secrets:/secrets" \
+  docker run --rm --network none --user 0 --entrypoint chown --volume "$secrets:/secrets" \
     "$IMAGE" -R "$1" /secrets/n1 /secrets/n2 /secrets/n3
 }
+secrets=$compose_folder/secrets
 own_secrets 10001
-composed=1
-compose up --no-build --detach >"$WORK/up.log" 2>&1 || { cat "$WORK/up.log"; fail "compose up"; }
+compose_image=$IMAGE-secure # Compose would not try to pull an image that exists
+images+=("$compose_image")
+up 1 --build --detach
 for node in n1 n2 n3; do wait_for "$node healthy" is_healthy "$node"; done
 
 as_admin() {
@@ -478,8 +487,6 @@ refused "raftmq://$nodes//" "requires TLS"
 refused "raftmqs://$nodes//?ca=/ca.crt" "requires a user"
 refused "raftmqs://shop:wrong@$nodes//?ca=/ca.crt" "password is wrong"
 echo "rejected clients: without TLS, without a user, with an incorrect password"
-remove_containers
-own_secrets "$(id -u)"
 
 good=1
 say "PASSED: $TASKS tasks each ran once across a leader failure, and the secured cluster works"

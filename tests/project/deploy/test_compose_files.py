@@ -7,6 +7,7 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
+import pytest
 import yaml
 
 from tests.support.cluster import ROOT
@@ -33,3 +34,11 @@ def test_documented_sed_command_adapts_file_to_older_compose(tmp_path: Path) -> 
 def test_secure_file_does_not_use_env_file() -> None:
     secure = yaml.safe_load((ROOT / "deploy" / "compose.secure.yaml").read_text())
     assert all("env_file" not in service for service in secure["services"].values())
+
+
+@pytest.mark.parametrize("file", ["compose.yaml", "compose.secure.yaml"])
+def test_image_is_built_once_and_never_pulled(file: str) -> None:
+    services = yaml.safe_load((ROOT / "deploy" / file).read_text())["services"]
+    assert [name for name, service in services.items() if "build" in service] == ["n1"]
+    images = {(service["image"], service.get("pull_policy")) for service in services.values()}
+    assert images == {("${RAFTMQ_IMAGE:-raftmq:latest}", "never")}
