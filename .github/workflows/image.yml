@@ -11,8 +11,12 @@ jobs:
     uses: ./.github/workflows/test.yml
     permissions:
       contents: read
+  deployment:
+    uses: ./.github/workflows/deployment.yml
+    permissions:
+      contents: read
   publish:
-    needs: test
+    needs: [test, deployment]
     runs-on: ubuntu-latest
     environment: release
     steps:

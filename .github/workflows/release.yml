@@ -8,8 +8,10 @@ permissions:
 jobs:
   test:
     uses: ./.github/workflows/test.yml
+  deployment:
+    uses: ./.github/workflows/deployment.yml
   build:
-    needs: test
+    needs: [test, deployment]
     runs-on: ubuntu-latest
     steps:
       - uses: actions/checkout@v5

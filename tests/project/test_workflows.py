@@ -16,11 +16,23 @@ def test_workflows_test_pull_requests_and_releases() -> None:
     test = workflows.pop("test.yml")
     assert {"pull_request", "workflow_call"} <= set(test[True])  # YAML reads the key `on` as true
     assert {"run": ".ci/run"} in test["jobs"]["test"]["steps"]
+    assert "workflow_call" in workflows.pop("deployment.yml")[True]
     assert workflows
     for name, workflow in workflows.items():
         jobs = workflow["jobs"]
-        assert jobs["test"]["uses"] == "./.github/workflows/test.yml", name
-        assert [job for job in jobs if "needs" not in jobs[job]] == ["test"], name
+        checks = ["test", "deployment"]
+        for check in checks:
+            assert jobs.pop(check)["uses"] == f"./.github/workflows/{check}.yml", name
+        assert all(job["needs"] in (checks, *jobs) for job in jobs.values()), name
+
+
+def test_deployment_workflow_runs_documented_commands() -> None:
+    page = (ROOT / "docs" / "internals" / "releasing.md").read_text()
+    jobs = yaml.safe_load((WORKFLOWS / "deployment.yml").read_text())["jobs"]
+    for name in ("containers", "kubernetes"):
+        commands = [step["run"] for step in jobs[name]["steps"] if "run" in step]
+        assert commands[-1].startswith(f"make test-{name} ")
+        assert "\n    ".join(commands) in page
 
 
 def test_workflow_covers_oldest_and_newest_python():

@@ -1,0 +1,35 @@
+# Tests the Compose files and the Helm chart in real containers. The release workflows call it.
+# The runner provides Docker, Compose, kind, kubectl, Helm and OpenSSL.
+name: deployment
+on:
+  workflow_call:
+  workflow_dispatch:
+permissions:
+  contents: read
+jobs:
+  containers:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: sudo apt-get update # the test downloads the Prometheus package
+      - run: docker pull python:3.11-slim
+      - run: make test-containers BASE_IMAGE=python:3.11-slim
+  kubernetes:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # the previous release's chart and image come from its commit
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: docker build -f deploy/Dockerfile -t raftmq:test .
+      - run: git archive 04f39e71 | docker build -f deploy/Dockerfile -t raftmq:0.2.0 -
+      - run: kind create cluster --wait 5m
+      - run: kind load docker-image raftmq:test raftmq:0.2.0
+      - run: make test-kubernetes CONTEXT=kind-kind IMAGE=raftmq:test PREVIOUS_IMAGE=raftmq:0.2.0
