@@ -5,8 +5,9 @@ PYTHON ?= "$(or $(shell sh deploy/find_python.sh),$(error install it, or set PYT
 VENV ?= .venv
 BIN := $(VENV)/bin
 CODE := raftmq raftlog broker kombu_transport $(wildcard tests examples deploy)
-# Only from the command line, because some systems set NAME in the environment.
-CHOSEN := $(if $(findstring command line,$(origin NAME)),$(NAME))
+# $(call given,VARIABLE) ignores the environment, in which some systems set NAME or CONTEXT.
+given = $(if $(findstring command line,$(origin $(1))),$($(1)))
+CHOSEN := $(call given,NAME)
 # $(call one_of,NAME,NAMES) stops make unless NAME is one of NAMES.
 one_of = $(if $(filter $(2),$(1)),,$(error NAME must be one of: $(2)))
 
@@ -27,6 +28,7 @@ help-all: help
 	@echo "make test-lowest       the lowest versions that setup.cfg allows"
 	@echo "make test-long         the tests that take minutes each"
 	@echo "make test-containers   a cluster in containers; needs a container engine"
+	@echo "make test-kubernetes CONTEXT=... IMAGE=... PREVIOUS_IMAGE=...  the chart on a real cluster"
 	@echo "make matrix CELLS=...  the task lifecycle in every pool, backend and version of Celery"
 	@echo "make peer-suites       the test suites of Kombu, Celery and Django; peer-slice is shorter"
 	@echo "make application-suites  the test suites of pretalx and Airflow"
@@ -100,6 +102,7 @@ lint: $(DEV_TOOLS)
 
 types: $(DEV_TOOLS)
 	$(BIN)/mypy
+	$(BIN)/mypy deploy/chart/upgrade_hook.py
 
 imports: $(DEV_TOOLS)
 	$(BIN)/lint-imports --config setup.cfg
@@ -135,7 +138,7 @@ test $$first -eq 0 || test $$first -eq 5 || exit $$first; \
 run -m timing || { test $$? -eq 5 && exit $$first; }
 endef
 
-.PHONY: test test-integration test-lowest test-page test-long test-containers matrix
+.PHONY: test test-integration test-lowest test-page test-long test-containers test-kubernetes matrix
 test: $(TEST_TOOLS)
 	$(call suite,$(VENV),fast)
 
@@ -161,6 +164,14 @@ test-long: $(DEV_TOOLS)
 # Needs only Python, but uses the development environment if it exists.
 test-containers:
 	PATH="$(abspath $(BIN)):$$PATH" bash deploy/test_containers.sh
+
+# Needs kubectl, Helm and OpenSSL. The cluster must have the images of this checkout and of 0.2.0.
+test-kubernetes:
+	$(foreach name,CONTEXT IMAGE PREVIOUS_IMAGE,$(if $(call given,$(name)),,\
+		$(error set $(name) on the command line; see docs/internals/releasing.md)))
+	@$(MAKE) --silent $(TEST_TOOLS)
+	TEST_KUBE_CONTEXT="$(CONTEXT)" TEST_KUBE_IMAGE="$(IMAGE)" TEST_KUBE_PREVIOUS_IMAGE="$(PREVIOUS_IMAGE)" \
+		$(BIN)/python $(PYTEST) $(or $(TESTS),tests/kubernetes)
 
 # All 19,000 cells take about 75 minutes on two cores. CELLS="gevent redis terminated" selects some.
 matrix: $(DEV_TOOLS)

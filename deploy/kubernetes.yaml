@@ -1,5 +1,5 @@
 # Three nodes on Kubernetes, secured with TLS, users and a cluster secret. The Helm chart in
-# deploy/chart creates the same resources and makes the common settings configurable.
+# deploy/chart creates the same resources, and also checks upgrades, scales and takes backups.
 #
 #     mkdir -p ~/raftmq-secrets && cd ~/raftmq-secrets
 #     .../deploy/certificates.sh raftmq,raftmq-0.raftmq-nodes,raftmq-1.raftmq-nodes,raftmq-2.raftmq-nodes
@@ -63,6 +63,17 @@ spec:
   selector:
     matchLabels: {app: raftmq}
 ---
+# The list is outside the pod template, so that changing it restarts no pod.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: raftmq-nodes
+  labels: {app: raftmq}
+data:
+  RAFTMQ_CLUSTER_NODES: "raftmq-0:raftmq-0.raftmq-nodes:7651,\
+    raftmq-1:raftmq-1.raftmq-nodes:7651,\
+    raftmq-2:raftmq-2.raftmq-nodes:7651"
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -73,6 +84,8 @@ spec:
   replicas: 3
   # Start in parallel, because no node is ready without a quorum. Updates still roll one at a time.
   podManagementPolicy: Parallel
+  # A rollout does not wait for lower pods, so check that all are ready before you apply a change.
+  updateStrategy: {type: RollingUpdate}
   selector:
     matchLabels: {app: raftmq}
   template:
@@ -106,13 +119,11 @@ spec:
       containers:
         - name: raftmq
           image: raftmq:latest
+          terminationMessagePolicy: FallbackToLogsOnError
+          envFrom: [configMapRef: {name: raftmq-nodes}]
           env:
             - name: RAFTMQ_NODE_ID
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - name: RAFTMQ_CLUSTER_NODES
-              value: "raftmq-0:raftmq-0.raftmq-nodes:7651,\
-                raftmq-1:raftmq-1.raftmq-nodes:7651,\
-                raftmq-2:raftmq-2.raftmq-nodes:7651"
             - {name: RAFTMQ_LOG_FORMAT, value: json}
             # 90% of the volume below. Change both together.
             - {name: RAFTMQ_STORE_BYTES_MAX, value: "96636764160"}
@@ -143,8 +154,7 @@ spec:
             timeoutSeconds: 5
             periodSeconds: 2
           # A rolling update does not check the other nodes' health, so wait until it is safe to stop.
-          # The command authenticates with the cluster secret instead of a user, and does so only
-          # with hosts listed in RAFTMQ_CLUSTER_NODES.
+          # The command authenticates with the cluster secret instead of a user.
           lifecycle:
             preStop:
               exec:

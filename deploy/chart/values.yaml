@@ -1,8 +1,11 @@
-# Default values. They produce the same resources as deploy/kubernetes.yaml.
+# Default values. They produce the same resources as deploy/kubernetes.yaml, plus the upgrade jobs.
 
-# The initial number of nodes: 3 tolerate one failure, and 5 tolerate two after `raftmq cluster replicas 5`.
-# See docs/operations/kubernetes.md for how to change it later.
+# The number of nodes. `helm upgrade` adds or removes nodes to match it.
 nodes: 3
+
+# The replicas of each shard, up to one per node: 3 tolerate one failure, and 5 tolerate two.
+# With 0, the cluster keeps its current number, which is 3 for a new one.
+replicationFactor: 0
 
 # Build the image with `make image`. pullSecrets lists the credentials for a private registry.
 image: raftmq:latest
@@ -24,7 +27,7 @@ resources:
 antiAffinity: required
 
 # Standard pod spec fields. `affinity` is merged with the rule above. nodeSelector, tolerations
-# and affinity.nodeAffinity also apply to the job that creates users.
+# and affinity.nodeAffinity also apply to the jobs.
 nodeSelector: {}
 tolerations: []
 affinity: {}
@@ -43,6 +46,26 @@ secret: ""
 #   users:
 #     shop: {secret: shop-password, vhost: shop, role: app}
 users: {}
+
+# Scheduled backups to an existing PersistentVolumeClaim, for example with schedule "0 3 * * *".
+# The newest `keep` files are kept, and the claim needs space for one more. A backup gets the same
+# resources as a node, and is stopped after six hours.
+backup:
+  schedule: ""
+  claim: ""
+  keep: 7
+
+# Creates a new one-node release from a backup file on this claim. Clear `file` when you add nodes.
+restore:
+  claim: ""
+  file: ""
+
+# Allows an upgrade while pods are down. A pod then gets the new values only when you delete it,
+# and changes to `users` and `replicationFactor` wait until this is false again.
+repair: false
+
+# How long an upgrade waits for replicas to move. Keep it 30 s below Helm's --timeout.
+hookTimeoutSeconds: 270
 
 # The client Service. Clients must also be able to resolve the nodes' DNS names.
 service:

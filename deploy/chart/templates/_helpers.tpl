@@ -20,15 +20,18 @@
 {{- end -}}
 {{- end -}}
 
-{{- /* The environment of a node. An entry of `settings` replaces the chart's own value. */ -}}
-{{- define "raftmq.env" -}}
+{{- define "raftmq.nodeList" -}}
 {{- $name := .Release.Name -}}
 {{- $nodes := list -}}
 {{- range until (int .Values.nodes) -}}
 {{- $nodes = append $nodes (printf "%s-%d:%s-%d.%s-nodes:7651" $name . $name . $name) -}}
 {{- end -}}
+{{- (.Values.settings | default dict).RAFTMQ_CLUSTER_NODES | default (join "," $nodes) -}}
+{{- end -}}
+
+{{- /* A node's environment without the node list. `settings` replaces the chart's own values. */ -}}
+{{- define "raftmq.env" -}}
 {{- $env := dict
-  "RAFTMQ_CLUSTER_NODES" (join "," $nodes)
   "RAFTMQ_LOG_FORMAT" "json"
   "RAFTMQ_STORE_BYTES_MAX" (include "raftmq.storeBytes" .)
   "RAFTMQ_REQUIRE_SECURITY" "1"
@@ -38,7 +41,7 @@
   "RAFTMQ_CLUSTER_SECRET_FILE" "/etc/raftmq/cluster.secret"
   "RAFTMQ_ADMIN_PASSWORD_FILE" "/etc/raftmq/admin.password"
 -}}
-{{- $settings := .Values.settings | default dict -}}
+{{- $settings := omit (.Values.settings | default dict) "RAFTMQ_CLUSTER_NODES" -}}
 {{- range $setting, $port := dict "RAFTMQ_PORT" "7650" "RAFTMQ_PEER_PORT" "7651" "RAFTMQ_HTTP_PORT" "7652" -}}
 {{- if and (hasKey $settings $setting) (ne (toString (get $settings $setting)) $port) -}}
 {{- fail (printf "settings.%s must be %s, because the chart's services and probes use that port" $setting $port) -}}
@@ -75,12 +78,68 @@
 {{- toYaml (set $affinity "podAntiAffinity" $rules) -}}
 {{- end -}}
 
-{{- /* Node selector and tolerations for all of the chart's pods. */ -}}
-{{- define "raftmq.placement" -}}
+{{- /* The fields that all of the chart's pods share. */ -}}
+{{- define "raftmq.pod" -}}
+automountServiceAccountToken: false
+enableServiceLinks: false
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  fsGroup: 10001
+  seccompProfile: {type: RuntimeDefault}
+{{- with .Values.pullSecrets }}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ . }}
+  {{- end }}
+{{- end }}
 {{- with .Values.nodeSelector }}
 nodeSelector: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- with .Values.tolerations }}
 tolerations: {{- toYaml . | nindent 2 }}
 {{- end }}
+{{- end -}}
+
+{{- /* A job's pod is never restarted, so that its log can be inspected after a failure. */ -}}
+{{- define "raftmq.jobPod" -}}
+{{ include "raftmq.pod" . }}
+restartPolicy: Never
+{{- with (.Values.affinity | default dict).nodeAffinity }}
+affinity:
+  nodeAffinity: {{- toYaml . | nindent 4 }}
+{{- end }}
+{{- end -}}
+
+{{- define "raftmq.container" -}}
+image: {{ .Values.image }}
+terminationMessagePolicy: FallbackToLogsOnError
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+{{- end -}}
+
+{{- /* A namespace with a quota rejects pods that state no resources. */ -}}
+{{- define "raftmq.hookResources" -}}
+requests: {cpu: 100m, memory: 128Mi}
+limits: {cpu: "1", memory: 512Mi}
+{{- end -}}
+
+{{- /* The environment and the volume with which a job logs in as admin. */ -}}
+{{- define "raftmq.adminEnv" -}}
+- {name: RAFTMQ_URL, value: "raftmqs://{{ .Release.Name }}"}
+- {name: RAFTMQ_CA, value: /etc/raftmq/ca.crt}
+- {name: RAFTMQ_USER, value: admin}
+- {name: RAFTMQ_PASSWORD_FILE, value: /etc/raftmq/admin.password}
+{{- end -}}
+
+{{- define "raftmq.adminVolume" -}}
+- name: admin
+  secret:
+    secretName: {{ .Values.secret | default .Release.Name }}
+    defaultMode: 0440
+    items:
+      - {key: ca.crt, path: ca.crt}
+      - {key: admin.password, path: admin.password}
 {{- end -}}

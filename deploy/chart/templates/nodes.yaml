@@ -1,5 +1,17 @@
 {{- /* See deploy/kubernetes.yaml for the rationale behind these settings. */ -}}
 {{- $name := .Release.Name }}
+{{- $restore := .Values.restore | default dict }}
+{{- if and $restore.file (ne (int .Values.nodes) 1) }}
+{{- fail "a backup is restored into one node: install with --set nodes=1, and then upgrade with --set restore.file=,nodes=3" }}
+{{- end }}
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}-nodes
+  labels: {app: {{ $name }}}
+data:
+  RAFTMQ_CLUSTER_NODES: {{ include "raftmq.nodeList" . | quote }}
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -9,6 +21,11 @@ spec:
   serviceName: {{ $name }}-nodes
   replicas: {{ .Values.nodes }}
   podManagementPolicy: Parallel
+  {{- if .Values.repair }}
+  updateStrategy: {type: OnDelete, rollingUpdate: null}
+  {{- else }}
+  updateStrategy: {type: RollingUpdate}
+  {{- end }}
   selector:
     matchLabels: {app: {{ $name }}}
   template:
@@ -18,23 +35,8 @@ spec:
       annotations: {{- toYaml . | nindent 8 }}
       {{- end }}
     spec:
-      {{- with .Values.pullSecrets }}
-      imagePullSecrets:
-        {{- range . }}
-        - name: {{ . }}
-        {{- end }}
-      {{- end }}
+      {{- include "raftmq.pod" . | nindent 6 }}
       terminationGracePeriodSeconds: 90
-      automountServiceAccountToken: false
-      enableServiceLinks: false
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        fsGroup: 10001
-        seccompProfile: {type: RuntimeDefault}
-      {{- with include "raftmq.placement" . | trim }}
-      {{- . | nindent 6 }}
-      {{- end }}
       affinity: {{- include "raftmq.affinity" . | nindent 8 }}
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
@@ -42,9 +44,38 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels: {app: {{ $name }}}
+      {{- if $restore.file }}
+      initContainers:
+        - name: restore
+          {{- include "raftmq.container" . | nindent 10 }}
+          envFrom: [configMapRef: {name: {{ $name }}-nodes}]
+          env: {{- include "raftmq.env" . | trim | nindent 12 }}
+          command:
+            - sh
+            - -ec
+            - |
+              # A restarted pod keeps its data. Data from elsewhere makes `restore` fail.
+              source=/var/lib/raftmq/restored-from
+              if ! [ -e "$RAFTMQ_DATA_DIR/data.mdb" ]; then
+                printf %s "$1" >$source && sync $source
+              elif printf %s "$1" | cmp -s - $source; then
+                exit
+              fi
+              [ -e "/backups/$1" ] || { echo "The volume contains:"; ls /backups; }
+              exec raftmq restore "/backups/$1"
+            - restore
+            - {{ quote $restore.file }}
+          resources: {{- toYaml .Values.resources | nindent 12 }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/raftmq}
+            - {name: secrets, mountPath: /etc/raftmq, readOnly: true}
+            - {name: backups, mountPath: /backups, readOnly: true}
+            - {name: tmp, mountPath: /tmp}
+      {{- end }}
       containers:
         - name: raftmq
-          image: {{ .Values.image }}
+          {{- include "raftmq.container" . | nindent 10 }}
+          envFrom: [configMapRef: {name: {{ $name }}-nodes}]
           env: {{- include "raftmq.env" . | trim | nindent 12 }}
           ports:
             - {name: clients, containerPort: 7650}
@@ -63,7 +94,6 @@ spec:
             httpGet: {path: /ready, port: http}
             timeoutSeconds: 5
             periodSeconds: 2
-          {{- if gt (int .Values.nodes) 1 }}
           lifecycle:
             preStop:
               exec:
@@ -74,12 +104,7 @@ spec:
                     RAFTMQ_CA=/etc/raftmq/ca.crt
                     raftmq cluster check-stop $RAFTMQ_NODE_ID --wait 60s
                     --url "raftmqs://$RAFTMQ_NODE_ID.{{ $name }}-nodes:7650,{{ $name }}-0.{{ $name }}-nodes:7650,{{ $name }}-1.{{ $name }}-nodes:7650"
-          {{- end }}
           resources: {{- toYaml .Values.resources | nindent 12 }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /var/lib/raftmq}
             - {name: secrets, mountPath: /etc/raftmq, readOnly: true}
@@ -89,6 +114,11 @@ spec:
           secret: {secretName: {{ .Values.secret | default $name }}, defaultMode: 0440}
         - name: tmp
           emptyDir: {}
+        {{- if $restore.file }}
+        - name: backups
+          persistentVolumeClaim:
+            claimName: {{ required "restore.claim must name the claim that contains the backup" $restore.claim | quote }}
+        {{- end }}
   volumeClaimTemplates:
     - metadata:
         name: data

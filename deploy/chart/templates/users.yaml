@@ -1,4 +1,4 @@
-{{- if .Values.users }}
+{{- if and .Values.users (not .Values.repair) }}
 # Creates the users once the cluster is available. Existing users keep their passwords.
 apiVersion: batch/v1
 kind: Job
@@ -7,42 +7,18 @@ metadata:
   annotations:
     helm.sh/hook: post-install,post-upgrade
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-output-log-policy: hook-failed
 spec:
   activeDeadlineSeconds: 280
   backoffLimit: 2
   template:
     spec:
-      # Keep a failed pod so that its log can be inspected.
-      restartPolicy: Never
-      {{- with include "raftmq.placement" . | trim }}
-      {{- . | nindent 6 }}
-      {{- end }}
-      {{- with (.Values.affinity | default dict).nodeAffinity }}
-      affinity:
-        nodeAffinity: {{- toYaml . | nindent 10 }}
-      {{- end }}
-      {{- with .Values.pullSecrets }}
-      imagePullSecrets:
-        {{- range . }}
-        - name: {{ . }}
-        {{- end }}
-      {{- end }}
-      automountServiceAccountToken: false
-      enableServiceLinks: false
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        fsGroup: 10001
-        seccompProfile: {type: RuntimeDefault}
+      {{- include "raftmq.jobPod" . | nindent 6 }}
       containers:
         - name: users
-          image: {{ .Values.image }}
-          terminationMessagePolicy: FallbackToLogsOnError
-          env:
-            - {name: RAFTMQ_URL, value: "raftmqs://{{ .Release.Name }}"}
-            - {name: RAFTMQ_CA, value: /etc/raftmq/ca.crt}
-            - {name: RAFTMQ_USER, value: admin}
-            - {name: RAFTMQ_PASSWORD_FILE, value: /etc/raftmq/admin.password}
+          {{- include "raftmq.container" . | nindent 10 }}
+          resources: {{- include "raftmq.hookResources" . | nindent 12 }}
+          env: {{- include "raftmq.adminEnv" . | nindent 12 }}
           command:
             - sh
             - -ec
@@ -66,22 +42,12 @@ spec:
                 raftmq user add '{{ $user }}' {{ $role }} --password-file '/etc/raftmq-users/{{ $user }}'
               fi
               {{- end }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: admin, mountPath: /etc/raftmq, readOnly: true}
             - {name: users, mountPath: /etc/raftmq-users, readOnly: true}
             - {name: tmp, mountPath: /tmp}
       volumes:
-        - name: admin
-          secret:
-            secretName: {{ .Values.secret | default .Release.Name }}
-            defaultMode: 0440
-            items:
-              - {key: ca.crt, path: ca.crt}
-              - {key: admin.password, path: admin.password}
+        {{- include "raftmq.adminVolume" . | nindent 8 }}
         - name: users
           projected:
             defaultMode: 0440

@@ -1,0 +1,131 @@
+"""Runs the Kubernetes page against a real cluster. See `make test-kubernetes`."""
+
+import os
+import re
+from contextlib import closing
+
+import pytest
+
+from tests.kubernetes.application import assert_each_ran_once, start_pod, start_worker, under_load
+from tests.kubernetes.namespace import Namespace, documented, poll
+from tests.support.cluster import ROOT
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1500)]
+
+PREVIOUS_RELEASE = "04f39e71"
+UPGRADE = 'helm upgrade raftmq "$DEPLOY/chart" --reuse-values --set'
+
+
+@pytest.fixture
+def space(tmp_path):
+    if not (context := os.environ.get("TEST_KUBE_CONTEXT")):
+        pytest.skip("run by `make test-kubernetes`")
+    with closing(Namespace(tmp_path, context, os.environ["TEST_KUBE_IMAGE"])) as namespace:
+        yield namespace
+
+
+def install(space, clone=ROOT):
+    space.run(
+        "".join(documented("Install the Helm chart") + documented("Connect an application")),
+        cwd=clone,
+    )
+
+
+def assert_refused(space, values, reason):
+    before = space.run("kubectl get statefulset raftmq -o jsonpath={.metadata.generation}")
+    assert "pre-upgrade hooks failed" in space.attempt(f"{UPGRADE} {values}").stderr
+    assert reason in space.run(documented("Upgrade")[1])
+    assert space.run("kubectl get statefulset raftmq -o jsonpath={.metadata.generation}") == before
+
+
+def test_deleted_pod_and_lost_volume_are_replaced(space):
+    install(space)
+    with under_load(space):
+        space.run("kubectl delete pod raftmq-0")
+        assert space.wait_until_whole(3)["raftmq-0"]["incarnation"] == 0
+        space.run(*documented("Replace a volume"))
+        assert space.wait_until_whole(3)["raftmq-1"]["incarnation"] == 1
+
+
+def test_helm_alone_scales_without_restarting_pods(space):
+    install(space)
+    grow, shrink = documented("Scale the cluster")
+    before = space.containers(0, 1, 2)
+    with under_load(space):
+        space.run(f"{UPGRADE} nodes=5")
+        space.wait_until_whole(5)
+        pod = space.pods()["raftmq-0"]["spec"]["containers"][0]
+        stop_check = pod["lifecycle"]["preStop"]["exec"]["command"][-1]
+        assert "raftmq-0 can stop" in space.run("kubectl exec -i raftmq-0 -- sh", input=stop_check)
+        space.run(shrink)
+        space.wait_until_whole(3)
+        space.run(grow)  # onto the volumes that the removed nodes have left
+        space.wait_until_whole(5, replicas=5)
+        space.run("kubectl delete pod raftmq-3 raftmq-4 --now")
+        space.wait_until_whole(5, replicas=5)
+        space.run("helm rollback raftmq")
+        space.wait_until_whole(3)
+    assert space.containers(0, 1, 2) == before
+
+
+def test_previous_release_upgrades(space):
+    space.run(f'git -C "{ROOT}" archive {PREVIOUS_RELEASE} deploy | tar -x', cwd=space.home)
+    image, space.image = space.image, os.environ["TEST_KUBE_PREVIOUS_IMAGE"]
+    install(space, clone=space.home)
+    assert "0.2.0" in space.run("kubectl exec raftmq-0 -- raftmq --version")
+    with under_load(space):
+        assert_refused(space, "nodes=5", "upgrade the image before")
+        space.image = image
+        space.run(documented("Upgrade")[0])
+        space.wait_until_whole(3)
+        assert {pod["spec"]["containers"][0]["image"] for pod in space.pods().values()} == {image}
+        space.run(*documented("Replace a volume"))
+        assert space.wait_until_whole(3)["raftmq-1"]["incarnation"] == 1
+
+
+def test_unsafe_upgrades_are_refused_and_repair_stops_no_pod(space):
+    install(space)
+    before = space.containers(1, 2)
+    repair, finish = documented("Upgrade while a pod is down")
+    with under_load(space):
+        assert_refused(space, "settings.RAFTMQ_LOG_LEVL=debug", "did you mean RAFTMQ_LOG_LEVEL?")
+        assert_refused(space, "settings.RAFTMQ_LOG_LEVEL=debgu", "'debgu' is not one of")
+        assert_refused(space, "settings.RAFTMQ_SHARDS=16", "the cluster was created with 8")
+        assert_refused(space, "nodes=10", "is not valid for raftmq-9.raftmq-nodes")
+
+        space.run("kubectl set image pod/raftmq-0 raftmq=INVALID")  # never sent to a registry
+        space.run("kubectl wait pod/raftmq-0 --for=condition=Ready=false --timeout=2m")
+        assert_refused(space, "podAnnotations.change=one", "raftmq-0 does not respond")
+        space.run(repair)
+        space.wait_until_whole(3)
+        assert space.containers(1, 2) == before
+        space.run(finish)
+        space.wait_until_whole(3)
+    for pod in space.pods().values():
+        assert pod["spec"]["containers"][0]["resources"]["limits"]["memory"] == "4Gi"
+
+
+def test_scheduled_backup_restores_into_new_release(space):
+    install(space)
+    schedule, back_up = documented("Schedule backups")
+    space.run(schedule)
+    (first,) = re.findall(r"raftmq-\w+Z.backup", space.run(back_up))
+    start_pod(space, "producer", "sleep", "3600")
+    space.run("kubectl exec producer -- python -m examples.tally send 300")
+    space.run(f"{UPGRADE} backup.keep=1,backup.schedule='* * * * *'")
+    finished = "kubectl get jobs -o name --field-selector status.successful=1"
+    job = poll(
+        lambda: re.search(r".*/raftmq-backup-.*", space.attempt(finished).stdout), "a backup"
+    )
+    (kept,) = re.findall(r"raftmq-\w+Z.backup", space.run(f"kubectl logs {job[0]}"))
+    assert kept > first
+    space.run("helm uninstall raftmq")
+
+    restore, grow = documented("Restore a backup")
+    space.run(restore)
+    space.run("kubectl delete pod restored-0")
+    space.wait_until_whole(1, replicas=1, release="restored")
+    space.run(grow)
+    space.wait_until_whole(3, release="restored")
+    start_worker(space, "restored")
+    assert_each_ran_once(space, 300)
