@@ -11,6 +11,10 @@ metadata:
   labels: {app: {{ $name }}}
 data:
   RAFTMQ_CLUSTER_NODES: {{ include "raftmq.nodeList" . | quote }}
+  {{- if and .Release.IsUpgrade (not .Values.repair) (gt (int .Values.nodes) 1) }}
+  # The upgrade job has found a cluster, so new pods that cannot reach it must not create another.
+  RAFTMQ_JOIN: {{ regexReplaceAll "(^|,)[^:,]*:" (include "raftmq.nodeList" .) "${1}" | quote }}
+  {{- end }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet

@@ -116,6 +116,13 @@ def test_replication_factor_is_limited_to_number_of_nodes(helm, nodes, factor):
     assert f"--factor={factor}" in job["spec"]["template"]["spec"]["containers"][0]["args"]
 
 
+def test_pods_added_by_upgrade_join_instead_of_creating_cluster(helm):
+    settings = settings_of(render(helm, "nodes: 2", "raftmq", "--is-upgrade"))
+    assert settings["RAFTMQ_JOIN"] == "raftmq-0.raftmq-nodes:7651,raftmq-1.raftmq-nodes:7651"
+    # A repair may be the fix for an installation that never started.
+    assert "RAFTMQ_JOIN" not in settings_of(render(helm, "repair: true", "raftmq", "--is-upgrade"))
+
+
 def test_anti_affinity_can_be_relaxed(helm: Path) -> None:
     pod = pod_of(render(helm, "antiAffinity: preferred"))
     preferred = [{"weight": 100, "podAffinityTerm": ONE_PER_MACHINE}]
