@@ -22,12 +22,13 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import click
 
 from broker.cli import cli
-from broker.cli.environment import load_settings, warning_text
+from broker.cli.environment import load_settings
 from broker.cli.http_client import fetch
 from broker.cli.node_requests import request_any_node
 from broker.config import join_address, parse_cluster_nodes
@@ -38,7 +39,8 @@ STEADY_S = 10.0
 """How long all nodes must stay ready. This exceeds the pause between two restarts of a rollout."""
 POLL_S = 1.0
 MOVING = "replicas are moving between nodes"
-REPAIR = "If this upgrade is the fix, repeat it with --set repair=true, which stops no pod"
+REPAIR = "If this upgrade is the fix, repeat it with --set repair=true, which restarts no pod"
+RESIZE = "Changing `nodes` needs a working cluster, and the current admin.password in the secret"
 
 Members = Mapping[str, Any]
 """The response to `GET /cluster/members`."""
@@ -104,7 +106,8 @@ def run_raftmq(words: Sequence[str], environment: Mapping[str, str]) -> str:
     """Run a command, and return its error or ""."""
     command = [sys.executable, "-m", "broker.cli", *words]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-    return (done.stderr.strip() or f"exit code {done.returncode}") if done.returncode else ""
+    error = done.stderr.strip().removeprefix("raftmq: ") or f"exit code {done.returncode}"
+    return error if done.returncode else ""
 
 
 def repeat(step: Callable[[], str], deadline: float, patience_s: float, advice: str = "") -> None:
@@ -137,8 +140,8 @@ def check_settings(pods: Sequence[str]) -> None:
         of_pod = {name: value.replace(own, pod) for name, value in environment.items()}
         if error := run_raftmq(["node", "--check"], of_pod):
             raise Refused(f"{pod} could not start: {error}")
-    if misread := load_settings(cli, ["node"]).misread:  # a node only warns about these
-        raise Refused("\n".join(warning_text(*each) for each in misread))
+    if load_settings(cli, ["node"]).misread:  # this prints them; a node only warns
+        raise Refused("correct the settings above")
 
 
 def check_permanent_settings(settings: Mapping[str, Any], members: Members) -> None:
@@ -150,18 +153,45 @@ def check_permanent_settings(settings: Mapping[str, Any], members: Members) -> N
                 f"RAFTMQ_{name.upper()} would be {settings[name]}, but the cluster was created "
                 f"with {value}, which cannot be changed"
             )
+    factor = members["replication_factor"]
+    is_set = os.environ.get("RAFTMQ_REPLICATION_FACTOR")
+    if is_set and factor != settings["replication_factor"]:
+        raise Refused(
+            f"the cluster has {factor} replicas, and RAFTMQ_REPLICATION_FACTOR cannot change that: "
+            "remove it from `settings`, and set `replicationFactor`"
+        )
+
+
+def check_ready(cluster: Cluster, members: Members) -> None:
+    """Raise `Obstacle` unless every member that keeps its pod is ready."""
+    for node in members["nodes"]:
+        is_kept = node["state"] == "member" and node["node"] in cluster.pods
+        if is_kept and (why := cluster.why_not_ready(node["node"])):
+            raise Obstacle(why)
 
 
 def check_health(cluster: Cluster) -> str:
-    """Raise `Obstacle` unless every member that keeps its pod stays ready for `STEADY_S`."""
     end = time.monotonic() + STEADY_S
     while time.monotonic() < end:
-        for node in cluster.members()["nodes"]:
-            is_kept = node["state"] == "member" and node["node"] in cluster.pods
-            if is_kept and (why := cluster.why_not_ready(node["node"])):
-                raise Obstacle(why)
+        check_ready(cluster, cluster.members())
         time.sleep(POLL_S)
     return ""
+
+
+def must_repair_first(cluster: Cluster) -> bool:
+    """Return whether to skip `resize`: the pods stay, and a move may wait for a failed one."""
+    listed: str = cluster.settings["cluster_nodes"]
+    previous = os.environ.get("PREVIOUS_NODES")  # unknown after the chart of 0.2.0
+    try:
+        members = cluster.members()
+    except Obstacle:
+        return previous in (listed, None)
+    check_permanent_settings(cluster.settings, members)
+    try:
+        check_ready(cluster, members)
+    except Obstacle:
+        return previous == listed
+    return False
 
 
 def resize(cluster: Cluster, release: str, *, until_settled: bool) -> str:
@@ -173,13 +203,17 @@ def resize(cluster: Cluster, release: str, *, until_settled: bool) -> str:
     own = {name for name in nodes if re.fullmatch(rf"{re.escape(release)}-\d+", name)}
     surplus = own.difference(cluster.pods, leaving)
     missing = [peer for name, peer in cluster.pods.items() if name not in nodes]
+    if "stand_ins" not in members:  # 0.2.0, to which a removed name cannot return either
+        if set(cluster.pods).difference(node["node"] for node in members["nodes"]):
+            raise Refused(
+                "0.2.0 cannot add nodes by itself: upgrade the image before raising `nodes`"
+            )
+        missing = []
     if surplus:
         # A node that is down goes first, because moves may be waiting for it.
         name = max(surplus, key=lambda name: (not nodes[name]["connected"], name))
         if members["settled"] or not nodes[name]["connected"]:
             cluster.change("remove", name, "--yes")
-    elif missing and not members.get("replication_factor"):
-        raise Refused("0.2.0 cannot add nodes by itself: upgrade the image before raising `nodes`")
     elif missing and members["settled"]:
         peer = missing[0]
         cluster.change("add", peer.id, join_address(peer.host, peer.peer_port), "--promote")
@@ -189,7 +223,7 @@ def resize(cluster: Cluster, release: str, *, until_settled: bool) -> str:
 
 def set_factor(cluster: Cluster, factor: int) -> str:
     members = cluster.members()
-    if members.get("replication_factor") == factor:
+    if members["replication_factor"] == factor:
         return ""
     for node in members["nodes"]:
         if node["state"] == "joining" and node["node"] in cluster.pods:
@@ -215,13 +249,12 @@ def prepare(given: argparse.Namespace, deadline: float) -> None:
     cluster = Cluster(given.pods)
     if not given.repair:
         repeat(lambda: check_health(cluster), deadline, PATIENCE_S, REPAIR)
-    elif all(map(cluster.why_not_ready, cluster.pods)):
-        print("no node is ready, so the cluster's node list stays as it is")
+    elif must_repair_first(cluster):
+        print("the cluster is unhealthy, so its members stay as they are")
         return
     began = time.monotonic()
-    repeat(
-        lambda: resize(cluster, given.release, until_settled=not given.repair), deadline, PATIENCE_S
-    )
+    step = partial(resize, cluster, given.release, until_settled=not given.repair)
+    repeat(step, deadline, PATIENCE_S, RESIZE)
     if not given.repair and time.monotonic() - began > STEADY_S:
         repeat(lambda: check_health(cluster), deadline, PATIENCE_S, REPAIR)
 

@@ -32,7 +32,7 @@ nodeSelector: {}
 tolerations: []
 affinity: {}
 
-# Annotations for the node pods.
+# Annotations for the pods of the nodes and jobs.
 podAnnotations: {}
 
 # The Secret that contains ca.crt, tls.crt, tls.key, cluster.secret and admin.password.
@@ -55,7 +55,7 @@ backup:
   claim: ""
   keep: 7
 
-# Creates a new one-node release from a backup file on this claim. Clear `file` when you add nodes.
+# Creates a new one-node release from a backup file on this claim. Clear both in the next upgrade.
 restore:
   claim: ""
   file: ""

@@ -47,13 +47,22 @@ def assert_each_ran_once(space, tasks):
     assert f"ran {tasks} times: 0 lost, 0 more than once" in output
 
 
+def wait_for_runs(space):
+    """Wait until the worker has run more tasks than it could have prefetched."""
+
+    def runs():
+        return space.attempt("kubectl exec worker -- cat /tmp/raftmq-tally").stdout.count("\n")
+
+    before = runs()
+    poll(lambda: runs() > before + 20, "tasks to run")
+
+
 @contextmanager
 def under_load(space):
     """Send tasks throughout the block. No `delay()` may fail, and each task must run once."""
     start_worker(space)
     start_pod(space, "producer", "python", "-c", PRODUCER)
-    has_run = "kubectl exec worker -- test -s /tmp/raftmq-tally"
-    poll(lambda: space.attempt(has_run).returncode == 0, "the first task")
+    wait_for_runs(space)
     yield
     space.run("kubectl exec producer -- touch /tmp/stop")
     sent = poll(lambda: re.search(r"sent (\d+)", space.run("kubectl logs producer")), "the count")

@@ -6,7 +6,13 @@ from contextlib import closing
 
 import pytest
 
-from tests.kubernetes.application import assert_each_ran_once, start_pod, start_worker, under_load
+from tests.kubernetes.application import (
+    assert_each_ran_once,
+    start_pod,
+    start_worker,
+    under_load,
+    wait_for_runs,
+)
 from tests.kubernetes.namespace import Namespace, documented, poll
 from tests.support.cluster import ROOT
 
@@ -24,11 +30,17 @@ def space(tmp_path):
         yield namespace
 
 
-def install(space, clone=ROOT):
-    space.run(
-        "".join(documented("Install the Helm chart") + documented("Connect an application")),
-        cwd=clone,
-    )
+def install(space, clone=ROOT, certified_pods=9):
+    script = "".join(documented("Install the Helm chart") + documented("Connect an application"))
+    space.run(script.replace("seq 0 8", f"seq 0 {certified_pods - 1}"), cwd=clone)
+
+
+def take_down(space, *numbers):
+    """Stop nodes until their pods are deleted. The image name is never sent to a registry."""
+    for number in numbers:
+        space.run(f"kubectl set image pod/raftmq-{number} raftmq=INVALID")
+    for number in numbers:
+        space.run(f"kubectl wait pod/raftmq-{number} --for=condition=Ready=false --timeout=2m")
 
 
 def assert_refused(space, values, reason):
@@ -61,7 +73,10 @@ def test_helm_alone_scales_without_restarting_pods(space):
         space.wait_until_whole(3)
         space.run(grow)  # onto the volumes that the removed nodes have left
         space.wait_until_whole(5, replicas=5)
-        space.run("kubectl delete pod raftmq-3 raftmq-4 --now")
+        take_down(space, 3, 4)
+        wait_for_runs(space)
+        assert space.query("status")["ready"], "every shard has a leader"
+        space.run("kubectl delete pod raftmq-3 raftmq-4")
         space.wait_until_whole(5, replicas=5)
         space.run("helm rollback raftmq")
         space.wait_until_whole(3)
@@ -71,9 +86,11 @@ def test_helm_alone_scales_without_restarting_pods(space):
 def test_previous_release_upgrades(space):
     space.run(f'git -C "{ROOT}" archive {PREVIOUS_RELEASE} deploy | tar -x', cwd=space.home)
     image, space.image = space.image, os.environ["TEST_KUBE_PREVIOUS_IMAGE"]
-    install(space, clone=space.home)
+    install(space, clone=space.home, certified_pods=3)
     assert "0.2.0" in space.run("kubectl exec raftmq-0 -- raftmq --version")
     with under_load(space):
+        assert_refused(space, "nodes=5", "is not valid for raftmq-3.raftmq-nodes")
+        space.run(*documented("Renew the certificate"))
         assert_refused(space, "nodes=5", "upgrade the image before")
         space.image = image
         space.run(documented("Upgrade")[0])
@@ -91,10 +108,8 @@ def test_unsafe_upgrades_are_refused_and_repair_stops_no_pod(space):
         assert_refused(space, "settings.RAFTMQ_LOG_LEVL=debug", "did you mean RAFTMQ_LOG_LEVEL?")
         assert_refused(space, "settings.RAFTMQ_LOG_LEVEL=debgu", "'debgu' is not one of")
         assert_refused(space, "settings.RAFTMQ_SHARDS=16", "the cluster was created with 8")
-        assert_refused(space, "nodes=10", "is not valid for raftmq-9.raftmq-nodes")
 
-        space.run("kubectl set image pod/raftmq-0 raftmq=INVALID")  # never sent to a registry
-        space.run("kubectl wait pod/raftmq-0 --for=condition=Ready=false --timeout=2m")
+        take_down(space, 0)
         assert_refused(space, "podAnnotations.change=one", "raftmq-0 does not respond")
         space.run(repair)
         space.wait_until_whole(3)
@@ -103,6 +118,15 @@ def test_unsafe_upgrades_are_refused_and_repair_stops_no_pod(space):
         space.wait_until_whole(3)
     for pod in space.pods().values():
         assert pod["spec"]["containers"][0]["resources"]["limits"]["memory"] == "4Gi"
+
+
+def test_installation_that_never_started_is_repaired(space):
+    script = documented("Install the Helm chart")[0]
+    space.run(script.replace("--wait", "--set settings.RAFTMQ_LOG_LEVEL=debgu"), cwd=ROOT)
+    fix = "repair=true,settings.RAFTMQ_LOG_LEVEL=info"
+    assert_refused(space, f"{fix},nodes=7", "Changing `nodes` needs a working cluster")
+    space.run(f"{UPGRADE} {fix}; kubectl delete pods --selector app=raftmq --now")
+    space.wait_until_whole(3)
 
 
 def test_scheduled_backup_restores_into_new_release(space):

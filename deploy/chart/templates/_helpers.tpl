@@ -101,6 +101,14 @@ tolerations: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end -}}
 
+{{- /* With the label `app`, the services would select a job's pod. */ -}}
+{{- define "raftmq.jobMetadata" -}}
+labels: {raftmq-job: {{ .Release.Name }}}
+{{- with .Values.podAnnotations }}
+annotations: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end -}}
+
 {{- /* A job's pod is never restarted, so that its log can be inspected after a failure. */ -}}
 {{- define "raftmq.jobPod" -}}
 {{ include "raftmq.pod" . }}

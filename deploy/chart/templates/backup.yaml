@@ -19,6 +19,7 @@ spec:
       activeDeadlineSeconds: 21600
       backoffLimit: 2
       template:
+        metadata: {{- include "raftmq.jobMetadata" . | nindent 10 }}
         spec:
           {{- include "raftmq.jobPod" . | nindent 10 }}
           containers:

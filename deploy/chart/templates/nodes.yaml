@@ -1,8 +1,10 @@
 {{- /* See deploy/kubernetes.yaml for the rationale behind these settings. */ -}}
 {{- $name := .Release.Name }}
 {{- $restore := .Values.restore | default dict }}
-{{- if and $restore.file (ne (int .Values.nodes) 1) }}
-{{- fail "a backup is restored into one node: install with --set nodes=1, and then upgrade with --set restore.file=,nodes=3" }}
+{{- if and $restore.file (or .Release.IsUpgrade (ne (int .Values.nodes) 1)) }}
+{{- fail "a backup is restored into a new release: install with --set nodes=1, and then upgrade with --set restore.claim=,restore.file=,nodes=3" }}
+{{- else if and $restore.claim (not $restore.file) }}
+{{- fail "restore.claim needs restore.file. After a restore, clear both" }}
 {{- end }}
 apiVersion: v1
 kind: ConfigMap

@@ -29,6 +29,7 @@ spec:
   activeDeadlineSeconds: {{ add $timeout 25 }}
   backoffLimit: 0
   template:
+    metadata: {{- include "raftmq.jobMetadata" $ | nindent 6 }}
     spec:
       {{- include "raftmq.jobPod" $ | nindent 6 }}
       containers:
@@ -36,6 +37,9 @@ spec:
           {{- include "raftmq.container" $ | nindent 10 }}
           resources: {{- include "raftmq.hookResources" $ | nindent 12 }}
           env:
+            - name: PREVIOUS_NODES
+              valueFrom:
+                configMapKeyRef: {name: {{ $name }}-nodes, key: RAFTMQ_CLUSTER_NODES, optional: true}
             - {name: RAFTMQ_CLUSTER_NODES, value: {{ include "raftmq.nodeList" $ | quote }}}
             {{- include "raftmq.env" $ | trim | nindent 12 }}
           command:

@@ -12,6 +12,7 @@ spec:
   activeDeadlineSeconds: 280
   backoffLimit: 2
   template:
+    metadata: {{- include "raftmq.jobMetadata" . | nindent 6 }}
     spec:
       {{- include "raftmq.jobPod" . | nindent 6 }}
       containers:

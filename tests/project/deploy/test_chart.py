@@ -123,6 +123,11 @@ def test_pods_added_by_upgrade_join_instead_of_creating_cluster(helm):
     assert "RAFTMQ_JOIN" not in settings_of(render(helm, "repair: true", "raftmq", "--is-upgrade"))
 
 
+def test_backup_is_not_restored_into_existing_release(helm):
+    with pytest.raises(AssertionError, match="restored into a new release"):
+        render(helm, "{nodes: 1, restore: {claim: a, file: b}}", "raftmq", "--is-upgrade")
+
+
 def test_anti_affinity_can_be_relaxed(helm: Path) -> None:
     pod = pod_of(render(helm, "antiAffinity: preferred"))
     preferred = [{"weight": 100, "podAffinityTerm": ONE_PER_MACHINE}]
@@ -237,6 +242,7 @@ settings: {RAFTMQ_SHARDS: "16"}
         ("backup: {keep: 0}", "'/backup/keep': minimum"),
         ("restore: {claim: backups, file: a}", "install with --set nodes=1"),
         ("{nodes: 1, restore: {file: a}}", "restore.claim must name"),
+        ("restore: {claim: backups}", "restore.claim needs restore.file"),
     ],
 )
 def test_invalid_value_is_rejected_with_explanation(values: str, said: str, helm: Path) -> None:
