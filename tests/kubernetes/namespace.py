@@ -104,7 +104,7 @@ class Namespace:
             if not cluster.get("settled"):
                 return None
             found = {each["node"]: each for each in cluster["nodes"] if each["state"] != "removed"}
-            # Shard 0 has up to five voters with any replication factor.
+            # Every member votes in shard 0.
             votes = [shard for each in found.values() for shard in each["votes"] if shard]
             is_whole = set(found) == names and {votes.count(shard) for shard in votes} == {replicas}
             return is_whole and all(each["state"] == "member" for each in found.values()) and found
