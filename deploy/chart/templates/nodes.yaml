@@ -2,7 +2,7 @@
 {{- $name := .Release.Name }}
 {{- $restore := .Values.restore | default dict }}
 {{- if and $restore.file (or .Release.IsUpgrade (ne (int .Values.nodes) 1)) }}
-{{- fail "a backup is restored into a new release: install with --set nodes=1, and then upgrade with --set restore.claim=,restore.file=,nodes=3" }}
+{{- fail "a backup is restored into a new release: install with --set nodes=1, and then upgrade with --set restore.claim=,restore.file=,nodes=3. If the restore has failed, uninstall the release first" }}
 {{- else if and $restore.claim (not $restore.file) }}
 {{- fail "restore.claim needs restore.file. After a restore, clear both" }}
 {{- end }}

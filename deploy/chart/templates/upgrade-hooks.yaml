@@ -28,6 +28,7 @@ spec:
   # The program has its own timeout. This one also covers an image that cannot be pulled.
   activeDeadlineSeconds: {{ add $timeout 25 }}
   backoffLimit: 0
+  ttlSecondsAfterFinished: 86400
   template:
     metadata: {{- include "raftmq.jobMetadata" $ | nindent 6 }}
     spec:
