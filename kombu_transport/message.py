@@ -252,6 +252,20 @@ class Message(KombuMessage):
         self._state = "REQUEUED"
         self.channel.decline(self.delivery_tag, name, cause, wait)
 
+    @property
+    def _is_read_ahead(self) -> bool:
+        """Whether the message's channel is currently reading ahead of short tasks."""
+        ahead = self.delivery.consumer.window.ahead
+        return ahead.short is not None and ahead.extra > 0
+
+    def _free_slot(self) -> None:
+        """Report that the run has finished, so that a buffered task can start.
+
+        The message stays in flight until it is settled. This method is thread-safe and idempotent,
+        and never raises.
+        """
+        self.delivery.consumer.channel._free_slot(self.delivery)
+
     def _delete_when_settled(self, key: str) -> None:
         """Delete a key from the result store once the broker has removed this message."""
         with contextlib.suppress(RaftMQError, BrokerUnavailable):

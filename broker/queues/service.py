@@ -194,6 +194,7 @@ class QueueService(Service):
         sent_ms = 0
         if options is not None and is_stored:
             sent_ms = self._cluster.shards[entry.shard].time_of(effect.id)
+        has_backlog, may_buffer = queues.read_ahead_hints(effect.queue, effect.id)
         self._relay.notify(
             effect.session,
             p.MessageDelivery(
@@ -218,6 +219,8 @@ class QueueService(Service):
                 _needs_start_report(queues, effect),
                 options is not None and UNIQUE_LOGGED in options,
                 may_decline,
+                has_backlog,
+                may_buffer and is_stored,
             ),
         )
         return size

@@ -146,6 +146,26 @@ class QueueStateView:
             return None
         return None if isinstance(found, UniqueQueue) and not found.uses_keys else found.scheduler
 
+    def read_ahead_hints(self, queue: int, id: int) -> tuple[bool, bool]:
+        """Return `has_backlog` and `may_buffer` for the `MessageDelivery` of a message."""
+        found = self._state.queues.get(queue)
+        if found is None:
+            return False, False
+        settings = found.settings
+        is_restricted = (
+            settings.limits is not None
+            or settings.delivery_limit is not None
+            or settings.single_active
+            or found.aside is not None
+        )
+        if not is_restricted and isinstance(found, KeyedQueue):
+            scheduler = found.scheduler
+            # `key_for` can create a key, which only `apply` may do.
+            number = scheduler.key_of.second_of(id)
+            key = scheduler.by_name.get("") if number is None else scheduler.by_number.get(number)
+            is_restricted = key is not None and bool(key.settings.running or key.settings.rate)
+        return found.filled != 0, not is_restricted
+
     def preview_key_purge(self, question: PurgeQuestion) -> PurgeStep:
         """Count the messages that the next step of a fairness key's purge would remove."""
         return preview_step(self._state.queues.get(question.queue), question.key, question.after)

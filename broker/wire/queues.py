@@ -126,6 +126,8 @@ class MessageDelivery(Answer, frozen=True, tag=6):
     is_counted: bool = False  #: rate limited, so the consumer must send `StartMessage`
     is_unique: bool = False  #: the queue honored the message's unique ID
     may_decline: bool = False  #: the consumer may respond with `DeclineMessage`
+    has_backlog: bool = False  #: more messages are ready in the queue
+    may_buffer: bool = False  #: no limit is affected if the message waits in the client
 
 
 class CreditConsumer(ClientOperation, frozen=True, tag=6):

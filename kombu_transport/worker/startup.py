@@ -25,6 +25,7 @@ from kombu_transport.worker.cancellation import CANCELLATION_PATCHES, add_is_can
 from kombu_transport.worker.gossip_pacing import pace_heartbeats
 from kombu_transport.worker.outbox_thread import OutboxThread
 from kombu_transport.worker.pending_results import wait_for_pending
+from kombu_transport.worker.prefetch import configure_task_channel, is_prefork
 from kombu_transport.worker.report import Report, connection_of, uses_raftmq
 
 logger = logging.getLogger(__name__)
@@ -63,11 +64,9 @@ def _share_state_with_pool(worker: Any) -> None:
 
 
 def _spawns_processes(worker: Any) -> bool:
-    pool = worker.pool_cls
-    is_prefork = pool in ("prefork", "processes") or "prefork" in getattr(pool, "__module__", "")
     methods = {getattr(worker, "pool_start_method", "fork"), billiard.get_start_method()}
     # On Windows, `os.kill` cannot check whether a process is alive.
-    return is_prefork and methods != {"fork"} and sys.platform != "win32"
+    return is_prefork(worker) and methods != {"fork"} and sys.platform != "win32"
 
 
 def prepare_pool_process() -> None:
@@ -167,6 +166,7 @@ class ExtendWorker(bootsteps.StartStopStep):
             revocations = connection.broker.io_thread().part(Revocations)
             revocations.on_revoked = lambda keys: note_revocations(consumer, keys)
             if hasattr(consumer, "raftmq"):
+                configure_task_channel(consumer)
                 consumer.raftmq.monitor.attach(connection.broker)
         except RaftMQError as error:  # the consumer hits the same error and reconnects
             logger.debug("cannot subscribe to revocations: %s", error)

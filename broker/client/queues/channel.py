@@ -11,6 +11,7 @@ from broker.client.queues.consuming import ConsumerManager
 from broker.client.queues.deliveries import FETCH_CONSUMER_ID, Consumer, Delivery
 from broker.client.queues.keys import checked_hold_ms
 from broker.client.queues.prefetch import ChannelWindow
+from broker.client.queues.read_ahead import ShortTasks
 from broker.client.session.calls import Call
 from broker.client.session.checks import (
     check_name,
@@ -70,6 +71,14 @@ class Channel:
             )
         io = self._checked_io()
         io.submit(self._consuming.set_prefetch, self._window, count, read_ahead)
+
+    def _read_ahead_of_short_tasks(self) -> None:
+        """Read ahead by the rules of `ShortTasks`. Call this before starting any consumer."""
+        self._window.ahead.short = ShortTasks()
+
+    def _free_slot(self, delivery: Delivery) -> None:
+        """Let a buffered message take the slot of a finished one that is not settled yet."""
+        self._io.submit(self._consuming.handover.free_slot, delivery)
 
     def consume(
         self,
@@ -158,7 +167,8 @@ class Channel:
         broker confirms it. Deliveries that are already settled are ignored.
         """
         io, ahead = self._checked_io(), self._window.ahead
-        if not ahead.kept or len(self._consuming.events.queue) <= self._window.limit // 2:
+        is_fast = ahead.kept and ahead.short is None
+        if not is_fast or len(self._consuming.events.queue) <= self._window.limit // 2:
             io.submit(self._consuming.settle, tuple(deliveries), int(outcome))
             return
         # A fast consumer will settle its next message shortly, so batch the two.

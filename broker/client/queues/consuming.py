@@ -31,8 +31,6 @@ from typing import Any
 
 from broker import protocol as p
 from broker.client.queues.deliveries import (
-    ACK_DELAY_MS,
-    AHEAD_BYTES_MAX,
     AUTO_ACK_DELAY_MS,
     COMPLETION_DELAY_MS,
     FETCH_CONSUMER_ID,
@@ -45,8 +43,8 @@ from broker.client.queues.deliveries import (
     ShardViews,
 )
 from broker.client.queues.events import AUTO_ACK_BATCH, Events
+from broker.client.queues.handover import Handover
 from broker.client.queues.prefetch import ChannelWindow, ConsumerCredit
-from broker.client.queues.read_ahead import ReadAhead
 from broker.client.session.calls import Barrier, Call
 from broker.client.session.core import MessageHandlers, SessionComponent
 from broker.client.session.sender import Sender
@@ -83,13 +81,21 @@ class ConsumerManager(SessionComponent):
         self._flush_at_ms: int | None = None  #: deadline for sending delayed settlements
         #: prefetch windows of the channels that have consumers
         self._windows: dict[ChannelWindow, None] = {}
+        self.handover = Handover(
+            self.events,
+            self.consumers,
+            self._shards,
+            sender.lease_clock,
+            self._send_windows,
+            lambda deliveries: self.settle(deliveries, _RELEASE),
+        )
 
     # --- application calls ----------------------------------------------------------------
 
     def consume(self, call: Call, consumer: Consumer) -> None:
         """Start a consumer. `call` resolves once the queue has registered it."""
         self._flush_settlements()
-        self._stop_read_ahead(consumer.window.ahead)
+        self.handover.stop_read_ahead(consumer.window)
         assert consumer.id not in self.consumers
         self.consumers[consumer.id] = consumer
         if not consumer.no_ack:
@@ -132,9 +138,9 @@ class ConsumerManager(SessionComponent):
 
     def set_prefetch(self, window: ChannelWindow, count: int, reads_ahead: bool = False) -> None:
         """Set a channel's prefetch limit (0 for none) and update its running consumers."""
+        if window.ahead.allowed and not reads_ahead:
+            self.handover.stop_read_ahead(window)
         window.ahead.allowed = reads_ahead
-        if not reads_ahead:
-            self._stop_read_ahead(window.ahead)
         self._send_windows(window.resize(count))
 
     def settle(self, deliveries: Iterable[Delivery], outcome: int) -> None:
@@ -152,6 +158,7 @@ class ConsumerManager(SessionComponent):
             consumer = delivery.consumer
             credit = consumer.credit
             if credit is not None:
+                self.handover.free_slot(delivery, outcome == _ACK)
                 consumer.window.settle(credit)
             if checkouts.lost:
                 if credit is not None:
@@ -195,6 +202,7 @@ class ConsumerManager(SessionComponent):
         elif not delivery.checkouts.lost:
             self._release(delivery.checkouts, delivery.message)
         self._send_instead(lambda seq: p.HoldMessage(seq, *_delivery_identity(delivery), hold_ms))
+        self.handover.stop_read_ahead(delivery.consumer.window)  # the key may have buffered tasks
 
     def decline(self, delivery: Delivery, task: str, cause: int, wait_ms: int) -> None:
         """Return a task that this worker cannot run, so that it goes to other workers.
@@ -218,7 +226,7 @@ class ConsumerManager(SessionComponent):
 
     def recover(self, window: ChannelWindow) -> None:
         """Requeue all of a channel's unacknowledged messages."""
-        self._stop_read_ahead(window.ahead)
+        self.handover.stop_read_ahead(window)
         held = [
             delivery
             for view in self._shards.values()
@@ -262,10 +270,9 @@ class ConsumerManager(SessionComponent):
         if self.events.taken:
             self.settle(self.events.drain_taken(), _ACK)
         for window in tuple(self._windows):
-            if not (window.dirty or window.ahead.kept):
+            if not (window.dirty or window.ahead.extra):
                 continue
-            if window.ahead.allowed:
-                self._deliver_buffered(window, in_service)
+            self.handover.advance(window, in_service)
             self._send_windows(window.rebalance())
             if not window.credits:
                 del self._windows[window]
@@ -278,10 +285,11 @@ class ConsumerManager(SessionComponent):
                 self._send_attach(shard)
 
     def due_ms(self, in_service: bool) -> int | None:
+        due_ms = self._flush_at_ms
         for window in self._windows:
-            if in_service and window.ahead.kept:
-                return self._sender.lease_clock() + ACK_DELAY_MS
-        return self._flush_at_ms
+            if in_service and window.ahead.extra and (at_ms := self.handover.due_ms(window)):
+                due_ms = min(at_ms, due_ms or at_ms)
+        return due_ms
 
     def announce(self) -> None:
         if self.events.has_new_events:
@@ -346,15 +354,7 @@ class ConsumerManager(SessionComponent):
             return
         credit, window = consumer.credit, consumer.window
         if credit is not None:
-            ahead = window.ahead
-            if ahead.allowed and (message.priority or len(message.payload) > AHEAD_BYTES_MAX):
-                self._stop_read_ahead(ahead)
-                ahead.restart_measurement(window.settled + window.unsettled)
-            if ahead.kept or ahead.ending or (ahead.consumer and (window.is_full or view.gap)):
-                self._buffer_delivery(view, Delivery(consumer, checkouts, message), message)
-                return
-            if ahead.allowed and not window.unsettled:
-                ahead.begin(self._sender.lease_clock())
+            self.handover.note_arrival(window, message)
             if not window.admit_delivery(credit):
                 self._release(checkouts, message)
                 return
@@ -365,7 +365,7 @@ class ConsumerManager(SessionComponent):
         if view.gap:
             view.behind[message.queue, id] = message
             return
-        self.events.add(delivery)
+        self.handover.offer(delivery)
 
     def _on_fetched(self, call: Call, fetcher: Consumer, message: p.Fetched) -> None:
         checkouts = self._shards[message.shard].queues[message.queue]
@@ -442,11 +442,7 @@ class ConsumerManager(SessionComponent):
         view.gap = False
         if view.behind:
             for delivery in view.held_back_deliveries():
-                ahead = delivery.consumer.window.ahead
-                if ahead.consumer is delivery.consumer:
-                    ahead.kept.append(delivery)
-                else:
-                    self.events.add(delivery)
+                self.handover.offer(delivery)
             view.behind.clear()
 
     def _reset_memory_queues(self) -> None:
@@ -658,7 +654,7 @@ class ConsumerManager(SessionComponent):
 
     def _leave_window(self, consumer: Consumer) -> None:
         if consumer.credit is not None:
-            self._stop_read_ahead(consumer.window.ahead)
+            self.handover.stop_read_ahead(consumer.window)
             consumer.window.leave(consumer.credit)
 
     def _send_windows(self, changed: list[ConsumerCredit]) -> None:
@@ -675,7 +671,7 @@ class ConsumerManager(SessionComponent):
             return
         if consumer.window_seq:
             self._sender.forget(consumer.window_seq)
-        shard, window = checkouts.shard, credit.window + consumer.window.ahead.extra_window
+        shard, window = checkouts.shard, credit.window
 
         def on_response(_: object) -> None:
             if consumer.window_seq == seq:
@@ -685,77 +681,6 @@ class ConsumerManager(SessionComponent):
         seq = consumer.window_seq = self._sender.send(
             lambda seq: p.CreditConsumer(seq, shard, consumer.id, window), on_response, on_response
         )
-
-    # --- read-ahead -----------------------------------------------------------------------
-
-    def _buffer_delivery(
-        self, view: ShardView, delivery: Delivery, message: p.MessageDelivery
-    ) -> None:
-        """Buffer a message that arrived beyond the prefetch limit, or release it."""
-        ahead = delivery.consumer.window.ahead
-        if ahead.consumer is not delivery.consumer:  # read-ahead has stopped for this consumer
-            self._release(delivery.checkouts, message)
-            return
-        delivery.checkouts.held[message.id] = delivery
-        if view.gap:
-            view.behind[message.queue, message.id] = message
-        else:
-            ahead.kept.append(delivery)
-
-    def _deliver_buffered(self, window: ChannelWindow, in_service: bool) -> None:
-        """Deliver buffered messages up to the prefetch limit, then start or stop read-ahead."""
-        ahead = window.ahead
-        while ahead.kept and not window.is_full:
-            delivery = ahead.kept.popleft()
-            assert delivery.consumer.credit is not None
-            window.admit_delivery(delivery.consumer.credit)
-            self.events.add(delivery)
-        if ahead.consumer is not None and not (
-            in_service and self._is_replicated_without_gap(ahead.consumer)
-        ):
-            return  # releasing the buffer during a gap would reorder messages
-        has_more, now_ms = window.unsettled > 0, self._sender.lease_clock()
-        is_fast = ahead.is_fast(window.settled, now_ms, has_more=has_more)
-        if not (is_fast and window.may_read_ahead):
-            self._stop_read_ahead(ahead)
-        elif ahead.consumer is None and not ahead.ending:
-            (credit,) = window.credits  # any other consumers are being canceled or use `no_ack`
-            consumer = next(each for each in self.consumers.values() if each.credit is credit)
-            if self._is_replicated_without_gap(consumer) and not self._is_releasing(consumer):
-                ahead.consumer = consumer
-                self._send_window(consumer)
-
-    def _is_replicated_without_gap(self, consumer: Consumer) -> bool:
-        """Return whether the consumer's queue is replicated and has no gap in its deliveries."""
-        checkouts = consumer.checkouts
-        if checkouts is None or checkouts.shard == MEMORY_SHARD:
-            return False
-        return not self._shards[checkouts.shard].gap
-
-    @staticmethod
-    def _is_releasing(consumer: Consumer) -> bool:
-        """Return whether a message is being returned to the consumer's queue.
-
-        Until the broker confirms this, later messages could overtake the returned one.
-        """
-        assert consumer.checkouts is not None
-        return any(outcome == _RELEASE for outcome, _ in consumer.checkouts.settling.values())
-
-    def _stop_read_ahead(self, ahead: ReadAhead[Consumer, Delivery]) -> None:
-        """Stop reading ahead and release the buffered messages."""
-        consumer, ahead.consumer = ahead.consumer, None
-        if consumer is None:
-            return
-        ahead.ending = True
-        # Shrink the window first, or the shard would redeliver the released messages.
-        self._send_window(consumer)
-        assert consumer.checkouts is not None
-        behind = self._shards[consumer.checkouts.shard].held_back_deliveries()
-        kept = [*ahead.kept, *(each for each in behind if each.consumer is consumer)]
-        ahead.kept.clear()
-        for delivery in kept:
-            if delivery.checkouts.held.pop(delivery.message.id, None) is delivery:
-                self._release(delivery.checkouts, delivery.message)
 
 
 def _settlement_slices(count: int, ends: list[bytes]) -> Iterator[slice]:

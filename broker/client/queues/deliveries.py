@@ -134,7 +134,7 @@ class Delivery:
     effect. Deliveries to a `no_ack` consumer are acknowledged automatically.
     """
 
-    __slots__ = ("_content", "checkouts", "consumer", "end", "message")
+    __slots__ = ("_content", "_has_slot", "_since_ms", "checkouts", "consumer", "end", "message")
 
     def __init__(
         self, consumer: Consumer, checkouts: QueueCheckouts, message: MessageDelivery | Fetched
@@ -144,6 +144,8 @@ class Delivery:
         self.message = message
         self.end = b""  #: encoded `TaskEnd` to send along with the settlement
         self._content: Content | None = None
+        self._has_slot = False  #: it counts toward `ChannelWindow.active`
+        self._since_ms = 0  #: when it was buffered, and later when the application received it
 
     @property
     def hand(self) -> QueueCheckouts:

@@ -34,6 +34,7 @@ if one queue drains, the other gets its slots within one round trip. With no ope
 slot is reserved and `rebalance` reopens closed windows, so no consumer starves.
 
 The application never has more than `limit` messages, even while a shard uses a stale window.
+Read-ahead raises the amount that these rules divide from `limit` to `capacity`; see `handover.py`.
 """
 
 from __future__ import annotations
@@ -53,10 +54,11 @@ class ConsumerCredit:
     """One consumer's share of its channel's prefetch window."""
 
     window: int  #: the latest window sent to the shard
-    held: int = 0  #: messages delivered to the application and not yet settled
+    held: int = 0  #: messages admitted and not yet settled
     settling: int = 0  #: settlements that the broker has not confirmed
     raising: bool = True  #: a window increase is not yet confirmed
     waiting: bool = False  #: the window is closed and the consumer is waiting for a slot
+    ending: bool = False  #: read-ahead has stopped, but the shard may still use the larger window
     left: bool = False
 
 
@@ -70,9 +72,10 @@ class ChannelWindow:
 
     limit: int = UNLIMITED
     unsettled: int = 0
+    active: int = 0  #: unsettled messages that the application has received and not finished
     settled: int = 0  #: total number of messages settled
-    ahead: ReadAhead[Any, Any] = field(default_factory=ReadAhead)
-    """Read-ahead state. `Any` avoids a circular import of `Consumer` and `Delivery`."""
+    ahead: ReadAhead[Any] = field(default_factory=ReadAhead)
+    """Read-ahead state. `Any` avoids a circular import of `Delivery`."""
     credits: list[ConsumerCredit] = field(default_factory=list)
     dirty: bool = False  #: `rebalance` may need to adjust windows
     bounces: int = 0  #: number of deliveries returned for exceeding the limit, for diagnostics
@@ -81,7 +84,12 @@ class ChannelWindow:
     @property
     def is_full(self) -> bool:
         """Whether the prefetch limit has been reached."""
-        return self.unsettled >= self.limit
+        return self.active >= self.limit
+
+    @property
+    def capacity(self) -> int:
+        """Maximum number of unsettled messages."""
+        return self.limit + self.ahead.extra
 
     @property
     def may_read_ahead(self) -> bool:
@@ -90,8 +98,7 @@ class ChannelWindow:
 
     def join(self) -> ConsumerCredit:
         """Add a consumer and return its initial share of the prefetch limit."""
-        self.ahead.ending = False
-        credit = ConsumerCredit(window=max(1, self.limit - self.unsettled))
+        credit = ConsumerCredit(window=max(1, self.capacity - self.unsettled))
         self.credits.append(credit)
         return credit
 
@@ -105,12 +112,14 @@ class ChannelWindow:
 
     def admit_delivery(self, credit: ConsumerCredit) -> bool:
         """Count a new delivery. Return False if it exceeds the limit and must be released."""
-        if self.unsettled >= self.limit:
+        if credit.ending or (credit.left and self.ahead.extra):
+            return False  # it would overtake released messages, or be buffered for no consumer
+        if self.unsettled >= self.capacity:
             self._bounce(credit)
             return False
         self.unsettled += 1
         credit.held += 1
-        if self.unsettled >= self.limit or credit.held >= credit.window:
+        if self.unsettled >= self.capacity or credit.held >= credit.window:
             self.dirty = True
         return True
 
@@ -130,23 +139,42 @@ class ChannelWindow:
 
     def window_confirmed(self, credit: ConsumerCredit) -> None:
         """Record that the broker has confirmed the consumer's latest window."""
-        credit.raising = False
-        self.ahead.ending = False
+        credit.raising = credit.ending = False
         self.dirty = True
 
     def resize(self, prefetch: int) -> list[ConsumerCredit]:
         """Set the prefetch limit (0 for none) and return the consumer shares that changed."""
         self.limit = prefetch if 0 < prefetch < UNLIMITED else UNLIMITED
+        return self._fit_windows()
+
+    def extend(self, extra: int) -> list[ConsumerCredit]:
+        """Admit `extra` messages beyond the limit, and return the consumer shares that changed."""
+        self.ahead.extra = extra
+        return self._fit_windows()
+
+    def retract(self) -> list[ConsumerCredit]:
+        """Undo `extend` once the buffered messages are settled, and return the shares to send."""
+        self.ahead.extra = 0
+        self.dirty = True
+        for credit in self.credits:
+            credit.ending = True
+            retained = credit.window if len(self.credits) == 1 else credit.held
+            self._cut(credit, min(retained, credit.window, self.capacity))
+            if not credit.window:
+                self._start_waiting(credit)
+        return list(self.credits)
+
+    def _fit_windows(self) -> list[ConsumerCredit]:
         self.dirty = True
         changed = []
         alone = len(self.credits) == 1
         for credit in self.credits:
-            window = credit.held + max(0, self.limit - self.unsettled)
+            window = min(self.capacity, credit.held + max(0, self.capacity - self.unsettled))
             if alone and window > credit.window:
                 credit.window, credit.raising = window, True
                 changed.append(credit)
-            elif credit.window > self.limit:
-                self._cut(credit, self.limit)
+            elif credit.window > self.capacity:
+                self._cut(credit, self.capacity)
                 changed.append(credit)
         return changed
 
@@ -166,7 +194,7 @@ class ChannelWindow:
         if self._waiting:
             self._close_bounced_windows()
             self._shrink_for_waiting()
-        elif self.unsettled >= self.limit:
+        elif self.unsettled >= self.capacity:
             self._trim()
         told = {id(credit): window for credit, window in before}
         cut = [credit for credit in self.credits if credit.window != told[id(credit)]]
@@ -176,6 +204,9 @@ class ChannelWindow:
     def _bounce(self, credit: ConsumerCredit) -> None:
         self.bounces += 1
         self.dirty = True
+        self._start_waiting(credit)
+
+    def _start_waiting(self, credit: ConsumerCredit) -> None:
         if not credit.left and not credit.waiting:
             credit.waiting = True
             self._waiting.append(credit)
@@ -192,7 +223,7 @@ class ChannelWindow:
             for credit in self.credits
             if credit.held or credit.settling or credit.waiting or credit.raising
         )
-        share = self.limit // active
+        share = self.capacity // active
         for credit in self.credits:
             # Skip consumers of empty queues. They use no slots, and closing their windows would
             # make them rotate through the waiting list indefinitely.
@@ -204,14 +235,14 @@ class ChannelWindow:
                     self._waiting.append(credit)
 
     def _trim(self) -> None:
-        share = max(1, self.limit // len(self.credits)) if self.credits else 1
+        share = max(1, self.capacity // len(self.credits)) if self.credits else 1
         for credit in self.credits:
             fair = max(credit.held, share)
             if credit.window > fair:
                 self._cut(credit, fair)
 
     def _distribute_free_slots(self) -> list[ConsumerCredit]:
-        spare = self.limit - self.unsettled - sum(map(_reserved_slots, self.credits))
+        spare = self.capacity - self.unsettled - sum(map(_reserved_slots, self.credits))
         raised: list[ConsumerCredit] = []
         while spare > 0 and self._waiting:
             amount = max(1, spare // len(self._waiting))

@@ -43,6 +43,7 @@ from broker.protocol import (
     join_answers,
 )
 from broker.protocol import Delivery as DeliveryAnswer
+from broker.queues.machine import QueueMachine
 from broker.server.services import MACHINES
 from broker.shard.limits import Limits
 from broker.shard.machine import ShardMachine
@@ -86,6 +87,8 @@ class Shard:
                 return Cancelled(effect.consumer)
             case fx.Deliver():
                 body = self.bodies[effect.id]
+                queues = self.machine[QueueMachine].view
+                has_backlog, may_buffer = queues.read_ahead_hints(effect.queue, effect.id)
                 return DeliveryAnswer(
                     self.number,
                     self.term,
@@ -98,6 +101,8 @@ class Shard:
                     body.priority,
                     body.payload,
                     effect.token,
+                    has_backlog=has_backlog,
+                    may_buffer=may_buffer,
                 )
             case fx.MessageFetched():
                 body = self.bodies[effect.id]

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from broker.client.queues import consuming
+from broker.client.queues import handover
 from broker.client.queues.deliveries import Consumer
 from broker.client.queues.read_ahead import BUFFERED_MS_MAX
 from broker.client.session.calls import Call
@@ -127,12 +127,12 @@ def test_nothing_is_buffered_for_canceled_consumer() -> None:
 
 def test_large_messages_are_not_read_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
     """They would be delivered and requeued repeatedly."""
-    monkeypatch.setattr(consuming, "AHEAD_BYTES_MAX", 0)
+    monkeypatch.setattr(handover, "AHEAD_BYTES_MAX", 0)
     broker = begun()
     broker.consume(0)
     for _ in range(MESSAGES):
         exchange(broker)
-        assert not (broker.window.ahead.extra_window or broker.window.ahead.ending)
+        assert not (broker.window.ahead.extra or broker.window.credits[0].ending)
     monkeypatch.undo()
     for _ in range(MESSAGES):
         broker.publish(0)

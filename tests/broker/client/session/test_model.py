@@ -12,7 +12,7 @@ import random
 
 import pytest
 
-from broker.client.queues.read_ahead import BUFFERED_MS_MAX
+from broker.client.queues.read_ahead import BUFFERED_MS_MAX, ShortTasks
 from broker.queues.machine import QueueMachine
 from broker.wire.commands import Outcome
 from tests.broker.client.model import Broker
@@ -98,16 +98,22 @@ def test_read_ahead_respects_prefetch_limit() -> None:
     assert sum(map(bool, kept)) > 15
 
 
-def run(seed: int, *, fast: bool = False) -> int:
+def test_read_ahead_of_short_tasks_delivers_every_message_once() -> None:
+    kept = [run(seed, fast=True, short=True) for seed in range(15)]
+    assert sum(map(bool, kept)) > 7
+
+
+def run(seed: int, *, fast: bool = False, short: bool = False) -> int:
     """Run one seed and return the peak number of messages buffered by read-ahead."""
     chance = random.Random(seed)
-    shards = 1 if fast else chance.randrange(1, 4)
+    shards = 1 if fast and not short else chance.randrange(1, 4)
     broker = Broker(shards, prefetch=chance.randrange(1, 6))
-    broker.window.ahead.allowed = fast
+    broker.window.ahead.allowed = fast and not short
+    broker.window.ahead.short = ShortTasks() if short else None
     for number in range(shards):
         broker.consume(number)
-    for _ in range(500 if fast else 0):
-        broker.publish(0)
+    for number in range(500 if fast else 0):
+        broker.publish(number % shards)
     choices, kept = FAST if fast else WEIGHTS, 0
     names, weights = list(choices), list(choices.values())
     try:
