@@ -26,7 +26,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -138,9 +138,11 @@ class Deployment:
 
 
 @contextmanager
-def _process(broker: Peer, log: Path, *words: str) -> Iterator[subprocess.Popen[bytes]]:
+def python_process(
+    broker: Peer, log: Path, *words: str, **settings: str
+) -> Iterator[subprocess.Popen[bytes]]:
     """Run Python with the broker's checkout, and kill it and its children on exit."""
-    settings = {BROKER: broker.target.url, RESULTS: broker.results}
+    settings |= {BROKER: broker.target.url, RESULTS: broker.results}
     with (
         log.open("wb") as file,
         subprocess.Popen(
@@ -148,7 +150,7 @@ def _process(broker: Peer, log: Path, *words: str) -> Iterator[subprocess.Popen[
             cwd=log.parent,
             env=python_environment(PYTHONPATH=str(broker.code), **settings),
             stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE if words == (APPLICATION.name,) else file,
+            stdout=subprocess.PIPE if words[0].endswith(".py") else file,
             stderr=file,
             start_new_session=True,
             preexec_fn=die_with_parent,
@@ -163,14 +165,14 @@ def _process(broker: Peer, log: Path, *words: str) -> Iterator[subprocess.Popen[
 
 def _start_worker(stack: ExitStack, broker: Peer, log: Path) -> subprocess.Popen[bytes]:
     return stack.enter_context(
-        _process(
+        python_process(
             *(broker, log, "-m", "celery", "-A", APPLICATION.stem, "worker", "--without-mingle"),
             *("--concurrency", str(PROCESSES), "--hostname", log.stem, "--loglevel", "WARNING"),
         )
     )
 
 
-def _pids_when_ready(worker: subprocess.Popen[bytes], log: Path) -> list[int]:
+def pids_when_ready(worker: subprocess.Popen[bytes], log: Path) -> list[int]:
     """Wait until a worker consumes, and return the process IDs of it and its pool."""
 
     def is_ready() -> bool:
@@ -194,11 +196,11 @@ def deployed(brokers: Sequence[Peer], folder: Path) -> Iterator[list[Deployment]
             shutil.copy(APPLICATION, place)
             logs = [place / f"worker{each}.log" for each in range(WORKERS)]
             workers = {log: _start_worker(stack, broker, log) for log in logs}
-            producer = _process(broker, place / "producer.log", APPLICATION.name)
+            producer = python_process(broker, place / "producer.log", APPLICATION.name)
             started.append((broker, place, stack.enter_context(producer), workers))
         deployments = []
         for broker, place, process, workers in started:
-            pids = [pid for log, each in workers.items() for pid in _pids_when_ready(each, log)]
+            pids = [pid for log, each in workers.items() for pid in pids_when_ready(each, log)]
             deployments.append(Deployment(broker, place, process, pids))
         for deployment in deployments:
             deployment.send(arrivals(*WARM_UP, -1))
@@ -260,12 +262,17 @@ def _rates(text: str) -> list[int]:
     return list(dict.fromkeys(count(each.strip()) for each in text.split(",")))
 
 
-def _kinds(text: str) -> list[str]:
-    kinds = [each.strip() for each in text.lower().split(",")]
-    for kind in kinds:
-        if kind not in peers.KINDS:
-            raise argparse.ArgumentTypeError(f"{kind!r} is not one of {', '.join(peers.KINDS)}")
-    return kinds
+def some_of(choices: Collection[str]) -> Callable[[str], list[str]]:
+    """Return a parser for a comma-separated selection from `choices`."""
+
+    def parse(text: str) -> list[str]:
+        names = list(dict.fromkeys(each.strip() for each in text.lower().split(",")))
+        for name in names:
+            if name not in choices:
+                raise argparse.ArgumentTypeError(f"{name!r} is not one of {', '.join(choices)}")
+        return names
+
+    return parse
 
 
 def _checkout(text: str) -> Path:
@@ -279,11 +286,21 @@ def arguments(words: list[str]) -> argparse.Namespace:
     """Return the options, exiting immediately if they are invalid."""
     parser = argparse.ArgumentParser(prog=PROGRAM, description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
-    installed = peers.installed()
-    parser.add_argument("--brokers", type=_kinds, default=installed, help=",".join(peers.KINDS))
     parser.add_argument("--rates", type=_rates, default=RATES, help="tasks per second, as 20,100")
     parser.add_argument("--seconds", type=count, default=5, help="per broker, rate and round")
     parser.add_argument("--rounds", type=count, default=2)
+    return parse_with_brokers(parser, words, peers.KINDS)
+
+
+def parse_with_brokers(
+    parser: argparse.ArgumentParser, words: list[str], usual: Sequence[str]
+) -> argparse.Namespace:
+    """Add the options that select brokers, by default the installed `usual` ones, and parse."""
+    installed = peers.installed()
+    default = [kind for kind in usual if kind in installed]
+    parser.add_argument(
+        "--brokers", type=some_of(peers.KINDS), default=default, help=",".join(peers.KINDS)
+    )
     parser.add_argument("--other", type=_checkout, help="another checkout to compare with")
     parser.add_argument("--here", type=_checkout, default=ROOT, help="replaces this checkout")
     given = parser.parse_args(words)

@@ -51,6 +51,10 @@ def rabbitmq_server(folder: Path, nodes: int = 3) -> Iterator[tuple[str, list[in
 
 def _program() -> str:
     """Return the server script, avoiding Debian's wrapper, which needs root and switches user."""
+    found = shutil.which("rabbitmq-server")
+    if found and Path(found).parent.resolve() != Path("/usr/sbin"):
+        # conda-forge links to a wrapper beside the script, which changes the working directory.
+        return str(Path(found).resolve().with_name("rabbitmq-server"))
     own = sorted(Path("/usr/lib/rabbitmq/lib").glob("rabbitmq_server-*/sbin/rabbitmq-server"))
     return str(own[-1]) if own else "rabbitmq-server"
 
@@ -87,6 +91,7 @@ def _running(command: list[str], log: Path, environment: dict[str, str]) -> Iter
     with log.open("wb") as file:
         process = subprocess.Popen(
             command,
+            cwd=log.parent,
             env=environment,
             stdin=subprocess.DEVNULL,
             stdout=file,

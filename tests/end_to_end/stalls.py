@@ -23,13 +23,19 @@ def stalling_cluster(directory: Path, nodes: int = 3, /, **settings: str) -> Clu
 
     `settings` are additional RAFTMQ_ environment variables for every node.
     """
+    library = build_library(directory)
+    return Cluster(directory, nodes=nodes, settings={"LD_PRELOAD": str(library), **settings})
+
+
+def build_library(directory: Path) -> Path:
+    """Compile the library to preload. Skip the test if there is no C compiler."""
     compiler = c_compiler()
     if compiler is None:
         pytest.skip("no C compiler to build the stalling disk with")
     library = directory / "stalling_disk.so"
     words = [compiler, "-shared", "-fPIC", "-O1", "-o", str(library), str(SOURCE), "-ldl"]
     subprocess.run(words, check=True, timeout=60)
-    return Cluster(directory, nodes=nodes, settings={"LD_PRELOAD": str(library), **settings})
+    return library
 
 
 def stall(node: ClusterNode) -> None:
