@@ -94,7 +94,7 @@ class MemoryGroup:
 
     # --- GroupStorage --------------------------------------------------------------------
 
-    def entry(self, index: int) -> Entry:
+    def entry(self, index: int, *, cache: bool = True) -> Entry:
         entry = self._entries.get(index)
         if entry is None:
             self._check(index)

@@ -71,8 +71,10 @@ class GroupStorage(Storage, Protocol):
         """A number that distinguishes this group from earlier groups with the same ID."""
         ...
 
-    def entry(self, index: int) -> Entry:
+    def entry(self, index: int, *, cache: bool = True) -> Entry:
         """Return an entry from the log, or a compacted entry whose record is retained.
+
+        If `cache` is false, an entry that is read from disk is not kept in memory.
 
         Raise `Compacted` if the record was deleted, or `Unavailable` if `index` is beyond the end
         of the log.

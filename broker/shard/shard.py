@@ -259,19 +259,21 @@ class Shard:
         batch = self._batches.get(index_of(id))
         return self.machine.time_of(id) if batch is None else batch.now_ms
 
-    def read_value_command(self, id: int) -> ValueCommand:
+    def read_value_command(self, id: int, *, cache: bool = True) -> ValueCommand:
         """Return the command that holds a live result, cache value, chord part or history block.
+
+        Scans pass `cache=False` to keep what they read out of the store's cache.
 
         Raise `CorruptRecord` if the command is missing.
         """
-        command = self._read_live_command(id)
+        command = self._read_live_command(id, cache=cache)
         assert isinstance(command, _VALUE_COMMANDS), (self.number, id)
         # Numeric values are kept in the state machine and are never read from here.
         assert isinstance(command.value, bytes), (self.number, id)
         return cast(ValueCommand, command)
 
-    def _read_live_command(self, id: int) -> c.AnyCommand:
-        data = self.read_encoded_command(id)
+    def _read_live_command(self, id: int, *, cache: bool = True) -> c.AnyCommand:
+        data = self.read_encoded_command(id, cache=cache)
         if data is None:
             wrong = f"the message still exists, but its body and entry {index_of(id)} are missing"
             raise CorruptRecord(
@@ -279,7 +281,7 @@ class Shard:
             )
         return decode(data)
 
-    def read_encoded_command(self, id: int) -> bytes | memoryview | None:
+    def read_encoded_command(self, id: int, *, cache: bool = True) -> bytes | memoryview | None:
         """Read the encoded command with this ID, or return None if it has been deleted.
 
         The command comes from its log entry, or from the copy that was made when the entry was
@@ -289,7 +291,7 @@ class Shard:
         batch = self._batches.get(index)
         if batch is None:
             try:
-                entry = self.storage.entry(index)
+                entry = self.storage.entry(index, cache=cache)
             except Compacted:
                 body = self.storage.body(id)
                 self.bytes_read += len(body or b"")

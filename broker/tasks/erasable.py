@@ -108,7 +108,9 @@ class ErasableSearch:
             if (position := page.first_ms + 1 + (slices.step_ms == COARSE_MS)) < before
         )
         for _, id in pages[-PAGES_PER_STEP:]:
-            if page := decode_pages(self._shard.read_value_command(id).value).get(vhost):
+            if page := decode_pages(self._shard.read_value_command(id, cache=False).value).get(
+                vhost
+            ):
                 rows += self._failures_in(counts for _, counts in unpack_page(page))
         states = self._question.filter.states
         wanted = replace(self._question.filter, text="", states=())

@@ -89,7 +89,7 @@ class Eraser:
     def _rewrite_page(
         self, id: int, vhost: str, failures: set[tuple[str, int]]
     ) -> NumbersSeal | None:
-        seal: object = self._shard.read_value_command(id)
+        seal: object = self._shard.read_value_command(id, cache=False)
         assert isinstance(seal, NumbersSeal), id
         pages = decode_pages(seal.value)
         slices = unpack_page(pages[vhost]) if vhost in pages else []

@@ -26,8 +26,11 @@ KINDS_MAX: Final = 10_000
 
 
 def block_of(shard: Shard, id: int) -> HistorySeal:
-    """Read a retained history block from the log."""
-    command = shard.read_value_command(id)
+    """Read a retained history block from the log.
+
+    The block is not cached, because decoding it costs far more than reading it.
+    """
+    command = shard.read_value_command(id, cache=False)
     assert isinstance(command, HistorySeal), (shard.number, id)
     return command
 

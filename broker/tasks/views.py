@@ -66,7 +66,8 @@ class TaskViews:
         ]
         shard = self._cluster.shards[view.shard]
         read = (
-            decode_pages(shard.read_value_command(page.id).value) for page in wanted[:PAGES_MAX]
+            decode_pages(shard.read_value_command(page.id, cache=False).value)
+            for page in wanted[:PAGES_MAX]
         )
         found += [pages[vhost] for pages in read if vhost in pages]
         return found, wanted[PAGES_MAX - 1].first_ms if len(wanted) > PAGES_MAX else 0

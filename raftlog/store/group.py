@@ -167,7 +167,7 @@ class LmdbGroup:
 
     # --- GroupStorage --------------------------------------------------------------------
 
-    def entry(self, index: int) -> Entry:
+    def entry(self, index: int, *, cache: bool = True) -> Entry:
         entry = self._tail.get(index) or self._read.get(index)
         if entry is not None:
             return entry
@@ -178,7 +178,8 @@ class LmdbGroup:
             record = self._store.records.entry(txn, self.number, self.state.edition, index)
         if record is None:
             raise self._missing_entry_error(index, kept=kept)
-        self._store.reads.add(self.number, record.entry)
+        if cache:
+            self._store.reads.add(self.number, record.entry)
         return record.entry
 
     def entry_bytes(self, index: int, bytes_max: int) -> bytes:

@@ -197,7 +197,7 @@ class DamagedGroup(MemoryGroup):
 
     __slots__ = ()
 
-    def entry(self, index: int) -> Entry:
+    def entry(self, index: int, *, cache: bool = True) -> Entry:
         if index == 2:
             raise CorruptRecord("here", RecordLocation("log", GROUP, 2), "its checksum is wrong")
         return super().entry(index)

@@ -15,11 +15,17 @@ from broker.server.services import MACHINES
 from broker.shard.garbage import Sweeper
 from broker.shard.limits import Limits
 from broker.shard.machine import ShardMachine
-from broker.shard.shard import Shard
+from broker.shard.shard import BATCHES_KEPT, Shard
+from broker.tasks.blocks import seal_command
+from broker.tasks.machine import TaskMachine
+from broker.tasks.search import NEWEST, HistoryQuestion, Search
+from broker.tasks.summaries import SummaryCache
 from broker.wire import commands as c
 from broker.wire.cache import OwnedChange
 from broker.wire.commands import encode_batch
 from broker.wire.placement import cache_key
+from broker.wire.task_ends import EndState, TaskEnd, encode_end
+from broker.wire.tasks import RunRecord, TaskFilter
 from raftlog.messages import Entry, EntryKind, Membership
 from raftlog.store.store import Identity, LmdbStore
 from raftlog.write import GroupWrite, Mark
@@ -229,3 +235,25 @@ def test_replica_restored_from_snapshot_has_all_bodies() -> None:
         assert shard.read_value_command(found.id).value == b"value %d" % newest * 10
     ids = shard.machine[ResultMachine].part_ids(group_digest("/", "g"))
     assert [shard.read_value_command(id).value for id in ids] == [b"part %d" % n for n in range(20)]
+
+
+def test_read_cache_keeps_results_but_not_searched_history_blocks(tmp_path: Path) -> None:
+    disk = Disk(tmp_path)
+    disk.entry(put("key", b"value"))
+    history, blocks = disk.shard.machine[TaskMachine].history, 2 * BATCHES_KEPT
+    end = encode_end(TaskEnd("work", "id", EndState.FAILURE))
+    for _ in range(blocks):
+        disk.entry(lambda *head: RunRecord(*head, "/", "q", end))
+        disk.entry(lambda *_: seal_command(history.first, history.rows))
+    disk.compact_and_sweep()
+    disk.store.reads.bytes_max = 1 << 20
+
+    found, before = 0, NEWEST
+    while before:
+        question = HistoryQuestion("/", TaskFilter(), before, limit=blocks)
+        step = Search(disk.shard, SummaryCache(), question, 0).rows()
+        found, before = found + len(step.rows), step.before
+    assert found == len(history.ids) == blocks
+    assert disk.value("key") == b"value"
+    assert list(disk.store.reads.group_entries(1)) == [1]
+    disk.store.close()
