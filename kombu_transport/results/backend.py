@@ -394,7 +394,7 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
             len(data),
             lambda results: results.put_nowait(key, data, **how),
             lambda results: results.put(key, data, **how),
-            on_refusal=on_refusal,
+            on_refusal=None if task.acks_late else on_refusal,
         )
 
     def mark_as_done(

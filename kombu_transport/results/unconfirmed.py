@@ -17,6 +17,7 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any
 
 from celery import Celery, Task, states
@@ -40,10 +41,9 @@ from broker.system.native_threads import lock as native_lock
 from kombu_transport.errors import ResultsUnavailable
 from kombu_transport.results.states import to_store_error
 from kombu_transport.runtime.link import SharedClient
-from kombu_transport.runtime.shutdown import is_shutting_down
 from kombu_transport.runtime.tenants import scope_function
 from kombu_transport.runtime.thread_state import renewed_connections
-from kombu_transport.worker.pending_results import mark, result_slot
+from kombu_transport.worker.pending_results import WriteOutcome, mark, result_slot
 
 logger = logging.getLogger(__name__)
 
@@ -70,9 +70,9 @@ FollowUp = Callable[[Any], "Callable[[], None] | None"]
 def may_skip_confirm(request: Any, state: str) -> bool:
     """Return whether a worker may take its next task before this task state is confirmed.
 
-    Only the worker that runs the task may continue, and only if the message is already
-    acknowledged, because a late acknowledgment must wait until the result is durable. Failures are
-    always stored synchronously, because errbacks run after them. A success is also stored
+    Only the worker that runs the task may continue. A late acknowledgment must wait until the
+    result is durable, which the main process ensures for runs that it has given a slot. Failures
+    are always stored synchronously, because errbacks run after them. A success is also stored
     synchronously if the application has handlers that run after it, because they may prompt other
     processes to read the result, or if another thread would send its chord body or errbacks without
     the state that the application's hooks read, such as the current tenant.
@@ -80,7 +80,12 @@ def may_skip_confirm(request: Any, state: str) -> bool:
     if request is None or state not in _ASYNC_STATES:
         return False
     task = get_current_worker_task()
-    if task is None or task.acks_late or task.request is not request or request.is_eager:
+    if task is None or task.request is not request or request.is_eager:
+        return False
+    # Only a single write can be checked after a crash, which a chord's part and body are not.
+    if task.acks_late and (
+        result_slot(request) is None or state != states.SUCCESS or request.chord
+    ):
         return False
     if (request.chord or request.errbacks) and _has_sending_hooks(task.app):
         return bool(state == states.STARTED)
@@ -119,7 +124,7 @@ class PendingWrite(Call):
         key: str,
         size: int,
         act: Act,
-        on_refusal: OnRefusal,
+        on_refusal: OnRefusal | None,
         go_on: FollowUp | None,
     ) -> None:
         super().__init__()
@@ -128,7 +133,7 @@ class PendingWrite(Call):
         self._asked: Asked[Any] | None = None
         task = get_current_worker_task()
         #: the task's slot in shared memory
-        self.place = result_slot(None if task is None else task.request.id)
+        self.place = None if task is None else result_slot(task.request)
 
     def subscribe_to_response(self, asked: Asked[Any]) -> None:
         """Arrange for the client's I/O thread to call `set` when the response arrives."""
@@ -188,7 +193,7 @@ class UnconfirmedWrites:
         ask: Callable[[Any], Asked[Any]],
         act: Act,
         *,
-        on_refusal: OnRefusal,
+        on_refusal: OnRefusal | None,
         go_on: FollowUp | None = None,
     ) -> None:
         """Start an idempotent operation, and retry it until it is confirmed or rejected.
@@ -199,7 +204,8 @@ class UnconfirmedWrites:
             ask: Starts the operation asynchronously.
             act: Runs the operation synchronously. Used for retries.
             on_refusal: Called in another thread if the cluster rejects the operation. A
-                client-side rejection is raised directly instead.
+                client-side rejection is raised directly instead. With None, the worker's main
+                process fails the task.
             go_on: Takes the response and returns follow-up work, or None. Must not block.
         """
         if self._platform is None:
@@ -282,8 +288,14 @@ class UnconfirmedWrites:
 
     def on_rejected(self, sent: PendingWrite, error: Refused) -> None:
         """Handle a rejected operation by running its `on_refusal` callback."""
-        why = to_store_error(error)
-        self._run(sent, lambda: sent.on_refusal(why))
+        self._reject(sent, to_store_error(error))
+
+    def _reject(self, sent: PendingWrite, error: BackendStoreError) -> None:
+        if sent.on_refusal is None:
+            logger.error("cannot store %s: %s", sent.key, error)
+            self._finish(sent, WriteOutcome.REJECTED)
+        else:
+            self._run(sent, partial(sent.on_refusal, error))
 
     def on_lost(self, sent: PendingWrite) -> None:
         """Schedule a retry of an operation that failed due to a lost session or a full cluster."""
@@ -331,24 +343,23 @@ class UnconfirmedWrites:
             while self._lost:
                 lost = self._lost.popleft()
                 logger.critical("a result was lost: %s: %s", lost.key, error)
-                if is_shutting_down():  # leave its mark, so that the task is finalized as lost
-                    with _marking:
-                        mark(lost.place, 1)
-                self._finish(lost)
+                self._finish(lost, WriteOutcome.UNKNOWN)
         except BackendStoreError as error:
             if isinstance(error.__cause__, StorageFull):
                 self._waits_for_space = False  # the others have already waited just as long
             self._lost.popleft()
-            self._run(sent, lambda error=error: sent.on_refusal(error))  # type: ignore[misc]
+            self._reject(sent, error)
         else:
             self._lost.popleft()
             self.on_confirmed(sent, value)
 
-    def _finish(self, sent: PendingWrite) -> None:
-        self._count(sent, -1)
+    def _finish(self, sent: PendingWrite, outcome: WriteOutcome = WriteOutcome.STORED) -> None:
+        self._count(sent, -1, outcome)
         sent.resolve()
 
-    def _count(self, sent: PendingWrite, by: int) -> None:
+    def _count(
+        self, sent: PendingWrite, by: int, outcome: WriteOutcome = WriteOutcome.STORED
+    ) -> None:
         with self._counting:
             if by > 0:
                 self._pending[sent] = None
@@ -356,7 +367,7 @@ class UnconfirmedWrites:
                 del self._pending[sent]
             self._bytes += by * sent.size
         with _marking:
-            mark(sent.place, by)
+            mark(sent.place, by, outcome)
 
 
 # --- shutdown and fork ---

@@ -31,8 +31,8 @@ class WorkerMemory:
         """The ring buffer of revoked tasks, which occupies the first `REVOKED_BYTES`. This refers
         to the whole mapping, because `cancellation` needs `mmap.find`.
         """
-        self.result_pids = memoryview(mapping)[REVOKED_BYTES:_STACKS_AT].cast("I")
-        """For each slot, the id of the process that has an unconfirmed result, or 0."""
+        self.result_pids = memoryview(mapping)[REVOKED_BYTES:_STACKS_AT].cast("i")
+        """For each slot, the id of the process with an unconfirmed result, or a `WriteOutcome`."""
         self.stacks = memoryview(mapping)[_STACKS_AT:-1]
         """The area through which `stacks` reads the stack of a pool process."""
         self.stop_flag = memoryview(mapping)[-1:]

@@ -149,10 +149,15 @@ def check_unstored_failure(job: Finalization) -> Action:
     The result backend may have raised after Celery had already sent a retry or the next task of the
     chain.
     """
-    request, context = job.request, job.request._context
-    if _has_other_message(request):
-        record_run(request, EndState.RETRY, error=job.result)
+    if _has_other_message(job.request):
+        record_run(job.request, EndState.RETRY, error=job.result)
         return Action.SETTLE
+    return check_sent_chain(job)
+
+
+def check_sent_chain(job: Finalization) -> Action:
+    """Keep a failure from spreading to the rest of a chain whose next task was already sent."""
+    request, context = job.request, job.request._context
     if context.chain and (next_id := (context.chain[-1].get("options") or {}).get("task_id")):
         is_sent = bool(_live_messages(request.message.client, next_id))
         if is_sent or stored_result(request, next_id)["status"] != states.PENDING:

@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple
 
 from billiard.exceptions import WorkerLostError
 from celery import signals, states
-from celery.exceptions import TaskRevokedError
+from celery.exceptions import BackendStoreError, TaskRevokedError
 
 from broker.wire.queues import REMOVED, Ending, removal_reason
 from broker.wire.queues import Reason as DeathReason
@@ -127,6 +127,14 @@ class Reason(Enum):
     # Celery already tried to store a state, in the main process or in its tracer.
     FAILURE_UNSTORED = _unstored("not stored", check=evidence.check_unstored_failure)
     TRACER_ERROR = _unstored("not stored", check=evidence.check_tracer_error)
+    RESULT_REJECTED = _failed(
+        "The task has run, but the cluster rejected its result: see the worker's log.",
+        error=BackendStoreError,
+        outcome=EndState.FAILURE,
+        signal=Signal.FAILURE,
+        check=evidence.check_sent_chain,
+        dead_letter=DeadLetter.WITH_KEEP_FAILED,
+    )
     REJECTED = _failed("rejected", signal=Signal.FAILURE)
     # Celery sends its own signals for these two when it discards the message.
     UNKNOWN = _failed("unknown", signal=Signal.NONE)

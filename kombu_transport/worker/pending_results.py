@@ -1,28 +1,34 @@
-"""Delays reporting a task as finished until its asynchronously written result is confirmed.
+"""Delays settling a task's message until its asynchronously written result is confirmed.
 
-A pool process marks a task when it sends the result, and clears the mark when the result is
-confirmed. The main process reports the task as finished only once the mark is cleared. If the pool
-process dies first, the main process checks whether the result was stored.
-
-If a result is lost with its process, the task is therefore treated as lost and still reaches a
-final state. The marks are in the pool's shared memory: each is a process id in the slot that the
-task id hashes to.
+The main process reserves a slot of the pool's shared memory for each run. The pool process puts its
+process ID there before it sends the result, and replaces it with the `WriteOutcome`. The pool
+reports the end of a run only after that first step, so an empty slot then means that every write of
+this run is durable, whatever other runs have the same task ID.
 """
 
 from __future__ import annotations
 
+import itertools
+import logging
 import os
 import threading
 import time
-import zlib
 from collections import Counter, deque
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from enum import IntEnum
+from typing import Any, Final, NamedTuple
+from weakref import WeakValueDictionary
 
 from kombu_transport.runtime import shared_memory
 from kombu_transport.runtime.shared_memory import RESULT_SLOTS
 
+logger = logging.getLogger(__name__)
+
+SLOT_PROPERTY: Final = "raftmq_result_slot"
+"""The message property that passes a run's slot to the pool process."""
 POLL_INTERVAL_S: Final = 0.01
+URGENT_POLL_S: Final = 0.002
+"""The interval while an acknowledgment waits, because the broker sends the next task only then."""
 LIVENESS_CHECK_S: Final = 1.0
 """Seconds to wait for a result's confirm before checking whether its process is still alive.
 
@@ -31,17 +37,25 @@ By then, any result that the process sent has been stored.
 STOP_S: Final = 2.0
 """Seconds that a stopping worker waits for unconfirmed results.
 
-Tasks whose results are still unconfirmed after that are finalized by another worker.
+Tasks whose results are still unconfirmed after that are finalized or rerun by another worker.
 """
 
 
+class WriteOutcome(IntEnum):
+    """The values of a slot that are not process IDs."""
+
+    STORED = 0
+    REJECTED = -1
+    UNKNOWN = -2  #: the process has died or given up
+
+
 class _PendingTask(NamedTuple):
-    """A successful task whose result is not yet confirmed."""
+    """A finished task whose result is not yet confirmed."""
 
     place: int
     since: float
-    on_stored: Callable[[], None]
-    on_process_died: Callable[[], None]
+    settle: Callable[[WriteOutcome], None]
+    poll_s: float
 
 
 class _Marks:
@@ -53,45 +67,59 @@ class _Marks:
     own: Counter[int] = Counter()  # noqa: RUF012  this process's pending writes, by slot
     waiting: deque[_PendingTask] = deque()  # noqa: RUF012
     wakeup: threading.Event | None = None  #: wakes the polling thread
+    owners: WeakValueDictionary[int, Any] = WeakValueDictionary()  # noqa: RUF012  by slot
+    numbers = itertools.count()
 
 
-def result_slot(task_id: object) -> int:
-    """Return the shared-memory slot that tracks a task's unconfirmed result.
+def reserve_slot(owner: object) -> int | None:
+    """Return an empty slot that is reserved while `owner` exists, or None if there is none."""
+    if shared_memory.current is None:
+        return None
+    pids = shared_memory.current.result_pids
+    for _ in range(RESULT_SLOTS):
+        place = next(_Marks.numbers) % RESULT_SLOTS
+        if place not in _Marks.owners and not (pids[place] > 0 and _is_alive(pids[place])):
+            _Marks.owners[place], pids[place] = owner, WriteOutcome.STORED
+            return place
+    return None
 
-    If two tasks share a slot, which is rare, one may be reported as finished too early.
-    """
-    return zlib.crc32(str(task_id).encode(errors="replace")) % RESULT_SLOTS
+
+def result_slot(context: Any) -> int | None:
+    """Return the slot of the run with this Celery request context, if it has one."""
+    place: int | None = (context.properties or {}).get(SLOT_PROPERTY)
+    return place
 
 
-def mark(place: int, by: int) -> None:
+def mark(place: int | None, by: int, outcome: WriteOutcome = WriteOutcome.STORED) -> None:
     """Adjust the number of unconfirmed results in a shared-memory slot.
 
-    `by` is 1 when a result is sent and -1 when it is done. The caller must hold a lock.
+    `by` is 1 when a result is sent and -1 when it is done. Once a write has failed, the slot keeps
+    that outcome. The caller must hold a lock.
     """
-    if shared_memory.current is None:
+    if shared_memory.current is None or place is None:
         return
     pids, own = shared_memory.current.result_pids, _Marks.own
     own[place] += by
-    if own[place] > 0:
-        pids[place] = os.getpid()
-        return
-    del own[place]
-    if pids[place] == os.getpid():
-        pids[place] = 0
+    if pids[place] >= 0:
+        pids[place] = os.getpid() if own[place] and outcome is WriteOutcome.STORED else outcome
+    if not own[place]:
+        del own[place]
 
 
-def when_stored(
-    task_id: str, on_stored: Callable[[], None], on_process_died: Callable[[], None]
+def is_stored(place: int | None) -> bool:
+    """Return whether all writes of a finished run are confirmed."""
+    memory = shared_memory.current
+    return memory is None or place is None or memory.result_pids[place] == WriteOutcome.STORED
+
+
+def when_done(
+    place: int | None, settle: Callable[[WriteOutcome], None], poll_s: float = POLL_INTERVAL_S
 ) -> None:
-    """Call `on_stored` once a task's result is confirmed, or `on_process_died` after a crash.
-
-    The callback may run in any thread.
-    """
-    place, memory = result_slot(task_id), shared_memory.current
-    if memory is None or not memory.result_pids[place]:
-        on_stored()
+    """Call `settle` with the outcome of a finished run's writes, in any thread."""
+    if place is None or is_stored(place):
+        settle(WriteOutcome.STORED)
         return
-    _Marks.waiting.append(_PendingTask(place, time.monotonic(), on_stored, on_process_died))
+    _Marks.waiting.append(_PendingTask(place, time.monotonic(), settle, poll_s))
     if _Marks.wakeup is None:
         _Marks.wakeup = threading.Event()
         threading.Thread(
@@ -111,7 +139,7 @@ def wait_for_pending() -> None:
 def _poll_pending(wanted: threading.Event) -> None:
     waiting = _Marks.waiting
     while wanted.wait():
-        time.sleep(POLL_INTERVAL_S)
+        time.sleep(waiting[-1].poll_s if waiting else 0)
         wanted.clear()
         for _ in range(len(waiting)):
             if (later := _try_to_finish(waiting[0])) is not None:
@@ -125,15 +153,16 @@ def _try_to_finish(task: _PendingTask) -> _PendingTask | None:
     """Run a task's callback if the outcome is known. Otherwise, return the task to check later."""
     assert shared_memory.current is not None
     pids, now = shared_memory.current.result_pids, time.monotonic()
-    if not (pid := pids[task.place]):
-        task.on_stored()
-    elif now - task.since < LIVENESS_CHECK_S:
-        return task
-    elif _is_alive(pid):
-        return task._replace(since=now)
-    else:
-        pids[task.place] = 0
-        task.on_process_died()
+    if (pid := pids[task.place]) > 0:
+        if now - task.since < LIVENESS_CHECK_S:
+            return task
+        if _is_alive(pid):
+            return task._replace(since=now, poll_s=POLL_INTERVAL_S)
+        pids[task.place] = pid = WriteOutcome.UNKNOWN
+    try:
+        task.settle(WriteOutcome(pid))
+    except Exception:  # the other tasks must still be settled
+        logger.exception("Cannot settle the message of a finished task")
     return None
 
 

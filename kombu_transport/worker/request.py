@@ -29,6 +29,7 @@ from broker.errors import RaftMQError
 from broker.wire.task_ends import CRASH_ERROR, EndState
 from kombu_transport.errors import BrokerUnavailable
 from kombu_transport.publishing.argument_policy import redact_headers
+from kombu_transport.runtime.shutdown import is_shutting_down
 from kombu_transport.runtime.thread_state import renewed_connections
 from kombu_transport.worker.dead_letters import (
     has_failed_permanently,
@@ -49,7 +50,14 @@ from kombu_transport.worker.finalizer import Reason
 from kombu_transport.worker.hold import Hold
 from kombu_transport.worker.lifecycle import Lifecycle
 from kombu_transport.worker.outcome_claims import claim_key, is_contestable
-from kombu_transport.worker.pending_results import when_stored
+from kombu_transport.worker.pending_results import (
+    SLOT_PROPERTY,
+    URGENT_POLL_S,
+    WriteOutcome,
+    is_stored,
+    reserve_slot,
+    when_done,
+)
 from kombu_transport.worker.records import (
     is_expected,
     outcome_of_result,
@@ -82,6 +90,7 @@ class TrackedRequest(Request):
     _is_interrupted = False  #: Celery has asked the pool to kill the run
     _is_handed_over = False  #: its process was killed, perhaps after it had claimed success
     _is_skipped = False  #: it was revoked while it waited in the pool
+    _result_slot: int | None = None  #: see `pending_results`
     expires: Any
     _already_revoked: bool
     _failure: BaseException | None = None
@@ -181,7 +190,7 @@ class TrackedRequest(Request):
         finally:
             self._note_outcome(EndState.SUCCESS)
             if not self.task.acks_late:
-                when_stored(self.id, self.message.end, self._on_result_lost)
+                when_done(self._result_slot, self._end_after_write)
 
     def release_claim(self) -> None:
         """Have the claim of this run's success deleted once no finalizer can need it."""
@@ -208,10 +217,6 @@ class TrackedRequest(Request):
         if isinstance(error, WorkerLostError):
             return bool(self.task.acks_late and self.task.reject_on_worker_lost)
         return requeues_on_timeout(self.task)
-
-    def _on_result_lost(self) -> None:
-        """Finalize a task that succeeded but whose process died before the result was confirmed."""
-        self._finalize(Reason.RESULT_LOST)
 
     def on_failure(
         self,
@@ -341,22 +346,30 @@ class TrackedRequest(Request):
     def acknowledge(self, *args: Any, **kwargs: Any) -> None:
         if self.lifecycle is not None and not self._is_dispatched and self.task.acks_late:
             self._record_from_result()
-        super().acknowledge(*args, **kwargs)
+        if self.acknowledged or not self.task.acks_late or is_stored(self._result_slot):
+            super().acknowledge(*args, **kwargs)
+            return
+        self.acknowledged = True
+        self.message._free_slot()
+        when_done(self._result_slot, self._acknowledge_after_write, URGENT_POLL_S)
 
     def _record_from_result(self) -> None:
         """Add a run to the task history from its stored result, if the run bypassed the pool.
 
         Custom strategies, such as batching, run tasks outside the worker's pool.
         """
+        if (meta := self._read_final_result()) is not None:
+            error = "" if meta["status"] == states.SUCCESS else meta["result"]
+            record_run(self, outcome_of_result(self.task, meta), error=error)
+
+    def _read_final_result(self) -> dict[str, Any] | None:
         try:
             with renewed_connections(reuse=True):
                 meta = own_result(self)
-        except Exception:  # from the result backend; the message must still be acknowledged
+        except Exception:  # from the result backend; the message must still be settled
             logger.exception("Cannot read the result of task %s[%s]", self.name, self.id)
-            return
-        if meta is not None and meta["status"] in states.READY_STATES:
-            error = "" if meta["status"] == states.SUCCESS else meta["result"]
-            record_run(self, outcome_of_result(self.task, meta), error=error)
+            return None
+        return meta if meta is not None and meta["status"] in states.READY_STATES else None
 
     def reject(self, requeue: bool = False, *args: Any, **kwargs: Any) -> None:
         lifecycle, message = self.lifecycle, self.message
@@ -378,6 +391,35 @@ class TrackedRequest(Request):
         if self.task.acks_late:
             self.message.reject_log_error(logger, (Exception,))
             self.send_event("task-rejected", requeue=False)
+
+    # --- asynchronous result writes -------------------------------------------------------
+
+    def _reserve_result_slot(self) -> None:
+        """Track the run's unconfirmed writes, which also permits them with late acknowledgment.
+
+        That pays off only if the next task is already in the worker. A redelivery waits for its
+        result, because it counts as a crash until it is settled.
+        """
+        message = self.message
+        if not self.task.acks_late or (message._is_read_ahead and message.delivery.count == 1):
+            self._result_slot = reserve_slot(self)
+        message.properties[SLOT_PROPERTY] = self._result_slot
+
+    def _end_after_write(self, outcome: WriteOutcome) -> None:
+        if outcome is WriteOutcome.STORED:
+            self.message.end()
+        elif not is_shutting_down():  # otherwise, the next worker finalizes it
+            self._finalize(Reason.RESULT_LOST)
+
+    def _acknowledge_after_write(self, outcome: WriteOutcome) -> None:
+        if outcome is WriteOutcome.REJECTED:
+            self.acknowledged = False
+            self._finalize(Reason.RESULT_REJECTED)
+        elif outcome is WriteOutcome.STORED or self._read_final_result() is not None:
+            self.message.finish()
+        else:  # a release is not counted, because another task may have crashed the process
+            logger.warning("Task %s[%s] will run again: its result was lost", self.name, self.id)
+            self.message.release()
 
     # --- termination and revocation -------------------------------------------------------
 
@@ -466,6 +508,7 @@ def observing_runs(apply_async: Callable[..., Any], consumer: Any) -> Callable[.
         request = getattr(options.get("callback"), "__self__", None)
         if isinstance(request, TrackedRequest) and request.lifecycle is not None:
             request._is_dispatched, options["callback"] = True, request.on_pool_result
+            request._reserve_result_slot()
             if lifecycle.runs_in_process:
                 target = partial(_run_in_process, request, target)
             elif request.message.delivery.message.count > 1:

@@ -95,6 +95,15 @@ TASK_ENDS = Judge(
 )
 """Tests that run an in-process Celery worker against a real node."""
 
+LATE_ACKS = Judge(
+    "late acks",
+    lambda _: _run_tests(
+        "tests/kombu_transport/results/test_late_acknowledgment.py", "-k", "embedded"
+    ),
+    seeds=1,
+)
+"""An in-process Celery worker whose result writes are stalled."""
+
 UNENDED = Judge(
     "unended", lambda seed: _run_tests("tests/broker/queues/test_pending_finalizations.py"), seeds=1
 )

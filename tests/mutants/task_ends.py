@@ -18,8 +18,9 @@ from broker.tasks.history import ShardHistory
 from broker.tasks.statistics import ShardNumbers
 from kombu_transport.message import Message
 from kombu_transport.worker import consumer, finalizer
+from kombu_transport.worker.request import TrackedRequest
 from tests.mutants.edit import edit, edit_everywhere
-from tests.mutants.judges import CLUSTER, COUNTS, MACHINES, RULES, TASK_ENDS, UNENDED
+from tests.mutants.judges import CLUSTER, COUNTS, LATE_ACKS, MACHINES, RULES, TASK_ENDS, UNENDED
 from tests.mutants.mutant import mutant
 
 
@@ -248,3 +249,11 @@ def end_is_counted_twice_in_the_numbers(patch: pytest.MonkeyPatch) -> None:
 def block_is_lost_in_a_checkpoint(patch: pytest.MonkeyPatch) -> None:
     """After a restart, the task history lacks its oldest block."""
     edit(patch, ShardHistory, "state", "pack_numbers([column])", "pack_numbers([column[1:]])")
+
+
+@mutant(LATE_ACKS)
+def acknowledged_before_result_is_durable(patch: pytest.MonkeyPatch) -> None:
+    """A busy worker acknowledges a task whose result is not confirmed."""
+    edit(
+        patch, TrackedRequest, "_reserve_result_slot", "= self._result_slot", "= reserve_slot(self)"
+    )

@@ -46,7 +46,7 @@ def worker_of(url: str, folder: Path, queue: str, **more: Any) -> Worker:
         url,
         folder,
         queue=queue,
-        application="tests.support.results_app",
+        application=more.pop("application", "tests.support.results_app"),
         configuration={"task_default_queue": queue, **more.pop("configuration", {})},
         environment=python_path(folder / "installed"),
         **more,

@@ -1,0 +1,6 @@
+"""The result tests' application, in a worker that treats every task as read ahead."""
+
+from kombu_transport.message import Message
+from tests.support.results_app import app as app
+
+Message._is_read_ahead = True

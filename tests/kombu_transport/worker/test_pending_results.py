@@ -1,0 +1,48 @@
+"""Tests that each run's slot reflects exactly that run's writes."""
+
+import queue
+
+import pytest
+
+from kombu_transport.runtime import shared_memory
+from kombu_transport.worker import pending_results as pending
+from kombu_transport.worker.pending_results import WriteOutcome
+
+
+class Run:
+    def __init__(self):
+        self.slot = pending.reserve_slot(self)
+
+
+@pytest.fixture(autouse=True)
+def two_slots(monkeypatch):
+    monkeypatch.setattr(shared_memory, "current", None)
+    monkeypatch.setattr(pending, "RESULT_SLOTS", 2)
+    monkeypatch.setattr(pending._Marks, "owners", type(pending._Marks.owners)())
+    shared_memory.create()
+
+
+def test_slot_is_not_reused_while_its_run_or_write_exists():
+    first, second = Run(), Run()
+    assert {first.slot, second.slot} == {0, 1}
+    assert Run().slot is None
+    pending.mark(slot := first.slot, 1)
+    del first
+    assert Run().slot is None
+    pending.mark(slot, -1, WriteOutcome.REJECTED)
+    assert Run().slot == slot
+    assert pending.is_stored(slot)
+
+
+@pytest.mark.parametrize("outcome", list(WriteOutcome))
+def test_outcome_of_write_is_not_hidden_by_other_confirms(outcome):
+    run, other, settled = Run(), Run(), queue.Queue()
+    for slot in (run.slot, run.slot, other.slot):
+        pending.mark(slot, 1)
+    pending.mark(other.slot, -1)
+    pending.mark(run.slot, -1, outcome)
+    assert pending.is_stored(other.slot)
+    assert not pending.is_stored(run.slot)
+    pending.mark(run.slot, -1)
+    pending.when_done(run.slot, settled.put)
+    assert settled.get(timeout=10) is outcome
