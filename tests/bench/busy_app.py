@@ -75,6 +75,8 @@ def _configure() -> None:
         ],
         task_default_queue=QUEUES[0],
         broker_connection_retry_on_startup=True,
+        # On RabbitMQ, Celery declares 28 delay queues. They are unused, and slow to replicate.
+        broker_native_delayed_delivery_queue_type="classic",
     )
     worker_ready.connect(_report_ready)
     if WORKLOAD == "sentry":
