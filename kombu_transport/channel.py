@@ -113,6 +113,8 @@ class Channel(StdChannel):
         self._broker = connection.broker
         self._channel = connection.broker.channel()
         self._reads_ahead = connection.options.read_ahead
+        if connection.options.queue_order_strategy == "priority":
+            self._channel._drain_in_order()
         self._consumers: dict[str, Consumer] = {}
         self._unsettled: dict[int, Delivery] = {}
         self._control_queue = ""  #: a worker's exclusive queue for control commands

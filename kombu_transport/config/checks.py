@@ -39,7 +39,7 @@ def check_broker_options(options: Mapping[str, Any]) -> Iterator[Finding]:
             yield report(Rule.KEY_PREFIX, subject, VHOST=quote(vhost, safe=""))
         elif name == "priority_steps":
             yield report(Rule.PRIORITY_REVERSED, subject)
-        elif name == "queue_order_strategy" and value != "round_robin":
+        elif name == "queue_order_strategy" and value not in ("round_robin", "priority"):
             yield report(Rule.QUEUE_ORDER, subject)
         elif name in ("max_retries", "connect_retries_timeout"):
             yield report(Rule.PUBLISH_RETRIES, subject)

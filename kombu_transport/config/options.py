@@ -66,7 +66,8 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
 
     read_ahead: bool = False
     """Whether to prefetch 32 extra messages while a consumer takes under 3 ms per message. Celery
-    workers enable this if `worker_prefetch_multiplier` is greater than 1.
+    workers enable this if `worker_prefetch_multiplier` is greater than 1. If it is 1 and this
+    option is unset, prefork workers read ahead by up to two short tasks per process.
     """
 
     batch_groups: bool = True
@@ -106,6 +107,11 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     publish_timeout: float = 15.0
     """Deadline for sending a Celery task, including reconnecting and retries. At its default, it
     adapts to `request_timeout` and the retry policy.
+    """
+
+    queue_order_strategy: object = "round_robin"
+    """With "priority", a channel drains its queues in the order in which it subscribed to them.
+    Kombu's other strategies, which can be classes, are reported by `kombu_transport.check`.
     """
 
 

@@ -120,15 +120,9 @@ class Rule(Enum):
     )
     QUEUE_ORDER = Difference(
         Level.WARNING,
-        "Ignored, so a worker does not prefer its first queue. Give urgent queues their own "
-        "workers, or use priorities in one queue, where 9 is the highest and not 0 as in Redis.",
-        case="`queue_order_strategy` other than `round_robin`",
-    )
-    PREFETCH = Difference(
-        Level.WARNING,
-        "Ignored, so tasks can wait in a busy worker. Replace it with "
-        "`worker_prefetch_multiplier=1` and `task_acks_late=True`.",
-        settings="worker_disable_prefetch",
+        "Ignored, so a worker's queues share it equally. Use `priority`, and list the most urgent "
+        "queue first in `-Q`.",
+        case="`queue_order_strategy` other than `round_robin` or `priority`",
     )
 
     # --- delivery -------------------------------------------------------------------------

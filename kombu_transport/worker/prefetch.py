@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from typing import Any
 
 
@@ -11,9 +12,24 @@ def is_prefork(worker: Any) -> bool:
     return pool in ("prefork", "processes") or "prefork" in getattr(pool, "__module__", "")
 
 
+def apply_disable_prefetch(consumer: Any) -> None:
+    """Limit a worker with `worker_disable_prefetch` to one task per process, as on Redis."""
+    if consumer.app.conf.get("worker_disable_prefetch"):
+        worker = consumer.controller
+        consumer.prefetch_multiplier = 1
+        consumer.initial_prefetch_count = worker.max_concurrency or worker.concurrency
+        logging.getLogger("celery.worker.consumer.tasks").addFilter(_is_not_redis_only_warning)
+
+
+def _is_not_redis_only_warning(record: logging.LogRecord) -> bool:
+    return not str(record.msg).startswith("worker_disable_prefetch is only supported")
+
+
 def configure_task_channel(consumer: Any) -> None:
     """Choose how the channel prefetches, before the worker subscribes to its queues."""
     channel = consumer.task_consumer.channel._channel
     is_default = consumer.connection.transport_options.get("read_ahead") is None
-    if is_default and consumer.prefetch_multiplier == 1 and is_prefork(consumer.controller):
+    if consumer.app.conf.get("worker_disable_prefetch"):
+        channel._count_begun()
+    elif is_default and consumer.prefetch_multiplier == 1 and is_prefork(consumer.controller):
         channel._read_ahead_of_short_tasks()

@@ -25,7 +25,11 @@ from kombu_transport.worker.cancellation import CANCELLATION_PATCHES, add_is_can
 from kombu_transport.worker.gossip_pacing import pace_heartbeats
 from kombu_transport.worker.outbox_thread import OutboxThread
 from kombu_transport.worker.pending_results import wait_for_pending
-from kombu_transport.worker.prefetch import configure_task_channel, is_prefork
+from kombu_transport.worker.prefetch import (
+    apply_disable_prefetch,
+    configure_task_channel,
+    is_prefork,
+)
 from kombu_transport.worker.report import Report, connection_of, uses_raftmq
 
 logger = logging.getLogger(__name__)
@@ -114,6 +118,7 @@ def _patch_worker(consumer: Any) -> list[str]:
     if not (missing := missing_names(patches, app=consumer.app, consumer=consumer)):
         consumer.raftmq = Lifecycle(consumer)
         install(patches, app=consumer.app, consumer=consumer)
+        apply_disable_prefetch(consumer)
     return missing
 
 

@@ -62,7 +62,9 @@ def _option(field: msgspec.structs.FieldInfo) -> tuple[str, str]:
         unit, default = "s", int(default) if default == int(default) else default
     elif field.type is int:
         unit = UNITS[field.name]
-    return unit, f"`{default}`" if field.type in (bool, str) and default != "" else _plain(default)
+    return unit, f"`{default}`" if field.type in (bool, str, object) and default != "" else _plain(
+        default
+    )
 
 
 def _plain(default: Any) -> str:

@@ -76,6 +76,14 @@ class Channel:
         """Read ahead by the rules of `ShortTasks`. Call this before starting any consumer."""
         self._window.ahead.short = ShortTasks()
 
+    def _drain_in_order(self) -> None:
+        """Prefer the queues of earlier consumers. Call this before starting any consumer."""
+        self._window.ranks = {}
+
+    def _count_begun(self) -> None:
+        """Let messages keep their prefetch slots from `begin` to `end`, and never read ahead."""
+        self._window.counts_begun = True
+
     def _free_slot(self, delivery: Delivery) -> None:
         """Let a buffered message take the slot of a finished one that is not settled yet."""
         self._io.submit(self._consuming.handover.free_slot, delivery)

@@ -100,6 +100,9 @@ class ConsumerManager(SessionComponent):
         self.consumers[consumer.id] = consumer
         if not consumer.no_ack:
             consumer.credit = consumer.window.join()
+            if (ranks := consumer.window.ranks) is not None:
+                # A queue keeps its rank if it is deleted and its consumer is started again.
+                consumer.credit.rank = ranks.setdefault(consumer.queue, consumer.id)
             self._windows[consumer.window] = None
         self._subscribe(consumer, call)
 
@@ -113,6 +116,8 @@ class ConsumerManager(SessionComponent):
             call.resolve()
             return
         self._leave_window(consumer)
+        if consumer.window.ranks:
+            consumer.window.ranks.pop(consumer.queue, None)
         if consumer.cancel is not None:
             Barrier(call, [consumer.cancel])
             return
@@ -157,7 +162,11 @@ class ConsumerManager(SessionComponent):
             del checkouts.held[id]
             consumer = delivery.consumer
             credit = consumer.credit
-            if credit is not None:
+            keeps_slot = outcome == _BEGUN and consumer.window.counts_begun and delivery._has_slot
+            if credit is not None and keeps_slot:
+                credit.begun.add(delivery)
+                self._send_window(consumer)  # before the settlement, or the shard would refill it
+            elif credit is not None:
                 self.handover.free_slot(delivery, outcome == _ACK)
                 consumer.window.settle(credit)
             if checkouts.lost:
@@ -167,7 +176,7 @@ class ConsumerManager(SessionComponent):
             checkouts.settling[id] = (outcome, delivery.message.count)
             if delivery.end and outcome != _BEGUN:
                 self._ends[checkouts, id] = delivery.end
-            key = (consumer, checkouts, outcome)
+            key = (None if keeps_slot else consumer, checkouts, outcome)
             ids = settling.get(key)
             if ids is None:
                 settling[key] = [id]
@@ -176,6 +185,7 @@ class ConsumerManager(SessionComponent):
 
     def end(self, delivery: Delivery, outcome: int = _ENDED) -> None:
         """Queue the final settlement of a message that was acknowledged early with `BEGUN`."""
+        self.handover.free_slot(delivery)
         checkouts, id = delivery.checkouts, delivery.message.id
         if not checkouts.lost:
             checkouts.settling[id] = (outcome, delivery.message.count)
@@ -202,6 +212,7 @@ class ConsumerManager(SessionComponent):
         elif not delivery.checkouts.lost:
             self._release(delivery.checkouts, delivery.message)
         self._send_instead(lambda seq: p.HoldMessage(seq, *_delivery_identity(delivery), hold_ms))
+        self.handover.free_slot(delivery)
         self.handover.stop_read_ahead(delivery.consumer.window)  # the key may have buffered tasks
 
     def decline(self, delivery: Delivery, task: str, cause: int, wait_ms: int) -> None:
@@ -356,7 +367,7 @@ class ConsumerManager(SessionComponent):
         if credit is not None:
             self.handover.note_arrival(window, message)
             if not window.admit_delivery(credit):
-                self._release(checkouts, message)
+                self._release(checkouts, message, consumer if window.is_ordered else None)
                 return
         delivery = Delivery(consumer, checkouts, message)
         checkouts.held[id] = delivery
@@ -390,13 +401,21 @@ class ConsumerManager(SessionComponent):
             view.behind[checkouts.queue, message.id] = message
         return outcome == _REQUEUE and message.count > count
 
-    def _release(self, checkouts: QueueCheckouts, message: p.MessageDelivery | p.Fetched) -> None:
+    def _release(
+        self,
+        checkouts: QueueCheckouts,
+        message: p.MessageDelivery | p.Fetched,
+        consumer: Consumer | None = None,
+    ) -> None:
         """Return a message to its queue without delivering it to the application.
 
-        The message must not have been counted toward the prefetch limit.
+        The message must not have been counted toward the prefetch limit. If `consumer` is given,
+        the release counts among its unconfirmed settlements.
         """
+        if consumer is not None and consumer.credit is not None:
+            consumer.credit.settling += 1
         checkouts.settling[message.id] = (_RELEASE, message.count)
-        self._settling.setdefault((None, checkouts, _RELEASE), []).append(message.id)
+        self._settling.setdefault((consumer, checkouts, _RELEASE), []).append(message.id)
 
     # --- gaps -----------------------------------------------------------------------------
 
@@ -671,7 +690,7 @@ class ConsumerManager(SessionComponent):
             return
         if consumer.window_seq:
             self._sender.forget(consumer.window_seq)
-        shard, window = checkouts.shard, credit.window
+        shard, window = checkouts.shard, max(0, credit.window - len(credit.begun))
 
         def on_response(_: object) -> None:
             if consumer.window_seq == seq:

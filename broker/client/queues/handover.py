@@ -71,6 +71,9 @@ class Handover:
         window, message = delivery.consumer.window, delivery.message
         window.active -= 1
         window.dirty = True
+        credit = delivery.consumer.credit
+        if credit is not None and delivery in credit.begun:
+            self.send_windows(window.end_begun(credit, delivery))
         if (short := window.ahead.short) is not None:
             assert isinstance(message, MessageDelivery)
             if has_run and _may_wait_behind_task(message):
@@ -88,10 +91,11 @@ class Handover:
 
     def due_ms(self, window: ChannelWindow) -> int | None:
         """Return when `advance` must run for a channel that is reading ahead."""
-        ahead, soon_ms = window.ahead, self.clock() + ACK_DELAY_MS
-        if ahead.short is not None:
-            return max(soon_ms, _deadline_ms(window, ahead.short))  # a gap can delay the stop
-        return soon_ms if ahead.kept else None
+        ahead, now_ms = window.ahead, self.clock()
+        if ahead.short is None:
+            return now_ms + ACK_DELAY_MS if ahead.kept else None
+        deadline_ms = _deadline_ms(window, ahead.short)
+        return deadline_ms if deadline_ms > now_ms else now_ms + ACK_DELAY_MS  # delayed by a gap
 
     def stop_read_ahead(self, window: ChannelWindow) -> None:
         """Stop reading ahead and release the buffered messages."""
@@ -163,7 +167,9 @@ class Handover:
         )
 
     def _may_start(self, window: ChannelWindow) -> bool:
-        """Return whether extra messages cannot overtake any that were lost or released."""
+        """Return whether the channel allows extra messages, and they would overtake no others."""
+        if window.is_ordered or window.counts_begun:
+            return False
         if any(credit.ending for credit in window.credits) or not self._may_release(window):
             return False
         # Several consumers bounce messages all the time, and so have no strict order to preserve.

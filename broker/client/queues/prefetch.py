@@ -33,6 +33,10 @@ hysteresis lets two backlogged queues stabilize at limit/2 each without per-mess
 if one queue drains, the other gets its slots within one round trip. With no operations pending, no
 slot is reserved and `rebalance` reopens closed windows, so no consumer starves.
 
+With `ranks`, one rule replaces fair shares: the first consumer whose queue may have a backlog gets
+every unreserved slot, and the windows of all later ones are closed. The window of an empty queue
+stays open, so a delivery or a bounce reveals its next message.
+
 The application never has more than `limit` messages, even while a shard uses a stale window.
 Read-ahead raises the amount that these rules divide from `limit` to `capacity`; see `handover.py`.
 """
@@ -53,13 +57,16 @@ UNLIMITED = 10_000
 class ConsumerCredit:
     """One consumer's share of its channel's prefetch window."""
 
-    window: int  #: the latest window sent to the shard
+    window: int  #: the latest window sent to the shard, plus the number of `begun` messages
     held: int = 0  #: messages admitted and not yet settled
     settling: int = 0  #: settlements that the broker has not confirmed
     raising: bool = True  #: a window increase is not yet confirmed
     waiting: bool = False  #: the window is closed and the consumer is waiting for a slot
     ending: bool = False  #: read-ahead has stopped, but the shard may still use the larger window
     left: bool = False
+    rank: int = 0  #: see `ChannelWindow.ranks`
+    begun: set[object] = field(default_factory=set)
+    """Deliveries that still count as `held`, but that the shard has stopped counting."""
 
 
 @dataclass(slots=True, eq=False)
@@ -79,6 +86,8 @@ class ChannelWindow:
     credits: list[ConsumerCredit] = field(default_factory=list)
     dirty: bool = False  #: `rebalance` may need to adjust windows
     bounces: int = 0  #: number of deliveries returned for exceeding the limit, for diagnostics
+    ranks: dict[str, int] | None = None  #: if set, queues with a lower rank are drained first
+    counts_begun: bool = False  #: a message acknowledged with `BEGUN` keeps its slot until it ends
     _waiting: deque[ConsumerCredit] = field(default_factory=deque)
 
     @property
@@ -95,6 +104,11 @@ class ChannelWindow:
     def may_read_ahead(self) -> bool:
         """Whether the channel has a single consumer and a limit small enough for read-ahead."""
         return len(self.credits) == 1 and self.limit < READ_AHEAD_MESSAGES
+
+    @property
+    def is_ordered(self) -> bool:
+        """Whether some of the channel's consumers take precedence over others."""
+        return self.ranks is not None and len(self.credits) > 1
 
     def join(self) -> ConsumerCredit:
         """Add a consumer and return its initial share of the prefetch limit."""
@@ -136,6 +150,16 @@ class ChannelWindow:
         assert credit.settling >= count
         credit.settling -= count
         self.dirty = True
+
+    def end_begun(self, credit: ConsumerCredit, delivery: object) -> list[ConsumerCredit]:
+        """Stop counting one of a consumer's `begun` messages, and return the shares to send."""
+        credit.begun.remove(delivery)
+        self.settle(credit)
+        self.settle_confirmed(credit, 1)
+        if credit.left or credit.waiting:
+            return []
+        credit.raising = True
+        return [credit]
 
     def window_confirmed(self, credit: ConsumerCredit) -> None:
         """Record that the broker has confirmed the consumer's latest window."""
@@ -184,6 +208,8 @@ class ChannelWindow:
         The caller must send the window updates in the order returned.
         """
         self.dirty = False
+        if self.is_ordered:
+            return self._rebalance_in_order()
         if (
             len(self.credits) == 1
             and not self._waiting
@@ -200,6 +226,29 @@ class ChannelWindow:
         cut = [credit for credit in self.credits if credit.window != told[id(credit)]]
         raised = self._distribute_free_slots()
         return cut + [credit for credit in raised if credit not in cut]
+
+    def _rebalance_in_order(self) -> list[ConsumerCredit]:
+        before = {credit: credit.window for credit in self.credits}
+        self._close_bounced_windows()
+        first = None
+        for credit in sorted(self.credits, key=lambda credit: credit.rank):
+            if first is not None:
+                self._cut(credit, 0)
+            elif credit.held + _reserved_slots(credit) >= credit.window:
+                first = credit
+        cut = [credit for credit in self.credits if credit.window != before[credit]]
+        if first is None or (spare := self._spare_slots()) <= 0:
+            return cut
+        if first.waiting and first.settling:
+            # A message that returns before its release is confirmed is ignored as a possible
+            # duplicate, which would make its queue appear empty.
+            return cut
+        self._stop_waiting(first)
+        self._open(first, _reserved_slots(first) + spare)
+        return cut if first in cut else [*cut, first]
+
+    def _spare_slots(self) -> int:
+        return self.capacity - self.unsettled - sum(map(_reserved_slots, self.credits))
 
     def _bounce(self, credit: ConsumerCredit) -> None:
         self.bounces += 1
@@ -242,7 +291,7 @@ class ChannelWindow:
                 self._cut(credit, fair)
 
     def _distribute_free_slots(self) -> list[ConsumerCredit]:
-        spare = self.capacity - self.unsettled - sum(map(_reserved_slots, self.credits))
+        spare = self._spare_slots()
         raised: list[ConsumerCredit] = []
         while spare > 0 and self._waiting:
             amount = max(1, spare // len(self._waiting))

@@ -126,11 +126,12 @@ STEP = st.tuples(
 
 @pytest.mark.slow
 @settings(max_examples=300)
-@given(st.integers(1, 9), st.integers(1, 5), st.lists(STEP, max_size=80))
+@given(st.integers(1, 9), st.integers(1, 5), st.lists(STEP, max_size=80), st.booleans())
 def test_window_never_exceeds_limit_or_stalls(
-    limit: int, consumers: int, steps: list[tuple[str, int, int]]
+    limit: int, consumers: int, steps: list[tuple[str, int, int]], is_ordered: bool
 ) -> None:
     world = World(limit, consumers)
+    world.window.ranks = {} if is_ordered else None
     for what, which, amount in steps:
         number = which % consumers
         shard = world.shards[number]

@@ -1,0 +1,210 @@
+"""Tests of which task a free process gets, and when, with real shards on a simulated clock."""
+
+from __future__ import annotations
+
+from collections import deque
+
+import pytest
+
+from broker.client.queues.deliveries import Delivery
+from broker.client.queues.read_ahead import ShortTasks
+from broker.queues.machine import QueueMachine
+from broker.wire import commands as cmd
+from broker.wire.commands import Outcome
+from tests.broker.client.model import Broker
+
+COMMIT_MS = 4
+LONG_MS = 60_000
+
+
+class Pool(Broker):
+    """A worker with one prefetch slot per process. Its client runs only when woken or due."""
+
+    def __init__(self, processes: int, *backlogs: int, is_ordered: bool = False) -> None:
+        super().__init__(len(backlogs), processes)
+        self.window.ahead.short = ShortTasks()
+        self.window.ranks = {} if is_ordered else None
+        self.run_ms = lambda number: 10
+        self.result_ms = COMMIT_MS
+        self.acks_early = self.sends_successors = False
+        self.started: list[Delivery] = []
+        self.running: dict[Delivery, int] = {}
+        self.finished: deque[tuple[int, Delivery]] = deque()
+        self.extra_max = 0
+        for number, count in enumerate(backlogs):
+            self.fill(number, count)
+            self.consume(number)
+        self.turn()
+
+    def fill(self, number: int, count: int) -> None:
+        for _ in range(count):
+            self.publish(number)
+        self.turn()
+
+    def in_flight(self) -> int:
+        return sum(s.machine[QueueMachine].view.counts(self.uid(s.number))[1] for s in self.shards)
+
+    def run(self, duration_ms: int) -> list[str]:
+        """Advance the clock, and return the queues of the tasks that started."""
+        before = len(self.started)
+        for _ in range(duration_ms):
+            due_ms = self.core.due_ms()
+            self.now_ms += 1
+            if due_ms is not None and due_ms <= self.now_ms:
+                self.turn()
+            for shard in self.shards:
+                if (self.now_ms + shard.number) % COMMIT_MS == 0 and shard.to:
+                    shard.apply(10_000)
+                    self.deliver_replies(shard.number, 10_000)
+                    self.turn()
+            self._finish_tasks()
+            self._start_tasks()
+            self.extra_max = max(self.extra_max, self.window.ahead.extra)
+        return [each.queue for each in self.started[before:]]
+
+    def _finish_tasks(self) -> None:
+        consuming = self.core.consuming
+        for delivery in [each for each, end_ms in self.running.items() if end_ms <= self.now_ms]:
+            del self.running[delivery]
+            if self.sends_successors:
+                self.publish(0)
+            if self.acks_early:
+                consuming.end(delivery)
+            else:
+                consuming.handover.free_slot(delivery)
+                self.finished.append((self.now_ms, delivery))
+            self.turn()
+        while self.finished and self.finished[0][0] + self.result_ms <= self.now_ms:
+            consuming.settle((self.finished.popleft()[1],), Outcome.ACK)
+            self.turn()
+
+    def _start_tasks(self) -> None:
+        self.take_events()
+        while self.hands and len(self.running) < self.window.limit:
+            delivery = self.hands.pop(0)
+            assert not delivery.redelivered
+            self.running[delivery] = self.now_ms + self.run_ms(len(self.started))
+            self.started.append(delivery)
+            if self.acks_early:
+                self.core.consuming.settle((delivery,), Outcome.BEGUN)
+                self.turn()
+        if self.window.counts_begun or not self.acks_early:
+            assert not self.hands, "the worker received a task without having a free process"
+
+
+@pytest.mark.parametrize("backlogs", [(400,), (300, 300), (0, 400), (400, 0, 0)], ids=str)
+@pytest.mark.parametrize("processes", [1, 2, 4])
+def test_processes_do_not_wait_between_short_tasks(processes, backlogs) -> None:
+    pool = Pool(processes, *backlogs)
+    pool.run(400)
+    queues = pool.run(500)
+    assert len(queues) == 50 * processes
+    for number, backlog in enumerate(backlogs):
+        assert not backlog or queues.count(f"q{number}") >= len(queues) // 4
+
+
+@pytest.mark.parametrize("chains", [4, 50])
+def test_processes_do_not_wait_between_steps_of_chains(chains) -> None:
+    pool = Pool(2, chains)
+    pool.sends_successors = True
+    pool.run(200)
+    assert len(pool.run(500)) == 100
+
+
+@pytest.mark.parametrize("backlogs", [(150,), (75, 75)], ids=str)
+@pytest.mark.parametrize("every", [13, 20, 31])
+def test_no_task_stays_in_worker_that_fills_up_with_long_tasks(backlogs, every) -> None:
+    pool, waited_ms = Pool(4, *backlogs), {}
+    pool.run_ms = lambda number: LONG_MS if number % every == every - 1 else 10
+    for _ in range(1500):
+        pool.run(1)
+        waited_ms.update({each: waited_ms.get(each, 0) + 1 for each in pool.window.ahead.kept})
+    assert 30 < max(waited_ms.values()) <= 50
+    assert (len(pool.started), pool.in_flight()) == (4 * every, 4)
+
+
+def test_idle_worker_gets_tasks_that_were_buffered_behind_long_one() -> None:
+    pool = Pool(1, 22)
+    pool.run_ms = lambda number: LONG_MS if number == 19 else 10
+    while len(pool.started) < 20:
+        pool.run(1)
+    pool.run(3 * COMMIT_MS)
+    assert len(pool.window.ahead.kept) == 2
+    (shard,), taken = pool.shards, []
+    shard.to.append(cmd.Subscribe(8, 1, 0, 99, pool.uid(0), 2))
+    shard.apply(1)
+    shard.back.clear()
+    pool.deliver_replies = lambda *_: taken.extend(
+        (each.payload, each.count) for each in shard.back if getattr(each, "consumer", 0) == 99
+    )
+    pool.run(50)
+    assert taken == [(b"20", 1), (b"21", 1)]
+
+
+def test_finished_tasks_with_stuck_results_are_bounded() -> None:
+    pool = Pool(2, 100)
+    pool.run(200)
+    pool.result_ms = LONG_MS
+    pool.run(1000)
+    assert len(pool.finished) == pool.in_flight() == 6
+    pool.result_ms = COMMIT_MS
+    pool.run(1000)
+    assert [int(each.payload) for each in pool.started] == list(range(100))
+    assert (pool.in_flight(), pool.window.active, pool.window.ahead.extra) == (0, 0, 0)
+
+
+@pytest.mark.parametrize(
+    ("run_ms", "acks_early", "expected"), [(39, False, True), (40, False, False), (9, True, False)]
+)
+def test_only_short_late_acknowledged_tasks_are_read_ahead(run_ms, acks_early, expected) -> None:
+    pool = Pool(2, 50)
+    pool.run_ms, pool.acks_early = lambda number: run_ms, acks_early
+    pool.run(600)
+    assert bool(pool.extra_max) == expected
+
+
+def test_worker_without_backlog_does_not_read_ahead() -> None:
+    pool = Pool(2, 0)
+    for _ in range(30):
+        pool.fill(0, 1)
+        pool.run(15)
+    assert (len(pool.started), pool.extra_max) == (30, 0)
+
+
+def test_buffered_tasks_do_not_start_while_disconnected() -> None:
+    pool = Pool(2, 100)
+    pool.run(200)
+    while not pool.window.ahead.kept:
+        pool.run(1)
+    pool.shards[0].to.clear()
+    pool.core.link_lost()
+    assert pool.run(30) == []
+    pool.lose_link()
+    pool.run(1000)
+    assert len(pool.started) == 100
+
+
+@pytest.mark.parametrize("acks_early", [False, True])
+@pytest.mark.parametrize("processes", [1, 2, 5])
+def test_ordered_queues_are_drained_first_to_last(processes, acks_early) -> None:
+    pool = Pool(processes, 0, 0, 200, is_ordered=True)
+    pool.acks_early = pool.window.counts_begun = acks_early
+    pool.run_ms = lambda number: 10 + number % 7
+    assert len(pool.run(200)) >= 7 * processes
+    pool.fill(0, 30)
+    pool.fill(1, 30)
+    pool.run(2 * COMMIT_MS)  # slots that were already offered to a later queue
+    queues = pool.run(8000)
+    assert queues == sorted(queues)
+    assert (len(pool.started), pool.extra_max) == (260, 0)
+
+
+@pytest.mark.parametrize("backlogs", [(60,), (30, 30), (0, 60)], ids=str)
+@pytest.mark.parametrize("processes", [1, 3])
+def test_started_tasks_keep_their_slots_if_prefetch_is_disabled(processes, backlogs) -> None:
+    pool = Pool(processes, *backlogs)
+    pool.acks_early = pool.window.counts_begun = True
+    queues = pool.run(1500 // processes)
+    assert len(queues) == 60
+    assert len(set(queues[:10])) == sum(map(bool, backlogs))
+    assert len(backlogs) > 1 or pool.window.bounces == 0
