@@ -16,11 +16,13 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable
 from enum import IntEnum
+from functools import partial
 from typing import Any, Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from kombu_transport.runtime import shared_memory
 from kombu_transport.runtime.shared_memory import RESULT_SLOTS
+from kombu_transport.worker.delayed_calls import DelayedCalls
 
 logger = logging.getLogger(__name__)
 
@@ -55,7 +57,8 @@ class _PendingTask(NamedTuple):
     place: int
     since: float
     settle: Callable[[WriteOutcome], None]
-    poll_s: float
+    on_overdue: Callable[[], None] | None
+    is_overdue: bool = False
 
 
 class _Marks:
@@ -69,6 +72,7 @@ class _Marks:
     wakeup: threading.Event | None = None  #: wakes the polling thread
     owners: WeakValueDictionary[int, Any] = WeakValueDictionary()  # noqa: RUF012  by slot
     numbers = itertools.count()
+    blocking = DelayedCalls("raftmq-result-checks")  #: runs callbacks that use the backend
 
 
 def reserve_slot(owner: object) -> int | None:
@@ -86,6 +90,8 @@ def reserve_slot(owner: object) -> int | None:
 
 def result_slot(context: Any) -> int | None:
     """Return the slot of the run with this Celery request context, if it has one."""
+    if shared_memory.current is None:  # a spawned process may have failed to map it
+        return None
     place: int | None = (context.properties or {}).get(SLOT_PROPERTY)
     return place
 
@@ -113,13 +119,19 @@ def is_stored(place: int | None) -> bool:
 
 
 def when_done(
-    place: int | None, settle: Callable[[WriteOutcome], None], poll_s: float = POLL_INTERVAL_S
+    place: int | None,
+    settle: Callable[[WriteOutcome], None],
+    on_overdue: Callable[[], None] | None = None,
 ) -> None:
-    """Call `settle` with the outcome of a finished run's writes, in any thread."""
+    """Call `settle` with the outcome of a finished run's writes, in any thread.
+
+    `on_overdue` makes the wait urgent. It is called once if there is no outcome after
+    `LIVENESS_CHECK_S`, and never concurrently with `settle`.
+    """
     if place is None or is_stored(place):
         settle(WriteOutcome.STORED)
         return
-    _Marks.waiting.append(_PendingTask(place, time.monotonic(), settle, poll_s))
+    _Marks.waiting.append(_PendingTask(place, time.monotonic(), settle, on_overdue))
     if _Marks.wakeup is None:
         _Marks.wakeup = threading.Event()
         threading.Thread(
@@ -132,14 +144,15 @@ def when_done(
 def wait_for_pending() -> None:
     """Wait up to `STOP_S` seconds for pending results before the worker disconnects."""
     until = time.monotonic() + STOP_S
-    while _Marks.waiting and time.monotonic() < until:
+    while (_Marks.waiting or _Marks.blocking) and time.monotonic() < until:
         time.sleep(POLL_INTERVAL_S)
 
 
 def _poll_pending(wanted: threading.Event) -> None:
     waiting = _Marks.waiting
     while wanted.wait():
-        time.sleep(waiting[-1].poll_s if waiting else 0)
+        if waiting:
+            time.sleep(URGENT_POLL_S if waiting[-1].on_overdue else POLL_INTERVAL_S)
         wanted.clear()
         for _ in range(len(waiting)):
             if (later := _try_to_finish(waiting[0])) is not None:
@@ -157,10 +170,16 @@ def _try_to_finish(task: _PendingTask) -> _PendingTask | None:
         if now - task.since < LIVENESS_CHECK_S:
             return task
         if _is_alive(pid):
-            return task._replace(since=now, poll_s=POLL_INTERVAL_S)
+            if task.on_overdue is not None:
+                _Marks.blocking.add(0, task.on_overdue)
+                task = task._replace(on_overdue=None, is_overdue=True)
+            return task._replace(since=now)
         pids[task.place] = pid = WriteOutcome.UNKNOWN
+    if task.is_overdue or pid != WriteOutcome.STORED:
+        _Marks.blocking.add(0, partial(task.settle, WriteOutcome(pid)))
+        return None
     try:
-        task.settle(WriteOutcome(pid))
+        task.settle(WriteOutcome.STORED)
     except Exception:  # the other tasks must still be settled
         logger.exception("Cannot settle the message of a finished task")
     return None

@@ -12,6 +12,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import datetime
 from functools import cache, partial
 from typing import Any, Final
@@ -27,7 +28,7 @@ from kombu.utils.imports import symbol_by_name
 
 from broker.errors import RaftMQError
 from broker.wire.task_ends import CRASH_ERROR, EndState
-from kombu_transport.errors import BrokerUnavailable
+from kombu_transport.errors import BrokerUnavailable, ResultsUnavailable
 from kombu_transport.publishing.argument_policy import redact_headers
 from kombu_transport.runtime.shutdown import is_shutting_down
 from kombu_transport.runtime.thread_state import renewed_connections
@@ -52,7 +53,6 @@ from kombu_transport.worker.lifecycle import Lifecycle
 from kombu_transport.worker.outcome_claims import claim_key, is_contestable
 from kombu_transport.worker.pending_results import (
     SLOT_PROPERTY,
-    URGENT_POLL_S,
     WriteOutcome,
     is_stored,
     reserve_slot,
@@ -351,7 +351,7 @@ class TrackedRequest(Request):
             return
         self.acknowledged = True
         self.message._free_slot()
-        when_done(self._result_slot, self._acknowledge_after_write, URGENT_POLL_S)
+        when_done(self._result_slot, self._acknowledge_after_write, self._acknowledge_if_stored)
 
     def _record_from_result(self) -> None:
         """Add a run to the task history from its stored result, if the run bypassed the pool.
@@ -411,7 +411,18 @@ class TrackedRequest(Request):
         elif not is_shutting_down():  # otherwise, the next worker finalizes it
             self._finalize(Reason.RESULT_LOST)
 
+    def _acknowledge_if_stored(self) -> None:
+        """Ask the cluster, because a process cannot report a confirm while a task holds the GIL."""
+        with suppress(ResultsUnavailable):
+            if (
+                not is_stored(self._result_slot)
+                and (own_result(self) or {}).get("status") == states.SUCCESS
+            ):
+                self.message.finish()
+
     def _acknowledge_after_write(self, outcome: WriteOutcome) -> None:
+        if self.message.acknowledged:
+            return
         if outcome is WriteOutcome.REJECTED:
             self.acknowledged = False
             self._finalize(Reason.RESULT_REJECTED)

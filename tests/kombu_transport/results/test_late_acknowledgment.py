@@ -101,9 +101,11 @@ def test_rejected_result_fails_task_and_keeps_it(tmp_path, monkeypatch, caplog):
             assert (runs, unsettled(cluster, "celery.failed")) == ([1], 1)
 
 
-@pytest.mark.parametrize("is_stored", [False, True])
-def test_task_of_killed_process_runs_again_only_if_result_was_lost(
-    single, link, tmp_path, is_stored
+@pytest.mark.parametrize(
+    ("fault", "is_stored"), [("kill", False), ("kill", True), ("suspend", True)]
+)
+def test_task_of_failed_process_runs_again_only_if_result_was_lost(
+    single, link, tmp_path, fault, is_stored
 ):
     path = tmp_path / "lines"
     settings = {
@@ -124,12 +126,13 @@ def test_task_of_killed_process_runs_again_only_if_result_was_lost(
         eventually(lambda: child.status() == psutil.STATUS_SLEEPING, 20, "an idle process")
         eventually(lambda: result.ready() == is_stored, 30, "the write")
         assert unsettled(single, queue) == 1
-        child.kill()
+        getattr(child, fault)()
         link.cut()
         link.restore()
         assert result.get(timeout=60) == 7
         eventually(lambda: not unsettled(single, queue), 30, "the acknowledgment")
         assert len(lines_of(path)) == (1 if is_stored else 2)
+        worker.kill()
 
 
 @pytest.mark.long

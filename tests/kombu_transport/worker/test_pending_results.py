@@ -3,6 +3,7 @@
 import queue
 
 import pytest
+from celery.app.task import Context
 
 from kombu_transport.runtime import shared_memory
 from kombu_transport.worker import pending_results as pending
@@ -46,3 +47,10 @@ def test_outcome_of_write_is_not_hidden_by_other_confirms(outcome):
     pending.mark(run.slot, -1)
     pending.when_done(run.slot, settled.put)
     assert settled.get(timeout=10) is outcome
+
+
+def test_process_without_shared_memory_ignores_its_slot():
+    context = Context(properties={pending.SLOT_PROPERTY: 0})
+    assert pending.result_slot(context) == 0
+    shared_memory.current = None
+    assert pending.result_slot(context) is None
