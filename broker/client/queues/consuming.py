@@ -170,7 +170,7 @@ class ConsumerManager(SessionComponent):
                 self.handover.free_slot(delivery, outcome == _ACK)
                 consumer.window.settle(credit)
             if checkouts.lost:
-                if credit is not None:
+                if credit is not None and not keeps_slot:
                     consumer.window.settle_confirmed(credit, 1)
                 continue
             checkouts.settling[id] = (outcome, delivery.message.count)
@@ -657,8 +657,8 @@ class ConsumerManager(SessionComponent):
             consumer.cancel.resolve()
 
     def _forget_consumer(self, consumer: Consumer) -> None:
+        self._leave_window(consumer)  # may send windows, which looks up the consumer
         self.consumers.pop(consumer.id, None)
-        self._leave_window(consumer)
         if consumer.window_seq:
             self._sender.forget(consumer.window_seq)
         if consumer.checkouts is not None:

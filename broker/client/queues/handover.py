@@ -20,7 +20,7 @@ from broker.client.queues.deliveries import (
 )
 from broker.client.queues.events import Events
 from broker.client.queues.prefetch import ChannelWindow, ConsumerCredit
-from broker.client.queues.read_ahead import READ_AHEAD_MESSAGES, ShortTasks
+from broker.client.queues.read_ahead import READ_AHEAD_MESSAGES, SHORT_PAUSE_MS, ShortTasks
 from broker.protocol import MEMORY_SHARD, MessageDelivery
 from broker.wire.commands import Outcome
 
@@ -41,6 +41,7 @@ class Handover:
         ahead = window.ahead
         if ahead.short is not None:
             if not _may_wait_behind_task(message):
+                ahead.short.paused_until_ms = self.clock() + SHORT_PAUSE_MS
                 self.stop_read_ahead(window)
             elif message.has_backlog or window.unsettled >= window.limit:
                 # A small backlog, such as that of a few chains, fits into the window entirely.
@@ -122,7 +123,7 @@ class Handover:
                 self.stop_read_ahead(window)
             return
         self._fill_slots(window)
-        wanted = short.wanted(window.limit)
+        wanted = short.wanted(window.limit) if now_ms >= short.paused_until_ms else 0
         if wanted > extra and (extra or self._may_start(window)):
             short.backlog_ms = now_ms
             self.send_windows(window.extend(wanted))

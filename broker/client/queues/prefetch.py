@@ -301,15 +301,21 @@ class ChannelWindow:
             raised.append(credit)
         if spare > 0:
             at_end = sorted(
-                (credit for credit in self.credits if credit.held >= credit.window),
+                (credit for credit in self.credits if self._has_full_window(credit)),
                 key=lambda credit: credit.held,
             )
             for rank, credit in enumerate(at_end):
                 if spare <= 0:
                     break
-                spare -= self._open(credit, max(1, spare // (len(at_end) - rank)))
+                amount = max(1, spare // (len(at_end) - rank))
+                self._open(credit, _reserved_slots(credit) + amount)
+                spare -= amount
                 raised.append(credit)
         return raised
+
+    def _has_full_window(self, credit: ConsumerCredit) -> bool:
+        # During read-ahead, a busy consumer nearly always has unconfirmed settlements.
+        return credit.held + (credit.settling if self.ahead.extra else 0) >= credit.window
 
     def _open(self, credit: ConsumerCredit, amount: int) -> int:
         credit.window = credit.held + amount

@@ -32,6 +32,8 @@ SHORT_RUNS = 8
 SHORT_WAIT_MS_MAX = 50
 """Maximum time for which `ShortTasks` lets a task stay buffered."""
 SHORT_EXTRA_MAX = 64
+SHORT_PAUSE_MS = 50
+"""Time without read-ahead in which a bounced message that may not be buffered can return."""
 
 
 @dataclass(slots=True, eq=False)
@@ -44,6 +46,7 @@ class ShortTasks:
     """
 
     backlog_ms: int = 0  #: time of the last sign of a backlog
+    paused_until_ms: int = 0
     _streak: int = 0
     _finished_ms: deque[int] = field(default_factory=lambda: deque(maxlen=SHORT_EXTRA_MAX))
 

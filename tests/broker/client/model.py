@@ -270,6 +270,14 @@ class Broker:
             return Fetched(*fields)
         return answer
 
+    def cancel_at_broker(self, which: int) -> None:
+        """Unsubscribe a consumer so that `ConsumerManager` learns of it only from the shard."""
+        consumer = self.consumers[which % len(self.consumers)]
+        if consumer.checkouts is not None:
+            shard = self.shards[consumer.checkouts.shard - 1]
+            self.core.sender.send(lambda seq: Cancel(seq, shard.number + 1, consumer.id))
+            shard.back.append(Cancelled(consumer.id))
+
     def lose_leader(self, number: int) -> None:
         shard = self.shards[number]
         shard.to.clear()

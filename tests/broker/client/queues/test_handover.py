@@ -6,8 +6,11 @@ from collections import deque
 
 import pytest
 
+from broker.client.queues import handover
 from broker.client.queues.deliveries import Delivery
+from broker.client.queues.prefetch import ChannelWindow
 from broker.client.queues.read_ahead import ShortTasks
+from broker.client.session.calls import Call
 from broker.queues.machine import QueueMachine
 from broker.wire import commands as cmd
 from broker.wire.commands import Outcome
@@ -139,6 +142,45 @@ def test_idle_worker_gets_tasks_that_were_buffered_behind_long_one() -> None:
     )
     pool.run(50)
     assert taken == [(b"20", 1), (b"21", 1)]
+
+
+def test_large_task_of_second_queue_interrupts_read_ahead_once(monkeypatch) -> None:
+    monkeypatch.setattr(handover, "AHEAD_BYTES_MAX", 4)
+    pool = Pool(32, 1000, 0)
+    pool.run_ms = lambda number: 8 + number % 5
+    pool.run(80)
+    assert pool.window.ahead.extra
+    pool.core.publish(Call(), "", "q1", False, 0, None, b"large")
+    pool.turn()
+    assert "q1" in pool.run(3 * COMMIT_MS)
+    pool.run(90)
+    assert len(pool.run(50)) >= 155  # of about 160, so read-ahead has resumed
+
+
+def test_window_grows_during_read_ahead_despite_unconfirmed_settlements() -> None:
+    window = ChannelWindow(limit=4)
+    busy, quiet = window.join(), window.join()
+    window.window_confirmed(busy)
+    window.window_confirmed(quiet)
+    for _ in range(4):
+        window.admit_delivery(busy)
+    window.settle(busy)
+    window.extend(8)
+    assert (window.rebalance(), busy.window) == ([busy], 12)
+
+
+def test_task_of_lost_queue_keeps_its_slot_until_it_ends() -> None:
+    broker = Broker(1, prefetch=1)
+    broker.window.counts_begun = True
+    broker.publish(0)
+    broker.consume(0)
+    broker.settle_down()
+    (delivery,) = broker.hands
+    delivery.checkouts.lost = True
+    broker.settle(0, Outcome.BEGUN)
+    assert broker.window.unsettled == 1
+    broker.core.consuming.end(delivery)
+    assert broker.window.unsettled == 0
 
 
 def test_finished_tasks_with_stuck_results_are_bounded() -> None:

@@ -59,6 +59,17 @@ def test_buffered_messages_arrive_after_read_ahead_is_disabled() -> None:
     check_all_come(broker)
 
 
+def test_buffered_messages_are_released_if_broker_cancels_consumer() -> None:
+    broker = begun()
+    broker.consume(0)
+    read_ahead(broker)
+    broker.cancel_at_broker(0)
+    broker.deliver_replies(0, 1)
+    assert not (broker.window.ahead.kept or broker.window.credits)
+    broker.consume(0)
+    check_all_come(broker)
+
+
 def test_no_ack_consumer_on_same_channel_gets_no_read_ahead() -> None:
     broker = begun(shards=2)
     other = Consumer(99, "q1", None, "", broker.window, no_ack=True)

@@ -12,6 +12,7 @@ import random
 
 import pytest
 
+from broker.client.queues import handover
 from broker.client.queues.read_ahead import BUFFERED_MS_MAX, ShortTasks
 from broker.queues.machine import QueueMachine
 from broker.wire.commands import Outcome
@@ -32,7 +33,8 @@ WEIGHTS = {
     "lose leader": 1,
     "lose commands": 1,
     "lose link": 1,
-    "cancel": 1,
+    "cancel": 0.5,
+    "broker cancel": 0.5,
     "consume": 1,
     "prefetch": 1,
 }
@@ -76,6 +78,8 @@ def step(broker: Broker, what: str, chance: random.Random) -> None:
             broker.lose_link()
         case "cancel":
             broker.cancel(chance.randrange(100))
+        case "broker cancel":
+            broker.cancel_at_broker(chance.randrange(100))
         case "consume":
             broker.consume(number)
         case "prefetch":
@@ -98,7 +102,8 @@ def test_read_ahead_respects_prefetch_limit() -> None:
     assert sum(map(bool, kept)) > 15
 
 
-def test_read_ahead_of_short_tasks_delivers_every_message_once() -> None:
+def test_read_ahead_of_short_tasks_delivers_every_message_once(monkeypatch) -> None:
+    monkeypatch.setattr(handover, "SHORT_PAUSE_MS", 0)  # little time passes between requeues
     kept = [run(seed, fast=True, short=True) for seed in range(15)]
     assert sum(map(bool, kept)) > 7
 
