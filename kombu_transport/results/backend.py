@@ -410,11 +410,13 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         """Store a successful result, and count the task in its chord in the same round trip.
 
         If `goes_ahead` allows it, a worker waits only until the data has been sent, not until the
-        cluster confirms it.
+        cluster confirms it. With late acknowledgment, it does not wait at all, because the task
+        would run again if the data were lost.
         """
         if self.goes_ahead(request, state):
             super().mark_as_done(task_id, result, request, store_result, state, *args, **options)
-            self.unconfirmed.wait_until_sent()
+            if not get_current_worker_task().acks_late:
+                self.unconfirmed.wait_until_sent()
         elif request is None or not request.chord:
             super().mark_as_done(task_id, result, request, store_result, state, *args, **options)
         else:

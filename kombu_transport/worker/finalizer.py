@@ -211,6 +211,7 @@ class Finalizer:
                 self._attempt(job, *arguments)
 
         message.begin()  # frees the prefetch slot while the broker keeps the message
+        message._free_slot()  # with `worker_disable_prefetch` too
         self._retries.add(delay_s, attempt_unless_redelivered)
 
     def _attempt(self, job: Finalization, reason: Reason, failures: int, deadline: float) -> None:
@@ -245,6 +246,7 @@ class Finalizer:
         was_settled, request.acknowledged = request.acknowledged, True
         if action is Action.PASS_ON:
             message.begin()
+            message._free_slot()
             self._releases.add(PASS_ON_S, message.release)
         elif action is Action.REQUEUE:
             message.reject_log_error(logger, (Exception,), requeue=True)
