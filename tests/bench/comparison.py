@@ -13,7 +13,7 @@
     crowd        1,000 clients reconnect after their node is killed
     memory       memory usage over an hour
 
-The first two parts also update the README and print the goals. To measure steady load without
+The first two parts also print the goals. To measure steady load without
 writing a page, see `python -m tests.bench.production_load --help`.
 
 The first three parts start RaftMQ (with three nodes and with one), Redis and a three-node RabbitMQ
@@ -53,7 +53,7 @@ from tests.bench import (
 )
 from tests.bench.alternation import redis_client, timed
 from tests.bench.curves import CURVES, LATENCY
-from tests.bench.figures import RATES, Comparison, Figures
+from tests.bench.figures import RATES, Comparison
 from tests.bench.locks import raftmq_pair, redis_pair
 from tests.bench.meter import machine_cpu_s, process_cpu_s
 from tests.bench.optimized_python import run_optimized
@@ -65,7 +65,6 @@ from tests.bench.workloads import WORKLOADS
 from tests.support.cluster import ROOT
 
 PROGRAM = "python -m tests.bench.comparison"
-README = ROOT / "README.md"
 SETTLE_S = 1.0
 IDLE_S = 5.0
 LOCK = "acquire and release a lock, ms"
@@ -194,24 +193,16 @@ def _write(seen: Comparison, parts: list[str], to: Path) -> None:
     if page.STEADY_BLOCK in parts and seen.steady.rounds:
         page.write_steady(seen, to)
         print(f"\n{production_report.summary(seen.steady)}")
-        _write_readme(to, page.STEADY_BLOCK, seen.steady.figures(), busy=seen.steady.busy)
     if page.CURVES_BLOCK in parts and seen.curves:
         page.write_curves(seen, to)
     if page.BLOCK in parts and seen.rows:
         page.write(seen, to)
         print("\n" + page.table(seen, ratios=False))
         print("\nPerformance relative to the first broker:\n" + page.table(seen, ratios=True))
-        _write_readme(to, page.BLOCK, seen.medians(), busy=seen.busy)
     if seen.others:
         print(f"\nOther programs used {statistics.median(seen.others):.1f} cores.")
     if seen.steady.rounds or seen.rows:
         print("\nGoals:\n" + goals.table(seen))
-
-
-def _write_readme(to: Path, block: str, rows: Figures, *, busy: bool) -> None:
-    if to == blocks.PAGE:
-        why = page.write_readme(README, block, rows, busy=busy)
-        print(f"\nThe README's table was not updated: {why}." if why else f"\nSee {README}.")
 
 
 def _measure(

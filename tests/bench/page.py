@@ -1,22 +1,15 @@
-"""Renders the broker comparison for the benchmarks page and the README."""
+"""Renders the broker comparison for the benchmarks page."""
 
 from __future__ import annotations
 
 import statistics
-from collections.abc import Callable
 from pathlib import Path
 
-from tests.bench import blocks, goals, plots, production_report
+from tests.bench import blocks, plots, production_report
 from tests.bench.curves import DEPTH, LATENCY, SPREAD
 from tests.bench.figures import (
-    IDLE_CPU,
-    LATENCIES,
-    RATES,
-    SERVER_CPU,
     Comparison,
-    Figures,
     Rounds,
-    at_rate,
     less_is_better,
     times_as_good,
 )
@@ -25,32 +18,6 @@ STEADY_BLOCK = "steady"
 BLOCK = "comparison"
 CURVES_BLOCK = "curves"
 BUSY = " (busy machine)"
-README_COLUMNS = (
-    goals.OURS,
-    goals.RABBITMQ,
-    goals.OUR_SINGLE_NODE,
-    goals.SYNCING_REDIS,
-    "Redis, no fsync",
-)
-README_STEADY_ROWS = (
-    *(at_rate(rate, figure) for rate in RATES for figure in (*LATENCIES, SERVER_CPU)),
-    IDLE_CPU,
-)
-README_ROWS = {
-    "Celery: tasks per second": "drain a queue, with results (tasks/s)",
-    "Celery: tasks per second, results ignored": "drain a queue, without results (tasks/s)",
-    "publish in batches of 100": "publish in batches of 100 (messages/s)",
-    "Celery: delay().get(), ms": "`delay().get()` latency (ms, lower is better)",
-}
-README_TABLES: dict[str, tuple[str, dict[str, str], Callable[[float], str]]] = {
-    STEADY_BLOCK: (
-        production_report.CORNER,
-        {row: row for row in README_STEADY_ROWS},
-        production_report.number,
-    ),
-    BLOCK: ("", README_ROWS, plots.number),
-}
-"""For each block of the README: its first heading, its rows' labels and its number format."""
 
 
 def table(comparison: Comparison, *, ratios: bool) -> str:
@@ -110,24 +77,6 @@ def write_steady(comparison: Comparison, page: Path) -> None:
     """Write the steady-load block."""
     text = production_report.block(comparison.steady, comparison.command, comparison.machine)
     blocks.write(page, STEADY_BLOCK, text)
-
-
-def write_readme(readme: Path, block: str, rows: Figures, *, busy: bool) -> str:
-    """Write one of the README's tables. Return the reason if it was skipped, or else ""."""
-    if busy:
-        return "the machine was busy"
-    corner, labels, number = README_TABLES[block]
-    brokers = [name for seen in rows.values() for name in seen]
-    lines = [[corner], *([label] for label in labels.values())]
-    for kind in README_COLUMNS:
-        broker = goals.named(brokers, kind)
-        lines[0].append(broker)
-        for line, row in zip(lines[1:], labels, strict=True):
-            if broker not in rows.get(row, {}):
-                return f"{row!r} of {broker} was not measured"
-            line.append(number(rows[row][broker]))
-    blocks.write(readme, block, blocks.markdown(lines))
-    return ""
 
 
 def _rounds(comparison: Comparison) -> str:

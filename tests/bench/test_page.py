@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import shutil
+import re
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -10,20 +10,19 @@ import msgspec
 import pytest
 
 from tests.bench import blocks, goals, memory, production_report, slow_disk
-from tests.bench.comparison import PARTS, README, arguments, command_of
+from tests.bench.comparison import PARTS, arguments, command_of
 from tests.bench.curves import CURVES
 from tests.bench.figures import FSYNCS, ITERATIONS, SERVER_CPU, Comparison, SteadyLoad, Window
 from tests.bench.page import (
     BLOCK,
     CURVES_BLOCK,
-    README_TABLES,
     STEADY_BLOCK,
     write,
     write_curves,
-    write_readme,
     write_steady,
 )
 from tests.bench.probed_node import Reading
+from tests.support.cluster import ROOT
 
 SVG = "{http://www.w3.org/2000/svg}"
 OURS, SINGLE, RABBITMQ = "RaftMQ, 3 nodes", "RaftMQ, 1 node", "RabbitMQ 3.10.8, 3 nodes"
@@ -174,44 +173,22 @@ def test_comparison_goals_are_judged_by_median_ratio() -> None:
     assert outcomes["publish in batches of 100"] == "not measured | | |"
 
 
-@pytest.mark.parametrize(
-    ("block", "line"),
-    [
-        (STEADY_BLOCK, "| 100 tasks/s: time to start p99, ms | 1,000 | 2.5 | 5.5 | 3.5 | 4.5 |"),
-        (BLOCK, "| publish in batches of 100 (messages/s) | 1,000 | 2.5 | 5.5 | 3.5 | 4.5 |"),
-    ],
-)
-def test_readme_update_requires_complete_results_from_idle_machine(
-    tmp_path: Path, block: str, line: str
-) -> None:
-    readme = Path(shutil.copy(README, tmp_path))
-    figures = {OURS: 1000.0, SINGLE: 5.5, QUICK_REDIS: 4.5, REDIS: 3.5, RABBITMQ: 2.5}
-    rows = dict.fromkeys(README_TABLES[block][1], figures)
-    assert "busy" in write_readme(readme, block, rows, busy=True)
-    incomplete = rows | {list(rows)[-1]: {OURS: 1.0}}
-    assert "not measured" in write_readme(readme, block, incomplete, busy=False)
-    assert readme.read_text() == README.read_text()
-    assert write_readme(readme, block, rows, busy=False) == ""
-    assert line in readme.read_text()
+def tables_in(text):
+    """Return the figures of each row by column, without remarks in parentheses."""
+    rows = []
+    for table in re.findall(r"(?m)(?:^\|.*\n)+", re.sub(r" \(.*?\)", "", text)):
+        heads, _, *lines = [
+            [cell.strip() for cell in line.split("|")[2:-1]] for line in table.splitlines()
+        ]
+        rows += [set(zip(heads, line, strict=True)) for line in lines]
+    return rows
 
 
-@pytest.mark.parametrize("block", README_TABLES)
-def test_readme_repeats_the_figures_of_the_benchmarks_page(tmp_path: Path, block: str) -> None:
-    begin, end = blocks.markers(block)
-    text = blocks.PAGE.read_text().partition(begin)[2].partition(end)[0]
-    table = [line.split("|")[1:-1] for line in text.splitlines() if line.startswith("| ")]
-    (_, *brokers), *rows = [[cell.strip() for cell in line] for line in table]
-    figures = {
-        name: {
-            broker: float(cell.replace(",", ""))
-            for broker, cell in zip(brokers, cells, strict=True)
-            if cell
-        }
-        for name, *cells in rows
-    }
-    readme = Path(shutil.copy(README, tmp_path))
-    assert write_readme(readme, block, figures, busy=False) == ""
-    assert readme.read_text() == README.read_text()
+def test_readme_repeats_the_figures_of_the_benchmarks_page():
+    section = (ROOT / "README.md").read_text().split("## Performance")[1].split("\n## ")[0]
+    rows, measured = tables_in(section), tables_in(blocks.PAGE.read_text())
+    assert rows
+    assert [row for row in rows if not any(row <= each for each in measured)] == []
 
 
 def test_slow_disk_report_shows_worst_queue() -> None:
@@ -253,7 +230,7 @@ def test_only_and_skip_options_select_benchmark_parts(words: list[str], parts: l
         (["--only", "crowd", "--skip", "crowd"], "leave no part"),
         (["--minutes", "0"], "1 or more"),
         (["--steady-seconds", "0.5"], "1 or more"),
-        (["--page", str(README)], "lacks the lines <!-- curves"),
+        (["--page", str(ROOT / "README.md")], "lacks the lines <!-- curves"),
         (["--again", "--figures", "nowhere.json"], "no figures"),
     ],
 )
