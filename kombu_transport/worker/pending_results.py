@@ -30,7 +30,7 @@ SLOT_PROPERTY: Final = "raftmq_result_slot"
 """The message property that passes a run's slot to the pool process."""
 POLL_INTERVAL_S: Final = 0.01
 URGENT_POLL_S: Final = 0.002
-"""The interval while an acknowledgment waits, because the broker sends the next task only then."""
+"""The interval while an acknowledgement waits, because the broker sends the next task only then."""
 LIVENESS_CHECK_S: Final = 1.0
 """Seconds to wait for a result's confirm before checking whether its process is still alive.
 
@@ -54,7 +54,7 @@ class WriteOutcome(IntEnum):
 class _PendingTask(NamedTuple):
     """A finished task whose result is not yet confirmed."""
 
-    place: int
+    slot: int
     since: float
     settle: Callable[[WriteOutcome], None]
     on_overdue: Callable[[], None] | None
@@ -81,10 +81,10 @@ def reserve_slot(owner: object) -> int | None:
         return None
     pids = shared_memory.current.result_pids
     for _ in range(RESULT_SLOTS):
-        place = next(_Marks.numbers) % RESULT_SLOTS
-        if place not in _Marks.owners and not (pids[place] > 0 and _is_alive(pids[place])):
-            _Marks.owners[place], pids[place] = owner, WriteOutcome.STORED
-            return place
+        slot = next(_Marks.numbers) % RESULT_SLOTS
+        if slot not in _Marks.owners and not (pids[slot] > 0 and _is_alive(pids[slot])):
+            _Marks.owners[slot], pids[slot] = owner, WriteOutcome.STORED
+            return slot
     return None
 
 
@@ -92,34 +92,34 @@ def result_slot(context: Any) -> int | None:
     """Return the slot of the run with this Celery request context, if it has one."""
     if shared_memory.current is None:  # a spawned process may have failed to map it
         return None
-    place: int | None = (context.properties or {}).get(SLOT_PROPERTY)
-    return place
+    slot: int | None = (context.properties or {}).get(SLOT_PROPERTY)
+    return slot
 
 
-def mark(place: int | None, by: int, outcome: WriteOutcome = WriteOutcome.STORED) -> None:
+def mark(slot: int | None, by: int, outcome: WriteOutcome = WriteOutcome.STORED) -> None:
     """Adjust the number of unconfirmed results in a shared-memory slot.
 
     `by` is 1 when a result is sent and -1 when it is done. Once a write has failed, the slot keeps
     that outcome. The caller must hold a lock.
     """
-    if shared_memory.current is None or place is None:
+    if shared_memory.current is None or slot is None:
         return
     pids, own = shared_memory.current.result_pids, _Marks.own
-    own[place] += by
-    if pids[place] >= 0:
-        pids[place] = os.getpid() if own[place] and outcome is WriteOutcome.STORED else outcome
-    if not own[place]:
-        del own[place]
+    own[slot] += by
+    if pids[slot] >= 0:
+        pids[slot] = os.getpid() if own[slot] and outcome is WriteOutcome.STORED else outcome
+    if not own[slot]:
+        del own[slot]
 
 
-def is_stored(place: int | None) -> bool:
+def is_stored(slot: int | None) -> bool:
     """Return whether all writes of a finished run are confirmed."""
     memory = shared_memory.current
-    return memory is None or place is None or memory.result_pids[place] == WriteOutcome.STORED
+    return memory is None or slot is None or memory.result_pids[slot] == WriteOutcome.STORED
 
 
 def when_done(
-    place: int | None,
+    slot: int | None,
     settle: Callable[[WriteOutcome], None],
     on_overdue: Callable[[], None] | None = None,
 ) -> None:
@@ -128,10 +128,10 @@ def when_done(
     `on_overdue` makes the wait urgent. It is called once if there is no outcome after
     `LIVENESS_CHECK_S`, and never concurrently with `settle`.
     """
-    if place is None or is_stored(place):
+    if slot is None or is_stored(slot):
         settle(WriteOutcome.STORED)
         return
-    _Marks.waiting.append(_PendingTask(place, time.monotonic(), settle, on_overdue))
+    _Marks.waiting.append(_PendingTask(slot, time.monotonic(), settle, on_overdue))
     if _Marks.wakeup is None:
         _Marks.wakeup = threading.Event()
         threading.Thread(
@@ -166,7 +166,7 @@ def _try_to_finish(task: _PendingTask) -> _PendingTask | None:
     """Run a task's callback if the outcome is known. Otherwise, return the task to check later."""
     assert shared_memory.current is not None
     pids, now = shared_memory.current.result_pids, time.monotonic()
-    if (pid := pids[task.place]) > 0:
+    if (pid := pids[task.slot]) > 0:
         if now - task.since < LIVENESS_CHECK_S:
             return task
         if _is_alive(pid):
@@ -174,7 +174,7 @@ def _try_to_finish(task: _PendingTask) -> _PendingTask | None:
                 _Marks.blocking.add(0, task.on_overdue)
                 task = task._replace(on_overdue=None, is_overdue=True)
             return task._replace(since=now)
-        pids[task.place] = pid = WriteOutcome.UNKNOWN
+        pids[task.slot] = pid = WriteOutcome.UNKNOWN
     if task.is_overdue or pid != WriteOutcome.STORED:
         _Marks.blocking.add(0, partial(task.settle, WriteOutcome(pid)))
         return None

@@ -230,7 +230,7 @@ def test_only_and_skip_options_select_benchmark_parts(words: list[str], parts: l
         (["--only", "crowd", "--skip", "crowd"], "leave no part"),
         (["--minutes", "0"], "1 or more"),
         (["--steady-seconds", "0.5"], "1 or more"),
-        (["--page", str(ROOT / "README.md")], "lacks the lines <!-- curves"),
+        (["--page", str(ROOT / "README.md")], "lacks the lines <!-- steady"),
         (["--again", "--figures", "nowhere.json"], "no figures"),
     ],
 )

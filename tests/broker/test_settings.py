@@ -490,6 +490,7 @@ def test_kubernetes_manifest_settings_pass_check(tmp_path: Path, run: Run) -> No
         given |= {"RAFTMQ_HOST": "0.0.0.0", "RAFTMQ_PEER_HOST": "0.0.0.0"}
         # The manifest's ports are the defaults, which a developer's own node may be using.
         peer_port = free_port()
+        given |= next(each["data"] for each in documents if each["kind"] == "ConfigMap")
         given["RAFTMQ_CLUSTER_NODES"] = given["RAFTMQ_CLUSTER_NODES"].replace(
             ":7651", f":{peer_port}"
         )

@@ -45,7 +45,7 @@ def files() -> dict[str, Path]:
 
 
 def _is_text(path: Path) -> bool:
-    return path.suffix not in (".png", ".svg")
+    return path.suffix not in (".png", ".pyc", ".svg")
 
 
 def _complete(_: click.Context, __: click.Parameter, prefix: str) -> list[CompletionItem]:
