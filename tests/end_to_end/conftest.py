@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.end_to_end.leaders import wait_balanced
 from tests.support.cluster import Cluster
 
 
@@ -19,8 +20,13 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 
 @pytest.fixture(scope="module")
-def calm_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def calm_cluster(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Cluster]:
     """A ready three-node cluster shared by a module's tests, which must not disrupt it."""
     with Cluster(tmp_path_factory.mktemp("cluster")) as cluster:
         cluster.wait_ready()
+        tests = (each for each in request.session.items if each.path == request.path)
+        if any(each.get_closest_marker("timing") for each in tests):
+            wait_balanced(cluster)  # a move to the preferred leader would restart leases
         yield cluster

@@ -11,6 +11,7 @@ import pytest
 
 from broker.client import Client, Delivery
 from broker.wire.placement import preferred_leader, replicas_of
+from tests.end_to_end.leaders import wait_balanced
 from tests.end_to_end.members import add, done, wait_settled
 from tests.end_to_end.traffic import Publisher, assert_each_once, receive
 from tests.support.cluster import Cluster, ClusterNode, eventually
@@ -140,21 +141,6 @@ def wait_installed(cluster: Cluster, away: LaggingNode) -> None:
         return shard_of(cluster, away.node, away.shard).first > away.covered
 
     eventually(installed, 60, f"the snapshot to be installed on {away.node.id}")
-
-
-def wait_balanced(cluster: Cluster) -> None:
-    """Wait until every shard is on its preferred leader, if that node is running."""
-    ids = [node.id for node in cluster.nodes]
-
-    def balanced() -> bool:
-        preferred = {n: preferred_leader(replicas_of(n, ids, 3)) for n in range(cluster.shards)}
-        return all(
-            cluster.leader_of(number).id == id
-            for number, id in preferred.items()
-            if cluster.node(id).running
-        )
-
-    eventually(balanced, 60, "each shard to be led by its preferred node")
 
 
 def elections(cluster: Cluster) -> dict[str, float]:

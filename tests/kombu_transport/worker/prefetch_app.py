@@ -45,5 +45,5 @@ def run(self, path, name, seconds=0.005, then=None):
             time.sleep(60)
 
 
-work = app.task(bind=True, name="work")(run)
+work = app.task(bind=True, name="prefetch.work", shared=False)(run)
 unique_work = unique(app.task, bind=True, key="name")(run)
