@@ -24,7 +24,7 @@ _ARGUMENTS: Final = (
 TASK_OPTIONS: Final = ("delivery_mode", "immediate", "priority", "queue")
 """The task options whose value decides whether they are reported."""
 _REDIS_OPTIONS: Final = frozenset(
-    {"global_keyprefix", "master_name", "priority_steps", "queue_order_strategy"}
+    {"global_keyprefix", "master_name", "priority_steps"}
     | {"fanout_patterns", "fanout_prefix", "sep", "visibility_timeout"}
 )
 """Transport options that show that an application has used Redis, after its URL has changed."""

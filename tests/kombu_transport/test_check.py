@@ -145,6 +145,7 @@ def test_recommended_settings_have_no_findings(url):
         (REDIS, {"task_default_priority": 0}, Rule.PRIORITY_REVERSED),
         (RAFTMQ, {"task_default_priority": 3, BROKER: {"sep": ":"}}, Rule.PRIORITY_REVERSED),
         (RAFTMQ, {"task_default_priority": 9}, None),
+        (RAFTMQ, {"task_default_priority": 9, BROKER: {"queue_order_strategy": "priority"}}, None),
         (AMQP, {"task_default_priority": 10}, Rule.PRIORITY_RANGE),
         (REDIS, {"task_default_priority": "3"}, Rule.INVALID),
         (REDIS, queue(message_ttl=1.5), Rule.QUEUE_LIMITS),
