@@ -266,6 +266,11 @@ class Message(KombuMessage):
         """
         self.delivery.consumer.channel._free_slot(self.delivery)
 
+    def _keep_without_slot(self) -> None:
+        """Keep the message in flight without a prefetch slot, even if prefetching is disabled."""
+        self.begin()
+        self._free_slot()
+
     def _delete_when_settled(self, key: str) -> None:
         """Delete a key from the result store once the broker has removed this message."""
         with contextlib.suppress(RaftMQError, BrokerUnavailable):

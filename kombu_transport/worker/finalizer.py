@@ -210,8 +210,7 @@ class Finalizer:
             if message.is_connected or (request.acknowledged and not message.has_begun):
                 self._attempt(job, *arguments)
 
-        message.begin()  # frees the prefetch slot while the broker keeps the message
-        message._free_slot()  # with `worker_disable_prefetch` too
+        message._keep_without_slot()
         self._retries.add(delay_s, attempt_unless_redelivered)
 
     def _attempt(self, job: Finalization, reason: Reason, failures: int, deadline: float) -> None:
@@ -245,8 +244,7 @@ class Finalizer:
         request, message = job.request, job.request.message
         was_settled, request.acknowledged = request.acknowledged, True
         if action is Action.PASS_ON:
-            message.begin()
-            message._free_slot()
+            message._keep_without_slot()
             self._releases.add(PASS_ON_S, message.release)
         elif action is Action.REQUEUE:
             message.reject_log_error(logger, (Exception,), requeue=True)

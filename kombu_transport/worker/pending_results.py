@@ -125,8 +125,8 @@ def when_done(
 ) -> None:
     """Call `settle` with the outcome of a finished run's writes, in any thread.
 
-    `on_overdue` makes the wait urgent. It is called once if there is no outcome after
-    `LIVENESS_CHECK_S`, and never concurrently with `settle`.
+    `on_overdue` makes the wait urgent. It is called every `LIVENESS_CHECK_S` until there is an
+    outcome, and never concurrently with `settle`.
     """
     if slot is None or is_stored(slot):
         settle(WriteOutcome.STORED)
@@ -152,7 +152,8 @@ def _poll_pending(wanted: threading.Event) -> None:
     waiting = _Marks.waiting
     while wanted.wait():
         if waiting:
-            time.sleep(URGENT_POLL_S if waiting[-1].on_overdue else POLL_INTERVAL_S)
+            is_urgent = waiting[-1].on_overdue and not waiting[-1].is_overdue
+            time.sleep(URGENT_POLL_S if is_urgent else POLL_INTERVAL_S)
         wanted.clear()
         for _ in range(len(waiting)):
             if (later := _try_to_finish(waiting[0])) is not None:
@@ -171,8 +172,10 @@ def _try_to_finish(task: _PendingTask) -> _PendingTask | None:
             return task
         if _is_alive(pid):
             if task.on_overdue is not None:
+                if task.is_overdue and _Marks.blocking:  # calls must not pile up in an outage
+                    return task
                 _Marks.blocking.add(0, task.on_overdue)
-                task = task._replace(on_overdue=None, is_overdue=True)
+                task = task._replace(is_overdue=True)
             return task._replace(since=now)
         pids[task.slot] = pid = WriteOutcome.UNKNOWN
     if task.is_overdue or pid != WriteOutcome.STORED:

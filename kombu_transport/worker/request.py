@@ -190,6 +190,8 @@ class TrackedRequest(Request):
         finally:
             self._note_outcome(EndState.SUCCESS)
             if not self.task.acks_late:
+                if self.message.has_begun:
+                    self.message._free_slot()
                 when_done(self._result_slot, self._end_after_write)
 
     def release_claim(self) -> None:
@@ -413,11 +415,10 @@ class TrackedRequest(Request):
 
     def _acknowledge_if_stored(self) -> None:
         """Ask the cluster, because a process cannot report a confirm while a task holds the GIL."""
+        if self.message.acknowledged or is_stored(self._result_slot):
+            return
         with suppress(ResultsUnavailable):
-            if (
-                not is_stored(self._result_slot)
-                and (own_result(self) or {}).get("status") == states.SUCCESS
-            ):
+            if (own_result(self) or {}).get("status") == states.SUCCESS:
                 self.message.finish()
 
     def _acknowledge_after_write(self, outcome: WriteOutcome) -> None:

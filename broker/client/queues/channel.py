@@ -86,7 +86,8 @@ class Channel:
 
     def _free_slot(self, delivery: Delivery) -> None:
         """Let a buffered message take the slot of a finished one that is not settled yet."""
-        self._io.submit(self._consuming.handover.free_slot, delivery)
+        if delivery._has_slot:
+            self._io.submit(self._consuming.handover.free_slot, delivery)
 
     def consume(
         self,

@@ -41,12 +41,13 @@ def unsettled(cluster, name):
 
 
 @contextmanager
-def embedded(monkeypatch, broker, backend):
+def embedded(monkeypatch, broker, backend, **settings):
     """Yield a task, and the list of its runs in a busy worker of this process."""
     monkeypatch.setattr(Message, "_is_read_ahead", True)
     with Celery(broker=broker, backend=backend, set_as_current=False) as app:
         safe_defaults(app, keep_failed=True)
         app.conf.worker_prefetch_multiplier, runs = 8, []
+        app.conf.update(settings)
 
         @app.task(shared=False)
         def echo(value):
@@ -76,6 +77,22 @@ def test_embedded_worker_acknowledges_each_delivery_after_its_own_result(single,
         assert other.get(timeout=30) == 2
         eventually(lambda: not unsettled(single, "celery"), 30, "the acknowledgments")
         assert runs == [0, 1, 2, 3, 4]
+
+
+def test_worker_without_prefetch_continues_while_result_is_unconfirmed(single, link, monkeypatch):
+    settings = {"task_acks_late": False, "worker_disable_prefetch": True}
+    with embedded(monkeypatch, single.url, f"raftmq://{link.address}//", **settings) as (
+        echo,
+        runs,
+    ):
+        assert echo.delay(0).get(timeout=30) == 0
+        link.stall()
+        try:
+            results = [echo.delay(1), echo.delay(2)]
+            eventually(lambda: runs == [0, 1, 2], 30, "both runs")
+        finally:
+            link.restore()
+        assert [result.get(timeout=30) for result in results] == [1, 2]
 
 
 def test_rejected_result_fails_task_and_keeps_it(tmp_path, monkeypatch, caplog):

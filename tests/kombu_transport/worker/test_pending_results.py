@@ -54,3 +54,13 @@ def test_process_without_shared_memory_ignores_its_slot():
     assert pending.result_slot(context) == 0
     shared_memory.current = None
     assert pending.result_slot(context) is None
+
+
+def test_overdue_write_is_checked_until_it_has_an_outcome(monkeypatch):
+    monkeypatch.setattr(pending, "LIVENESS_CHECK_S", 0.01)
+    run, checks, settled = Run(), queue.Queue(), queue.Queue()
+    pending.mark(run.slot, 1)
+    pending.when_done(run.slot, settled.put, lambda: checks.put(settled.empty()))
+    assert [checks.get(timeout=10) for _ in range(3)] == [True] * 3
+    pending.mark(run.slot, -1)
+    assert settled.get(timeout=10) is WriteOutcome.STORED
