@@ -90,6 +90,7 @@ def test_worker_without_prefetch_continues_while_result_is_unconfirmed(single, l
         try:
             results = [echo.delay(1), echo.delay(2)]
             eventually(lambda: runs == [0, 1, 2], 30, "both runs")
+            assert unsettled(single, "celery") == 2
         finally:
             link.restore()
         assert [result.get(timeout=30) for result in results] == [1, 2]

@@ -34,6 +34,7 @@ class Pool(Broker):
         self.running: dict[Delivery, int] = {}
         self.finished: deque[tuple[int, Delivery]] = deque()
         self.extra_max = 0
+        self.deliveries = 1
         for number, count in enumerate(backlogs):
             self.fill(number, count)
             self.consume(number)
@@ -85,7 +86,7 @@ class Pool(Broker):
         self.take_events()
         while self.hands and len(self.running) < self.window.limit:
             delivery = self.hands.pop(0)
-            assert not delivery.redelivered
+            assert delivery.count == self.deliveries
             self.running[delivery] = self.now_ms + self.run_ms(len(self.started))
             self.started.append(delivery)
             if self.acks_early:
@@ -142,6 +143,20 @@ def test_idle_worker_gets_tasks_that_were_buffered_behind_long_one() -> None:
     )
     pool.run(50)
     assert taken == [(b"20", 1), (b"21", 1)]
+
+
+def test_redelivered_tasks_are_not_read_ahead() -> None:
+    pool = Pool(2, 100)
+    pool.deliveries = 2
+    pool.core.consuming.set_prefetch(pool.window, 100)
+    pool.settle_down()
+    pool.take_events()
+    pool.core.consuming.set_prefetch(pool.window, 2)
+    pool.core.consuming.settle(pool.hands, Outcome.REQUEUE)
+    pool.hands.clear()
+    pool.turn()
+    assert len(pool.run(2000)) == 100
+    assert pool.extra_max == 0
 
 
 def test_large_task_of_second_queue_interrupts_read_ahead_once(monkeypatch) -> None:
