@@ -152,8 +152,8 @@ def test_redelivered_tasks_are_not_read_ahead() -> None:
     pool.settle_down()
     pool.take_events()
     pool.core.consuming.set_prefetch(pool.window, 2)
-    pool.core.consuming.settle(pool.hands, Outcome.REQUEUE)
-    pool.hands.clear()
+    while pool.hands:
+        pool.settle(0, Outcome.REQUEUE)
     pool.turn()
     assert len(pool.run(2000)) == 100
     assert pool.extra_max == 0
