@@ -57,6 +57,8 @@ IDS_MAX = 4_096
 """Maximum number of message ids in one `SettleMessages`."""
 ENDS_BYTES_MAX = 256 << 10
 """Total size of `TaskEnd` records at which a `SettleMessages` is considered full."""
+RANKS_KEPT = 10_000
+"""Number of ordered queues beyond which a channel forgets the rank of a canceled consumer."""
 
 _ACK, _REQUEUE, _RELEASE = int(Outcome.ACK), int(Outcome.REQUEUE), int(Outcome.RELEASE)
 _BEGUN, _ENDED = int(Outcome.BEGUN), int(Outcome.ENDED)
@@ -101,7 +103,7 @@ class ConsumerManager(SessionComponent):
         if not consumer.no_ack:
             consumer.credit = consumer.window.join()
             if (ranks := consumer.window.ranks) is not None:
-                # A queue keeps its rank if it is deleted and its consumer is started again.
+                # A queue keeps its rank if its consumer ends and is started again.
                 consumer.credit.rank = ranks.setdefault(consumer.queue, consumer.id)
             self._windows[consumer.window] = None
         self._subscribe(consumer, call)
@@ -116,7 +118,7 @@ class ConsumerManager(SessionComponent):
             call.resolve()
             return
         self._leave_window(consumer)
-        if consumer.window.ranks:
+        if consumer.window.ranks and len(consumer.window.ranks) > RANKS_KEPT:
             consumer.window.ranks.pop(consumer.queue, None)
         if consumer.cancel is not None:
             Barrier(call, [consumer.cancel])

@@ -265,3 +265,14 @@ def test_started_tasks_keep_their_slots_if_prefetch_is_disabled(processes, backl
     assert len(queues) == 60
     assert len(set(queues[:10])) == sum(map(bool, backlogs))
     assert len(backlogs) > 1 or pool.window.bounces == 0
+
+
+def test_ordered_queue_keeps_its_rank_when_it_is_consumed_again() -> None:
+    pool = Pool(1, 0, 100, is_ordered=True)
+    pool.cancel(0)
+    pool.fill(0, 20)
+    pool.run(100)
+    pool.consume(0)
+    pool.turn()
+    pool.run(50)
+    assert set(pool.run(100)) == {"q0"}
