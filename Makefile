@@ -232,7 +232,7 @@ bench.failover = $(BENCH) --only failover,rolling --rounds 0 --shards 9 --kills 
 bench.fleet = $(BENCH).fleet $(FLEET)
 # Redis needs redis-server, and RabbitMQ rabbitmq-server. BESIDE=NAME=URL adds a running broker.
 # ONLY=PART,... and SKIP=PART,... choose among steady, comparison, curves, slow-disk, crowd and
-# memory, which takes an hour.
+# memory, which takes ten minutes.
 bench.report = $(BENCH).comparison $(if $(BESIDE),--beside "$(BESIDE)") \
 	$(if $(ONLY),--only "$(ONLY)") $(if $(SKIP),--skip "$(SKIP)")
 # These consist of several runs, unless ARGS describes a single one.

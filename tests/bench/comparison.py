@@ -11,7 +11,7 @@
     curves       the same brokers with increasing numbers of publishers, messages and queues
     slow-disk    one of three disks takes 300 ms per fsync
     crowd        1,000 clients reconnect after their node is killed
-    memory       memory usage over an hour
+    memory       memory usage under steady load
 
 The first two parts also print the goals. To measure steady load without
 writing a page, see `python -m tests.bench.production_load --help`.

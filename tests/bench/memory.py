@@ -1,8 +1,10 @@
-"""`make bench-memory`: measures the memory usage of three nodes during an hour of steady load.
+"""`make bench-memory`: shows whether the memory of three nodes levels off under steady load.
 
     python -m tests.bench.memory                  print a line per minute and a final table
-    python -m tests.bench.memory --minutes 10     run for a shorter time
+    python -m tests.bench.memory --minutes 60     run for a longer time
     python -m tests.bench.memory --folder DIR     keep the nodes' logs and readings in DIR
+
+The nodes have small caches and short retention periods, so they reach their limits within minutes.
 
 Each reading separates the log entry cache, Python objects, free memory retained by the C library,
 and mapped file pages. To find the code that allocates objects, set PYTHONTRACEMALLOC=1 and compare
@@ -21,19 +23,21 @@ from pathlib import Path
 
 import msgspec
 
-from tests.bench import blocks, probed_node
+from broker.client import Client
+from tests.bench import blocks, probed_node, small_node
 from tests.bench.meter import process_cpu_s
 from tests.bench.optimized_python import check_same_python, run_optimized
 from tests.bench.probed_node import Reading
 from tests.bench.quiet_cluster import pids_of, quietly_running
-from tests.bench.steady_load import DESCRIBED, TASKS, steady_load
+from tests.bench.steady_load import DESCRIBED, STEPS_PER_S, TASKS, steady_load
 from tests.support.certificates import PASSWORD, Authority, secured_by
 from tests.support.cluster import Cluster, ClusterNode, eventually
 
-MINUTES = 60
-ROWS = 6
+MINUTES = 10
+ROWS = 5
 """Number of table rows after the initial reading."""
 ANSWER_S = 60.0
+SMALL_LIMITS = {"RAFTMQ_CACHE_BYTES_MAX": str(1 << 20), "RAFTMQ_REPLAY_COMMANDS_MAX": "5000"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +51,8 @@ class MemoryRun:
 
 class ProbedCluster(Cluster):
     """Cluster whose nodes report their memory usage on request."""
+
+    module = probed_node.__name__
 
     def __init__(self, directory: Path, nodes: int = 3, *, shards: int) -> None:
         """Enable security, because a TLS connection uses many times more memory."""
@@ -65,7 +71,7 @@ class ProbedCluster(Cluster):
 
     def arguments(self, node: ClusterNode) -> list[str]:
         words = super().arguments(node)
-        return [probed_node.__name__ if word == "broker.cli" else word for word in words]
+        return [self.module if word == "broker.cli" else word for word in words]
 
     def reading(self, node: ClusterNode) -> Reading:
         """Return the node's current memory usage."""
@@ -89,7 +95,12 @@ def measure(minutes: int, folder: Path | None = None) -> MemoryRun:
     with contextlib.ExitStack() as stack:
         if folder is None:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftmq-memory-")))
-        cluster = stack.enter_context(quietly_running(ProbedCluster(folder, shards=8)))
+        cluster = ProbedCluster(folder, shards=8)
+        cluster.module = small_node.__name__
+        cluster.settings.update(SMALL_LIMITS)
+        stack.enter_context(quietly_running(cluster))
+        with Client(cluster.url) as admin:
+            admin.tasks.keep(keep_ms=small_node.RETENTION_MS)
         pids = pids_of(cluster)
         check_same_python(pids)
         load = stack.enter_context(steady_load(cluster, folder))
@@ -98,7 +109,7 @@ def measure(minutes: int, folder: Path | None = None) -> MemoryRun:
         for minute in range(1, minutes + 1):
             while time.monotonic() < began + 60 * minute:
                 load.step()
-                time.sleep(max(0.0, began + load.steps - time.monotonic()))
+                time.sleep(max(0.0, began + load.steps / STEPS_PER_S - time.monotonic()))
             readings.append([cluster.reading(node) for node in cluster.nodes])
             own = ", ".join(f"{each.anonymous:.1f}" for each in readings[-1])
             print(f"  minute {minute} of {minutes}: {own} MiB", flush=True)

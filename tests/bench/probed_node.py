@@ -105,6 +105,11 @@ def _probe() -> None:
     Node.run = probed
 
 
-if __name__ == "__main__":
+def run_probed() -> None:
+    """Run the command line with the signal handlers installed in its node."""
     _probe()
     main()
+
+
+if __name__ == "__main__":
+    run_probed()

@@ -18,6 +18,7 @@ from tests.bench.workers import APPLICATION, WAIT_S, Version, worker
 from tests.support.cluster import ROOT, Cluster, ClusterNode
 
 KEPT_S = 60
+STEPS_PER_S = 4
 TASKS = 8
 """Number of tasks per step."""
 VISIT_EACH = 2
@@ -28,14 +29,15 @@ PAGE_EACH = 60
 PAGE = ("/status", "/overview", "/queues", "/sessions", "/history/failures", "/history/numbers")
 TEXT = "x" * 1024
 DESCRIBED = (
-    f"Every second, a Celery worker runs {TASKS} tasks of 1 KiB whose results expire after "
-    f"{KEPT_S} s, and a client acquires a lock and caches a key. A short-lived client with its own "
-    f"queues connects every {VISIT_EACH} s, and `/metrics` is scraped every {METRICS_EACH} s."
+    f"Every second, a Celery worker runs {STEPS_PER_S * TASKS} tasks of 1 KiB whose results expire "
+    f"after {KEPT_S} s, a client uses {STEPS_PER_S} new locks and cache keys, and "
+    f"{STEPS_PER_S / VISIT_EACH:g} short-lived clients connect with their own queues. `/metrics` "
+    "and the dashboard's routes are polled."
 )
 
 
 class SteadyLoad:
-    """Load generator whose `step` method must be called once per second."""
+    """Load generator whose `step` method must be called `STEPS_PER_S` times per second."""
 
     def __init__(self, cluster: Cluster, client: Client, tasks: Version) -> None:
         self._cluster, self._client, self._tasks = cluster, client, tasks
@@ -43,7 +45,7 @@ class SteadyLoad:
         self.steps = 0
 
     def step(self) -> None:
-        """Run one second's worth of work and wait for it to finish."""
+        """Run one step's worth of work and wait for it to finish."""
         self.steps += 1
         nodes = self._cluster.nodes
         self._run_tasks()

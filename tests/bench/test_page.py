@@ -207,7 +207,7 @@ def test_memory_report_shows_largest_node_and_growth_in_second_half_of_run() -> 
         for minute in range(61)
     ]
     text = memory.block(memory.MemoryRun(readings, 1000, 0.2), "", "")
-    assert "| 10 | 60.0 | 10.0 | 50.0 | 20.0 |" in text and "| 60 | 110.0 |" in text
+    assert "| 12 | 62.0 | 10.0 | 52.0 | 20.0 |" in text and "| 60 | 110.0 |" in text
     assert "minute 30 to 60" in text and "+0.0, +30.0 MiB" in text and "+0.0%, +2.9%" in text
 
 
