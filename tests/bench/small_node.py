@@ -31,7 +31,8 @@ def _lower_limits() -> None:
     open_log = Log.open
 
     def open_with_short_tail(*args: Any, **options: Any) -> Log:
-        return open_log(*args, **options | {"cached_bytes_max": LOG_TAIL_BYTES})
+        options["cached_bytes_max"] = LOG_TAIL_BYTES
+        return open_log(*args, **options)
 
     patch.object(Log, "open", open_with_short_tail).start()
 
