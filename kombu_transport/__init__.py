@@ -11,6 +11,7 @@ for Celery applications:
     app_cache(app, name)     get a cache shared by all workers, with in-process copies
     SingletonTask, singleton define tasks that run one at a time per key
     unique                   define tasks whose waiting calls are merged into one run
+    resumable                define long tasks that continue from their last checkpoint
     schedules(app)           create, pause and run periodic tasks at run time
     Hold(seconds)            raise in a task to requeue it and put its fairness key on hold
 """
@@ -26,6 +27,7 @@ from kombu_transport.register import register
 
 if TYPE_CHECKING:
     from kombu_transport.app.cache import app_cache
+    from kombu_transport.app.resumable import resumable, run_interrupted
     from kombu_transport.app.settings import safe_defaults
     from kombu_transport.app.singleton import SingletonTask, singleton
     from kombu_transport.app.task_state import TaskState, task_state
@@ -44,6 +46,8 @@ __all__ = [
     "is_cancelled",
     "publish_together",
     "report_worker",
+    "resumable",
+    "run_interrupted",
     "safe_defaults",
     "schedules",
     "singleton",
@@ -65,6 +69,8 @@ _LATE = {
     "TaskState": "kombu_transport.app.task_state",
     "task_state": "kombu_transport.app.task_state",
     "unique": "kombu_transport.app.unique",
+    "resumable": "kombu_transport.app.resumable",
+    "run_interrupted": "kombu_transport.app.resumable",
     "schedules": "kombu_transport.beat.api",
     "publish_together": "kombu_transport.together",
 }

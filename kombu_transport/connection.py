@@ -21,9 +21,10 @@ import os
 import threading
 import time
 import weakref
+from contextlib import suppress
 from typing import Any
 
-from broker.client import Client, Delivery, Pending
+from broker.client import Client, Delivery, Outcome, Pending
 from broker.errors import RaftMQError
 from broker.system.at_exit import at_exit
 from kombu_transport import outages
@@ -64,6 +65,13 @@ checks for shutdown, only in the next iteration.
 _NO_LOCK = contextlib.nullcontext()
 
 _connections: weakref.WeakSet[Connection] = weakref.WeakSet()
+
+
+def _release(event: object) -> None:
+    """Return an undispatched message to its queue, without counting the delivery."""
+    if isinstance(event, Delivery) and not event.consumer.no_ack:
+        with suppress(RaftMQError):
+            event.consumer.channel.settle((event,), Outcome.RELEASE)
 
 
 class Connection:
@@ -157,12 +165,17 @@ class Connection:
         if not self._handle_one(timeout):
             raise TimeoutError("no event")
 
+    @property
+    def _has_stopped_dispatching(self) -> bool:
+        # Celery may drain events once more while it closes its loop, too late to acknowledge them.
+        return self.is_stopping or (
+            (self.is_worker or self._loop is not None) and is_shutting_down()
+        )
+
     def _handle_one(self, timeout: float | None) -> bool:
         if self._closed:
             self.check()
-        # Celery may drain events once more while it closes its loop, too late to acknowledge them.
-        is_loop_ending = self._loop is not None and is_shutting_down()
-        if is_loop_ending or self.is_stopping or self.in_cold_shutdown:
+        if self._has_stopped_dispatching or self.in_cold_shutdown:
             if timeout != 0:
                 time.sleep(IDLE_POLL_S)  # a caller that drains in a loop must not spin
             return False
@@ -178,21 +191,27 @@ class Connection:
             return False
         consumer = event.consumer
         if type(event) is Delivery:
-            if consumer.on_delivery is not None:
+            if self.is_worker and is_shutting_down():  # the signal came during the wait
+                _release(event)
+            elif consumer.on_delivery is not None:
                 consumer.on_delivery(event)
         elif consumer.on_cancel is not None:
             consumer.on_cancel(consumer)
         return True
 
     def on_consumer_cancelled(self) -> None:
-        """Dispatch the events that have already arrived, unless the application is stopping."""
+        """Dispatch the events that have arrived, or release them if the worker is stopping."""
         if is_handling_signal():
             # Only the worker's own connection stops dispatching. A task in another thread may be
             # using this one.
             self.in_cold_shutdown = self.is_worker
             return
         for _ in range(self.broker.events_waiting):
-            if not self._handle_one(0):
+            if self._has_stopped_dispatching:
+                # Closing would count a delivery, and only after the worker's longest task.
+                with suppress(RaftMQError):
+                    _release(self.broker.next_event(0))
+            elif not self._handle_one(0):
                 break
 
     def clear_declaration_cache(self) -> None:

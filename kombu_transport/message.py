@@ -232,6 +232,9 @@ class Message(KombuMessage):
     def release(self) -> None:
         """Requeue the message without counting the delivery. Connection errors are ignored."""
         self.delivery.end = b""
+        self._release_with_record()
+
+    def _release_with_record(self) -> None:
         if self._begun is not None:
             self.end(Outcome.RELEASE)
         else:

@@ -21,13 +21,11 @@ from contextlib import contextmanager
 from inspect import iscoroutinefunction
 from typing import Any
 
-from celery import current_app
-from kombu.exceptions import OperationalError
-
 import kombu_transport.require_broker  # noqa: F401
-from kombu_transport.errors import NotQueued
-from kombu_transport.publishing.groups import WINDOW, finish_pipeline, partly_queued, republish
-from kombu_transport.publishing.retries import recoverable_errors
+from kombu_transport.publishing.groups import (
+    WINDOW,
+    finish_block,
+)
 from kombu_transport.publishing.stream import BlockPipeline
 
 logger = logging.getLogger(__name__)
@@ -52,7 +50,7 @@ def publish_together(app: Any = None) -> Iterator[None]:
         except BaseException:
             _finish_failed(block, app)
             raise
-    _finish(block, app)
+    finish_block(block, app)
 
 
 def _finish_failed(block: BlockPipeline, app: Any = None) -> None:
@@ -61,26 +59,9 @@ def _finish_failed(block: BlockPipeline, app: Any = None) -> None:
     Publish errors are only logged, so that they do not mask that exception.
     """
     try:
-        _finish(block, app)
+        finish_block(block, app)
     except Exception:
         logger.exception("a task was not published")
-
-
-def _finish(block: BlockPipeline, app: Any = None) -> None:
-    """Wait for the block's confirms, and republish any unconfirmed tasks."""
-    block.is_open, app = False, app or current_app
-    lost = finish_pipeline(block, app, {})
-    if not lost:
-        return
-    with app.producer_or_acquire() as producer:
-        producer.connection.declared_entities.clear()  # a queue may have been deleted
-        try:
-            for call, sent in lost:
-                republish(producer, call, sent, app, {})
-        except NotQueued as error:
-            raise partly_queued(error) from error
-        except recoverable_errors(producer.connection) as error:
-            raise OperationalError(str(error)) from error
 
 
 # --- web frameworks -----------------------------------------------------------------------
@@ -103,7 +84,7 @@ def django_middleware(get_response: Callable[[Any], Any]) -> Callable[[Any], Any
         with BlockPipeline(WINDOW) as block:
             # Django has already turned view errors into responses.
             response = await get_response(request)
-        await asyncio.to_thread(_finish, block)
+        await asyncio.to_thread(finish_block, block)
         return response
 
     return respond_async
@@ -144,7 +125,7 @@ class TogetherMiddleware:
 
         async def send_later(message: Any) -> None:
             if block.is_open:
-                await asyncio.to_thread(_finish, block)
+                await asyncio.to_thread(finish_block, block)
             await send(message)
 
         with block:

@@ -34,6 +34,7 @@ const LOOKS = {
   waiting: ["plain", "queued"],
   scheduled: ["plain", "scheduled"],
   paused: ["warning", "paused"],
+  interrupted: ["plain", "paused"],
   hung: ["warning", "warning"],
   retry: ["warning", "retrying"],
   retrying: ["warning", "retrying"],

@@ -1,7 +1,7 @@
 // Renders a task's result, progress, or error and traceback.
 
 import { html } from "./vendor/preact.js";
-import { errorText, exact } from "./parts.js";
+import { Time, errorText, exact } from "./parts.js";
 
 const LINE = 100; // values longer than this many characters are pretty-printed
 
@@ -60,6 +60,17 @@ export function Result({ result, ended }) {
   }
   const progress = ended ? null : progressOf(result.result);
   return html`<h2>${ended ? "Result" : "Progress"}</h2>
-    ${progress && html`<p class="progress"><progress max=${progress[1]} value=${progress[0]}></progress> ${exact(progress[0])} of ${exact(progress[1])}</p>`}
+    ${progress && html`<${ProgressBar} done=${progress[0]} total=${progress[1]} />`}
     ${(!progress || Object.keys(result.result).length > 2) && html`<pre>${textOf(result.result)}</pre>`}`;
+}
+
+function ProgressBar({ done, total }) {
+  return html`<p class="progress"><progress aria-label="Progress" max=${total} value=${done}></progress> ${exact(done)} of ${exact(total)}</p>`;
+}
+
+/** The last checkpoint of a resumable task. */
+export function Checkpoint({ of: { done, total, at_ms } }) {
+  return html`<h2>Progress</h2>
+    ${done !== null && (total ? html`<${ProgressBar} done=${done} total=${total} />` : html`<p>${exact(done)} done</p>`)}
+    <p class="faint">Last checkpoint at <${Time} ms=${at_ms} /></p>`;
 }

@@ -32,6 +32,7 @@ export const STATES = {
   expected: "expected error",
   retry: "retried",
   crashed: "crashed",
+  interrupted: "interrupted",
   rejected: "rejected",
   lost: "lost",
   revoked: "revoked",

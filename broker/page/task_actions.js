@@ -10,8 +10,9 @@ import { taskLink } from "./scope.js";
 export function RetryTaskDialog({ task, vhost, close }) {
   const [wasSent] = useState(Boolean(task.again_id));
   const [force, setForce] = useState(wasSent);
+  const [start_over, setStartOver] = useState(false);
   const work = async () => {
-    const sent = await request(pathOf(["tasks", task.task_id, "again"]), { method: "POST", body: { vhost, force } }).catch((why) => {
+    const sent = await request(pathOf(["tasks", task.task_id, "again"]), { method: "POST", body: { vhost, force, start_over } }).catch((why) => {
       if (why.status === 409 && why.message.endsWith("use force to retry it anyway")) setForce(true);
       throw why;
     });
@@ -20,7 +21,10 @@ export function RetryTaskDialog({ task, vhost, close }) {
   };
   return html`<${Confirm} title="Retry this task?" button=${force ? "Retry anyway" : "Retry"} atOnce work=${work} close=${close}>
     ${wasSent && html`<p class="warning note">This task has already been retried.</p>`}
-    <p>The new task runs from the start with the same name and arguments, so any side effects are repeated.</p>
+    <p>${task.progress && !start_over
+      ? "The new task resumes from the last checkpoint, with the same name and arguments."
+      : "The new task runs from the start with the same name and arguments, so any side effects are repeated."}</p>
+    ${task.progress && html`<label><input type="checkbox" checked=${start_over} onChange=${(event) => setStartOver(event.target.checked)} /> Start over</label>`}
   <//>`;
 }
 
@@ -32,7 +36,7 @@ export function Revoke({ id, vhost, close }) {
     return { text };
   };
   return html`<${Confirm} title="Revoke this task?" button="Revoke" danger work=${work} close=${close}>
-    <p>The task will not start, even if a worker has reserved it. If a worker is already running the task, it continues unless you terminate it.</p>
+    <p>The task will not start, even if a worker has reserved it. If a worker is already running the task, it continues until its next checkpoint, if it has any, or until you terminate it.</p>
   <//>`;
 }
 

@@ -3,7 +3,7 @@
 import { html, useState } from "./vendor/preact.js";
 import { hasRole, linkTo, pathOf, useRoute, useLive, vhostIn } from "./live.js";
 import { Facts, RequestStatus, Heading, Name, Time } from "./parts.js";
-import { Result } from "./results.js";
+import { Checkpoint, Result } from "./results.js";
 import { Stack, TerminateTask } from "./running.js";
 import { Schedule } from "./schedule.js";
 import { StatsOnlyNotice, Vhosts, nameLink, spanIn, taskLink } from "./scope.js";
@@ -34,7 +34,7 @@ export function Scheduled() {
 
 const ENDED = ["SUCCESS", "FAILURE", "REVOKED", "REJECTED", "IGNORED", "LOST"];
 // A running task is STARTED or has a custom state.
-const NOT_RUNNING = ["SCHEDULED", "QUEUED", "CHECKED_OUT", "RETRY", "CRASHED", "MERGED", "DEAD", "UNKNOWN"];
+const NOT_RUNNING = ["SCHEDULED", "QUEUED", "CHECKED_OUT", "RETRY", "CRASHED", "INTERRUPTED", "MERGED", "DEAD", "UNKNOWN"];
 
 /** Return whether a task failed without being sent, as a later step of a chain or a chord's callback does. */
 const isUnsent = ({ result, runs: [last] = [] }) => Boolean(result?.raftmq_unsent) || (last?.error === "ChordError" && !last.sent_ms);
@@ -66,6 +66,7 @@ function OneTask({ id, vhost }) {
     ${may
       ? html`<${Timeline} asked=${timeline} vhost=${vhost} id=${id} stack=${isRunning && html`<${Stack} vhost=${vhost} id=${id} isWanted=${wantsStack} />`}>
           <p class="note" hidden=${!data?.again_id}>This task was retried as <a href=${taskLink(vhost, data?.again_id)}>a new task</a>.</p>
+          <div class="checkpoint">${data?.progress && html`<${Checkpoint} of=${data.progress} />`}</div>
           <div class="result">${data?.result && !data.result.traceback && !data.result.raftmq_unsent && html`<${Result} result=${data.result} ended=${ended} />`}</div>
         <//>`
       : html`<${StatsOnlyNotice} />`}

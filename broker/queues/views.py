@@ -201,6 +201,7 @@ class QueueViews:
             body_bytes=len(content.body),
             deaths=deaths,
             moved=MOVED in (command.options or ()),
+            paused_in_flight=_is_paused_in_flight(view, question.queue, seen, task),
             timeline=[],
             running=seen.consumer == WORKER_ID,
             newest_arguments=_newest_arguments(view, seen),
@@ -297,6 +298,12 @@ class _CharacterBudget:
 def _key(key: object) -> str:
     # Do not format an array that is used as a key, because it may be nested very deeply.
     return str(key) if isinstance(key, str | int | float) else f"({type(key).__name__})"
+
+
+def _is_paused_in_flight(view: View, queue: int, seen: wire.Seen, task: str) -> bool:
+    aside = view.machine[QueueMachine].view.set_aside_in(queue)
+    pause = None if aside is None else aside.pauses.get(task)
+    return seen.state is wire.MessageState.CHECKED_OUT and pause is not None and pause.rate is None
 
 
 def _newest_arguments(view: View, seen: wire.Seen) -> str:

@@ -34,6 +34,7 @@ class Status(Enum):
     DEAD = "dead"  #: a dead letter
     RETRYING = "retry"  #: the last run requested a retry, but no message for it was found
     CRASHED = "crashed"  #: like RETRYING, but because the last run's process crashed
+    INTERRUPTED = "interrupted"  #: like RETRYING, but the last run stopped at a checkpoint
     SUCCEEDED = "success"
     FAILED = "failure"
     EXPECTED = "expected"  #: failed with an exception that the task declares in `throws`
@@ -74,7 +75,13 @@ SLACK_MS: Final = 2000
 """Tolerance for comparing times. Publish times have about 1 s resolution, and clocks drift."""
 
 _ORDER: Final = tuple(Status)
-_UNFINISHED: Final = (Status.RUNNING, Status.RETRYING, Status.CRASHED, Status.UNKNOWN)
+_UNFINISHED: Final = (
+    Status.RUNNING,
+    Status.RETRYING,
+    Status.CRASHED,
+    Status.INTERRUPTED,
+    Status.UNKNOWN,
+)
 _NEVER: Final = 1 << 62
 
 

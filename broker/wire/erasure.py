@@ -17,13 +17,13 @@ import msgspec
 from msgspec import Meta
 
 from broker.wire.base import ClientCommand, ClientOperation, Command
-from broker.wire.task_ends import NAME_MAX, RESULT_KEY, EndState
+from broker.wire.task_ends import NAME_MAX, PROGRESS_KEY, RESULT_KEY, EndState
 from broker.wire.tasks import Cursor, TaskFilter
 
 ERASED_MAX: Final = 1000
 """Maximum number of runs, and of last errors, in one `EraseRuns`."""
-RESULT_KEYS: Final = (RESULT_KEY, "django-task-")
-"""The prefixes that precede a task id in the key of a Celery result or a `django.tasks` record."""
+RESULT_KEYS: Final = (RESULT_KEY, "django-task-", PROGRESS_KEY)
+"""The prefixes of a task id in the key of a result, a `django.tasks` record or a checkpoint."""
 FIND_RESULTS: Final = "result.erasable"
 """The query that searches a shard's results. The result service responds to it."""
 

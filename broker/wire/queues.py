@@ -774,6 +774,7 @@ class MessageView(msgspec.Struct, frozen=True, kw_only=True):
     key: str = ""  #: fairness key, from the `x-key` header
     revoked_in_flight: bool = False  #: revoked after delivery; only a started task continues
     moved: bool = False  #: an operator moved it to this queue
+    paused_in_flight: bool = False  #: its task name is paused; a resumable task stops
 
     @property
     def held_text(self) -> str:

@@ -23,6 +23,8 @@ FOLLOWERS_MAX: Final = 8
 
 RESULT_KEY: Final = "celery-task-meta-"
 """Prefix that precedes the task id in a result key."""
+PROGRESS_KEY: Final = "raftmq-progress-"
+"""The same for the checkpoint of a resumable task; see `task_model/progress.py`."""
 
 UNKNOWN: Final = -1
 """Placeholder for a duration if the task did not run or the duration is unknown."""
@@ -105,6 +107,13 @@ class TaskEnd(msgspec.Struct, array_like=True, gc=False):
 
 CRASHED: Final = "crashed"
 CRASH_ERROR: Final = "WorkerLostError"
+INTERRUPTED: Final = "interrupted"
+INTERRUPTION_ERROR: Final = "TaskInterrupted"
+REQUEUE_ERRORS: Final = {CRASHED: CRASH_ERROR, INTERRUPTED: INTERRUPTION_ERROR}
+"""The outcomes that are stored as a retry with a particular error, because released nodes and
+clients cannot decode a new `EndState`. After either, the same message is delivered again.
+"""
+_REQUEUE_OUTCOMES: Final = {error: outcome for outcome, error in REQUEUE_ERRORS.items()}
 CHORD_ERROR: Final = "ChordError"
 WORKER_LOST_TEXT: Final = "The worker was lost while it ran the task."
 WORKER_LOST_CAUSE: Final = f"{CRASH_ERROR}: {WORKER_LOST_TEXT}"
@@ -117,13 +126,9 @@ def is_failed_body(sent_ms: int | None, error: str) -> bool:
 
 
 def outcome_of(end: TaskEnd) -> str:
-    """Return the name of a run's outcome: one of `STATE_NAMES`, or `CRASHED`.
-
-    `CRASHED` means that the run's process died and the task will run again. A crash is stored as a
-    retry with `CRASH_ERROR`, because released nodes and clients cannot decode a new `EndState`.
-    """
-    is_crash = end.state is EndState.RETRY and end.error == CRASH_ERROR
-    return CRASHED if is_crash else STATE_NAMES[end.state]
+    """Return the name of a run's outcome: one of `STATE_NAMES` or of `REQUEUE_ERRORS`."""
+    name = STATE_NAMES[end.state]
+    return _REQUEUE_OUTCOMES.get(end.error, name) if end.state is EndState.RETRY else name
 
 
 def is_rerun(end: TaskEnd) -> bool:

@@ -14,6 +14,7 @@ import msgspec
 from celery import states
 
 from broker.client.tasks.lookup import TaskLookup
+from broker.task_model.progress import Progress
 from broker.task_model.status import Status
 from kombu_transport.results.removed_tasks import PolledTasks
 from kombu_transport.runtime.client import borrow_client
@@ -41,6 +42,7 @@ class TaskState(msgspec.Struct, frozen=True, kw_only=True):
     since: datetime | None = None  #: when the worker received the task, or was lost
     deliveries: int = 0  #: number of deliveries so far
     reason: str = ""  #: why the message was dead-lettered or removed, or has no due time
+    progress: Progress | None = None  #: a resumable task's `done`, `total` and `at_ms`
 
 
 def task_state(app: Any, task_id: str) -> TaskState:
@@ -56,10 +58,13 @@ def task_state(app: Any, task_id: str) -> TaskState:
             found = TaskLookup(
                 client, task_id, partial(_stored_result, app, task_id)
             ).read_history()
+            progress = found.read_progress()
     finally:
         PolledTasks.is_off.reset(token)
     stored = states.PENDING if found.result is None else str(found.result["status"])
-    state = TaskState(id=task_id, state=found.state, result_state=stored, reason=found.reason)
+    state = TaskState(
+        id=task_id, state=found.state, result_state=stored, reason=found.reason, progress=progress
+    )
     message, removed, gone = found.message, found.removed, found.lost_with
     if state.state == stored in states.READY_STATES:
         return state

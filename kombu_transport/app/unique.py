@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import inspect
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -56,7 +56,7 @@ def unique(
     Raises:
         ConfigError: An option is invalid.
     """
-    if not _is_task_decorator(task):
+    if not is_task_decorator(task):
         raise ConfigError("write @unique(app.task, ...) or @unique(shared_task, ...)")
     if type(name) is not str:
         raise ConfigError(f"name is {name!r}; it must be a string")
@@ -91,6 +91,7 @@ def unique(
         )
 
     def decorate(function: Callable[..., Any]) -> Any:
+        reject_unique_and_resumable({"unique_id", *options, *dir(function)})
         _check_key(key, function, is_bound=bool(options.get("bind")))
         return task(apply_async=apply_async, unique_id=unique_id, **options)(function)
 
@@ -109,8 +110,17 @@ def _changes_key(task: Any, args: Any, kwargs: Any) -> bool:
         return False
 
 
-def _is_task_decorator(task: object) -> bool:
-    """Return False if `unique` was applied directly to a function or a task, by mistake."""
+def reject_unique_and_resumable(options: Collection[str]) -> None:
+    """Raise `ConfigError` if a task's option or attribute names show that it is both."""
+    if "unique_id" in options and "raftmq_resumable" in options:
+        raise ConfigError(
+            "a task cannot be both unique and resumable, because a newer call would replace the "
+            "arguments of an interrupted one"
+        )
+
+
+def is_task_decorator(task: object) -> bool:
+    """Return False for a function or a task, to which a decorator was applied directly."""
     if not callable(task) or hasattr(task, "delay"):
         return False
     return any(

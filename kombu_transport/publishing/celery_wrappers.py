@@ -85,10 +85,13 @@ def preserving_retry_headers(
         request = self.request if request is None else request
         if "fencing_token" in vars(request):  # only RaftMQ adds this header
             from broker.client.tasks.retry_message import REPAIRS_PART
+            from broker.task_model.progress import CALL
             from broker.wire.queues import DEATHS
             from kombu_transport.publishing.hidden_arguments import keep_hidden
 
             keep_hidden(self.app, request, signature)
+            if call := (request.properties or {}).get(CALL):
+                signature.set(headers={**(signature.options.get("headers") or {}), CALL: call})
             if request.chord and request.get(DEATHS):  # Celery drops this mark of a redriven task
                 headers = signature.options.get("headers") or {}
                 signature.set(headers={**headers, REPAIRS_PART: [request.group, request.id]})

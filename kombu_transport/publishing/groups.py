@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from celery import current_app
 from kombu.exceptions import OperationalError
 
 from kombu_transport.config.options import parse
@@ -27,7 +28,7 @@ from kombu_transport.publishing.retries import (
     recoverable_errors,
 )
 from kombu_transport.publishing.sending import Sending
-from kombu_transport.publishing.stream import PublishPipeline
+from kombu_transport.publishing.stream import BLOCK, BlockPipeline, PublishPipeline
 from kombu_transport.publishing.task_call import SentMessage, TaskCall
 
 WINDOW = 256
@@ -127,3 +128,27 @@ def republish(
     call.began = time.monotonic()  # the application may have been busy since the first attempt
     with Sending(app, options, call):
         publish_with_retries(app, producer, publish_or_repeat)
+
+
+def finish_block(block: BlockPipeline, app: Any = None) -> None:
+    """Wait for the block's confirms, and republish any unconfirmed tasks."""
+    block.is_open, app = False, app or current_app
+    lost = finish_pipeline(block, app, {})
+    if not lost:
+        return
+    with app.producer_or_acquire() as producer:
+        producer.connection.declared_entities.clear()  # a queue may have been deleted
+        try:
+            for call, sent in lost:
+                republish(producer, call, sent, app, {})
+        except NotQueued as error:
+            raise partly_queued(error) from error
+        except recoverable_errors(producer.connection) as error:
+            raise OperationalError(str(error)) from error
+
+
+def flush_block(app: Any) -> None:
+    """Wait for the confirms of the current `publish_together` block, which stays open."""
+    if (block := BLOCK.get()) is not None and block.is_open:
+        finish_block(block, app)
+        block.is_open = True

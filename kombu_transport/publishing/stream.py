@@ -60,7 +60,8 @@ class PublishPipeline:
             raise self._timeout
         if self._rejection is not None:
             raise translate_error(self._rejection) from self._rejection
-        return self._lost
+        lost, self._lost = self._lost, []
+        return lost
 
     def _wait(self) -> None:
         call, sent, pending = self._unconfirmed.popleft()

@@ -43,12 +43,17 @@ def renewed_connections(*, reuse: bool) -> Iterator[None]:
         _close_connections(reuse)
 
 
-def _close_connections(reuse: bool) -> None:
+def django_connections() -> list[Any]:
+    """Return this thread's Django database connections, without importing Django."""
     connections = getattr(sys.modules.get("django.db"), "connections", None)
     if connections is None or not sys.modules["django.conf"].settings.configured:
-        return
+        return []
+    return list(connections.all(initialized_only=True))
+
+
+def _close_connections(reuse: bool) -> None:
     try:
-        for connection in connections.all(initialized_only=True):
+        for connection in django_connections():
             if not reuse:
                 connection.close()
             elif not connection.in_atomic_block:

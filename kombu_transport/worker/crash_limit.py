@@ -21,10 +21,12 @@ from typing import Final
 
 from broker.errors import PreconditionFailed, RaftMQError
 from broker.task_model.headers import build_run_record
-from broker.wire.task_ends import CRASH_ERROR, EndState
+from broker.task_model.progress import Checkpoint, decode_checkpoint
+from broker.wire.task_ends import CRASH_ERROR, PROGRESS_KEY, EndState
 from kombu_transport.errors import BrokerUnavailable
 from kombu_transport.message import Message
 from kombu_transport.publishing.argument_policy import redact_headers
+from kombu_transport.worker.checkpoints import is_resumable
 from kombu_transport.worker.run_privacy import arguments_of
 
 logger = logging.getLogger(__name__)
@@ -64,7 +66,11 @@ class CrashCounter:
         is_at_limit = False
         with _logging_errors(message):
             counter = int(message.client.results.get(_key(message), timeout=TIMEOUT_S) or 0)
-            is_at_limit = counter % UNREPORTED >= self._limit and not _has_delivery_limit(message)
+            is_at_limit = (
+                counter % UNREPORTED >= self._limit
+                and deliveries - _last_progress(message) >= self._limit
+                and not _has_delivery_limit(message)
+            )
             if is_at_limit and counter >= UNREPORTED:
                 _record_lost_run(message)
         message.is_counted_as_crash = is_at_limit  # so that the finalizer deletes the counter
@@ -124,6 +130,15 @@ def _record_lost_run(message: Message) -> None:
     with suppress(PreconditionFailed):  # a rolling upgrade is in progress
         queue, id = message.delivery.queue, message.delivery.message.id
         message.client.tasks.record(queue, end, message=id, timeout=TIMEOUT_S)
+
+
+def _last_progress(message: Message) -> int:
+    """Return the number of the last delivery in which a resumable task advanced, or 0."""
+    if not is_resumable(message.lifecycle.consumer.app.tasks.get(message.headers["task"])):
+        return 0
+    data = message.client.results.get(PROGRESS_KEY + message.headers["id"], timeout=TIMEOUT_S)
+    id, delivery = (decode_checkpoint(data) or Checkpoint()).advanced
+    return delivery if id == message.run_id.message_id else 0
 
 
 def _has_delivery_limit(message: Message) -> bool:

@@ -29,6 +29,7 @@ from broker.wire.queues import REMOVED, Ending, removal_reason
 from broker.wire.queues import Reason as DeathReason
 from broker.wire.task_ends import WORKER_LOST_TEXT, EndState
 from kombu_transport.worker import evidence, merged_calls
+from kombu_transport.worker.checkpoints import discard_checkpoint
 from kombu_transport.worker.dead_letters import keep, keeps_failed, publish_dead_letter
 from kombu_transport.worker.delayed_calls import DelayedCalls
 from kombu_transport.worker.finalization import (
@@ -238,6 +239,8 @@ class Finalizer:
                 action = Action.STORE
             if action is Action.STORE:
                 _announce(job, reason)
+        if reason in (Reason.EXPIRED, Reason.COMPLETED):
+            discard_checkpoint(request)
         self._settle(job, action)
 
     def _settle(self, job: Finalization, action: Action) -> None:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import time
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from broker.client.tasks.calls import Tasks
+from broker.task_model.progress import Checkpoint
 from broker.wire.task_counts import TaskCounts, quantile, unpack_page
 from broker.wire.task_ends import EndState, sanitize_name
 from broker.wire.tasks import COARSE_MS, DAY_MS
@@ -43,6 +44,19 @@ class Usual(NamedTuple):
         """
         is_normal = self.succeeded >= RUNS_ENOUGH and ran_s < self.limit_s(least_s)
         return (KEPT_IF_NORMAL if is_normal else KEPT) * least_s
+
+
+def time_limit_of(request: Any, pool: Any) -> float:
+    """Return the longer of a run's hard and soft time limits in seconds, or 0 if it has none."""
+    (hard, soft), task = request.time_limits, request.task
+    hard = hard or task.time_limit or pool.options.get("timeout")
+    soft = soft or task.soft_time_limit or pool.options.get("soft_timeout")
+    return max(float(hard or 0), float(soft or 0))
+
+
+def checkpoint_due_s(last: Checkpoint, least_s: float) -> float:
+    """Return the Unix time from which a run counts as hung if it stores no further checkpoint."""
+    return last.at_ms / 1000 + max(least_s, FACTOR * last.longest_ms / 1000)
 
 
 def usual_of(counts: TaskCounts) -> Usual:

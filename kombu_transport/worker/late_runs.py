@@ -11,23 +11,20 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial, wraps
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 from billiard.exceptions import SoftTimeLimitExceeded, WorkerLostError
 from celery import states
 from celery.exceptions import Ignore, Reject, Retry
 
-from broker.client import Client
-from broker.errors import ConfigError, RaftMQError, Unavailable
+from broker.errors import RaftMQError
 from broker.task_model.headers import build_run_record
 from broker.wire.task_ends import WORKER_LOST_TEXT, EndState
-from kombu_transport.errors import BrokerUnavailable, MaybeQueued, NotQueued
+from kombu_transport.errors import MaybeQueued, NotQueued
 from kombu_transport.message import QUEUE_PROPERTY, RUN_PROPERTY
 from kombu_transport.publishing.celery_wrappers import RETRY_HOOK
-from kombu_transport.publishing.sending import Sending
-from kombu_transport.publishing.task_call import TaskCall
-from kombu_transport.runtime.client import borrow_client
 from kombu_transport.worker import outcome_claims as claims
+from kombu_transport.worker.broker_requests import with_broker
 from kombu_transport.worker.ignored_results import is_result_ignored
 from kombu_transport.worker.retry_state import has_retries_left
 from kombu_transport.worker.trial_runs import ON_TRIAL, run_trial
@@ -46,8 +43,6 @@ FINISHED_LATE: Final = (
 _VARIABLE: Final = "fun"
 _MARK: Final = "claims_outcome"
 _HAS_CLAIMED: Final = "raftmq_has_claimed"
-
-T = TypeVar("T")
 
 
 def guard_tracers(app: Any) -> None:
@@ -105,7 +100,7 @@ def _claim(task: Any, outcome: EndState, value: Any) -> bool:
     claim = claims.success_claim(task, context, value, outcome)
     is_first = not hasattr(context, _HAS_CLAIMED)  # a task can continue after `retry(throw=False)`
     setattr(context, _HAS_CLAIMED, True)
-    winner = _with_broker(task.app, lambda client: claims.decide(client, context, claim))
+    winner = with_broker(task.app, lambda client: claims.decide(client, context, claim))
     if is_first:
         claims.deduplicate_successors(context, STEP_WINDOW_S)
     return winner is None or winner.is_success
@@ -182,14 +177,14 @@ def _claim_success(task: Any, value: Any) -> None:
     )
     end.message, queue = FINISHED_LATE, context.properties[QUEUE_PROPERTY]
     with suppress(RaftMQError):
-        _with_broker(task.app, lambda client: client.tasks.record(queue, end, message=message))
+        with_broker(task.app, lambda client: client.tasks.record(queue, end, message=message))
     _abort(task)
 
 
 def _abort_if_lost(task: Any) -> None:
     """Raise `Ignore` if the current run has been finalized as lost."""
     if claims.is_contestable(task, context := task.request):
-        winner = _with_broker(task.app, lambda client: claims.decide(client, context, None))
+        winner = with_broker(task.app, lambda client: claims.decide(client, context, None))
         if winner is not None and not winner.is_success:
             _abort(task)
 
@@ -197,17 +192,3 @@ def _abort_if_lost(task: Any) -> None:
 def _abort(task: Any) -> NoReturn:
     logger.warning("Task %s[%s]: %s", task.name, task.request.id, FINISHED_LATE)
     raise Ignore(FINISHED_LATE)
-
-
-def _with_broker(app: Any, request: Callable[[Client], T]) -> T | None:
-    """Make an idempotent request, waiting through an outage like a task that sends another."""
-    call = TaskCall(app, {})
-    while True:
-        try:
-            with Sending(app, {}, call), borrow_client(app) as client:
-                call.connect(client, client.timeout)
-                return call.run(request, client)
-        except (Unavailable, BrokerUnavailable):
-            continue
-        except ConfigError:  # the application publishes to another kind of broker
-            return None

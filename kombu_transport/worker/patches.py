@@ -8,6 +8,7 @@ from typing import Any, Final
 from kombu.exceptions import OperationalError
 
 from kombu_transport.patching import Patch
+from kombu_transport.runtime.shutdown import note_stop_signal
 from kombu_transport.worker.extended_results import omitting_unserializable_arguments
 from kombu_transport.worker.follow_ups import (
     calling_errbacks_once,
@@ -36,7 +37,23 @@ def reconnecting_after_outage(send_hello: Any, _module: Any) -> Any:
     return wrapper
 
 
+def noting_shutdown(shutdown: Any, _: object) -> Any:
+    """Wrap the `shutdown` control command, which sends no `worker_shutting_down` signal."""
+
+    @wraps(shutdown)
+    def note_and_shut_down(*args: Any, **options: Any) -> Any:
+        note_stop_signal()
+        return shutdown(*args, **options)
+
+    return note_and_shut_down
+
+
 WORKER_PATCHES: Final = (
+    Patch(
+        "celery.worker.control:Panel.data.shutdown",
+        noting_shutdown,
+        "A resumable task must also stop when a control command shuts its worker down.",
+    ),
     Patch(
         "celery.app.task:Task.on_replace",
         replacing_reliably,

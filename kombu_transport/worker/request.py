@@ -27,11 +27,18 @@ from celery.worker.request import Request
 from kombu.utils.imports import symbol_by_name
 
 from broker.errors import RaftMQError
-from broker.wire.task_ends import CRASH_ERROR, EndState
+from broker.wire.task_ends import CRASH_ERROR, INTERRUPTION_ERROR, EndState
 from kombu_transport.errors import BrokerUnavailable, ResultsUnavailable
 from kombu_transport.publishing.argument_policy import redact_headers
 from kombu_transport.runtime.shutdown import is_shutting_down
 from kombu_transport.runtime.thread_state import renewed_connections
+from kombu_transport.worker.checkpoints import (
+    Cause,
+    Interrupted,
+    discard_checkpoint,
+    enable_checkpoints,
+    is_resumable,
+)
 from kombu_transport.worker.dead_letters import (
     has_failed_permanently,
     keep,
@@ -184,6 +191,7 @@ class TrackedRequest(Request):
             self.on_success(result, **kwargs)
             return
         record_run(self, EndState.SUCCESS, ran_s=runtime)
+        discard_checkpoint(self)
         self.release_claim()
         try:
             self.on_success(result, **kwargs)
@@ -254,7 +262,10 @@ class TrackedRequest(Request):
         if self._already_cancelled and not return_ok:
             return None  # the message is requeued when the worker disconnects
         if isinstance(error, FailedTrial):
-            return self._return_unfit()
+            record_failed_trial(self.message)
+            return self._requeue_uncounted(self.message.release)
+        if isinstance(error, Interrupted):
+            return self._interrupt(*error.args)
         if isinstance(error, Hold):
             return self._hold(error.seconds)
         if return_ok:
@@ -263,6 +274,8 @@ class TrackedRequest(Request):
             worker_state.task_ready(self)
             return self._finalize(Reason.REJECTED, error, self._drop)
         state, self._failure = record_failure(self, exc_info), error
+        if state is EndState.IGNORED:
+            discard_checkpoint(self)
         if isinstance(error, MemoryError) and self.lifecycle.runs_in_process and return_ok:
             self.acknowledge()  # Celery only re-raises the error, which most pools ignore
         try:
@@ -309,23 +322,25 @@ class TrackedRequest(Request):
             logger.exception("Cannot handle the failure of task %s[%s]", self.name, self.id)
             self._finalize(Reason.FAILURE_UNSTORED, error)
 
-    def _return_unfit(self) -> None:
-        assert self.lifecycle is not None
-        worker_state.task_ready(self)
-        record_failed_trial(self.message)
-        self.lifecycle.crashes.uncount_run(self.message)
-        self.message.release()
-        self.acknowledged = True
-        self.send_event("task-rejected", requeue=True)
+    def _interrupt(self, cause: Cause) -> None:
+        if cause is Cause.REVOKED:
+            self._announce_revoked("revoked", False, None, False)
+            return
+        logger.info("Task %s[%s] was interrupted: %s", self.name, self.id, cause.value)
+        record_run(self, EndState.RETRY, error=cause.value, error_name=INTERRUPTION_ERROR)
+        self._requeue_uncounted(self.message._release_with_record)
 
     def _hold(self, seconds: float) -> None:
-        assert self.lifecycle is not None
-        worker_state.task_ready(self)
         logger.info(
             "Task %s[%s] put its fairness key on hold for %g s", self.name, self.id, seconds
         )
+        self._requeue_uncounted(partial(self.message.hold, seconds))
+
+    def _requeue_uncounted(self, requeue: Callable[[], None]) -> None:
+        assert self.lifecycle is not None
+        worker_state.task_ready(self)
         self.lifecycle.crashes.uncount_run(self.message)
-        self.message.hold(seconds)
+        requeue()
         self.acknowledged = True
         self.send_event("task-rejected", requeue=True)
 
@@ -521,6 +536,8 @@ def observing_runs(apply_async: Callable[..., Any], consumer: Any) -> Callable[.
         if isinstance(request, TrackedRequest) and request.lifecycle is not None:
             request._is_dispatched, options["callback"] = True, request.on_pool_result
             request._reserve_result_slot()
+            if is_resumable(request.task):
+                enable_checkpoints(request.message)
             if lifecycle.runs_in_process:
                 target = partial(_run_in_process, request, target)
             elif request.message.delivery.message.count > 1:

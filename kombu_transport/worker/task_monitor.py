@@ -32,14 +32,16 @@ from broker.client.session.sender import Build
 from broker.client.session.waiting import ThreadWaiter, greenlet_spawner
 from broker.client.tasks.calls import Tasks
 from broker.errors import DeadlineExceeded, RaftMQError
-from broker.protocol import Describe, PutResult
+from broker.protocol import Describe, GetResults, PutResult
 from broker.system.native_threads import green_library, lock, start_thread
+from broker.task_model.progress import decode_checkpoint
 from broker.wire import running_tasks as wire
 from broker.wire.running_tasks import HungRun, WorkerReply, WorkerRequest
-from broker.wire.task_ends import sanitize_name
+from broker.wire.task_ends import PROGRESS_KEY, sanitize_name
 from kombu_transport.runtime import shared_memory
 from kombu_transport.worker.cancellation import mark_revoked
-from kombu_transport.worker.hang_limits import Usual, read_usual
+from kombu_transport.worker.checkpoints import is_resumable
+from kombu_transport.worker.hang_limits import Usual, checkpoint_due_s, read_usual, time_limit_of
 from kombu_transport.worker.report import (
     INTERVAL_S,
     REPORTED_TASKS_MAX,
@@ -97,6 +99,8 @@ class TaskMonitor:
         self._requests: SimpleQueue[WorkerRequest | None] = SimpleQueue()
         self._seen: deque[str] = deque(maxlen=REQUESTS_MAX)
         self._started: WeakKeyDictionary[Any, float] = WeakKeyDictionary()
+        #: the run time until which the last checkpoint shows that a run is not hung
+        self._healthy_until: WeakKeyDictionary[Any, float] = WeakKeyDictionary()
         self._checked_at = time.monotonic()
         self._usual: dict[str, tuple[float, Usual]] = {}  #: by task name, with the time of reading
         self._retry_at = 0.0  #: no statistics are read before this time, because a read failed
@@ -174,11 +178,13 @@ class TaskMonitor:
         self._checked_at = now
         if (io := self._io) is None or io.error is not None:
             return
-        hung = []
+        hung, pool = [], self._consumer.pool
         for ran_s, request in sorted(runs, key=lambda each: -each[0]):
-            if 0 < self._hung_after_s <= ran_s:
+            if self._hung_after_s and ran_s >= max(
+                self._hung_after_s, time_limit_of(request, pool)
+            ):
                 usual = self._usual_of(io, request.task.name, ran_s)
-                if usual is not None and ran_s >= usual.limit_s(self._hung_after_s):
+                if usual is not None and self._is_hung(io, request, ran_s, usual):
                     name = sanitize_name(request.task.name)
                     hung.append(HungRun(request.id, name, int(ran_s), usual.p95_s))
         self._hung = hung[:REPORTED_TASKS_MAX]
@@ -187,6 +193,21 @@ class TaskMonitor:
             info = worker_info(self._consumer)
             _send(io, lambda seq: Describe(seq, info))
         self._had_long_runs = has_long_runs
+
+    def _is_hung(self, io: IoThread, request: Any, ran_s: float, usual: Usual) -> bool:
+        if is_resumable(request.task):
+            if time.monotonic() < self._retry_at or ran_s < self._healthy_until.get(request, 0):
+                return False
+            try:
+                (data,) = _call(io, lambda seq: GetResults(seq, (PROGRESS_KEY + request.id,)), None)
+            except RaftMQError:  # the task is probably waiting for the cluster too
+                self._retry_at = time.monotonic() + self._hung_after_s
+                return False
+            if (last := decode_checkpoint(data)) and last.token == request.message.delivery.token:
+                left_s = checkpoint_due_s(last, self._hung_after_s) - time.time()
+                self._healthy_until[request] = ran_s + left_s
+                return left_s <= 0
+        return ran_s >= usual.limit_s(self._hung_after_s)
 
     def _usual_of(self, io: IoThread, name: str, ran_s: float) -> Usual | None:
         """Return a task's usual run time, or None if it could not be read yet."""

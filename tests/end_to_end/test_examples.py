@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import itertools
+import os
 import re
+import signal
 import subprocess
 import sys
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import datetime
 from pathlib import Path
@@ -16,6 +19,7 @@ from pathlib import Path
 import pytest
 
 from broker.client import Client
+from broker.wire.task_ends import PROGRESS_KEY
 from tests.support.celery_worker import WORKERS, Worker
 from tests.support.cluster import ROOT, Cluster, eventually, python_environment
 from tests.support.entry_points import python_path
@@ -61,6 +65,19 @@ def test_celery_app_example_runs_and_retries_tasks(calm_cluster: Cluster, tmp_pa
         eventually(
             lambda: len(re.findall(r"tasks\.add\[.* succeeded", worker.log())) == 10, 20, "the sums"
         )
+
+
+def test_resumable_example_survives_restart(calm_cluster: Cluster, tmp_path: Path) -> None:
+    with worker_of(calm_cluster, tmp_path, "resumable") as worker, ThreadPoolExecutor() as pool:
+        printed = pool.submit(run, calm_cluster, "-m", "examples.resumable.run", "15")
+        (id,) = eventually(lambda: re.findall(r"add_up\[(.*)\] rec", worker.log()), 20, "the task")
+        with Client(calm_cluster.url) as client:
+            eventually(lambda: client.results.get(PROGRESS_KEY + id), 20, "a checkpoint")
+        os.killpg(worker.process.pid, signal.SIGINT)
+        worker.process.wait(LIMIT_S)
+        assert "was interrupted" in worker.log()
+        worker.start()
+        assert re.search(r"page \d+ of 15\nthe sum is 120", printed.result())
 
 
 def test_kombu_example_publishes_and_consumes(calm_cluster: Cluster) -> None:

@@ -33,6 +33,7 @@ from broker.client.tasks.history_lookup import TaskHistory, has_failed, read_tas
 from broker.client.tasks.retry_message import build_retry_message, decode_kept_message
 from broker.errors import NotFound, PreconditionFailed, Refused
 from broker.protocol import task_key
+from broker.task_model.progress import RESUMES
 from broker.wire.keys import KEY
 from broker.wire.plain_values import escape_surrogates
 from broker.wire.queues import PREVIEW_MAX
@@ -57,6 +58,7 @@ class Again(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     vhost: Name = "/"
     queue: Name = ""  #: destination queue; defaults to the task's original queue
     force: bool = False  #: retry even if already retried or succeeded, or if its chain is lost
+    start_over: bool = False  #: run a resumable task from the beginning, not from its checkpoint
 
 
 class RetryOutcome(NamedTuple):
@@ -88,7 +90,8 @@ def retry_task(client: Client, id: str, how: Again, origin: str) -> RetryOutcome
     if how.force:
         again.audit_bulk_retry(client, TaskFilter(task_id=id), 1)
         new_id = str(uuid4())
-        message, options = build_retry_message(content, new_id), {"key": task_key(new_id)}
+        message = build_retry_message(content, new_id, start_over=how.start_over)
+        options = {"key": task_key(new_id)}
         client.publish(message, "", queue, mandatory=True, priority=priority, options=options)
         again.record_retry(client, run, queue, new_id)
         return RetryOutcome(new_id, queue)
@@ -97,7 +100,8 @@ def retry_task(client: Client, id: str, how: Again, origin: str) -> RetryOutcome
         if kept is None:
             _check_no_steps_lost(client, id, chosen.letters.get(run.task_id, ()))
         again.audit_bulk_retry(client, TaskFilter(task_id=id), 1)
-        new = NewMessage(run, build_retry_message(content, run.new_id), priority)
+        message = build_retry_message(content, run.new_id, start_over=how.start_over)
+        new = NewMessage(run, message, priority)
         again.send_retry_batch(client, chosen, [new], queue)
     return _outcome(client, run, chosen.verdicts[run], queue)
 
@@ -216,6 +220,7 @@ def _from_result(
         target = TaskTarget("", queue_for(task.queue, kinds, bindings, has_queue=has_queue))
     new_id, content, options = build_task_message(task, origin)
     content.headers |= _displayed_arguments(result, past.last) | _fairness_header(past.last)
+    content.headers[RESUMES] = None if how.start_over else id
     again.audit_bulk_retry(client, TaskFilter(task_id=id), 1)
     client.publish(content, *target, mandatory=True, priority=task.priority, options=options)
     again.remove_dead_letters(client, letters)

@@ -6,6 +6,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
+from msgspec import Meta
 
 from broker.actions.action import Plan, Report
 from broker.actions.fields import ONLY_HTTP
@@ -77,6 +78,10 @@ class RunAgain(RunFilters, kw_only=True):
     counted = ("sent",)
     masked = ("text",)
 
+    start_over: Annotated[
+        bool,
+        Meta(description="Run resumable tasks from the beginning, not from their checkpoints."),
+    ] = False
     vhost: Annotated[str, ONLY_HTTP] = "/"
     dry_run: Annotated[bool, ONLY_HTTP] = False
 
@@ -129,7 +134,7 @@ class RunAgain(RunFilters, kw_only=True):
 
         chosen = self._select(client)
         if not self.dry_run:
-            send_retries(client, chosen, report_progress)
+            send_retries(client, chosen, report_progress, start_over=self.start_over)
         return _view(chosen, dry_run=self.dry_run)
 
     def report(self, client: Client, answer: RerunView) -> Report:

@@ -13,7 +13,13 @@ from broker.actions.shell_words import command_line
 from broker.actions.times import check_time, resolve_time_ms
 from broker.errors import ConfigError
 from broker.wire.status import excerpt, timestamp_text
-from broker.wire.task_ends import CRASH_ERROR, CRASHED, FAILED, RETRIABLE, STATE_NAMES, EndState
+from broker.wire.task_ends import (
+    FAILED,
+    REQUEUE_ERRORS,
+    RETRIABLE,
+    STATE_NAMES,
+    EndState,
+)
 from broker.wire.tasks import TaskFilter
 
 if TYPE_CHECKING:
@@ -22,7 +28,7 @@ if TYPE_CHECKING:
 STATES: Final = {
     "failed": FAILED,
     **{name: (EndState(number),) for number, name in enumerate(STATE_NAMES)},
-    CRASHED: (EndState.RETRY,),  # combined with `CRASH_ERROR`
+    **dict.fromkeys(REQUEUE_ERRORS, (EndState.RETRY,)),  # combined with their errors
 }
 _STATE_ALIASES: Final = {"succeeded": "success", "retried": "retry", "failures": "failure"}
 
@@ -57,8 +63,8 @@ class RunFilters(Action, kw_only=True):
         str,
         Meta(
             description=f"Comma-separated states: {', '.join(STATE_NAMES)}. Use failed for "
-            "failure, rejected and lost together, or crashed for retries caused by a process "
-            "crash."
+            "failure, rejected and lost together, crashed for retries caused by a process "
+            "crash, or interrupted for runs that stopped at a checkpoint."
         ),
         InCommand(metavar="STATES"),
     ] = ""
@@ -89,8 +95,8 @@ class RunFilters(Action, kw_only=True):
         check_time("until", self.until)
         if not parse_states(self.state) and self.state:
             raise ConfigError(f"state '{excerpt(self.state)}' does not name a state")
-        if self._wants_crashes and (self.error or self.state.strip(" ,").lower() != CRASHED):
-            raise ConfigError("state crashed cannot be combined with other states or with error")
+        if (only := self._requeue) and (self.error or self.state.strip(" ,").lower() != only):
+            raise ConfigError(f"state {only} cannot be combined with other states or with error")
         if self.error.strip().endswith("."):
             raise ConfigError(f"error '{excerpt(self.error)}' has no class name after the dot")
         if self.task and self.exact_task:
@@ -100,8 +106,8 @@ class RunFilters(Action, kw_only=True):
                 raise ConfigError(f"{field.encode_name} is blank: specify a value or omit it")
 
     @property
-    def _wants_crashes(self) -> bool:
-        return CRASHED in self.state.lower()
+    def _requeue(self) -> str:
+        return next((name for name in REQUEUE_ERRORS if name in self.state.lower()), "")
 
     def task_filter(self, client: Client) -> TaskFilter:
         """Build the `TaskFilter` to send to the cluster."""
@@ -114,7 +120,7 @@ class RunFilters(Action, kw_only=True):
             queue=self.queue,
             worker=self.worker.strip(),
             key=self.key,
-            error=CRASH_ERROR if self._wants_crashes else self.error.strip(),
+            error=REQUEUE_ERRORS.get(self._requeue, self.error.strip()),
             cause=self.cause,
             text=self.containing.strip(),
             task_id=self.task_id.strip(),

@@ -14,6 +14,7 @@ from broker.client.tasks.lookup import TaskLookup
 from broker.errors import AccessRefused
 from broker.task_model.headers import build_run_record
 from broker.task_model.in_flight import Report
+from broker.task_model.progress import Progress
 from broker.task_model.status import Status, is_custom
 from broker.task_model.task_json import UNREADABLE, decode_task_json
 from broker.wire.plain_values import map_strings
@@ -76,8 +77,8 @@ class TaskView(msgspec.Struct, frozen=True, kw_only=True):
     task_id: str
     found: list[TaskPlace]  #: locations of the task's messages
     state: str
-    """SCHEDULED, QUEUED, CHECKED_OUT, STARTED or a custom state; RETRY, CRASHED; SUCCESS, FAILURE,
-    REVOKED, REJECTED, IGNORED, LOST, MERGED, DEAD; UNKNOWN."""
+    """SCHEDULED, QUEUED, CHECKED_OUT, STARTED or a custom state; RETRY, CRASHED, INTERRUPTED;
+    SUCCESS, FAILURE, REVOKED, REJECTED, IGNORED, LOST, MERGED, DEAD; UNKNOWN."""
     worker: str = ""  #: the worker that has the task or last had it
     since_ms: int | None = None  #: when that worker received the task
     due_ms: int | None = None  #: when a scheduled task is due
@@ -90,6 +91,7 @@ class TaskView(msgspec.Struct, frozen=True, kw_only=True):
     held: bool = False  #: set aside, or a unique task that waits for its previous run; no due time
     held_text: str = ""  #: what a held task is waiting for
     revoked_in_flight: bool = False  #: revoked after delivery; only a started task continues
+    progress: Progress | None = None  #: null unless a resumable task has a checkpoint
 
 
 def lookup_task(
@@ -147,6 +149,7 @@ def view_of(found: TaskLookup) -> TaskView:
         held=message is not None and message.held,
         held_text=message.held_text if message is not None and message.held else "",
         revoked_in_flight=is_on_worker and message is not None and message.revoked_in_flight,
+        progress=found.read_progress(),
     )
 
 

@@ -21,7 +21,9 @@ from broker.wire.status import printable, timestamp_text
 if TYPE_CHECKING:
     from broker.actions.tasks.show import TaskLoss, TaskResult, TaskView
     from broker.client import TaskRun
+    from broker.task_model.progress import Progress
 
+BAR_WIDTH: Final = 20
 RUNS: Final[Columns] = {
     "FINISHED (UTC)": lambda run: clock_text(run.ended_ms),
     "STATE": lambda run: run.state,
@@ -45,6 +47,8 @@ def task_text(seen: TaskView) -> str:
         state = "FAILURE: it was revoked while running"
     elif state == "FAILURE" and run is not None and run.state == "expected":
         state = "FAILURE: an expected error, declared in `throws`"
+    elif seen.revoked_in_flight and seen.progress is not None:
+        state += ": it has been revoked, and stops at its next checkpoint"
     elif seen.revoked_in_flight:
         state += ": a revoked task does not start, but a run that has started continues"
     elif state == "DEAD" and any(place.queue == UNROUTABLE_TASKS for place in seen.found):
@@ -59,6 +63,7 @@ def task_text(seen: TaskView) -> str:
         for place in seen.found
     ]
     known += [
+        ("progress", None if seen.progress is None else _progress_text(seen.progress)),
         ("worker", seen.worker or None),
         ("since", None if seen.since_ms is None else timestamp_text(seen.since_ms)),
         ("due", None if seen.due_ms is None else timestamp_text(seen.due_ms)),
@@ -76,6 +81,17 @@ def task_text(seen: TaskView) -> str:
 def loss_text(loss: TaskLoss) -> str:
     worker = printable(loss.worker) or "its worker"
     return f"lost with {worker} at {timestamp_text(loss.at_ms)}"
+
+
+def _progress_text(progress: Progress) -> str:
+    done, total = progress.done, progress.total
+    text = f"last checkpoint at {timestamp_text(progress.at_ms)}"
+    if done is None:
+        return text if total is None else f"{total:,} in all, {text}"
+    if not total:
+        return f"{done:,} done, {text}"
+    bar = "#" * int(BAR_WIDTH * min(done / total, 1))
+    return f"[{bar:-<{BAR_WIDTH}}] {done:,} of {total:,}, {text}"
 
 
 def _run_fields(run: TaskRun) -> dict[str, Cell]:

@@ -221,7 +221,7 @@ def again(
         return
     from broker.actions.tasks.retry import Again, retry_task
 
-    how = Again(queue=filters.pop("queue"), force=force)
+    how = Again(queue=filters.pop("queue"), force=force, start_over=bool(filters.pop("start_over")))
     if any(filters.values()):
         raise click.UsageError(
             f"specify a TASK_ID or filters, not both: {quoted(id)} was read as a TASK_ID. Quote a "

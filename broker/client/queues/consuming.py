@@ -47,7 +47,7 @@ from broker.client.queues.handover import Handover
 from broker.client.queues.prefetch import ChannelWindow, ConsumerCredit
 from broker.client.session.calls import Barrier, Call
 from broker.client.session.core import MessageHandlers, SessionComponent
-from broker.client.session.sender import Sender
+from broker.client.session.sender import Build, Sender
 from broker.errors import RaftMQError
 from broker.protocol import MEMORY_SHARD
 from broker.wire.commands import Outcome
@@ -79,7 +79,7 @@ class ConsumerManager(SessionComponent):
         #: `TaskEnd` records for `_settling`
         self._ends: dict[tuple[QueueCheckouts, int], bytes] = {}
         #: operations to send once a message's final settlement is confirmed
-        self._afterward: dict[tuple[QueueCheckouts, int], Callable[[int], p.AnyOperation]] = {}
+        self._afterward: dict[tuple[QueueCheckouts, int], list[Build]] = {}
         self._flush_at_ms: int | None = None  #: deadline for sending delayed settlements
         #: prefetch windows of the channels that have consumers
         self._windows: dict[ChannelWindow, None] = {}
@@ -199,7 +199,7 @@ class ConsumerManager(SessionComponent):
         self, delivery: Delivery, operation: Callable[[int], p.AnyOperation]
     ) -> None:
         """Send an operation once the broker has confirmed a message's final settlement."""
-        self._afterward[delivery.checkouts, delivery.message.id] = operation
+        self._afterward.setdefault((delivery.checkouts, delivery.message.id), []).append(operation)
 
     def start(self, delivery: Delivery) -> None:
         """Report that work on a message has started, for rate limiting."""
@@ -563,9 +563,9 @@ class ConsumerManager(SessionComponent):
             if checkouts.lost:
                 return
             for id in ids if self._afterward and outcome != _BEGUN else ():
-                operation = self._afterward.pop((checkouts, id), None)
-                if operation is not None and outcome in (_ACK, _ENDED, Outcome.DROP):
-                    self._sender.send(operation)
+                for operation in self._afterward.pop((checkouts, id), ()):
+                    if outcome in (_ACK, _ENDED, Outcome.DROP):
+                        self._sender.send(operation)
             settling = checkouts.settling
             for id in ids:
                 mark = settling.get(id)

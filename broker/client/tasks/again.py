@@ -341,7 +341,11 @@ def _history_filters(
 
 
 def send_retries(
-    client: Client, chosen: Selection, say: ProgressReporter = _ignore_progress
+    client: Client,
+    chosen: Selection,
+    say: ProgressReporter = _ignore_progress,
+    *,
+    start_over: bool = False,
 ) -> None:
     """Retry the runs whose verdict is `SENT`, newest first.
 
@@ -363,7 +367,7 @@ def send_retries(
                 and (old := decode_kept_message(kept))
                 and (run := left.pop(retry_id(found), None))
             ):
-                content = build_retry_message(old, run.new_id)
+                content = build_retry_message(old, run.new_id, start_over=start_over)
                 message = NewMessage(run, content, kept.priority)
                 if content.headers.get(UNIQUE) is None:
                     yield message

@@ -10,7 +10,7 @@ from broker.client.tasks.again import read_retry_note
 from broker.client.tasks.retry_message import retry_id
 from broker.client.tasks.runs import TaskRun
 from broker.errors import Refused
-from broker.wire.task_ends import CRASHED, RETRIABLE, STATE_NAMES
+from broker.wire.task_ends import REQUEUE_ERRORS, RETRIABLE, STATE_NAMES
 from broker.wire.tasks import GoneWorker, TaskFilter
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 RUNS_MAX: Final = 100
 """Maximum number of runs to fetch for one task."""
 _FAILED: Final = tuple(STATE_NAMES[state] for state in RETRIABLE)
-_NON_FINAL_STATES: Final = ("retry", CRASHED, "merged")
+_NON_FINAL_STATES: Final = ("retry", *REQUEUE_ERRORS, "merged")
 
 
 class TaskHistory(NamedTuple):

@@ -14,8 +14,10 @@ from broker.errors import Refused
 from broker.task_model import status
 from broker.task_model.headers import eta_ms
 from broker.task_model.in_flight import Report
+from broker.task_model.progress import Progress, decode_checkpoint, progress_of
 from broker.task_model.status import Evidence, Source, Status
 from broker.wire.queues import MessageView, removal_reason
+from broker.wire.task_ends import PROGRESS_KEY
 from broker.wire.tasks import GoneWorker
 
 if TYPE_CHECKING:
@@ -121,6 +123,14 @@ class TaskLookup:
         if message.lost or message.deaths or message.headers.get("retries"):
             return True
         return message.deliveries > (message.holder is not None)
+
+    def read_progress(self) -> Progress | None:
+        """Return a resumable task's progress, unless it has succeeded or access is denied."""
+        if self.status is not Status.SUCCEEDED:
+            with suppress(Refused):
+                stored = decode_checkpoint(self._client.results.get(PROGRESS_KEY + self.task_id))
+                return progress_of(stored, self.message)
+        return None
 
     def read_history(self, progress: Callable[[int], object] = lambda left: None) -> TaskLookup:
         """Read the task's past runs from the history, update the status and return self.

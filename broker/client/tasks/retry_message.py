@@ -24,6 +24,7 @@ from msgspec import Raw
 
 from broker.client.tasks.runs import TaskRun
 from broker.protocol import Content, content_of
+from broker.task_model.progress import RESUMES
 from broker.task_model.task_json import UNREADABLE, decode_task_json, encode_task_json
 from broker.task_model.workflows import parse_signature
 from broker.wire.queues import DEATHS
@@ -61,7 +62,7 @@ def decode_kept_message(kept: KeptMessage | None) -> Content | None:
     return content if content is not None and {"task", "id"} <= content.headers.keys() else None
 
 
-def build_retry_message(old: Content, new_id: str) -> Content:
+def build_retry_message(old: Content, new_id: str, *, start_over: bool = False) -> Content:
     """Return a copy of a task message, reset to run as a new task with the id `new_id`."""
     headers = {
         name: value
@@ -77,6 +78,7 @@ def build_retry_message(old: Content, new_id: str) -> Content:
         "expires": None,
         "group": None,  # keeps result backends from counting the task toward a chord
         "group_index": None,
+        RESUMES: None if start_over else old.headers["id"],
     }
     if UNIQUE in headers:
         headers[RESENT] = True

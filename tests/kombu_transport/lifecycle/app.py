@@ -18,6 +18,8 @@ from celery import Celery, signals
 from celery.exceptions import Ignore, Reject
 from celery.worker import state as worker_state
 
+from raftmq import resumable
+
 VARIABLE = "LIFECYCLE_SETTINGS"
 SETTINGS = json.loads(os.environ[VARIABLE])
 VALUE = 21
@@ -80,6 +82,16 @@ TASKS = {
     "early": app.task(act, bind=True, name="early"),
     "late": app.task(act, bind=True, name="late", acks_late=True, reject_on_worker_lost=True),
 }
+
+
+@resumable(app.task, bind=True, name="resumable")
+def resume(self, journal: str, outcome: str) -> int:
+    """Return the checkpoint of the first run."""
+    stored = self.progress
+    act(self, journal, outcome)
+    if events_in(journal).count("run") == 1:
+        self.checkpoint(VALUE)
+    return stored
 
 
 @app.task(name="step")

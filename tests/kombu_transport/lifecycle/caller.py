@@ -29,6 +29,7 @@ from tests.support.cluster import ClusterError, eventually
 
 WAIT_S = 40.0
 SECOND_SIGNAL_S = 2.0
+STOPS_WORKER = ("worker_killed", "warm_shutdown", "cold_shutdown", "interrupted")
 STOPPED_IN_QUEUE = ("expired", "revoked", "purged", "dropped", "unique")
 
 
@@ -154,6 +155,8 @@ class CellRun:
         task = TASKS[self.cell.ack].s(self.journal, outcome).set(**self.keyed())
         if outcome == "unknown":
             task = app.signature("unregistered", (self.journal,), **self.keyed())
+        elif outcome == "interrupted":
+            task = app.signature("resumable", task.args, **self.keyed())
         elif outcome == "merged":
             task.set(**self.keyed(**{"x-deduplication-id": self.id}))
             Path(other_journal := f"{self.journal}-first").touch()
@@ -186,7 +189,7 @@ class CellRun:
 
     def intervene(self) -> None:
         outcome, client, worker = self.cell.outcome, self.client, self.worker
-        if outcome in ("terminated", "worker_killed", "warm_shutdown", "cold_shutdown"):
+        if outcome in ("terminated", *STOPS_WORKER):
             self.wait(self.is_running, "the task to run")
         match outcome:
             case "expired":
@@ -205,7 +208,7 @@ class CellRun:
                 TASKS[self.cell.ack].apply_async((other_journal, outcome), **options)
             case "terminated":
                 app.control.revoke(self.id, terminate=True)
-            case "warm_shutdown":
+            case "warm_shutdown" | "interrupted":
                 stops = worker.log().count("Warm shutdown")
                 worker.signal(signal.SIGTERM)
                 self.wait(lambda: worker.log().count("Warm shutdown") > stops, "the shutdown")
@@ -219,7 +222,7 @@ class CellRun:
                         worker.has_exited(SECOND_SIGNAL_S)
         if outcome in STOPPED_IN_QUEUE:
             client.resume_queue(worker.queue)
-        elif outcome in ("worker_killed", "warm_shutdown", "cold_shutdown"):
+        elif outcome in STOPS_WORKER:
             worker.kill()
             worker.start()
 

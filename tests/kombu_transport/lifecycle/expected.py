@@ -55,6 +55,7 @@ EXPECTED = {
     "worker_killed": LOST,
     "warm_shutdown": succeeded(),
     "cold_shutdown": LOST,
+    "interrupted": succeeded("interrupted", runs=2),
 }
 
 WITH_LATE_ACK = {

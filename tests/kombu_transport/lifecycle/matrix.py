@@ -76,7 +76,10 @@ IMPOSSIBLE: dict[str, Callable[[Cell], bool]] = {
         and (cell.backend != "raftmq" or cell.pool not in ("solo", "threads"))
     ),
     "A worker in a thread of a test does not handle signals.": lambda cell: (
-        cell.start == "fixture" and cell.outcome.endswith("_shutdown")
+        cell.start == "fixture" and cell.outcome.endswith(("_shutdown", "interrupted"))
+    ),
+    "A resumable task is always acknowledged late.": lambda cell: (
+        cell.outcome == "interrupted" and cell.ack == "early"
     ),
 }
 """docs/reference/compatibility.md lists these reasons."""

@@ -29,6 +29,7 @@ _ENDS: Final = {
     "expected": ("failed as expected", "failed as expected"),
     "retry": ("requested a retry", "requested a retry"),
     "crashed": ("crashed", "crashed"),
+    "interrupted": ("was interrupted", "were interrupted"),
     "rejected": ("was rejected", "were rejected"),
     "revoked": ("was revoked", "were revoked"),
     "lost": ("was lost", "were lost"),
@@ -262,7 +263,7 @@ def _worker_clauses(by_state: dict[str, list[TaskLine]], now_ms: int) -> Iterato
 def _missing_clauses(
     tally: GroupProgress, by_state: dict[str, list[TaskLine]], obstacle: StallReason
 ) -> Iterator[str]:
-    if parts := by_state.get("retry", []) + by_state.get("crashed", []) or None:
+    if parts := [part for state in views.RETRYING for part in by_state.get(state, ())] or None:
         yield f"{len(parts):,} requested a retry, but no later attempt was found"
     if parts := by_state.get(views.NOT_SENT):
         yield _count_phrase(len(parts), "has not been sent", "have not been sent")

@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from broker.wire.task_ends import CRASHED, STATE_NAMES
+from broker.wire.task_ends import REQUEUE_ERRORS, STATE_NAMES
 
 RUNNING: Final = "running"
 HELD: Final = "held"
@@ -17,7 +17,7 @@ UNKNOWN: Final = "unknown"
 """These states and the outcomes of finished runs make up the values of `Status`."""
 NOT_SENT: Final = "not_sent"
 
-RETRYING: Final = ("retry", CRASHED)
+RETRYING: Final = ("retry", *REQUEUE_ERRORS)
 IN_PROGRESS: Final = (RUNNING, HELD, WAITING, SCHEDULED)
 IN_QUEUES: Final = (*IN_PROGRESS, DEAD)
 FINAL_STATES: Final = tuple(name for name in STATE_NAMES if name != "retry")

@@ -1,0 +1,191 @@
+"""Loads and stores the checkpoints of a resumable task's run, and decides when the run must stop.
+
+A checkpoint costs one read and one replicated write. The read is of the task's own message. It
+shows whether the task has been revoked or paused, and by its token whether the run still owns it.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+import zlib
+from enum import Enum
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+from celery.exceptions import Ignore
+from msgspec.structs import replace
+
+from broker.client import Client, MessageView
+from broker.errors import NotFound, ResourceExhausted
+from broker.task_model import progress
+from broker.task_model.progress import CALL, RESUMES, Checkpoint, decode_checkpoint
+from broker.wire.task_ends import PROGRESS_KEY
+from kombu_transport.errors import NotQueued
+from kombu_transport.message import FENCING_TOKEN, QUEUE_PROPERTY, Message
+from kombu_transport.runtime.shutdown import is_stopping
+from kombu_transport.worker.broker_requests import with_broker
+
+logger = logging.getLogger(__name__)
+
+_DELIVERY: Final = "raftmq_delivery"
+"""The message property with the message's ID and the session that received it."""
+
+
+class Cause(Enum):
+    """Why a run stops before it has finished."""
+
+    SHUTDOWN = "The worker is shutting down."
+    PAUSED = "The task was paused."
+    REVOKED = "The task was revoked."
+    SUPERSEDED = "The task was requeued while this worker was disconnected."
+    UNAVAILABLE = "The cluster could not provide the task's checkpoint."
+
+
+class Interrupted(Ignore):
+    """Reports to the worker's main process that a run has stopped. The argument is a `Cause`."""
+
+
+def is_resumable(task: Any) -> bool:
+    return getattr(task, "raftmq_resumable", False) is True
+
+
+def enable_checkpoints(message: Message) -> None:
+    """Set the properties without which a run keeps its checkpoints in memory."""
+    id, session = message.run_id.message_id, message.client.session if message.is_connected else 0
+    message.properties[CALL] = progress.call_of(message.headers, message.delivery.queue, id)
+    message.properties[_DELIVERY] = id, session
+
+
+def discard_checkpoint(request: Any) -> None:
+    """Have a task's checkpoint deleted once its message can no longer be redelivered."""
+    if is_resumable(request.task):
+        request.message._delete_when_settled(PROGRESS_KEY + request.id)
+
+
+class CheckpointStore:
+    """The stored checkpoint of the run that a worker is starting in this thread."""
+
+    def __init__(self, task: Any) -> None:
+        self._task, self._context = task, task.request
+        context, properties = self._context, self._context.properties
+        self._key, self._queue = PROGRESS_KEY + context.id, properties[QUEUE_PROPERTY]
+        self._message_id, self._session = properties[_DELIVERY]
+        self._owner = {
+            "task_id": context.id,
+            "call": properties[CALL],
+            "arguments": zlib.crc32(ascii((task.name, *context.args, context.kwargs)).encode()),
+        }
+        self._first = Checkpoint()
+        self._saved_at, self._longest_s = time.monotonic(), 0.0
+        self._has_queue = True
+        self._is_refused = False
+
+    def load(self) -> Checkpoint:
+        """Return the checkpoint to resume from. Raises `Interrupted` if the run must not start."""
+        try:
+            stored = with_broker(self._task.app, self._load)
+        except (NotQueued, ResourceExhausted):
+            raise Interrupted(Cause.UNAVAILABLE) from None
+        self._first = stored or self._first
+        return self._first
+
+    def save(self, checkpoint: Checkpoint) -> Cause | None:
+        """Store a checkpoint, waiting through an outage, and return why the run must stop."""
+        self._longest_s = max(self._longest_s, time.monotonic() - self._saved_at)
+        try:
+            return with_broker(self._task.app, partial(self._save, checkpoint))
+        except Interrupted:
+            return Cause.SUPERSEDED
+        except NotQueued:  # only a worker that is shutting down stops waiting
+            return Cause.SHUTDOWN
+        except ResourceExhausted as error:
+            self._warn(error)
+            return None
+        finally:
+            self._saved_at = time.monotonic()
+
+    def _load(self, client: Client) -> Checkpoint | None:
+        stored = decode_checkpoint(client.results.get(self._key))
+        if stored is not None and stored.call == self._owner["call"]:
+            return stored
+        if stored is None:
+            return self._take_over(client)
+        message = self._read_message(client)
+        if message is not None and progress.is_republished(message) and self._fits(stored):
+            self._put(client, stored)
+            return stored
+        client.results.delete(self._key)
+        return None
+
+    def _take_over(self, client: Client) -> Checkpoint | None:
+        """Move the checkpoint of the failed task, if this is an operator's retry."""
+        if (failed := self._context.get(RESUMES)) is None:
+            return None
+        stored = decode_checkpoint(client.results.get(key := f"{PROGRESS_KEY}{failed}"))
+        if stored is None or not self._fits(stored):
+            return None
+        if self._put(client, stored):
+            client.results.delete(key)
+        return stored
+
+    def _fits(self, stored: Checkpoint) -> bool:
+        return bool(
+            stored.call == self._owner["call"] or stored.arguments == self._owner["arguments"]
+        )
+
+    def _save(self, checkpoint: Checkpoint, client: Client) -> Cause | None:
+        if (message := self._read_message(client)) is None:
+            return None
+        has_advanced = checkpoint.value != self._first.value
+        checkpoint = replace(
+            checkpoint,
+            at_ms=int(time.time() * 1000),
+            token=message.token,
+            longest_ms=int(self._longest_s * 1000),
+            advanced=(message.id, message.deliveries) if has_advanced else self._first.advanced,
+        )
+        is_stored = self._put(client, checkpoint)
+        if message.revoked_in_flight:
+            return Cause.REVOKED
+        if message.paused_in_flight:
+            return Cause.PAUSED
+        return Cause.SHUTDOWN if is_stored and is_stopping() else None
+
+    def _read_message(self, client: Client) -> MessageView | None:
+        """Return the run's message, or None if its queue was deleted, so that it must run through.
+
+        Raises `Interrupted` if the message has been requeued since this run received it.
+        """
+        if not self._has_queue:
+            return None
+        try:
+            message = client.message(self._queue, self._message_id, preview=0)
+        except NotFound:
+            message = None
+        if message is None:
+            self._has_queue = all(
+                each["id"] != self._session for each in client.inspect("sessions")
+            )
+        elif message.holder is not None and message.token == self._context.get(FENCING_TOKEN):
+            return message
+        if self._has_queue:
+            raise Interrupted(Cause.SUPERSEDED)
+        return None
+
+    def _put(self, client: Client, checkpoint: Checkpoint) -> bool:
+        data = msgspec.json.encode(replace(checkpoint, **self._owner))
+        try:
+            client.results.put(self._key, data, ttl=progress.KEEP_S)
+        except ResourceExhausted as error:  # waiting for space would stop the workers that free it
+            self._warn(error)
+            return False
+        self._is_refused = False
+        return True
+
+    def _warn(self, error: Exception) -> None:
+        if not self._is_refused:
+            text = "Task %s[%s] continues without storing its checkpoints: %s"
+            logger.warning(text, self._task.name, self._context.id, error)
+        self._is_refused = True

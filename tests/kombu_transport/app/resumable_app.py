@@ -1,0 +1,65 @@
+"""A resumable task that records each item, and that tests can make wait, fail or crash."""
+
+import json
+import os
+import signal
+import time
+from pathlib import Path
+
+from celery import Celery
+
+from raftmq import Hold, publish_together, resumable, safe_defaults
+from tests.support.celery_app import CONFIGURATION, URL, append
+
+app = Celery("resumable", broker=os.environ.get(URL), backend=os.environ.get(URL))
+safe_defaults(app, keep_failed=True)
+app.conf.update(worker_lost_wait=0.1, **json.loads(os.environ.get(CONFIGURATION, "{}")))
+
+
+def act(task, path, item):
+    """Perform the action that a test has planned for an item. Most actions happen only once."""
+    plan = Path(f"{path}.{item}")
+    action = plan.read_text() if plan.exists() else ""
+    if action == "wait":
+        plan.write_text("waiting")  # a second run passes
+        while plan.exists():
+            time.sleep(0.01)
+    elif action not in ("", "waiting", "poison"):
+        plan.unlink()
+    if action in ("crash", "poison"):
+        os.kill(os.getpid(), signal.SIGKILL)
+    if action == "retry":
+        raise task.retry(kwargs={"seconds": 0}, headers={"own": 1}, countdown=0)
+    if action == "hold":
+        raise Hold(0.01)
+    if action in ("fail", "autoretry"):
+        raise KeyError(item) if action == "fail" else TimeoutError
+
+
+@resumable(app.task, bind=True, name="export", autoretry_for=(TimeoutError,), default_retry_delay=0)
+def export(self, path, count, seconds=0.0):
+    for item in range(self.progress or 0, count):
+        append(path, item)
+        act(self, path, item)
+        time.sleep(seconds)
+        self.checkpoint(item + 1, done=item + 1, total=count)
+    return count
+
+
+@resumable(app.task, bind=True, name="stay")
+def stay(self, path, value):
+    append(path, 0)
+    self.checkpoint(value)
+    act(self, path, 0)
+
+
+@resumable(app.task, bind=True, name="send_to_full_queue")
+def send_to_full_queue(self, queue):
+    with publish_together():
+        total.apply_async(([],), queue=queue, retry=False)
+        self.checkpoint(1)
+
+
+@app.task(name="total")
+def total(parts):
+    return sum(parts)
