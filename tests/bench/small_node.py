@@ -1,6 +1,6 @@
 """Variant of `probed_node` whose buffers fill within minutes instead of days.
 
-Any growth after that is a leak. This module lowers the limits that have no setting.
+This module lowers the limits that have no setting.
 """
 
 from __future__ import annotations
