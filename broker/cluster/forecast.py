@@ -16,9 +16,11 @@ SAMPLES_MAX: Final = 60
 
 class Forecast:
     def __init__(self) -> None:
-        self._samples: defaultdict[str, deque[tuple[float, int]]] = defaultdict(
+        self._samples: defaultdict[str, deque[tuple[float, Gauge]]] = defaultdict(
             lambda: deque(maxlen=SAMPLES_MAX)
         )
+        #: other files cause most of the growth behind the last prediction
+        self.growth_is_foreign = False
 
     def update(self, now_s: float, gauges: Sequence[Gauge]) -> float | None:
         """Sample the free space and return the seconds until a resource is full, or None.
@@ -29,10 +31,12 @@ class Forecast:
         for gauge in gauges:
             samples = self._samples[gauge.resource]
             if not samples or now_s - samples[-1][0] >= STEP_S:
-                samples.append((now_s, gauge.free))
-            if (rate := _fill_rate(list(samples))) > 0:
-                times.append(max(0, gauge.free - gauge.reserve) / rate)
-        return min(times, default=None)
+                samples.append((now_s, gauge))
+            if (rate := _fill_rate([(at, each.free) for at, each in samples])) > 0:
+                foreign_rate = _fill_rate([(at, -each.foreign) for at, each in samples])
+                times.append((max(0, gauge.free - gauge.reserve) / rate, foreign_rate > rate / 2))
+        seconds, self.growth_is_foreign = min(times) if times else (None, False)
+        return seconds
 
 
 def _fill_rate(samples: list[tuple[float, int]]) -> float:

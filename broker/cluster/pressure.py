@@ -29,6 +29,7 @@ from broker.wire.pressure import (
     PressureReport,
     Usage,
     bytes_text,
+    foreign_text,
     owner_text,
 )
 
@@ -118,6 +119,11 @@ def shortage_text(
     """
     _, remedy = _CAUSES.get(gauge.resource, ("", "add capacity"))
     text = f"node {node} {NO_SPACE_FOR} {what} because {cause_text(gauge)}"
+    share = "The largest share"
+    if foreign := foreign_text(gauge):
+        text, share = f"{text}. {foreign}", "The largest share of the data file"
+        if largest is None or largest.bytes < (HYSTERESIS - 1) * gauge.reserve:
+            return f"{text}: {remedy}"  # deleting that little would not end the shortage
     if largest is None:
         return f"{text}: {_REMEDIES[QUEUE]}, or {remedy}"
     if largest.name and vhost not in (None, largest.vhost):
@@ -127,7 +133,7 @@ def shortage_text(
         count = f"{largest.count:,} messages, " if largest.kind == QUEUE else ""
         owner = f"{owner_text(largest)} ({count}about {size})"
     first = f"{_REMEDIES[largest.kind]}, or " if largest.kind in _REMEDIES else ""
-    return f"{text}. The largest share is used by {owner}: {first}{remedy}"
+    return f"{text}. {share} is used by {owner}: {first}{remedy}"
 
 
 class NodePressure(NamedTuple):
@@ -165,6 +171,7 @@ class Pressure:
         self.expedites = False
         #: predicted seconds until storage is full; see `Forecast`
         self.full_in_s: float | None = None
+        self.growth_is_foreign = False
 
     @property
     def report(self) -> PressureReport:

@@ -21,7 +21,7 @@ from broker.findings.rules import (
     rule,
 )
 from broker.findings.text import list_text
-from broker.wire.pressure import MEMORY, Level, bytes_text, owner_text
+from broker.wire.pressure import MEMORY, Level, bytes_text, foreign_text, owner_text
 from broker.wire.status import NodeStatus, age_text, count_text, percent_text
 
 
@@ -213,6 +213,8 @@ def _check_disk_space(seen: CheckInput) -> CheckResults:
     for node, signs in seen.signs.items():
         if signs.disk_free is not None and signs.disk_free < DISK_FREE and not signs.aside:
             text = f"Node {node} has {percent_text(signs.disk_free)} of its disk space free."
+            for foreign in filter(None, map(foreign_text, signs.resources)):
+                text += f" {foreign}."
             yield _severity_for_free_space(signs.disk_free), text, "/status"
 
 
@@ -254,8 +256,10 @@ def _check_growth(seen: CheckInput) -> CheckResults:
             hours = round(signs.full_in_s / 3600)
             when = f"about {count_text(hours, 'hour')}" if hours else "less than an hour"
             text = f"Node {node} will be full in {when} at this rate"
-            if signs.usage:
-                text += f"; the largest share is used by {owner_text(signs.usage[0])}"
+            if signs.growth_is_foreign:
+                text += "; most of the growth is outside its data file, so check other programs"
+            elif signs.usage:
+                text += f"; the largest share of its data is used by {owner_text(signs.usage[0])}"
             yield WARNING, f"{text}.", "/status"
 
 

@@ -6,6 +6,7 @@ import { exact, plural } from "./parts.js";
 import { FailureButtons, RetryFailuresDialog, RetryOutcomes, causeText, countOf } from "./retry.js";
 import { RevokeCrashingButton } from "./crashes.js";
 import { Icon } from "./icons.js";
+import { breakable } from "./line_breaks.js";
 import { useCauses } from "./failures.js";
 import { PauseButton, usePauseDialog, useWaitingTasks } from "./paused_tasks.js";
 import { TerminateTask, stackLink } from "./running.js";
@@ -92,7 +93,7 @@ const ICONS = { good: "succeeded", warning: "warning", critical: "failed" };
 const Row = ({ tone, isHeadline, href, text, detail, children }) => html`<li class=${`${isHeadline ? "headline " : ""}${tone}`}>
   <div class="problem">
     <${Icon} of=${ICONS[tone]} />
-    <div>${href ? html`<a href=${href}>${text}</a>` : text}${detail}</div>
+    <div>${href ? html`<a href=${href}>${breakable(text)}</a>` : breakable(text)}${breakable(detail)}</div>
   </div>
   ${children}
 </li>`;

@@ -3,6 +3,7 @@
 // Names, arguments and tracebacks are untrusted, so they are only ever inserted as text.
 
 import { html, useEffect, useRef, useState } from "./vendor/preact.js";
+import { breakable } from "./line_breaks.js";
 
 // --- Numbers and times -----------------------------------------------------------------------
 
@@ -81,7 +82,7 @@ export function Time({ ms }) {
 
 /** A name with isolated text direction, truncated by CSS if it is too long. */
 export function Name({ of, href }) {
-  const text = html`<bdi title=${of}>${of || "(no name)"}</bdi>`;
+  const text = html`<bdi title=${of}>${breakable(of || "(no name)")}</bdi>`;
   return href ? html`<a class="name" href=${href}>${text}</a>` : html`<span class="name">${text}</span>`;
 }
 
@@ -94,21 +95,21 @@ export function Name({ of, href }) {
 export function RequestStatus({ fault, data }) {
   if (!fault && !data) return html`<p class="faint waiting">Loading…</p>`;
   if (!fault?.status) return html`<p hidden></p>`; // the banner already reports the lost connection
-  return html`<p class="fault">${fault.isUnsupportedByNode && "This page requires a newer version of the node. "}${fault.message}</p>`;
+  return html`<p class="fault">${fault.isUnsupportedByNode && "This page requires a newer version of the node. "}${breakable(fault.message)}</p>`;
 }
 
 export function Heading({ title, children }) {
   useEffect(() => {
     document.title = `${title} – RaftMQ`;
   }, [title]);
-  return html`<div class="heading"><h1><bdi>${title}</bdi></h1>${children}</div>`;
+  return html`<div class="heading"><h1><bdi>${breakable(title)}</bdi></h1>${children}</div>`;
 }
 
 /** A list of labels and values. */
 export function Facts({ of }) {
   const shown = of.filter((fact) => fact && fact[1] !== "" && fact[1] != null);
   return html`<dl class="facts">
-    ${shown.map(([word, value], at) => html`<div key=${typeof word === "string" ? word : at}><dt>${word}</dt><dd>${value}</dd></div>`)}
+    ${shown.map(([word, value], at) => html`<div key=${typeof word === "string" ? word : at}><dt>${word}</dt><dd>${breakable(value)}</dd></div>`)}
   </dl>`;
 }
 
@@ -168,7 +169,7 @@ export function Field({ label, value, change, main, rest = 0, ...more }) {
 
 /** A labeled input for dialogs. */
 export const Entry = ({ label, value, change, ...more }) => html`<label class="field">
-  <span>${label}</span>
+  <span>${breakable(label)}</span>
   <input value=${value} onInput=${(event) => change(event.target.value)} autocomplete="off" spellcheck=${false} ...${more} />
 </label>`;
 
@@ -182,7 +183,7 @@ export function Dialog({ title, close, children }) {
     return () => before?.focus?.();
   }, []);
   return html`<dialog ref=${place} onClose=${close} aria-label=${title}>
-    <h2>${title}</h2>
-    ${children}
+    <h2>${breakable(title)}</h2>
+    ${breakable(children)}
   </dialog>`;
 }

@@ -16,6 +16,9 @@ const SKIP_REASONS = {
   without_queue: "whose queue no longer exists",
 };
 
+export const RETRY_EFFECT =
+  "Each task gets a new ID and the same arguments. It runs from the start, unless it is resumable and has a checkpoint. Fix the error before retrying.";
+
 export const countOf = (causes) => causes.reduce((sum, each) => sum + each.count, 0);
 
 /** Count the runs that may still need a retry. Folded causes report no retries. */
@@ -48,13 +51,17 @@ export function RetryOutcomes({ causes, checkAll }) {
   </span>`;
 }
 
-/** causes: the causes matching `filters`, most frequent first. decide(filters): optional; opens `RetryFailuresDialog`. */
+/**
+ * causes: the causes matching `filters`, most frequent first. decide(filters): optional; opens `RetryFailuresDialog`.
+ * main: highlights the next step. That is a retry only for lost tasks, because an error needs a fix first.
+ */
 export function FailureButtons({ causes, filters, decide, main, children }) {
   if (!causes?.length) return html`<span class="buttons"></span>`;
   const [example, count] = [causes.find((each) => !each.resolved) ?? causes[0], retryCountOf(causes)];
+  const isRetryNext = filters.state === "lost" && !causes.some((each) => each.retries?.failed_again);
   return html`<span class="buttons">
-    <a class="button" href=${taskLink(filters.vhost, example.example_id)}>${example.chord_bodies ? "View chord" : "View example"}</a>
-    ${decide && count > 0 && html`<button class=${main ? "main" : ""} onClick=${() => decide(filters)}>Retry ${exact(count)}…</button>`}
+    <a class=${main && !isRetryNext ? "button main" : "button"} href=${taskLink(filters.vhost, example.example_id)}>${example.chord_bodies ? "View chord" : "View example"}</a>
+    ${decide && count > 0 && html`<button class=${main && isRetryNext ? "main" : ""} onClick=${() => decide(filters)}>Retry ${exact(count)}…</button>`}
     ${children}
   </span>`;
 }
@@ -103,6 +110,6 @@ export function RetryFailuresDialog({ filters, close }) {
     </ul>
     ${leftOut}
     ${seen.lost > 0 && html`<p class="warning note">Lost with a worker and possibly partially executed: ${exact(seen.lost)}.</p>`}
-    <p>Each task runs from the start with a new ID and the same arguments. Fix the error before retrying.</p>
+    <p>${RETRY_EFFECT}</p>
   <//>`;
 }

@@ -58,7 +58,7 @@ function OneTask({ id, vhost }) {
         <${Vhosts} vhost=${vhost} />
         ${name && html`<a key="name" class="button" href=${nameLink(vhost, name)}>All runs of this task</a>`}
         ${failedStep && html`<a key="step" class="button" href=${taskLink(vhost, failedStep.task_id)}>View failed step</a>`}
-        ${ended && !isUnsent(data) && html`<button key="again" class="main" onClick=${() => setDecision("again")}>Retry…</button>`}
+        ${ended && !isUnsent(data) && html`<button key="again" onClick=${() => setDecision("again")}>Retry…</button>`}
         ${data?.found.length > 0 && !ended && !data.revoked_in_flight && html`<button key="revoke" class="danger" onClick=${() => setDecision("revoke")}>Revoke…</button>`}
         ${may && isRunning && html`<button key="terminate" class="danger" onClick=${() => setDecision("terminate")}>Terminate…</button>`}
       </div>

@@ -170,6 +170,7 @@ class HistoryService(Service):
             throttled=min(1.0, round(history.recent_sum("throttled_ms", MINUTE) / 60_000, 2)),
             awaits_finalization=self._cluster.awaits_finalization,
             full_in_s=pressure.full_in_s,
+            growth_is_foreign=pressure.growth_is_foreign,
             aside=pressure.aside_text,
             waiting_rebuild=rebuild if rebuild and rebuild.waiting else None,
             # The total drops when a replica is removed.

@@ -130,6 +130,7 @@ class ResourceMonitor:
         self._engine.note_resources([*storage, *self._measure_memory(is_slow_check)])
         if is_slow_check:
             self._engine.pressure.full_in_s = self._forecast.update(now_s, storage)
+            self._engine.pressure.growth_is_foreign = self._forecast.growth_is_foreign
             self._log_level()
 
     def without_throttling(self, write_s: float) -> float:
@@ -168,8 +169,15 @@ class ResourceMonitor:
         usable = self._free_pages.usable(file, is_at_end=is_at_end)
         # Small writes fit into any gap and are enough to drain most backlogs.
         usable = max(usable, min(file.free, max(reserves.values()) // 4))
+        foreign = max(0, (disk.f_blocks - disk.f_bfree) * disk.f_frsize - file.size)
         return [
-            Gauge(resource=name, capacity=whole, free=max(0, free + usable), reserve=reserves[name])
+            Gauge(
+                resource=name,
+                capacity=whole,
+                free=max(0, free + usable),
+                reserve=reserves[name],
+                foreign=foreign if name == DISK else 0,
+            )
             for name, (whole, free) in growth.items()
         ]
 

@@ -43,6 +43,7 @@ class Gauge(msgspec.Struct, frozen=True, kw_only=True):
     free: int  #: excludes the space needed by pending writes and the next checkpoint
     reserve: int  #: below this much free space the level is full; 0: never rejects
     level: int = 0  #: 0 normal, 1 low, 2 full, 3 critical
+    foreign: int = 0  #: disk space used by files other than the data file; 0: unknown
 
 
 class Usage(msgspec.Struct, frozen=True, kw_only=True):
@@ -84,6 +85,13 @@ def bytes_text(count: int) -> str:
     units = (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("bytes", 0))
     unit, size = next((each for each in units if count >= each[1]), units[-1])
     return f"{count / (size or 1):.1f}".removesuffix(".0") + f" {unit}"
+
+
+def foreign_text(gauge: Gauge) -> str:
+    """Describe the other files on a disk if they take most of its used space, or return ""."""
+    if 2 * gauge.foreign <= max(0, gauge.capacity - gauge.free):
+        return ""
+    return f"Files other than its data file use {bytes_text(gauge.foreign)}"
 
 
 def owner_text(usage: Usage) -> str:

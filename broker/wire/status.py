@@ -292,6 +292,7 @@ class Signs(msgspec.Struct, frozen=True, kw_only=True):
     aside: str = ""  #: why the full node takes no part in its shards, and until when; "": it does
     results_evicted: int = 0  #: unexpired results that its replicas deleted in the last hour
     waiting_rebuild: RebuildStatus | None = None  #: its own, while it keeps running
+    growth_is_foreign: bool = False  #: `full_in_s` is mostly due to files other than the data file
 
 
 class Hour(msgspec.Struct, frozen=True, array_like=True):

@@ -75,6 +75,7 @@ def test_failures_are_resolved_after_successful_retries(open_page, shop, picture
         page = open_page()
         retry(page, 6)
         headline(page, "has been failing").get_by_text("6 failed again").wait_for()
+        expect(page.locator(".main")).to_have_text(["View example"])
         capture(open_page, pictures, "failed-again", "6 failed again")
         shop.fixed.touch()
         retry(page, 6)
@@ -84,6 +85,7 @@ def test_failures_are_resolved_after_successful_retries(open_page, shop, picture
         expect(page.locator(".headline")).to_have_count(1)
         shop.run((PACK, 1))
         headline(page, f"(12 resolved), 1 of them in {PACK}").wait_for()
+        expect(page.locator(".main")).to_have_text(["View example"])
         capture(open_page, pictures, "resolved", "(12 resolved)")
 
 

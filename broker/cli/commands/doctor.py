@@ -37,7 +37,7 @@ from broker.errors import AccessRefused, ResourceExhausted
 from broker.findings import DoctorMeasurements, Finding, NodePair, run_health_checks
 from broker.metadata.policy_conflicts import PolicyConflict
 from broker.tables import table
-from broker.wire.pressure import Gauge, Level, bytes_text, owner_text
+from broker.wire.pressure import Gauge, Level, bytes_text, foreign_text, owner_text
 from broker.wire.status import (
     ClusterStatus,
     NodeStatus,
@@ -281,6 +281,12 @@ def _space_tables(nodes: Mapping[str, NodeStatus]) -> list[str]:
         for each in status.signs.resources
     ]
     tables = [table(("NODE", "RESOURCE", "FREE", "CAPACITY", "PRESSURE"), rows)] if rows else []
+    if notes := [
+        f"Node {name}: {text} of the disk."
+        for name, status in sorted(nodes.items())
+        for text in filter(None, map(foreign_text, status.signs.resources))
+    ]:
+        tables.append("\n".join(notes))
     usages = ((name, status.signs.usage) for name, status in sorted(nodes.items()))
     name, usage = max(usages, key=lambda each: sum(owner.bytes for owner in each[1]))
     if usage:

@@ -1,0 +1,35 @@
+// Lets names such as shop.cart.add_items wrap between their parts, which browsers treat as one word.
+//
+// Unlike a zero-width space, <wbr> is not copied with the text. Chromium breaks at <wbr> even under
+// `white-space: nowrap`, so app.css hides it where names are truncated.
+
+import { h } from "./vendor/preact.js";
+
+// Browsers cannot rank break points. To prefer dots, only a part that is too long for the narrowest
+// column also breaks after underscores.
+const PART_MAX = 18;
+const TEXT_MAX = 2000; // longer strings are data, and would need too many elements
+const PART = /[\p{L}\p{N}_]+(?:\.(?=[\p{L}_]))?/gu;
+const UNCHANGED = ["option", "textarea", "pre", "svg"];
+
+function withBreaks(text) {
+  const ends = [];
+  for (const { 0: part, index } of text.matchAll(PART)) {
+    if (part.length > PART_MAX) for (const gap of part.matchAll(/[^_]_+(?=[^_.])/g)) ends.push(index + gap.index + gap[0].length);
+    if (part.endsWith(".")) ends.push(index + part.length);
+  }
+  if (!ends.length) return text;
+  // One element, so that the pieces do not become separate items of a flex or grid container.
+  return h("span", null, [0, ...ends].flatMap((start, i) => [i > 0 && h("wbr"), text.slice(start, ends[i])]));
+}
+
+/** Add break points to the names in a string or in markup. Nested components are left unchanged. */
+export function breakable(content) {
+  if (typeof content === "string") return content.length > TEXT_MAX ? content : withBreaks(content);
+  if (Array.isArray(content)) return content.map(breakable);
+  if (typeof content?.type !== "string" || UNCHANGED.includes(content.type)) return content;
+  // As in Preact, only an object without a constructor is markup, so JSON data never is.
+  if (content.constructor) return content;
+  const { type, props, key, ref } = content;
+  return h(type, { ...props, key, ref }, breakable(props.children));
+}
