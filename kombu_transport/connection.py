@@ -21,7 +21,6 @@ import os
 import threading
 import time
 import weakref
-from contextlib import suppress
 from typing import Any
 
 from broker.client import Client, Delivery, Outcome, Pending
@@ -70,7 +69,7 @@ _connections: weakref.WeakSet[Connection] = weakref.WeakSet()
 def _release(event: object) -> None:
     """Return an undispatched message to its queue, without counting the delivery."""
     if isinstance(event, Delivery) and not event.consumer.no_ack:
-        with suppress(RaftMQError):
+        with contextlib.suppress(RaftMQError):
             event.consumer.channel.settle((event,), Outcome.RELEASE)
 
 
@@ -209,7 +208,7 @@ class Connection:
         for _ in range(self.broker.events_waiting):
             if self._has_stopped_dispatching:
                 # Closing would count a delivery, and only after the worker's longest task.
-                with suppress(RaftMQError):
+                with contextlib.suppress(RaftMQError):
                     _release(self.broker.next_event(0))
             elif not self._handle_one(0):
                 break

@@ -38,7 +38,8 @@ class Checkpoint(Progress, frozen=True, kw_only=True):
     value: str = "null"  #: the task's value, as JSON text
     task_id: str = ""  #: an erasure derives the key from it
     call: str = ""
-    arguments: int = 0  #: a hash of the task's name and arguments
+    task: str = ""
+    body: int = 0  #: a hash of the message's body
     token: int = 0  #: the fencing token of the run that stored it
     longest_ms: int = 0  #: the longest time that this run has taken to reach a checkpoint
     advanced: tuple[int, int] = (0, 0)

@@ -4,19 +4,25 @@ from __future__ import annotations
 
 import inspect
 import json
+import logging
 from collections.abc import Callable
 from contextvars import ContextVar
 from decimal import Decimal
 from functools import partial, wraps
 from numbers import Real
-from typing import Any, Final, cast
+from typing import Any, Final
+from uuid import uuid4
+
+from celery import Signature
 
 from broker.errors import ConfigError, ContentTooLarge, InvalidArgument
 from broker.task_model.progress import CALL, VALUE_BYTES_MAX, Checkpoint
 from kombu_transport.app.unique import is_task_decorator, reject_unique_and_resumable
 from kombu_transport.publishing.groups import flush_block
-from kombu_transport.runtime.transactions import CommitGate
+from kombu_transport.runtime.transactions import CommitGate, open_transactions
 from kombu_transport.worker.checkpoints import Cause, CheckpointStore, Interrupted, is_resumable
+
+logger = logging.getLogger(__name__)
 
 _REQUIRED: Final = {"acks_late": True, "reject_on_worker_lost": True}
 _AMOUNT_MAX: Final = 1 << 53
@@ -94,18 +100,18 @@ def run_interrupted(signature: Any, *, after: int = 1) -> Any:
         ConfigError: An argument is invalid.
         AssertionError: The task was never interrupted, or does not resume from its checkpoint.
     """
-    if not (isinstance(signature, dict) and is_resumable(getattr(signature, "type", None))):
+    if not (isinstance(signature, Signature) and is_resumable(signature.type)):
         raise ConfigError("pass the signature of a resumable task, such as export.s(account)")
     if type(after) is not int or after < 1:
         raise ConfigError(f"after is {after!r}; it must be a positive integer")
-    return _run_until_finished(signature, _MemoryStore(after))
+    return _run_until_finished(signature, _MemoryStore(signature.id or str(uuid4()), after))
 
 
 def _run_until_finished(signature: Any, store: _MemoryStore) -> Any:
     headers, values = {**(signature.options.get("headers") or {}), _MEMORY: store}, set[str]()
     while True:
-        result = signature.apply(headers=headers, throw=False)
-        if not store.is_interrupted:
+        result = signature.apply(task_id=store.task_id, headers=headers, throw=False)
+        if result.failed() or not store.is_interrupted:
             break
         if store.last.value in values:
             raise AssertionError(f"the task stopped twice at the checkpoint {store.last.value}")
@@ -119,8 +125,9 @@ def _run_until_finished(signature: Any, store: _MemoryStore) -> Any:
 class _MemoryStore:
     """Keeps the checkpoint of a run that no RaftMQ worker has started."""
 
-    def __init__(self, limit: int | None = None) -> None:
-        self.limit, self.last, self._count = limit, Checkpoint(), 0
+    def __init__(self, task_id: str = "", limit: int | None = None) -> None:
+        self.task_id, self.limit = task_id, limit
+        self.last, self._count = Checkpoint(), 0
 
     @property
     def is_interrupted(self) -> bool:
@@ -138,11 +145,16 @@ class _MemoryStore:
 def _store_for(task: Any, is_nested: bool) -> CheckpointStore | _MemoryStore:
     request = task.request
     if request.is_eager:
-        request.headers = {_MEMORY: _MemoryStore(), **(request.headers or {})}
-        return cast(_MemoryStore, request.headers[_MEMORY])
+        store: _MemoryStore | None = (request.headers or {}).get(_MEMORY)
+        if store is None or store.task_id != request.id:
+            store = _MemoryStore(request.id)
+            request.headers = {**(request.headers or {}), _MEMORY: store}
+        return store
     if is_nested or CALL not in (request.properties or ()):
         return _MemoryStore()
     _check_required(partial(getattr, task))  # `task_annotations` can override them
+    if open_transactions():
+        logger.warning("Task %s runs inside one transaction, so it stores no checkpoint", task.name)
     return CheckpointStore(task)
 
 
@@ -166,6 +178,10 @@ class _Run:
         except _Stop:
             if self._cause is None:  # it is meant for a task that has called this one
                 raise
+        except Exception:
+            if self._cause is None or self._task.request.is_eager:  # a test should reveal it
+                raise
+            logger.exception("Error while task %s was being interrupted", self._task.name)
         finally:
             self._has_ended = True
         if self._cause is not None:  # even if the task has caught `_Stop`, it has not finished

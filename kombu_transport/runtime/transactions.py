@@ -24,7 +24,7 @@ class CommitGate(Generic[T]):
 
     def offer(self, value: T) -> None:
         """Pass on a value now or, inside `atomic` blocks, once all of them have committed."""
-        if not (connections := _in_transaction()):
+        if not (connections := open_transactions()):
             self._accept(value)
         hook = _Hook(self, value, len(connections))
         for connection in connections:
@@ -35,7 +35,7 @@ class CommitGate(Generic[T]):
 
     def uncommitted(self) -> T | None:
         """Return the last value of an open transaction that has not been rolled back."""
-        for connection in _in_transaction():
+        for connection in open_transactions():
             for _, hook, *_ in reversed(connection.run_on_commit):
                 if isinstance(hook, _Hook) and hook.gate is self:
                     return cast(T, hook.value)
@@ -66,7 +66,7 @@ class _Hook(Generic[T]):
             self.gate._committed = self
 
 
-def _in_transaction() -> list[Any]:
+def open_transactions() -> list[Any]:
     """Return the connections in an `atomic` block, other than that of a Django `TestCase`."""
     return [
         connection

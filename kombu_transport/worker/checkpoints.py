@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import msgspec
 from celery.exceptions import Ignore
+from kombu.utils.encoding import str_to_bytes
 from msgspec.structs import replace
 
 from broker.client import Client, MessageView
@@ -29,8 +30,10 @@ from kombu_transport.worker.broker_requests import with_broker
 
 logger = logging.getLogger(__name__)
 
+REQUEUE_DELAY_S: Final = 1.0
+"""The pause of a run that cannot load its checkpoint, because the task comes straight back."""
 _DELIVERY: Final = "raftmq_delivery"
-"""The message property with the message's ID and the session that received it."""
+"""The message property with the message's ID, its session and a hash of its body."""
 
 
 class Cause(Enum):
@@ -55,7 +58,7 @@ def enable_checkpoints(message: Message) -> None:
     """Set the properties without which a run keeps its checkpoints in memory."""
     id, session = message.run_id.message_id, message.client.session if message.is_connected else 0
     message.properties[CALL] = progress.call_of(message.headers, message.delivery.queue, id)
-    message.properties[_DELIVERY] = id, session
+    message.properties[_DELIVERY] = id, session, zlib.crc32(str_to_bytes(message.body))
 
 
 def discard_checkpoint(request: Any) -> None:
@@ -71,11 +74,12 @@ class CheckpointStore:
         self._task, self._context = task, task.request
         context, properties = self._context, self._context.properties
         self._key, self._queue = PROGRESS_KEY + context.id, properties[QUEUE_PROPERTY]
-        self._message_id, self._session = properties[_DELIVERY]
+        self._message_id, self._session, body = properties[_DELIVERY]
         self._owner = {
             "task_id": context.id,
             "call": properties[CALL],
-            "arguments": zlib.crc32(ascii((task.name, *context.args, context.kwargs)).encode()),
+            "task": task.name,
+            "body": body,
         }
         self._first = Checkpoint()
         self._saved_at, self._longest_s = time.monotonic(), 0.0
@@ -87,6 +91,7 @@ class CheckpointStore:
         try:
             stored = with_broker(self._task.app, self._load)
         except (NotQueued, ResourceExhausted):
+            time.sleep(REQUEUE_DELAY_S)
             raise Interrupted(Cause.UNAVAILABLE) from None
         self._first = stored or self._first
         return self._first
@@ -113,7 +118,8 @@ class CheckpointStore:
         if stored is None:
             return self._take_over(client)
         message = self._read_message(client)
-        if message is not None and progress.is_republished(message) and self._fits(stored):
+        is_same = (stored.task, stored.body) == (self._task.name, self._owner["body"])
+        if is_same and message is not None and progress.is_republished(message):
             self._put(client, stored)
             return stored
         client.results.delete(self._key)
@@ -124,16 +130,11 @@ class CheckpointStore:
         if (failed := self._context.get(RESUMES)) is None:
             return None
         stored = decode_checkpoint(client.results.get(key := f"{PROGRESS_KEY}{failed}"))
-        if stored is None or not self._fits(stored):
+        if stored is None or stored.task != self._task.name:
             return None
         if self._put(client, stored):
             client.results.delete(key)
         return stored
-
-    def _fits(self, stored: Checkpoint) -> bool:
-        return bool(
-            stored.call == self._owner["call"] or stored.arguments == self._owner["arguments"]
-        )
 
     def _save(self, checkpoint: Checkpoint, client: Client) -> Cause | None:
         if (message := self._read_message(client)) is None:

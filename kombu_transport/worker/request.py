@@ -274,8 +274,6 @@ class TrackedRequest(Request):
             worker_state.task_ready(self)
             return self._finalize(Reason.REJECTED, error, self._drop)
         state, self._failure = record_failure(self, exc_info), error
-        if state is EndState.IGNORED:
-            discard_checkpoint(self)
         if isinstance(error, MemoryError) and self.lifecycle.runs_in_process and return_ok:
             self.acknowledge()  # Celery only re-raises the error, which most pools ignore
         try:

@@ -3,12 +3,14 @@
 import json
 import os
 import signal
+import sys
 import time
+from functools import partial
 from pathlib import Path
 
 from celery import Celery
 
-from raftmq import Hold, publish_together, resumable, safe_defaults
+from raftmq import Hold, publish_together, resumable, safe_defaults, singleton
 from tests.support.celery_app import CONFIGURATION, URL, append
 
 app = Celery("resumable", broker=os.environ.get(URL), backend=os.environ.get(URL))
@@ -38,12 +40,31 @@ def act(task, path, item):
 
 @resumable(app.task, bind=True, name="export", autoretry_for=(TimeoutError,), default_retry_delay=0)
 def export(self, path, count, seconds=0.0):
+    return process(self, path, count, seconds)
+
+
+def process(self, path, count, seconds=0.0):
     for item in range(self.progress or 0, count):
         append(path, item)
         act(self, path, item)
         time.sleep(seconds)
         self.checkpoint(item + 1, done=item + 1, total=count)
     return count
+
+
+@resumable(
+    partial(singleton, partial(app.task, name="alone")),
+    bind=True,
+    key=lambda *_: "k",
+    ttl=2,
+    countdown=0.1,
+)
+def alone(self, path, count):
+    try:
+        result = process(self, path, count)
+    finally:
+        if not isinstance(sys.exc_info()[1], Hold):
+            append(f"{path}.result", result)  # fails after an interruption
 
 
 @resumable(app.task, bind=True, name="stay")

@@ -191,6 +191,17 @@ def test_crashes_with_progress_do_not_reach_crash_limit(job):
     assert job.finish() == [0, 1, 1, 2, 2, 3, 3]
 
 
+def test_singleton_task_resumes_after_waiting_for_its_lock(job):
+    job.send({1: "wait", 2: "hold"}, task="alone")
+    job.wait_at(1)
+    job.client.pause_queue(job.queue)
+    job.proceed(1)
+    with job.client.lock("k", domain="alone"):
+        job.client.resume_queue(job.queue)
+        soon(lambda: job.history().count("ignored") > 1, "attempts to get the lock")
+    assert job.finish() == [0, 1, 2, 2, 3]
+
+
 def test_crashes_after_same_checkpoint_reach_crash_limit(job):
     with pytest.raises(WorkerLostError, match="crash_limit"):
         job.send({0: "poison"}, task="stay").get(timeout=SOON_S)
@@ -250,22 +261,19 @@ def test_revoked_task_stops_at_next_checkpoint(job, through):
     assert (soon(job.history, "the record"), job.items()) == (["revoked"], [0, 1])
 
 
-@contextmanager
-def paused_at(job, item):
-    job.wait_at(item)
-    job.command("task", "pause", "export")
+@pytest.mark.parametrize("task", ["export", "alone"], ids=["plain", "failing cleanup"])
+def test_paused_task_stops_at_next_checkpoint_and_resumes_later(job, task):
+    job.send({1: "wait"}, task=task)
+    job.wait_at(1)
+    job.client.pause_task(task)
     try:
-        job.proceed(item)
+        soon(lambda: job.client.browse(job.queue, "checked_out")[0][0].paused_in_flight, "the rule")
+        job.proceed(1)
+        assert soon(job.history, "the record") == ["interrupted"]
         soon(lambda: task_state(job.app, job.id).reason == "paused", "the pause")
-        yield
+        assert job.items() == [0, 1]
     finally:
-        job.client.resume_task("export")
-
-
-def test_paused_task_stops_at_next_checkpoint_and_resumes_later(job):
-    job.send({1: "wait"})
-    with paused_at(job, 1):
-        assert (job.items(), job.history()) == ([0, 1], ["interrupted"])
+        job.client.resume_task(task)
     assert job.finish() == [0, 1, 2, 3]
 
 

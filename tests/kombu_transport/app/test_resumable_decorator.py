@@ -86,6 +86,29 @@ def test_run_interrupted_detects_task_that_ignores_its_progress(define):
         run_interrupted(forgetful.s())
 
 
+def test_run_interrupted_raises_error_from_cleanup(define):
+    @define
+    def untidy(self):
+        try:
+            items = count_up(self, 1)
+        finally:
+            items.clear()
+
+    with pytest.raises(UnboundLocalError):
+        run_interrupted(untidy.s())
+
+
+def test_eager_child_does_not_inherit_checkpoint_with_headers(define):
+    child = define(count_up)
+
+    @define
+    def parent(self):
+        self.checkpoint(1)
+        return child.apply((2,), headers=self.request.headers).result
+
+    assert parent.apply().get() == [0, 1]
+
+
 def test_task_cannot_swallow_interruption(define):
     items = []
 
