@@ -70,4 +70,5 @@ class TaskHandlers:
         if found.needs_history:
             async with self._searches:
                 await asyncio.to_thread(found.read_history, report_search_progress)
-        return view_of(found)
+        async with self._lookups:  # the view reads the checkpoint from the cluster
+            return await asyncio.to_thread(view_of, found)

@@ -10,6 +10,7 @@ import { taskLink } from "./scope.js";
 import { Table } from "./tables.js";
 import { RetryTaskDialog } from "./task_actions.js";
 import { SearchSummary, useSearch } from "./task_search.js";
+import { RetrySelected, SelectionButton, useSelection } from "./task_selection.js";
 
 const stateOf = ({ state }) => html`<${StateBadge} of=${state}>${STATES[state] ?? state}<//>`;
 
@@ -18,6 +19,7 @@ export function Runs({ filters, rows = 50, empty, children }) {
   const search = useSearch("history", filters, rows);
   const { rows: runs, next, left, isBusy, fault, at_ms, more } = search;
   const [retried, setRetried] = useState(null);
+  const [selected, setSelected] = useState(null);
   const { vhost } = filters;
   const columns = [
     { name: "Finished", rank: 2, cell: (run) => html`<${Time} ms=${run.ended_ms} />` },
@@ -44,14 +46,18 @@ export function Runs({ filters, rows = 50, empty, children }) {
     },
   ].filter(Boolean);
   const places = new Map(runs.map((run, i) => [run, i]));
+  const selection = useSelection(runs, (run) => places.get(run), (run) => run.can_run_again, useState(null), at_ms);
   const continueButton = next && !isBusy && html`<button onClick=${more}>${fault ? "Try again" : runs.length ? "Show older runs" : "Continue searching"}</button>`;
   return html`<div class="runs">
-    <${SearchSummary} search=${search} noun="run" prefix="Latest ">${children}<//>
+    <${SearchSummary} search=${search} noun="run" prefix="Latest ">
+      <${SelectionButton} of=${selection} verb="Retry" open=${setSelected} />${children}
+    <//>
     <${RequestStatus} fault=${fault} data=${runs} />
     <div>${(runs.length > 0 || !next) && html`<${Table}
-      label="Runs" columns=${columns} rows=${runs} id=${(run) => places.get(run)} view=${`${at_ms} ${runs.length}`} empty=${empty}
+      label="Runs" columns=${columns} rows=${runs} ...${selection.table} view=${`${at_ms} ${runs.length}`} empty=${empty}
     />`}</div>
     <p class="more">${continueButton} ${continueButton && left > 0 && runs.length < rows && `${exact(left)} older runs have not been searched.`}</p>
+    ${selected && html`<${RetrySelected} ...${selected} vhost=${vhost} close=${() => setSelected(null)} />`}
     ${retried && html`<${RetryTaskDialog} task=${retried} vhost=${vhost} close=${() => setRetried(null)} />`}
   </div>`;
 }

@@ -12,6 +12,7 @@ import { taskLink } from "./scope.js";
 import { Table } from "./tables.js";
 import { Revoke, RunNow } from "./task_actions.js";
 import { SearchSummary, useSearch } from "./task_search.js";
+import { RevokeSelected, SelectionButton, useSelection } from "./task_selection.js";
 
 export const PAGE = 50;
 
@@ -50,9 +51,11 @@ function timeColumn(state, now_ms) {
   return { name: "Run time", cell: (task) => (task.begun_ms ? span(task.ran_s) : bound(task)) };
 }
 
+const isActionable = (task) => Boolean(task.task_id) && task.detail !== "revoked" && !["revoked", "failed", "dead"].includes(task.state);
+
 function Actions({ vhost, task, decide }) {
-  if (!task.task_id || task.detail === "revoked" || ["revoked", "failed", "dead"].includes(task.state)) return html`<div hidden></div>`;
-  const button = (Dialog, text, kind) => html`<button key=${text} class=${kind} onClick=${() => decide({ Dialog, task })}>${text}</button>`;
+  if (!isActionable(task)) return html`<div hidden></div>`;
+  const button = (Dialog, text, kind) => html`<button key=${text} class=${kind} onClick=${() => decide({ Dialog, props: { task, id: task.task_id } })}>${text}</button>`;
   const mayWake = task.state !== "queued" && !task.worker;
   return html`<div class="buttons">
     ${task.state === "running"
@@ -61,7 +64,7 @@ function Actions({ vhost, task, decide }) {
   </div>`;
 }
 
-function TaskTable({ filters: { vhost, state }, tasks, now_ms, view, empty, decide }) {
+function TaskTable({ filters: { vhost, state }, tasks, now_ms, view, empty, decide, selected }) {
   const time = timeColumn(state, now_ms);
   const actions = (task) => html`<${Actions} vhost=${vhost} task=${task} decide=${decide} />`;
   const linkOf = (task) => (task.task_id ? taskLink(vhost, task.task_id) : linkTo(["queues", vhost, task.queue, String(task.message_id)]));
@@ -87,7 +90,13 @@ function TaskTable({ filters: { vhost, state }, tasks, now_ms, view, empty, deci
     { name: "Worker", rank: 4, cell: (task) => task.worker && html`<${Name} of=${task.worker} href=${linkTo(["workers"], { filter: task.worker })} />` },
     { name: "Actions", number: true, rank: 2, cell: actions },
   ];
-  return html`<${Table} label="Tasks" columns=${columns} rows=${tasks} id=${idOf} view=${view} empty=${empty} />`;
+  const selection = useSelection(tasks, idOf, isActionable, selected);
+  return html`<div>
+    <div class="buttons summary selection">
+      <${SelectionButton} of=${selection} verb="Revoke" danger open=${(props) => decide({ Dialog: RevokeSelected, props })} />
+    </div>
+    <${Table} label="Tasks" columns=${columns} rows=${tasks} ...${selection.table} view=${view} empty=${empty} />
+  </div>`;
 }
 
 const idOf = (task) => `${task.message_id ?? task.task_id} ${task.queue}`;
@@ -129,9 +138,10 @@ function MorePages({ filters, size, ...table }) {
 export function LiveTasks({ filters, first, empty }) {
   const [size, setSize] = useState(0);
   const [decision, decide] = useState(null);
-  const shared = { filters, empty, decide };
+  const selected = useState(null); // kept here, because "Show more" replaces the table
+  const shared = { filters, empty, decide, selected };
   return html`<div class="runs">
     ${size ? html`<${MorePages} ...${shared} size=${size} />` : html`<${FirstPage} ...${shared} first=${first} search=${setSize} />`}
-    ${decision && html`<${decision.Dialog} vhost=${filters.vhost} id=${decision.task.task_id} task=${decision.task} close=${() => decide(null)} />`}
+    ${decision && html`<${decision.Dialog} vhost=${filters.vhost} ...${decision.props} close=${() => decide(null)} />`}
   </div>`;
 }

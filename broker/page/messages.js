@@ -3,6 +3,7 @@
 import { html, useState } from "./vendor/preact.js";
 import { clusterClock, linkTo, pathOf, setFields, useRoute, useLive } from "./live.js";
 import { Count, RequestStatus, Field, Facts, Heading, Name, Time, ago, bytes, exact, span } from "./parts.js";
+import { breakable } from "./line_breaks.js";
 import { WAIT_TEXTS, waitLabel } from "./paused_tasks.js";
 import { useHolders } from "./processes.js";
 import { textOf } from "./results.js";
@@ -219,7 +220,7 @@ export function Message({ vhost, name, id }) {
         <ol class="moments">
           ${message.timeline.map(
             (moment, i) => html`<li key=${i}>
-              ${moment.is_now ? "now" : html`<${Time} ms=${moment.at_ms} />`} <b>${wordOf(moment.what)}</b> <bdi>${moment.text}</bdi>
+              ${moment.is_now ? "now" : html`<${Time} ms=${moment.at_ms} />`} <b>${wordOf(moment.what)}</b> <bdi>${breakable(moment.text)}</bdi>
             </li>`,
           )}
         </ol>

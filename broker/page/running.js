@@ -3,6 +3,7 @@
 import { html, useEffect, useState } from "./vendor/preact.js";
 import { request, linkTo, pathOf } from "./live.js";
 import { Dialog, Name, Time, plural, span } from "./parts.js";
+import { breakable } from "./line_breaks.js";
 import { Confirm } from "./confirm.js";
 
 const BEFORE_GAP = 30; // number of frames that precede the omitted ones
@@ -36,7 +37,7 @@ export function Stack({ vhost, id, isWanted }) {
     <ol class="frames" hidden=${!data}>
       ${data?.frames.map((frame, i) => html`<li key=${i}>
         ${data.omitted > 0 && i === BEFORE_GAP && html`<p class="faint">${plural(data.omitted, "frame")} omitted</p>`}
-        <b><bdi>${frame.function}</bdi></b> <bdi class="faint">${frame.file}:${frame.line}</bdi>
+        <b><bdi>${breakable(frame.function)}</bdi></b> <bdi class="faint">${frame.file}:${frame.line}</bdi>
         <pre>${frame.source}</pre>
       </li>`)}
     </ol>

@@ -3,6 +3,7 @@
 import { html, useState } from "./vendor/preact.js";
 import { clusterClock, linkTo, pathOf, setFields, useLive, useRoute } from "./live.js";
 import { Field, RequestStatus, Name, Time, errorText, exact, span } from "./parts.js";
+import { breakable } from "./line_breaks.js";
 import { StateBadge } from "./icons.js";
 import { taskLink } from "./scope.js";
 import { Gaps } from "./timeline.js";
@@ -26,7 +27,7 @@ export function Schedule({ vhost }) {
   return html`<div class="story">
     <${RequestStatus} fault=${fault} data=${data} />
     <ul class="findings" hidden=${!schedulers.length}>
-      ${schedulers.map((each) => html`<li key=${each.name} class=${!each.active ? "critical" : each.overdue ? "warning" : "good"}>${each.sentence}</li>`)}
+      ${schedulers.map((each) => html`<li key=${each.name} class=${!each.active ? "critical" : each.overdue ? "warning" : "good"}>${breakable(each.sentence)}</li>`)}
     </ul>
     <${Gaps} of=${data.gaps} />
     <section>

@@ -59,9 +59,10 @@ const ROWS = 50; // initial number of rows; scrolling to the end shows more
  * first: the initial row count. It disables infinite scrolling, for tables with content below them.
  * id: returns a row's stable key, so that updates preserve focus and text selection.
  * sort: a column name, prefixed with "-" for descending; null keeps the order. chosen: a Set of keys.
+ * canChoose(row): whether a row has a checkbox.
  * view: identifies the data set, together with the URL. A change unfreezes the rows immediately.
  */
-export function Table({ columns, rows, id, sort, onSort, chosen, choose, empty, label, first, view = "" }) {
+export function Table({ columns, rows, id, sort, onSort, chosen, choose, canChoose = () => true, empty, label, first, view = "" }) {
   const [most, setMost] = useState(first ?? ROWS);
   const name = sort?.replace(/^-/, "");
   const column = columns.find((each) => each.name === name && each.by);
@@ -69,8 +70,10 @@ export function Table({ columns, rows, id, sort, onSort, chosen, choose, empty, 
   const { rows: placed, gone, aim } = useFrozenRows(ordered, id, `${location.hash} ${view}`);
   const shown = placed.slice(0, most);
   if (!placed.length) return html`<div><p class="empty">${empty}</p></div>`;
-  const all = chosen && rows.every((row) => chosen.has(id(row)));
-  const chooseAll = () => choose(new Set(all ? [] : rows.map(id)));
+  // While rows are frozen, "all" means the displayed ones, not those that have arrived since.
+  const choices = placed.filter((row) => canChoose(row) && !gone.has(row));
+  const all = chosen && choices.length > 0 && choices.every((row) => chosen.has(id(row)));
+  const chooseAll = () => choose(new Set(all ? [] : choices.map(id)));
   const chooseOne = (key) => {
     const next = new Set(chosen);
     if (!next.delete(key)) next.add(key);
@@ -100,6 +103,8 @@ export function Table({ columns, rows, id, sort, onSort, chosen, choose, empty, 
             return html`<tr key=${key} tabindex="-1" inert=${gone.has(row)} aria-selected=${chosen ? chosen.has(key) : undefined}>
               ${chosen && html`<td class="choose">
                 <input
+                  hidden=${!canChoose(row)}
+                  disabled=${!canChoose(row)}
                   type="checkbox"
                   checked=${chosen.has(key)}
                   onClick=${() => chooseOne(key)}

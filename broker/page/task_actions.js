@@ -1,7 +1,7 @@
 // The dialogs that retry, revoke or immediately run one task.
 
 import { html, useState } from "./vendor/preact.js";
-import { request, pathOf } from "./live.js";
+import { request, pathOf, useLive } from "./live.js";
 import { Name } from "./parts.js";
 import { Confirm } from "./confirm.js";
 import { taskLink } from "./scope.js";
@@ -11,6 +11,8 @@ export function RetryTaskDialog({ task, vhost, close }) {
   const [wasSent] = useState(Boolean(task.again_id));
   const [force, setForce] = useState(wasSent);
   const [start_over, setStartOver] = useState(false);
+  // A row of the task list does not include the checkpoint.
+  const details = useLive(task.found ? null : pathOf(["tasks", task.task_id], { vhost }), 10000).data ?? task;
   const work = async () => {
     const sent = await request(pathOf(["tasks", task.task_id, "again"]), { method: "POST", body: { vhost, force, start_over } }).catch((why) => {
       if (why.status === 409 && why.message.endsWith("use force to retry it anyway")) setForce(true);
@@ -21,12 +23,15 @@ export function RetryTaskDialog({ task, vhost, close }) {
   };
   return html`<${Confirm} title="Retry this task?" button=${force ? "Retry anyway" : "Retry"} atOnce work=${work} close=${close}>
     ${wasSent && html`<p class="warning note">This task has already been retried.</p>`}
-    <p>${task.progress && !start_over
+    <p>${details.progress && !start_over
       ? "The new task resumes from the last checkpoint, with the same name and arguments."
-      : "The new task runs from the start with the same name and arguments, so any side effects are repeated."}</p>
-    ${task.progress && html`<label><input type="checkbox" checked=${start_over} onChange=${(event) => setStartOver(event.target.checked)} /> Start over</label>`}
+      : `${details.found ? "The" : "Unless it has a checkpoint, the"} new task runs from the start with the same name and arguments, so any side effects are repeated.`}</p>
+    ${details.progress && html`<label class="check"><input type="checkbox" checked=${start_over} onChange=${(event) => setStartOver(event.target.checked)} /> Start over</label>`}
   <//>`;
 }
+
+export const REVOKE_EFFECT =
+  "A revoked task will not start, even if a worker has reserved it. If a worker is already running the task, it continues until its next checkpoint, if it has any, or until you terminate it.";
 
 export function Revoke({ id, vhost, close }) {
   const work = async () => {
@@ -36,7 +41,7 @@ export function Revoke({ id, vhost, close }) {
     return { text };
   };
   return html`<${Confirm} title="Revoke this task?" button="Revoke" danger work=${work} close=${close}>
-    <p>The task will not start, even if a worker has reserved it. If a worker is already running the task, it continues until its next checkpoint, if it has any, or until you terminate it.</p>
+    <p>${REVOKE_EFFECT}</p>
   <//>`;
 }
 

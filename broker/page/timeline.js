@@ -3,6 +3,7 @@
 import { html, useState } from "./vendor/preact.js";
 import { linkTo, pathOf, useLive } from "./live.js";
 import { Facts, RequestStatus, Name, Time, duration, errorText, exact, plural } from "./parts.js";
+import { breakable } from "./line_breaks.js";
 import { Icon, StateBadge, StateIcon, lookOf, wordOf } from "./icons.js";
 import { Traceback } from "./results.js";
 import { taskLink } from "./scope.js";
@@ -43,7 +44,7 @@ export function Timeline({ asked: { data, fault, more }, vhost, id, stack, child
   return html`<div class="story">
     <${RequestStatus} fault=${fault} data=${data} />
     <section class="card" aria-label="Current state">
-      <p class="sentence">${data.sentence}</p>
+      <p class="sentence">${breakable(data.sentence)}</p>
       ${data.parents.length > 0 && html`<ol class="ancestry" aria-label="Parent tasks, root first">
         ${data.parents.map((parent) => html`<li key=${parent.task_id}>
           <${Name} of=${parent.task || parent.task_id} href=${taskLink(vhost, parent.task_id)} /> <${StateBadge} of=${parent.state} />
@@ -68,7 +69,7 @@ export function Timeline({ asked: { data, fault, more }, vhost, id, stack, child
       <ol class="events">
         ${data.events.map((event, at) => html`<li key=${at}>
           <${StateIcon} of=${event.state} />
-          <span class="faint">${event.at_ms ? html`<${Time} ms=${event.at_ms} />` : "now"}</span> <bdi>${event.text}</bdi>
+          <span class="faint">${event.at_ms ? html`<${Time} ms=${event.at_ms} />` : "now"}</span> <bdi>${breakable(event.text)}</bdi>
         </li>`)}
       </ol>
     </section>`}
@@ -95,7 +96,7 @@ function Remainder({ of: rest, vhost, more }) {
       <h2>Followed by</h2>
       ${continues !== null && html`<${StateBadge} of=${continues ? "success" : "failure"}>${continues ? "resumes on retry" : "does not resume"}<//>`}
     </div>
-    <p class="faint" hidden=${continues === null}>${rest.sentence}</p>
+    <p class="faint" hidden=${continues === null}>${breakable(rest.sentence)}</p>
     <ol class="steps">
       ${steps.map((step, at) => html`<li key=${at}>
         ${step.kind !== "task" && html`<span class="faint">${STEP_KINDS[step.kind]}${step.size > 1 && `, ${plural(step.size, "task")}`}</span>`}
@@ -123,7 +124,7 @@ function Group({ title, group, said, ...shared }) {
   const { id, vhost } = shared;
   const { body } = group;
   return html`<${Lines} title=${title} ...${group.parts} ...${shared} numbered>
-    ${!said.includes(group.sentence) && html`<p>${group.sentence}</p>`}
+    ${!said.includes(group.sentence) && html`<p>${breakable(group.sentence)}</p>`}
     <progress max=${group.size} value=${group.ended} aria-label="Finished tasks"></progress>
     <${Facts} of=${[
       group.group_id !== id && ["Group", html`<${Name} of=${group.group_id} href=${taskLink(vhost, group.group_id)} />`],

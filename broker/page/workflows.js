@@ -3,6 +3,7 @@
 import { html, useState } from "./vendor/preact.js";
 import { LONG_MS, hasRole, pathOf, useLive, useRoute, vhostIn } from "./live.js";
 import { Heading, Name, RequestStatus, exact, span } from "./parts.js";
+import { breakable } from "./line_breaks.js";
 import { StateBadge } from "./icons.js";
 import { Vhosts, taskLink } from "./scope.js";
 import { Table } from "./tables.js";
@@ -36,7 +37,7 @@ function WorkflowList({ vhost }) {
     { name: "Age", number: true, rank: 2, cell: (each) => ageOf(each, data) },
     { name: "Progress", cell: (each) => html`<${Progress} of=${each} />` },
     { name: "State", rank: 3, cell: (each) => html`<${StateBadge} of=${each.state} />` },
-    { name: "Waiting for", wraps: true, cell: (each) => html`<bdi>${each.waits_for}</bdi>` },
+    { name: "Waiting for", wraps: true, cell: (each) => html`<bdi>${breakable(each.waits_for)}</bdi>` },
   ];
   return html`<div class="story workflows">
     <${RequestStatus} fault=${fault} data=${data} />

@@ -1,0 +1,92 @@
+// Selecting rows of the task list, and the dialogs that retry or revoke their tasks.
+
+import { html, useState } from "./vendor/preact.js";
+import { LONG_MS, pathOf, request } from "./live.js";
+import { Name, exact, plural } from "./parts.js";
+import { Confirm } from "./confirm.js";
+import { RETRY_EFFECT } from "./retry.js";
+import { REVOKE_EFFECT } from "./task_actions.js";
+
+const LISTED = 5; // maximum number of task names in a dialog
+const REVOKE_BATCH = 100;
+
+/**
+ * Track the selected rows of a `Table` in a pair from `useState`. A change of `view` clears the selection.
+ * Returns {table: its props, tasks: one row for each selected task that is still listed, clear}.
+ */
+export function useSelection(rows, id, canChoose, [state, setState], view) {
+  const picked = state && state.view === view ? rows.filter((row) => canChoose(row) && state.keys.has(id(row))) : [];
+  const chosen = rows.some(canChoose) ? new Set(picked.map(id)) : undefined;
+  return {
+    table: { id, canChoose, chosen, choose: (keys) => setState({ view, keys }) },
+    tasks: [...new Map(picked.map((row) => [row.task_id, row])).values()],
+    clear: () => setState(null),
+  };
+}
+
+/** open({tasks, clear}): shows a dialog, which keeps these tasks even if the list changes behind it. */
+export const SelectionButton = ({ of: { table, tasks, clear }, verb, danger, open }) => html`<button
+  class=${danger ? "danger" : ""} hidden=${!table.chosen} disabled=${!tasks.length} onClick=${() => open({ tasks, clear })}
+>${verb} ${tasks.length > 0 && `${exact(tasks.length)} `}selected…</button>`;
+
+function ConfirmSelected({ verb, tasks, clear, close, children, ...more }) {
+  const counts = new Map();
+  for (const { task } of tasks) counts.set(task, (counts.get(task) ?? 0) + 1);
+  const finish = (isChanged) => {
+    if (isChanged) clear();
+    close();
+  };
+  return html`<${Confirm} title=${`${verb} ${plural(tasks.length, "task")}?`} button=${`${verb} ${exact(tasks.length)}`} total=${tasks.length} close=${finish} ...${more}>
+    <ul>
+      ${[...counts].slice(0, LISTED).map(([name, count]) => html`<li key=${name}>${exact(count)} × <b><${Name} of=${name} /></b></li>`)}
+      ${counts.size > LISTED && html`<li>${plural(counts.size - LISTED, "other task name")}</li>`}
+    </ul>
+    ${children}
+  <//>`;
+}
+
+const doneText = (count, past) => `${plural(count, "task")} ${count === 1 ? "was" : "were"} ${past}.`;
+
+export function RetrySelected({ vhost, tasks, ...more }) {
+  const work = async ({ stopped, progress }) => {
+    const skipped = {};
+    const skip = (why) => (skipped[why] = (skipped[why] ?? 0) + 1);
+    let sent = 0;
+    for (const [i, { task_id }] of tasks.entries()) {
+      if (stopped()) break;
+      try {
+        const { already } = await request(pathOf(["tasks", task_id, "again"]), { method: "POST", body: { vhost }, within: LONG_MS });
+        if (already) skip("already retried");
+        else sent += 1;
+      } catch (fault) {
+        // Other errors would affect every task. Confirming again is safe, because a run is retried only once.
+        if (![400, 404, 409].includes(fault.status)) throw new Error(`${doneText(sent, "retried")} ${fault.message}`);
+        skip(fault.message.replace(/use force to retry it anyway$/, "open the task to retry it anyway"));
+      }
+      progress(i + 1);
+    }
+    return { text: doneText(sent, "retried"), skipped };
+  };
+  const lost = tasks.filter((run) => run.state === "lost").length;
+  return html`<${ConfirmSelected} verb="Retry" tasks=${tasks} work=${work} ...${more}>
+    ${lost > 0 && html`<p class="warning note">Lost with a worker and possibly partially executed: ${exact(lost)}.</p>`}
+    <p>${RETRY_EFFECT}</p>
+  <//>`;
+}
+
+export function RevokeSelected({ vhost, tasks, ...more }) {
+  const revoke = (task_ids, dry_run) => request("tasks/revoke", { method: "POST", body: { vhost, task_ids, dry_run }, within: LONG_MS });
+  const work = async ({ stopped, progress }) => {
+    let [checked, revoked] = [0, 0];
+    while (checked < tasks.length && !stopped()) {
+      const ids = tasks.slice(checked, checked + REVOKE_BATCH).map((each) => each.task_id);
+      // Revoking a task that has failed since it was selected would delete its dead letter.
+      const { unfinished } = await revoke(ids, true);
+      if (unfinished.length) await revoke(unfinished, false);
+      revoked += unfinished.length;
+      progress((checked += ids.length));
+    }
+    return { text: doneText(revoked, "revoked"), skipped: checked > revoked ? { "already finished or revoked": checked - revoked } : {} };
+  };
+  return html`<${ConfirmSelected} verb="Revoke" danger tasks=${tasks} work=${work} ...${more}><p>${REVOKE_EFFECT}</p><//>`;
+}
