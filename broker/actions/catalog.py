@@ -35,6 +35,8 @@ from broker.actions.tasks import (
     running,
     schedule_entries,
     show_timeline,
+    show_worker,
+    worker_control,
     workers,
 )
 
@@ -57,6 +59,8 @@ CLIENT_ACTIONS: Final[tuple[type[Action], ...]] = (
     *erase.ACTIONS,
     *deploys.ACTIONS,
     *workers.ACTIONS,
+    *show_worker.ACTIONS,
+    *worker_control.ACTIONS,
     *show_timeline.ACTIONS,
     *list_workflows.ACTIONS,
     *list_schedules.ACTIONS,

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import UnionType
 from typing import TYPE_CHECKING, Any, Final, Literal, get_args, get_origin, get_type_hints
-from urllib.parse import urlencode
+from urllib.parse import quote, urlencode
 
 import click
 import msgspec
@@ -97,10 +97,10 @@ def read_answer(action: ReadAction, client: Client, url: str) -> Any:
         for each in msgspec.structs.fields(action)
         if (value := getattr(action, each.name)) != each.default
     }
+    in_path = [name for name in query if f"{{{name}}}" in action.path]
+    path = action.path.format_map({name: quote(query.pop(name), safe="") for name in in_path})
     view = get_type_hints(action.act, localns={"Client": type(client)})["return"]
-    return msgspec.json.decode(
-        request_any_node(url, f"{action.path}?{urlencode(query)}"), type=view
-    )
+    return msgspec.json.decode(request_any_node(url, f"{path}?{urlencode(query)}"), type=view)
 
 
 def show_action(action: ReadAction, url: str, as_json: bool) -> None:

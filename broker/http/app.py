@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 from collections.abc import Callable
 from functools import partial
 
@@ -137,7 +138,9 @@ def application(
     for route in table:
         if clients is not None or not route.needs_client:
             answer = route.handler(clients)
-            app.add_routes([web.route(route.method, route.path, answer)])
+            # aiohttp's default pattern excludes braces, which a name may contain.
+            pattern = re.sub(r"\{(\w+)\}", r"{\1:[^/]+}", route.path)
+            app.add_routes([web.route(route.method, pattern, answer)])
             accepted = AcceptedFields(tuple(route.query or ()), route.body_fields)
             app[ACCEPTED_FIELDS][answer] = accepted
             if route.role is OPEN:

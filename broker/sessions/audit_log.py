@@ -30,7 +30,7 @@ from broker.wire.access import (
 from broker.wire.base import displayable_table
 from broker.wire.keys import PurgeStep
 from broker.wire.redaction import MASK
-from broker.wire.running_tasks import AUDIT_NAMES, INBOX_KEY, decode_request
+from broker.wire.running_tasks import AUDIT_NAMES, CHANGES, INBOX_KEY, decode_request
 from broker.wire.secret_locks import masked_name
 from broker.wire.task_ends import RESULT_KEY
 
@@ -233,7 +233,9 @@ def _action_name(operation: Any) -> str:
     """Return the name under which an operation is recorded, or "" for a worker's dry run."""
     if isinstance(operation, p.PutResult):
         request = decode_request(operation.value)
-        return AUDIT_NAMES.get(request.verb, "") if request else ""
+        if request is None or (request.dry_run and request.verb in CHANGES):
+            return ""
+        return AUDIT_NAMES.get(request.verb, "")
     return AUDITED.get(type(operation)) or SCHEDULE_ACTIONS[operation.purpose.verb]
 
 
@@ -245,7 +247,9 @@ def _fields(operation: msgspec.Struct) -> dict[str, Any]:
     if isinstance(operation, p.SetWebhook):
         return {"heartbeat": operation.heartbeat}  # the URL is a secret
     if isinstance(operation, p.PutResult) and (request := decode_request(operation.value)):
-        return displayable_table({"id": request.task_id})
+        named = {"id": request.task_id, "name": request.worker, "queue": request.queue}
+        given = {**named, "concurrency": request.concurrency}
+        return displayable_table({name: value for name, value in given.items() if value})
     if isinstance(operation, p.BreakLock):
         name = MASK if operation.is_secret else masked_name(operation.domain, operation.name)
         return displayable_table(

@@ -1,4 +1,4 @@
-"""Hung runs in workers' reports, and the requests that operators send to a task's worker.
+"""Hung runs in workers' reports, and the requests that operators send to a worker.
 
 A worker watches one key of the result store, its *inbox*, which its report names. A client stores a
 `WorkerRequest` there, and the worker stores a `WorkerReply` under the request's reply key. Both are
@@ -12,6 +12,8 @@ from typing import Any, Final
 
 import msgspec
 
+from broker.wire.status import excerpt
+
 INBOX_KEY: Final = "raftmq-worker-inbox-"
 REPLY_KEY: Final = "raftmq-worker-reply-"
 KEPT_MS: Final = 30_000
@@ -20,10 +22,29 @@ FRAMES_MAX: Final = 60
 """Maximum number of frames in a stack. Frames in the middle of a deeper stack are omitted."""
 TEXT_MAX: Final = 200
 """Maximum number of characters in a frame's file name, function name and source line."""
+REGISTERED_MAX: Final = 2000
+"""Maximum number of registered tasks that a worker lists. It still counts them all."""
+CONCURRENCY_MAX: Final = 10_000
 
 STACK, CHECK, TERMINATE = "stack", "check", "terminate"
 """The verbs of a request. `CHECK` asks whether the run could be terminated, and changes nothing."""
-AUDIT_NAMES: Final = {STACK: "show task stack", TERMINATE: "terminate task"}
+DESCRIBE: Final = "describe"
+STOP_QUEUE, RESUME_QUEUE, RESIZE, SHUTDOWN = "stop-queue", "resume-queue", "resize", "shutdown"
+CHANGES: Final = {
+    STOP_QUEUE: "stop consuming queue '{queue}'",
+    RESUME_QUEUE: "resume consuming queue '{queue}'",
+    RESIZE: "resize its pool to {concurrency}",
+    SHUTDOWN: "shut down",
+}
+"""The verbs that change the worker itself, with their descriptions."""
+AUDIT_NAMES: Final = {
+    STACK: "show task stack",
+    TERMINATE: "terminate task",
+    STOP_QUEUE: "stop worker queue",
+    RESUME_QUEUE: "resume worker queue",
+    RESIZE: "resize worker",
+    SHUTDOWN: "shut down worker",
+}
 
 
 class HungRun(msgspec.Struct, frozen=True):
@@ -45,11 +66,36 @@ class Frame(msgspec.Struct, frozen=True):
 
 
 class WorkerRequest(msgspec.Struct, frozen=True):
-    """A request that concerns one running task."""
+    """A request that concerns one running task, or the worker itself."""
 
     id: str  #: random; the reply's key is `REPLY_KEY` followed by this
     verb: str
-    task_id: str
+    task_id: str = ""
+    worker: str = ""
+    queue: str = ""
+    concurrency: int = 0
+    dry_run: bool = False  #: only validate the request; applies only to `CHANGES`
+
+
+class WorkerQueue(msgspec.Struct, frozen=True):
+    """A queue that a worker consumes, or has stopped consuming."""
+
+    name: str
+    consuming: bool
+
+
+class WorkerDetails(msgspec.Struct, frozen=True, kw_only=True):
+    """The information that a worker provides only on request."""
+
+    queues: list[WorkerQueue]
+    registered: list[str]  #: the first 2,000 task names, without Celery's own
+    registered_count: int
+    versions: dict[str, str]
+    memory_bytes: int | None  #: resident memory of the main process; null except on Linux
+    pool_memory_bytes: int | None  #: the sum for its pool processes, including shared pages
+    pending: list[str]  #: the changes that wait because a task is blocking the worker
+    cannot_control: str  #: why the worker rejects all changes, or ""
+    cannot_resize: str  #: why its pool cannot be resized, or ""
 
 
 class WorkerReply(msgspec.Struct, frozen=True, kw_only=True):
@@ -63,6 +109,15 @@ class WorkerReply(msgspec.Struct, frozen=True, kw_only=True):
     frames: list[Frame] = []  #: outermost first
     omitted: int = 0  #: number of frames omitted after the first `FRAMES_MAX // 2`
     note: str = ""  #: for a stack, how it was taken; otherwise, how the pool terminates a task
+    is_pending: bool = False  #: the change waits for the worker's main thread
+    details: WorkerDetails | None = None
+    report: dict[str, Any] = {}  #: with `details`, an up-to-date status report
+
+
+def change_text(request: WorkerRequest) -> str:
+    """Describe a request whose verb is one of `CHANGES`."""
+    text = CHANGES[request.verb]
+    return text.format(queue=excerpt(request.queue), concurrency=request.concurrency)
 
 
 def hung_runs(report: Mapping[str, Any]) -> list[HungRun]:

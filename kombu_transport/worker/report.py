@@ -25,6 +25,7 @@ from celery import bootsteps
 from celery.worker import state
 
 from kombu_transport.reconnection import Reconnection, log_recovery, warn_of_outage
+from kombu_transport.runtime.shutdown import is_stopping
 
 if TYPE_CHECKING:
     from broker.client import Client
@@ -199,10 +200,11 @@ def worker_info(consumer: Any) -> dict[str, Any]:
     pid, children  process ids of the worker and its pool
     orphans        a hash of every run that started in an earlier session; never truncated
     detached       the queue of each of `tasks` that has lost its message with an earlier session
+    stopping       present while the worker is shutting down
     inbox, hung    where the worker accepts requests, and its hung runs; see `task_monitor`
     """
     active, lifecycle = active_requests(), getattr(consumer, "raftmq", None)
-    slots = getattr(consumer.pool, "num_processes", None) or 1
+    slots = pool_size(consumer.pool)
     tasks = sorted((int((r.time_start or 0) * 1000), str(r.id), str(r.name)) for r in active)
     orphans = [_orphan_key(r.message) for r in active if _is_orphan(r.message)]
     oldest = {id for _, id, _ in tasks[:REPORTED_TASKS_MAX]}
@@ -224,8 +226,15 @@ def worker_info(consumer: Any) -> dict[str, Any]:
         "children": _children(consumer.pool),
         "orphans": sorted(orphans),
         **({"detached": detached} if detached else {}),
+        **({"stopping": True} if is_stopping() else {}),
         **({} if lifecycle is None else lifecycle.monitor.report_fields()),
     }
+
+
+def pool_size(pool: Any) -> int:
+    """Return a pool's concurrency. In Celery 5.5, gevent's `num_processes` counts busy slots."""
+    greenlets = getattr(getattr(pool, "_pool", None), "size", None)
+    return greenlets or getattr(pool, "num_processes", None) or 1
 
 
 def _rate_limited(consumer: Any) -> int:

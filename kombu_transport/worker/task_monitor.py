@@ -1,4 +1,4 @@
-"""A worker's native thread that detects hung tasks, and serves stack and termination requests.
+"""A worker's native thread that detects hung tasks, and serves the requests in its inbox.
 
 It uses neither Celery's timers nor its control commands, because those stop while a task blocks a
 solo, gevent or eventlet worker, and during a warm shutdown. Run times come from the worker's
@@ -42,6 +42,7 @@ from kombu_transport.runtime import shared_memory
 from kombu_transport.worker.cancellation import mark_revoked
 from kombu_transport.worker.checkpoints import is_resumable
 from kombu_transport.worker.hang_limits import Usual, checkpoint_due_s, read_usual, time_limit_of
+from kombu_transport.worker.remote_control import RemoteControl
 from kombu_transport.worker.report import (
     INTERVAL_S,
     REPORTED_TASKS_MAX,
@@ -95,6 +96,7 @@ class TaskMonitor:
         self._consumer, self._hung_after_s = consumer, hung_after_s
         self._interval_s = min(INTERVAL_S, hung_after_s / 2 or INTERVAL_S)
         self._inbox = uuid.uuid4().hex
+        self._control = RemoteControl(consumer)
         self._io: IoThread | None = None
         self._requests: SimpleQueue[WorkerRequest | None] = SimpleQueue()
         self._seen: deque[str] = deque(maxlen=REQUESTS_MAX)
@@ -115,6 +117,8 @@ class TaskMonitor:
         if is_first:
             library = green_library()
             self._spawn = greenlet_spawner(library) if library else None
+        self._control.attach(self._spawn)
+        if is_first:
             start_thread(self._run, "raftmq-task-monitor")
 
     def stop(self) -> None:
@@ -226,7 +230,9 @@ class TaskMonitor:
 
     def _respond(self, asked: WorkerRequest) -> None:
         request = next((each for each in self._running() if each.id == asked.task_id), None)
-        if request is None:
+        if asked.verb in (wire.DESCRIBE, *wire.CHANGES):
+            reply = self._control.respond(asked)
+        elif request is None:
             reply = WorkerReply(is_running=False)
         else:
             ran_s, in_process = self._ran_s(request), self._consumer.raftmq.runs_in_process
@@ -239,6 +245,7 @@ class TaskMonitor:
         if (io := self._io) is not None:
             key, value = wire.REPLY_KEY + asked.id, msgspec.json.encode(reply)
             _send(io, lambda seq: PutResult(seq, key, value, wire.KEPT_MS))
+        self._control.after_reply(asked, reply)
 
     def _carry_out(self, verb: str, request: Any) -> WorkerReply:
         pool = self._consumer.pool

@@ -11,6 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from broker.actions.catalog import CLIENT_ACTIONS
+from broker.actions.tasks import worker_control
 from broker.actions.tasks.pauses import ListPausedTasks
 from broker.cli import cli
 from broker.findings.schedules import overdue_text
@@ -18,6 +19,7 @@ from broker.wire.access import Role
 from tests.end_to_end.http_calls import client_of
 from tests.end_to_end.operations import TASK, publish
 from tests.kombu_transport.beat.support import HOURLY, store_in_the_past
+from tests.support.celery_worker import Worker
 from tests.support.certificates import Authority, secured_by
 from tests.support.cluster import Cluster, eventually
 
@@ -75,6 +77,8 @@ def commands_and_roles():
     for line, route in HANDWRITTEN.items():
         yield line, Role[roles[route].upper()]
     for action in CLIENT_ACTIONS:
+        if action in worker_control.ACTIONS:  # these need a worker; see below
+            continue
         required = " ".join("x" for each in msgspec.structs.fields(action) if each.required)
         words = ARGUMENTS.get(action.command, required)
         yield f"{action.command} {words} {'--yes' * action.asks}", action.role
@@ -125,6 +129,24 @@ def test_command_needs_the_role_of_its_route(cluster, line, needed):
                 result.exit_code and re.search(r"requires the \w+ role", result.output)
             )
             assert is_refused == (role < needed), (role, result.output)
+
+
+def test_monitor_sees_a_worker_that_only_app_can_change(cluster, tmp_path):
+    url = f"raftmq://APP:right@{cluster.nodes[0].address}/work"
+
+    def command(role, line):
+        return run_as(cluster, role, f"worker {line}", "work")
+
+    with Worker(url, tmp_path, name="a?b"):
+        eventually(lambda: "a?b@test" in command(Role.APP, "list").output, 30, "the worker")
+        seen = json.loads(command(Role.MONITOR, "show a?b@test --json").stdout)
+        assert seen["details"]["queues"] == [{"name": "celery", "consuming": True}]
+        assert "recent" not in seen
+        arguments = ("celery", "celery", "1", "--yes")
+        for action, words in zip(worker_control.ACTIONS, arguments, strict=True):
+            line = f"{action.verb} a?b@test {words}"
+            assert "requires the app role" in command(Role.MONITOR, line).output
+            assert command(action.role, line).exit_code == 0
 
 
 def test_monitor_gets_the_same_summaries_as_app(cluster):

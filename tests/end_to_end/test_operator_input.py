@@ -93,6 +93,7 @@ def test_every_mutating_cli_action_is_audited(cluster: Cluster) -> None:
             if not issubclass(action, ReadAction) and not action.is_routine
         }
         of_workers = {"task stack", "task terminate"}  # see test_hung_tasks.py
+        of_workers |= {c for c in actions if c.startswith("worker ")}  # test_worker_control.py
         assert set(arguments) == set(actions) - of_workers
         del arguments["task discard"]  # it needs waiting calls; see test_task_pauses.py
         for command, words in arguments.items():

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import uuid
-from contextlib import closing
 from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 
 from broker.actions.action import Action, Plan, Report
 from broker.actions.fields import ONLY_HTTP, InCommand
+from broker.actions.tasks.worker_inbox import ask_worker, worker_name
 from broker.errors import NotFound, PreconditionFailed
 from broker.wire import running_tasks as wire
 from broker.wire.access import Role
@@ -18,9 +18,6 @@ from broker.wire.status import SessionStatus, age_text, count_text, excerpt, pri
 
 if TYPE_CHECKING:
     from broker.client import Client
-
-REPLY_S: Final = {wire.STACK: 5.0, wire.CHECK: 5.0, wire.TERMINATE: 10.0}
-"""Seconds to wait for a worker's reply to each kind of request."""
 
 
 class RunningTaskView(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,42 +52,15 @@ class _TaskWorker:
     def __init__(self, client: Client, task_id: str) -> None:
         """Find the worker. Raise `NotFound` or `PreconditionFailed` if none can be asked."""
         self._client, self._task_id = client, task_id
-        session = _find_session(client, task_id)
-        self._info = info = session.info
-        self._name = str(info.get("worker") or session.client.get("hostname", "?"))
-        worker = f"worker {excerpt(self._name)}"
-        if not session.connected:
+        self._session = _find_session(client, task_id)
+        self._name = worker_name(self._session)
+        if not self._session.connected:
+            worker = f"worker {excerpt(self._name)}"
             raise PreconditionFailed(f"{worker} has the task, but is disconnected")
-        if not isinstance(info.get("inbox"), str):
-            raise PreconditionFailed(
-                f"{worker} does not accept this request: it runs an earlier version of RaftMQ, "
-                "or has only just connected"
-            )
 
     def ask(self, verb: str) -> WorkerReply:
-        """Send a request, and raise `PreconditionFailed` unless the worker carries it out."""
-        results, request = (
-            self._client.results,
-            WorkerRequest(uuid.uuid4().hex, verb, self._task_id),
-        )
-        inbox, worker = wire.INBOX_KEY + self._info["inbox"], f"worker {excerpt(self._name)}"
-        with closing(results.watcher()) as watcher:
-            watcher.add([wire.REPLY_KEY + request.id])
-            results.put(inbox, msgspec.json.encode(request), ttl=wire.KEPT_MS / 1000)
-            stored = watcher.next(REPLY_S[verb])
-        if stored is None:
-            late = "; it may still terminate the task" if verb == wire.TERMINATE else ""
-            raise PreconditionFailed(
-                f"{worker} did not respond within {REPLY_S[verb]:g} s. It is unreachable or "
-                f"suspended, or C code in its main process holds the GIL{late}"
-            )
-        try:
-            reply = msgspec.json.decode(stored[1], type=WorkerReply)
-        except (msgspec.DecodeError, UnicodeError) as error:
-            raise PreconditionFailed(f"{worker} sent an invalid reply: {error}") from None
-        if reply.error:
-            raise PreconditionFailed(f"{worker}: {excerpt(reply.error, 500)}")
-        return reply
+        request = WorkerRequest(uuid.uuid4().hex, verb, self._task_id)
+        return ask_worker(self._client, self._session, request)
 
     def ask_running(self, verb: str) -> WorkerReply:
         """Call `ask`, and raise `NotFound` if the task is not running."""
@@ -107,7 +77,7 @@ class _TaskWorker:
             task_id=self._task_id,
             task=reply.task,
             worker=self._name,
-            pool=str(self._info.get("pool", "")),
+            pool=str(self._session.info.get("pool", "")),
             pid=reply.pid,
             ran_s=reply.ran_s,
         )

@@ -1,4 +1,4 @@
-"""The `raftmq worker` commands, which list connected and disconnected Celery workers."""
+"""The `raftmq worker` commands, which list, inspect and control Celery workers."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ WORKERS: Final[Columns] = {
 
 @click.group("worker", cls=Group)
 def worker() -> None:
-    """List connected and lost Celery workers."""
+    """List, inspect and control Celery workers."""
 
 
 @worker.command("list", cls=RepeatableCommand)

@@ -349,6 +349,8 @@ def test_every_action_has_expected_json_keys() -> None:
     checked = {" ".join(w.split()[:2]) for w in KEYS} | {f"schedule {verb}" for verb in verbs}
     checked |= {"task pause", "task resume", "task paused", "task discard"}  # test_task_pauses.py
     checked |= {"task stack", "task terminate"}  # test_hung_tasks.py
+    of_worker = ("show", "stop-queue", "resume-queue", "resize", "shutdown")
+    checked |= {f"worker {verb}" for verb in of_worker}  # test_worker_control.py
     checked |= {"task workflows"}  # test_workflows.py
     checked |= {"key purge", "key stats"}  # test_tenants.py
     checked |= {"task list", "task counts"}  # test_task_list.py

@@ -22,7 +22,9 @@ from broker.metadata import nodes, users
 from broker.queues import metrics
 from broker.tasks import machine, statistics, views, workers
 from broker.wire import failure_folding, keys, live_tasks, locks, queues, set_aside, tasks
+from broker.wire.running_tasks import REGISTERED_MAX
 from broker.wire.task_counts import TaskCounts, pack_page
+from kombu_transport.worker.report import REPORTED_TASKS_MAX
 from tests.broker.http.fake_engine import STATUS, View, ask, scrape
 
 DOCS = Path(__file__).parents[3] / "docs"
@@ -40,6 +42,7 @@ LIMITS = {
     "/history/numbers": [statistics.NAMES_MAX, client_numbers.TASK_STEPS_MAX],
     "/paused": [set_aside.PAUSES_PER_VHOST_MAX, set_aside.SUMMARIES_MAX],
     "/deploys": [machine.DEPLOYS_MAX],
+    "/workers/{name}": [REPORTED_TASKS_MAX, REGISTERED_MAX],
     "/workers/gone": [workers.GONE_MAX, views.TASKS_SHOWN_MAX],
     "/tasks/{id}": [history_lookup.RUNS_MAX],
     "/tasks/{id}/story": [stories.LISTED_MAX],
