@@ -169,7 +169,7 @@ class ResourceMonitor:
         usable = self._free_pages.usable(file, is_at_end=is_at_end)
         # Small writes fit into any gap and are enough to drain most backlogs.
         usable = max(usable, min(file.free, max(reserves.values()) // 4))
-        foreign = max(0, (disk.f_blocks - disk.f_bfree) * disk.f_frsize - file.size)
+        foreign = max(0, (disk.f_blocks - disk.f_bavail) * disk.f_frsize - file.size)
         return [
             Gauge(
                 resource=name,

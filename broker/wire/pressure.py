@@ -43,7 +43,7 @@ class Gauge(msgspec.Struct, frozen=True, kw_only=True):
     free: int  #: excludes the space needed by pending writes and the next checkpoint
     reserve: int  #: below this much free space the level is full; 0: never rejects
     level: int = 0  #: 0 normal, 1 low, 2 full, 3 critical
-    foreign: int = 0  #: disk space used by files other than the data file; 0: unknown
+    foreign: int = 0  #: disk space that is used or reserved outside the data file; 0: unknown
 
 
 class Usage(msgspec.Struct, frozen=True, kw_only=True):
@@ -91,7 +91,7 @@ def foreign_text(gauge: Gauge) -> str:
     """Describe the other files on a disk if they take most of its used space, or return ""."""
     if 2 * gauge.foreign <= max(0, gauge.capacity - gauge.free):
         return ""
-    return f"Files other than its data file use {bytes_text(gauge.foreign)}"
+    return f"Other files and reserved blocks take {bytes_text(gauge.foreign)}"
 
 
 def owner_text(usage: Usage) -> str:

@@ -50,13 +50,15 @@ def test_forecast_names_source_of_growth(own, foreign, store_max, ending):
 
 
 def test_low_disk_warning_names_other_files_if_they_dominate():
-    assert warning(disk_free=0.1, resources=[disk(1, 899)]).endswith("data file use 899 GiB.")
+    assert warning(disk_free=0.1, resources=[disk(1, 899)]).endswith(
+        "reserved blocks take 899 GiB."
+    )
     assert warning(disk_free=0.1, resources=[disk(899, 1)]).endswith("disk space free.")
 
 
 def test_rejection_names_own_data_only_if_deleting_it_helps():
     assert shortage_text("n1", disk(0, 1000), FEW_RESULTS).endswith(
-        "full. Files other than its data file use 1000 GiB: free some space on the disk"
+        "full. Other files and reserved blocks take 1000 GiB: free some space on the disk"
     )
     backlog = Usage(kind=QUEUE, vhost="/", name="q", count=9, bytes=100 * GIB)
     text = shortage_text("n1", disk(100, 900), backlog)
@@ -69,7 +71,7 @@ def test_node_measures_other_files_and_doctor_reports_them(tmp_path):
         cluster.wait_ready()
         report = raftmq("doctor", "--url", cluster.url, cwd=tmp_path).stdout
         gauges = {each.resource: each for each in cluster.status(cluster.nodes[0]).signs.resources}
-        total, used, free = shutil.disk_usage(tmp_path)
-    assert gauges[DISK].foreign == pytest.approx(used, abs=GIB)
+        total, _, free = shutil.disk_usage(tmp_path)
+    assert gauges[DISK].foreign == pytest.approx(total - free, abs=GIB)
     assert gauges[DISK].foreign > gauges[STORE].foreign == 0
-    assert ("Node n1: Files other than its data file use" in report) == (2 * used > total - free)
+    assert "Node n1: Other files and reserved blocks take" in report
