@@ -1,7 +1,7 @@
 // Lets names such as shop.cart.add_items wrap between their parts, which browsers treat as one word.
 //
-// Unlike a zero-width space, <wbr> is not copied with the text. Chromium breaks at <wbr> even under
-// `white-space: nowrap`, so app.css hides it where names are truncated.
+// Each break point is a zero-width space that CSS generates, so it is not copied with the text. With
+// <wbr>, Chromium would ignore `white-space: nowrap` and add spaces to the name for screen readers.
 
 import { h } from "./vendor/preact.js";
 
@@ -20,7 +20,7 @@ function withBreaks(text) {
   }
   if (!ends.length) return text;
   // One element, so that the pieces do not become separate items of a flex or grid container.
-  return h("span", null, [0, ...ends].flatMap((start, i) => [i > 0 && h("wbr"), text.slice(start, ends[i])]));
+  return h("span", null, [0, ...ends].flatMap((start, i) => [i > 0 && h("span", { class: "soft-break" }), text.slice(start, ends[i])]));
 }
 
 /** Add break points to the names in a string or in markup. Nested components are left unchanged. */
