@@ -34,6 +34,9 @@ from broker.wire.keys import *
 from broker.wire.live_tasks import ScanTasks as ScanTasks
 from broker.wire.locks import *
 from broker.wire.metadata import *
+from broker.wire.mutes import MuteOperation
+from broker.wire.mutes import MuteWarning as MuteWarning
+from broker.wire.mutes import UnmuteWarning as UnmuteWarning
 from broker.wire.nesting import IS_UNLIMITED, LEVELS_MAX, check_nesting
 from broker.wire.plain_values import encode_subclass
 from broker.wire.queue_history import ReadQueueHistory as ReadQueueHistory
@@ -81,7 +84,8 @@ _OnTasks: TypeAlias = ScanTasks | TaskOperation | ErasureOperation | CountKeyRun
 _OnQueues: TypeAlias = QueueOperation | KeyOperation | SetAsideOperation | _OnTasks
 _OnOtherData: TypeAlias = ResultOperation | LocksOperation | CacheOperation
 ServiceOperation: TypeAlias = _OnQueues | ReadQueueHistory | _OnOtherData
-AnyOperation: TypeAlias = MetadataOperation | AccessOperation | WebhookOperation | ServiceOperation
+_OnWarnings: TypeAlias = WebhookOperation | MuteOperation
+AnyOperation: TypeAlias = MetadataOperation | AccessOperation | _OnWarnings | ServiceOperation
 
 
 __all__ = [

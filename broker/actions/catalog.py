@@ -13,6 +13,7 @@ from broker.actions import (
     keys,
     locks,
     messages,
+    mutes,
     nodes,
     policies,
     queue_history,
@@ -70,6 +71,7 @@ CLIENT_ACTIONS: Final[tuple[type[Action], ...]] = (
     *sessions.ACTIONS,
     *users.ACTIONS,
     *webhooks.ACTIONS,
+    *mutes.ACTIONS,
 )
 ALL: Final[tuple[type[ActionDefinition], ...]] = (*CLIENT_ACTIONS, *nodes.ACTIONS)
 

@@ -22,6 +22,7 @@ from broker.cli.commands.exchanges import exchange
 from broker.cli.commands.keys import key
 from broker.cli.commands.locks import lock
 from broker.cli.commands.manual import manual
+from broker.cli.commands.mutes import warning
 from broker.cli.commands.policies import policy
 from broker.cli.commands.publishing import get, publish
 from broker.cli.commands.queues import message, queue
@@ -58,7 +59,7 @@ SECTIONS: Final[dict[str, tuple[click.Command, ...]]] = {
     "Get started": (demo, dev, manual, context, completion),
     "Tasks and workers": (task, worker, schedule, deploy),
     "Queues and messages": (queue, message, publish, get, exchange, key, policy, definitions),
-    "Monitoring": (status, top, doctor, webhook, session, bench),
+    "Monitoring": (status, top, doctor, warning, webhook, session, bench),
     "Cluster operations": (node, cluster, backup, restore),
     "Security": (user, security),
     "Locks and cache": (lock, cache),

@@ -13,7 +13,7 @@ Do not change alert names or expressions, because users' configurations depend o
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Final
 
 from broker.findings import (
@@ -29,6 +29,7 @@ from broker.findings import (
     usage,
     webhooks,
 )
+from broker.findings.mutes import MuteReport, find_targets, mute_name, select_input
 from broker.findings.rules import (
     CRITICAL,
     REGISTERED,
@@ -40,6 +41,8 @@ from broker.findings.rules import (
     Severity,
 )
 from broker.findings.usage import limit_usage
+from broker.wire.base import convert_struct
+from broker.wire.mutes import Mute
 from broker.wire.status import NodeStatus, Signs
 
 __all__ = [
@@ -47,9 +50,11 @@ __all__ = [
     "AlertRule",
     "DoctorMeasurements",
     "Finding",
+    "MuteReport",
     "NodePair",
     "Severity",
     "limit_usage",
+    "report_mutes",
     "run_health_checks",
 ]
 
@@ -79,26 +84,58 @@ def run_health_checks(
     signs: Mapping[str, Signs] | None = None,
     measured: DoctorMeasurements | None = None,
 ) -> list[Finding]:
-    """Run all health checks and return the problems found, most severe first.
+    """Run all health checks and return the problems that are not muted, most severe first.
 
     Args:
         status: The cluster status, as reported by one node.
         signs: Health indicators by node name. Defaults to those in `status`.
         measured: Additional measurements from `raftmq doctor`.
     """
-    known = {status.node: status.signs} if signs is None else signs
-    seen = CheckInput(status, known, measured or DoctorMeasurements())
+    seen = _check_input(status, signs, measured)
     found = [
-        Finding(
+        finding
+        for alert in ALERTS
+        for finding in _run_check(alert, select_input(alert, seen, status.mutes, muted=False))
+    ]
+    return sorted(found, key=lambda each: each.severity is not CRITICAL)
+
+
+def report_mutes(
+    status: NodeStatus,
+    signs: Mapping[str, Signs] | None = None,
+    measured: DoctorMeasurements | None = None,
+) -> list[MuteReport]:
+    """Return each mute with the warnings that it removes from `run_health_checks`."""
+    seen = _check_input(status, signs, measured)
+    found: dict[Mute, list[Finding]] = {mute: [] for mute in status.mutes}
+    for alert in ALERTS:
+        # Narrowing the input first avoids a pass over all queues for each mute.
+        if muted := select_input(alert, seen, status.mutes, muted=True):
+            for mute, findings in found.items():
+                findings += _run_check(alert, select_input(alert, muted, [mute], muted=True))
+    return [convert_struct(MuteReport, mute, findings=each) for mute, each in found.items()]
+
+
+def _check_input(
+    status: NodeStatus, signs: Mapping[str, Signs] | None, measured: DoctorMeasurements | None
+) -> CheckInput:
+    known = {status.node: status.signs} if signs is None else signs
+    return CheckInput(status, known, measured or DoctorMeasurements())
+
+
+def _run_check(alert: AlertRule, seen: CheckInput | None) -> Iterator[Finding]:
+    if seen is None:
+        return
+    for severity, text, link, *more in alert.check(seen):
+        about = more[0] if more else {}
+        yield Finding(
             severity=severity,
             text=text,
             link=link,
             help=alert.help,
             name=alert.name,
             advice=alert.advice,
-            about=about[0] if about else {},
+            about=about,
+            check=mute_name(alert),
+            targets=find_targets(alert, seen, about),
         )
-        for alert in ALERTS
-        for severity, text, link, *about in alert.check(seen)
-    ]
-    return sorted(found, key=lambda each: each.severity is not CRITICAL)

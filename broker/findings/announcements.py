@@ -44,6 +44,7 @@ class WarningHistory:
     absent: int = 0  #: consecutive checks that ruled it out
     required_absence: int = ABSENCE
     is_open: bool = False  #: it was announced as of the last check
+    was_muted: bool = False  #: since it was last announced
 
 
 class WarningTracker:
@@ -69,6 +70,8 @@ class WarningTracker:
         events = [*self._started(seen, known), *self._resolved(announced)][:EVENTS_MAX]
         if events:
             self._quiet = 0
+        for event in events:
+            self._histories[event.key].was_muted = False
         return events
 
     def _count(self, key: WarningKey, seen: Observation, *, is_open: bool) -> None:
@@ -77,6 +80,7 @@ class WarningTracker:
             history.required_absence = min(2 * history.required_absence, FLAPPING)
             history.absent = 0
         history.is_open = is_open
+        history.was_muted |= key in seen.muted
         history.absent = history.absent + 1 if seen.rules_out(key) else 0
         if (warning := seen.warnings.get(key)) is not None:
             history.present += 1
@@ -90,12 +94,15 @@ class WarningTracker:
     def _started(
         self, seen: Observation, known: dict[WarningKey, WarningEvent]
     ) -> list[WarningEvent]:
-        """Return the new and escalated warnings, critical ones first and each check in turn."""
+        """Return new, escalated and unmuted warnings, critical first and each check in turn."""
         due, counts = [], Counter(key.check for key in known)
         for key, warning in seen.warnings.items():
+            if key in seen.muted:
+                continue
             history, delay = self._histories[key], _delay(warning)
             if key in known:
-                if _is_critical(warning) > _is_critical(known[key]) and history.critical > delay:
+                is_worse = _is_critical(warning) > _is_critical(known[key])
+                if history.was_muted or (is_worse and history.critical > delay):
                     due.append((0, warning))
             elif history.present > delay and counts[key.check] < OPEN_PER_CHECK_MAX:
                 counts[key.check] += 1

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Final
 from urllib.parse import quote, urlencode
 
-from broker.findings.rules import WARNING, CheckInput, CheckResults, rule
+from broker.findings.rules import WARNING, CheckInput, CheckResults, Scope, rule
 from broker.wire.running_tasks import HungRun, hung_runs
 from broker.wire.status import SessionStatus, age_text, count_text, duration_text, excerpt
 
@@ -33,12 +33,13 @@ def hung_by_name(
     "sum by (job, vhost, task) (raftmq_hung_tasks)",
     "> 0",
     "A task has been running far longer than usual: {{ $labels.task }}.",
+    scope=Scope.TASK,
 )
 def _check_hung_tasks(seen: CheckInput) -> CheckResults:
     # A node's own status has only the reports of its own clients.
     statuses = (*seen.measured.nodes.values(), seen.status)
     sessions = {each.id: each for status in statuses for each in status.sessions if each.info}
-    found = list(hung_by_name(sessions.values()).items())
+    found = [each for each in hung_by_name(sessions.values()).items() if seen.includes(*each[0])]
     shown = found if seen.for_webhook else found[:WARNINGS_MAX]
     for number, ((vhost, task), runs) in enumerate(shown, 1):
         run, worker = runs[0]

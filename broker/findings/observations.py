@@ -8,18 +8,19 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from broker.findings import ALERTS
-from broker.findings.rules import CRITICAL, AlertRule, CheckInput, DoctorMeasurements, Scope
+from broker.findings.mutes import select_input
+from broker.findings.rules import (
+    CRITICAL,
+    AlertRule,
+    CheckInput,
+    DoctorMeasurements,
+    Scope,
+    check_name,
+)
 from broker.wire.status import NodeStatus, Signs, excerpt
 from broker.wire.webhooks import WarningEvent, WarningKey
 
 TEXT_LENGTH_MAX: Final = 400
-
-
-def check_name(rule: AlertRule) -> str:
-    """Return the name of a rule's alert or, if it has none, of its check function."""
-    return rule.name or rule.check.__name__.removeprefix("_check_")
-
-
 RULES_BY_NAME: Final = {check_name(rule): rule for rule in ALERTS}
 OverdueSchedules = Mapping[tuple[str, str], str]
 """The warning for each (application, virtual host) with overdue schedule entries."""
@@ -32,10 +33,11 @@ class Observation(NamedTuple):
     has_all_shards: bool = True  #: the leader of every shard has reported
     unknown_nodes: frozenset[str] = frozenset()  #: members whose health indicators are incomplete
     has_schedules: bool = True
+    muted: frozenset[WarningKey] = frozenset()  #: the part of `warnings` that is not announced
 
     @property
     def is_healthy(self) -> bool:
-        """Whether every shard has a leader and no warning is critical."""
+        """Whether every shard has a leader and no warning is critical, not even a muted one."""
         severities = {each.severity for each in self.warnings.values()}
         return self.has_all_shards and CRITICAL.value not in severities
 
@@ -69,13 +71,14 @@ def observe(
     """
     seen = CheckInput(status, signs, DoctorMeasurements(), for_webhook=True)
     warnings: dict[WarningKey, WarningEvent] = {}
-    for name, rule in RULES_BY_NAME.items():
-        for subject, vhost, part in _split_input(rule, seen, overdue or {}):
-            for severity, text, _, *more in rule.check(part):
-                about = more[0] if more else {}
-                own = about.get("node" if rule.scope is Scope.PEER else "task", subject)
-                key = WarningKey(name, own, about.get("vhost", vhost))
-                warnings[key] = WarningEvent(key, severity.value, excerpt(text, TEXT_LENGTH_MAX))
+    muted: set[WarningKey] = set()
+    for rule in ALERTS:
+        hidden, shown = (
+            _find_warnings(rule, select_input(rule, seen, status.mutes, muted=each), overdue or {})
+            for each in (True, False)
+        )
+        warnings |= hidden | shown
+        muted |= hidden.keys() - shown.keys()
     members = {status.node, *(peer.node for peer in status.peers)}
     # The checks omit a node's lesser problems while it is full or stalled.
     known = {
@@ -83,8 +86,25 @@ def observe(
     }
     led = {shard for each in signs.values() for shard in each.behind}
     return Observation(
-        warnings, len(led) == shards, frozenset(members - known), overdue is not None
+        warnings,
+        len(led) == shards,
+        frozenset(members - known),
+        overdue is not None,
+        frozenset(muted),
     )
+
+
+def _find_warnings(
+    rule: AlertRule, seen: CheckInput | None, overdue: OverdueSchedules
+) -> dict[WarningKey, WarningEvent]:
+    warnings = {}
+    for subject, vhost, part in _split_input(rule, seen, overdue) if seen else ():
+        for severity, text, _, *more in rule.check(part):
+            about = more[0] if more else {}
+            own = about.get("node" if rule.scope is Scope.PEER else "task", subject)
+            key = WarningKey(check_name(rule), own, about.get("vhost", vhost))
+            warnings[key] = WarningEvent(key, severity.value, excerpt(text, TEXT_LENGTH_MAX))
+    return warnings
 
 
 def _split_input(
@@ -105,7 +125,7 @@ def _split_input(
                 yield name, "", seen._replace(status=replace(status, limits={name: limit}))
         case Scope.SCHEDULE:
             for (application, vhost), text in overdue.items():
-                measured = DoctorMeasurements(overdue_schedules=[text])
+                measured = DoctorMeasurements(overdue_schedules=[text], vhost=vhost)
                 yield application, vhost, seen._replace(measured=measured)
         case _:
             yield "", "", seen

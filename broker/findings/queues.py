@@ -70,7 +70,11 @@ def _check_consumers(seen: CheckInput) -> CheckResults:
         and queue.name not in OPERATOR_QUEUES
         and (queue.oldest_age_s or 0.0) > UNCONSUMED_S
         # `_check_message_age` takes over, but the webhook must not report this as resolved.
-        and (seen.for_webhook or (queue.oldest_age_s or 0.0) <= WAITS_S)
+        and (
+            seen.for_webhook
+            or (queue.oldest_age_s or 0.0) <= WAITS_S
+            or seen.is_muted("RaftMQQueueWaits", queue.vhost, queue.name)
+        )
     ]
     if queues:
         count = count_text(sum(queue.ready for queue in queues), "message")
@@ -124,6 +128,7 @@ def _check_key_floods(seen: CheckInput) -> CheckResults:
 @rule(
     "guides/fairness-and-rate-limits.md#inspect-keys",
     "Its messages wait until the hold ends. Release or purge this key.",
+    scope=Scope.QUEUE,
 )
 def _check_held_key_floods(seen: CheckInput) -> CheckResults:
     yield from _key_floods(seen, held=True)

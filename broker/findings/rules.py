@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from broker.config import is_local_host, split_address
+from broker.wire.mutes import MuteTarget
 from broker.wire.status import NodeStatus, ShardTasks, Signs
 
 
@@ -23,9 +24,11 @@ class Severity(str, Enum):
 
 
 class Scope(Enum):
-    """What a check's warnings are about, which determines how the webhook tells them apart."""
+    """What a check's warnings are about, which determines how they are told apart and muted."""
 
-    CLUSTER = auto()  #: the cluster, or the task and virtual host in `Finding.about`
+    CLUSTER = auto()
+    VHOST = auto()
+    TASK = auto()  #: the task and virtual host in `Finding.about`
     ALL_NODES = auto()  #: the cluster, judged by the reports of all nodes
     NODE = auto()
     PEER = auto()  #: the node in `Finding.about`, judged by the leader's own connection to it
@@ -45,6 +48,8 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     advice: str = ""  #: the recommended first step
     #: for task problems, the task history filters that select the affected runs
     about: dict[str, str] = {}
+    check: str = ""  #: name of the health check, as `raftmq warning mute` accepts it
+    targets: list[MuteTarget] = []  #: the mutes that would cover it; one per queue, up to 20
 
 
 COMMIT_MS: Final = 20.0
@@ -110,6 +115,7 @@ class DoctorMeasurements(NamedTuple):
     silent: Mapping[str, str] = {}  #: running node without a status -> its error; "": unreachable
     shadowed_policies: Sequence[str] = ()  #: one message per unintended policy conflict
     overdue_schedules: Sequence[str] = ()  #: one message per application with overdue entries
+    vhost: str = "/"  #: the virtual host of those applications
 
 
 class CheckInput(NamedTuple):
@@ -120,6 +126,13 @@ class CheckInput(NamedTuple):
     measured: DoctorMeasurements
     for_webhook: bool = False
     """Whether to report every task and peer separately, and to omit possible personal data."""
+    includes: Callable[[str, str], bool] = lambda vhost, name: True
+    """Whether to report on a task name, or for "" on a virtual host; see `mutes.select_input`."""
+
+    def is_muted(self, check: str, vhost: str, name: str) -> bool:
+        """Return whether another check is muted for a task or queue, and so cannot replace one."""
+        keys = (check, vhost, name), (check, vhost, "")
+        return any(each.key in keys for each in self.status.mutes)
 
     @property
     def tasks(self) -> dict[int, ShardTasks]:
@@ -167,6 +180,11 @@ class AlertRule(NamedTuple):
 
 
 REGISTERED: Final[list[AlertRule]] = []
+
+
+def check_name(rule: AlertRule) -> str:
+    """Return the name of a rule's alert or, if it has none, of its check function."""
+    return rule.name or rule.check.__name__.removeprefix("_check_")
 
 
 def rule(

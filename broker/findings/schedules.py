@@ -24,5 +24,6 @@ def overdue_text(application: str, is_active: bool) -> str:
     scope=Scope.SCHEDULE,
 )
 def _check_overdue_schedules(seen: CheckInput) -> CheckResults:
-    for text in seen.measured.overdue_schedules:
-        yield WARNING, text, "/schedule"
+    if seen.includes(seen.measured.vhost, ""):
+        for text in seen.measured.overdue_schedules:
+            yield WARNING, text, "/schedule", {"vhost": seen.measured.vhost}

@@ -9,7 +9,7 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from broker.findings.rules import UNCONSUMED_S, WARNING, CheckInput, CheckResults, rule
+from broker.findings.rules import UNCONSUMED_S, WARNING, CheckInput, CheckResults, Scope, rule
 from broker.findings.text import is_or_are
 from broker.wire.set_aside import (
     ARGUMENTS,
@@ -81,6 +81,7 @@ def waiting_tasks(queues: Iterable[QueueStatus], pauses: Iterable[PausedTask]) -
     _CALLS.format(UNREGISTERED),
     "> 0",
     "Calls of {{ $labels.task }} are waiting because no worker has registered this task.",
+    scope=Scope.TASK,
 )
 def _check_unregistered(seen: CheckInput) -> CheckResults:
     return _warn_declined(seen, UNREGISTERED, "no worker has registered this task")
@@ -93,6 +94,7 @@ def _check_unregistered(seen: CheckInput) -> CheckResults:
     _CALLS.format(ARGUMENTS),
     "> 0",
     "Calls of {{ $labels.task }} are waiting because no worker accepts their arguments.",
+    scope=Scope.TASK,
 )
 def _check_arguments(seen: CheckInput) -> CheckResults:
     return _warn_declined(seen, ARGUMENTS, "no worker accepts the arguments")
@@ -106,6 +108,7 @@ def _check_arguments(seen: CheckInput) -> CheckResults:
     "> 0",
     "Calls of {{ $labels.task }} are waiting because this task is paused.",
     lasts="1h",
+    scope=Scope.TASK,
 )
 def _check_paused(seen: CheckInput) -> CheckResults:
     now_ms = max((shard.now_ms for shard in seen.tasks.values()), default=0)
@@ -143,7 +146,11 @@ def _warn_rest(rest: list[WaitingTask], state: str) -> CheckResults:
 
 def _in_state(seen: CheckInput, state: str) -> list[WaitingTask]:
     every = waiting_tasks(seen.status.queues, seen.status.paused_tasks)
-    return [each for each in every if each.state == state and each.count]
+    return [
+        each
+        for each in every
+        if each.state == state and each.count and seen.includes(each.vhost, each.task)
+    ]
 
 
 def _waiting_text(each: WaitingTask) -> str:

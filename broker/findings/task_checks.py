@@ -126,7 +126,10 @@ def _recent_times(count: int) -> str:
 
 
 def failing_tasks(
-    shards: Mapping[int, ShardTasks], *, for_webhook: bool = False
+    shards: Mapping[int, ShardTasks],
+    *,
+    for_webhook: bool = False,
+    is_crash_loop_muted: Callable[[str, str], bool] = lambda vhost, task: False,
 ) -> list[TaskWarning]:
     """Return warnings for failing tasks, ordered by number of failures."""
     now_ms = _now_ms(shards)
@@ -137,7 +140,8 @@ def failing_tasks(
         kind, _, message = task.cause.partition(": ")
         if not task.cause:
             kind, message = task.error, task.message.partition("\n")[0]
-        if kind == CRASH_ERROR and crash_loop_size(task) and not for_webhook:
+        is_loop = kind == CRASH_ERROR and crash_loop_size(task)
+        if is_loop and not (for_webhook or is_crash_loop_muted(task.vhost, task.task)):
             continue  # `crash_loops` reports the same problem
         since_ms, name = task.failing_since_ms or 0, _name(task)
         deploy = _deploy_before(shards, task.vhost, since_ms + FINE_MS)

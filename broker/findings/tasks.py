@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from urllib.parse import urlencode
 
-from broker.findings.rules import OF_TASK, WARNING, CheckInput, CheckResults, rule
+from broker.findings.rules import OF_TASK, WARNING, CheckInput, CheckResults, Scope, rule
 from broker.findings.task_checks import (
     crash_loops,
     failing_tasks,
@@ -26,9 +27,12 @@ from broker.wire.task_ends import WORKER_LOST_CAUSE
     "> 0",
     "A task is failing frequently: {{ $labels.task }}.",
     lasts="1m",
+    scope=Scope.TASK,
 )
 def _check_failing_tasks(seen: CheckInput) -> CheckResults:
-    for text, about in failing_tasks(seen.tasks, for_webhook=seen.for_webhook):
+    is_muted = partial(seen.is_muted, "RaftMQTaskCrashLoop")
+    found = failing_tasks(seen.tasks, for_webhook=seen.for_webhook, is_crash_loop_muted=is_muted)
+    for text, about in found:
         yield WARNING, text, f"/history/failures?{urlencode(about)}", about
 
 
@@ -40,6 +44,7 @@ def _check_failing_tasks(seen: CheckInput) -> CheckResults:
     "> 0",
     "A task keeps crashing its process or worker: {{ $labels.task }}.",
     lasts="1m",
+    scope=Scope.TASK,
 )
 def _check_crash_loops(seen: CheckInput) -> CheckResults:
     for text, about in crash_loops(seen.tasks, for_webhook=seen.for_webhook):
@@ -54,6 +59,7 @@ def _check_crash_loops(seen: CheckInput) -> CheckResults:
     "> 0",
     "A task is retried far more often than it finishes: {{ $labels.task }}.",
     lasts="5m",
+    scope=Scope.TASK,
 )
 def _check_retry_storms(seen: CheckInput) -> CheckResults:
     for text, about in retry_storms(seen.tasks, for_webhook=seen.for_webhook):
@@ -68,6 +74,7 @@ def _check_retry_storms(seen: CheckInput) -> CheckResults:
     "> 0",
     "A task is taking much longer than usual: {{ $labels.task }}.",
     lasts="5m",
+    scope=Scope.TASK,
 )
 def _check_slow_tasks(seen: CheckInput) -> CheckResults:
     for text, about in slow_tasks(seen.tasks, for_webhook=seen.for_webhook):
@@ -81,10 +88,11 @@ def _check_slow_tasks(seen: CheckInput) -> CheckResults:
     "sum by (job) (increase(raftmq_lost_total[1h]))",
     "> 0",
     "{{ $value }} running tasks were lost with their workers in the last hour.",
+    scope=Scope.VHOST,
 )
 def _check_lost_tasks(seen: CheckInput) -> CheckResults:
     gone = [each for each in gone_workers(seen.tasks) if each.lost]
-    for vhost in dict.fromkeys(each.vhost for each in gone):
+    for vhost in dict.fromkeys(each.vhost for each in gone if seen.includes(each.vhost, "")):
         workers = [each for each in gone if each.vhost == vhost]
         names = list(dict.fromkeys(excerpt(each.worker) for each in workers))
         about = {"vhost": vhost, "since": str(workers[-1].at_ms), "state": "lost"}
@@ -96,7 +104,8 @@ def _check_lost_tasks(seen: CheckInput) -> CheckResults:
     named = {each.worker for each in gone_workers(seen.tasks)}
     others = [each for each in told if each.lost and each.worker not in named]
     count = sum(signs.tasks_lost for signs in seen.signs.values())
-    if count and not gone and (others or not named):
+    # Their virtual host is unknown, so no mute applies.
+    if count and not gone and (others or not named) and seen.includes("", ""):
         others.sort(key=lambda worker: -worker.at_ms)
         yield (
             WARNING,
@@ -118,11 +127,12 @@ def _lost_tasks_text(count: int, workers: Sequence[str]) -> str:
     "max by (job, vhost, worker) (raftmq_worker_gone)",
     "> 0",
     "A worker disconnected unexpectedly in the last hour: {{ $labels.worker }}.",
+    scope=Scope.VHOST,
 )
 def _check_lost_workers(seen: CheckInput) -> CheckResults:
     """Report workers that disconnected unexpectedly, unless `_check_lost_tasks` covers them."""
     gone = [each for each in gone_workers(seen.tasks) if not each.goodbye and not each.lost]
-    for vhost in dict.fromkeys(each.vhost for each in gone):
+    for vhost in dict.fromkeys(each.vhost for each in gone if seen.includes(each.vhost, "")):
         workers = [each for each in gone if each.vhost == vhost]
         who = list_text("Worker", list(dict.fromkeys(excerpt(each.worker) for each in workers)))
         text = f"{who} disconnected unexpectedly in the last hour"
@@ -130,4 +140,5 @@ def _check_lost_workers(seen: CheckInput) -> CheckResults:
             text += (
                 f"; {count_text(returned, 'task')} {'was' if returned == 1 else 'were'} requeued"
             )
-        yield WARNING, f"{text}.", f"/workers/gone?{urlencode({'vhost': vhost})}"
+        about = {} if seen.for_webhook else {"vhost": vhost}  # stored announcements have none
+        yield WARNING, f"{text}.", f"/workers/gone?{urlencode({'vhost': vhost})}", about

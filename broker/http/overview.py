@@ -22,7 +22,7 @@ import msgspec
 from aiohttp import web
 
 from broker.errors import Code, Refused, Unavailable
-from broker.findings import Finding, limit_usage, run_health_checks
+from broker.findings import Finding, MuteReport, limit_usage, report_mutes, run_health_checks
 from broker.findings.task_checks import filter_by_vhosts
 from broker.http.cached_response import SNAPSHOT_CACHE_THRESHOLD_S, cache_time_s
 from broker.http.client_pool import UserClient
@@ -75,11 +75,12 @@ class OverviewView(msgspec.Struct, frozen=True, kw_only=True):
     cluster: str
     node: str  #: the node that served the request
     version: str
-    findings: list[Finding]  #: failed health checks, most severe first
+    findings: list[Finding]  #: failed health checks that are not muted, most severe first
     sums: Sums
     oldest: list[QueueStatus]  #: the queues with the oldest ready messages
     hour: LastHour | None  #: null unless the user can see all virtual hosts
     vhosts: list[str] = []  #: virtual hosts with queues or clients; those with workers first
+    mutes: list[MuteReport] = []
 
 
 class NodesView(msgspec.Struct, frozen=True):
@@ -266,6 +267,7 @@ def _overview(look: ClusterSnapshot, sees: frozenset[str]) -> OverviewView:
             queues=[queue for queue in status.queues if is_visible(sees, queue.vhost)],
             sessions=[session for session in status.sessions if is_visible(sees, session.vhost)],
             paused_tasks=[each for each in status.paused_tasks if is_visible(sees, each.vhost)],
+            mutes=[each for each in status.mutes if is_visible(sees, each.vhost)],
             shards=[],
             peers=[],
             rebuilds=[],
@@ -281,6 +283,7 @@ def _overview(look: ClusterSnapshot, sees: frozenset[str]) -> OverviewView:
         node=status.node,
         version=status.version,
         findings=run_health_checks(status, known.signs if whole else {}),
+        mutes=report_mutes(status, known.signs if whole else {}),
         sums=_sums(status.queues, status.sessions),
         oldest=waiting[:OLDEST],
         hour=last_hour(known.totals, int(time.time() * 1000)) if whole else None,

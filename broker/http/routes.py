@@ -149,6 +149,7 @@ def routes(node: node_handlers.NodeHandlers, cluster: ClusterHandlers) -> tuple[
         *_cluster_routes(cluster),
         *_user_routes(cluster),
         *_action_routes(cluster, "webhook"),
+        *_action_routes(cluster, "warning"),
         *_queue_routes(node, cluster),
         *_task_routes(cluster),
         *_lock_routes(node, cluster),

@@ -30,6 +30,7 @@ from typing import Any, TypeAlias
 import msgspec
 
 from broker.errors import Code
+from broker.metadata.mutes import Mutes
 from broker.metadata.nodes import Members, MembersState
 from broker.metadata.records import QueueRecord, TopologyState
 from broker.metadata.sessions import Registry, SessionRecord
@@ -41,6 +42,7 @@ from broker.shard.sessions import CachedResponse as Remembered
 from broker.wire import commands as c
 from broker.wire import effects as fx
 from broker.wire.base import Command
+from broker.wire.mutes import Mute, MuteSet
 
 Declared: TypeAlias = QueueRecord | Refusal | None
 
@@ -49,13 +51,14 @@ _registry = msgspec.msgpack.Decoder(list[SessionRecord])
 _members = msgspec.msgpack.Decoder(MembersState)
 _access = msgspec.msgpack.Decoder(AccessState)
 _webhooks = msgspec.msgpack.Decoder(list[WebhookRecord])
+_mutes = msgspec.msgpack.Decoder(list[Mute])
 
 
 class MetadataMachine(Machine):
     """The cluster's metadata, stored in shard 0.
 
-    `topology`, `registry`, `members`, `access` and `webhooks` are never replaced, so callers may
-    keep references to them.
+    `topology`, `registry`, `members`, `access`, `webhooks` and `mutes` are never replaced, so
+    callers may keep references to them.
     """
 
     def __init__(self, context: Context) -> None:
@@ -65,6 +68,7 @@ class MetadataMachine(Machine):
         self.members = Members()
         self.access = access = Access(context)
         self.webhooks = Webhooks(context)
+        self.mutes = Mutes(context)
         topology = self.topology
         self._declarations: dict[type[Command], Callable[[str, Any], Declared]] = {
             c.ExchangeDeclare: topology.declare_exchange,
@@ -113,6 +117,7 @@ class MetadataMachine(Machine):
             **dict.fromkeys(self._declarations, self._declare),
             **dict.fromkeys(self._permissions, self._apply_access_command),
             **self.webhooks.commands(),
+            MuteSet: self.mutes.change,
         }
 
     # --- sessions -------------------------------------------------------------------------
@@ -199,6 +204,7 @@ class MetadataMachine(Machine):
             "members": self.members.state(),
             "access": self.access.state(),
             "webhooks": list(self.webhooks),
+            "mutes": self.mutes.records,
         }
 
     def load(self, saved: MachineState) -> None:
@@ -207,3 +213,4 @@ class MetadataMachine(Machine):
         self.members.load(_members.decode(saved.members))
         self.access.load(_access.decode(saved.access))
         self.webhooks.load(_webhooks.decode(saved.webhooks))
+        self.mutes.records = _mutes.decode(saved.mutes)

@@ -8,6 +8,7 @@ import { RevokeCrashingButton } from "./crashes.js";
 import { Icon } from "./icons.js";
 import { breakable } from "./line_breaks.js";
 import { useCauses } from "./failures.js";
+import { MuteButton, isMuted } from "./mutes.js";
 import { PauseButton, usePauseDialog, useWaitingTasks } from "./paused_tasks.js";
 import { TerminateTask, stackLink } from "./running.js";
 import { SPANS, nameLink } from "./scope.js";
@@ -101,13 +102,13 @@ const Row = ({ tone, isHeadline, href, text, detail, children }) => html`<li cla
 /** Return a warning's text without a reference to a command, which its button replaces. */
 const textOf = ({ text, about }) => html`<bdi>${about?.task ? text : text.replace(/; see `raftmq [^`]+`\.$/, ".")}</bdi>`;
 
-function ClusterFinding({ finding, pauseButton }) {
+function ClusterFinding({ finding, open, pauseButton }) {
   const parts = (finding.advice ?? "").split("`");
   // Commands stay only for nodes, which the dashboard cannot repair.
   const hasAdvice = parts[0] && (parts.length === 1 || pageOf(finding) === "cluster");
   const advice = hasAdvice && html`<div class="advice">${parts.map((part, i) => (i % 2 ? html`<code>${part}</code>` : part))}</div>`;
   return html`<${Row} tone=${finding.severity} href=${linkOf(finding)} text=${textOf(finding)} detail=${advice}>
-    <span class="buttons"><${LinkButton} finding=${finding} />${pauseButton(finding.about)}</span>
+    <span class="buttons"><${LinkButton} finding=${finding} />${pauseButton(finding.about)}<${MuteButton} finding=${finding} open=${open} /></span>
   <//>`;
 }
 
@@ -125,7 +126,7 @@ function TaskFinding({ finding, hasButtons, open, pauseButton }) {
   };
   if (filters && data?.length !== 0)
     return html`<${Row} ...${row}>
-      <${FailureButtons} causes=${data} filters=${filters} decide=${() => open(RetryFailuresDialog, { filters })} main>${pauseButton(about)}<//>
+      <${FailureButtons} causes=${data} filters=${filters} decide=${() => open(RetryFailuresDialog, { filters })} main>${pauseButton(about)}<${MuteButton} finding=${finding} open=${open} /><//>
     <//>`;
   const listed = may && { [CRASH_LOOP]: "View crashes", RaftMQTaskRetryStorm: "View retries" }[name];
   return html`<${Row} ...${row}><span class="buttons">
@@ -133,6 +134,7 @@ function TaskFinding({ finding, hasButtons, open, pauseButton }) {
     ${!DECLINED.includes(name) && pauseButton(about)}
     ${may && name === CRASH_LOOP && html`<${RevokeCrashingButton} about=${about} open=${open} />`}
     ${may && name === HUNG && html`<button class="danger" onClick=${() => open(TerminateTask, { vhost, id: taskIdIn(finding.link) })}>Terminate…</button>`}
+    <${MuteButton} finding=${finding} open=${open} />
   </span><//>`;
 }
 
@@ -171,8 +173,8 @@ function FoldedRows({ rows }) {
     <button hidden=${!folded.length} aria-expanded=${isOpen} onClick=${() => setOpen(!isOpen)}>${isOpen ? "Show fewer" : `${exact(folded.length)} more`}</button>`;
 }
 
-/** The health summary. of: the warnings from /overview. Other props go to `Summary`. */
-export function HealthSummary({ of, ...summary }) {
+/** The health summary. of, mutes: the warnings and mutes from /overview. Other props go to `Summary`. */
+export function HealthSummary({ of, mutes, ...summary }) {
   const [dialog, setDialog] = useState(null);
   const open = (Dialog, props) => setDialog({ Dialog, props });
   const waiting = useWaitingTasks(summary.filters.vhost);
@@ -184,23 +186,27 @@ export function HealthSummary({ of, ...summary }) {
   const others = all.filter((each) => !isOfTasks(each));
   const critical = others.filter((each) => each.severity === "critical").length;
   const hasRuns = summary.numbers?.total.runs > 0;
-  const isHealthy = !all.length && (!summary.numbers?.total.failed || areResolved(summary.causes, summary.numbers.total));
+  const hasMuted = mutes.some((each) => each.findings.length);
+  const isHealthy = !all.length && !hasMuted && (!summary.numbers?.total.failed || areResolved(summary.causes, summary.numbers.total));
   const sentence = critical
     ? `${plural(critical, "critical problem")} ${critical === 1 ? "needs" : "need"} immediate attention.`
-    : !others.length && (isHealthy ? "The cluster is healthy." : "Nodes and queues are healthy.");
+    : !others.length && (isHealthy ? "The cluster is healthy." : hasMuted ? "Nodes and queues have no unmuted warnings." : "Nodes and queues are healthy.");
   const own = (name) => ofTasks.filter((each) => each.name === name && each.about?.vhost === summary.filters.vhost);
   // A crash loop's warning stands for the failures that it causes, which a retry would only repeat.
   const isCrash = ({ task, error }) => own(CRASH_LOOP).some(({ about }) => about.task === task && about.error === error);
   const unresolved = summary.causes?.filter((each) => !each.resolved) ?? [];
-  const first = unresolved.find((each) => !isCrash(each));
-  const isExplained = own("RaftMQTasksFail").length > 0 || (own(CRASH_LOOP).length > 0 && !first);
+  const isOfMuted = ({ task }) => isMuted(mutes, "RaftMQTasksFail", summary.filters.vhost, task);
+  const first = unresolved.find((each) => !isCrash(each) && !isOfMuted(each));
+  // A monitor cannot read the causes, so the statistics decide.
+  const failing = summary.causes ? unresolved : summary.numbers?.tasks.filter((each) => each.failed) ?? [];
+  const isExplained = own("RaftMQTasksFail").length > 0 || (own(CRASH_LOOP).length > 0 && !first) || (failing.length > 0 && failing.every(isOfMuted));
   const hasSummary = hasRuns && (summary.numbers.total.failed ? !isExplained : !ofTasks.length);
   const shared = { open, pauseButton };
   const tenant = others.find((each) => each.about?.key);
   const clusterRows = (isCritical) => others.filter((each) => (each.severity === "critical") === isCritical).map((each) => ({
     // A tenant's remedies are on another page, so unfolding its warning would be a fourth click.
     isPinned: isCritical || each === tenant,
-    row: html`<${ClusterFinding} key=${each.text} finding=${each} pauseButton=${pauseButton} />`,
+    row: html`<${ClusterFinding} key=${each.text} finding=${each} ...${shared} />`,
   }));
   const summaryRows = hasSummary ? [{ row: html`<${Summary} key="summary" ...${summary} first=${first} ...${shared} />` }] : [];
   const taskRows = (isHere) => ofTasks.filter((each) => (each.about?.vhost === summary.filters.vhost) === isHere).map((each) => ({

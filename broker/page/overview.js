@@ -6,6 +6,7 @@ import { Count, Facts, RequestStatus, Heading, Rate } from "./parts.js";
 import { Causes, useCauses } from "./failures.js";
 import { HealthSummary } from "./health.js";
 import { Search } from "./history.js";
+import { MutedWarnings, isMuted } from "./mutes.js";
 import { WaitingTasks, useWaitingTasks } from "./paused_tasks.js";
 import { NameTable, RunsChart, useTaskStats } from "./stats.js";
 import { StateTiles } from "./state_tiles.js";
@@ -15,6 +16,7 @@ import { QueueTable } from "./queues.js";
 import { HistoryRetention, SPANS, TimeRangeSelector, Vhosts, spanIn, useDeploys } from "./scope.js";
 
 const CAUSES = 5;
+const OVERDUE = "overdue_schedules";
 
 export function Overview() {
   const { query } = useRoute();
@@ -36,12 +38,15 @@ export function Overview() {
   // Wait for the statistics to avoid a layout shift, unless a critical problem may prevent them from loading.
   const isCritical = data?.findings.some((each) => each.severity === "critical" && !each.about?.vhost);
   if (!data || !(numbers || noNumbers || isCritical)) return html`${heading}<${RequestStatus} fault=${fault} />`;
-  const late = (overdue ?? []).map((each) => ({ ...each, severity: "warning", link: pathOf(["", "schedule"], { vhost }) }));
+  const late = (overdue ?? []).map((each) => ({ ...each, severity: "warning", link: pathOf(["", "schedule"], { vhost }), targets: [{ check: OVERDUE, vhost }] }));
+  // Schedules are checked only in the selected virtual host, so their mutes are listed only there.
+  const mutes = (data.mutes ?? []).flatMap((each) => (each.check !== OVERDUE ? each : each.vhost === vhost ? { ...each, findings: late } : []));
   return html`
     ${heading}
     <${RequestStatus} fault=${fault} data=${data} />
-    <${HealthSummary} of=${[...data.findings, ...late]} numbers=${numbers} causes=${causes.data} filters=${filters} since=${since} />
+    <${HealthSummary} of=${[...data.findings, ...(isMuted(mutes, OVERDUE, vhost) ? [] : late)]} mutes=${mutes} numbers=${numbers} causes=${causes.data} filters=${filters} since=${since} />
     <${StateTiles} counts=${counts} vhost=${vhost} since=${since} />
+    <${MutedWarnings} mutes=${mutes} />
     <${WaitingTasks} vhost=${vhost} waiting=${waiting} />
     <${RequestStatus} fault=${noNumbers} data=${numbers} />
     <div class="stack">

@@ -41,6 +41,8 @@ ADMIN_ACTIONS: Final[Mapping[type, str]] = {
     p.SetWebhook: "set webhook",
     p.ProbeWebhook: "test webhook",
     p.RemoveWebhook: "remove webhook",
+    p.MuteWarning: "mute warning",
+    p.UnmuteWarning: "unmute warning",
     p.EndSession: "end session",
     p.SetPolicy: "set policy",
     p.DeletePolicy: "delete policy",

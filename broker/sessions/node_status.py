@@ -110,6 +110,7 @@ class StatusReporter:
             failures_tolerated=self._failures_tolerated(),
             rebuilds=list(rebuilds.statuses(self._cluster).values()),
             forks=cluster.forks_seen(),
+            mutes=cluster.mutes.active(cluster.unix_ms),
         )
 
         def make() -> NodeStatus:

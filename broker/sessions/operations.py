@@ -31,6 +31,7 @@ from broker.shard.contract import Refusal
 from broker.shard.shard import Shard
 from broker.wire.base import ClientOperation
 from broker.wire.commands import SAID_GOODBYE, SessionClose, encode
+from broker.wire.mutes import MUTES
 from broker.wire.peers import ConfirmRecord, RefuseRecord, ReplyRecord
 from broker.wire.plans import (
     MISSING,
@@ -113,7 +114,7 @@ class Operations:
                 local.caller.session, what
             ):
                 self._respond(local, p.RefusedAnswer(seq, Code.ACCESS_REFUSED, fault))
-            case p.Inspect(what=what) if what in FILTERS or what in (USERS, WEBHOOKS):
+            case p.Inspect(what=what) if what in FILTERS or what in (USERS, WEBHOOKS, MUTES):
                 self._route(local, operation, fresh=False)
             case p.Inspect():
                 self._inspector.inspect(local, operation)

@@ -54,6 +54,8 @@ MINIMUM_ROLE: Final[Mapping[type, Role]] = {
     p.DeletePolicy: Role.OPERATOR,
     p.PauseQueue: Role.OPERATOR,
     p.PauseTask: Role.OPERATOR,
+    p.MuteWarning: Role.OPERATOR,
+    p.UnmuteWarning: Role.OPERATOR,
     p.SetKey: Role.OPERATOR,
     p.HoldKey: Role.OPERATOR,
     p.FindErasable: Role.OPERATOR,

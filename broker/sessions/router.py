@@ -18,15 +18,18 @@ import msgspec
 from broker import protocol as p
 from broker.cluster.cluster import Cluster
 from broker.errors import Code
+from broker.findings.mutes import parse_target
 from broker.metadata.listing import filter_fault, listed
 from broker.sessions.checks import check_fields
 from broker.sessions.roles import AccessRules
 from broker.sessions.service import Route, Services
-from broker.wire.access import ACCESS_CHANGES
-from broker.wire.base import ClientOperation
+from broker.wire.access import ACCESS_CHANGES, GUEST, NODE, Role
+from broker.wire.base import ClientOperation, convert_struct
 from broker.wire.commands import command_for, encode
+from broker.wire.features import Release
 from broker.wire.key_limits import extract_limits, limits_error
 from broker.wire.metadata import METADATA_CHANGES, Bind, ExchangeBind, ExchangeDeclare
+from broker.wire.mutes import MUTES, MuteOperation, MuteSet, duration_error
 from broker.wire.plans import (
     STALE,
     TOPOLOGY,
@@ -35,6 +38,7 @@ from broker.wire.plans import (
     Plan,
     Send,
     SkippableSend,
+    reject_if,
 )
 from broker.wire.rate_spellings import with_canonical_rates
 from broker.wire.webhooks import WEBHOOK_CHANGES, WEBHOOKS, WebhookOperation, url_error
@@ -50,6 +54,7 @@ class Router:
             **dict.fromkeys((*METADATA_CHANGES, p.Inspect), self._plan),
             **dict.fromkeys(ACCESS_CHANGES, access.plan),
             **dict.fromkeys(WEBHOOK_CHANGES, self._plan_webhook),
+            **dict.fromkeys((p.MuteWarning, p.UnmuteWarning), self._plan_mute),
             **services.route,
         }
 
@@ -93,10 +98,34 @@ class Router:
             raise OperationRefused(Code.INVALID_ARGUMENT, fault)
         return [Send(TOPOLOGY, encode(command_for(operation, caller)))]
 
+    def _plan_mute(self, caller: Caller, operation: MuteOperation, fresh: bool) -> Plan:
+        check_fields(operation, self._limits)
+        target = parse_target(operation.check, caller.vhost, operation.task, operation.queue)
+        if isinstance(target, str):
+            raise OperationRefused(Code.INVALID_ARGUMENT, target)
+        duration_ms = 0
+        if isinstance(operation, p.MuteWarning):
+            duration_ms = operation.duration_ms
+            reject_if(duration_error(duration_ms))
+        if self._access.role(caller.session, target.vhost) < Role.OPERATOR:
+            text = (
+                f"{target.check} checks the whole cluster, so this requires the operator role in "
+                "all virtual hosts (*)"
+            )
+            raise OperationRefused(Code.ACCESS_REFUSED, text)
+        if why := self._cluster.lacks(Release.V0_3):
+            raise OperationRefused(Code.PRECONDITION_FAILED, why)
+        session = self._cluster.registry.get(caller.session)
+        by = "" if session is None or session.user in (GUEST, NODE) else session.user
+        command = convert_struct(
+            MuteSet, operation, caller, target=target, duration_ms=duration_ms, by=by
+        )
+        return [Send(TOPOLOGY, encode(command))]
+
     def _plan_listing(self, caller: Caller, operation: p.Inspect, fresh: bool) -> Plan:
         """Plan a listing. It waits for the latest topology, so a client sees its own changes."""
         seq, what, arguments = operation.seq, operation.what, operation.arguments
-        if what not in (USERS, WEBHOOKS) and (wrong := filter_fault(what, arguments)):
+        if what not in (USERS, WEBHOOKS, MUTES) and (wrong := filter_fault(what, arguments)):
             return p.RefusedAnswer(seq, Code.INVALID_ARGUMENT, wrong)
         if not fresh:
             return STALE
@@ -104,7 +133,10 @@ class Router:
             return p.Replied(seq, self._access.users())
         if what == WEBHOOKS:
             return p.Replied(seq, msgspec.to_builtins(self._cluster.webhooks.views()))
-        rows = listed(self._topology, what, arguments)
+        if what == MUTES:
+            rows = msgspec.to_builtins(self._cluster.mutes.active(self._cluster.unix_ms))
+        else:
+            rows = listed(self._topology, what, arguments)
         return p.Replied(
             seq, [row for row in rows if self._access.can_view(caller.session, row["vhost"])]
         )

@@ -206,6 +206,7 @@ class MachineState(msgspec.Struct, frozen=True, array_like=True):
     ends: msgspec.Raw = _NOTHING
     webhooks: msgspec.Raw = _NOTHING
     ended_sessions: EndedState = []
+    mutes: msgspec.Raw = _NOTHING
 
 
 class Machine(Protocol):

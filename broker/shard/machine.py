@@ -66,7 +66,7 @@ FORMAT = 4
 A state machine's `save` returns a `format` field only if it needs more than version 1, so a cluster
 that uses no new features can still be downgraded.
 """
-HASH_FORMAT = 20
+HASH_FORMAT = 21
 """Version of the state layout that `state_hash` covers. Increment it whenever that changes.
 
 Hashes are compared only between equal versions. Otherwise nodes running different releases would

@@ -35,6 +35,7 @@ from broker.wire.erasure import ErasureCommand
 from broker.wire.keys import *
 from broker.wire.locks import *
 from broker.wire.metadata import *
+from broker.wire.mutes import MuteSet
 from broker.wire.queues import *
 from broker.wire.results import *
 from broker.wire.set_aside import Decline as Decline
@@ -47,7 +48,7 @@ from broker.wire.webhooks import WEBHOOK_CHANGES, WebhookCommand
 QueueCommand: TypeAlias = MessageCommand | KeyCommand | UpkeepCommand
 _MetadataCommand: TypeAlias = SessionCommand | TopologyCommand | ClusterCommand | AccessCommand
 _ServiceCommand: TypeAlias = QueueCommand | ResultCommand | LockCommand | CacheCommand | TaskCommand
-_OperatorCommand: TypeAlias = SetAsideCommand | WebhookCommand | ErasureCommand
+_OperatorCommand: TypeAlias = SetAsideCommand | WebhookCommand | ErasureCommand | MuteSet
 AnyCommand: TypeAlias = _ServiceCommand | _MetadataCommand | ResultUpkeep | _OperatorCommand
 
 COMMANDS: Final[Mapping[type[ClientOperation], type[Command]]] = {

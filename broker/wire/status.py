@@ -15,6 +15,7 @@ import msgspec
 
 from broker.wire.cache import DirectoryView
 from broker.wire.keys import KeyCount
+from broker.wire.mutes import Mute
 from broker.wire.pressure import Gauge, Usage
 from broker.wire.set_aside import PausedTask, SetAsideCount
 from broker.wire.tasks import Deploy, GoneWorker
@@ -400,6 +401,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     stand_ins: list[StandIn] = []
     #: this node's `--replication-factor` if the cluster has never had that factor, otherwise 0
     ignored_replication_factor: int = 0
+    mutes: list[Mute] = []  #: the mutes of health warnings that are in effect
 
     @property
     def is_rebuilding(self) -> bool:

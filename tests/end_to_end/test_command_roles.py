@@ -44,6 +44,8 @@ ARGUMENTS = {
     "cache delete": "x --cache x",
     "cache flush": "--cache x",
     "session end": "{session}",
+    "warning mute": "RaftMQTasksFail 1h",
+    "warning unmute": "RaftMQTasksFail",
     "webhook set": "{node}/health",
 }
 """The arguments of the actions for which an `x` per required field is not enough."""

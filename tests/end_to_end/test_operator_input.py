@@ -81,6 +81,8 @@ def test_every_mutating_cli_action_is_audited(cluster: Cluster) -> None:
             "schedule run": "report",
             "schedule delete": "report --yes",
             "cache flush": "--cache c --yes",
+            "warning mute": "RaftMQTasksFail 1h",
+            "warning unmute": "RaftMQTasksFail",
             "webhook set": receiver.url,
             "webhook test": "",
             "webhook remove": "--yes",

@@ -99,6 +99,22 @@ def test_rejected_message_is_dropped_and_later_ones_are_sent(cluster):
             client.delete_queue(queue)
 
 
+def test_muted_warning_is_announced_when_its_mute_expires(cluster):
+    mute = ("warning", "mute", "RaftMQMessagesParked", "--queue", "muted")
+    with Receiver() as receiver:
+        for queue in ("muted", "audible"):
+            park_message(cluster, queue)
+        assert raftmq(cluster, *mute, "1h")[0] == 0
+        set_url(cluster, receiver)
+        wait_for(receiver, "audible", "firing")
+        assert receiver.states("muted") == []
+        assert raftmq(cluster, *mute, "1s")[0] == 0
+        wait_for(receiver, "muted", "firing")
+    with Client(cluster.url) as client:
+        for queue in ("muted", "audible"):
+            client.delete_queue(queue)
+
+
 @pytest.mark.smoke
 def test_hung_and_failing_tasks_are_reported(tmp_path):
     with Receiver() as receiver, Cluster(tmp_path, nodes=1, settings=FAST) as cluster:
@@ -238,6 +254,9 @@ def test_receiver_is_not_mistaken_for_the_cluster():
 
 @pytest.mark.long
 def test_url_is_not_restored(cluster, tmp_path):
+    mute = done(
+        cluster.nodes[0], "POST", "/warnings/mute", {"check": "clock_skew", "duration": "1h"}
+    )
     with Receiver() as receiver:
         set_url(cluster, receiver)
         assert raftmq(cluster, "backup", tmp_path / "backup")[0] == 0
@@ -245,6 +264,7 @@ def test_url_is_not_restored(cluster, tmp_path):
         with restored(tmp_path / "backup", tmp_path / "drill", 1) as drill:
             drill.wait_ready()
             assert done(drill.nodes[0], "GET", "/webhooks") == []
+            assert done(drill.nodes[0], "GET", "/warnings/muted") == [mute]  # unlike the URL
 
 
 def test_url_is_never_shown_or_exported(cluster, tmp_path):

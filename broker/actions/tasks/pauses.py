@@ -115,11 +115,8 @@ class PauseTask(Action):
         return Report("\n".join(map(printable, lines)), msgspec.structs.asdict(answer))
 
     def _resolve(self, client: Client) -> TaskPaused:
-        known = {each.task for each in client.tasks.numbers(now_ms() - KNOWN_MS).tasks}
-        known |= {each.task for each in _waiting_tasks(client) if each.count}
-        if self.name not in known:
-            known |= _queued_task_names(client)
-        if task := _full_name(self.name, known):
+        known = known_task_names(client, self.name)
+        if task := full_task_name(self.name, known):
             return TaskPaused(task, "")
         if "*" in self.name:
             raise NotFound(f"no task that has run in the last week matches '{self.name}'")
@@ -182,7 +179,7 @@ class ResumeTask(Action):
     def _resolve(self, client: Client) -> TaskResumed:
         names = {each.name for each in task_pauses(client) if each.vhost == client.address.vhost}
         waiting = _waiting_tasks(client)
-        if not (task := _full_name(self.name, names)):
+        if not (task := full_task_name(self.name, names)):
             detail = _suggestion(self.name, names)
             for each in waiting:
                 if matches_task_name(each.task, self.name):
@@ -245,7 +242,7 @@ class DiscardTask(Action):
         """Return the result of a dry run, and the queues that have such calls."""
         waiting = _waiting_tasks(client)
         names = {each.task for each in waiting}
-        if not (task := _full_name(self.name, names)):
+        if not (task := full_task_name(self.name, names)):
             state = "is neither paused nor waiting for a suitable worker"
             raise NotFound(printable(f"task '{self.name}' {state}{_suggestion(self.name, names)}"))
         own = [each for each in waiting if each.task == task]
@@ -311,6 +308,13 @@ def _waiting_tasks(client: Client) -> list[WaitingTask]:
     return [each for each in every if each.vhost == client.address.vhost]
 
 
+def known_task_names(client: Client, name: str) -> set[str]:
+    """Return the tasks that ran recently or are set aside, and queued ones if `name` is neither."""
+    known = {each.task for each in client.tasks.numbers(now_ms() - KNOWN_MS).tasks}
+    known |= {each.task for each in _waiting_tasks(client) if each.count}
+    return known if name in known else known | _queued_task_names(client)
+
+
 def _queued_task_names(client: Client) -> set[str]:
     """Return the task names at the front of the longest queues, which may never have run."""
     from broker.client.tasks.surroundings import own_queues
@@ -364,7 +368,7 @@ def _checked_name(name: str) -> str:
     return name.strip()
 
 
-def _full_name(name: str, known: Collection[str]) -> str:
+def full_task_name(name: str, known: Collection[str]) -> str:
     """Return the known name that `name` stands for, or "". Raise if there are several."""
     if name in known:
         return name

@@ -27,14 +27,21 @@ from broker.actions.policy_effects import current_conflicts
 from broker.actions.tasks.list_schedules import ListOverdue
 from broker.cli.action_commands import read_answer
 from broker.cli.addresses import NodeSearch, client_url, split_urls, with_nodes
-from broker.cli.commands.status import format_finding
+from broker.cli.commands.status import format_findings
 from broker.cli.connection import NoResponse, connected, json_option, print_result, url_option
 from broker.cli.http_client import TIMEOUT_S, access_error, is_http_url
 from broker.cli.node.python_build import warn_if_unoptimized
 from broker.cli.output import RepeatableCommand
 from broker.cli.progress import ProgressLine
 from broker.errors import AccessRefused, ResourceExhausted
-from broker.findings import DoctorMeasurements, Finding, NodePair, run_health_checks
+from broker.findings import (
+    DoctorMeasurements,
+    Finding,
+    MuteReport,
+    NodePair,
+    report_mutes,
+    run_health_checks,
+)
 from broker.metadata.policy_conflicts import PolicyConflict
 from broker.tables import table
 from broker.wire.pressure import Gauge, Level, bytes_text, foreign_text, owner_text
@@ -66,6 +73,7 @@ class DoctorReport(msgspec.Struct, frozen=True, kw_only=True):
     members: list[str] = []
     policy_conflicts: list[PolicyConflict] = []
     suggestions: list[str] = []  #: optional improvements, which do not affect the exit code
+    mutes: list[MuteReport] = []
 
 
 @click.command("doctor", cls=RepeatableCommand)
@@ -78,8 +86,11 @@ def doctor(url: str, as_json: bool) -> None:
 
     To measure write latency, the command stores 20 empty results that expire after a second. Run it
     on a machine that can reach the client and HTTP ports of all nodes. Exits with 0 if no problems
-    were found.
+    were found, apart from muted warnings. Each warning ends with the name of its check, for
+    `raftmq warning mute`.
     """
+    from broker.client.session.url import parse_url  # importing the client slows every command
+
     broker_url = client_url(url)
     members = [each.node for each in fetch_members(url).nodes if each.state == "member"]
     with ProgressLine() as say:
@@ -92,14 +103,15 @@ def doctor(url: str, as_json: bool) -> None:
     # Nodes of earlier versions do not report their version in `signs`.
     signs = {name: replace(each.signs, version=each.version) for name, each in nodes.items()}
     shadowed = [str(each) for each in conflicts if not each.is_override]
-    found = run_health_checks(
-        first, signs, DoctorMeasurements(nodes, members, pairs, silent, shadowed, overdue)
-    )
+    vhost = parse_url(broker_url).vhost
+    measured = DoctorMeasurements(nodes, members, pairs, silent, shadowed, overdue, vhost)
+    found = run_health_checks(first, signs, measured)
     seen = DoctorReport(
         nodes=nodes,
         pairs=pairs,
         write_ms=write_ms,
         findings=found,
+        mutes=report_mutes(first, signs, measured),
         members=members,
         policy_conflicts=conflicts,
         suggestions=_suggestions(len(members), first.replication_factor),
@@ -269,7 +281,7 @@ def describe(seen: DoctorReport) -> str:
     parts += seen.suggestions
     if overrides := [str(each) for each in seen.policy_conflicts if each.is_override]:
         parts.append("\n".join(overrides))
-    parts.append("\n".join(map(format_finding, seen.findings)) or "no problems found")
+    parts.append(format_findings(seen.findings, seen.mutes))
     return "\n\n".join(parts)
 
 
@@ -321,6 +333,7 @@ def _as_json(seen: DoctorReport) -> dict[str, object]:
         "pairs": seen.pairs,
         "write_ms": seen.write_ms,
         "findings": seen.findings,
+        "mutes": seen.mutes,
         "policy_conflicts": seen.policy_conflicts,
         "suggestions": seen.suggestions,
     }

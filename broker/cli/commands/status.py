@@ -13,7 +13,7 @@ from broker.cli.connection import NoResponse
 from broker.cli.contexts import address_option
 from broker.cli.http_client import access_error
 from broker.cli.output import RepeatableCommand, json_option, print_result
-from broker.findings import Finding, run_health_checks
+from broker.findings import Finding, MuteReport, report_mutes, run_health_checks
 from broker.tables import table
 from broker.wire.status import (
     NodeStatus,
@@ -22,6 +22,7 @@ from broker.wire.status import (
     Signs,
     decode_status,
     printable,
+    timestamp_text,
 )
 
 DEFAULT_URLS = ("http://127.0.0.1:7652", "http://127.0.0.1:7850")
@@ -101,7 +102,7 @@ def _with_all_reports(seen: NodeStatus, node: HttpEndpoint | None) -> NodeStatus
 
 def describe(seen: NodeStatus, signs: Mapping[str, Signs] | None = None) -> str:
     """Format a node's status for a terminal. `signs` is the health data of the other nodes."""
-    found = run_health_checks(seen, {**(signs or {}), seen.node: seen.signs})
+    known = {**(signs or {}), seen.node: seen.signs}
     state = "ready" if seen.ready else f"not ready: {seen.reason}"
     if seen.ready and _rejects_messages(seen, signs or {}):
         state = "ready, but new messages are rejected"
@@ -111,7 +112,7 @@ def describe(seen: NodeStatus, signs: Mapping[str, Signs] | None = None) -> str:
         counts += f"   node failures tolerated now: {seen.failures_tolerated}"
     parts = [
         f"node {seen.node} of cluster {seen.cluster!r}, version {seen.version}: {state}",
-        "\n".join(map(format_finding, found)) or "no problems found",
+        format_findings(run_health_checks(seen, known), report_mutes(seen, known)),
         counts,
         table(
             ("PEER", "CONNECTED", "LAST SEEN MS", "CLIENT ADDRESS"),
@@ -128,9 +129,20 @@ def describe(seen: NodeStatus, signs: Mapping[str, Signs] | None = None) -> str:
     return "\n\n".join(parts)
 
 
+def format_findings(findings: list[Finding], mutes: list[MuteReport]) -> str:
+    """Format the warnings, followed by each mute and the warnings that it applies to."""
+    apart = ", apart from muted warnings" if any(mute.findings for mute in mutes) else ""
+    lines = [format_finding(each) for each in findings] or [f"no problems found{apart}"]
+    for mute in mutes:
+        by = f" by {mute.by}" if mute.by else ""
+        lines.append(f"muted{by} until {timestamp_text(mute.until_ms)}: {mute.label}")
+        lines += [f"  {each.text}" for each in mute.findings] or ["  No current warning."]
+    return "\n".join(map(printable, lines))
+
+
 def format_finding(finding: Finding) -> str:
-    """Format a warning and its advice as one line."""
-    more = f"See `raftmq manual {finding.help}`."
+    """Format a warning, its advice and its check's name as one line."""
+    more = f"See `raftmq manual {finding.help}`. [{finding.check}]"
     return f"{finding.severity}: {printable(finding.text)} {finding.advice} {more}"
 
 

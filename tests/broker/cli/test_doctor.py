@@ -30,7 +30,7 @@ def test_warnings_are_printed_after_measurements() -> None:
     few = run_health_checks(HEALTHY, measured=DoctorMeasurements(members=["n1", "n2"]))
     said = describe(DoctorReport(nodes=nodes, pairs=[near], write_ms=1.5, findings=few))
     assert "machine: 1.5 ms\n\nwarning: The cluster has 2 members but needs 3" in said
-    assert said.endswith("See `raftmq manual operations/cluster.md#add-a-node`.")
+    assert said.endswith("See `raftmq manual operations/cluster.md#add-a-node`. [member_count]")
 
 
 def test_single_node_cluster_causes_no_warning() -> None:

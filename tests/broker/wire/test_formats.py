@@ -40,7 +40,7 @@ from raftlog.memory_store import FIRST_INCARNATION, MemoryGroup
 from raftlog.messages import Entry
 from tests.broker.three_nodes import CLIENT, ThreeNodes, hello
 
-HASHES = ["1f0cc9b6db46cfbe4daa6f822d8f2404", "50d10d798d8a196cdc37b34a5f9e3abc"]
+HASHES = ["cd5939c0522916f01829633ce70b2753", "4466f4646c970d18715c98be9564c7a5"]
 
 
 class AnotherGroup(MemoryGroup):
@@ -218,4 +218,4 @@ def test_state_hash_is_stable() -> None:
     topology.apply(2, 2000, [QueueDeclare(session.id, 1, 1, "q", 1, False, {"x-a": 1})])
     topology.apply(3, 3000, [Bind(session.id, 2, 1, "q", "amq.topic", "a.*", None)])
     hashes = [machine.state_hash().hex() for machine in (queues, topology)]
-    assert (machines.HASH_FORMAT, hashes) == (20, HASHES)
+    assert (machines.HASH_FORMAT, hashes) == (21, HASHES)

@@ -1,0 +1,100 @@
+"""Decides which warnings are muted, for the dashboard, the commands and the webhook.
+
+A mute narrows the input of a check instead of filtering its warnings, because one warning can cover
+several queues, and a check reports only its first few tasks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from difflib import get_close_matches
+from itertools import islice
+from typing import Final
+
+from msgspec.structs import replace
+
+from broker.findings.rules import REGISTERED, AlertRule, CheckInput, Finding, Scope, check_name
+from broker.wire.access import ALL_VHOSTS
+from broker.wire.mutes import Mute, MuteTarget
+from broker.wire.status import excerpt
+from broker.wire.task_ends import NAME_MAX
+
+TARGETS_MAX: Final = 20
+"""Maximum length of `Finding.targets`."""
+
+_OF_VHOSTS: Final = (Scope.TASK, Scope.QUEUE, Scope.VHOST, Scope.SCHEDULE)
+_MUTED_AS: Final = {"held_key_floods": "RaftMQKeyFloods"}  # the webhook reports both as one
+_ONLY_ALERTS: Final = ("RaftMQClusterSilent", "RaftMQNodeSilent")
+
+
+class MuteReport(Mute, frozen=True, kw_only=True):
+    """A mute and the warnings that it currently applies to."""
+
+    findings: list[Finding]
+
+
+def mute_name(rule: AlertRule) -> str:
+    """Return the name by which a check is muted."""
+    name = check_name(rule)
+    return _MUTED_AS.get(name, name)
+
+
+def select_input(
+    rule: AlertRule, seen: CheckInput, mutes: Sequence[Mute], *, muted: bool
+) -> CheckInput | None:
+    """Return the part of a check's input that `mutes` cover, or the rest. None: there is none."""
+    check = mute_name(rule)
+    keys = {each.key for each in mutes if each.check == check}
+    if not keys or rule.scope not in _OF_VHOSTS:
+        return seen if bool(keys) == muted else None
+
+    def includes(vhost: str, name: str) -> bool:
+        return ((check, vhost, name) in keys or (check, vhost, "") in keys) == muted
+
+    status = seen.status
+    if rule.scope is Scope.QUEUE:
+        status = replace(status, queues=[q for q in status.queues if includes(q.vhost, q.name)])
+    elif rule.scope is Scope.TASK:
+        tasks = {
+            number: replace(shard, tasks=[t for t in shard.tasks if includes(t.vhost, t.task)])
+            for number, shard in seen.tasks.items()
+        }
+        status = replace(status, tasks=tasks)
+    return seen._replace(status=status, includes=includes)
+
+
+def find_targets(rule: AlertRule, seen: CheckInput, about: dict[str, str]) -> list[MuteTarget]:
+    """Return the narrowest mutes that together cover one warning of a check."""
+    check, status = mute_name(rule), seen.status
+    if rule.scope not in _OF_VHOSTS:
+        return [MuteTarget(check, ALL_VHOSTS)]
+    if "vhost" in about:
+        return [MuteTarget(check, about["vhost"], about.get("task", ""), about.get("queue", ""))]
+    if rule.scope is not Scope.QUEUE:
+        return []
+    affected = (
+        MuteTarget(check, queue.vhost, queue=queue.name)
+        for queue in status.queues
+        if any(rule.check(seen._replace(status=replace(status, queues=[queue]))))
+    )
+    return list(islice(affected, TARGETS_MAX))
+
+
+def parse_target(check: str, vhost: str, task: str, queue: str) -> MuteTarget | str:
+    """Return the target of a mute that a client in `vhost` requests, or why it is invalid."""
+    if check in _ONLY_ALERTS:
+        return f"{check} is only a Prometheus alert, so silence it in Alertmanager"
+    scopes = {mute_name(rule): rule.scope for rule in REGISTERED}
+    if (scope := scopes.get(check)) is None:
+        names = {name.lower().removeprefix("raftmq"): name for name in scopes}
+        close = get_close_matches(excerpt(check).lower().removeprefix("raftmq"), names, 1)
+        hint = f"did you mean {names[close[0]]}?" if close else "`raftmq doctor` shows the names"
+        return f"there is no health check '{excerpt(check)}'; {hint}"
+    own = {Scope.TASK: "task", Scope.QUEUE: "queue"}.get(scope)
+    for kind, name in (("task", task), ("queue", queue)):
+        if name and kind != own:
+            how = f"by {own} or as a whole" if own else "as a whole"
+            return f"{check} cannot be muted by {kind}, only {how}"
+    if len(task) > NAME_MAX:
+        return f"the task name has {len(task):,} characters; the limit is {NAME_MAX}"
+    return MuteTarget(check, vhost if scope in _OF_VHOSTS else ALL_VHOSTS, task, queue)
