@@ -13,6 +13,7 @@ import { Tenants } from "./keys.js";
 import { Failures } from "./failures.js";
 import { Scheduled, Tasks } from "./tasks.js";
 import { Workflows } from "./workflows.js";
+import { Worker } from "./worker.js";
 import { Workers } from "./workers.js";
 import { Locks } from "./locks.js";
 import { Cluster } from "./cluster.js";
@@ -36,10 +37,11 @@ const SECTIONS = [
 ];
 const PAGES = SECTIONS.flatMap((section) => section.pages);
 
-function Page({ parts }) {
+function Page({ parts, query }) {
   const [first = "", vhost, name, id] = parts;
   if (first === "queues" && id) return html`<${Message} key=${parts.join()} vhost=${vhost} name=${name} id=${id} />`;
   if (first === "queues" && name) return html`<${Queue} key=${parts.join()} vhost=${vhost} name=${name} />`;
+  if (first === "workers" && name) return html`<${Worker} key=${parts.join()} vhost=${vhost} name=${name} session=${query.get("session")} />`;
   const page = PAGES.find(([path]) => path === first);
   return page ? html`<${page[2]} key=${first} />` : html`<${Heading} title="Page not found" />`;
 }
@@ -90,7 +92,7 @@ function App() {
     </header>
     <${SectionPages} ...${place} />
     <main class=${link.since ? "stale" : ""}>
-      ${link.login ? html`<${Login} />` : known && html`<${Page} parts=${parts} />`}
+      ${link.login ? html`<${Login} />` : known && html`<${Page} parts=${parts} query=${query} />`}
     </main>
     ${said && html`<p class="said" role="status">${said}</p>`}
     <footer>

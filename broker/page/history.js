@@ -6,7 +6,7 @@ import { RequestStatus, Name, Time, duration, errorText, exact } from "./parts.j
 import { StateBadge } from "./icons.js";
 import { keyColumn } from "./live_tasks.js";
 import { STATES } from "./stats.js";
-import { taskLink } from "./scope.js";
+import { taskLink, workerLink } from "./scope.js";
 import { Table } from "./tables.js";
 import { RetryTaskDialog } from "./task_actions.js";
 import { SearchSummary, useSearch } from "./task_search.js";
@@ -37,7 +37,7 @@ export function Runs({ filters, rows = 50, empty, children }) {
     { name: "Run time", number: true, rank: 2, cell: (run) => duration(run.ran_s) },
     { name: "Queue", rank: 4, cell: (run) => html`<${Name} of=${run.queue} />` },
     runs.some((run) => run.key) && keyColumn(vhost),
-    { name: "Worker", rank: 4, cell: (run) => run.worker && html`<${Name} of=${run.worker} />` },
+    { name: "Worker", rank: 4, cell: (run) => run.worker && html`<${Name} of=${run.worker} href=${workerLink(vhost, run.worker)} />` },
     runs.some((run) => run.can_run_again) && {
       name: "Actions",
       number: true,

@@ -8,7 +8,7 @@ import { Name, RequestStatus, Time, exact, plural, span } from "./parts.js";
 import { StateBadge } from "./icons.js";
 import { WAIT_TEXTS } from "./paused_tasks.js";
 import { TerminateTask, stackLink } from "./running.js";
-import { taskLink } from "./scope.js";
+import { taskLink, workerLink } from "./scope.js";
 import { Table } from "./tables.js";
 import { Revoke, RunNow } from "./task_actions.js";
 import { SearchSummary, useSearch } from "./task_search.js";
@@ -87,7 +87,7 @@ function TaskTable({ filters: { vhost, state }, tasks, now_ms, view, empty, deci
     { ...time, number: true, rank: 2 },
     { name: "Queue", rank: 3, cell: (task) => html`<${Name} of=${task.queue} href=${linkTo(["queues", vhost, task.queue])} />` },
     keyColumn(vhost),
-    { name: "Worker", rank: 4, cell: (task) => task.worker && html`<${Name} of=${task.worker} href=${linkTo(["workers"], { filter: task.worker })} />` },
+    { name: "Worker", rank: 4, cell: (task) => task.worker && html`<${Name} of=${task.worker} href=${workerLink(vhost, task.worker)} />` },
     { name: "Actions", number: true, rank: 2, cell: actions },
   ];
   const selection = useSelection(tasks, idOf, isActionable, selected);

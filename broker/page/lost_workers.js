@@ -4,7 +4,7 @@ import { html, useState } from "./vendor/preact.js";
 import { hasRole, linkTo, pathOf, useLive } from "./live.js";
 import { RequestStatus, Name, Time, exact, plural, span } from "./parts.js";
 import { RetryFailuresDialog } from "./retry.js";
-import { Vhosts, taskLink } from "./scope.js";
+import { Vhosts, taskLink, workerLink } from "./scope.js";
 import { Table } from "./tables.js";
 
 const TASKS = 5; // maximum number of lost tasks, and of requeued tasks, listed per worker
@@ -38,7 +38,7 @@ export function LostWorkers({ vhost, wanted }) {
   const columns = [
     {
       name: "Worker",
-      cell: (each) => html`<b><${Name} of=${each.worker} /></b><div class="narrow"><${Time} ms=${each.at_ms} /><br />${how(each)}</div>`,
+      cell: (each) => html`<b><${Name} of=${each.worker} href=${workerLink(vhost, each.worker)} /></b><div class="narrow"><${Time} ms=${each.at_ms} /><br />${how(each)}</div>`,
     },
     { name: "Disconnected", rank: 2, cell: (each) => html`<${Time} ms=${each.at_ms} />` },
     { name: "Reason", rank: 2, cell: how },

@@ -64,7 +64,7 @@ export function Result({ result, ended }) {
     ${(!progress || Object.keys(result.result).length > 2) && html`<pre>${textOf(result.result)}</pre>`}`;
 }
 
-function ProgressBar({ done, total }) {
+export function ProgressBar({ done, total }) {
   return html`<p class="progress"><progress aria-label="Progress" max=${total} value=${done}></progress> ${exact(done)} of ${exact(total)}</p>`;
 }
 

@@ -9,7 +9,7 @@ import { Confirm } from "./confirm.js";
 const BEFORE_GAP = 30; // number of frames that precede the omitted ones
 
 const terminate = (id, body) => request(pathOf(["tasks", id, "terminate"]), { method: "POST", body });
-const sentence = (text) => `${text.replace(/^./, (first) => first.toUpperCase())}.`;
+export const sentence = (text) => `${text.replace(/^./, (first) => first.toUpperCase())}.`;
 
 /** Return the link to a task's page, with its stack already requested. */
 export const stackLink = (vhost, id) => linkTo(["tasks"], { id, vhost, stack: "1" });

@@ -15,6 +15,7 @@ export const SPANS = {
 export const spanIn = (query) => (Object.hasOwn(SPANS, query.get("since")) ? query.get("since") : "1h");
 
 export const taskLink = (vhost, id) => linkTo(["tasks"], { id, vhost });
+export const workerLink = (vhost, name, session) => linkTo(["workers", vhost, name], { session });
 export const nameLink = (vhost, name, since) => linkTo(["tasks"], { name, vhost, since });
 
 /** Poll the deploy markers of a virtual host, newest first. */

@@ -6,7 +6,7 @@ import { Facts, RequestStatus, Name, Time, duration, errorText, exact, plural } 
 import { breakable } from "./line_breaks.js";
 import { Icon, StateBadge, StateIcon, lookOf, wordOf } from "./icons.js";
 import { Traceback } from "./results.js";
-import { taskLink } from "./scope.js";
+import { taskLink, workerLink } from "./scope.js";
 import { Table } from "./tables.js";
 
 const LISTED = 200;
@@ -55,7 +55,7 @@ export function Timeline({ asked: { data, fault, more }, vhost, id, stack, child
         ["State", html`<${StateBadge} of=${task.state} />`],
         ["Queue", task.queue && html`<${Name} of=${task.queue} href=${linkTo(["queues", vhost, task.queue])} />`],
         ["Message", task.message_id && html`<a href=${linkTo(["queues", vhost, task.queue, String(task.message_id)])}>${task.message_id}</a>`],
-        ["Worker", task.worker && html`<${Name} of=${task.worker} href=${linkTo(["workers"], { filter: task.worker })} />`],
+        ["Worker", task.worker && html`<${Name} of=${task.worker} href=${workerLink(vhost, task.worker)} />`],
         ["Due", task.due_ms && html`<${Time} ms=${task.due_ms} />`],
         ["Arguments", task.arguments && html`<code><bdi>${task.arguments}</bdi></code>`],
       ]} />`}
@@ -148,7 +148,7 @@ function Lines({ title, tasks, states = {}, vhost, now, id, more, numbered, chil
       </div>`,
     },
     { name: "State", cell: (line) => html`<${StateBadge} of=${line.state} />` },
-    { name: "Location", rank: 2, cell: (line) => (line.worker || line.queue) && html`<${Name} of=${line.worker || `queue ${line.queue}`} />` },
+    { name: "Location", rank: 2, cell: (line) => (line.worker || line.queue) && html`<${Name} of=${line.worker || `queue ${line.queue}`} href=${line.worker && workerLink(vhost, line.worker)} />` },
     { name: "Wait and run", rank: 3, cell: (line) => html`<${Bar} line=${line} range=${range} now=${now} />` },
     { name: "Run time", number: true, rank: 3, cell: (line) => (line.begun_ms && line.state !== "held" ? duration(((line.ended_ms ?? now) - line.begun_ms) / 1000) : "") },
     tasks.some(noteOf) && { name: "Note", rank: 2, cell: (line) => noteOf(line) && html`<${Name} of=${noteOf(line)} />` },

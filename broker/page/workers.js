@@ -5,6 +5,7 @@ import { request, linkTo, hasRole, setFields, useRoute, useLive, vhostIn } from 
 import { RequestStatus, Field, Heading, Name, ago, exact, plural } from "./parts.js";
 import { LostWorkers } from "./lost_workers.js";
 import { processesOf } from "./processes.js";
+import { workerLink } from "./scope.js";
 import { Table } from "./tables.js";
 import { Confirm } from "./confirm.js";
 
@@ -23,6 +24,8 @@ export function Workers() {
   const state = (each) =>
     each.unresponsive
       ? html`<span class="word warning" title="It keeps its tasks, for 75 s by default, and gets no new ones. If its machine is down, disconnect it.">unresponsive</span>`
+      : each.connected && each.info.stopping
+      ? html`<span class="word warning">shutting down</span>`
       : each.connected
       ? html`<span class="word good">connected</span>`
       : html`<span class="word warning" title="Its messages are requeued if it does not reconnect within its grace period.">disconnected</span>`;
@@ -43,8 +46,13 @@ export function Workers() {
         ${!info.running && html`<span class="faint">idle</span>`}
       </div>`
     : html`<span class="faint" title="The worker has just started or runs an older version of RaftMQ.">not reported</span>`;
+  const linkOf = ({ name, sessions }) => {
+    const own = sessions.findLast((each) => each.info.worker === name);
+    const isShared = data.some((each) => each.info.worker === name && each.connected && each !== own);
+    return own && workerLink(own.vhost, name, isShared ? own.id : null);
+  };
   const ofWorkers = [
-    { name: "Worker", cell: (each) => html`<b><${Name} of=${each.name} /></b>` },
+    { name: "Worker", cell: (each) => html`<b><${Name} of=${each.name} href=${linkOf(each)} /></b>` },
     { name: "State", cell: state, rank: 2 },
     { name: "Running", cell: running },
     { name: "Busy", cell: ({ info }) => (info.worker ? `${info.running} of ${info.slots}` : "–"), number: true, rank: 2 },

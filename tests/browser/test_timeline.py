@@ -34,7 +34,7 @@ def test_chord_page_links_to_its_parts_and_updates_live(
     assert rows.count() == 10 and MARKUP in rows.nth(1).inner_text()
     gate.touch()
     page.get_by_text("9 of 10 have finished").wait_for()
-    rows.filter(has_text=MARKUP).get_by_role("link").click()
+    rows.filter(has_text=MARKUP).get_by_role("link").first.click()
     page.get_by_role("region", name="Current state").get_by_text(
         "shop.part has been waiting"
     ).wait_for()

@@ -10,6 +10,7 @@ import celery
 import pytest
 
 from broker.client import Client, TaskFilter
+from broker.wire.running_tasks import INBOX_KEY
 from tests.end_to_end.http_calls import call, done
 from tests.end_to_end.operations import audit_log, error_of, run
 from tests.support.celery_worker import Worker, lines_of
@@ -206,3 +207,12 @@ def test_workers_with_one_odd_name_are_chosen_by_session(cluster):
         text = run(cluster, f"worker show '{name}' --session {first.session}")
         assert "earlier version" in text and "\x1b" not in text
         assert "is invalid" in error_of(cluster, f"worker show '{name}' --session {second.session}")
+
+
+@pytest.mark.long
+def test_worker_that_exits_before_it_replies_is_not_shown_as_connected(cluster):
+    with ThreadPoolExecutor(1) as threads, Client(cluster.url) as leaving:
+        leaving.describe({"worker": "leaving@test", "inbox": "x"})
+        asked = threads.submit(call, cluster.nodes[0], "GET", "/workers/leaving@test")
+        eventually(lambda: leaving.results.get(INBOX_KEY + "x"), SOON_S, "the request")
+    assert asked.result()[0] == 404

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 import uuid
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
@@ -9,14 +10,14 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from broker.actions.action import ReadAction
-from broker.actions.tasks.history_as_text import RUNS, clock_text, runs_text
+from broker.actions.tasks.history_as_text import RUNS, runs_text
 from broker.actions.tasks.worker_inbox import SessionChoice, ask_worker, find_worker
 from broker.errors import PreconditionFailed, ResourceExhausted
 from broker.tables import Cell, Columns, fields, format_listing
 from broker.task_model.progress import Progress, decode_checkpoint, progress_of
 from broker.wire.pressure import bytes_text
 from broker.wire.running_tasks import DESCRIBE, WorkerDetails, WorkerRequest
-from broker.wire.status import printable
+from broker.wire.status import age_text, printable
 from broker.wire.task_ends import PROGRESS_KEY
 
 if TYPE_CHECKING:
@@ -40,7 +41,7 @@ class WorkerTask(msgspec.Struct, frozen=True):
 
     task_id: str
     task: str
-    begun_ms: int
+    ran_s: int
     progress: Progress | None  #: null unless this run has stored a checkpoint
 
 
@@ -88,6 +89,7 @@ class ShowWorker(ReadAction):
             reply = ask_worker(client, session, WorkerRequest(uuid.uuid4().hex, DESCRIBE))
             info, details, note = reply.report, reply.details, ""
         except (PreconditionFailed, ResourceExhausted) as error:
+            session = find_worker(client, self.name, self.session)  # it may have just exited
             info, details, note = session.info, None, error.text
         try:
             report = msgspec.convert(info, _Report)
@@ -138,7 +140,8 @@ def _running_tasks(client: Client, report: _Report) -> list[WorkerTask]:
         last = progress_of(decode_checkpoint(data), None)
         # An older checkpoint may be from another use of the task's ID.
         is_current = last is not None and last.at_ms >= begun_ms
-        tasks.append(WorkerTask(id, name, begun_ms, last if is_current else None))
+        ran_s = max(0, int(time.time()) - begun_ms // 1000)
+        tasks.append(WorkerTask(id, name, ran_s, last if is_current else None))
     return tasks
 
 
@@ -151,7 +154,7 @@ def _progress_text(task: WorkerTask) -> str | None:
 _RUNNING: Final[Columns] = {
     "RUNNING TASK": lambda each: each.task,
     "TASK ID": lambda each: each.task_id,
-    "STARTED (UTC)": lambda each: clock_text(each.begun_ms),
+    "RUN TIME": lambda each: age_text(each.ran_s),
     "PROGRESS": _progress_text,
 }
 
