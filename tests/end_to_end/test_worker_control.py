@@ -10,7 +10,7 @@ import celery
 import pytest
 
 from broker.client import Client, TaskFilter
-from broker.wire.running_tasks import INBOX_KEY
+from broker.wire.running_tasks import INBOX_KEY, REPLY_KEY
 from tests.end_to_end.http_calls import call, done
 from tests.end_to_end.operations import audit_log, error_of, run
 from tests.support.celery_worker import Worker, lines_of
@@ -144,6 +144,8 @@ def test_queue_is_stopped_and_resumed_and_worker_is_drained(cluster, tmp_path, p
         gate = operator.start_task()
         eventually(lambda: "2 of 5" in operator.run("show"), SOON_S, "the progress")
         assert "--yes" in operator.error("shutdown")
+        operator.run("shutdown", "--dry-run")
+        assert operator.show()["state"] == "connected"
         operator.run("shutdown", "--yes")
         assert operator.show()["state"] == "shutting down"
         assert "it is shutting down" in operator.error("resume-queue", operator.queue)
@@ -190,6 +192,7 @@ def test_worker_without_remote_control_is_shown_but_not_changed(cluster, tmp_pat
         with ThreadPoolExecutor(4) as threads:  # they share one inbox
             views = list(threads.map(lambda _: done(node, "GET", path), range(12)))
     for view in views:
+        assert view["state"] == "connected"
         assert {"export", "total"} < set(view["details"]["registered"])
         assert view["details"]["versions"]["Celery"] == celery.__version__
         assert gate.stem not in json.dumps(view)  # the monitor role gets the same response
@@ -202,11 +205,23 @@ def test_workers_with_one_odd_name_are_chosen_by_session(cluster):
     with Client(cluster.url) as first, Client(cluster.url) as second:
         first.describe({"worker": name, "slots": 7})
         second.describe({"worker": name, "tasks": "?"})
+        assert call(node, "GET", f"{path}?session={first.session}&vhost=other")[0] == 404
         assert "2 workers are named" in error_of(cluster, f"worker shutdown '{name}' --yes")
         assert done(node, "GET", f"{path}?session={first.session}")["concurrency"] == 7
         text = run(cluster, f"worker show '{name}' --session {first.session}")
         assert "earlier version" in text and "\x1b" not in text
         assert "is invalid" in error_of(cluster, f"worker show '{name}' --session {second.session}")
+
+
+def test_change_that_an_older_worker_ignores_is_an_error(cluster):
+    with ThreadPoolExecutor(1) as threads, Client(cluster.url) as older:
+        older.describe({"worker": "older@test", "inbox": "older"})
+        asked = threads.submit(call, cluster.nodes[0], "POST", "/workers/older@test/shutdown", {})
+        request = eventually(lambda: older.results.get(INBOX_KEY + "older"), SOON_S, "the request")
+        # Version 0.2 takes every request for one about a task.
+        older.results.put(REPLY_KEY + json.loads(request)["id"], b'{"is_running": false}')
+        status, answer = asked.result()
+    assert status == 409 and "earlier version" in answer["error"]
 
 
 @pytest.mark.long

@@ -108,7 +108,17 @@ def test_mute_of_key_flood_continues_while_the_key_is_held():
 )
 def test_muted_warning_no_longer_replaces_another(status, replaced):
     (found,) = run_health_checks(status)
-    assert [each.check for each in run_health_checks(muted(status, found.check))] == [replaced]
+    (target,) = found.targets
+    for name in ({}, {"task": target.task, "queue": target.queue}):
+        (rest,) = run_health_checks(muted(status, found.check, **name))
+        assert rest.check == replaced
+
+
+def test_mute_of_a_cluster_check_leaves_the_other_checks():
+    damaged = replace(HEALTHY, signs=Signs(damaged_records=1, audits_different=1))
+    status = muted(damaged, "RaftMQRecordsDamaged", "*")
+    assert [each.check for each in run_health_checks(status)] == ["RaftMQReplicasDiffer"]
+    assert [each.check for each in report_mutes(status)[0].findings] == ["RaftMQRecordsDamaged"]
 
 
 def test_muted_critical_warning_still_stops_the_heartbeat():
