@@ -267,7 +267,7 @@ def _overview(look: ClusterSnapshot, sees: frozenset[str]) -> OverviewView:
             queues=[queue for queue in status.queues if is_visible(sees, queue.vhost)],
             sessions=[session for session in status.sessions if is_visible(sees, session.vhost)],
             paused_tasks=[each for each in status.paused_tasks if is_visible(sees, each.vhost)],
-            mutes=[each for each in status.mutes if is_visible(sees, each.vhost)],
+            mutes=[each for each in status.mutes if each.vhost in sees or each.vhost == ALL_VHOSTS],
             shards=[],
             peers=[],
             rebuilds=[],
@@ -278,12 +278,15 @@ def _overview(look: ClusterSnapshot, sees: frozenset[str]) -> OverviewView:
         )
     waiting = [queue for queue in status.queues if queue.oldest_age_s is not None]
     waiting.sort(key=lambda queue: queue.oldest_age_s or 0.0, reverse=True)
+    signs = known.signs if whole else {}
+    mutes = report_mutes(status, signs)
     return OverviewView(
         cluster=status.cluster,
         node=status.node,
         version=status.version,
-        findings=run_health_checks(status, known.signs if whole else {}),
-        mutes=report_mutes(status, known.signs if whole else {}),
+        findings=run_health_checks(status, signs),
+        # Every user sees a few of the cluster's warnings, and so also the mutes that hide those.
+        mutes=[each for each in mutes if each.findings or is_visible(sees, each.vhost)],
         sums=_sums(status.queues, status.sessions),
         oldest=waiting[:OLDEST],
         hour=last_hour(known.totals, int(time.time() * 1000)) if whole else None,

@@ -16,6 +16,7 @@ from broker.http.client_pool import ANONYMOUS_ADMIN, RequestUser, UserClient
 from broker.http.message_groups import dead_letter_queues
 from broker.http.overview import ClusterHandlers
 from broker.sessions.combined_status import GatheredStatus, NodeReport
+from broker.wire.mutes import Mute
 from broker.wire.status import BindingStatus, NodeStatus, Signs
 from tests.broker.cli.samples import queue
 from tests.broker.findings.samples import HEALTHY, QUEUE
@@ -98,6 +99,8 @@ def test_overview_shows_only_permitted_vhosts() -> None:
         HEALTHY,
         queues=[replace(QUEUE, vhost=vhost, parked=2) for vhost in ("/", "shop")],
         open_to_everybody="set a password",
+        ignored_replication_factor=5,
+        mutes=[Mute(check, "*", until_ms=1) for check in ("replication_factor", "clock_skew")],
     )
 
     class Told(Nodes):
@@ -122,6 +125,7 @@ def test_overview_shows_only_permitted_vhosts() -> None:
         assert [each["text"] for each in part["findings"]] == [
             "There are 2 dead letters in queue 'shop/pay' of virtual host 'shop'."
         ]
+        assert [each["check"] for each in part["mutes"]] == ["replication_factor"]
 
     asyncio.run(main())
 
