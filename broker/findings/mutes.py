@@ -6,7 +6,7 @@ several queues, and a check reports only its first few tasks.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from difflib import get_close_matches
 from itertools import islice
 from typing import Final
@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from broker.findings.rules import REGISTERED, AlertRule, CheckInput, Finding, Scope, check_name
 from broker.wire.access import ALL_VHOSTS
 from broker.wire.mutes import Mute, MuteTarget
-from broker.wire.status import excerpt
+from broker.wire.status import QueueStatus, excerpt
 from broker.wire.task_ends import NAME_MAX
 
 TARGETS_MAX: Final = 20
@@ -65,19 +65,28 @@ def select_input(
 
 def find_targets(rule: AlertRule, seen: CheckInput, about: dict[str, str]) -> list[MuteTarget]:
     """Return the narrowest mutes that together cover one warning of a check."""
-    check, status = mute_name(rule), seen.status
+    check = mute_name(rule)
     if rule.scope not in _OF_VHOSTS:
         return [MuteTarget(check, ALL_VHOSTS)]
     if "vhost" in about:
         return [MuteTarget(check, about["vhost"], about.get("task", ""), about.get("queue", ""))]
     if rule.scope is not Scope.QUEUE:
         return []
-    affected = (
-        MuteTarget(check, queue.vhost, queue=queue.name)
-        for queue in status.queues
-        if any(rule.check(seen._replace(status=replace(status, queues=[queue]))))
-    )
-    return list(islice(affected, TARGETS_MAX))
+    affected = islice(_affected_queues(rule, seen, seen.status.queues), TARGETS_MAX)
+    return [MuteTarget(check, queue.vhost, queue=queue.name) for queue in affected]
+
+
+def _affected_queues(
+    rule: AlertRule, seen: CheckInput, queues: list[QueueStatus]
+) -> Iterator[QueueStatus]:
+    """Yield the queues that fail a check. It bisects, because a run per queue is much slower."""
+    if not any(rule.check(seen._replace(status=replace(seen.status, queues=queues)))):
+        return
+    if middle := len(queues) // 2:
+        yield from _affected_queues(rule, seen, queues[:middle])
+        yield from _affected_queues(rule, seen, queues[middle:])
+    else:
+        yield from queues
 
 
 def parse_target(check: str, vhost: str, task: str, queue: str) -> MuteTarget | str:

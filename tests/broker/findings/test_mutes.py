@@ -7,7 +7,9 @@ from msgspec.structs import replace
 
 from broker.findings import DoctorMeasurements, report_mutes, run_health_checks
 from broker.findings.announcements import MINUTE, WarningTracker
-from broker.findings.observations import observe
+from broker.findings.mutes import find_targets
+from broker.findings.observations import RULES_BY_NAME, observe
+from broker.findings.rules import CheckInput
 from broker.wire.keys import KeyCount
 from broker.wire.mutes import Mute, MuteTarget
 from broker.wire.set_aside import SetAsideCount
@@ -49,6 +51,15 @@ def test_mute_of_one_queue_splits_a_combined_warning():
     assert texts == [["There are 2 dead letters in queue 'a'."], []]
     (rest,) = run_health_checks(muted(status, PARKED))
     assert rest.targets == [MuteTarget(PARKED, "shop", queue="a")]
+
+
+def test_first_targets_are_found_without_running_the_check_for_each_queue():
+    queues = [replace(QUEUE, name=str(n), parked=n >= 9950) for n in range(10_000)]
+    seen = CheckInput(replace(HEALTHY, queues=queues), {}, DoctorMeasurements())
+    rule, runs = RULES_BY_NAME[PARKED], []
+    counted = rule._replace(check=lambda part: runs.append(part) or rule.check(part))
+    assert [int(each.queue) for each in find_targets(counted, seen, {})] == [*range(9950, 9970)]
+    assert len(runs) < 200
 
 
 HUNG = [{"task_id": name, "task": name, "ran_s": 90} for name in NAMES]
