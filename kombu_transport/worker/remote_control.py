@@ -193,7 +193,9 @@ class RemoteControl:
             logger.warning("Cannot %s: %s", wire.change_text(asked), error)
         for each in same:
             self._pending.remove(each)
-        self._wake()  # the commands leave their work to the next loop iteration
+        # The commands leave their work to the next loop iteration. The solo pool then runs the
+        # prefetched tasks of a stopped queue, and acknowledges them in the iteration after that.
+        self._call_soon(self._wake, in_greenlet=False)
 
     def _change(self, asked: WorkerRequest) -> None:
         if asked.verb == wire.STOP_QUEUE:

@@ -44,8 +44,11 @@ class Operator:
     def show(self):
         return json.loads(self.run("show", "--json"))
 
+    def queue_status(self):
+        return json.loads(run(self.cluster, f"queue show {self.queue} --json"))
+
     def consumers(self):
-        return json.loads(run(self.cluster, f"queue show {self.queue} --json"))["consumers"]
+        return self.queue_status()["consumers"]
 
     def wait_for_session(self, previous=None):
         def session():
@@ -170,6 +173,18 @@ def test_busy_solo_worker_applies_its_last_change_later(cluster, tmp_path):
         gate.unlink()
         eventually(lambda: operator.consumers() == 0, SOON_S, "the queue to stop")
         assert operator.show()["details"]["pending"] == []
+
+
+@pytest.mark.long
+@pytest.mark.timing
+def test_solo_worker_promptly_acknowledges_the_last_tasks_of_a_stopped_queue(cluster, tmp_path):
+    with operating(cluster, tmp_path, "solo", worker_prefetch_multiplier=4) as operator:
+        for _ in range(100):
+            operator.app.send_task(
+                "export", (str(tmp_path / "items"), 1, 0.1), queue=operator.queue
+            )
+        operator.run("stop-queue", operator.queue)
+        eventually(lambda: not operator.queue_status()["checked_out"], 1, "the acknowledgments")
 
 
 @pytest.mark.long
