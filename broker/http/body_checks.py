@@ -11,7 +11,7 @@ from broker.http.responses import BadRequest
 from broker.wire.status import excerpt
 
 _EMPTY_VALUES: Final = ("", ())
-_LATER_FIELDS: Final = frozenset({"embedded", "exact_task"})
+_LATER_FIELDS: Final = frozenset({"embedded", "exact_task", "start_over"})
 """Request fields that were added in a later release, so older generated clients omit them."""
 
 
@@ -63,4 +63,5 @@ def _has_every_default(body: msgspec.Struct, sent: Collection[str]) -> bool:
     """
     fields = msgspec.structs.fields(body)
     expected = {field.encode_name for field in fields if field.default is not None}
-    return (expected - _LATER_FIELDS).issubset(sent)
+    optional = expected - {field.encode_name for field in fields if field.required}
+    return optional != {"vhost"} and (expected - _LATER_FIELDS).issubset(sent)

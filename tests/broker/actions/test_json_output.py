@@ -231,6 +231,7 @@ KEYS = {
         "call_ids",
         "newest_arguments",
         "revoked_in_flight",
+        "paused_in_flight",
         "moved",
         "held",
         "set_aside",

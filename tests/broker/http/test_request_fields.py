@@ -66,7 +66,7 @@ def struct_fields(route: Endpoint) -> tuple[msgspec.structs.FieldInfo, ...]:
 
 
 def minimal_body(route: Endpoint) -> dict[str, Any]:
-    numbers = {"token": 1, "on": False}
+    numbers = {"token": 1, "concurrency": 1, "on": False}
     return {
         field.encode_name: (VALID_VALUES | numbers).get(field.encode_name, "x")
         for field in struct_fields(route)
@@ -154,7 +154,7 @@ def test_empty_filter_in_body_is_rejected_by_route_and_openapi_schema(party: Aut
         selects = "dry_run" in (route.body_fields or ())
         for name in route.body_fields or ():
             is_filter = selects and (name in ("ids", "task", "task_id") or "history" in route.path)
-            if name == "vhost" or (is_filter and name not in ("dry_run", "embedded")):
+            if name == "vhost" or (is_filter and name not in ("dry_run", "embedded", "start_over")):
                 body = json.dumps(minimal_body(route) | {name: [] if name == "ids" else ""})
                 requests.append(Request(route, "", body, f"{name} is empty"))
                 schema = SCHEMAS[route.body.type.__name__]["properties"][name]
