@@ -63,6 +63,8 @@ class MuteWarning(Action):
 
     def __post_init__(self) -> None:
         _checked_target(self, self.vhost)
+        if self.duration.strip()[-1:].isdigit():  # it would mean seconds
+            raise ConfigError("duration needs a unit, as in 30m, 2h or 7d")
         if fault := wire.duration_error(parse_duration_ms("duration", self.duration)):
             raise ConfigError(fault)
 
@@ -133,7 +135,11 @@ class UnmuteWarning(Action):
         return msgspec.structs.replace(target, task=task)
 
     def report(self, client: Client, answer: MuteTarget) -> Report:
-        return Report(f"unmuted {printable(answer.label)}", msgspec.structs.asdict(answer))
+        text = f"unmuted {printable(answer.label)}"
+        for each in ListMutes().act(client):
+            if each.key == (answer.check, answer.vhost, ""):
+                text += f"; the whole check remains muted until {timestamp_text(each.until_ms)}"
+        return Report(text, msgspec.structs.asdict(answer))
 
 
 class ListMutes(ReadAction):

@@ -370,7 +370,7 @@ class QueueService(Service):
         tally, rate = view.tally(record.id), self._rates.rate_of_queue(record.id)
         age_s = None
         if tally.oldest_id:
-            age_s = max(0, self._cluster.unix_ms - machine.time_of(tally.oldest_id)) / 1000
+            age_s = max(0, self._cluster.unix_ms - machine.waiting_since(tally.oldest_id)) / 1000
         scheduler = view.scheduler_of(record.id)
         aside = view.set_aside_in(record.id)
         joined: dict[int, int] = {}

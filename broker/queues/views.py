@@ -144,7 +144,7 @@ class QueueViews:
         if scheduler is None:
             return KeysView()
         now_ms = max(self._cluster.unix_ms, view.machine.now_ms)
-        return keys_view(scheduler, question, now_ms, view.machine.time_of)
+        return keys_view(scheduler, question, now_ms, view.machine.waiting_since)
 
     def _browse_by_id(self, view: View, question: wire.BrowseQuestion) -> wire.PageView:
         page = _PageBuilder(view, len(question.ids))

@@ -18,6 +18,7 @@ from broker.sessions.sessions import LocalSessions
 from broker.wire.access import ALL_VHOSTS, NODE, AccessOperation, Role, cost_error
 from broker.wire.commands import command_for, encode
 from broker.wire.plans import STALE, TOPOLOGY, Caller, Plan, Send
+from broker.wire.running_tasks import INBOX_KEY
 from broker.wire.webhooks import WEBHOOK_CHANGES, WEBHOOKS
 
 MINIMUM_ROLE: Final[Mapping[type, Role]] = {
@@ -82,8 +83,10 @@ def permission_error_message(operation: p.AnyOperation, user: str, role: Role, v
     """Return the error message for an operation that a user's role does not permit."""
     needed = MINIMUM_ROLE[type(operation)].name.lower()
     has = role.name.lower() if role else "no role"
+    is_for_worker = isinstance(operation, p.PutResult) and operation.key.startswith(INBOX_KEY)
+    what = "a request to a worker" if is_for_worker else type(operation).__name__
     return (
-        f"{type(operation).__name__} requires the {needed} role in virtual host '{vhost}', but "
+        f"{what} requires the {needed} role in virtual host '{vhost}', but "
         f"user '{user}' has {has}: an admin can grant the required role with `raftmq user grant`"
     )
 

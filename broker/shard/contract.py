@@ -69,6 +69,10 @@ class TaskLedger:
     def record_run_end(self, vhost: str, queue: str, message: int, end: bytes) -> None:
         """Record that a task run has finished. `end` is an encoded `TaskEnd`."""
 
+    def interrupted_ms(self, message: int) -> int:
+        """Return when a task was last interrupted, or 0. Not for `apply`, as replicas differ."""
+        return 0
+
     def record_worker_connected(
         self, session: int, vhost: str, worker: str, host: str, pid: str
     ) -> None:

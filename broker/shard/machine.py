@@ -203,6 +203,10 @@ class ShardMachine:
         """Return whether a queue has ready messages that are waiting for consumer capacity."""
         return any(machine.has_ready(queue) for machine in self._queuing)
 
+    def waiting_since(self, message: int) -> int:
+        """Return when a ready message was published or, if later, its task was interrupted."""
+        return self._context.ledger.interrupted_ms(message) or self.time_of(message)
+
     def time_of(self, id: int) -> int:
         """Return a command's Unix timestamp in milliseconds, accurate to about a second."""
         return self._entry_times.time_of_index(index_of(id))

@@ -110,6 +110,6 @@ def _usable_slots(report: Report) -> int:
     match report:
         case {"running": int(running), "free": int(free), "reserved": int(reserved)}:
             # A worker that keeps tasks despite free slots is applying Celery's own rate limit.
-            return running if reserved else running + free
+            return running if reserved or report.get("stopping") else running + free
         case _:
             return 0

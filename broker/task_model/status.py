@@ -95,7 +95,7 @@ def decide(evidence: Iterable[Evidence]) -> Evidence:
         found[each.source].append(each)
     # Sort by publish time first, because a retry can finish before its predecessor is recorded.
     runs = sorted(found[Source.RUN], key=lambda run: (run.sent_ms, run.at_ms))
-    runs = [run for run in runs if not _is_repaired(run, runs)]
+    runs = [run for run in runs if not (_is_repaired(run, runs) or _is_repeated(run, runs))]
     last_run = runs[-1] if runs else None
     result = next(iter(found[Source.RESULT]), None)
     if result is not None and last_run is not None and _precedes(result, last_run):
@@ -128,6 +128,12 @@ def _is_repaired(run: Evidence, runs: list[Evidence]) -> bool:
     return run.is_unsent and any(
         each.at_ms > run.at_ms and each.status is not Status.IGNORED for each in runs
     )
+
+
+def _is_repeated(run: Evidence, runs: list[Evidence]) -> bool:
+    """Return whether a requeued run has a successor, whose estimated publish time may be lower."""
+    is_requeued = run.status in (Status.CRASHED, Status.INTERRUPTED)
+    return is_requeued and any(each.at_ms > run.at_ms for each in runs)
 
 
 def _precedes(result: Evidence, run: Evidence) -> bool:

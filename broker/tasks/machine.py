@@ -38,12 +38,14 @@ from broker.wire.features import Feature
 from broker.wire.pressure import HISTORY
 from broker.wire.task_ends import (
     FAILED,
+    INTERRUPTED,
     EndState,
     TaskEnd,
     decode_end,
     encode_end,
     has_lost_process,
     is_rerun,
+    outcome_of,
 )
 
 DEPLOYS_MAX: Final = 2000
@@ -55,6 +57,8 @@ Beyond it, the virtual host with the most markers loses its oldest one.
 """
 SAME_DEPLOY_MS: Final = 600_000
 """Period within which a marker with the same name as the previous one is ignored."""
+INTERRUPTIONS_KEPT: Final = 10_000
+"""Number of interrupted tasks per shard whose wait is counted from the interruption."""
 NO_MESSAGE: Final = 0  #: message ID for runs that are recorded without a message
 
 
@@ -97,6 +101,7 @@ class TaskMachine(Machine, TaskLedger):
         self.erasures = erasure.Erasures()
         self.recent_retries = RecentRetries()
         self.recent_failures = RecentFailures()
+        self._interruptions: dict[int, int] = {}  #: times by message ID; not checkpointed
         self.crash_suspects = CrashSuspects()
 
     @property
@@ -133,13 +138,21 @@ class TaskMachine(Machine, TaskLedger):
             end = encode_end(record)
         self.numbers.count(vhost, record, now_ms, per_vhost=self._limits_per_vhost)
         if record.state is not EndState.SUCCESS:
-            self._count_unsuccessful(vhost, record, now_ms)
+            self._count_unsuccessful(vhost, message, record, now_ms)
         elif record.parent_id and is_rerun(record):
             self.recent_failures.count_rerun(vhost, record)
         self.history.add((now_ms, vhost, queue, end))
 
-    def _count_unsuccessful(self, vhost: str, record: TaskEnd, now_ms: int) -> None:
-        if record.state is EndState.RETRY or has_lost_process(record):
+    def interrupted_ms(self, message: int) -> int:
+        return self._interruptions.get(message, 0)
+
+    def _count_unsuccessful(self, vhost: str, message: int, record: TaskEnd, now_ms: int) -> None:
+        if outcome_of(record) == INTERRUPTED:
+            self._interruptions.pop(message, None)
+            self._interruptions[message] = now_ms
+            if len(self._interruptions) > INTERRUPTIONS_KEPT:
+                del self._interruptions[next(iter(self._interruptions))]
+        elif record.state is EndState.RETRY or has_lost_process(record):
             self.recent_retries.count(vhost, record, now_ms)
         if record.state in FAILED:
             self.recent_failures.count_failure(vhost, record, now_ms)

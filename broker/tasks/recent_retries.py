@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from broker.tasks.statistics import SHARD_NAMES_MAX
 from broker.wire.status import RECENT_MS
-from broker.wire.task_ends import CRASHED, INTERRUPTED, TaskEnd, has_lost_process, outcome_of
+from broker.wire.task_ends import CRASHED, TaskEnd, has_lost_process, outcome_of
 
 MINUTE_MS: Final = 60_000
 
@@ -26,8 +26,6 @@ class RecentRetries:
 
     def count(self, vhost: str, end: TaskEnd, now_ms: int) -> None:
         """Count a run that ended in a retry or a crash."""
-        if outcome_of(end) == INTERRUPTED:
-            return
         minute = now_ms // MINUTE_MS
         if minute not in self._minutes:
             self._minutes = {**self._recent(now_ms), minute: {}}

@@ -118,7 +118,10 @@ def _run_until_finished(signature: Any, store: _MemoryStore) -> Any:
         values.add(store.last.value)
     value = result.get(disable_sync_subtasks=False)
     if not values:
-        raise AssertionError(f"the task committed fewer than {store.limit} checkpoints in a run")
+        raise AssertionError(
+            f"the task committed fewer than {store.limit} checkpoints in a run; those inside "
+            "atomic() need a TransactionTestCase"
+        )
     return value
 
 

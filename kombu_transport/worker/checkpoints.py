@@ -30,6 +30,7 @@ from kombu_transport.worker.broker_requests import with_broker
 
 logger = logging.getLogger(__name__)
 
+READ_S: Final = 2.0
 REQUEUE_DELAY_S: Final = 1.0
 """The pause of a run that cannot load its checkpoint, because the task comes straight back."""
 _DELIVERY: Final = "raftmq_delivery"
@@ -59,6 +60,12 @@ def enable_checkpoints(message: Message) -> None:
     id, session = message.run_id.message_id, message.client.session if message.is_connected else 0
     message.properties[CALL] = progress.call_of(message.headers, message.delivery.queue, id)
     message.properties[_DELIVERY] = id, session, zlib.crc32(str_to_bytes(message.body))
+
+
+def read_checkpoint(message: Message) -> Checkpoint:
+    """Read a task's checkpoint, or an empty one, in the main process. Raises client errors."""
+    data = message.client.results.get(f"{PROGRESS_KEY}{message.headers.get('id')}", timeout=READ_S)
+    return decode_checkpoint(data) or Checkpoint()
 
 
 def discard_checkpoint(request: Any) -> None:

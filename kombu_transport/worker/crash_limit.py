@@ -21,12 +21,11 @@ from typing import Final
 
 from broker.errors import PreconditionFailed, RaftMQError
 from broker.task_model.headers import build_run_record
-from broker.task_model.progress import Checkpoint, decode_checkpoint
-from broker.wire.task_ends import CRASH_ERROR, PROGRESS_KEY, EndState
+from broker.wire.task_ends import CRASH_ERROR, EndState
 from kombu_transport.errors import BrokerUnavailable
 from kombu_transport.message import Message
 from kombu_transport.publishing.argument_policy import redact_headers
-from kombu_transport.worker.checkpoints import is_resumable
+from kombu_transport.worker.checkpoints import is_resumable, read_checkpoint
 from kombu_transport.worker.run_privacy import arguments_of
 
 logger = logging.getLogger(__name__)
@@ -136,8 +135,7 @@ def _last_progress(message: Message) -> int:
     """Return the number of the last delivery in which a resumable task advanced, or 0."""
     if not is_resumable(message.lifecycle.consumer.app.tasks.get(message.headers["task"])):
         return 0
-    data = message.client.results.get(PROGRESS_KEY + message.headers["id"], timeout=TIMEOUT_S)
-    id, delivery = (decode_checkpoint(data) or Checkpoint()).advanced
+    id, delivery = read_checkpoint(message).advanced
     return delivery if id == message.run_id.message_id else 0
 
 

@@ -35,4 +35,5 @@ class Lifecycle:
         """Outcomes of recent runs that were acknowledged early. They are kept because the broker
         considers a run lost if the worker was disconnected when it finished.
         """
+        self.unstarted: list[Any] = []  #: requests of resumable tasks that may not have started
         self.has_connected = False

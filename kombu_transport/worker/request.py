@@ -38,6 +38,7 @@ from kombu_transport.worker.checkpoints import (
     discard_checkpoint,
     enable_checkpoints,
     is_resumable,
+    read_checkpoint,
 )
 from kombu_transport.worker.dead_letters import (
     has_failed_permanently,
@@ -96,8 +97,9 @@ class TrackedRequest(Request):
     _is_dispatched = False  #: stays false under a custom strategy that bypasses the pool
     _is_interrupted = False  #: Celery has asked the pool to kill the run
     _is_handed_over = False  #: its process was killed, perhaps after it had claimed success
-    _is_skipped = False  #: it was revoked while it waited in the pool
+    _is_skipped = False  #: it was revoked or released while it waited in the pool
     _result_slot: int | None = None  #: see `pending_results`
+    _checkpoint_ms = 0  #: a resumed task has been waiting only since its last checkpoint
     expires: Any
     _already_revoked: bool
     _failure: BaseException | None = None
@@ -110,6 +112,8 @@ class TrackedRequest(Request):
         if self.lifecycle is not None:
             if message.may_decline:
                 check_arguments(self)
+            if is_resumable(self.task):
+                self.lifecycle.unstarted = [*filter(_is_unstarted, self.lifecycle.unstarted), self]
             shown = self.request_dict
             if redact_headers(self.task.app, self.task, shown, self.args, self.kwargs):
                 self._argsrepr, self._kwargsrepr = shown.get("argsrepr"), shown.get("kwargsrepr")
@@ -148,6 +152,8 @@ class TrackedRequest(Request):
     # --- start of a run -------------------------------------------------------------------
 
     def on_accepted(self, *args: Any, **kwargs: Any) -> None:
+        if self._is_skipped:
+            return
         lifecycle, message = self.lifecycle, self.message
         if lifecycle is not None:
             # These pools wait for a free slot after Celery has checked for a revocation.
@@ -503,6 +509,20 @@ class TrackedRequest(Request):
         return is_retried
 
 
+def _is_unstarted(request: TrackedRequest) -> bool:
+    message = request.message
+    is_over = request.acknowledged or request.is_finalized or message.acknowledged
+    return bool(message.is_connected and not (is_over or request.time_start))
+
+
+def release_unstarted(lifecycle: Lifecycle) -> None:
+    """Requeue a stopping worker's prefetched resumable tasks, which Celery keeps until it exits."""
+    for request in filter(_is_unstarted, lifecycle.unstarted):
+        if lifecycle.runs_in_process or not request._is_dispatched:
+            request._is_skipped = True
+            request._requeue_uncounted(request.message.release)
+
+
 def _is_inside_task(task_id: str) -> bool:
     task = get_current_worker_task()
     return task is not None and task.request.id == task_id
@@ -536,6 +556,8 @@ def observing_runs(apply_async: Callable[..., Any], consumer: Any) -> Callable[.
             request._reserve_result_slot()
             if is_resumable(request.task):
                 enable_checkpoints(request.message)
+                with suppress(RaftMQError, BrokerUnavailable):
+                    request._checkpoint_ms = read_checkpoint(request.message).at_ms
             if lifecycle.runs_in_process:
                 target = partial(_run_in_process, request, target)
             elif request.message.delivery.message.count > 1:

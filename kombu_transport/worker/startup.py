@@ -18,7 +18,7 @@ from kombu_transport.config.celery_settings import assign_setting
 from kombu_transport.patching import install, missing_names
 from kombu_transport.publishing.celery_wrappers import FIRST_APP_PATCHES
 from kombu_transport.runtime import shared_memory
-from kombu_transport.runtime.shutdown import note_stop_signal
+from kombu_transport.runtime.shutdown import is_stopping, note_stop_signal
 from kombu_transport.runtime.which_broker import is_raftmq_app
 from kombu_transport.worker.beat_thread import BeatThread
 from kombu_transport.worker.cancellation import CANCELLATION_PATCHES, add_is_cancelled_method
@@ -180,6 +180,10 @@ class ExtendWorker(bootsteps.StartStopStep):
         """Mark the connection as stopping on shutdown or connection loss."""
         if uses_raftmq(consumer):
             connection_of(consumer).is_stopping = True
+            if hasattr(consumer, "raftmq") and is_stopping():
+                from kombu_transport.worker.request import release_unstarted
+
+                release_unstarted(consumer.raftmq)
 
     def shutdown(self, consumer: Any) -> None:
         """Wait for pending results before the worker closes its connection."""

@@ -51,7 +51,10 @@ def test_doctor_shows_muted_warning_and_exits_with_0(cluster):
     assert "no problems found, apart from muted warnings\nmuted by ann until " in output
     assert f"{PARKED} for queue 'mail'\n  There is 1 dead letter in queue 'mail'." in output
     assert json.loads(raftmq(cluster, "doctor --json"))["mutes"][-1]["queue"] == "mail"
-    raftmq(cluster, f"warning unmute {PARKED} --queue mail")
+    assert "needs a unit" in raftmq(cluster, f"warning mute {PARKED} 2", 1)
+    raftmq(cluster, f"warning mute {PARKED} 2h")
+    assert "whole check remains muted" in raftmq(cluster, f"warning unmute {PARKED} --queue mail")
+    raftmq(cluster, f"warning unmute {PARKED}")
     assert f"[{PARKED}]" in raftmq(cluster, "doctor", 1)
 
 

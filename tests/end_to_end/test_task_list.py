@@ -125,6 +125,15 @@ def fill(tasks: Tasks) -> None:
     tasks.send("retry-later", "c", in_ms=HOUR_MS, retries=1, key="acme")
 
 
+def test_free_slot_of_stopping_worker_runs_no_task(tasks: Tasks) -> None:
+    tasks.send("reserved")
+    tasks.take(1)
+    tasks.client.describe(
+        {"worker": "w1", "running": 0, "free": 1, "reserved": 0, "stopping": True}
+    )
+    assert (tasks.ids("running"), tasks.ids("queued")) == ([], ["reserved"])
+
+
 def test_task_is_in_exactly_one_state_and_counts_agree(tasks: Tasks) -> None:
     fill(tasks)
     tasks.client.publish(b"not a task", "", "d")

@@ -39,7 +39,7 @@ def find_worker(client: Client, name: str, session: int) -> SessionStatus:
     if not named:
         raise NotFound(
             f"worker '{excerpt(name)}' is not connected{' in that session' if session else ''}; "
-            "see `raftmq worker list` and `raftmq worker list --lost`"
+            "use a full name from `raftmq worker list`, or see `raftmq worker list --lost`"
         )
     # After a restart or a reconnect, the previous session remains for its grace period.
     connected = [each for each in named if each.connected]

@@ -17,6 +17,7 @@ from broker.actions.tasks.history_as_text import (
 from broker.tables import Cell, Columns, fields, format_item_table
 from broker.wire.queues import UNROUTABLE_TASKS, state_label
 from broker.wire.status import printable, timestamp_text
+from broker.wire.task_ends import INTERRUPTED
 
 if TYPE_CHECKING:
     from broker.actions.tasks.show import TaskLoss, TaskResult, TaskView
@@ -69,7 +70,7 @@ def task_text(seen: TaskView) -> str:
         ("due", None if seen.due_ms is None else timestamp_text(seen.due_ms)),
     ]
     told: dict[str, Cell] = {"task": seen.task or None, "arguments": seen.arguments or None}
-    told = told if run is None else _run_fields(run)
+    told = told if run is None or run.state == INTERRUPTED else _run_fields(run)
     stored = {} if result is None else _result_fields(result, has_run=run is not None)
     lines = fields([*known, *(told | stored).items(), *_retry_fields(seen, run)])
     if len(seen.runs) > 1:

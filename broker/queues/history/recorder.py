@@ -94,7 +94,7 @@ class HistoryRecorder:
                 continue
             published, delivered, acked = counts.get(id, (0, 0, 0))
             all_delivered += delivered
-            age_ms = max(0, cluster.unix_ms - machine.time_of(oldest_id)) if oldest_id else 0
+            age_ms = max(0, cluster.unix_ms - machine.waiting_since(oldest_id)) if oldest_id else 0
             rows[id] = 1, published, acked, ready, age_ms // 100, published, acked
             by_vhost[record.vhost].append(rows[id])
         self.samples[shard.number] = ShardSample(

@@ -20,7 +20,7 @@ from broker.task_model.status import (
     run_evidence,
 )
 from broker.wire.queues import FAILED_TASKS, Ending, MessageView
-from broker.wire.task_ends import CRASHED, STATE_NAMES
+from broker.wire.task_ends import REQUEUE_ERRORS, STATE_NAMES
 
 PAST, FUTURE = "1970-01-01T00:00:01+00:00", "2100-01-01T00:00:00+00:00"
 CONSUMED = QueueUse(has_consumers=True)
@@ -90,6 +90,14 @@ CASES = {
     "retry waits": ([message(sent_ms=7000), result("RETRY"), run("retry")], Status.QUEUED),
     "retry recorded last": ([run("retry", 5000, 8500), run("success", 7000)], Status.SUCCEEDED),
     "crashed and requeued": ([message(), run("crashed")], Status.QUEUED),
+    "resumed with a lower publish time": (
+        [run("interrupted", 5000, 6000), run("success", 4900), result("SUCCESS", 4900)],
+        Status.SUCCEEDED,
+    ),
+    "redelivered with a lower publish time": (
+        [run("crashed", 5000, 6000), run("failure", 4900)],
+        Status.FAILED,
+    ),
     "id sent again": ([message(), result("SUCCESS", 1), run("success", 1, 2)], Status.QUEUED),
     "reused id lost": ([result("SUCCESS", 1), run("success", 1, 2), run("lost")], Status.LOST),
     "lost, not finalized": ([message(lost=True)], Status.LOST),
@@ -134,7 +142,7 @@ def test_celery_style_status_agrees_with_matching_result(found, stored, spelling
 
 
 def test_history_and_timeline_states_match_status_enum():
-    spelled = {*STATE_NAMES, CRASHED, *views.IN_QUEUES, views.UNKNOWN}
+    spelled = {*STATE_NAMES, *REQUEUE_ERRORS, *views.IN_QUEUES, views.UNKNOWN}
     assert spelled == {each.value for each in Status}
 
 

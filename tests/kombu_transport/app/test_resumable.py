@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import time
 import uuid
@@ -98,7 +99,7 @@ def soon(condition, what):
 
 
 @contextmanager
-def running(url, folder, queue, pool="prefork", **transport):
+def running(url, folder, queue, pool="prefork", prefetch=1, **transport):
     with Worker(
         url,
         folder,
@@ -107,7 +108,7 @@ def running(url, folder, queue, pool="prefork", **transport):
         queue=queue,
         application="tests.kombu_transport.app.resumable_app",
         configuration={"broker_transport_options": {"session_grace": 2, **transport}},
-        arguments=("--without-gossip", "--without-heartbeat"),
+        arguments=("--without-gossip", "--without-heartbeat", f"--prefetch-multiplier={prefetch}"),
     ) as worker:
         yield worker
         worker.kill()
@@ -239,6 +240,42 @@ def test_interruption_is_recorded_and_uses_up_no_limit(unserved, pool):
     with job.worker(pool=pool):
         assert job.finish() == [0, 1, 2, 3]
     assert job.history() == ["interrupted", "success"]
+
+
+@pytest.mark.parametrize("pool", ["prefork", *long_cases(["threads"])])
+def test_stopping_worker_releases_prefetched_task_before_it_exits(unserved, pool):
+    job, other = unserved, unserved.folder / "other"
+    job.send({0: "wait"})
+    second = job.app.send_task("export", (str(other), 1), queue=job.queue)
+    with job.worker(pool=pool, prefetch=2) as worker:
+        job.wait_at(0)
+        soon(lambda: f"[{second.id}] received" in worker.log(), "the prefetch")
+        worker.process.terminate()
+        with job.worker():
+            assert second.get(timeout=SOON_S) == 1
+            job.proceed(0)
+            assert worker.process.wait(SOON_S) == 0
+            assert (job.finish(), lines_of(other)) == ([0, 1, 2, 3], [["0"]])
+
+
+def test_run_time_before_interruption_does_not_count_as_waiting(unserved):
+    job = unserved
+    job.send({1: "wait"}, 2, 1.5)
+    with job.worker(pool="solo") as worker:
+        job.deploy(worker, 1)
+    (first,) = job.client.tasks.runs(TaskFilter(task_id=job.id))
+
+    def longest_wait_s():
+        return time.time() - first.ended_ms / 1000 + 1
+
+    assert job.cluster.queue(job.queue).oldest_age_s < longest_wait_s()
+    shown = job.command("task", "show", job.id)
+    assert all(float(n) < longest_wait_s() for n in re.findall(r"waiting for ([\d.]+)s", shown))
+    assert shown.count("sent to queue") == 1
+    with job.worker(pool="solo"):
+        job.finish()
+    last, _ = job.client.tasks.runs(TaskFilter(task_id=job.id))
+    assert last.waited_s < longest_wait_s()
 
 
 def test_shutdown_command_interrupts_task(unserved):

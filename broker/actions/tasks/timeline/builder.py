@@ -22,13 +22,18 @@ from broker.actions.tasks.timeline.groups import GROUP, UNLOCK, GroupCollector
 from broker.actions.tasks.timeline.history import HistoryReader, SearchBudget
 from broker.actions.tasks.timeline.queues import PREVIEW, PartialScan, QueueReader, Window
 from broker.actions.tasks.timeline.remainder import RemainderReader
-from broker.actions.tasks.timeline.summaries import events_of, task_sentence, unsent_sentence
+from broker.actions.tasks.timeline.summaries import (
+    events_of,
+    since_requeue,
+    task_sentence,
+    unsent_sentence,
+)
 from broker.actions.tasks.timeline.traces import (
     Trace,
-    age_key,
     attention_key,
     current_line,
     current_traces,
+    in_order,
     is_settled,
     task_list,
     unsent_line,
@@ -110,7 +115,7 @@ class TimelineBuilder:
         if len(runs) == RUNS_MAX:
             self._limits.note_gap(f"Only the last {RUNS_MAX} runs of the task are shown.")
         going = [each for each in messages if not is_settled(each, runs)]
-        return sorted(runs + going, key=age_key)
+        return in_order(runs + going)
 
     def _for_task(self, runs: list[Trace], leads: list[Trace]) -> Story:
         task = current_line(runs, self._past.results([self._id]))
@@ -121,7 +126,7 @@ class TimelineBuilder:
         if any(each.line.group_id == group_id and _follower([each], self._id) for each in leads):
             group_id = ""  # Celery may give a chord's body the group ID of its header
         return self._timeline(
-            task_sentence(task, obstacle, self._now_ms),
+            task_sentence(since_requeue(task, lines[:-1]), obstacle, self._now_ms),
             task=task,
             runs=lines,
             events=self._with_lost_workers(events_of(lines, obstacle, self._now_ms), lines),

@@ -10,7 +10,10 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
+from msgspec.structs import replace
+
 from broker.actions.tasks.timeline import views
+from broker.actions.tasks.timeline.traces import is_redelivery
 from broker.actions.tasks.timeline.views import StoryEvent, TaskLine
 from broker.wire.status import age_text, duration_text
 from broker.wire.task_ends import truncate_text
@@ -145,14 +148,22 @@ def unsent_sentence(name: str, before: TaskLine, obstacle: StallReason, now_ms: 
     return f"{name} has not been sent. It follows {before.task}, which {how}."
 
 
+def since_requeue(line: TaskLine, earlier: Sequence[TaskLine]) -> TaskLine:
+    """Return a line whose wait starts at the crash or interruption that preceded it, if any."""
+    if not (earlier and is_redelivery(line, last := earlier[-1]) and last.ended_ms):
+        return line
+    return replace(line, sent_ms=min(last.ended_ms, line.begun_ms or last.ended_ms))
+
+
 def events_of(runs: Sequence[TaskLine], obstacle: StallReason, now_ms: int) -> Iterator[StoryEvent]:
     """Yield the timeline events for a task's runs, which must be in chronological order."""
     sent_ms = None
-    for run in runs:
-        if run.sent_ms is not None and run.sent_ms != sent_ms:
+    for at, line in enumerate(runs):
+        run = since_requeue(line, runs[:at])
+        if run is line and run.sent_ms is not None and run.sent_ms != sent_ms:
             what = f"retry {run.retries} sent" if run.retries else "sent"
             yield StoryEvent(run.sent_ms, views.WAITING, f"{what} to queue {run.queue}")
-        sent_ms = run.sent_ms
+        sent_ms = line.sent_ms
         if run.begun_ms is not None and run.state != views.HELD:
             waited = duration_text((run.begun_ms - (run.sent_ms or run.begun_ms)) / 1000)
             yield StoryEvent(

@@ -23,6 +23,7 @@ from broker.wire.redaction import redact
 from broker.wire.task_ends import (
     CHORD_ERROR,
     MESSAGE_MAX,
+    REQUEUE_ERRORS,
     TRACEBACK_MAX,
     EndState,
     Follower,
@@ -181,6 +182,26 @@ def age_key(trace: Trace) -> tuple[int, int, int]:
     """
     line = trace.line
     return line.sent_ms or line.ended_ms or 0, line.retries, line.ended_ms or 1 << 62
+
+
+def in_order(traces: Iterable[Trace]) -> list[Trace]:
+    """Sort a task's traces by age, giving all deliveries of a message the same publish time.
+
+    That time is an estimate, which can change between deliveries.
+    """
+    found: list[Trace] = []
+    for trace in sorted(traces, key=lambda each: age_key(each)[2]):
+        line = trace.line
+        if found and is_redelivery(line, found[-1].line):
+            line = replace(line, sent_ms=found[-1].line.sent_ms)
+        found.append(trace._replace(line=line))
+    return sorted(found, key=age_key)
+
+
+def is_redelivery(line: TaskLine, last: TaskLine) -> bool:
+    """Return whether `line` has the message that was requeued after the run `last`."""
+    is_same = last.retries == line.retries and (line.sent_ms or 0) <= (last.ended_ms or 0)
+    return is_same and last.state in REQUEUE_ERRORS
 
 
 def was_sent(traces: Iterable[Trace]) -> bool:
