@@ -90,12 +90,12 @@ class ProbedCluster(Cluster):
         return eventually(lambda: file.read_bytes()[before:], ANSWER_S, f"an answer of {node.id}")
 
 
-def measure(minutes: int, folder: Path | None = None) -> MemoryRun:
+def measure(minutes: int, folder: Path | None = None, nodes: int = 3) -> MemoryRun:
     """Run a cluster under steady load in `folder`, or in a temporary directory if None."""
     with contextlib.ExitStack() as stack:
         if folder is None:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftmq-memory-")))
-        cluster = ProbedCluster(folder, shards=8)
+        cluster = ProbedCluster(folder, nodes, shards=8)
         cluster.module = small_node.__name__
         cluster.settings.update(SMALL_LIMITS)
         stack.enter_context(quietly_running(cluster))
@@ -108,8 +108,10 @@ def measure(minutes: int, folder: Path | None = None) -> MemoryRun:
         began, cpu_s = time.monotonic(), sum(map(process_cpu_s, pids))
         for minute in range(1, minutes + 1):
             while time.monotonic() < began + 60 * minute:
+                # A burst to make up for a delay would raise the peak, and look like a leak.
+                due = time.monotonic() + 1 / STEPS_PER_S
                 load.step()
-                time.sleep(max(0.0, began + load.steps / STEPS_PER_S - time.monotonic()))
+                time.sleep(max(0.0, due - time.monotonic()))
             readings.append([cluster.reading(node) for node in cluster.nodes])
             own = ", ".join(f"{each.anonymous:.1f}" for each in readings[-1])
             print(f"  minute {minute} of {minutes}: {own} MiB", flush=True)
@@ -130,7 +132,7 @@ def block(course: MemoryRun, command: str, machine: str) -> str:
     grown = ", ".join(f"{last.anonymous - first.anonymous:+.1f}" for first, last in pairs)
     objects = ", ".join(f"{last.blocks / first.blocks - 1:+.1%}" for first, last in pairs)
     return (
-        f"{blocks.measured_with(command, machine)} {DESCRIBED} Three nodes with TLS and passwords "
+        f"{blocks.measured_with(command, machine)} {DESCRIBED} The cluster with TLS and passwords "
         f"handled {course.tasks:,} tasks using {course.cores:.0%} of a core. The table shows the "
         "largest node, in MiB.\n\n"
         f"{blocks.markdown(lines)}\n\n"
@@ -144,6 +146,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.memory", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--minutes", type=int, default=MINUTES)
+    parser.add_argument("--nodes", type=int, choices=(1, 3), default=3)
     parser.add_argument("--folder", type=Path, help="new directory for the nodes")
     given = parser.parse_args()
     if given.minutes < 1:
@@ -151,10 +154,10 @@ def main() -> None:
     if given.folder and given.folder.exists():
         parser.error(f"--folder {given.folder} exists; name a new one")
     run_optimized()
-    course = measure(given.minutes, given.folder and given.folder.absolute())
+    course = measure(given.minutes, given.folder and given.folder.absolute(), given.nodes)
     command = "make bench-memory"
-    if given.minutes != MINUTES:
-        command = f"{parser.prog} --minutes {given.minutes}"
+    if (given.minutes, given.nodes) != (MINUTES, 3):
+        command = f"{parser.prog} --minutes {given.minutes} --nodes {given.nodes}"
     print(block(course, command, blocks.machine()))
 
 
