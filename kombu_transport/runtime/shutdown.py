@@ -80,7 +80,7 @@ def keeping_sent_jobs(flush: Callable[..., None] | None, _: object) -> Callable[
 
     def flush_unsent(*args: Any, **options: Any) -> None:
         state, pool = sys.modules["celery.worker.state"], getattr(flush, "__self__", None)
-        is_warm = state.should_stop is not None and state.should_terminate is None
+        is_warm = is_stopping() and state.should_terminate is None
         jobs: list[Any] = list(getattr(pool, "_cache", {}).values()) if is_warm else []
         sent = [job for job in jobs if job._write_to is not None and not job._accepted]
         for job in sent:

@@ -35,6 +35,7 @@ def test_rerun_drops_fields_specific_to_original_message() -> None:
     new = build_retry_message(Content(JSON, HEADERS, body), "new")
     assert new.properties == {"content_type": "application/json", "correlation_id": "new"}
     assert {name: value for name, value in new.headers.items() if value is not None} == {
+        "raftmq_resumes": "old",
         "task": "pay",
         "id": "new",
         "parent_id": "old",
