@@ -14,14 +14,19 @@ handler interrupts a task, so dispatching a message there would run one task ins
 
 from __future__ import annotations
 
+import selectors
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from functools import wraps
 from typing import Any
 
 from amqp.exceptions import IrrecoverableConnectionError
 
 from kombu_transport.runtime import shared_memory
+
+RESULT_READ_S = 5.0
+"""Time for which a stopping worker waits for the rest of a pool process's message."""
 
 
 def note_stop_signal(**_: object) -> None:
@@ -93,6 +98,24 @@ def keeping_sent_jobs(flush: Callable[..., None] | None, _: object) -> Callable[
                 job._accepted = job._time_accepted is not None
 
     return flush_unsent
+
+
+def finishing_reads(receive: Callable[..., Iterator[None]], _: object) -> Callable[..., Any]:
+    """Wrap the prefork pool's result reader, which a stopping event loop would never resume."""
+
+    @wraps(receive)
+    def read_whole(self: Any, add_reader: Any, fd: int, *args: Any, **options: Any) -> Any:
+        for _pause in receive(self, add_reader, fd, *args, **options):
+            if not (is_stopping() and _becomes_readable(fd)):
+                yield
+
+    return read_whole
+
+
+def _becomes_readable(fd: int) -> bool:
+    with selectors.DefaultSelector() as selector:
+        selector.register(fd, selectors.EVENT_READ)
+        return bool(selector.select(RESULT_READ_S))
 
 
 def is_handling_signal() -> bool:

@@ -8,7 +8,7 @@ from typing import Any, Final
 from kombu.exceptions import OperationalError
 
 from kombu_transport.patching import Patch
-from kombu_transport.runtime.shutdown import note_stop_signal
+from kombu_transport.runtime.shutdown import finishing_reads, note_stop_signal
 from kombu_transport.worker.extended_results import omitting_unserializable_arguments
 from kombu_transport.worker.follow_ups import (
     calling_errbacks_once,
@@ -97,6 +97,13 @@ WORKER_PATCHES: Final = (
         "celery.worker.consumer.mingle:Mingle.send_hello",
         reconnecting_after_outage,
         "A worker would exit if an outage began just after it had connected.",
+    ),
+    Patch(
+        "celery.concurrency.asynpool:ResultHandler._recv_message",
+        finishing_reads,
+        "Before 5.7, a result that is half read at shutdown is lost, and delays the exit by 30 s.",
+        versions="those with this method",
+        only_if_imported=True,
     ),
     *(
         Patch(

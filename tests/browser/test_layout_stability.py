@@ -183,7 +183,7 @@ def test_worker_name_is_escaped_wherever_it_is_shown(open_page: Open, cluster: C
         worker.describe({"worker": name, "slots": 1, "running": 1, "tasks": tasks})
         page = open_page("#/workers")
         row = page.get_by_role("table", name="Workers", exact=True).locator("tbody tr")
-        row.get_by_role("link", name=name, exact=True).wait_for()
+        row.get_by_role("link", name=name, exact=True).nth(1).wait_for()  # the worker and its task
         assert row.count() == 1
         row.get_by_role("button", name="Disconnect…").click()
         page.get_by_role("dialog").get_by_text(name).wait_for()

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import pickle
+import socket
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from amqp.exceptions import IrrecoverableConnectionError
 from celery import Celery
 from celery._state import _task_stack
+from celery.concurrency.asynpool import ResultHandler
 from celery.exceptions import WorkerShutdown
 from celery.worker import state
 
 from kombu_transport.runtime import shutdown
-from kombu_transport.runtime.shutdown import abort_if_shutting_down
+from kombu_transport.runtime.shutdown import abort_if_shutting_down, finishing_reads
 
 
 @pytest.fixture(autouse=True)
@@ -50,3 +53,23 @@ def test_running_task_is_not_interrupted() -> None:
     finally:
         _task_stack.pop()
         task.pop_request()
+
+
+@pytest.mark.parametrize("is_stopping", [False, True])
+def test_stopping_worker_finishes_half_read_result(monkeypatch, is_stopping):
+    monkeypatch.setattr(state, "should_stop", 0 if is_stopping else None)
+    body, received = pickle.dumps("result"), []
+    reader, writer = socket.socketpair()
+
+    def read(*args):
+        for _ in ResultHandler._recv_message(*args):
+            writer.send(body)  # only after the reader has found the body missing
+            yield
+
+    with reader, writer:
+        reader.setblocking(False)
+        writer.send(len(body).to_bytes(4, "big"))
+        steps = finishing_reads(read, None)(
+            ResultHandler, lambda *_: None, reader.fileno(), received.append
+        )
+        assert (len(list(steps)), received) == (0 if is_stopping else 1, ["result"])
