@@ -47,7 +47,7 @@ async def request_status(client: TestClient, route: Endpoint, auth: dict[str, st
     path = re.sub(r"{(\w+)[^}]*}", lambda found: FILLED[found[1]], route.path)
     query = {"vhost": "shop"} if "vhost" in (route.query or ()) else None
     body = BODY if "/cluster/" in path else {}
-    if path.startswith(("/tasks", "/history", "/deploys")):
+    if path.startswith(("/tasks", "/history", "/deploys", "/workers", "/warnings")):
         more = {
             "/tasks": {"task": "a"},
             "/tasks/revoke": {"task_ids": ["a"]},
@@ -55,7 +55,12 @@ async def request_status(client: TestClient, route: Endpoint, auth: dict[str, st
             "/tasks/discard": {"name": "a"},
             "/tasks/resume": {"name": "a"},
             "/deploys": {"name": "v1"},
-        }.get(path, {})
+            "/warnings/mute": {"check": "RaftMQTasksFail", "duration": "1h"},
+            "/warnings/unmute": {"check": "RaftMQTasksFail"},
+            "/workers/{name}/stop-queue": {"queue": "q"},
+            "/workers/{name}/resume-queue": {"queue": "q"},
+            "/workers/{name}/resize": {"concurrency": 1},
+        }.get(route.path, {})
         body = {"vhost": "shop", **more}
     sent = {} if route.method == "GET" else {"json": body}
     async with client.request(route.method, path, params=query, headers=auth, **sent) as answer:
