@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 import os
 import time
-import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from types import SimpleNamespace
@@ -20,6 +19,7 @@ from celery.platforms import EX_OK
 from celery.worker import state
 from celery.worker.control import Panel
 
+from broker.client.session.wake_signal import WakeSignal
 from broker.wire import running_tasks as wire
 from broker.wire.running_tasks import WorkerDetails, WorkerQueue, WorkerReply, WorkerRequest
 from broker.wire.status import count_text, excerpt
@@ -46,20 +46,14 @@ class RemoteControl:
         self._pending: list[WorkerRequest] = []  #: oldest first
         self._failure = "", ""  #: the ID of the last request that failed, and its error
         self._spawn: Any = None
-        self._pipe: tuple[int, int] | None = None  #: wakes the hub, which `call_soon` does not
+        self._signal = WakeSignal()  #: wakes the hub, which `call_soon` does not
 
     def attach(self, spawn: Any) -> None:
         """Prepare for a new connection, in the main thread. `spawn` starts a greenlet there."""
         self._spawn = spawn
         self._queues.update(self._consumed())
-        if (hub := self._consumer.hub) is None:
-            return
-        if self._pipe is None:
-            self._pipe = os.pipe()
-            for fd in self._pipe:
-                os.set_blocking(fd, False)
-                weakref.finalize(self, os.close, fd)
-        hub.add_reader(self._pipe[0], _drain, self._pipe[0])
+        if (hub := self._consumer.hub) is not None:
+            hub.add_reader(self._signal.fd, self._signal.clear)
 
     # --- the monitor's thread -------------------------------------------------------------
 
@@ -115,14 +109,9 @@ class RemoteControl:
 
     def _call_soon(self, callback: Callable[[], None], *, in_greenlet: bool) -> None:
         (self._spawn if in_greenlet and self._spawn else self._consumer.call_soon)(callback)
-        self._wake()
+        self._signal.set()
 
     # --- either thread --------------------------------------------------------------------
-
-    def _wake(self) -> None:
-        if self._pipe is not None:
-            with suppress(BlockingIOError):
-                os.write(self._pipe[1], b"\0")
 
     def _consumed(self) -> dict[str, Any]:
         return {each.name: each for each in getattr(self._consumer.task_consumer, "queues", ())}
@@ -195,7 +184,7 @@ class RemoteControl:
             self._pending.remove(each)
         # The commands leave their work to the next loop iteration. The solo pool then runs the
         # prefetched tasks of a stopped queue, and acknowledges them in the iteration after that.
-        self._call_soon(self._wake, in_greenlet=False)
+        self._call_soon(self._signal.set, in_greenlet=False)
 
     def _change(self, asked: WorkerRequest) -> None:
         if asked.verb == wire.STOP_QUEUE:
@@ -222,8 +211,3 @@ class RemoteControl:
         consumer = self._consumer
         panel = SimpleNamespace(app=consumer.app, hostname=consumer.hostname, consumer=consumer)
         Panel.data[command](panel, **arguments)
-
-
-def _drain(fd: int) -> None:
-    with suppress(BlockingIOError):
-        os.read(fd, 4096)
