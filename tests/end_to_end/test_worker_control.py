@@ -71,10 +71,10 @@ class Operator:
         return gate
 
     def wait_for_runs(self, *states):
-        def seen():
+        def read_states():
             return tuple(run.state for run in self.client.tasks.runs(TaskFilter(worker=self.name)))
 
-        eventually(lambda: seen() == states, SOON_S, f"the runs {states}")
+        eventually(lambda: read_states() == states, SOON_S, f"the runs {states}")
 
 
 @contextmanager
