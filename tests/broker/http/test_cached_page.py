@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 
 import msgspec
@@ -17,7 +18,9 @@ from broker.queues.metrics import QueueCounts
 from tests.broker.http.fake_engine import View
 
 
-def test_concurrent_requests_share_one_fresh_page() -> None:
+def test_concurrent_requests_share_one_fresh_page(monkeypatch) -> None:
+    # A garbage collection can make any page expensive enough to be cached.
+    monkeypatch.setattr(cached_response, "RESPONSE_CACHE_THRESHOLD_S", math.inf)
     state, looks = 0, 0
     begun, go_on = threading.Event(), threading.Event()
 
@@ -48,7 +51,9 @@ def test_concurrent_requests_share_one_fresh_page() -> None:
     asyncio.run(main())
 
 
-def test_expensive_page_rendering_is_throttled() -> None:
+def test_expensive_page_rendering_is_throttled(monkeypatch) -> None:
+    monkeypatch.setattr(cached_response, "RESPONSE_CACHE_THRESHOLD_S", math.inf)
+
     async def main() -> None:
         page = CachedResponse(lambda: None, lambda _: b"")
         await page.get()

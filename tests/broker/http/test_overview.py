@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import threading
 import time
 from typing import Any, cast
@@ -53,18 +54,35 @@ def count(pages: ClusterHandlers) -> int:
     return len(json.loads(pages.queues(cast(UserClient, FakeClient()))))
 
 
-@pytest.mark.slow
-@pytest.mark.timing
-def test_concurrent_requests_share_one_fresh_status() -> None:
+class ObservedLock:
+    """A lock that counts the threads that have reached it."""
+
+    def __init__(self):
+        self.lock, self.arrivals = threading.Lock(), threading.Semaphore(0)
+
+    def __enter__(self):
+        self.arrivals.release()
+        self.lock.acquire()
+
+    def __exit__(self, *_):
+        self.lock.release()
+
+
+def test_concurrent_requests_share_one_fresh_status(monkeypatch) -> None:
+    # A garbage collection can make any status expensive enough to be cached.
+    monkeypatch.setattr(overview, "SNAPSHOT_CACHE_THRESHOLD_S", math.inf)
+
     async def main() -> None:
         nodes = Nodes()
         nodes.go_on.clear()
         pages = ClusterHandlers(nodes)
+        pages._asking = lock = ObservedLock()
         await pages.bind_loop()
         first = asyncio.create_task(asyncio.to_thread(count, pages))
         assert await asyncio.to_thread(nodes.begun.wait, 10)
         late = [asyncio.create_task(asyncio.to_thread(count, pages)) for _ in range(3)]
-        await asyncio.sleep(0.05)  # let the requests start and block
+        for _ in (first, *late):
+            assert await asyncio.to_thread(lock.arrivals.acquire, timeout=10)
         nodes.go_on.set()
         assert await first == 1
         assert set(await asyncio.gather(*late)) == {2}
