@@ -24,7 +24,7 @@ def by_account(name, args, kwargs, options, task=None, **more):
     return {"queue": "bank", "headers": {"x-key": kwargs["account"]}}
 
 
-app = Celery("api_limits", broker=URL)
+app = Celery("api_limits", broker=URL, backend=URL)
 safe_defaults(app)
 app.conf.task_default_queue = "bank"
 app.conf.task_routes = [by_account]

@@ -14,12 +14,13 @@ import os
 from celery import Celery
 from celery.schedules import crontab
 
+from raftmq import safe_defaults
+
 URL = os.environ.get("RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//")
 
-app = Celery("beat_example", broker=URL)
+app = Celery("beat_example", broker=URL, backend=URL)
+safe_defaults(app)
 app.conf.update(
-    task_acks_late=True,
-    task_ignore_result=True,
     beat_scheduler="raftmq",
     raftmq_beat={"ttl": 3.0},
     beat_schedule={

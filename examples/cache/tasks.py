@@ -17,9 +17,8 @@ from raftmq import app_cache, safe_defaults
 
 URL = os.environ.get("RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//")
 
-app = Celery("cache", broker=URL)
+app = Celery("cache", broker=URL, backend=URL)
 safe_defaults(app)
-app.conf.task_ignore_result = True
 
 prices = app_cache(app, "example orders")
 

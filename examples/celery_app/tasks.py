@@ -1,10 +1,9 @@
-"""A minimal Celery application that uses RaftMQ as its broker.
+"""A minimal Celery application that uses the recommended configuration.
 
     celery -A examples.celery_app.tasks worker --loglevel INFO
     python -m examples.celery_app.send
 
-Only the broker URL is specific to RaftMQ. `acks_late` is advisable with any broker, because it
-acknowledges a task after it has run rather than when it starts. RaftMQ has no visibility timeout,
+With `safe_defaults`, a task is redelivered if its worker crashes. RaftMQ has no visibility timeout,
 so even a task that runs for hours is not redelivered while its worker is alive.
 """
 
@@ -14,10 +13,12 @@ import os
 
 from celery import Celery
 
+from raftmq import safe_defaults
+
 URL = os.environ.get("RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//")
 
-app = Celery("example", broker=URL)
-app.conf.update(task_acks_late=True, task_ignore_result=True, worker_prefetch_multiplier=1)
+app = Celery("example", broker=URL, backend=URL)
+safe_defaults(app)
 
 
 @app.task

@@ -13,10 +13,12 @@ import os
 
 from celery import Celery
 
+from raftmq import safe_defaults
+
 URL = os.environ.get("RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//")
 
 app = Celery("chord", broker=URL, backend=URL)
-app.conf.update(task_acks_late=True, worker_prefetch_multiplier=1, result_expires=3600)
+safe_defaults(app)
 
 
 @app.task

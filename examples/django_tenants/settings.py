@@ -16,15 +16,9 @@ DATABASES = {
 }
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 
-CELERY_BROKER_URL = os.environ.get(
-    "RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//"
-)
-CELERY_RESULT_BACKEND = CELERY_BROKER_URL
-# A task that no worker has registered yet waits an hour for the deploy instead of failing.
-CELERY_BROKER_TRANSPORT_OPTIONS = {"unknown_task_wait": 3600}
+RAFTMQ_URL = os.environ.get("RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//")
+CELERY_BROKER_URL = RAFTMQ_URL
+CELERY_RESULT_BACKEND = RAFTMQ_URL
 CELERY_TASK_DEFAULT_QUEUE = "tenants"
-# These two settings keep waiting tasks in the broker, where they can be scheduled fairly.
-CELERY_TASK_ACKS_LATE = True
-CELERY_WORKER_PREFETCH_MULTIPLIER = 1
 # The workers elect a scheduler, so there is no `celery beat` process.
 CELERY_RAFTMQ_BEAT = {"in_workers": True}

@@ -14,10 +14,12 @@ import os
 
 from celery import Celery
 
+from raftmq import safe_defaults
+
 URL = os.environ.get("RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//")
 
-app = Celery("eta", broker=URL)
-app.conf.update(task_acks_late=True, task_ignore_result=True, worker_prefetch_multiplier=1)
+app = Celery("eta", broker=URL, backend=URL)
+safe_defaults(app)
 
 
 @app.task

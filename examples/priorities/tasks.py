@@ -14,15 +14,13 @@ import os
 
 from celery import Celery
 
+from raftmq import safe_defaults
+
 URL = os.environ.get("RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//")
 
-app = Celery("priorities", broker=URL)
-app.conf.update(
-    task_acks_late=True,
-    task_ignore_result=True,
-    task_default_queue="by_priority",
-    worker_prefetch_multiplier=1,
-)
+app = Celery("priorities", broker=URL, backend=URL)
+safe_defaults(app)
+app.conf.task_default_queue = "by_priority"
 
 
 @app.task

@@ -19,9 +19,8 @@ from raftmq import safe_defaults, singleton
 
 URL = os.environ.get("RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//")
 
-app = Celery("singleton", broker=URL)
+app = Celery("singleton", broker=URL, backend=URL)
 safe_defaults(app)
-app.conf.task_ignore_result = True
 
 
 class Account:

@@ -22,23 +22,24 @@ from wsgiref.simple_server import make_server
 from celery import Celery
 from kombu.exceptions import OperationalError
 
-from raftmq import publish_together
+from raftmq import publish_together, safe_defaults
 
 URL = os.environ.get("RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//")
 BODY_BYTES_MAX = 1 << 20
 
-celery = Celery("web_producer", broker=URL)
-celery.conf.update(task_ignore_result=True, task_default_queue="web_orders")
+app = Celery("web_producer", broker=URL, backend=URL)
+safe_defaults(app)
+app.conf.task_default_queue = "web_orders"
 
 
-@celery.task
+@app.task
 def handle(order: int) -> str:
     return f"order {order} is done"
 
 
 def enqueue(orders: list[int]) -> None:
     """Publish one task per order. Raises an error unless all tasks are confirmed."""
-    with publish_together(celery):
+    with publish_together(app):
         for order in orders:
             handle.delay(order)
 

@@ -127,7 +127,7 @@ import json, tasks, web
 {client}
 response = client.post("/orders/4711")
 task_id = json.loads(response.text)["task_id"]
-print(response.status_code, tasks.celery.AsyncResult(task_id).get(timeout=60))
+print(response.status_code, tasks.app.AsyncResult(task_id).get(timeout=60))
 """
 
 

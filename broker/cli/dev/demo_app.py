@@ -10,14 +10,12 @@ import os
 
 from celery import Celery
 
-import kombu_transport  # noqa: F401  the import makes raftmq:// known to Kombu
+from kombu_transport import safe_defaults
 
-app = Celery("raftmq_demo", broker=os.environ.get("RAFTMQ_DEMO_URL", "raftmq://127.0.0.1:7650//"))
-app.conf.update(
-    task_ignore_result=True,
-    task_acks_late=True,
-    broker_connection_retry_on_startup=True,
-)
+URL = os.environ.get("RAFTMQ_DEMO_URL", "raftmq://127.0.0.1:7650//")
+
+app = Celery("raftmq_demo", broker=URL, backend=URL)
+safe_defaults(app)
 
 
 @app.task(name="raftmq_demo.record")  # type: ignore[untyped-decorator]

@@ -221,6 +221,7 @@ def recent_retries(cluster):
 @pytest.mark.parametrize(
     "pool", ["prefork", "solo", *long_cases(["threads", "gevent", "eventlet"])]
 )
+@pytest.mark.smoke
 def test_interruption_is_recorded_and_uses_up_no_limit(unserved, pool):
     job = unserved
     job.client.set_policy(job.queue, f"^{job.queue}$", {"delivery-limit": 0})

@@ -27,6 +27,17 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/end_to_end/test_long_tasks.py::test_long_task_survives_restart_or_loss_of_node_serving_its_worker",
             "tests/kombu_transport/results/test_failover.py::test_get_and_chord_survive_node_failures",
         ],
+        "A node whose disk is lost or damaged [rebuilds itself]": [
+            "tests/simulation/test_levels.py::test_invariants_hold_under_faults",
+            "tests/end_to_end/test_rebuilds.py::test_each_node_in_turn_is_rebuilt_without_a_command",
+        ],
+        "upgrade without downtime": [
+            "tests/upgrade/test_rolling.py::test_tasks_keep_running_during_upgrade_with_deploy_files",
+        ],
+        "continue from a checkpoint after a deploy": [
+            "tests/kombu_transport/app/test_resumable.py::test_interruption_is_recorded_and_uses_up_no_limit",
+            "tests/kombu_transport/app/test_resumable.py::test_chord_part_survives_five_deploys_a_kill_and_a_leader_change",
+        ],
         "also runs on [a single server]": [
             "tests/end_to_end/test_growth.py::test_cluster_grows_from_one_node_to_three_and_back_under_load",
         ],

@@ -32,7 +32,8 @@ def test_fast_suite_checks_every_promise_of_readme() -> None:
         for quotation, tests in PROMISES["README.md"].items()
         if not any("pytest.mark.smoke" in find_tests(id.partition("::")[0])[id] for id in tests)
     ]
-    assert unchecked == ["uvx --from git+URL raftmq demo"]  # it downloads packages
+    # These need the git history and downloads.
+    assert unchecked == ["upgrade without downtime", "uvx --from git+URL raftmq demo"]
 
 
 @pytest.mark.parametrize("page", PROMISES)

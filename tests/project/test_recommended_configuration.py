@@ -1,0 +1,25 @@
+"""Every Celery application in the manual and the examples has the README's configuration."""
+
+import re
+
+from tests.support.cluster import ROOT
+
+CREATION = re.compile(r"^\w+ = Celery\(", re.MULTILINE)
+RECOMMENDED = re.compile(
+    r'app = Celery\("\w+"'
+    r'(, broker=URL, backend=URL|\)\napp.config_from_object\("django.conf:settings", .*)\)\n'
+    r"safe_defaults\(app\)"
+)
+
+
+def test_every_application_has_the_recommended_configuration():
+    patterns = ("README.md", "docs/**/*.md", "examples/**/*.py", "broker/cli/dev/demo_app.py")
+    for pattern in patterns:
+        applications = [
+            (file, found)
+            for file in ROOT.glob(pattern)
+            for found in CREATION.finditer(file.read_text())
+        ]
+        assert applications, pattern
+        for file, found in applications:
+            assert RECOMMENDED.match(found.string, found.start()), file
