@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-NUMBER = "0.3.0.dev"
-"""The next version number. The `.dev` suffix is removed only for the release commit."""
+NUMBER = "0.3.0"
+"""The version number, with the suffix `.dev` between releases."""
 
 BUILT = ""  # setup.py substitutes the full version in built distributions
 _ARCHIVED = "$Format:%H$"  # `git archive` substitutes the commit hash
