@@ -15,17 +15,25 @@ OLD_PATHS = {
 }
 """Former modules and the names of `broker.client` that each one defined."""
 
+MOVED_MODULES = {
+    "broker.wire.chord_keys": "broker.task_model.chord_keys",
+    "broker.wire.followers": "broker.task_model.followers",
+    "broker.wire.task_json": "broker.task_model.task_json",
+}
+
 
 class _FormerModule(ModuleType):
     def __getattr__(self, name: str) -> object:
-        if name not in OLD_PATHS[self.__name__]:
+        if self.__name__ in MOVED_MODULES and not name.startswith("_"):
+            return getattr(import_module(MOVED_MODULES[self.__name__]), name)
+        if name not in OLD_PATHS.get(self.__name__, ()):
             raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
         return getattr(import_module("broker.client"), name)
 
 
 def install_old_paths() -> None:
-    for path, names in OLD_PATHS.items():
+    for path in (*OLD_PATHS, *MOVED_MODULES):
         module = sys.modules[path] = _FormerModule(path)
-        vars(module)["__all__"] = names
+        vars(module)["__all__"] = OLD_PATHS.get(path, ())
         parent, _, name = path.rpartition(".")
-        setattr(sys.modules[parent], name, module)
+        setattr(import_module(parent), name, module)

@@ -16,7 +16,12 @@ from kombu_transport.outbox import location
 from kombu_transport.outbox.options import outbox_options
 from kombu_transport.outbox.relay import relay_of
 from kombu_transport.outbox.rows import APPLICATION_CHARS_MAX, BATCH_MAX, TABLE_NAME, Row
-from kombu_transport.outbox.sqlalchemy_engines import run_query, schema_of, swept_schema
+from kombu_transport.outbox.sqlalchemy_engines import (
+    engine_of,  # noqa: F401 (former path)
+    run_query,
+    schema_of,
+    swept_schema,
+)
 
 _UNSENT: Final = "raftmq_unsent"
 """Key of the `_Unsent` value in `Session.info`."""

@@ -166,3 +166,22 @@ def test_moved_module_is_importable_under_its_released_name(old, new):
 def test_former_module_is_an_attribute_of_the_package_without_its_own_import():
     program = "import kombu_transport as k; assert k.holds.Hold is k.Hold"
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+
+
+@pytest.mark.parametrize(
+    ("old", "module"),
+    [
+        ("broker.actions.tasks.running.REPLY_S", "broker.actions.tasks.worker_inbox"),
+        ("broker.actions.tasks.schedule.stored.read_description", "broker.client.schedules"),
+        ("broker.client.tasks.erase_messages.own_queues", "broker.client.tasks.surroundings"),
+        ("broker.client.tasks.lookup.started_tasks", "broker.task_model.in_flight"),
+        ("broker.wire.followers.followers_in", "broker.task_model.followers"),
+        ("kombu_transport.options.parse", "kombu_transport.config.options"),
+        (
+            "kombu_transport.outbox.sqlalchemy_table.engine_of",
+            "kombu_transport.outbox.sqlalchemy_engines",
+        ),
+    ],
+)
+def test_moved_name_is_importable_from_its_released_module(old, module):
+    assert imported(old) is getattr(import_module(module), old.rpartition(".")[2])

@@ -9,7 +9,11 @@ import msgspec
 
 from broker.actions.action import Action, Plan, Report
 from broker.actions.fields import ONLY_HTTP, InCommand
-from broker.actions.tasks.worker_inbox import ask_worker, worker_name
+from broker.actions.tasks.worker_inbox import (
+    REPLY_S,  # noqa: F401 (former path)
+    ask_worker,
+    worker_name,
+)
 from broker.errors import NotFound, PreconditionFailed
 from broker.wire import running_tasks as wire
 from broker.wire.access import Role

@@ -13,7 +13,12 @@ from typing import NamedTuple
 from broker.actions.tasks.schedule.views import EntryView
 from broker.client import Client
 from broker.client.schedule_store import ScheduleStore, Stored
-from broker.client.schedules import DOMAIN, Entry, Record
+from broker.client.schedules import (
+    DOMAIN,
+    Entry,
+    Record,
+    read_description,  # noqa: F401 (former path)
+)
 from broker.errors import ConfigError
 from broker.wire.locks import LOCKS_MAX, LockView
 
