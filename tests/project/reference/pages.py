@@ -107,6 +107,24 @@ def _size(count: int) -> str:
     return str(count)
 
 
+UNITS = """
+## Options and units
+Commands exit with code 2 if an option is empty or is repeated with different values, so \
+`--task "$UNSET"` never selects everything. The exceptions are lists such as `--id`, values that \
+can be empty such as `--exchange ''`, and node settings, where the last value applies with a \
+warning.
+
+| Type | Examples | Rejected as ambiguous |
+|---|---|---|
+| duration | `90s`, `30 mins`, `1h30m`, `2w`, `1y` (365 days) | `1M`; `60.000` as milliseconds |
+| size | `10MB` (powers of 1000), `10MiB` or `10Mi` (powers of 1024) | `10M` |
+| rate | `50/s`, `100/H`, `300/15m`, `0.5/s` | `60/M` |
+| boolean | `true`, `yes`, `on`, `1` and their opposites | |
+
+Suggested commands in the output repeat your `--context` or `--url`, with the password masked.
+"""
+
+
 def commands() -> str:
     """Return the commands page, with a table of options for each command."""
     return (
@@ -114,7 +132,7 @@ def commands() -> str:
         "This page has the same content as each command's `--help`. The following options are "
         "shared by many commands. They can also precede the command, as in "
         "`raftmq --context prod queue list`.\n\n"
-        f"{_table('option | meaning', SHARED.items())}"
+        f"{_table('option | meaning', SHARED.items())}{UNITS}"
         + "".join(_command("raftmq", cli, None))
         + "".join(_command("celery -A app raftmq", celery_raftmq, None))
     )
