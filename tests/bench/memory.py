@@ -113,8 +113,11 @@ def measure(minutes: int, folder: Path | None = None, nodes: int = 3) -> MemoryR
                 load.step()
                 time.sleep(max(0.0, due - time.monotonic()))
             readings.append([cluster.reading(node) for node in cluster.nodes])
-            own = ", ".join(f"{each.anonymous:.1f}" for each in readings[-1])
-            print(f"  minute {minute} of {minutes}: {own} MiB", flush=True)
+            own = "; ".join(
+                f"{each.anonymous:.1f} MiB ({each.cached:.1f} log cache), {each.blocks:,} objects"
+                for each in readings[-1]
+            )
+            print(f"  minute {minute} of {minutes}: {own}", flush=True)
         cores = (sum(map(process_cpu_s, pids)) - cpu_s) / (time.monotonic() - began)
         return MemoryRun(readings, load.steps * TASKS, cores)
 
@@ -123,21 +126,20 @@ def block(course: MemoryRun, command: str, machine: str) -> str:
     """Return the method and results as Markdown."""
     readings, minutes = course.readings, len(course.readings) - 1
     most = max(range(len(readings[-1])), key=lambda node: readings[-1][node].anonymous)
-    lines = [["Minute", "Private memory", "Of which log cache", "Of which other", "Mapped files"]]
+    lines = [["Minute", "Private memory", "Mapped files"]]
     for minute in sorted({minutes * row // ROWS for row in range(ROWS + 1)}):
         seen = readings[minute][most]
-        sizes = seen.anonymous, seen.cached, seen.anonymous - seen.cached, seen.mapped
+        sizes = seen.anonymous, seen.mapped
         lines.append([str(minute), *(f"{size:.1f}" for size in sizes)])
     pairs = list(zip(readings[minutes // 2], readings[-1], strict=True))
     grown = ", ".join(f"{last.anonymous - first.anonymous:+.1f}" for first, last in pairs)
-    objects = ", ".join(f"{last.blocks / first.blocks - 1:+.1%}" for first, last in pairs)
     return (
         f"{blocks.measured_with(command, machine)} {DESCRIBED} The cluster with TLS and passwords "
         f"handled {course.tasks:,} tasks using {course.cores:.0%} of a core. The table shows the "
         "largest node, in MiB.\n\n"
         f"{blocks.markdown(lines)}\n\n"
         f"From minute {minutes // 2} to {minutes}, the nodes' private memory changed by {grown} "
-        f"MiB, and their Python object counts by {objects}."
+        "MiB."
     )
 
 

@@ -1,6 +1,8 @@
 """Measures the latency of a confirmed publish and its CPU cost on the client and each node.
 
 python -m tests.bench.price [--rounds 5] [--calls 1500]
+
+Most of the cost is per loop iteration and thread wakeup, so batching removes most of it.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ from __future__ import annotations
 import statistics
 
 from tests.bench import blocks, plots
-from tests.bench.figures import Figures, SteadyLoad
+from tests.bench.figures import FSYNCS, ITERATIONS, Figures, SteadyLoad
 
 CORNER = "Lower is better"
 
@@ -40,19 +40,21 @@ def summary(seen: SteadyLoad) -> str:
     parts = [table(seen.figures(), seen.brokers)]
     if len(seen.brokers) > 1:
         parts.append(ratios(seen))
-    others = f"Other programs used {statistics.median(seen.others):.1f} cores."
+    others = (
+        f"Other programs used {statistics.median(seen.others):.1f} cores. When idle, all brokers "
+        f"and their clients together used {statistics.fmean(seen.background):.0%} of a core."
+    )
     return "\n\n".join([*parts, f"{_samples(seen)} {others}"])
 
 
 def block(seen: SteadyLoad, command: str, machine: str) -> str:
-    """Return the block for the benchmarks page."""
-    method = (
-        f"{blocks.measured_with(command, machine)} {_samples(seen)} When idle, all brokers and "
-        f"their clients together used {statistics.fmean(seen.background):.0%} of a core."
-    )
+    """Return the block for the benchmarks page, which omits the nodes' internal counters."""
+    method = f"{blocks.measured_with(command, machine)} {_samples(seen)}"
     if seen.busy:
         method += " **The machine was busy**, which inflates the latencies."
-    return f"{method}\n\n{table(seen.figures(), seen.brokers)}"
+    internal = (ITERATIONS, FSYNCS)
+    rows = {row: each for row, each in seen.figures().items() if not row.endswith(internal)}
+    return f"{method}\n\n{table(rows, seen.brokers)}"
 
 
 def _samples(seen: SteadyLoad) -> str:

@@ -122,14 +122,17 @@ def test_steady_block_pools_all_tasks_of_all_rounds(tmp_path: Path) -> None:
         "| 20 tasks/s: time to start p50, ms | 5.0 | 6.0 | 3.0 |",
         "| 20 tasks/s: time to start p99, ms | 41.0 | 6.0 | 3.0 |",
         "| 20 tasks/s: server CPU per task, ms | 4.0 | 2.0 | |",
-        "| 20 tasks/s: loop iterations per task | 10.0 | | |",
-        "| 20 tasks/s: fsyncs per task | 6.0 | | |",
         "| idle server CPU, % of a core | 3.0 | 1.5 | |",
     ]
     assert "100 tasks per broker, from 3 alternating rounds of 5 s" in text and "busy" not in text
     seen.steady.others = [1.5] * 3
     write_steady(seen, page)
     assert "machine was busy" in page.read_text()
+
+
+def test_steady_summary_includes_internal_counters() -> None:
+    text = production_report.summary(steady_load())
+    assert "loop iterations per task | 10.0 |" in text and "fsyncs per task | 6.0 |" in text
 
 
 def test_steady_ratios_are_above_one_where_first_broker_is_better() -> None:
@@ -207,8 +210,8 @@ def test_memory_report_shows_largest_node_and_growth_in_second_half_of_run() -> 
         for minute in range(61)
     ]
     text = memory.block(memory.MemoryRun(readings, 1000, 0.2), "", "")
-    assert "| 12 | 62.0 | 10.0 | 52.0 | 20.0 |" in text and "| 60 | 110.0 |" in text
-    assert "minute 30 to 60" in text and "+0.0, +30.0 MiB" in text and "+0.0%, +2.9%" in text
+    assert "| 12 | 62.0 | 20.0 |" in text and "| 60 | 110.0 |" in text
+    assert "minute 30 to 60" in text and "+0.0, +30.0 MiB" in text
 
 
 @pytest.mark.parametrize(
