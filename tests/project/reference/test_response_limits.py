@@ -78,7 +78,7 @@ def names_in(cell: str) -> list[str]:
 
 DOCUMENTED = {
     name: row[1]
-    for row in table_rows("operations/monitoring.md", "## Response limits")
+    for row in table_rows("reference/limits.md", "## Response limits")
     for name in names_in(row[0])
 }
 
