@@ -78,10 +78,8 @@ def request_rebuild(node: ClusterNode) -> None:
     assert done.returncode == 0, done.stderr
 
 
-def wait_rebuilt(
-    cluster: Cluster, node: ClusterNode, incarnation: int = 1, timeout_s: float = READY_S
-) -> None:
-    """Wait until all nodes report three copies of each shard, with `node` in this incarnation."""
+def is_redundant(cluster: Cluster, node: ClusterNode, incarnation: int) -> bool:
+    """Return whether all nodes report three copies of each shard, and this incarnation."""
 
     def is_whole(viewer: ClusterNode) -> bool:
         assert node.running, node.log()[-3000:]
@@ -95,7 +93,16 @@ def wait_rebuilt(
             and (status.failures_tolerated, status.rebuilds, status.forks) == (1, [], {})
         )
 
-    eventually(lambda: all(map(is_whole, cluster.running)), timeout_s, f"{node.id} to be rebuilt")
+    return all(map(is_whole, cluster.running))
+
+
+def wait_rebuilt(
+    cluster: Cluster, node: ClusterNode, incarnation: int = 1, timeout_s: float = READY_S
+) -> None:
+    """Wait until all nodes report three copies of each shard, with `node` in this incarnation."""
+    eventually(
+        lambda: is_redundant(cluster, node, incarnation), timeout_s, f"{node.id} to be rebuilt"
+    )
     eventually(lambda: not (node.data_dir / "replaced").exists(), READY_S, "old data to be deleted")
     assert not [each.id for each in cluster.nodes if "Traceback" in each.log()]
 

@@ -4,18 +4,25 @@ from __future__ import annotations
 
 import os
 import time
+import uuid
 from functools import partial
 from pathlib import Path
 
 from celery import Celery
+from celery.signals import task_postrun
 
-from kombu_transport import Hold, safe_defaults, unique
+from kombu_transport import Hold, resumable, safe_defaults, unique
+from kombu_transport.worker.checkpoints import Cause, Interrupted
+from tests.chaos.combined.resumptions import ITEMS
 from tests.support.celery_app import URL, append
 
 FOLDER, VERSION = "CHAOS_FOLDER", "CHAOS_VERSION"
 QUEUES = MAIN, API = "main", "api"
-RUNS = "runs"
-TASK_S = 0.1
+RUNS, STEPS = "runs", "steps"
+TASK_S, STEP_S = 0.1, 0.2
+HANDED_OVER = "handed-over"
+HANDOVER_S = 2.0
+"""A stopping worker that took longer for its last step may have given up on the checkpoint."""
 
 
 def database_url(folder: Path) -> str:
@@ -28,11 +35,9 @@ def create_app(url: str, folder: Path, version: int) -> Celery:
     safe_defaults(app)
     app.conf.update(
         task_default_queue=MAIN,
-        broker_connection_retry_on_startup=True,
         raftmq_beat={"in_workers": True, "catch_up": 3600},
         raftmq_outbox={"databases": [database_url(folder)]},
     )
-    app.conf.broker_transport_options["unknown_task_wait"] = 3600
     options = {"bind": True, "shared": False}
 
     def work(self, label):
@@ -75,7 +80,37 @@ def create_app(url: str, folder: Path, version: int) -> Celery:
     def periodic(self):
         work(self, self.request.beat_due)
 
+    _add_export(app, folder, work)
     return app
+
+
+def _add_export(app: Celery, folder: Path, work) -> None:
+    """Add a resumable task. Each run records where it starts, its items, and a handover."""
+
+    def record(request, what):
+        request.recorded_s = time.monotonic()
+        append(str(folder / STEPS), request.id, request.attempt, os.getpgrp(), what)
+
+    @resumable(app.task, name="export", bind=True, shared=False)
+    def export(self, label):
+        self.request.attempt, done = uuid.uuid4(), self.progress or []
+        record(self.request, len(done))
+        work(self, label)
+        for item in range(len(done), ITEMS):
+            record(self.request, item)
+            time.sleep(STEP_S)
+            self.checkpoint(done := [*done, label + item])
+        return done
+
+    def record_handover(task, retval, **_):
+        if (
+            isinstance(retval, Interrupted)
+            and retval.args[0] in (Cause.SHUTDOWN, Cause.PAUSED)
+            and time.monotonic() - task.request.recorded_s < HANDOVER_S
+        ):
+            record(task.request, HANDED_OVER)
+
+    task_postrun.connect(record_handover, sender=app.tasks["export"], weak=False)
 
 
 if FOLDER in os.environ:

@@ -1,27 +1,47 @@
-"""Adds rolling deploys, paused tasks and full disks to the usual faults."""
+"""Adds deploys, pauses, interruptions, and full and wiped disks to the usual faults."""
 
 from __future__ import annotations
 
 import random
+import re
 import signal
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
+from typing import TypeVar
 
 from broker.client import Client
 from broker.errors import Unavailable
 from broker.server.resources import DISK_SHARE
+from broker.wire.status import decode_cluster
 from tests.chaos.combined import app
 from tests.chaos.combined.invariants import Pause
 from tests.chaos.faults import Fault, Faults
 from tests.chaos.small_disk import DISK_BYTES, SmallDisk
 from tests.chaos.tasks.run import Workers
-from tests.support.celery_worker import Worker
-from tests.support.cluster import eventually
+from tests.end_to_end.rebuilds import is_redundant, wipe
+from tests.support.celery_worker import Worker, lines_of
+from tests.support.cluster import ClusterError, ClusterNode, eventually
+from tests.support.link import Link
 
 DEPLOY_EVERY_S = 25.0
 FULL_S = (3.0, 8.0)
 OUTAGE_S_MAX = 120.0
+INTERRUPTIONS_S = (1, 2, 4, 7, 7, 12, 20, 60)
+"""On both sides of the grace period and the reconnection timeout."""
+RESET_S = (0.2, 8.0)
+EXPORT_WAIT_S = 5.0
+PAUSED = ("plain", "limited", "render", "retrying", "body", "held", "early", "export")
+ALWAYS_REPORTED = STALLS, RESETS, OUTAGES, WIPES, FULL_DISKS, FULL_CLUSTERS = (
+    "network interruptions",
+    "all connections reset",
+    "cluster outages",
+    "disks wiped",
+    "disks filled up",
+    "all disks nearly full",
+)
+_T = TypeVar("_T")
 
 
 class DeployedWorkers(Workers):
@@ -53,6 +73,11 @@ class DeployedWorkers(Workers):
             worker.process.terminate()
         self.replace_dead()
 
+    def denied_checkpoints(self) -> set[str]:
+        """Return the IDs of the tasks that warned of a full cluster."""
+        warning = re.compile(r"export\[(\S+)\] continues without storing its checkpoints")
+        return {id for each in self.all for id in warning.findall(each.log())}
+
     def unexpected_exits(self) -> list[str]:
         return [
             f"worker {each.name} exited with code {code}"
@@ -64,35 +89,122 @@ class DeployedWorkers(Workers):
         ]
 
 
-class DiskFaults(Faults):
-    """A fault injector that also fills the nodes' disks, if it could mount them."""
+class CombinedFaults(Faults):
+    """A fault injector that also interrupts clients, wipes disks, and fills them if mounted."""
 
-    disks: list[SmallDisk]
+    def __init__(self, *args, disks: list[SmallDisk], links: list[Link], longest_s: float) -> None:
+        """`longest_s` limits an interruption, so that a short run has time for other faults."""
+        super().__init__(*args)
+        self._disks, self._links, self._longest_s = disks, links, longest_s
+        self.violations: list[str] = []
+        self.counts.update(dict.fromkeys(ALWAYS_REPORTED, 0))
 
     def _of_nodes(self) -> list[Fault]:
-        of_disks = [self._fill_one_disk, self._fill_reserves] if self.disks[0].mounted else []
-        return [*dict.fromkeys(super()._of_nodes()), *of_disks]
+        of_disks = [self._fill_one_disk, self._fill_reserves] if self._disks[0].mounted else []
+        interruptions = [self._stall_network, self._reset_connections, self._take_cluster_down]
+        usual = dict.fromkeys(super()._of_nodes())
+        crashes = [self._kill_exporting_worker] * 4
+        return [*usual, *crashes, *interruptions, self._wipe_disk, *of_disks]
+
+    def _kill_exporting_worker(self) -> None:
+        """Kill the next worker that records a step, because random kills rarely hit an export."""
+        path = self._cluster.directory / app.STEPS
+        known = len(lines_of(path))
+        steps = eventually(lambda: self._poll() or lines_of(path)[known:], EXPORT_WAIT_S, "a step")
+        for worker in self._clients():
+            if str(worker.pid) in steps[-1]:
+                worker.kill()
+                self.counts["workers killed"] += 1
+
+    def _stall_network(self) -> None:
+        """Hold back the traffic of all workers and the producer, in one direction or both."""
+        spared = self._random.choice(({}, {}, {"requests": False}, {"responses": False}))
+        for link in self._links:
+            link.stall(**spared)
+        self.counts[STALLS] += 1
+        self._pass_interruption()
+        for link in self._links:
+            link.restore()
+
+    def _reset_connections(self) -> None:
+        for link in self._links:
+            link.cut()
+        self.counts[RESETS] += 1
+        self._pass(RESET_S)
+        for link in self._links:
+            link.restore()
+
+    def _take_cluster_down(self) -> None:
+        cluster = self._cluster
+        shut_down = partial(cluster.terminate, timeout_s=OUTAGE_S_MAX)
+        stop, start = self._random.choice(
+            ((cluster.pause, cluster.resume), (shut_down, cluster.restart))
+        )
+        for node in cluster.nodes:
+            stop(node)
+        self.counts[OUTAGES] += 1
+        self._pass_interruption()
+        for node in cluster.nodes:
+            start(node)
+        self._await_ready()
+
+    def _pass_interruption(self) -> None:
+        seconds = min(self._random.choice(INTERRUPTIONS_S), self._longest_s)
+        self._pass((seconds, seconds))
+
+    def _wipe_disk(self) -> None:
+        """Wipe one node of a healthy cluster, which is all that the guarantees cover."""
+        node = self._random.choice(self._cluster.nodes)
+        incarnation = self._await_redundancy(node, "full redundancy before a wipe")
+        wipe(self._cluster, node)
+        self.counts[WIPES] += 1
+        self._expect(
+            lambda: is_redundant(self._cluster, node, incarnation + 1), f"{node.id} to be rebuilt"
+        )
 
     def _fill_one_disk(self) -> None:
-        node, disk = self._random.choice([*zip(self._cluster.nodes, self.disks, strict=True)])
-        disk.fill()
-        self.counts["disks filled up"] += 1
-        self._pass(FULL_S)
-        self._cluster.kill(node)  # it may have stopped, or be about to
-        disk.free()
-        self._cluster.restart(node)
-        self._await_ready()
+        node, disk = self._random.choice([*zip(self._cluster.nodes, self._disks, strict=True)])
+        self._await_redundancy(node, "full redundancy before a full disk")
+        disk.fill(leaving=self._random.choice((0, DISK_BYTES // DISK_SHARE)))
+        self.counts[FULL_DISKS] += 1
+        try:
+            self._expect(lambda: node.http("/ready")[0] != 200, f"{node.id} to stand aside")
+            self._pass(FULL_S)
+        finally:
+            disk.free()
+        self._await_redundancy(node, f"{node.id} to resume after a full disk")
+
+    def _await_redundancy(self, node: ClusterNode, what: str) -> int:
+        """Wait until each shard has all its copies, and return the node's incarnation."""
+
+        def confirmed() -> list[int]:
+            code, body = node.http("/cluster/members")
+            return [
+                each.incarnation
+                for each in (decode_cluster(body).nodes if code == 200 else ())
+                if each.node == node.id and is_redundant(self._cluster, node, each.incarnation)
+            ]
+
+        return self._expect(confirmed, what)[0]
+
+    def _expect(self, condition: Callable[[], _T], what: str) -> _T:
+        """Wait for what the cluster must do by itself. A timeout ends the fault as a violation."""
+        try:
+            return eventually(lambda: self._poll() or condition(), OUTAGE_S_MAX, what)
+        except ClusterError as error:
+            self.violations.append(str(error))
+            raise
 
     def _fill_reserves(self) -> None:
         """Make all nodes reject new tasks, and kill a leader in that state."""
-        for disk in self.disks:
+        for disk in self._disks:
             disk.fill(leaving=int(0.7 * DISK_BYTES / DISK_SHARE))
-        self.counts["all disks nearly full"] += 1
+        self.counts[FULL_CLUSTERS] += 1
         try:
             self._pass(FULL_S)
             self._kill_leader()
         finally:
-            for disk in self.disks:
+            for disk in self._disks:
                 disk.free()
 
 
@@ -100,7 +212,7 @@ def pause_tasks(url: str, seed: int, stopping: threading.Event) -> list[Pause]:
     """Pause and resume random tasks until `stopping` is set, and return the pauses."""
     source, pauses = random.Random(seed), []
     while not stopping.wait(source.uniform(1, 5)):
-        task = source.choice(("plain", "limited", "render", "retrying", "body", "held", "early"))
+        task = source.choice(PAUSED)
         _call_until_confirmed(url, Client.pause_task, task)
         confirmed_s = time.time()
         stopping.wait(source.uniform(2, 12))

@@ -10,6 +10,8 @@ from enum import Enum
 from itertools import pairwise
 from typing import Any, NamedTuple
 
+from tests.chaos.combined.resumptions import ITEMS
+
 RATE = 3
 """Starts per second and tenant that the queue of the task `limited` allows."""
 PERIOD_S = 2
@@ -64,17 +66,20 @@ def violations(
         by_call[run.task, run.label].append(run)
     found = [*_check_rate(calls, by_call), *_check_schedule(runs)]
     for call in calls:
-        faults = [*_check_runs(call, by_call[call.task, str(call.label)], pauses)]
+        rows = history.get(call.id, [])
+        faults = [*_check_runs(call, by_call[call.task, str(call.label)], pauses, rows)]
         if call.outcome is Outcome.CONFIRMED:
-            faults += _check_final_state(call, by_call, history.get(call.id, []))
+            faults += _check_final_state(call, by_call, rows)
         found += [f"{call} {fault}" for fault in faults]
     return found
 
 
-def _check_runs(call: Call, runs: list[Run], pauses: list[Pause]) -> Iterator[str]:
+def _check_runs(call: Call, runs: list[Run], pauses: list[Pause], rows: list[str]) -> Iterator[str]:
     if runs and call.outcome is Outcome.REJECTED:
         yield f"ran although it was {call.outcome.value}"
-    if call.task not in SENT_BY_WORKERS and sum(not run.redelivered for run in runs) > 1:
+    # A run that stops at a checkpoint does not count as a delivery.
+    first_deliveries = sum(not run.redelivered for run in runs) - rows.count("interrupted")
+    if call.task not in SENT_BY_WORKERS and first_deliveries > 1:
         yield "was queued twice"
     for task, confirmed_s, resuming_s in pauses:
         is_affected = task == call.task and call.sent_s > confirmed_s
@@ -102,6 +107,8 @@ def _is_valid_result(call: Call, result: Any, by_call: dict) -> bool:
         return bool(by_call["render", str(result)]) and result >= call.label
     if not by_call[call.task, str(call.label)]:
         return False
+    if call.task == "export":
+        return result == [call.label + item for item in range(ITEMS)]
     if call.parts:
         return len(result) == len(call.parts) and all(
             _is_valid_result(part, value, by_call)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import random
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from celery import Celery, states
@@ -18,20 +18,23 @@ from broker.client import Client
 from kombu_transport import schedules
 from kombu_transport.outbox import outbox_table
 from kombu_transport.runtime.locks import get_app_link
-from tests.chaos.combined.app import API, QUEUES, RUNS, create_app, database_url
-from tests.chaos.combined.faults import DeployedWorkers, DiskFaults, pause_tasks
+from tests.chaos.combined import resumptions
+from tests.chaos.combined.app import API, HANDED_OVER, QUEUES, RUNS, STEPS, create_app, database_url
+from tests.chaos.combined.faults import CombinedFaults, DeployedWorkers, pause_tasks
 from tests.chaos.combined.invariants import PERIOD_S, RATE, Call, Outcome, Run, violations
 from tests.chaos.combined.producer import Producer
 from tests.chaos.log import now_ms
 from tests.chaos.report import counts
 from tests.chaos.small_disk import SmallDisk
 from tests.chaos.tasks.run import states_in_history
+from tests.kombu_transport.interruptions.site import PROXY_HOST
 from tests.support.celery_worker import lines_of
 from tests.support.cluster import Cluster, ClusterError, eventually
 from tests.support.entry_points import entry_points_installed
+from tests.support.link import Link
 
 DRAIN_S = 150.0
-"""Time allowed for each step of draining, which includes the rate-limited backlog."""
+"""Time allowed for each step of draining. The run's duration is added for its backlog."""
 LIMITS = {"rate-per-key": f"{RATE}/s", "running-per-key": 2, "rate-margin": 30_000}
 """The margin covers a worker that is suspended between starting a task and recording the time."""
 
@@ -45,12 +48,14 @@ class CombinedReport:
     outcomes: Counter[str]
     runs: Counter[str]
     violations: list[str]
+    resumable: Counter[str] = field(default_factory=Counter)
 
     def lines(self) -> list[str]:
         return [
             f"{self.seconds:.0f} s of faults: {counts(self.faults)}",
             f"  calls       {counts(self.outcomes)}",
             f"  runs        {counts(self.runs)}",
+            *([f"  resumable   {counts(self.resumable)}"] if self.resumable else []),
             f"  violations  {len(self.violations)}",
             *[f"    {violation}" for violation in self.violations[:50]],
         ]
@@ -63,19 +68,29 @@ def run(
     directory.mkdir(parents=True, exist_ok=True)
     source = random.Random(seed)
     with ExitStack() as stack:
-        cluster = Cluster(directory, nodes, settings={"RAFTMQ_REPLAY_COMMANDS_MAX": "2000"})
+        settings = {"RAFTMQ_REPLAY_COMMANDS_MAX": "2000", "RAFTMQ_ADVERTISE_HOST": PROXY_HOST}
+        cluster = Cluster(directory, nodes, settings=settings)
         disks = [SmallDisk(node.directory / "disk", stack) for node in cluster.nodes]
         for node in cluster.nodes:
             node.data_dir = node.directory / "disk" / "data"
         stack.enter_context(cluster).wait_ready()
-        app, engine = _set_up(cluster.url, directory, stack)
-        workers = DeployedWorkers(cluster.url, directory, source)
+        links = [stack.enter_context(Link(n.address, PROXY_HOST, n.port)) for n in cluster.nodes]
+        url = f"raftmq://{','.join(link.address for link in links)}//"
+        app, engine = _set_up(url, directory, stack)
+        workers = DeployedWorkers(url, directory, source)
         stack.callback(workers.end)
         shards = list(range(cluster.shards))
-        faults = DiskFaults(
-            cluster, shards, "workers", workers.killable, source, workers.deploy_periodically
+        faults = CombinedFaults(
+            cluster,
+            shards,
+            "workers",
+            workers.killable,
+            source,
+            workers.deploy_periodically,
+            disks=disks,
+            links=links,
+            longest_s=seconds / 5,
         )
-        faults.disks = disks
         producer = Producer(app, engine, lambda: workers.version, seed)
         with ThreadPoolExecutor(2) as threads:
             sending = threads.submit(producer.run, per_s)
@@ -87,15 +102,20 @@ def run(
         sending.result()
         pauses, calls = pausing.result(), producer.calls
         cluster.wait_ready(DRAIN_S)
-        found = _drain(cluster, app, engine, workers, calls) + workers.unexpected_exits()
+        found = faults.violations + _drain(cluster, app, engine, workers, calls, DRAIN_S + seconds)
+        found += workers.unexpected_exits()
         found += [f"node {n.id} crashed" for n in cluster.nodes if "internal error" in n.log()]
         runs = _read_runs(directory)
         with Client(cluster.url) as client:
             found += violations(calls, runs, pauses, states_in_history(client))
+    attempts, unsaved = _read_attempts(directory), workers.denied_checkpoints()
+    exported = {call.id for call in calls if call.task == "export" and call.result}
+    found += resumptions.violations(attempts, exported, unsaved)
     faults.counts.update({"rolling deploys": workers.version, "tasks paused": len(pauses)})
     outcomes = Counter(call.outcome.value for call in calls)
     by_task = Counter(each.task.rstrip("0123456789") for each in runs)
-    return CombinedReport(seconds, faults.counts, outcomes, by_task, found)
+    resumable = resumptions.summarize(attempts, unsaved)
+    return CombinedReport(seconds, faults.counts, outcomes, by_task, found, resumable)
 
 
 def _set_up(url: str, directory: Path, stack: ExitStack) -> tuple[Celery, Engine]:
@@ -117,15 +137,32 @@ def _read_runs(directory: Path) -> list[Run]:
     return [Run(*names, redelivered == "True", float(at)) for *names, redelivered, at in lines]
 
 
+def _read_attempts(directory: Path) -> list[resumptions.Attempt]:
+    records = defaultdict(list)
+    for id, attempt, _, what in lines_of(directory / STEPS):
+        records[id, attempt].append(what)
+    return [
+        resumptions.Attempt(
+            id, int(start), [int(each) for each in rest if each != HANDED_OVER], HANDED_OVER in rest
+        )
+        for (id, _), (start, *rest) in records.items()
+    ]
+
+
 def _drain(
-    cluster: Cluster, app: Celery, engine: Engine, workers: DeployedWorkers, calls: list[Call]
+    cluster: Cluster,
+    app: Celery,
+    engine: Engine,
+    workers: DeployedWorkers,
+    calls: list[Call],
+    timeout_s: float,
 ) -> list[str]:
     """Wait for all work to finish, record the results in `calls`, and return what remains."""
     remaining, since = [], time.time()
 
     def wait_for(condition: Callable[[], bool], what: str) -> None:
         with suppress(ClusterError):
-            eventually(lambda: workers.continue_deploy() or condition(), DRAIN_S, what)
+            eventually(lambda: workers.continue_deploy() or condition(), timeout_s, what)
             return
         remaining.append(f"timed out waiting for {what}")
 

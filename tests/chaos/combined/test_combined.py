@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from random import Random
+
 import pytest
 
+from tests.chaos.combined import resumptions
+from tests.chaos.combined.faults import CombinedFaults
 from tests.chaos.combined.invariants import Call, Outcome, Pause, Run, violations
 from tests.chaos.combined.run import run
+from tests.support.cluster import Cluster, ClusterError
 
 
 @pytest.mark.long
@@ -13,7 +18,7 @@ from tests.chaos.combined.run import run
 def test_features_keep_their_promises_together_under_faults(tmp_path) -> None:
     report = run(tmp_path, seconds=90, per_s=8, seed=1)
     assert report.violations == []
-    assert len(report.runs) == 12, "every task has run"
+    assert len(report.runs) == 13, "every task has run"
     assert report.faults["rolling deploys"] and report.faults["tasks paused"]
 
 
@@ -48,6 +53,8 @@ LIMITED = [call("limited", n, n) for n in range(4)]
         ([call("render", 4, 1)], [ran("render", 1)], "wrong result"),
         ([call("body", 2, [1], parts=[call()])], [ran(), ran("body", 2)], None),
         ([call("body", 2, [3], parts=[call()])], [ran(), ran("body", 2)], "wrong result"),
+        ([call("export", 5, [*range(5, 17)])], [ran("export", 5)], None),
+        ([call("export", 5, [*range(6, 17)])], [ran("export", 5)], "wrong result"),
         (LIMITED, [ran("limited", n, at=n * 0.34) for n in range(4)], None),
         (LIMITED, [ran("limited", n, at=n * 0.33) for n in range(4)], "exceeded its rate"),
         ([], [due(0, "a"), due(0, "a"), due(2, "b")], None),
@@ -65,3 +72,49 @@ def test_history_needs_one_final_row(rows) -> None:
     assert violations([call()], [ran()], [], {"id": rows}) == [
         f"plain 1 (id) has the history {rows}"
     ]
+
+
+def test_each_interruption_allows_one_more_run_that_is_not_redelivered() -> None:
+    calls, history = [call("export", 0, [*range(12)])], {"id": ["interrupted", "success"]}
+    assert violations(calls, [ran("export", 0)] * 2, [], history) == []
+    assert violations(calls, [ran("export", 0)] * 3, [], history) == [
+        "export 0 (id) was queued twice"
+    ]
+
+
+def attempt(start, end=resumptions.ITEMS, *, handed_over=False) -> resumptions.Attempt:
+    return resumptions.Attempt("id", start, [*range(start, end)], handed_over)
+
+
+@pytest.mark.parametrize(
+    ("attempts", "unsaved", "expected"),
+    [
+        ([attempt(0, 5), attempt(4)], set(), None),
+        ([attempt(0, 5), attempt(3)], set(), "repeated 2 items after 1 crashes"),
+        ([attempt(0, 5, handed_over=True), attempt(5)], set(), None),
+        ([attempt(0, 5, handed_over=True), attempt(4)], set(), "repeated 1 items after 0 crashes"),
+        ([attempt(0), attempt(0)], {"other"}, "repeated 12 items"),
+        ([attempt(0, 5), attempt(0)], {"id"}, None),
+        ([attempt(0, 5), attempt(6)], {"id"}, "skipped the items [5]"),
+        ([], set(), "skipped"),
+    ],
+)
+def test_resumable_task_skips_nothing_and_repeats_one_item_per_crash(attempts, unsaved, expected):
+    found = [*resumptions.violations(attempts, {"id"}, unsaved)]
+    assert [expected in each for each in found] == [True] if expected else not found
+
+
+def test_only_runs_that_load_a_checkpoint_count_as_resumptions() -> None:
+    attempts = [attempt(0, 1), attempt(0, 5, handed_over=True), attempt(5)]
+    counted = +resumptions.summarize(attempts, set())
+    assert counted == {"tasks": 1, "resumptions": 1, "handovers": 1, "repeated items": 1}
+
+
+def test_node_that_does_not_recover_is_a_violation(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("tests.chaos.combined.faults.OUTAGE_S_MAX", 0)
+    stopped = Cluster(tmp_path)
+    faults = CombinedFaults(stopped, [], "", list, Random(1), list, disks=[], links=[], longest_s=0)
+    with pytest.raises(ClusterError):
+        faults._wipe_disk()
+    assert ["full redundancy" in each for each in faults.violations] == [True]
+    assert faults.counts["disks wiped"] == 0

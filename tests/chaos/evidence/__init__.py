@@ -1,6 +1,6 @@
 """Fault injection runs and their report (`make evidence`).
 
 tasks.py      runs Celery tasks while nodes, workers, connections and disks fail
-kinds.py      the workloads: these tasks, those of `tests.chaos`, and the simulation
+workloads.py  the workloads: these tasks, those of `tests.chaos`, and the simulation
 page.py       generates docs/internals/fault-injection.md and a sample history
 """

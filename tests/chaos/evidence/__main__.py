@@ -6,22 +6,19 @@ The exit code is 1 if there was a violation. The logs of such a run are kept.
 from __future__ import annotations
 
 import argparse
-import math
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.chaos.evidence.page import DEFAULT_PATH, write
 from tests.chaos.evidence.runner import run_in_process
-from tests.chaos.evidence.workloads import WORKLOADS, Results
+from tests.chaos.evidence.workloads import WORKLOADS, Results, plan_rounds
 
-MINUTES = 8.0
-RUN_S_MAX = 120.0
-"""Maximum duration of one workload per round. Longer histories take much longer to check."""
+MINUTES = 16.0
 
 
 def main() -> int:
-    """Run all workloads once per seed, and write the page after each such round."""
+    """Run one round of workloads per seed, and write the page after each round."""
     parser = argparse.ArgumentParser(prog="python -m tests.chaos.evidence", description=__doc__)
     parser.add_argument("--hours", type=float, default=0.0, help="total duration of real faults")
     parser.add_argument(
@@ -33,21 +30,18 @@ def main() -> int:
     parser.add_argument("--histories", type=Path, help="directory for the histories of all keys")
     given = parser.parse_args()
     total_s = 60 * (60 * given.hours + given.minutes or MINUTES)
-    workload_s = total_s / len(WORKLOADS.keys() - {"simulation"})
-    seeds = range(given.seed, given.seed + math.ceil(workload_s / RUN_S_MAX))
-    run_s = workload_s / len(seeds)
     totals = {name: Results() for name in WORKLOADS}
     jobs = ThreadPoolExecutor(given.jobs)
     rounds = {
-        seed: {name: jobs.submit(run_in_process, name, run_s, seed) for name in WORKLOADS}
-        for seed in seeds
+        seed: {name: jobs.submit(run_in_process, name, run_s, seed) for name, run_s in runs.items()}
+        for seed, runs in enumerate(plan_rounds(total_s), given.seed)
     }
     try:
         for seed, runs in rounds.items():
             for name, run in runs.items():
                 totals[name].add(run.result())
             write(given.page, totals)
-            if given.histories:
+            if given.histories and "cache" in runs:
                 _keep(given.histories, runs["cache"].result(), seed)
     except KeyboardInterrupt:
         pass  # the page already has the completed rounds

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import os
-from collections import Counter
 from itertools import groupby
 from pathlib import Path
 from textwrap import shorten
 
 from broker.version import NUMBER
-from tests.chaos.evidence.workloads import Results
+from tests.chaos.evidence.workloads import FEATURES, Results
 from tests.support.cluster import ROOT
 
 DEFAULT_PATH = ROOT / "docs" / "internals" / "fault-injection.md"
@@ -38,21 +37,21 @@ def write(path: Path, found: dict[str, Results]) -> None:
 
 def page(found: dict[str, Results], operations: int, history_link: str = HISTORY) -> str:
     """Return the text of the page. `operations` is the number of calls in the sample history."""
-    real = [each for name, each in found.items() if name != "simulation"]
+    real = Results()
+    for name, each in found.items():
+        if name != "simulation":
+            real.add(each)
     simulated = found["simulation"]
     violations = sum(len(each.violations) for each in found.values())
     return PAGE.format(
         version=NUMBER.removesuffix(".dev"),
-        seconds=duration(sum(each.seconds for each in real)),
+        seconds=duration(real.seconds),
         violations=f"{violations or 'no'} violation{'' if violations == 1 else 's'}",
         kinds="\n".join(_row(name, each) for name, each in found.items()),
         remarks=_remarks(found),
-        faults="\n".join(
-            f"| {fault} | {times:,} |"
-            for fault, times in sum((each.faults for each in real), Counter()).most_common()
-        ),
+        faults="\n".join(f"| {fault} | {times:,} |" for fault, times in real.faults.most_common()),
         simulated=f"{simulated.faults.total():,}",
-        real_seeds=_seeds(found["cache"].seeds),
+        real_seeds=_seeds(list(set(real.seeds))),
         simulated_seeds=_seeds(simulated.seeds),
         example=f"{simulated.seeds[0]} --level cluster",
         history=HISTORY,
@@ -76,10 +75,14 @@ def _row(name: str, found: Results) -> str:
 
 
 def _remarks(found: dict[str, Results]) -> str:
-    tasks, locks = found["Celery tasks"], found["locks"]
+    tasks, locks, resumable = found["Celery tasks"], found["locks"], found[FEATURES].resumable
     text = (
-        f"Tasks that were redelivered and ran again: {tasks.repeated:,}. "
-        f"Calls to `delay()` that raised an error: {tasks.unconfirmed:,}."
+        f"In the first workload, {tasks.repeated:,} tasks were redelivered and ran again, "
+        f"and {tasks.unconfirmed:,} calls to `delay()` raised an error. "
+        f"In the Celery features, {resumable['tasks']:,} resumable tasks continued from a "
+        f"checkpoint {resumable['resumptions']:,} times and repeated "
+        f"{resumable['repeated items']:,} items. A full cluster rejected checkpoints of "
+        f"{resumable['denied a checkpoint']:,} of these tasks."
     )
     if locks.undecided:
         text += f" Locks whose linearizability check was inconclusive: {locks.undecided:,}."

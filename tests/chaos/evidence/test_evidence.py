@@ -10,7 +10,7 @@ import pytest
 from tests.chaos.evidence.page import duration, page
 from tests.chaos.evidence.runner import run_workload
 from tests.chaos.evidence.tasks import check_deliveries, run
-from tests.chaos.evidence.workloads import WORKLOADS, Results, histories
+from tests.chaos.evidence.workloads import WORKLOADS, Results, histories, plan_rounds
 from tests.chaos.histories.calls import Call, CallType
 
 
@@ -35,6 +35,9 @@ def found(**changes: list[str]) -> dict[str, Results]:
     kinds = {
         "Celery tasks": Results(120, 900, repeated=3, faults=Counter({"nodes killed": 2})),
         "Celery results": Results(120, 45),
+        "Celery features": Results(
+            faults=Counter({"disks wiped": 0}), resumable=Counter(tasks=9, resumptions=4)
+        ),
         "locks": Results(120, 1234, faults=Counter({"nodes killed": 1})),
         "cache": Results(120, 567, seeds=[1, 2, 3, 7]),
         "simulation": Results(7200, 89, faults=Counter({"slow_disk": 5}), seeds=[8, 9]),
@@ -50,9 +53,16 @@ def test_report_sums_workload_results() -> None:
     assert "| locks | 2 minutes | 1,234 calls | 0 |" in text
     assert "| simulation | 2.0 hours (simulated) | 89 calls | 0 |" in text
     assert "| nodes killed | 3 |" in text
+    assert "| disks wiped | 0 |" in text
+    assert "9 resumable tasks continued from a checkpoint 4 times" in text
     assert "It injected 5 faults" in text
     assert "The real processes used seeds 1-3, 7." in text
     assert "The simulation used seeds 8-9 at every level." in text
+
+
+def test_combined_workload_gets_three_quarters_of_the_time() -> None:
+    combined = {"Celery features": 300}
+    assert plan_rounds(80 * 60) == [dict.fromkeys(WORKLOADS, 100) | combined] * 3 + [combined] * 9
 
 
 def test_report_lists_violations() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -29,6 +30,7 @@ class Results:
     repeated: int = 0  #: tasks that ran again, marked as redelivered
     undecided: int = 0  #: locks whose linearizability check was inconclusive
     faults: Counter[str] = field(default_factory=Counter)
+    resumable: Counter[str] = field(default_factory=Counter)  #: see `resumptions.summarize`
     violations: list[str] = field(default_factory=list)
     seeds: list[int] = field(default_factory=list)
     histories: dict[str, str] = field(default_factory=dict)  #: of the last run, by key
@@ -40,7 +42,8 @@ class Results:
         self.unconfirmed += other.unconfirmed
         self.repeated += other.repeated
         self.undecided += other.undecided
-        self.faults += other.faults
+        self.faults.update(other.faults)  # unlike +=, this keeps the faults that never occurred
+        self.resumable.update(other.resumable)
         self.violations += other.violations
         self.seeds += other.seeds
         self.histories = other.histories or self.histories
@@ -50,7 +53,15 @@ SIMULATION_SEED_OFFSET = 100_000
 """Keeps the simulated seeds apart from those of `make sim`."""
 
 TASKS_PER_S = 4.0
-"""Publish rate of the results workload. Each task takes a second, and workers are often down."""
+"""Publish rate of the results and features workloads. It is low because workers are often down."""
+
+FEATURES = "Celery features"
+FEATURES_SHARE = 0.75
+"""The combined workload's share of the time. The other real workloads split the rest."""
+FEATURES_RUN_S_MAX = 300.0
+"""Long enough for every kind of fault, including an interruption of a minute."""
+RUN_S_MAX = 120.0
+"""Maximum duration of any other run. Longer histories take much longer to check."""
 
 Workload = Callable[[Path, float, int], Results]
 """A workload, called with the log directory, the duration in seconds and the seed."""
@@ -83,12 +94,13 @@ def results(directory: Path, seconds: float, seed: int) -> Results:
 
 
 def features(directory: Path, seconds: float, seed: int) -> Results:
-    """Check all task features together under faults, deploys and full disks."""
+    """Check all task features together under faults, deploys, interruptions and lost disks."""
     nodes = 3 if seed % 2 else 5  # with five, each shard is on only some of the nodes
-    report = run_combined(directory, seconds=seconds, per_s=2 * TASKS_PER_S, seed=seed, nodes=nodes)
+    report = run_combined(directory, seconds=seconds, per_s=TASKS_PER_S, seed=seed, nodes=nodes)
     return Results(
         seconds,
         report.outcomes.total(),
+        resumable=report.resumable,
         faults=report.faults,
         violations=report.violations,
         seeds=[seed],
@@ -157,8 +169,20 @@ def simulation(directory: Path, seconds: float, seed: int) -> Results:
 WORKLOADS: dict[str, Workload] = {
     "Celery tasks": tasks,
     "Celery results": results,
-    "Celery features": features,
+    FEATURES: features,
     "locks": locks,
     "cache": cache,
     "simulation": simulation,
 }
+
+
+def plan_rounds(total_s: float) -> list[dict[str, float]]:
+    """Divide the time into rounds, each of which maps its workloads to their durations."""
+    other_s = total_s * (1 - FEATURES_SHARE) / len(WORKLOADS.keys() - {FEATURES, "simulation"})
+    budgets = dict.fromkeys(WORKLOADS, (other_s, RUN_S_MAX))
+    budgets[FEATURES] = total_s * FEATURES_SHARE, FEATURES_RUN_S_MAX
+    rounds: dict[int, dict[str, float]] = {}
+    for name, (seconds, longest_s) in budgets.items():
+        for number in range(count := math.ceil(seconds / longest_s)):
+            rounds.setdefault(number, {})[name] = seconds / count
+    return list(rounds.values())
