@@ -19,12 +19,13 @@ help:
 	@echo "make check             formatting, lint, types, import rules and make test"
 	@echo "make format            format the code"
 	@echo "make docs              generate docs/reference from the help texts in the code"
+	@echo "make site              build the documentation site, with search, in build/site"
 	@echo "make help-all          list the other targets"
 
 help-all: help
 	@echo
 	@echo "More tests (docs/internals/testing.md):"
-	@echo "make test-page         the dashboard in Chromium, against real nodes"
+	@echo "make test-page         the dashboard and the documentation site in Chromium"
 	@echo "make test-lowest       the lowest versions that setup.cfg allows"
 	@echo "make test-long         the tests that take minutes each"
 	@echo "make test-containers   a cluster in containers; needs a container engine"
@@ -55,6 +56,7 @@ help-all: help
 # Each stamp file stands for a set of packages, and is rebuilt when the dependencies change.
 PRODUCT := $(VENV)/.installed-product
 TEST_TOOLS := $(VENV)/.installed-test
+DOCS_TOOLS := $(VENV)/.installed-docs
 DEV_TOOLS := $(VENV)/.installed
 METADATA := setup.cfg setup.py pyproject.toml
 PIP := -m pip install --quiet --disable-pip-version-check
@@ -81,9 +83,13 @@ $(TEST_TOOLS): $(METADATA)
 	done
 	@touch $(PRODUCT) $@
 
+$(DOCS_TOOLS): $(METADATA)
+	$(call install,.[docs])
+	@touch $(PRODUCT) $@
+
 $(DEV_TOOLS): $(TEST_TOOLS)
 	$(call install,.[dev])
-	@touch $@
+	@touch $(DOCS_TOOLS) $@
 
 .PHONY: venv demo
 venv: $(DEV_TOOLS)
@@ -93,7 +99,7 @@ demo: $(PRODUCT)
 
 # --- Static checks -------------------------------------------------------------------------------
 
-.PHONY: check lint types imports format docs
+.PHONY: check lint types imports format docs site
 check: lint types imports test
 
 lint: $(DEV_TOOLS)
@@ -103,6 +109,7 @@ lint: $(DEV_TOOLS)
 types: $(DEV_TOOLS)
 	$(BIN)/mypy
 	$(BIN)/mypy deploy/chart/upgrade_hook.py
+	$(BIN)/mypy --package tests.project.site
 
 imports: $(DEV_TOOLS)
 	$(BIN)/lint-imports --config setup.cfg
@@ -113,6 +120,10 @@ format: $(DEV_TOOLS)
 
 docs: $(DEV_TOOLS)
 	$(BIN)/python -m tests.project.reference
+
+site: $(DOCS_TOOLS)
+	$(BIN)/python -m tests.project.site
+	@echo "Open build/site/index.html in a browser."
 
 # --- Tests ---------------------------------------------------------------------------------------
 
@@ -155,7 +166,7 @@ test-lowest: $(TEST_TOOLS)
 
 # Needs Chromium (Debian package `chromium`). If it is not on the path, set CHROMIUM.
 # PICTURES=FOLDER saves screenshots, including the page.png of the README.
-test-page: $(DEV_TOOLS)
+test-page: $(DEV_TOOLS) $(if $(TESTS),,site)
 	PICTURES="$(abspath $(PICTURES))" $(BIN)/python $(PYTEST) $(or $(TESTS),tests/browser)
 
 test-long: $(DEV_TOOLS)
