@@ -109,7 +109,6 @@ lint: $(DEV_TOOLS)
 types: $(DEV_TOOLS)
 	$(BIN)/mypy
 	$(BIN)/mypy deploy/chart/upgrade_hook.py
-	$(BIN)/mypy --package tests.project.site
 
 imports: $(DEV_TOOLS)
 	$(BIN)/lint-imports --config setup.cfg
