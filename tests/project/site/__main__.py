@@ -25,7 +25,8 @@ def main() -> int:
             Path(sources, name).parent.mkdir(parents=True, exist_ok=True)
             Path(sources, name).write_bytes(content)
         folders = [f"--conf-dir={Path(__file__).parent}", f"--doctree-dir={sources}/.doctrees"]
-        return build_main(["--quiet", "--fail-on-warning", *folders, sources, str(SITE)])
+        status: int = build_main(["--quiet", "--fail-on-warning", *folders, sources, str(SITE)])
+    return status
 
 
 if __name__ == "__main__":
