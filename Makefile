@@ -266,7 +266,7 @@ VENDOR := broker/page/vendor
 release:
 	$(PYTHON) deploy/release.py $(if $(HOME_PAGE),--home-page $(HOME_PAGE))
 
-# IMAGE=registry.example.com/raftmq:0.2.0 sets the image name; PUSH=yes also pushes it.
+# IMAGE=registry.example.com/raftmq:VERSION sets the image name; PUSH=yes also pushes it.
 image:
 	deploy/build_image.sh $(if $(PUSH),--push) $(or $(IMAGE),raftmq:latest)
 
