@@ -1,7 +1,7 @@
 """The state table for an owner's relationship to a lock: (state, event) -> (state, outcome).
 
 The table is the complete specification. The code looks up every transition in it, a test covers
-every entry, and `test_drawing` generates the manual's diagram from it. Combinations that are not in
+every entry, and `test_drawing` generates the manual's table from it. Combinations that are not in
 the table cannot occur.
 
 The lock's state determines which event a request becomes:

@@ -4,7 +4,7 @@ The *directory* of a key is the leader of the key's shard, which tracks the sess
 cached the key. A *copy* is a session's cached value of the key. `STEPS` is the transition table for
 copies and `KEY_STEPS` is the table for directories. Each side looks up its next state and action
 there, and a (state, event) pair that is missing cannot occur. A test explores every event order
-that the tables allow, and the diagrams in the manual are generated from them.
+that the tables allow, and those in the manual are generated from them.
 
 - To read a key, a session sends `ReadCache`. It may keep the response as a copy.
 - To write a key, it sends `PutCached` or a similar operation. The directory sends `Invalidated` to

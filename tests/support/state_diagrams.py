@@ -5,24 +5,6 @@ from __future__ import annotations
 from broker.locks.transitions import MOVES, OwnerEvent, OwnerState
 
 
-def drawing() -> str:
-    """Return a Mermaid diagram with one arrow for each pair of connected states.
-
-    Rejections and transitions that keep the state are omitted, except for ungranted requests.
-    """
-    arrows: dict[tuple[OwnerState, OwnerState], list[str]] = {}
-    for (state, event), move in sorted(MOVES.items()):
-        if not move.refusal and (
-            state is not move.to or event in (OwnerEvent.TRY, OwnerEvent.MEET)
-        ):
-            said = f" / {move.outcome.name}" if move.outcome is not None else ""
-            arrows.setdefault((state, move.to), []).append(f"{_words(event)}{said}")
-    lines = ["stateDiagram-v2", f"    [*] --> {OwnerState.FREE.name}"]
-    for (state, to), labels in arrows.items():
-        lines.append(f"    {state.name} --> {to.name}: {'<br>'.join(labels)}")
-    return "\n".join(lines) + "\n"
-
-
 def table() -> str:
     """Return all transitions as a Markdown table with events as rows and states as columns."""
     states = list(OwnerState)

@@ -32,7 +32,7 @@ from broker.shard.limits import Limits
 from broker.wire import commands as c
 from broker.wire import effects as e
 from tests.broker.locks.lock_model import Model, P, S, X
-from tests.support.state_diagrams import drawing, table
+from tests.support.state_diagrams import table
 
 TURNS_MAX = 2
 WAIT_MS, DELAY_MS = 10, 5
@@ -285,20 +285,6 @@ def test_rejections_do_not_change_state() -> None:
     for (state, _), move in MOVES.items():
         if move.refusal:
             assert move == Transition(state, None, move.refusal)
-
-
-def test_diagram_has_arrow_for_each_state_change() -> None:
-    lines = drawing().splitlines()
-    assert lines[:2] == ["stateDiagram-v2", "    [*] --> FREE"]
-    ways = {line.split(":")[0].strip() for line in lines[2:]}
-    assert len(ways) == len(lines) - 2
-    assert ways >= {
-        f"{state.name} --> {move.to.name}"
-        for (state, _), move in MOVES.items()
-        if move.to is not state
-    }
-    assert "    UPGRADES --> EXCLUSIVE: grant / GRANTED" in lines
-    assert "    SHARED --> SHARED: try / BUSY<br>meet / DEADLOCK" in lines
 
 
 def test_markdown_table_contains_all_transitions() -> None:

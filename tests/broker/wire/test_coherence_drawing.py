@@ -1,6 +1,6 @@
-"""Tests that the cache state diagrams in docs/internals/leases.md match the code.
+"""Tests that the cache state tables in docs/internals/leases.md match the code.
 
-To regenerate the diagrams, run `python -m tests.broker.wire.test_coherence_drawing`.
+To regenerate the tables, run `python -m tests.broker.wire.test_coherence_drawing`.
 """
 
 from __future__ import annotations
@@ -17,21 +17,21 @@ END = "<!-- end of drawing -->\n"
 
 
 def copies() -> str:
-    """Return the diagram of a cached copy's state changes and the session's actions."""
+    """Return the table of a cached copy's state changes and the session's actions."""
     arrows: dict[tuple[str, str], list[str]] = {}
     for (state, event), step in sorted(STEPS.items()):
         if step.to is not state:
             _add(arrows, state, step.to, event, step.act, CopyAction.NOTHING)
-    return _diagram(Copy.INVALID, arrows)
+    return _table("State of the copy", arrows)
 
 
 def directories() -> str:
-    """Return the diagram of a key's states in the directory, without requests that wait."""
+    """Return the table of a key's states in the directory, without requests that wait."""
     arrows: dict[tuple[str, str], list[str]] = {}
     for (state, want), turn in sorted(KEY_STEPS.items()):
         if turn.action is not KeyAction.WAIT:
             _add(arrows, state, turn.to, want, turn.action, KeyAction.WAIT)
-    return _diagram(KeyState.QUIET, arrows)
+    return _table("State in the directory", arrows)
 
 
 def _add(
@@ -46,10 +46,10 @@ def _add(
     arrows.setdefault((state.name, to.name), []).append(f"{_words(event)}{said}")
 
 
-def _diagram(begin: IntEnum, arrows: dict[tuple[str, str], list[str]]) -> str:
-    lines = ["stateDiagram-v2", f"    [*] --> {begin.name}"]
+def _table(subject: str, arrows: dict[tuple[str, str], list[str]]) -> str:
+    lines = [f"| {subject} | Event / action | Next state |", "|---|---|---|"]
     for (state, to), labels in arrows.items():
-        lines.append(f"    {state} --> {to}: {'<br>'.join(labels)}")
+        lines.append(f"| `{state}` | {', '.join(labels)} | `{to}` |")
     return "\n".join(lines) + "\n"
 
 
@@ -61,17 +61,17 @@ DRAWINGS = {"copies": (copies, Copy), "directories": (directories, KeyState)}
 
 
 def begin(name: str) -> str:
-    """Return the marker that precedes the named diagram."""
+    """Return the marker that precedes the named table."""
     return f"<!-- drawing of {name}: made by broker/wire/cache.py -->\n"
 
 
 def block(name: str) -> str:
     """Return the text that belongs between the markers."""
-    return f"```mermaid\n{DRAWINGS[name][0]()}```\n"
+    return DRAWINGS[name][0]()
 
 
 @pytest.mark.parametrize("name", DRAWINGS)
-def test_manual_diagram_matches_code(name: str) -> None:
+def test_manual_table_matches_code(name: str) -> None:
     _, mark, rest = PAGE.read_text().partition(begin(name))
     assert mark
     shown, mark, _ = rest.partition(END)

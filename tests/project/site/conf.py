@@ -5,7 +5,6 @@ import re
 
 from sphinx.addnodes import document, pending_xref
 from sphinx.application import Sphinx
-from sphinx.highlighting import lexer_classes
 
 import raftmq.errors
 
@@ -67,8 +66,6 @@ def qualify_references(app: Sphinx, page: document) -> None:
 
 
 def setup(app: Sphinx) -> None:
-    # Drawing a diagram would need a script from another host, so show its source.
-    app.add_lexer("mermaid", lexer_classes["none"])
     app.connect("autodoc-process-docstring", adapt_docstring, priority=400)  # before Napoleon
     app.connect("autodoc-process-signature", adapt_signature)
     app.connect("doctree-read", qualify_references)
