@@ -283,7 +283,7 @@ groups:
           runbook: docs/operations/capacity.md#connections
 
       - alert: RaftMQQueueWaits
-        expr: max by (job, vhost, queue) (raftmq_queue_oldest_message_age_seconds) > 3600
+        expr: max by (job, vhost, queue) (raftmq_queue_oldest_message_age_seconds{queue!="celery.failed", queue!="celery.unroutable"}) > 3600
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -292,7 +292,7 @@ groups:
           runbook: docs/operations/runbook.md#a-queue-is-growing
 
       - alert: RaftMQQueueWithoutConsumers
-        expr: max by (job, vhost, queue) (raftmq_queue_messages{state="ready"}) > 0 and max by (job, vhost, queue) (raftmq_queue_consumers) == 0
+        expr: max by (job, vhost, queue) (raftmq_queue_messages{state="ready", queue!="celery.failed", queue!="celery.unroutable"}) > 0 and max by (job, vhost, queue) (raftmq_queue_consumers) == 0
         for: 5m
         labels: {severity: warning}
         annotations:

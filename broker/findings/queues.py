@@ -21,12 +21,14 @@ from broker.findings.text import is_or_are, queue_link, queue_names
 from broker.wire.queues import OPERATOR_QUEUES, UNROUTABLE_TASKS
 from broker.wire.status import age_text, count_text, percent_text
 
+_FOR_WORKERS = ", ".join(f'queue!="{name}"' for name in sorted(OPERATOR_QUEUES))
+
 
 @rule(
     "operations/runbook.md#a-queue-is-growing",
     "Start more workers, or check for hung tasks.",
     "RaftMQQueueWaits",
-    f"{OF_QUEUE} (raftmq_queue_oldest_message_age_seconds)",
+    f"{OF_QUEUE} (raftmq_queue_oldest_message_age_seconds{{{_FOR_WORKERS}}})",
     f"> {WAITS_S}",
     "Messages have been waiting in queue {{ $labels.queue }} for more than an hour.",
     lasts="5m",
@@ -53,7 +55,7 @@ def _check_message_age(seen: CheckInput) -> CheckResults:
     "operations/runbook.md#a-queue-is-growing",
     "Start a worker that consumes from the queue.",
     "RaftMQQueueWithoutConsumers",
-    f'{OF_QUEUE} (raftmq_queue_messages{{state="ready"}})',
+    f'{OF_QUEUE} (raftmq_queue_messages{{state="ready", {_FOR_WORKERS}}})',
     f"> 0 and {OF_QUEUE} (raftmq_queue_consumers) == 0",
     "There are no consumers for the ready messages in queue {{ $labels.queue }}.",
     lasts="5m",

@@ -25,7 +25,6 @@ def test_documented_steps_secure_cluster(tmp_path: Path) -> None:
     shell = [block for kind, block in blocks if kind == "sh"]
     (settings,) = (block for kind, block in blocks if kind == "ini")
     program = next(block for kind, block in blocks if kind == "python")
-    (tmp_path / "deploy").symlink_to(ROOT / "deploy")
     cluster = Cluster(tmp_path / "cluster")
     places = {f"192.0.2.{number}": node.address for number, node in enumerate(cluster.nodes, 1)}
 

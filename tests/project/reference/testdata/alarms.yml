@@ -98,3 +98,23 @@ tests:
           - {labels: '{alertname="RaftMQNodeRebuilding", peer="n3", severity="warning"}', value: 1}
           - {labels: '{alertname="RaftMQRebuildBlocked", peer="n4", severity="critical"}', value: 1}
           - {labels: '{alertname="RaftMQClusterForked", severity="critical"}', value: 1}
+
+  - name: messages wait without consumers, also in the queues that must have none
+    interval: 1m
+    input_series:
+      - {series: 'raftmq_queue_messages{job="a",queue="mail",state="ready"}', values: "1x30"}
+      - {series: 'raftmq_queue_consumers{job="a",queue="mail"}', values: "0x30"}
+      - {series: 'raftmq_queue_oldest_message_age_seconds{job="a",queue="mail"}', values: "4000x30"}
+      - {series: 'raftmq_queue_messages{job="a",queue="celery.failed",state="ready"}', values: "1x30"}
+      - {series: 'raftmq_queue_consumers{job="a",queue="celery.failed"}', values: "0x30"}
+      - {series: 'raftmq_queue_oldest_message_age_seconds{job="a",queue="celery.failed"}', values: "4000x30"}
+      - {series: 'raftmq_queue_messages{job="a",queue="celery.unroutable",state="ready"}', values: "1x30"}
+      - {series: 'raftmq_queue_consumers{job="a",queue="celery.unroutable"}', values: "0x30"}
+      - {series: 'raftmq_queue_oldest_message_age_seconds{job="a",queue="celery.unroutable"}', values: "4000x30"}
+    promql_expr_test:
+      - expr: sum by (alertname, queue) (ALERTS{queue!="", alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="RaftMQQueueWaits", queue="mail"}', value: 1}
+          - {labels: '{alertname="RaftMQQueueWithoutConsumers", queue="mail"}', value: 1}
+          - {labels: '{alertname="RaftMQTasksUnroutable", queue="celery.unroutable"}', value: 1}
