@@ -183,7 +183,7 @@ test-kubernetes:
 	TEST_KUBE_CONTEXT="$(CONTEXT)" TEST_KUBE_IMAGE="$(IMAGE)" TEST_KUBE_PREVIOUS_IMAGE="$(PREVIOUS_IMAGE)" \
 		$(BIN)/python $(PYTEST) $(or $(TESTS),tests/kubernetes)
 
-# All 19,000 cells take about 75 minutes on two cores. CELLS="gevent redis terminated" selects some.
+# All 19,000 cells take over two hours on two cores. CELLS="gevent redis terminated" selects some.
 matrix: $(DEV_TOOLS)
 	MATRIX_CELLS="$(CELLS)" $(BIN)/python $(PYTEST) -n $(AT_ONCE) --dist loadgroup -m "not smoke" \
 		tests/kombu_transport/lifecycle/test_matrix.py

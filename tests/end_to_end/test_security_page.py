@@ -55,12 +55,14 @@ def test_documented_steps_secure_cluster(tmp_path: Path) -> None:
     cluster.settings.update(line.split("=", 1) for line in here(settings).splitlines())
     with cluster:
         cluster.wait_ready()
-        assert "app in shop" in run(here(users))
-        said = run(here(users.partition("raftmq user add")[0] + on))
+        assert "app in /" in run(here(users))
+        login = users.partition("raftmq user add")[0]
+        said = run(here(login + on))
         assert said.startswith("security is on: clients must log in\n")
         names: dict[str, str] = {}
         exec(compile(here(program), "the program", "exec"), names)
         app: Celery = names["app"]  # type: ignore[assignment]
-        app.send_task("add", (1, 2), queue="numbers")
+        sent = app.send_task("add", (1, 2), queue="numbers")
+        assert sent.id in run(here(login + "raftmq queue peek numbers --json"))
         with pytest.raises(AccessRefused):
             Client(cluster.url).open()
