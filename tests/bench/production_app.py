@@ -1,6 +1,6 @@
 """The Celery application and the producer process of `tests.bench.production_load`.
 
-This file is copied out of the checkout and imports nothing from it, so that it can run with any
+This file is copied out of the checkout and uses only released names, so that it can run with any
 version of RaftMQ. As a script, it reads one JSON line per load: for each thread, the times in
 seconds at which to call `delay()`. It responds with a [start, duration] pair for each call.
 """
@@ -18,6 +18,8 @@ from pathlib import Path
 from celery import Celery
 from celery.signals import worker_ready
 
+from kombu_transport import safe_defaults
+
 BROKER = "STEADY_BROKER_URL"
 RESULTS = "STEADY_RESULTS_URL"
 STARTS = "starts"
@@ -33,16 +35,10 @@ app = Celery(
     backend=os.environ.get(RESULTS),
     set_as_current=False,
 )
-app.conf.update(
-    task_default_queue="bench-steady",
-    task_acks_late=True,
-    worker_prefetch_multiplier=1,
-    broker_connection_retry_on_startup=True,
-)
+safe_defaults(app)  # the other brokers get the same Celery settings, and publisher confirms
+app.conf.task_default_queue = "bench-steady"
 if os.environ.get(BROKER, "").startswith("amqp"):
-    app.conf.update(
-        task_default_queue_type="quorum", broker_transport_options={"confirm_publish": True}
-    )
+    app.conf.task_default_queue_type = "quorum"
 
 
 @app.task(name="steady.work", shared=False)
