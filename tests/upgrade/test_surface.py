@@ -25,6 +25,13 @@ IMPORT = re.compile(
     r"^[ \t>]*from ((?:raftmq|broker|kombu_transport)[\w.]*) import (\w+(?:, \w+)*)", re.MULTILINE
 )
 DOTTED_NAME = re.compile(r"""[`"]((?:raftmq|broker|kombu_transport)(?:\.(?!py\b)\w+)+)[`"]""")
+WORKER_QUEUES = 'queue!="celery.failed", queue!="celery.unroutable"'
+CORRECTIONS = {
+    # These alerts fired for queues that must have no consumers.
+    r"(alarm RaftMQQueueWaits .*_age_seconds)(?=\))": rf"\1{{{WORKER_QUEUES}}}",
+    r'(alarm RaftMQQueueWithoutConsumers .*state="ready")(?=})': rf"\1, {WORKER_QUEUES}",
+}
+"""Released lines that gave a wrong result. The corrected line is required instead."""
 
 
 @pytest.fixture(scope="module")
@@ -44,7 +51,10 @@ def today() -> set[str]:
 @pytest.mark.smoke
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
 def test_released_api_has_no_breaking_changes(today: set[str], file: Path) -> None:
-    released = {line for line in file.read_text().splitlines() if not line.startswith("import ")}
+    listing = file.read_text()
+    for wrong, corrected in CORRECTIONS.items():
+        listing = re.sub(wrong, corrected, listing)
+    released = {line for line in listing.splitlines() if not line.startswith("import ")}
     found = breaking_changes(released, today)
     assert not found, "\n".join([f"{len(found)} of {file.name}:", *found])
 
