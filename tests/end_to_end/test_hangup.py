@@ -30,6 +30,7 @@ def process(
 
     def begin() -> None:
         die_with_parent()
+        signal.signal(signal.SIGHUP, signal.SIG_DFL)  # the tests may run under nohup
         if terminal is not None:
             fcntl.ioctl(terminal, termios.TIOCSCTTY, 0)
 

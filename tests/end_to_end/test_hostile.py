@@ -6,6 +6,7 @@ import random
 import socket
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from hashlib import blake2b
 
 import lmdb
@@ -338,7 +339,8 @@ def test_flood_of_operations_does_not_starve_other_clients(calm_cluster: Cluster
     cancel = msgspec.msgpack.encode(protocol.Cancel(1, 9999, 1))
     count = protocol.OPERATIONS_MAX
     frame = b"\x01\x92\x01\xdd" + count.to_bytes(4, "big") + cancel * count
-    with RawClient(node.port) as flood, RawClient(node.port) as other:
+    with RawClient(node.port) as flood, ExitStack() as stack:
+        other = stack.enter_context(RawClient(node.port))
         flood.open_session()
         other.open_session()
         for _ in range(6):  # several seconds of work
@@ -351,7 +353,10 @@ def test_flood_of_operations_does_not_starve_other_clients(calm_cluster: Cluster
             answers = other.answers(2000)  # as long as a client waits before it resends
             wanted -= {a.seq for a in answers if isinstance(a, protocol.Replied)}
             if any(isinstance(each, protocol.Denied) for each in answers):
-                other.open_session()  # on a busy machine, other nodes may have taken over meanwhile
+                # On a busy machine, other nodes may have taken over meanwhile. The old connection
+                # still receives a denial for each request.
+                other, wanted = stack.enter_context(RawClient(node.port)), set(range(1, 20))
+                other.open_session()
             if not answers or any(isinstance(each, protocol.Resync) for each in answers):
                 for seq in sorted(wanted):
                     other.send_operations(protocol.DeclareQueue(seq, "well"))
