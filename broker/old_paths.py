@@ -6,6 +6,7 @@ Their names are resolved lazily, because importing any part of `broker` runs thi
 import sys
 from importlib import import_module
 from types import ModuleType
+from typing import Any
 
 OLD_PATHS = {
     "broker.lock_view": ("LockView",),
@@ -23,17 +24,18 @@ MOVED_MODULES = {
 
 
 class _FormerModule(ModuleType):
-    def __getattr__(self, name: str) -> object:
-        if self.__name__ in MOVED_MODULES and not name.startswith("_"):
-            return getattr(import_module(MOVED_MODULES[self.__name__]), name)
-        if name not in OLD_PATHS.get(self.__name__, ()):
+    def __getattr__(self, name: str) -> Any:
+        moved_to = MOVED_MODULES.get(self.__name__)
+        if name == "__all__":
+            names = dir(import_module(moved_to)) if moved_to else OLD_PATHS[self.__name__]
+            return [each for each in names if not each.startswith("_")]
+        if name.startswith("_") or name not in self.__all__:
             raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
-        return getattr(import_module("broker.client"), name)
+        return getattr(import_module(moved_to or "broker.client"), name)
 
 
 def install_old_paths() -> None:
     for path in (*OLD_PATHS, *MOVED_MODULES):
         module = sys.modules[path] = _FormerModule(path)
-        vars(module)["__all__"] = OLD_PATHS.get(path, ())
         parent, _, name = path.rpartition(".")
         setattr(import_module(parent), name, module)

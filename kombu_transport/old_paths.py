@@ -1,6 +1,9 @@
 """Aliases that keep public names importable from where earlier releases defined them.
 
 Editors auto-import a name from its defining module, and pickles refer to that module too.
+
+This shares no code with `broker.old_paths`, because Kombu also loads it in applications that have
+their own `broker` module.
 """
 
 from __future__ import annotations

@@ -173,6 +173,19 @@ def test_moved_module_is_importable_under_its_released_name(old, new):
     assert getattr(import_module(parent), name) is module
 
 
+@pytest.mark.parametrize(
+    ("old", "new", "name"),
+    [
+        ("broker.wire.followers", "broker.task_model.followers", "followers_in"),
+        ("broker.lock_view", "broker.client", "LockView"),
+    ],
+)
+def test_former_module_supports_a_wildcard_import(old, new, name):
+    imported = {}
+    exec(f"from {old} import *", imported)
+    assert imported[name] is getattr(import_module(new), name)
+
+
 def test_former_module_is_an_attribute_of_the_package_without_its_own_import():
     program = "import kombu_transport as k; assert k.holds.Hold is k.Hold"
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
