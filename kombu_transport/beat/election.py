@@ -91,6 +91,9 @@ class BeatElection:
             if self._withdrawn.is_set():
                 return BeatState.STANDBY
             raise
+        if self._withdrawn.is_set():  # `withdraw` may have closed the client before the grant
+            self.resign()
+            return BeatState.STANDBY
         self._logged_leader = ""
         logger.warning(
             "beat: active after acquiring the scheduler lock (token %d)", self._leadership.token

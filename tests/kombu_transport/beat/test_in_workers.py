@@ -12,7 +12,9 @@ from types import SimpleNamespace
 import pytest
 from celery import Celery
 
+from broker.client import Election
 from kombu_transport import schedules
+from kombu_transport.beat import RaftMQScheduler
 from kombu_transport.worker.beat_thread import STOP_TIMEOUT_S, BeatThread
 from tests.kombu_transport.beat.beat_app import LINES
 from tests.support.celery_worker import Worker, lines_of
@@ -155,3 +157,18 @@ def test_invalid_setting_without_in_workers_is_only_logged(app, start_worker, ca
 def test_in_workers_allows_an_embedded_scheduler_that_joins_the_election(app, scheduler):
     app.conf.raftmq_beat = {"in_workers": True}
     assert BeatThread(None, beat=True).include_if(SimpleNamespace(app=app, scheduler=scheduler))
+
+
+def test_scheduler_that_is_elected_during_shutdown_does_not_take_over(app, monkeypatch, caplog):
+    app.conf.raftmq_beat = {"name": app.main}
+    scheduler, campaign = RaftMQScheduler(app), Election.campaign
+
+    def win_during_shutdown(election, timeout):
+        leadership = campaign(election, SOON_S)
+        scheduler.duties.withdraw()
+        return leadership
+
+    monkeypatch.setattr(Election, "campaign", win_during_shutdown)
+    scheduler.tick()
+    scheduler.close()
+    assert [message for message in caplog.messages if message.startswith("beat:")] == []
