@@ -60,9 +60,8 @@ def test_history_search_finds_task_by_argument(shop: Shop) -> None:
     assert id in said and "KeyError: 'currency'" in said and 'raise KeyError("currency")' in said
     (run,) = shop.http("GET", f"/history?text={order}&state=failed,success&task=pay")["runs"]
     assert (run["task_id"], run["traceback"], run["worker"]) == (id, "", "w1@test")
-    assert "the history covers tasks that finished since" in shop.cli_output(
-        "task", "list", "nothing"
-    )
+    hint = shop.cli_output("task", "list", "nothing")
+    assert "searched virtual host '/'; the history covers tasks that finished since" in hint
     assert shop.http("GET", f"/history?text={order}&vhost=other")["runs"] == []
 
 

@@ -28,7 +28,7 @@ from broker.errors import ConfigError
 from broker.wire import tasks as wire
 from broker.wire.access import Role
 from broker.wire.retry_outcomes import CauseOutcome
-from broker.wire.status import excerpt
+from broker.wire.status import excerpt, printable
 from broker.wire.task_ends import CHORD_ERROR
 from broker.wire.tasks import HistorySize, TaskFilter
 
@@ -65,7 +65,8 @@ class RunSearch(RunFilters, ReadAction, kw_only=True):
             )
         if hint := queue_hint(client, self.queue) or task_hint(client, self.task.strip()):
             return hint
-        extent = as_text.extent_text(client.tasks.size())
+        vhost = printable(client.address.vhost)
+        extent = f"searched virtual host '{vhost}'; {as_text.extent_text(client.tasks.size())}"
         if len(self.containing.split()) > 1:
             return f"a run must contain every search word, so try fewer words; {extent}"
         return extent
