@@ -24,8 +24,9 @@ from tests.bench.light_client import LightClients
 from tests.bench.optimized_python import describe_python, run_optimized
 from tests.bench.quiet_cluster import quietly_running
 from tests.end_to_end.members import is_settled, wait_settled
-from tests.end_to_end.rebuilds import empty, request_rebuild, wait_rebuilt
+from tests.end_to_end.rebuilds import request_rebuild, wait_rebuilt
 from tests.support.cluster import READY_S, Cluster, ClusterNode, eventually
+from tests.support.lost_disk import empty
 
 QUEUE = "backlog"
 LIMIT_S = 900.0

@@ -7,18 +7,13 @@ import shutil
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from broker.wire.status import decode_cluster, decode_status
 from tests.end_to_end.celery_load import Load
 from tests.end_to_end.disks import damage_the_state
 from tests.support import commands
 from tests.support.cluster import READY_S, Cluster, ClusterNode, eventually
+from tests.support.lost_disk import empty, is_redundant, wipe
 
 Fault = Callable[[Cluster, ClusterNode], None]
-
-
-def empty(node: ClusterNode) -> None:
-    """Delete a stopped node's data directory, or its contents if it is a mount point."""
-    shutil.rmtree(node.data_dir, ignore_errors=node.data_dir.is_mount())
 
 
 def take_snapshot(cluster: Cluster, node: ClusterNode) -> Path:
@@ -34,12 +29,6 @@ def start_from(cluster: Cluster, node: ClusterNode, snapshot: Path) -> None:
     empty(node)
     shutil.copytree(snapshot, node.data_dir, dirs_exist_ok=True)
     shutil.rmtree(snapshot)
-    cluster.restart(node)
-
-
-def wipe(cluster: Cluster, node: ClusterNode) -> None:
-    cluster.kill(node)
-    empty(node)
     cluster.restart(node)
 
 
@@ -76,24 +65,6 @@ def request_rebuild(node: ClusterNode) -> None:
     words = ("node", "rebuild", "--yes", "--data-dir", node.data_dir)
     done = commands.raftmq(*words, cwd=node.directory, timeout_s=READY_S)
     assert done.returncode == 0, done.stderr
-
-
-def is_redundant(cluster: Cluster, node: ClusterNode, incarnation: int) -> bool:
-    """Return whether all nodes report three copies of each shard, and this incarnation."""
-
-    def is_whole(viewer: ClusterNode) -> bool:
-        assert node.running, node.log()[-3000:]
-        answers = [viewer.http(path) for path in ("/cluster/members", "/status", "/ready")]
-        if any(code != 200 for code, _ in answers):
-            return False
-        seen, status = decode_cluster(answers[0][1]), decode_status(answers[1][1])
-        return (
-            seen.settled
-            and (node.id, incarnation) in [(each.node, each.incarnation) for each in seen.nodes]
-            and (status.failures_tolerated, status.rebuilds, status.forks) == (1, [], {})
-        )
-
-    return all(map(is_whole, cluster.running))
 
 
 def wait_rebuilt(

@@ -13,9 +13,10 @@ from broker.server.resources import BALLAST_FILE
 from broker.wire.access import AuditRecord
 from tests.end_to_end.celery_load import celery_load
 from tests.end_to_end.disks import DISK_OF_ONE_BYTES, fill_disk, small
-from tests.end_to_end.rebuilds import empty, request_rebuild, wait_logged, wait_rebuilt
+from tests.end_to_end.rebuilds import request_rebuild, wait_logged, wait_rebuilt
 from tests.end_to_end.traffic import assert_each_once, publish, receive
 from tests.support.cluster import READY_S, Cluster, eventually
+from tests.support.lost_disk import empty
 
 pytestmark = pytest.mark.slow
 

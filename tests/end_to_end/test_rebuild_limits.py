@@ -14,7 +14,6 @@ from tests.end_to_end.rebuilds import (
     Fault,
     assert_audited,
     corrupt,
-    empty,
     request_rebuild,
     start_from,
     take_snapshot,
@@ -24,6 +23,7 @@ from tests.end_to_end.rebuilds import (
 from tests.end_to_end.traffic import assert_each_once, publish, receive
 from tests.support.cluster import READY_S, Cluster, ClusterNode, eventually
 from tests.support.commands import raftmq
+from tests.support.lost_disk import empty
 
 pytestmark = pytest.mark.slow
 

@@ -20,12 +20,12 @@ from tests.end_to_end.rebuilds import (
     start_from,
     take_snapshot,
     wait_rebuilt,
-    wipe,
 )
 from tests.end_to_end.traffic import assert_each_once, publish, receive
 from tests.support.certificates import PASSWORD, Authority, secured_by
 from tests.support.cluster import READY_S, Cluster, eventually
 from tests.support.commands import raftmq
+from tests.support.lost_disk import wipe
 
 pytestmark = pytest.mark.slow
 

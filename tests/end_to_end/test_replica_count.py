@@ -12,11 +12,12 @@ from tests.end_to_end.celery_load import celery_load
 from tests.end_to_end.disks import fill_disk, small
 from tests.end_to_end.http_calls import call
 from tests.end_to_end.members import done, members, state_of, wait_ended, wait_settled
-from tests.end_to_end.rebuilds import corrupt, wait_logged, wait_rebuilt, wipe
+from tests.end_to_end.rebuilds import corrupt, wait_logged, wait_rebuilt
 from tests.end_to_end.replicas import set_replicas, survive, voters_of, wait_replicas
 from tests.support.certificates import PASSWORD, Authority, secured_by
 from tests.support.cluster import READY_S, Cluster, eventually
 from tests.support.commands import raftmq
+from tests.support.lost_disk import wipe
 
 pytestmark = pytest.mark.slow
 

@@ -15,6 +15,9 @@ import struct
 import threading
 from types import TracebackType
 
+PROXY_HOST = "127.0.0.2"
+"""An address on which a link can use the same port as its node."""
+
 CHUNK = 1 << 16
 _RESET = struct.pack("ii", 1, 0)  # with a zero SO_LINGER, close sends RST instead of FIN
 

@@ -20,10 +20,10 @@ from tests.chaos.combined.invariants import Pause
 from tests.chaos.faults import Fault, Faults
 from tests.chaos.small_disk import DISK_BYTES, SmallDisk
 from tests.chaos.tasks.run import Workers
-from tests.end_to_end.rebuilds import is_redundant, wipe
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import ClusterError, ClusterNode, eventually
 from tests.support.link import Link
+from tests.support.lost_disk import is_redundant, wipe
 
 DEPLOY_EVERY_S = 25.0
 FULL_S = (3.0, 8.0)

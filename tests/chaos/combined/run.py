@@ -27,11 +27,10 @@ from tests.chaos.log import now_ms
 from tests.chaos.report import counts
 from tests.chaos.small_disk import SmallDisk
 from tests.chaos.tasks.run import states_in_history
-from tests.kombu_transport.interruptions.site import PROXY_HOST
 from tests.support.celery_worker import lines_of
 from tests.support.cluster import Cluster, ClusterError, eventually
 from tests.support.entry_points import entry_points_installed
-from tests.support.link import Link
+from tests.support.link import PROXY_HOST, Link
 
 DRAIN_S = 150.0
 """Time allowed for each step of draining. The run's duration is added for its backlog."""

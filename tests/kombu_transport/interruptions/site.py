@@ -11,9 +11,8 @@ from tests.kombu_transport.interruptions.app import FOLDER
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.certificates import PASSWORD, Authority, secured_by
 from tests.support.cluster import Cluster, eventually
-from tests.support.link import Link
+from tests.support.link import PROXY_HOST, Link
 
-PROXY_HOST = "127.0.0.2"
 WAIT_S = 60
 
 
