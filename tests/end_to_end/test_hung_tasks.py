@@ -204,6 +204,8 @@ def test_task_that_blocks_warm_shutdown_is_terminated(cluster, shop):
         error = error_of(cluster, f"task stack {id}")
         os.kill(worker.process.pid, signal.SIGCONT)
         assert "did not respond" in error or "is disconnected" in error
+        # Until it has reconnected, a kill looks like silence, which has a longer grace period.
+        wait_for_warning(cluster, id)
         worker.kill()
     eventually(lambda: not warnings(cluster), 30, "the worker's session to end")
     with shop.pool_worker("processes", concurrency=2, task_acks_late=True) as worker:

@@ -10,7 +10,7 @@ from broker.wire import effects as e
 from broker.wire.commands import Outcome
 from broker.wire.key_limits import KeyLimits, Rate
 from broker.wire.keys import KEY_LOGGED
-from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS_LOGGED, Ending, MessageState
+from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS_LOGGED, Ending, MessageState, Reason
 from broker.wire.settings import Overflow, QueueSettings
 from broker.wire.unique import CallKind
 from tests.broker.queues.unique.harness import PUBLISHER, QUEUE, UniqueShard
@@ -97,6 +97,9 @@ class Walk:
         for command in commands:
             if isinstance(command, c.Transferred):
                 self.finished.update(departing[number].id for number in command.done)
+                # These are parked, but the same entry may delete them before they can be listed.
+                returned = [departing[number] for number in command.unroutable]
+                self.finished.update(x.id for x in returned if x.reason is Reason.DELIVERY_LIMIT)
         first_id = queue.next_id()
         queue.apply(*commands)
         self.transfers += [x.number for x in queue.effects if isinstance(x, e.TransferStarted)]
