@@ -6,10 +6,12 @@
 #   find or start an engine --> base image --> `up --build` --> built once, nothing pulled?
 #        --> send tasks, kill the queue's leader midway --> did each task run once?
 #        --> restart it --> caught up? --> scraped by Prometheus? --> clean shutdown
+#        --> under load: held upgrade from the previous release, rollback, upgrade, finalize
 #        --> with TLS: add a user --> its tasks run once --> others are rejected --> clean up
 #
-# Requires Python 3, Docker and Compose on Debian or Ubuntu. A step that cannot run is an error. Missing
-# system packages are installed only with INSTALL=yes or after an interactive confirmation.
+# Requires Python 3, Docker and Compose on Debian or Ubuntu, and the full git history. A step that
+# cannot run is an error. Missing system packages are installed only with INSTALL=yes or after an
+# interactive confirmation.
 #
 # No images are pulled: Prometheus comes from apt, and the base image is built from Debian packages
 # unless BASE_IMAGE names a local one. Both are cached in RAFTMQ_CONTAINERS_DIR (default
@@ -24,6 +26,7 @@ PAUSE_MS=2
 PROJECT=raftmq-test-$$
 IMAGE=raftmq:test-$$
 OWN_BASE=raftmq-test-base:bookworm
+PREVIOUS_RELEASE=04f39e71
 LIMIT_S=90 # timeout for each wait
 
 say() { printf '\n== %s (after %d s)\n' "$*" "$SECONDS"; }
@@ -233,9 +236,9 @@ make_base_image() {
   docker import "$tar" "$BASE_IMAGE" >/dev/null
 }
 
-build_image() { # build_image NAME FOLDER
+build_image() { # build_image NAME FOLDER OPTION...
   images+=("$1")
-  docker build --network none --tag "$1" "$2" >"$WORK/build.log" 2>&1 ||
+  docker build --network none --tag "$1" "${@:3}" "$2" >"$WORK/build.log" 2>&1 ||
     { tail -n 30 "$WORK/build.log"; fail "could not build $1"; }
 }
 
@@ -343,6 +346,19 @@ at_least() { # at_least COUNT: check for at least COUNT runs, failing early if t
   [ "$(runs)" -ge "$1" ]
 }
 
+# roll IMAGE FILE: replace one node at a time, as docs/operations/upgrades.md describes.
+roll() {
+  local node
+  compose_image=$1 compose_files=("$2")
+  for node in n1 n2 n3; do
+    compose exec -T "$node" raftmq cluster check-stop "$node" --wait 5m
+    up 0 --detach --no-deps "$node"
+    [ "$(docker inspect --format '{{.Config.Image}}' "$(container "$node")")" = "$1" ] || fail "$node does not run $1"
+  done
+  for node in n1 n2 n3; do wait_for "$node ready" is_ready "$node"; done
+  wait_for "tasks run on $1" at_least $(($(runs) + 20))
+}
+
 # --- The test ------------------------------------------------------------------------------------
 
 BASE_IMAGE=${BASE_IMAGE:-$OWN_BASE}
@@ -446,6 +462,36 @@ echo "all nodes stopped with code 0"
 
 remove_containers
 
+say "rolling upgrade from the previous release, and rollback"
+mkdir "$WORK/previous"
+git -C "$ROOT" archive "$PREVIOUS_RELEASE" | tar --extract --directory "$WORK/previous"
+build_image "$IMAGE-previous" "$WORK/previous" --file "$WORK/previous/deploy/Dockerfile" --build-arg "BASE_IMAGE=$IMAGE-base"
+plain=${compose_files[0]} held=$WORK/held.yaml
+sed '/^x-node-environment:/a\  RAFTMQ_HOLD_UPGRADES: "true"' "$plain" >"$held"
+compose_image=$IMAGE-previous compose_files=("$plain")
+up 0 --detach
+worker=$(container worker)
+docker exec "$worker" python -c '
+import os, time
+from examples.tally import mark
+sent = 0
+while not os.path.exists("/tmp/stop"):
+    mark.delay(sent)
+    sent += 1
+    time.sleep(0.1)
+print(sent)' >"$WORK/sent" 2>"$WORK/send.log" &
+sender=$!
+wait_for "the first tasks" at_least 20
+roll "$IMAGE" "$held"
+roll "$IMAGE-previous" "$plain"
+roll "$IMAGE" "$held"
+compose exec -T n1 raftmq cluster finalize --yes
+docker exec "$worker" touch /tmp/stop
+wait "$sender" || { cat "$WORK/send.log"; fail "the producer exited with an error"; }
+docker exec "$worker" python -m examples.tally count "$(<"$WORK/sent")" || fail "not every task ran exactly once"
+
+remove_containers
+
 say "three nodes with TLS and users"
 compose_folder=$WORK/secured
 mkdir -p "$compose_folder/secrets"
@@ -489,4 +535,4 @@ refused "raftmqs://shop:wrong@$nodes//?ca=/ca.crt" "password is wrong"
 echo "rejected clients: without TLS, without a user, with an incorrect password"
 
 good=1
-say "PASSED: $TASKS tasks each ran once across a leader failure, and the secured cluster works"
+say "PASSED: $TASKS tasks each ran once across a leader failure, and the upgrade and the secured cluster work"

@@ -12,6 +12,8 @@ jobs:
     timeout-minutes: 20
     steps:
       - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # the previous release's image comes from its commit
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
