@@ -83,7 +83,7 @@ def test_helm_alone_scales_without_restarting_pods(space):
     assert space.containers(0, 1, 2) == before
 
 
-def test_previous_release_upgrades(space):
+def test_previous_release_upgrades_and_rolls_back(space):
     space.run(f'git -C "{ROOT}" archive {PREVIOUS_RELEASE} deploy | tar -x', cwd=space.home)
     image, space.image = space.image, os.environ["TEST_KUBE_PREVIOUS_IMAGE"]
     install(space, clone=space.home, certified_pods=3)
@@ -92,10 +92,19 @@ def test_previous_release_upgrades(space):
         assert_refused(space, "nodes=5", "is not valid for raftmq-3.raftmq-nodes")
         space.run(*documented("Renew the certificate"))
         assert_refused(space, "nodes=5", "upgrade the image before")
-        space.image = image
-        space.run(documented("Upgrade")[0])
-        space.wait_until_whole(3)
-        assert {pod["spec"]["containers"][0]["image"] for pod in space.pods().values()} == {image}
+        previous, space.image = space.image, image
+        upgrade = f"{documented('Upgrade')[0].strip()} --set settings.RAFTMQ_HOLD_UPGRADES=true"
+        for command, expected in (
+            (upgrade, image),
+            ("helm rollback raftmq 2 --wait", previous),  # the last revision that `install` created
+            (upgrade, image),
+        ):
+            space.run(command)
+            space.wait_until_whole(3)
+            pods = space.pods().values()
+            assert {pod["spec"]["containers"][0]["image"] for pod in pods} == {expected}
+        finalize = documented("Install the Helm chart")[1].replace("members", "finalize --yes")
+        assert "the upgrade is finalized" in space.run(finalize)
         space.run(*documented("Replace a volume"))
         assert space.wait_until_whole(3)["raftmq-1"]["incarnation"] == 1
 
