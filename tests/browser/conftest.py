@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from tests.support.cluster import Cluster, ClusterNode
+from tests.support.cluster import HOST_CHECKS, Cluster, ClusterNode
 
 sync_api = pytest.importorskip("playwright.sync_api", reason="Playwright is not installed")
 
@@ -66,7 +66,12 @@ def open_page(chromium: Any, cluster: Cluster) -> Iterator[Open]:
     contexts = []
 
     def open_page(
-        place: str = "", *, node: ClusterNode | None = None, dark: bool = False, phone: bool = False
+        place: str = "",
+        *,
+        node: ClusterNode | None = None,
+        dark: bool = False,
+        phone: bool = False,
+        host_warnings: bool = True,
     ) -> Any:
         size = {"width": 390, "height": 800} if phone else {"width": 1280, "height": 860}
         context = chromium.new_context(
@@ -74,6 +79,8 @@ def open_page(chromium: Any, cluster: Cluster) -> Iterator[Open]:
         )
         contexts.append(context)
         context.set_default_timeout(WAIT_MS)
+        if not host_warnings:
+            context.route(re.compile(r":\d+/overview(\?|$)"), drop_host_warnings)
         page = context.new_page()
         page.on("pageerror", lambda error: faults.append(str(error)))
         page.listener = lambda told: faults.append(told.text) if told.type == "error" else None
@@ -86,8 +93,17 @@ def open_page(chromium: Any, cluster: Cluster) -> Iterator[Open]:
 
     yield open_page
     for context in contexts:
+        context.unroute_all(behavior="wait")
         context.close()
     assert [fault for fault in faults if not any(word in fault for word in EXPECTED)] == []
+
+
+def drop_host_warnings(route: Any) -> None:
+    """Remove the warnings about this machine. Muting them would add a table to the overview."""
+    response = route.fetch()
+    overview = response.json()
+    findings = [each for each in overview["findings"] if each["name"] not in HOST_CHECKS]
+    route.fulfill(response=response, json=overview | {"findings": findings})
 
 
 def rejected_fields(response: Any) -> list[str]:
