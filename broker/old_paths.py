@@ -4,9 +4,9 @@ Their names are resolved lazily, because importing any part of `broker` runs thi
 """
 
 import sys
+from functools import cached_property
 from importlib import import_module
 from types import ModuleType
-from typing import Any
 
 OLD_PATHS = {
     "broker.lock_view": ("LockView",),
@@ -24,14 +24,16 @@ MOVED_MODULES = {
 
 
 class _FormerModule(ModuleType):
-    def __getattr__(self, name: str) -> Any:
+    @cached_property
+    def __all__(self) -> list[str]:
         moved_to = MOVED_MODULES.get(self.__name__)
-        if name == "__all__":
-            names = dir(import_module(moved_to)) if moved_to else OLD_PATHS[self.__name__]
-            return [each for each in names if not each.startswith("_")]
+        names = dir(import_module(moved_to)) if moved_to else OLD_PATHS[self.__name__]
+        return [each for each in names if not each.startswith("_")]
+
+    def __getattr__(self, name: str) -> object:
         if name.startswith("_") or name not in self.__all__:
             raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
-        return getattr(import_module(moved_to or "broker.client"), name)
+        return getattr(import_module(MOVED_MODULES.get(self.__name__, "broker.client")), name)
 
 
 def install_old_paths() -> None:
