@@ -65,6 +65,11 @@ def test_history_search_finds_task_by_argument(shop: Shop) -> None:
     assert shop.http("GET", f"/history?text={order}&vhost=other")["runs"] == []
 
 
+@pytest.mark.parametrize(("command", "code"), [("show x", 1), ("retry --error X --dry-run", 0)])
+def test_task_that_is_not_found_is_reported_with_virtual_host(shop: Shop, command, code) -> None:
+    assert "in virtual host '/'" in shop.cli_output("task", *command.split(), code=code)
+
+
 def test_search_without_results_suggests_alternatives(shop: Shop) -> None:
     (order,) = shop.failed("hints").values()
     assert "so try fewer" in shop.cli_output("task", "list", "order", order)

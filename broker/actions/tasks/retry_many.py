@@ -110,7 +110,8 @@ class RunAgain(RunFilters, kw_only=True):
         seen = _view(self._select(client), dry_run=True)
         shown, others = msgspec.structs.asdict(seen), _skipped_text(seen)
         if not seen.sent:
-            text = f"nothing to retry: {others or 'no failed tasks match'}"
+            no_match = f"no failed tasks match in virtual host '{printable(client.address.vhost)}'"
+            text = f"nothing to retry: {others or no_match}"
             if not others and self.since.strip().lower() == DEPLOY:
                 text += (
                     "; --since deploy means the latest deploy, so run `raftmq deploy list` to find "

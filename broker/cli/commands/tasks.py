@@ -22,7 +22,7 @@ from broker.cli.terminal import echo
 from broker.errors import AccessRefused, NotFound, RaftMQError
 from broker.tables import table
 from broker.wire.queues import state_label
-from broker.wire.status import timestamp_text
+from broker.wire.status import printable, timestamp_text
 from broker.wire.task_ends import RESULT_KEY
 
 if TYPE_CHECKING:
@@ -177,7 +177,10 @@ def show(id: str, timeline: bool | None, limit: int | None, url: str, as_json: b
             except NotFound:
                 if seen.state == "UNKNOWN" and not as_json:
                     search = command_line("task list", id)
-                    note = f"no task has this ID; to search for it as a word, run `{search}`"
+                    note = (
+                        f"no task in virtual host '{printable(client.address.vhost)}' has this ID; "
+                        f"to search for it as a word, run `{search}`"
+                    )
             except RaftMQError as error:
                 # A timeline error changes the exit code only if the user passed --timeline.
                 if timeline:
