@@ -94,12 +94,14 @@ class Walk:
 
     def apply(self, *commands: Any) -> None:
         queue, departing = self.queue, self.queue.queues._state.transfers.by_number
+        just_parked: set[int] = set()  # the same entry may delete these before they can be listed
         for command in commands:
             if isinstance(command, c.Transferred):
                 self.finished.update(departing[number].id for number in command.done)
-                # These are parked, but the same entry may delete them before they can be listed.
                 returned = [departing[number] for number in command.unroutable]
-                self.finished.update(x.id for x in returned if x.reason is Reason.DELIVERY_LIMIT)
+                just_parked.update(x.id for x in returned if x.reason is Reason.DELIVERY_LIMIT)
+            elif isinstance(command, c.Remove):
+                self.finished.update(just_parked.intersection(command.ids))
         first_id = queue.next_id()
         queue.apply(*commands)
         self.transfers += [x.number for x in queue.effects if isinstance(x, e.TransferStarted)]
