@@ -93,9 +93,9 @@ def test_previous_release_upgrades_and_rolls_back(space):
         space.run(*documented("Renew the certificate"))
         assert_refused(space, "nodes=5", "upgrade the image before")
         previous, space.image = space.image, image
-        upgrade = f"{documented('Upgrade')[0].strip()} --set settings.RAFTMQ_HOLD_UPGRADES=true"
+        upgrade = documented("Upgrade")[0].strip()
         for command, expected in (
-            (upgrade, image),
+            (f"{upgrade} --set settings.RAFTMQ_HOLD_UPGRADES=true", image),
             ("helm rollback raftmq 2 --wait", previous),  # the last revision that `install` created
             (upgrade, image),
         ):
@@ -103,9 +103,7 @@ def test_previous_release_upgrades_and_rolls_back(space):
             space.wait_until_whole(3)
             pods = space.pods().values()
             assert {pod["spec"]["containers"][0]["image"] for pod in pods} == {expected}
-        finalize = documented("Install the Helm chart")[1].replace("members", "finalize --yes")
-        assert "the upgrade is finalized" in space.run(finalize)
-        space.run(*documented("Replace a volume"))
+        space.run(*documented("Replace a volume"))  # needs a finalized upgrade
         assert space.wait_until_whole(3)["raftmq-1"]["incarnation"] == 1
 
 
