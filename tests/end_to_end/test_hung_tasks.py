@@ -207,6 +207,7 @@ def test_task_that_blocks_warm_shutdown_is_terminated(cluster, shop):
         # Until it has reconnected, a kill looks like silence, which has a longer grace period.
         stack = ["task", "stack", id, "--url", cluster.url]
         eventually(lambda: CliRunner().invoke(cli, stack).exit_code == 0, 30, "a response")
+        wait_for_warning(cluster, id)
         worker.kill()
     eventually(lambda: not warnings(cluster), 30, "the worker's session to end")
     with shop.pool_worker("processes", concurrency=2, task_acks_late=True) as worker:
