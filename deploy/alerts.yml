@@ -228,6 +228,14 @@ groups:
           advice: Rebuild the node that stopped itself. If none has stopped, do not restart any node.
           runbook: docs/operations/runbook.md#replicas-have-diverged
 
+      - alert: RaftMQBackgroundJobFailed
+        expr: raftmq_failed_background_jobs > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A background job of {{ $labels.instance }} has failed and may no longer be running.
+          advice: Find the error in the node's log, then restart the node.
+          runbook: docs/operations/runbook.md#a-background-job-has-failed
+
       - alert: RaftMQDiskFills
         expr: raftmq_disk_free_ratio < 0.2
         for: 5m

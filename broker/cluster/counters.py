@@ -53,6 +53,8 @@ class Counters:
     """Free fraction of `store_bytes_max`, from 0 to 1, or None if unknown."""
     services: dict[type, Any] = field(default_factory=dict)
     """Each service's counters, keyed by their class; see `of`."""
+    failed_jobs: list[str] = field(default_factory=list)
+    """Names of the background jobs that have had an unexpected error."""
 
     def of(self, kind: type[Counts]) -> Counts:
         """Return the counters of the given class, creating them on first use."""

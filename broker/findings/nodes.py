@@ -195,6 +195,22 @@ def _check_replica_divergence(seen: CheckInput) -> CheckResults:
             yield CRITICAL, text, "/status"
 
 
+@rule(
+    "operations/runbook.md#a-background-job-has-failed",
+    "Find the error in the node's log, then restart the node.",
+    "RaftMQBackgroundJobFailed",
+    "raftmq_failed_background_jobs",
+    "> 0",
+    "A background job of {{ $labels.instance }} has failed and may no longer be running.",
+    scope=Scope.NODE,
+)
+def _check_background_jobs(seen: CheckInput) -> CheckResults:
+    for node, signs in seen.signs.items():
+        if signs.failed_jobs:
+            jobs = list_text("background job", signs.failed_jobs)
+            yield WARNING, f"On node {node}, {jobs} failed and may no longer be running.", "/status"
+
+
 def _severity_for_free_space(free: float) -> Severity:
     return WARNING if free > DISK_FREE / 4 else CRITICAL
 

@@ -154,7 +154,7 @@ def render_metrics(measurement: Measurement, rest: Callable[[], None]) -> bytes:
     return generate_latest(_ThrottledCollector(NodeCollector(measurement), rest))
 
 
-_NO_COUNTERS: Final = ("services", "certificate_left_s", "disk_free", "store_free")
+_NO_COUNTERS: Final = ("services", "certificate_left_s", "disk_free", "store_free", "failed_jobs")
 """Fields of `Counters` that are not plain counters and are exported separately."""
 
 
@@ -205,6 +205,8 @@ def _node_families(status: NodeStatus) -> Iterator[Metric]:
     yield from _pressure_families(signs)
     text = "Duration of the stalled disk write that is keeping this node out of service; 0 if none."
     yield _gauge("disk_stalled_seconds", text, signs.stalled_s)
+    text = "Background jobs that have had an unexpected error since this node started."
+    yield _gauge("failed_background_jobs", text, len(signs.failed_jobs))
     text = "Open file descriptors, including connections."
     yield _gauge("open_files", text, signs.files_open or None)
     text = "Maximum number of open file descriptors. Absent if there is no limit."

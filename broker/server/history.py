@@ -147,6 +147,7 @@ class HistoryService(Service):
             snapshots_failed=history.recent_sum("snapshots_failed", ROWS),
             lock_waiters_more=history.growth("lock_waiters"),
             damaged_records=counters.damaged_records,
+            failed_jobs=counters.failed_jobs,
             audits_different=counters.audits_different,
             certificate_left_s=counters.certificate_left_s,
             disk_free=counters.disk_free,

@@ -74,6 +74,8 @@ from broker.server.startup import (
 from broker.server.web_users import WebUsers
 from broker.server.write_thread import WriteThread
 from broker.shard.opening import voters
+from broker.system.background import failed_jobs, reporting_failure
+from broker.system.futures import start_task
 from broker.wire.access import AuditRecord
 from broker.wire.peers import Cause
 from broker.wire.pressure import DISK
@@ -229,6 +231,7 @@ class Node:
     async def _serve(self) -> int:
         self._loop = loop = asyncio.get_running_loop()
         self._exit = loop.create_future()
+        failed_jobs.clear()  # a restart within this process starts all jobs again
         self._thread = WriteThread(loop, self._finish_background_write, self._stop_on_error)
         await self._check_http_port()
         transport = self._transport
@@ -247,25 +250,14 @@ class Node:
         self._next_tick = self._ticked = loop.time()
         self._timer = loop.call_soon(self._tick)
         web: AppRunner | None = None
-        looking = loop.create_task(self._detect_other_cluster())
-        checking = loop.create_task(self._check_factor())
-        monitoring = loop.create_task(self._monitor_health())
-        rebuilding = loop.create_task(
-            finish_rebuild(
-                self.engine, Path(self.config.data_dir), self._charter, is_new=self._is_new
-            )
-        )
-        planning = loop.create_task(self._stop_for_rebuild())
+        jobs = self._start_jobs()
         try:
             web = await self._start_web()
             self._log_startup()
             return await self._exit
         finally:
-            looking.cancel()
-            checking.cancel()
-            monitoring.cancel()
-            rebuilding.cancel()
-            planning.cancel()
+            for job in jobs:
+                job.cancel()
             if self._http_port is not None:
                 self._http_port.close()
             if web is not None:
@@ -279,6 +271,23 @@ class Node:
             self._store.close()
             self._audit.close()
             self._queue_history.close()
+
+    def _start_jobs(self) -> list[asyncio.Task[None]]:
+        """Start the background jobs.
+
+        A failed job raises a health warning instead of stopping the node, because clients can be
+        served without it, and the same bug would probably stop the other nodes too.
+        """
+        jobs = {
+            "raftmq-cluster-check": self._detect_other_cluster(),
+            "raftmq-factor-check": self._check_factor(),
+            "raftmq-webhook": self._monitor_health(),
+            "raftmq-rebuild-finish": finish_rebuild(
+                self.engine, Path(self.config.data_dir), self._charter, is_new=self._is_new
+            ),
+            "raftmq-rebuild-start": self._stop_for_rebuild(),
+        }
+        return [start_task(self._loop, work, name) for name, work in jobs.items()]
 
     async def _stop_for_rebuild(self) -> None:
         cause = await wait_for_rebuild(self.engine, Path(self.config.data_dir))
@@ -388,7 +397,8 @@ class Node:
 
     def _watch_certificate(self, certificates: Certificates) -> None:
         self._loop.call_later(LOOK_S, self._watch_certificate, certificates)
-        certificates.reload_if_changed()
+        with reporting_failure("raftmq-certificate"):
+            certificates.reload_if_changed()
         self.engine.counters.certificate_left_s = certificates.left_s
 
     def _handle_sighup(self) -> None:
@@ -451,10 +461,12 @@ class Node:
                 self.engine.pressure.buffer_bytes / 2,
                 entries=sum(shard.applied for shard in self.engine.shards.values()),
             )
-        self._update_peers()
-        self._ticks += 1
-        if passed > 1 or self._ticks % RESIDENCE_TICKS == 0:
-            self._resident_memory.limit()
+            self._update_peers()
+            self._ticks += 1
+            if passed > 1 or self._ticks % RESIDENCE_TICKS == 0:
+                self._resident_memory.limit()
+            if failed_jobs:
+                self.engine.counters.failed_jobs = sorted(failed_jobs)
         self._run_iteration()
         with self._guard:
             self._passwords.run(self._loop)
@@ -527,7 +539,8 @@ class Node:
             self._transport.update_peers(endpoints)
 
     def _handle_peer_reset(self, node: str) -> None:
-        self.engine.peer_reset(node)
+        with self._guard:
+            self.engine.peer_reset(node)
         self._wake()
 
     def _wake(self) -> None:

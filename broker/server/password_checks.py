@@ -9,7 +9,12 @@ from broker.security.credentials import verify_password
 from broker.server.allocator import return_large_blocks
 from broker.server.engine import Engine
 from broker.sessions.logins import Check
+from broker.system.background import report_failure
+from broker.system.futures import start_task
 from broker.wire.access import PasswordHash
+
+RETRY_S = 0.5
+"""Delay before a check is repeated after an error, such as a lack of memory or threads."""
 
 
 class PasswordChecks:
@@ -22,11 +27,18 @@ class PasswordChecks:
     def run(self, loop: asyncio.AbstractEventLoop) -> None:
         """Start the pending password checks."""
         for check in self._engine.password_checks():
-            loop.create_task(self._check(check))
+            start_task(loop, self._check(check), "raftmq-password")
 
     async def _check(self, check: Check) -> None:
-        return_large_blocks()
-        right = await asyncio.to_thread(_matching, check)
+        # Giving up would either leak the check's slot or record a correct password as wrong.
+        while True:
+            try:
+                return_large_blocks()
+                right = await asyncio.to_thread(_matching, check)
+                break
+            except Exception as error:  # noqa: BLE001  logged with its traceback
+                report_failure("raftmq-password", error)
+            await asyncio.sleep(RETRY_S)
         self._engine.finish_password_check(check.number, right)
         self._wake()
 

@@ -23,6 +23,7 @@ from typing import Final
 import msgspec
 
 from broker.queues.history.tiers import HistorySlice, HistoryTiers, Tier
+from broker.system.background import daemon_thread
 from broker.wire.queue_history import KEPT_MS
 from raftlog.store.environment import FILE_MODE
 from raftlog.store.permissions import DIRECTORY_MODE
@@ -54,7 +55,7 @@ class QueueHistoryFiles:
         self._file_starts: dict[int, int] = {}  #: the file to append to, by resolution
         self._is_failing = self._is_closing = self._may_write = False
         self._due = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="raftmq-history", daemon=True)
+        self._thread = daemon_thread(self._run, "raftmq-history")
 
     def load(self, now_ms: int) -> None:
         """Restore the history, except for slices that a skewed clock has put in the future."""

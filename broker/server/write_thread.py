@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable
 from queue import SimpleQueue
 
+from broker.system.background import daemon_thread
 from raftlog.store.pending_write import PendingWrite
 
 
@@ -41,7 +42,7 @@ class WriteThread:
         """Start a background write. Until `done` is called, the store is read-only."""
         assert self._pending is None, "a write is already in progress"
         if self._thread is None:
-            self._thread = threading.Thread(target=self._run, name="raftmq-write", daemon=True)
+            self._thread = daemon_thread(self._run, "raftmq-write")
             self._thread.start()
         self._pending = write
         self._writes.put(write)

@@ -1,12 +1,13 @@
-"""Passes results to callers that may have stopped waiting."""
+"""Starts background work, and passes results to callers that may have stopped waiting."""
 
 from __future__ import annotations
 
 import asyncio
-import threading
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from typing import TypeVar
+from typing import Any, TypeVar
+
+from broker.system.background import daemon_thread, report_failure
 
 T = TypeVar("T")
 
@@ -17,6 +18,20 @@ def resolve(future: asyncio.Future[T], result: T) -> None:
         future.set_result(result)
 
 
+def start_task(
+    loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T], name: str
+) -> asyncio.Task[T]:
+    """Start a task whose result is never awaited, and report its error as soon as it fails."""
+    task = loop.create_task(work, name=name)
+    task.add_done_callback(_report_if_failed)
+    return task
+
+
+def _report_if_failed(task: asyncio.Task[Any]) -> None:
+    if not task.cancelled() and (error := task.exception()) is not None:
+        report_failure(task.get_name(), error)
+
+
 def call_in_thread(call: Callable[[], T], name: str) -> Future[T]:
     """Start `call` in a daemon thread, which unlike an executor's does not delay the exit."""
     outcome: Future[T] = Future()
@@ -25,8 +40,8 @@ def call_in_thread(call: Callable[[], T], name: str) -> Future[T]:
     def run() -> None:
         try:
             outcome.set_result(call())
-        except Exception as error:  # noqa: BLE001  raised by `Future.result`
+        except BaseException as error:  # noqa: BLE001  raised by `Future.result`
             outcome.set_exception(error)
 
-    threading.Thread(target=run, name=name, daemon=True).start()
+    daemon_thread(run, name).start()
     return outcome

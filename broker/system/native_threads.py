@@ -8,10 +8,11 @@ from __future__ import annotations
 import _thread
 import os
 import sys
-import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any
+
+from broker.system.background import daemon_thread, supervised
 
 
 def green_library() -> str:
@@ -32,14 +33,14 @@ def is_patched() -> bool:
 
 
 def start_thread(run: Callable[[], None], name: str) -> None:
-    """Call `run` in a new native daemon thread.
+    """Call `run` in a new native daemon thread, and report the error if it fails.
 
     Raise RuntimeError if the thread cannot be started, for example during interpreter shutdown.
     """
     if is_patched():
-        _original("start_new_thread")(run, ())
+        _original("start_new_thread")(supervised(run, name), ())
     else:
-        threading.Thread(target=run, name=name, daemon=True).start()
+        daemon_thread(run, name).start()
 
 
 def after_fork(reset: Callable[[], None]) -> None:

@@ -294,6 +294,7 @@ class Signs(msgspec.Struct, frozen=True, kw_only=True):
     results_evicted: int = 0  #: unexpired results that its replicas deleted in the last hour
     waiting_rebuild: RebuildStatus | None = None  #: its own, while it keeps running
     growth_is_foreign: bool = False  #: `full_in_s` is mostly due to files other than the data file
+    failed_jobs: list[str] = []  #: background jobs with an unexpected error since the node started
 
 
 class Hour(msgspec.Struct, frozen=True, array_like=True):

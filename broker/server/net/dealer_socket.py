@@ -26,7 +26,8 @@ from broker.server.net.certificates import log_outgoing_tls_failure, log_rejecte
 from broker.server.net.connection import Connection
 from broker.server.net.peer_auth import PeerAuthenticator
 from broker.server.net.socket_watcher import SocketWatcher
-from broker.system.futures import resolve
+from broker.system.background import reporting_failure
+from broker.system.futures import resolve, start_task
 from broker.system.host_names import RESOLVER, Resolver
 from broker.wire.status import excerpt
 from broker.wire.zmtp import REASON_BYTES_MAX, ZmtpDecoder, encode_handshake
@@ -72,7 +73,7 @@ class PeerLink:
         self._connection: Connection | None = None
         self.fault = ""  #: why the host cannot be resolved, or why the peer rejects the link
         self._closed = False
-        self._task = watch.loop.create_task(self._keep_connected())
+        self._task = start_task(watch.loop, self._run(), "raftmq-peer-link")
 
     @property
     def backlog(self) -> int:
@@ -107,6 +108,15 @@ class PeerLink:
         connection, self._connection = self._connection, None
         if connection is not None:
             connection.close()
+
+    async def _run(self) -> None:
+        """Reconnect even after an unexpected error, because a link is never replaced."""
+        while True:
+            with reporting_failure("raftmq-peer-link"):
+                await self._keep_connected()
+            if self._closed:
+                return
+            await asyncio.sleep(WAIT_MAX_S)
 
     async def _keep_connected(self) -> None:
         wait_s, lost_address = WAIT_MIN_S, ""

@@ -38,6 +38,8 @@ from broker.server.net.connection import READ
 from broker.server.net.router_socket import ListeningSockets, RoundRobinQueue
 from broker.server.net.socket_watcher import SocketWatcher
 from broker.server.net.unknown_connections import UnknownConnections, share_of_files
+from broker.system.background import reporting_failure
+from broker.system.futures import start_task
 
 FIRST_BYTE_S: Final = 60.0
 """Seconds to wait for the first byte on a new connection.
@@ -256,10 +258,11 @@ class HttpPort:
         """Close the connections that have timed out."""
         now = self._loop.time()
         for visit in [visit for visit in self._visits if visit.has_timed_out(now)]:
-            if visit.transport is None:
-                self._close_connection(visit)
-            else:
-                visit.time_out()
+            with reporting_failure("raftmq-http"):  # the timer must be set again
+                if visit.transport is None:
+                    self._close_connection(visit)
+                else:
+                    visit.time_out()
         self._looks = bool(self._visits)
         if self._looks:
             self._loop.call_later(LOOK_S, self._close_timed_out)
@@ -323,7 +326,7 @@ class HttpPort:
             self._loop.call_soon(self._start_handshakes)
 
     def _hand_over(self, visit: HttpConnection, context: ssl.SSLContext | None) -> None:
-        visit.task = self._loop.create_task(self._serve_at(visit, context))
+        visit.task = start_task(self._loop, self._serve_at(visit, context), "raftmq-http")
 
     async def _serve_at(self, visit: HttpConnection, context: ssl.SSLContext | None) -> None:
         limits: dict[str, Any] = {}

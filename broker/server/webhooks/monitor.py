@@ -6,7 +6,6 @@ The event loop only schedules the work. Checks, schedule scans and requests run 
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
@@ -23,6 +22,7 @@ from broker.http.client_pool import ANONYMOUS_ADMIN, UserClient, own_url
 from broker.server.engine import Engine
 from broker.server.webhooks.sender import WebhookSender
 from broker.sessions.combined_status import GatheredStatus
+from broker.system.background import reporting_failure
 from broker.system.futures import call_in_thread, resolve
 from broker.wire.webhooks import WebhookAnnounce
 
@@ -30,8 +30,6 @@ POLL_S: Final = 0.5
 """Longest interval at which a sender checks for a message or a requested test."""
 SCHEDULE_VHOSTS_MAX: Final = 100
 """Maximum number of virtual hosts, in order of name, whose schedules are checked."""
-
-log = logging.getLogger("raftmq.node")
 
 
 class HealthMonitor:
@@ -119,7 +117,5 @@ class HealthMonitor:
 async def _repeat(step: Callable[[], Awaitable[None]], interval_s: float) -> NoReturn:
     while True:
         await asyncio.sleep(interval_s)
-        try:
+        with reporting_failure("raftmq-webhook"):  # a bug must not stop later notifications
             await step()
-        except Exception:  # a bug here must stop neither the node nor later notifications
-            log.exception("internal error in the webhook's health monitor")

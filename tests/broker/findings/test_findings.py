@@ -125,6 +125,7 @@ def with_peers(**silent_ms: int) -> NodeStatus:
         (replace(HEALTHY, signs=Signs(commit_ms=6.0, write_ms=103.0)), "take 103 ms."),
         (replace(HEALTHY, signs=Signs(elections=9)), "leaders changed 9 times"),
         (replace(HEALTHY, signs=Signs(damaged_records=1)), "has found 1 damaged record."),
+        (replace(HEALTHY, signs=Signs(failed_jobs=["raftmq-webhook"])), "raftmq-webhook failed"),
         (replace(HEALTHY, signs=Signs(audits_different=1)), "diverged replicas"),
         (replace(HEALTHY, signs=Signs(certificate_left_s=200_000.0)), "expires in 2d"),
         (replace(HEALTHY, signs=Signs(certificate_left_s=-1.0)), "has expired"),

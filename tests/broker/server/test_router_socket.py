@@ -541,7 +541,9 @@ def test_link_reconnects_if_peer_accepts_but_stays_silent() -> None:
 @pytest.mark.parametrize(
     ("host", "port"), [("a..b", 7651), ("x" * 64 + ".example", 7651), ("localhost", 1 << 64)]
 )
-def test_lookup_of_invalid_host_name_is_retried(host: str, port: int) -> None:
+def test_lookup_of_invalid_host_name_is_retried(
+    host: str, port: int, caplog: pytest.LogCaptureFixture
+) -> None:
     async def main() -> None:
         watch = SocketWatcher(asyncio.get_running_loop())
         asked: list[str] = []
@@ -551,8 +553,8 @@ def test_lookup_of_invalid_host_name_is_retried(host: str, port: int) -> None:
             return find_addresses(name)
 
         link = PeerLink(watch, host, port, on_reset=lambda: None, names=Resolver(find))
-        await until(lambda: len(asked) >= 2 or link._task.done())
-        assert not link._task.done()
+        await until(lambda: len(asked) >= 2)
+        assert "raftmq-peer-link" not in caplog.text
         link.close()
         watch.close()
 
@@ -581,6 +583,24 @@ def test_link_tries_each_address_of_host_name() -> None:
             assert (await received(router))[1] == b"hello"
 
     run(main)
+
+
+def test_link_connects_after_an_unexpected_error(caplog: pytest.LogCaptureFixture) -> None:
+    errors = [KeyError("a bug")]
+
+    class FaultyResolver(Resolver):
+        def addresses(self, host: str, port: int) -> list[str]:
+            if errors:
+                raise errors.pop()
+            return super().addresses(host, port)
+
+    async def main() -> None:
+        async with link_to("127.0.0.1", FaultyResolver()) as (link, router):
+            link.send(b"hello")
+            assert (await received(router))[1] == b"hello"
+
+    run(main)
+    assert "raftmq-peer-link failed: KeyError" in caplog.text
 
 
 def test_slow_dns_lookup_does_not_block_other_links() -> None:

@@ -81,6 +81,18 @@ tests:
           - {labels: '{alertname="RaftMQNoRoom", instance="n4", severity="critical"}', value: 1}
       - {expr: count(ALERTS), eval_time: 15m}
 
+  - name: a background job fails, and its node is restarted
+    interval: 1m
+    input_series:
+      - {series: 'raftmq_ready{job="a",instance="n1"}', values: "1x15"}
+      - {series: 'raftmq_failed_background_jobs{job="a",instance="n1"}', values: "0x4 1x4 0x5"}
+    promql_expr_test:
+      - expr: sum by (alertname, instance, severity) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{alertname="RaftMQBackgroundJobFailed", instance="n1", severity="warning"}', value: 1}
+      - {expr: count(ALERTS), eval_time: 12m}
+
   - name: a rebuild runs, another cannot start, and a node has forked
     interval: 1m
     input_series:
