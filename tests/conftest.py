@@ -9,10 +9,13 @@ import signal
 import sys
 from collections import Counter
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.support.directory_cleanup import DirectoryCleanup
+from tests.support.host import usable_cores, use_fixed_readings
 from tests.support.warm_start import Starter
 
 # Hypothesis has no deadline, because pytest-timeout already catches a test that hangs. Every run
@@ -86,13 +89,18 @@ def known_outages() -> Iterator[None]:
         outages.known.clear()
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    use_fixed_readings(Path(config.option.basetemp or "."))
+    config.pluginmanager.register(DirectoryCleanup())
+
+
 def pytest_xdist_auto_num_workers() -> int:
-    """Return the worker count for `-n auto`: two per core.
+    """Return the worker count for `-n auto`: two per usable core.
 
     Many tests wait for real processes, so one worker cannot keep a core busy. More than two per
     core would starve the nodes and Celery workers that the tests start.
     """
-    return 2 * (os.cpu_count() or 1)
+    return max(1, round(2 * usable_cores()))
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from tests.support.cluster import HOST_CHECKS, Cluster, ClusterNode
+from tests.support.cluster import Cluster, ClusterNode
 
 sync_api = pytest.importorskip("playwright.sync_api", reason="Playwright is not installed")
 
@@ -52,7 +52,7 @@ def chromium() -> Iterator[Any]:
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster(tmp_path_factory.mktemp("cluster")) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         yield cluster
 
 
@@ -71,7 +71,6 @@ def open_page(chromium: Any, cluster: Cluster) -> Iterator[Open]:
         node: ClusterNode | None = None,
         dark: bool = False,
         phone: bool = False,
-        host_warnings: bool = True,
     ) -> Any:
         size = {"width": 390, "height": 800} if phone else {"width": 1280, "height": 860}
         context = chromium.new_context(
@@ -79,8 +78,6 @@ def open_page(chromium: Any, cluster: Cluster) -> Iterator[Open]:
         )
         contexts.append(context)
         context.set_default_timeout(WAIT_MS)
-        if not host_warnings:
-            context.route(re.compile(r":\d+/overview(\?|$)"), drop_host_warnings)
         page = context.new_page()
         page.on("pageerror", lambda error: faults.append(str(error)))
         page.listener = lambda told: faults.append(told.text) if told.type == "error" else None
@@ -96,14 +93,6 @@ def open_page(chromium: Any, cluster: Cluster) -> Iterator[Open]:
         context.unroute_all(behavior="wait")
         context.close()
     assert [fault for fault in faults if not any(word in fault for word in EXPECTED)] == []
-
-
-def drop_host_warnings(route: Any) -> None:
-    """Remove the warnings about this machine. Muting them would add a table to the overview."""
-    response = route.fetch()
-    overview = response.json()
-    findings = [each for each in overview["findings"] if each["name"] not in HOST_CHECKS]
-    route.fulfill(response=response, json=overview | {"findings": findings})
 
 
 def rejected_fields(response: Any) -> list[str]:

@@ -15,7 +15,7 @@ LINE = "ours.recv(1)  # raftmq://shop:***@db/ <b>"
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     with Cluster(tmp_path_factory.mktemp("hung"), nodes=1) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         yield cluster
 
 

@@ -56,7 +56,7 @@ def test_every_page_renders_for_empty_cluster(open_page: Open) -> None:
 
 
 def test_overview_shows_message_chart_when_there_are_no_tasks(open_page: Open) -> None:
-    page = open_page(host_warnings=False)
+    page = open_page()
     page.get_by_text("No Celery task runs were recorded in the last hour.").wait_for()
     assert page.get_by_role("heading", name="Messages in all queues").bounding_box()["y"] < 500
     assert not page.get_by_role("combobox", name="Virtual host").is_visible()

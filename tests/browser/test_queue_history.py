@@ -22,7 +22,7 @@ LINE_WITH_GAP = re.compile(r"^M[^M]*L[^M]*M[^M]*L")
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster(tmp_path_factory.mktemp("cluster"), nodes=1) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         add_past_week(cluster, "mail")
         with Client(cluster.url) as client:
             client.tasks.mark_deploy("3f2a1c", at_ms=int(1000 * time.time()) - 900_000)

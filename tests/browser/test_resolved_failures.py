@@ -25,7 +25,7 @@ expect = sync_api.expect
 @pytest.fixture
 def cluster(tmp_path):
     with Cluster(tmp_path / "cluster", nodes=1) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         yield cluster
 
 

@@ -25,7 +25,7 @@ def test_entry_is_created_edited_paused_run_and_deleted(
     with Client(cluster.url) as client:
         store = ScheduleStore(client, "shop", now_us=lambda: int((time.time() - 7200) * 1e6))
         store.set({"late": Entry(task="shop.total", every=3600)})
-        page = open_page(host_warnings=False)
+        page = open_page()
         page.get_by_role("link", name="Periodic tasks of shop are more than a minute").click()
         dialog, row = page.get_by_role("dialog"), page.get_by_role("row").filter(has_text=NAME)
 

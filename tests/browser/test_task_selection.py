@@ -33,7 +33,7 @@ COPY = "(element) => (getSelection().selectAllChildren(element), getSelection().
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     with Cluster(tmp_path_factory.mktemp("selection"), nodes=1) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         yield cluster
 
 

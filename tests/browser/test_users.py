@@ -25,7 +25,7 @@ pytestmark = pytest.mark.browser
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     trust = Authority(tmp_path_factory.mktemp("tls") / "ca").issue("node", "127.0.0.1")
     with Cluster(tmp_path_factory.mktemp("cluster"), settings=secured_by(trust)) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         with client_of(cluster) as client:
             client.add_user("looker", {"*": "monitor"}, "right")
             client.add_user("worker", {"*": "app"}, "right")

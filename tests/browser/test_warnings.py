@@ -18,7 +18,7 @@ expect = sync_api.expect
 @pytest.fixture
 def cluster(tmp_path):
     with Cluster(tmp_path / "cluster", nodes=1) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         yield cluster
 
 
@@ -31,16 +31,16 @@ def record(cluster, task, state, error, count):
 
 def test_crashing_task_has_one_warning_and_counts_in_task_table(open_page, cluster, pictures):
     record(cluster, "shop.resize", EndState.RETRY, CRASH_ERROR, 16)
-    page = open_page(host_warnings=False)
+    page = open_page()
     expect(rows(page, "Task names")).to_contain_text("16 crashed")
     expect(rows(page, "Task names")).to_contain_text("Its process crashed")
     record(cluster, "shop.resize", EndState.FAILURE, CRASH_ERROR, 2)
-    page = open_page(host_warnings=False)
+    page = open_page()
     rows(page, "Failures by cause").get_by_role("button", name="Retry 2…").wait_for()
     expect(page.locator(".findings li")).to_contain_text(["shop.resize has crashed"])
     expect(page.locator(".findings li")).to_have_count(1)
     record(cluster, "shop.pay", EndState.FAILURE, "KeyError", 1)
-    page = open_page(host_warnings=False)
+    page = open_page()
     expect(page.locator(".findings li").last).to_contain_text("with KeyError: It broke.")
     assert ".." not in page.locator(".findings").inner_text()
     page.screenshot(path=pictures / "crashing.png", full_page=True)
@@ -49,7 +49,7 @@ def test_crashing_task_has_one_warning_and_counts_in_task_table(open_page, clust
 def test_further_warnings_are_folded_so_that_counts_fit_a_phone(open_page, cluster, pictures):
     for name in ("pay", "pack", "ship", "mail", "bill"):
         record(cluster, f"shop.{name}", EndState.FAILURE, "KeyError", 6)
-    page = open_page(phone=True, host_warnings=False)
+    page = open_page(phone=True)
     more = page.get_by_role("button", name="2 more")
     more.wait_for()
     expect(page.locator(".findings").get_by_role("button", name="Retry 6…")).to_have_count(3)

@@ -16,6 +16,7 @@ from tests.chaos.report import Report
 from tests.chaos.run import run as run_locks
 from tests.chaos.tasks.run import TaskReport
 from tests.chaos.tasks.run import run as run_tasks
+from tests.support.host import use_fixed_readings
 
 THREADS = 2
 """Number of threads in each cache client process."""
@@ -38,7 +39,9 @@ def main() -> int:
     parser.add_argument("--keep", type=Path, help="directory in which to keep the logs")
     given = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="raftmq-chaos-") as scratch:
-        report = _run(given, given.keep or Path(scratch))
+        directory = given.keep or Path(scratch)
+        use_fixed_readings(directory)
+        report = _run(given, directory)
     print("\n".join(report.lines()))
     return 1 if report.violations else 0
 

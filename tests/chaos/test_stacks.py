@@ -26,7 +26,7 @@ HOUR_MS = 3_600_000
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster(tmp_path_factory.mktemp("stacks"), nodes=1) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         yield cluster
 
 

@@ -86,7 +86,7 @@ class Shop:
 def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     folder = tmp_path_factory.mktemp("shop")
     with Cluster(tmp_path_factory.mktemp("cluster")) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         with (
             entry_points_installed(folder / "installed"),
             Celery("caller", broker=cluster.url, backend=cluster.url, set_as_current=False) as app,

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster import Cluster, ClusterNode
+from tests.support.host import real_readings
 
 SOURCE = Path(__file__).with_name("stalling_disk.c")
 
@@ -24,7 +25,8 @@ def stalling_cluster(directory: Path, nodes: int = 3, /, **settings: str) -> Clu
     `settings` are additional RAFTMQ_ environment variables for every node.
     """
     library = build_library(directory)
-    return Cluster(directory, nodes=nodes, settings={"LD_PRELOAD": str(library), **settings})
+    settings = {"LD_PRELOAD": str(library), **real_readings("latency"), **settings}
+    return Cluster(directory, nodes=nodes, settings=settings)
 
 
 def build_library(directory: Path) -> Path:

@@ -9,7 +9,6 @@ import pytest
 from broker.cli.addresses import NodeSearch, NotReachable, client_url, http_url_of
 from broker.client import Client
 from broker.wire.status import decode_status
-from tests.end_to_end.leaders import wait_balanced
 from tests.end_to_end.members import wait_settled
 from tests.support.cluster import Cluster
 from tests.support.commands import raftmq
@@ -43,7 +42,6 @@ def test_either_url_variable_works_for_all_commands(calm_cluster: Cluster) -> No
 
 
 def test_commands_accept_either_port_with_any_scheme_or_none(calm_cluster: Cluster) -> None:
-    wait_balanced(calm_cluster)
     wait_settled(calm_cluster)  # `check-stop` fails until the cluster has settled
     node = calm_cluster.nodes[0]
     for port in (node.port, node.http_port):

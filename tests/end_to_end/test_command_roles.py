@@ -91,7 +91,7 @@ def cluster(tmp_path_factory):
     folder = tmp_path_factory.mktemp("roles")
     settings = secured_by(Authority(folder / "ca").issue("node", "127.0.0.1")) | {"no_proxy": "*"}
     with Cluster(folder / "cluster", nodes=1, settings=settings) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         with client_of(cluster) as client:
             client.add_user("x", {}, "right")
             for role in ROLES:

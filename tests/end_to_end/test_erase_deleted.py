@@ -108,7 +108,7 @@ def stopped(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The directory of a single node whose last log entry deleted the secret messages."""
     settings = {**SETTINGS, "RAFTMQ_AUDIT_MS": "0"}
     with Cluster(tmp_path_factory.mktemp("one"), 1, shards=SHARDS, settings=settings) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         store_data(cluster)
         with Client(cluster.url) as client:
             delete_secrets(client)

@@ -140,7 +140,7 @@ def test_erased_address_is_in_no_route_and_no_file_of_any_node(tmp_path):
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     with Cluster(tmp_path_factory.mktemp("erasure"), nodes=1, settings=SETTINGS) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         yield cluster
 
 

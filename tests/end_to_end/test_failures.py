@@ -144,7 +144,7 @@ def test_worker_can_start_before_cluster(tmp_path: Path) -> None:
 @pytest.fixture
 def steady(tmp_path: Path) -> Iterator[Cluster]:
     with Cluster(tmp_path, settings=STEADY) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         yield cluster
 
 

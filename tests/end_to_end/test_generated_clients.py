@@ -37,7 +37,7 @@ COMPILER = "--strict --target es2022 --lib es2022,dom --types node --module node
 @pytest.fixture(scope="module")
 def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     with Cluster(tmp_path_factory.mktemp("node"), nodes=1) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         yield cluster.nodes[0].http_url
 
 

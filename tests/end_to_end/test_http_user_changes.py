@@ -21,7 +21,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterNode]:
     trust = Authority(tmp_path_factory.mktemp("tls") / "ca").issue("node", "127.0.0.1")
     folder = tmp_path_factory.mktemp("cluster")
     with Cluster(folder, nodes=1, settings=secured_by(trust)) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         with client_of(cluster) as client:
             client.add_user("shop", {"shop": "app"}, "right")
             client.add_user("other", {"shop": "app"}, "right")

@@ -36,7 +36,7 @@ BLOCKING = ("read_socket", "take_lock", "sleep", "wait_for_child")
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     with Cluster(tmp_path_factory.mktemp("hung"), nodes=1) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         yield cluster
 
 

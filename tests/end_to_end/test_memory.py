@@ -24,7 +24,7 @@ from tests.support.certificates import PASSWORD
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProbedCluster]:
     probed = ProbedCluster(tmp_path_factory.mktemp("garbage"), nodes=1, shards=2)
     with probed:
-        probed.wait_ready()
+        probed.wait_settled()
         yield probed
 
 

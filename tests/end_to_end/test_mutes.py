@@ -11,7 +11,7 @@ from broker import protocol as p
 from broker.cli import cli
 from tests.end_to_end.http_calls import ADMIN, ask, basic, client_of
 from tests.support.certificates import Authority, secured_by
-from tests.support.cluster import HOST_CHECKS, Cluster, eventually
+from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.slow
 
@@ -23,7 +23,7 @@ def cluster(tmp_path_factory):
     folder = tmp_path_factory.mktemp("mutes")
     settings = secured_by(Authority(folder / "ca").issue("node", "127.0.0.1"))
     with Cluster(folder / "cluster", nodes=1, settings=settings) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         with client_of(cluster) as client:
             client.add_user("ann", {"*": "operator"}, "right")
             client.add_user("bob", {"shop": "operator"}, "right")
@@ -43,7 +43,7 @@ def test_doctor_shows_muted_warning_and_exits_with_0(cluster):
         client.publish(b"", routing_key="mail")
     eventually(lambda: f"[{PARKED}]" in raftmq(cluster, "status"), 10, "a dead letter")
     checks = {each["check"] for each in json.loads(raftmq(cluster, "doctor --json", 1))["findings"]}
-    for check in (checks | HOST_CHECKS) - {PARKED}:
+    for check in checks - {PARKED}:
         raftmq(cluster, f"warning mute {check} 1h")
     assert "did you mean 'mail'?" in raftmq(cluster, f"warning mute {PARKED} 2h --queue mial", 1)
     raftmq(cluster, f"warning mute {PARKED} 2h --queue mail")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -73,8 +72,7 @@ def test_full_node_stands_aside_and_resumes(tmp_path: Path, disk: Path, kind: st
         status = raftmq("status", "--url", url, cwd=tmp_path).stdout
         assert "critical: Node n3 stands aside because its disk is nearly full" in status
         assert "rejected" not in status
-        # Compaction needs free space. It may be suggested for the nodes on the host's disk.
-        assert not re.search(r"\bn3\b.*node compact", status)
+        assert "node compact" not in status  # compaction needs free space
         checked = raftmq("cluster", "check-stop", "n1", "--url", url, cwd=tmp_path)
         assert checked.returncode == 1 and "n3" in checked.stdout + checked.stderr
 

@@ -34,7 +34,7 @@ and enabling security would require logins.
 def url(tmp_path_factory: pytest.TempPathFactory) -> Any:
     """The HTTP URL of a node with a queue, messages, a lock and a cached value."""
     with Cluster(tmp_path_factory.mktemp("openapi"), nodes=1) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         (node,) = cluster.nodes
         done(node, "PUT", "/queues/%2F/orders", {})
         for _ in range(20):

@@ -20,7 +20,7 @@ ORDERS = "/queues/%2F/orders"
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterNode]:
     """A node with three ready messages, three scheduled messages and three locks."""
     with Cluster(tmp_path_factory.mktemp("node"), nodes=1) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         (node,) = cluster.nodes
         done(node, "PUT", ORDERS, {})
         for number in range(3):

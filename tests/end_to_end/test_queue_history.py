@@ -26,7 +26,7 @@ HISTORY = "/queues/%2F/mail/history"
 @pytest.fixture(scope="module")
 def single(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster(tmp_path_factory.mktemp("cluster"), nodes=1) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         add_past_week(cluster, "mail")
         yield cluster
 

@@ -59,7 +59,7 @@ def cluster(trust: TlsFiles, tmp_path_factory: pytest.TempPathFactory) -> Iterat
     for node in cluster.nodes:
         write(node, FIRST)
     with cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         yield cluster
 
 

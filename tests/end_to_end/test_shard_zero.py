@@ -34,7 +34,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         "RAFTMQ_AUDIT_MS": "500",
     }
     with Cluster(tmp_path, shards=3, settings=settings) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         yield cluster
 
 

@@ -31,7 +31,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         "RAFTMQ_CACHE_BYTES_MAX": str(4 << 20),
     }
     with Cluster(tmp_path, settings=settings) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         yield cluster
 
 

@@ -11,7 +11,6 @@ import pytest
 
 from broker.client import Client, Delivery
 from broker.wire.placement import preferred_leader, replicas_of
-from tests.end_to_end.leaders import wait_balanced
 from tests.end_to_end.members import add, done, wait_settled
 from tests.end_to_end.traffic import Publisher, assert_each_once, receive
 from tests.support.cluster import Cluster, ClusterNode, eventually
@@ -49,7 +48,7 @@ def settings() -> dict[str, str]:
 @pytest.fixture
 def cluster(tmp_path: Path, settings: dict[str, str]) -> Iterator[Cluster]:
     with Cluster(tmp_path, settings=settings) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         yield cluster
 
 
@@ -58,7 +57,7 @@ def calm_cluster(tmp_path: Path, settings: dict[str, str]) -> Iterator[Cluster]:
     """A cluster with an election timeout of several seconds."""
     settings["RAFTMQ_ELECTION_TICKS"] = str(CALM_ELECTION_TICKS)
     with Cluster(tmp_path, settings=settings) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         yield cluster
 
 
@@ -161,7 +160,7 @@ def test_lagging_node_catches_up_by_snapshot_under_load(calm_cluster: Cluster) -
         publisher.wait_more(20)
         away = lag(cluster)
         absent = away.node
-        wait_balanced(cluster)  # otherwise a leadership transfer would count as an election
+        cluster.wait_balanced()  # otherwise a leadership transfer would count as an election
         before = elections(cluster)
         cluster.restart(absent)
         wait_received(absent, 1_000_000)

@@ -36,7 +36,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
     with stalling_cluster(tmp_path) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         yield cluster
 
 
@@ -151,7 +151,7 @@ def _all_answers(client: RawClient) -> list[protocol.AnyAnswer]:
 @pytest.fixture
 def steady(tmp_path: Path) -> Iterator[Cluster]:
     with stalling_cluster(tmp_path, RAFTMQ_ELECTION_TICKS=str(ELECTION_TICKS)) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         yield cluster
 
 

@@ -91,7 +91,7 @@ class Tasks:
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster(tmp_path_factory.mktemp("task-list"), nodes=1) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         yield cluster
 
 

@@ -29,7 +29,7 @@ LISTED = {id: listed for id, listed in column("listed").items() if id not in JOI
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     with Cluster(tmp_path_factory.mktemp("cluster")) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         yield cluster
 
 

@@ -28,7 +28,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(scope="module")
 def single(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster(tmp_path_factory.mktemp("cluster"), nodes=1) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         yield cluster
 
 

@@ -43,7 +43,7 @@ def used(authority: Authority) -> TlsFiles:
 @pytest.fixture(scope="module")
 def cluster(used: TlsFiles, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster(tmp_path_factory.mktemp("cluster"), settings=settings_of(used)) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         yield cluster
 
 

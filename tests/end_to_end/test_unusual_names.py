@@ -20,7 +20,7 @@ ESCAPED = "a\\x1b]0;title\\x07\\x9b\\u202eb"
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster(tmp_path_factory.mktemp("names"), nodes=1) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         with Client(cluster.url) as client:
             for name in (NAME, ".", "..", "=.."):
                 client.declare_queue(name)

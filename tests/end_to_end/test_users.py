@@ -48,7 +48,7 @@ def trust(authority: Authority) -> TlsFiles:
 @pytest.fixture(scope="module")
 def cluster(trust: TlsFiles, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster(tmp_path_factory.mktemp("cluster"), settings=secured_by(trust)) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         yield cluster
 
 

@@ -32,7 +32,7 @@ USERS = {
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     trust = Authority(tmp_path_factory.mktemp("tls") / "ca").issue("node", "127.0.0.1", "localhost")
     with Cluster(tmp_path_factory.mktemp("cluster"), settings=secured_by(trust)) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         with client_of(cluster) as client:
             for name, grants in USERS.items():
                 client.add_user(name, grants, "right")

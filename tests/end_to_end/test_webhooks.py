@@ -15,7 +15,7 @@ from tests.end_to_end.disks import restored
 from tests.end_to_end.http_calls import ask, basic, call, client_of, done
 from tests.kombu_transport.beat.support import HOURLY, store_in_the_past
 from tests.support.certificates import Authority, secured_by
-from tests.support.cluster import HOST_CHECKS, Cluster, eventually
+from tests.support.cluster import Cluster, eventually
 from tests.support.hanging import TASK, HangingShop
 from tests.support.receiver import SECRET, Receiver
 
@@ -67,7 +67,7 @@ def single_node(tmp_path_factory):
         "RAFTMQ_STORE_BYTES_MAX": str(STORE_BYTES),
     }
     with Cluster(tmp_path_factory.mktemp("webhooks"), nodes=1, settings=settings) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         yield cluster
 
 
@@ -141,8 +141,6 @@ def test_warning_is_reported_once_across_failover_and_restart(tmp_path, restart)
     nodes = Cluster(tmp_path, shards=2, settings=settings)
     with Receiver() as receiver, Receiver() as pulse, nodes as cluster:
         cluster.wait_ready()
-        for check in HOST_CHECKS:
-            assert raftmq(cluster, "warning", "mute", check, "1h")[0] == 0
         set_url(cluster, receiver)
         set_url(cluster, pulse, "--heartbeat")
         park_message(cluster, "first")

@@ -21,7 +21,7 @@ from tests.support.cluster import Cluster
 def single(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """A running single-node cluster."""
     with Cluster(tmp_path_factory.mktemp("single"), nodes=1) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         yield cluster
 
 
@@ -29,7 +29,7 @@ def single(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 def triple(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """A running three-node cluster."""
     with Cluster(tmp_path_factory.mktemp("triple"), nodes=3) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         yield cluster
 
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import json
 import os
 import signal
 import subprocess
@@ -27,7 +28,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import TypeVar
 
+from broker.wire.placement import preferred_leader, replicas_of
 from broker.wire.status import NodeStatus, QueueStatus, decode_status
+from tests.support.host import keep_fixed_readings
 from tests.support.ports import free_port
 from tests.support.warm_start import Process, Starter
 from tests.support.warm_start import die_with_parent as die_with_parent
@@ -80,6 +83,7 @@ def python_environment(**more: str) -> dict[str, str]:
     environment["PYTHONPATH"] = str(ROOT)
     environment["PYTHONUNBUFFERED"] = "1"
     environment.update(more)
+    keep_fixed_readings(environment)
     return environment
 
 
@@ -304,6 +308,39 @@ class Cluster:
         except ClusterError as error:
             said = {node.id: node.http("/ready") for node in waited}
             raise ClusterError(f"{error}; responses: {said}") from error
+
+    def wait_settled(self) -> None:
+        """Wait until a new cluster is ready and has finished the work that follows its start.
+
+        All nodes are then registered and connected to each other, and no leader is due to move.
+        """
+
+        def is_complete(node: ClusterNode) -> bool:
+            code, body = node.http("/cluster/members")
+            if code != 200:
+                return False
+            view = json.loads(body)
+            return view["settled"] and all(m["known"] and m["connected"] for m in view["nodes"])
+
+        self.wait_ready()
+        eventually(lambda: all(map(is_complete, self.nodes)), READY_S, "all nodes to be registered")
+        self.wait_balanced()
+        self.wait_ready()  # a shard may just have moved
+
+    def wait_balanced(self) -> None:
+        """Wait until every shard is on its preferred leader, if that node is running."""
+        ids = [node.id for node in self.nodes]
+        assert len(ids) <= 3 and not self.zones, "the cluster chooses another placement"
+        preferred = {n: preferred_leader(replicas_of(n, ids, 3)) for n in range(self.shards)}
+
+        def balanced() -> bool:
+            return all(
+                self.leader_of(number).id == id
+                for number, id in preferred.items()
+                if self.node(id).running
+            )
+
+        eventually(balanced, READY_S, "each shard to be led by its preferred node")
 
     def status(self, node: ClusterNode | str) -> NodeStatus:
         """Return a node's view of the cluster. Raise `ClusterError` if it does not respond."""

@@ -93,6 +93,12 @@ def _replaces_imported_module(folder: str) -> bool:
     return any(Path(folder, name).exists() for name in names)
 
 
+def _startup_folders() -> list[str]:
+    """Return the folders whose `sitecustomize` all children load, including the servers."""
+    folders = os.environ.get("PYTHONPATH", "").split(os.pathsep)
+    return [each for each in folders if Path(each, "sitecustomize.py").exists()]
+
+
 class Starter:
     """Starts programs from a fork server that preloads `modules` on first use."""
 
@@ -117,6 +123,7 @@ class Starter:
     ) -> Process | subprocess.Popen[bytes]:
         """Start `python` with -m, -c or a file. Stderr goes to `errors`, or else `output`."""
         *folders, checkout = env.get("PYTHONPATH", "").split(os.pathsep)
+        folders = [each for each in folders if each not in _startup_folders()]
         can_fork = command[0] == sys.executable and not any(map(_replaces_imported_module, folders))
         if self.warm and can_fork:
             streams = [input, output, errors or output]
@@ -179,7 +186,7 @@ class Starter:
                 env={
                     **os.environ,
                     **({"LD_PRELOAD": library} if library else {}),
-                    "PYTHONPATH": checkout,
+                    "PYTHONPATH": os.pathsep.join([*_startup_folders(), checkout]),
                     "PYTHONUNBUFFERED": "1",
                 },
                 pass_fds=[its.fileno()],

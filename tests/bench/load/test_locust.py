@@ -21,7 +21,7 @@ RUN_S = 180
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster(tmp_path_factory.mktemp("cluster")) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         yield cluster
 
 

@@ -125,7 +125,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     folder = tmp_path_factory.mktemp("shop")
     (folder / f"broken-{BROKEN_ORDER}").touch()
     with Cluster(tmp_path_factory.mktemp("cluster"), nodes=1) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         with (
             entry_points_installed(folder / "installed"),
             Celery("caller", broker=cluster.url, backend=cluster.url, set_as_current=False) as app,

@@ -13,6 +13,7 @@ from broker.wire.status import Signs
 from tests.broker.findings.samples import HEALTHY
 from tests.support.cluster import Cluster
 from tests.support.commands import raftmq
+from tests.support.host import real_readings
 
 GIB = 1 << 30
 FEW_RESULTS = Usage(kind=RESULTS, count=10, bytes=5000)
@@ -67,7 +68,7 @@ def test_rejection_names_own_data_only_if_deleting_it_helps():
 
 @pytest.mark.slow
 def test_node_measures_other_files_and_doctor_reports_them(tmp_path):
-    with Cluster(tmp_path, nodes=1) as cluster:
+    with Cluster(tmp_path, nodes=1, settings=real_readings("space")) as cluster:
         cluster.wait_ready()
         report = raftmq("doctor", "--url", cluster.url, cwd=tmp_path).stdout
         gauges = {each.resource: each for each in cluster.status(cluster.nodes[0]).signs.resources}

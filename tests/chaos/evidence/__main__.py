@@ -13,6 +13,7 @@ from pathlib import Path
 from tests.chaos.evidence.page import DEFAULT_PATH, write
 from tests.chaos.evidence.runner import run_in_process
 from tests.chaos.evidence.workloads import WORKLOADS, Results, plan_rounds
+from tests.support.host import use_fixed_readings
 
 MINUTES = 16.0
 
@@ -29,6 +30,7 @@ def main() -> int:
     parser.add_argument("--page", type=Path, default=DEFAULT_PATH)
     parser.add_argument("--histories", type=Path, help="directory for the histories of all keys")
     given = parser.parse_args()
+    use_fixed_readings()
     total_s = 60 * (60 * given.hours + given.minutes or MINUTES)
     totals = {name: Results() for name in WORKLOADS}
     jobs = ThreadPoolExecutor(given.jobs)

@@ -27,7 +27,7 @@ def cluster(tmp_path_factory):
     django.setup()
     call_command("migrate", verbosity=0)
     with Cluster(tmp_path_factory.mktemp("cluster"), nodes=1, shards=2) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         with use_test_broker(app, cluster.url), running_worker(app):
             yield cluster
 

@@ -23,7 +23,7 @@ FILLERS = 40
 def single(tmp_path):
     settings = {"RAFTMQ_LOG_BYTES_MAX": str(MIB), "RAFTMQ_STORE_BYTES_MAX": str(STORE_BYTES)}
     with Cluster(tmp_path, nodes=1, shards=2, settings=settings) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         yield cluster
 
 

@@ -64,7 +64,7 @@ def test_sample_configuration_is_valid(tmp_path: Path) -> None:
 @pytest.fixture(scope="module")
 def node_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     with Cluster(tmp_path_factory.mktemp("node"), nodes=1) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         yield cluster.nodes[0].http_url
 
 
