@@ -22,6 +22,7 @@ def use_fixed_readings(*folders: Path) -> None:
     paths = (Path(each).resolve() for each in (*folders, FIXED_HOST, tempfile.gettempdir()))
     existing = (next(filter(Path.exists, (path, *path.parents))) for path in paths)
     os.environ[_DEVICES] = " ".join(str(path.stat().st_dev) for path in existing)
+    os.environ["TEST_RUNNER_PID"] = str(os.getpid())  # its own modules must stay unchanged
     keep_fixed_readings(os.environ)
 
 

@@ -1,8 +1,8 @@
 """Makes a node see the same healthy machine on every host. `tests/support/host.py` enables it.
 
 Python loads this module at startup, so it also reaches the nodes that the product starts itself,
-and those of earlier releases. It patches a module only once the process imports it. The environment
-is read at each call, because a fork server imports the modules before it has a node's settings.
+and those of earlier releases. It changes nothing until the process creates a `Node`, because
+simulated clusters use the same modules.
 """
 
 import os
@@ -19,23 +19,24 @@ WRITE_MS_MAX = 10.0
 _statvfs = os.statvfs
 
 
-def _is_fixed(reading):
-    return reading not in os.environ.get("TEST_REAL_READINGS", "").split()
-
-
 def _fixed_statvfs(path):
     real = _statvfs(path)
-    is_of_host = str(os.stat(path).st_dev) in os.environ.get("TEST_HOST_DEVICES", "").split()
-    if not (is_of_host and _is_fixed("space")):
+    if str(os.stat(path).st_dev) not in os.environ["TEST_HOST_DEVICES"].split():
         return real
     blocks = (size // BLOCK_BYTES for size in (DISK_BYTES, FREE_BYTES, FREE_BYTES))
     return os.statvfs_result((BLOCK_BYTES, BLOCK_BYTES, *blocks, *real[5:]))
 
 
-def _fix_limits(module):
-    memory_limit, throttling_files = module.memory_limit, module.throttling_files
-    module.memory_limit = lambda: MEMORY_BYTES if _is_fixed("memory") else memory_limit()
-    module.throttling_files = lambda: [] if _is_fixed("cpu") else throttling_files()
+def _fix_space(module):
+    module.statvfs = _fixed_statvfs
+
+
+def _fix_memory(module):
+    module.memory_limit = lambda: MEMORY_BYTES
+
+
+def _hide_throttling(module):
+    module.throttling_files = list
 
 
 def _cap_reported_latency(module):
@@ -43,9 +44,8 @@ def _cap_reported_latency(module):
     signs = module.Signs
 
     def capped(**values):
-        if _is_fixed("latency"):
-            for name in values.keys() & {"commit_ms", "write_ms"}:
-                values[name] = min(values[name], WRITE_MS_MAX)
+        for name in values.keys() & {"commit_ms", "write_ms"}:
+            values[name] = min(values[name], WRITE_MS_MAX)
         return signs(**values)
 
     module.Signs = capped
@@ -54,9 +54,7 @@ def _cap_reported_latency(module):
 def _ignore_faster_peers(module):
     """Keep a node from handing over its shards because the host has delayed its writes."""
     update_slow = getattr(module.DiskSpeed, "update_slow", None)  # since 0.2.0
-    module.DiskSpeed.update_slow = lambda self, now_ms, others_us: update_slow(
-        self, now_ms, [] if _is_fixed("latency") else others_us
-    )
+    module.DiskSpeed.update_slow = lambda self, now_ms, _: update_slow(self, now_ms, [])
 
 
 def _fix_first_election(module):
@@ -69,7 +67,7 @@ def _fix_first_election(module):
 
     def opened(config, *arguments, **options):
         shards = open_shards(config, *arguments, **options)
-        preferred = module.preferred_leaders(config)
+        preferred = sys.modules[open_shards.__module__].preferred_leaders(config)
         for number, shard in shards.items():
             if preferred[number] == config.node_id and not shard.raft.term:
                 delay = round(config.election_ticks / 3) if number else 0
@@ -79,26 +77,41 @@ def _fix_first_election(module):
     module.open_shards = opened
 
 
-PATCHES = {
-    "broker.server.resources": _fix_limits,
-    "broker.server.history": _cap_reported_latency,
-    "broker.cluster.disk_speed": _ignore_faster_peers,
-    "broker.shard.opening": _fix_first_election,
-}
+PATCHES = [
+    ("space", "os", _fix_space),
+    ("memory", "broker.server.resources", _fix_memory),
+    ("cpu", "broker.server.resources", _hide_throttling),
+    ("latency", "broker.server.history", _cap_reported_latency),
+    ("latency", "broker.cluster.disk_speed", _ignore_faster_peers),
+    (None, "broker.server.engine", _fix_first_election),
+]
+
+
+def _patch_on_first_use(node_class):
+    initialize = node_class.__init__
+
+    def patch_and_initialize(*arguments, **options):
+        real = os.environ.get("TEST_REAL_READINGS", "").split()
+        runner = os.environ.get("TEST_RUNNER_PID")
+        while PATCHES and runner not in (None, str(os.getpid())):
+            reading, name, patch = PATCHES.pop()
+            if reading not in real and name in sys.modules:  # earlier releases lack some
+                patch(sys.modules[name])
+        initialize(*arguments, **options)
+
+    node_class.__init__ = patch_and_initialize
 
 
 class _PatchingFinder:
     @staticmethod
     def find_spec(name, path, target=None):
-        if name == "broker.server.node":
-            os.statvfs = _fixed_statvfs
-        if name not in PATCHES or (spec := PathFinder.find_spec(name, path, target)) is None:
+        if name != "broker.server.node" or not (spec := PathFinder.find_spec(name, path, target)):
             return None
         execute = spec.loader.exec_module
 
         def execute_and_patch(module):
             execute(module)
-            PATCHES[name](module)
+            _patch_on_first_use(module.Node)
 
         spec.loader.exec_module = execute_and_patch
         return spec
