@@ -43,7 +43,9 @@ def of_test(request, tmp_path, of_module, of_session):
 """
 SAMPLE_PASSING = """
 def test_first(tmp_path_factory): (tmp_path_factory.mktemp("own") / "own.kept").touch()
-def test_second(tmp_path): assert not list(tmp_path.parent.glob("*/test_first.kept"))
+def test_second(tmp_path):
+    assert list(tmp_path.parent.glob("*/own.kept"))
+    assert not list(tmp_path.parent.glob("*/test_first.kept"))
 """
 SAMPLE_FAILING = """
 def test_setup(): pass
