@@ -213,14 +213,14 @@ def content_fault(payload: bytes, body_bytes_max: int, header_bytes_max: int) ->
                 field, length = "properties", len(parts.properties)
             limit = (
                 f"the limit for headers and properties combined is {header_bytes_max} "
-                "(header_bytes_max)"
+                "(--header-bytes-max)"
             )
             return f"{field} of the message have {length} bytes; {limit}"
         # Subtract the array marker, the body's type marker and its 1, 2 or 4 length bytes.
         rest = size - head - 2
         size = rest - (1 if rest <= 0x100 else 2 if rest <= 0x10001 else 4)
     if size > body_bytes_max:
-        limit = f"the limit is {body_bytes_max} (body_bytes_max)"
+        limit = f"the limit is {body_bytes_max} (--body-bytes-max)"
         return f"the body of the message has {size} bytes; {limit}"
     return ""
 

@@ -9,6 +9,9 @@ Kombu retries an operation on a new connection after a recoverable connection er
 most channel errors, so the exception type determines whether a message is republished. Request
 timeouts are also recoverable connection errors. They are never `socket.timeout`, which Kombu
 interprets as "no events".
+
+An `OperationalError` can also stand for a rejection that no retry overcomes, so a retry loop must
+check `is_permanent`.
 """
 
 from __future__ import annotations
@@ -49,6 +52,25 @@ class StorageFull(ResourceExhausted, OperationalError):
     """
 
 
+class _PermanentRejection(amqp.ChannelError, OperationalError):
+    """A rejection that py-amqp classifies as recoverable, although every retry would fail too.
+
+    Applications catch it as `OperationalError`, which Kombu raises for recoverable errors.
+    """
+
+    def __init__(self, *args: object, **options: object) -> None:
+        super().__init__(*args, **options)
+        self.args = (self.reply_text,)  # a result backend rebuilds the exception from these
+
+
+class ContentTooLarge(_PermanentRejection, amqp.ContentTooLarge):
+    """A message exceeds a size limit of the cluster, and was not stored."""
+
+
+class ResourceLocked(_PermanentRejection, amqp.ResourceLocked):
+    """A queue is exclusive to another connection."""
+
+
 class BrokerUnavailable(amqp.RecoverableConnectionError):
     """The session ended or the broker did not respond in time. See `__cause__` for details."""
 
@@ -84,10 +106,10 @@ class ChordNotQueued(NotQueued, ResultsUnavailable):
 
 
 _REFUSALS: dict[int, type[amqp.ChannelError]] = {
-    Code.CONTENT_TOO_LARGE: amqp.ContentTooLarge,
+    Code.CONTENT_TOO_LARGE: ContentTooLarge,
     Code.ACCESS_REFUSED: amqp.AccessRefused,
     Code.NOT_FOUND: amqp.NotFound,
-    Code.RESOURCE_LOCKED: amqp.ResourceLocked,
+    Code.RESOURCE_LOCKED: ResourceLocked,
     Code.PRECONDITION_FAILED: amqp.PreconditionFailed,
     Code.RESOURCE_EXHAUSTED: LimitReached,
 }
@@ -97,6 +119,32 @@ _NAMED = frozenset(
     {Code.ACCESS_REFUSED, Code.NOT_FOUND, Code.RESOURCE_LOCKED, Code.PRECONDITION_FAILED}
 )
 """Codes whose name prefixes the error message, as in RabbitMQ. Applications match on the prefix."""
+
+
+_PERMANENT = (
+    amqp.IrrecoverableChannelError,
+    amqp.ContentTooLarge,
+    amqp.ResourceLocked,
+    EncodeError,
+)
+
+
+def is_permanent(error: BaseException | None) -> bool:
+    """Return whether an error is, or wraps, a rejection that repeating the operation cannot fix.
+
+    Outages, exhausted resources and the errors of other libraries may be temporary.
+    """
+    seen = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        if isinstance(error, RaftMQError):
+            return isinstance(error, Refused) and error.code != Code.RESOURCE_EXHAUSTED
+        # Their causes do not count: a missing queue can be redeclared, and the cause of
+        # `PublishFailed` concerns an earlier message.
+        if isinstance(error, amqp.AMQPError | EncodeError):
+            return isinstance(error, _PERMANENT)
+        error = error.__cause__
+    return False
 
 
 def translate_error(error: RaftMQError) -> Exception:

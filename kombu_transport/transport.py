@@ -94,10 +94,8 @@ class Transport(base.Transport, RaftMQTransport):
     recoverable_channel_errors = (
         LimitReached,
         QueueMissing,
-        amqp.ContentTooLarge,
         amqp.NoConsumers,
-        amqp.ResourceLocked,
-    )  # deliberately excludes `StorageFull`
+    )  # deliberately excludes `StorageFull`, and whatever `errors.is_permanent` accepts
 
     driver_type = quorum_queues.DriverType("amqp")
     driver_name = "raftmq"

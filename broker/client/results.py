@@ -370,7 +370,8 @@ class Results:
             raise InvalidArgument(f"value is of type {type(value).__name__}; it must be bytes")
         limit = self._session.io_thread(timeout).core.body_bytes_max
         if limit is not None and len(value) > limit:
-            raise ContentTooLarge(f"value has {len(value)} bytes; the limit is {limit}")
+            text = f"value has {len(value)} bytes; the limit is {limit}"
+            raise ContentTooLarge(f"{text} (--body-bytes-max)")
 
 
 def _wait_for(io: IoThread, call: Call, timeout: float) -> None:

@@ -137,7 +137,7 @@ def _check_fields(operation: ResultOperation, config: Config) -> None:
     value = getattr(operation, "value", b"")
     if len(value) > config.body_bytes_max:
         text = f"the value is {len(value)} bytes; the limit is {config.body_bytes_max}"
-        raise plans.OperationRefused(Code.CONTENT_TOO_LARGE, f"{text} (body_bytes_max)")
+        raise plans.OperationRefused(Code.CONTENT_TOO_LARGE, f"{text} (--body-bytes-max)")
 
 
 def result_plan(

@@ -47,6 +47,7 @@ from broker.wire.unique import RESENT, UNIQUE
 from kombu_transport.app.unique import names_in_key
 from kombu_transport.config.options import SILENCE_GRACE_S, limits_reconnecting
 from kombu_transport.envelope import DEDUPLICATION_ID
+from kombu_transport.errors import is_permanent
 from kombu_transport.message import QUEUE_PROPERTY
 from kombu_transport.publishing.argument_policy import task_policy
 from kombu_transport.publishing.secret_values import mask_values
@@ -252,6 +253,8 @@ def _republish(task: Any, why: str) -> NoReturn:
     try:
         again.apply_async(add_to_parent=False)
     except OperationalError as error:
+        if is_permanent(error):
+            raise
         raise Reject(
             f"cannot republish this task to run it later: {error}", requeue=True
         ) from error

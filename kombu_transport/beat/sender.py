@@ -23,7 +23,7 @@ from broker.wire.queues import BEAT_DUE
 from broker.wire.task_ends import MESSAGE_MAX, sanitize_name, truncate_text
 from kombu_transport.beat.due import to_us, to_utc
 from kombu_transport.envelope import DEDUPLICATION_ID, DEDUPLICATION_WINDOW
-from kombu_transport.publishing.retries import recoverable_errors
+from kombu_transport.publishing.retries import is_temporary
 from kombu_transport.publishing.router_headers import with_headers
 from kombu_transport.publishing.stream import BlockPipeline
 from kombu_transport.runtime.tenants import selected_schema
@@ -135,8 +135,7 @@ class RunSender:
         text = f"cannot send {entry.name}: {outcome}"
         if isinstance(outcome.__cause__ or outcome, connection.recoverable_channel_errors):
             raise QueueFull(text) from outcome
-        lost = (Unavailable, OperationalError, OSError, *recoverable_errors(connection))
-        if isinstance(outcome, lost):
+        if isinstance(outcome, Unavailable | OSError) or is_temporary(scheduler.app, outcome):
             raise OperationalError(text) from outcome
         logger.error("beat: cannot send %s; skipping this run", entry.name)
         return Firing(fault=truncate_text(f"{type(outcome).__name__}: {outcome}", MESSAGE_MAX))

@@ -2,6 +2,7 @@
 
     the broker is unreachable     retry for as long as a task would retry storing its result
     a node is critically full     retry for `SPACE_WAIT_S`
+    the rejection is permanent    do not retry
 
 See `worker.follow_ups` for the definition of follow-up messages. Each message is retried
 individually, so the tasks of a group that were already confirmed are not resent.
@@ -16,7 +17,13 @@ from typing import Any, TypeVar
 
 from kombu.exceptions import OperationalError
 
-from kombu_transport.errors import MaybeQueued, NotQueued, ResultsUnavailable, StorageFull
+from kombu_transport.errors import (
+    MaybeQueued,
+    NotQueued,
+    ResultsUnavailable,
+    StorageFull,
+    is_permanent,
+)
 from kombu_transport.runtime.retry_policy import SpaceWait, pause_s
 
 IS_FOLLOW_UP: ContextVar[bool] = ContextVar("raftmq_follows", default=False)
@@ -45,15 +52,22 @@ def publish_with_retries(app: Any, producer: Any, send: Callable[[], T]) -> T:
             if not wait.pause(error):
                 raise
             lost = 0
-        except temporary_errors(app) as error:
+        except Exception as error:
+            if not is_temporary(app, error):
+                raise
             lost += 1
             time.sleep(_pause_s(app, error, lost))
         if connection is not None:
             producer.revive(connection)
 
 
+def is_temporary(app: Any, error: object) -> bool:
+    """Return whether a publish that failed with `error` may succeed later, on any broker."""
+    return isinstance(error, temporary_errors(app)) and not is_permanent(error)
+
+
 def temporary_errors(app: Any) -> tuple[type[Exception], ...]:
-    """Return the exception types that indicate a transient publish failure."""
+    """Return the exception types that a transient publish failure can have."""
     with app.connection_for_write() as connection:  # does not connect
         return (OperationalError, *recoverable_errors(connection))
 

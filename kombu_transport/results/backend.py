@@ -30,7 +30,14 @@ from kombu.utils.encoding import bytes_to_str, str_to_bytes
 import kombu_transport.require_broker  # noqa: F401
 from broker.client import Client
 from broker.client.session.checks import KEY_BYTES_MAX
-from broker.errors import InvalidArgument, Refused, SessionExpired, StorageFull, Unavailable
+from broker.errors import (
+    ContentTooLarge,
+    InvalidArgument,
+    Refused,
+    SessionExpired,
+    StorageFull,
+    Unavailable,
+)
 from broker.task_model.status import RUN_FIELD, UNSENT_FIELD
 from kombu_transport import outages
 from kombu_transport import url as urls
@@ -365,6 +372,14 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
             meta.update(exchange=info.get("exchange"), priority=info.get("priority"))
             # A retry built from this result must hide the same arguments as the original call.
             meta.update({name: getattr(request, name, None) for name in REPR_HEADERS})
+        try:
+            self._put_state(name, meta, state, request)
+        except BackendStoreError as error:
+            raise BackendStoreError(str(error), state=state, task_id=task_id) from error
+        return result
+
+    def _put_state(self, name: str, meta: dict[str, Any], state: str, request: Any) -> None:
+        """Write a state. A failure that is too large is reduced, because callers wait for it."""
         data: bytes = str_to_bytes(self.encode(meta))
         how = {"ttl": float(self._expires_of(state) or 0), "final": state == states.SUCCESS}
         try:
@@ -374,8 +389,17 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
                 self.unconfirmed.settle_keys((name,))  # an earlier state must not arrive later
                 self._writer.put(name, data, how)
         except BackendStoreError as error:
-            raise BackendStoreError(str(error), state=state, task_id=task_id) from error
-        return result
+            if not (
+                state in states.EXCEPTION_STATES and isinstance(error.__cause__, ContentTooLarge)
+            ):
+                raise
+            logger.warning("storing only part of the state of task %s: %s", meta["task_id"], error)
+            if meta.get("args") or meta.get("kwargs") or meta.get("children"):
+                meta = {**meta, "args": None, "kwargs": None, "children": []}
+                self._put_state(name, meta, state, request)
+            else:
+                meta = {**meta, "result": self.encode_result(error, state), "traceback": None}
+                self._writer.put(name, str_to_bytes(self.encode(meta)), how)
 
     def goes_ahead(self, request: Any, state: str) -> bool:
         """Return whether the worker may continue before this task state is confirmed."""

@@ -22,16 +22,17 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from celery import maybe_signature, states
 from celery._state import get_current_worker_task
-from celery.exceptions import ChordError
+from celery.exceptions import BackendStoreError, ChordError
 from celery.result import GroupResult, allow_join_result, result_from_tuple
 from kombu.utils.encoding import str_to_bytes
 
 from broker.client.tasks.retry_message import REPAIRS_PART
+from broker.errors import ContentTooLarge, ResourceExhausted, StorageFull
 from broker.task_model.chord_keys import KEY_FIELD
 from broker.task_model.workflows import tasks_in
 from broker.wire.queues import DEATHS
 from kombu_transport.config.options import BEYOND_GRACE_S
-from kombu_transport.results.chord_repair import ChordRepair
+from kombu_transport.results.chord_repair import KEEP_S, ChordRepair
 from kombu_transport.results.unconfirmed import UnconfirmedWrites
 from kombu_transport.runtime.thread_state import as_current_task
 from kombu_transport.worker.follow_ups import send_follow_up
@@ -46,6 +47,9 @@ CLAIM_BEYOND_S = BEYOND_GRACE_S
 
 CHORD_OPTIONS: ContextVar[dict[str, Any]] = ContextVar("raftmq_chord_options")
 """The options of the chord being sent, such as its retry policy. `set_chord_size` receives none."""
+
+_ABORTED = "-aborted"
+"""Follows a chord's key in the key that names the part that aborts the chord."""
 
 T = TypeVar("T")
 
@@ -112,6 +116,7 @@ class ChordMixin:
         progress = self._while_sending(key, lambda results: results.chord_progress(key))
         if progress is not None and progress.ended:
             ChordRepair(self, group_id).cancel()
+            self._while_sending(key, lambda results: results.delete(key + _ABORTED))
             self._while_sending(
                 key, lambda results: results.chord_start(key, None, self._chord_ttl())
             )
@@ -122,9 +127,13 @@ class ChordMixin:
         self, request: Any, state: str, result: Any, propagate: Any = None, **kwargs: Any
     ) -> None:
         """Count a finished header task, whatever its state. The last task finishes the chord."""
+        if request.id and request.group:
+            self._count_part(request, state, result)
+
+    def _count_part(
+        self, request: Any, state: str, result: Any, *, may_replace: bool = True
+    ) -> None:
         task_id, group_id, index = request.id, request.group, request.group_index
-        if not task_id or not group_id:
-            return
         self._keep_session()
         part = f"{task_id}:{index}"  # a header can contain the same task id twice
         key, ttl = self.get_key_for_chord(group_id), self._chord_ttl()
@@ -137,10 +146,31 @@ class ChordMixin:
         def go_on(progress: Any) -> None:
             self._end_chord(progress, report_part, group_id, key, request.chord)
 
+        def on_refusal(error: BackendStoreError) -> None:
+            logger.error(
+                "chord %r: cannot record the completion of task %s: %s", group_id, task_id, error
+            )
+            if isinstance(error.__cause__, ContentTooLarge | StorageFull):
+                if not may_replace:
+                    raise error
+                self._count_part(request, states.FAILURE, error, may_replace=False)
+            elif isinstance(error.__cause__, ResourceExhausted):
+                self._abort(key, part, request.chord, error)
+            else:
+                raise error
+
         if not self.goes_ahead(request, state):
-            progress = self.ensured(report_part)
-            self.settle()
-            go_on(progress)
+            try:
+                progress = self.ensured(report_part)
+            except BackendStoreError as error:
+                cause = error.__cause__
+                is_value_rejected = state == states.SUCCESS and isinstance(cause, ContentTooLarge)
+                if is_value_rejected or isinstance(cause, StorageFull):
+                    raise  # the task fails, and its failure is then counted
+                on_refusal(error)
+            else:
+                self.settle()
+                go_on(progress)
             return
         task = get_current_worker_task()  # another thread sends the body, with this as its parent
         self.unconfirmed.send(
@@ -148,15 +178,28 @@ class ChordMixin:
             len(data),
             lambda results: results.chord_part_nowait(key, part, data, index=index, ttl=ttl),
             report_part,
-            on_refusal=lambda error: logger.error(
-                "chord %r: cannot record the completion of task %s: %s", group_id, task_id, error
-            ),
+            on_refusal=as_current_task(task, request)(on_refusal),
             go_on=lambda progress: (
                 partial(as_current_task(task, request)(go_on), progress)
                 if progress.claimed or _is_stuck(progress)
                 else None
             ),
         )
+
+    def _abort(self, key: str, part: str, body: Any, cause: BackendStoreError) -> None:
+        """Fail a chord that cannot count all of its parts.
+
+        The cluster never grants the claim on such a chord, so the first rejected part fails it.
+        """
+        marker, own, ttl = key + _ABORTED, str_to_bytes(part), self._chord_ttl() or KEEP_S
+        self.ensured(lambda results: results.put(marker, own, ttl=ttl, final=True))
+        if self.ensured(lambda results: results.get(marker)) != own:
+            return
+        try:
+            raise ChordError(f"Join error: {cause!r}")
+        except ChordError as error:  # Celery reads the traceback from the stack
+            self.chord_error_from_stack(maybe_signature(body, app=self.app), error)
+        self.ensured(lambda results: results.chord_end(key))
 
     def repair_if_retried(self, request: Any, result: Any) -> None:
         """Repair a failed chord if this successful task is an operator's retry of a failed part."""

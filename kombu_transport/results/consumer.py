@@ -30,10 +30,10 @@ from kombu.utils.compat import detect_environment
 from vine import barrier
 
 from broker.client import Client
-from broker.errors import AccessRefused, RaftMQError, Refused
+from broker.errors import RaftMQError, Refused
 from broker.system.native_threads import after_fork
 from broker.system.native_threads import lock as native_lock
-from kombu_transport.errors import ResultsUnavailable
+from kombu_transport.errors import ResultsUnavailable, is_permanent
 from kombu_transport.results.removed_tasks import RemovedTaskCheck, unfinished_ids
 from kombu_transport.results.states import StateListener, StoredState, to_store_error
 from kombu_transport.runtime.link import (
@@ -347,6 +347,8 @@ class ResultConsumer(BaseResultConsumer):
         self._watcher: Any = None
         self._watcher_client: Client | None = None
         self._watcher_lock = native_lock()
+        #: The drainer greenlet's last permanent error and its time, for the waiting greenlets.
+        self._rejection: tuple[float, Refused] | None = None
         _consumers.add(self)
         if type(self.drainer) is Drainer:
             self.drainer = ThreadDrainer(self)
@@ -454,7 +456,7 @@ class ResultConsumer(BaseResultConsumer):
         Raises:
             TimeoutError: No value arrived in time.
             ResultsUnavailable: The cluster is unreachable (threads only). This is an `OSError`.
-            BackendStoreError: The cluster rejected the credentials (threads only).
+            BackendStoreError: The cluster rejected the request permanently (threads only).
         """
         try:
             watcher = self._live_watcher(patience)
@@ -471,8 +473,10 @@ class ResultConsumer(BaseResultConsumer):
         except RaftMQError as error:
             if isinstance(error, Refused):
                 self._watcher = None  # the next watcher requests all keys again
-            if self.is_threaded and isinstance(error, AccessRefused):
-                raise to_store_error(error) from error  # retrying cannot succeed
+                if is_permanent(error):
+                    if self.is_threaded:
+                        raise to_store_error(error) from error
+                    self._rejection = time.monotonic(), error
             if self.is_threaded:
                 raise ResultsUnavailable(f"cannot receive results: {error}") from error
             # This is Celery's shared drainer greenlet. Before Celery 5.7, an error would kill it.
@@ -562,7 +566,7 @@ class ResultConsumer(BaseResultConsumer):
         **kwargs: Any,
     ) -> Iterator[None]:
         """Wait until the result is ready, yielding periodically. Raises Celery's `TimeoutError`."""
-        members = list(leaf_results(result))
+        members, began = list(leaf_results(result)), time.monotonic()
         if on_interval is not None:
             on_interval = _ignore_unavailable(on_interval)
         missing = [member for member in members if member._cache is None]
@@ -581,6 +585,8 @@ class ResultConsumer(BaseResultConsumer):
                 listener.report_cached_states()
             check_removed = vars(result).setdefault("_removed_check", RemovedTaskCheck())
             for _ in self.drain_events_until(_AllReady(members), timeout, on_interval):
+                if self._rejection is not None and self._rejection[0] > began:
+                    raise to_store_error(self._rejection[1])
                 check_removed(self.backend, result)
                 yield
             if listener is not None:

@@ -75,5 +75,7 @@ class StateListener:
 
 
 def to_store_error(error: Refused) -> BackendStoreError:
-    """Convert a broker rejection to Celery's `BackendStoreError`."""
-    return BackendStoreError(f"the result backend rejected the operation: {error}")
+    """Convert a broker rejection to Celery's `BackendStoreError`, with the rejection as cause."""
+    converted = BackendStoreError(f"the result backend rejected the operation: {error}")
+    converted.__cause__ = error
+    return converted

@@ -18,6 +18,7 @@ from celery.backends.rpc import RPCBackend
 from kombu.exceptions import KombuError
 
 from broker.client import Client
+from broker.errors import InvalidArgument
 from broker.task_model.dead_letters import is_dead_place
 from broker.task_model.status import RUN_FIELD, SLACK_MS, result_time_ms
 from broker.wire.queues import DEAD_LETTER, DEATHS
@@ -222,6 +223,8 @@ def stored_result(request: Any, task_id: str) -> dict[str, Any]:
         try:
             return dict(backend.get_task_meta(task_id, cache=False))
         except (NotImplementedError, AttributeError):  # no result backend is configured
+            pass
+        except InvalidArgument:  # no result can be stored under this id
             pass
     return {"status": states.PENDING}
 

@@ -28,6 +28,7 @@ from celery.exceptions import BackendStoreError, TaskRevokedError
 from broker.wire.queues import REMOVED, Ending, removal_reason
 from broker.wire.queues import Reason as DeathReason
 from broker.wire.task_ends import WORKER_LOST_TEXT, EndState
+from kombu_transport.errors import is_permanent
 from kombu_transport.worker import evidence, merged_calls
 from kombu_transport.worker.checkpoints import discard_checkpoint
 from kombu_transport.worker.dead_letters import keep, keeps_failed, publish_dead_letter
@@ -136,6 +137,11 @@ class Reason(Enum):
         check=evidence.check_sent_chain,
         dead_letter=DeadLetter.WITH_KEEP_FAILED,
     )
+    COPY_REJECTED = _failed(
+        "the first call's result cannot be passed on",
+        signal=Signal.FAILURE,
+        check=evidence.check_sent_chain,
+    )
     REJECTED = _failed("rejected", signal=Signal.FAILURE)
     # Celery sends its own signals for these two when it discards the message.
     UNKNOWN = _failed("unknown", signal=Signal.NONE)
@@ -230,6 +236,9 @@ class Finalizer:
                 if reason is Reason.COMPLETED and not is_interruption(request.task.backend, error):
                     self.finalize(request, Reason.INCOMPLETE, error)
                     return
+                if _cannot_succeed(job, error):
+                    self.finalize(request, Reason.COPY_REJECTED, error)
+                    return
                 if message.ending < REMOVED or time.monotonic() < deadline:
                     logger.exception("Cannot finalize task %s[%s] yet", request.name, request.id)
                     delay = RETRY_DELAYS_S[min(failures, len(RETRY_DELAYS_S) - 1)]
@@ -262,6 +271,13 @@ class Finalizer:
                 message.finish()
 
 
+def _cannot_succeed(job: Finalization, error: Exception) -> bool:
+    """Return whether a success can never be stored, or passed on to the task's successors."""
+    # Celery raises these for a signature with invalid arguments or an unknown queue.
+    is_invalid = bool(job.unsent) and isinstance(error, TypeError | ValueError | LookupError)
+    return job.state == states.SUCCESS and (is_invalid or is_permanent(error))
+
+
 def _has_many_dependents(request: Any) -> bool:
     try:
         return has_many_followers(request._context)
@@ -274,7 +290,13 @@ def _store(job: Finalization, rule: Rule) -> None:
     request = job.request
     backend, context = request.task.backend, request._context
     if rule.dead_letter is DeadLetter.ALWAYS:
-        publish_dead_letter(request.app, request.message, DeathReason.DELIVERY_LIMIT)
+        try:
+            publish_dead_letter(request.app, request.message, DeathReason.DELIVERY_LIMIT)
+        except Exception as error:
+            if not is_permanent(error):
+                raise
+            logger.error("Cannot dead-letter task %s[%s]: %s", request.name, request.id, error)
+            job.result = rule.error(f"{rule.text} Its dead letter was rejected: {error}")
     if job.state == states.SUCCESS:
         while job.unsent:
             job.unsent[0]()

@@ -4,7 +4,8 @@ Follow-up messages are those that a worker publishes as a result of running a ta
 `publishing.retries` retries each one. If it still cannot be published, the effect depends on the
 kind of message:
 
-- For a retry or a replacement task, the running task is requeued if it uses `acks_late`.
+- For a retry or a replacement task, the running task is requeued if it uses `acks_late`. After a
+  permanent rejection it fails, because the next run would be rejected too.
 - For the next task of a chain, a callback, a chord body or an errback, the whole chain or chord
   fails.
 """
@@ -21,7 +22,7 @@ from celery import signature
 from celery.exceptions import Reject
 from kombu.exceptions import OperationalError
 
-from kombu_transport.publishing.retries import IS_FOLLOW_UP, publish_with_retries, temporary_errors
+from kombu_transport.publishing.retries import IS_FOLLOW_UP, is_temporary, publish_with_retries
 from kombu_transport.publishing.stream import BLOCK
 from kombu_transport.worker.cancellation import is_cancelled
 from kombu_transport.worker.late_runs import claiming_replacement, claiming_retry
@@ -79,7 +80,7 @@ def requeuing_if_unsent(method: Callable[..., Any], _: object) -> Callable[..., 
         except (Reject, OperationalError) as error:
             cause = error.reason if isinstance(error, Reject) else error
             # A task that was acknowledged early cannot be requeued, so it fails instead.
-            if self.acks_late and isinstance(cause, temporary_errors(self.app)):
+            if self.acks_late and is_temporary(self.app, cause):
                 raise Reject(cause, requeue=True) from error
             raise
 

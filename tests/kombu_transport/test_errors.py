@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import amqp.exceptions as amqp
 import pytest
+from kombu.exceptions import OperationalError
 
 from broker import errors
-from kombu_transport.errors import translate_error
+from kombu_transport.errors import PublishFailed, is_permanent, translate_error
+from kombu_transport.publishing.missing_queues import QueueMissing
 from kombu_transport.transport import Transport
 
 REFUSALS = errors.Refused.__subclasses__()
@@ -47,6 +49,31 @@ def test_unavailable_becomes_recoverable_connection_error(kind: type[errors.Unav
     assert isinstance(error, Transport.connection_errors)
     assert not isinstance(error, OSError), "socket.timeout means that there is no event"
     assert "gone" in str(error)
+
+
+def caused_by(cause: Exception, error: Exception) -> Exception:
+    error.__cause__ = cause
+    return error
+
+
+@pytest.mark.parametrize("kind", [*REFUSALS, *FAILURES])
+def test_only_outages_and_exhausted_resources_are_retried(kind: type[errors.RaftMQError]) -> None:
+    expected = kind not in (errors.ResourceExhausted, *FAILURES)
+    translated = translate_error(kind("because"))
+    for error in (kind("because"), translated, caused_by(translated, OperationalError())):
+        assert is_permanent(error) is expected
+    retried = Transport.recoverable_channel_errors + Transport.recoverable_connection_errors
+    assert isinstance(translated, retried) is not expected
+
+
+def test_recoverable_error_with_permanent_cause_is_retried() -> None:
+    assert not is_permanent(caused_by(errors.NoRoute("deleted"), QueueMissing()))
+    assert not is_permanent(caused_by(errors.ContentTooLarge("earlier"), PublishFailed()))
+
+
+def test_error_that_is_its_own_cause_is_retried() -> None:
+    error = OSError()
+    assert not is_permanent(caused_by(error, error))
 
 
 def test_config_error_is_not_translated() -> None:

@@ -2,7 +2,6 @@
 
 import pickle
 
-import amqp.exceptions
 from kombu.exceptions import OperationalError
 
 from kombu_transport import errors
@@ -12,10 +11,8 @@ from kombu_transport.transport import Transport
 TEXT = "node n1 has no room for new messages, because its disk is nearly full"
 
 
-def test_all_recoverable_channel_errors_are_retried_except_storage_full():
+def test_limits_are_retried_except_storage_full():
     retried = Transport.recoverable_channel_errors
-    kinds = amqp.exceptions.RecoverableChannelError.__subclasses__()
-    assert [kind for kind in kinds if not issubclass(kind, retried)] == [errors.ResourceExhausted]
     assert isinstance(errors.refusal("queue 'has no room for new' is full", 506), retried)
     full = errors.refusal(TEXT, 506)
     assert not isinstance(full, retried)

@@ -109,9 +109,9 @@ def test_invalid_input_is_rejected_before_sending(client: Client, node: Loopback
     client.open()
     with pytest.raises(ContentTooLarge, match="the body of the message has 1048577 bytes"):
         client.publish(bytes((1 << 20) + 1), routing_key="q")
-    with pytest.raises(ContentTooLarge, match=r"headers of the message .*header_bytes_max"):
+    with pytest.raises(ContentTooLarge, match=r"headers of the message .*--header-bytes-max"):
         client.publish(encode_content(Content({}, {"h": "x" * (1 << 20)}, b"")), routing_key="q")
-    with pytest.raises(ContentTooLarge, match=r"properties of the message .*header_bytes_max"):
+    with pytest.raises(ContentTooLarge, match=r"properties of the message .*--header-bytes-max"):
         client.publish(encode_content(Content({"p": "x" * (1 << 20)}, {}, b"")), routing_key="q")
     with pytest.raises(InvalidArgument, match="routing_key"):
         client.publish(b"", routing_key="x" * 256)

@@ -297,7 +297,12 @@ def test_valid_and_unknown_publish_options_are_accepted(asked: ClusterClient) ->
     [
         (1, 5000, 1, "headers of the message have 5"),
         (5000, 1, 1, "properties of the message have 5"),
-        (1, 1, 5000, "the body of the message has 5000 bytes; the limit is 4096 (body_bytes_max)"),
+        (
+            1,
+            1,
+            5000,
+            "the body of the message has 5000 bytes; the limit is 4096 (--body-bytes-max)",
+        ),
     ],
 )
 def test_oversized_message_part_is_named_in_error(

@@ -253,6 +253,18 @@ def test_single_and_manual_runs_keep_their_deduplication_ids_for_an_hour(beat, s
     assert windows == [HOUR + WINDOW_MARGIN] * 2
 
 
+def test_oversized_run_is_skipped_with_its_reason(beat, stored):
+    class Padding(RaftMQScheduler):
+        def send_task(self, *args, **options):
+            options["headers"] = {**options["headers"], "padding": "x" * (1 << 20)}
+            return super().send_task(*args, **options)
+
+    stored.set("large", HOUR, "large")
+    beat.start(Padding)
+    beat.run_until(START + HOUR + SECOND)
+    assert "--header-bytes-max" in stored.get("large").error
+
+
 def test_full_queue_delays_only_its_own_entries(beat, stored):
     arguments = {"x-max-length": 1, "x-overflow": "reject-publish"}
     beat.app.amqp.queues["small"].queue_arguments = arguments
