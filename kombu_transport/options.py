@@ -24,3 +24,5 @@ __all__ = [
     "safe_defaults",
     "with_seconds",
 ]
+
+encrypted, parsed = apply_tls_settings, parse_struct  # names of an earlier release

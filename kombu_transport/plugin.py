@@ -19,6 +19,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable, Iterator, Sequence
+from datetime import datetime, timezone
 from functools import wraps
 from itertools import islice
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -64,6 +65,15 @@ def format_age(ms: int | None) -> str:
 
     return age_text(time.time() - ms / 1000 if ms else None)
 
+
+def format_time(ms: int | None) -> str:
+    """Format a Unix timestamp in milliseconds as UTC. Kept for applications that import it."""
+    return f"{datetime.fromtimestamp(ms / 1000, timezone.utc):%Y-%m-%d %H:%M:%SZ}" if ms else "-"
+
+
+# Names of earlier releases.
+ago, clock = format_age, format_time
+PAGE, REMOVE_BATCH_SIZE = 500, 1000
 
 PREVIEW = 200
 """Number of characters of each body in the JSON output."""

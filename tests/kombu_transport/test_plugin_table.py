@@ -7,7 +7,11 @@ import sys
 
 import pytest
 
-from kombu_transport.plugin import table
+from kombu_transport.plugin import format_time, table
+
+
+def test_format_time_keeps_its_released_output() -> None:
+    assert (format_time(86_401_000), format_time(None)) == ("1970-01-02 00:00:01Z", "-")
 
 
 def test_table_fits_terminal_width(monkeypatch: pytest.MonkeyPatch) -> None:
