@@ -23,6 +23,7 @@ from broker.wire.task_ends import WORKER_LOST_TEXT, EndState
 from kombu_transport.errors import MaybeQueued, NotQueued
 from kombu_transport.message import QUEUE_PROPERTY, RUN_PROPERTY
 from kombu_transport.publishing.celery_wrappers import RETRY_HOOK
+from kombu_transport.runtime.thread_state import as_current_task
 from kombu_transport.worker import outcome_claims as claims
 from kombu_transport.worker.broker_requests import with_broker
 from kombu_transport.worker.ignored_results import is_result_ignored
@@ -74,8 +75,10 @@ def _guarded(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
     requests = task.request_stack
 
     def run_task(*args: Any, **kwargs: Any) -> Any:
+        if (context := requests.top) is None:
+            return _run_unguarded(task, run, args, kwargs)
         try:
-            if ON_TRIAL in (requests.top.properties or ()):
+            if ON_TRIAL in (context.properties or ()):
                 value = run_trial(task, run, args, kwargs)
             else:
                 value = run(*args, **kwargs)
@@ -92,6 +95,26 @@ def _guarded(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
 
     setattr(run_task, _MARK, True)
     return run_task
+
+
+def _run_unguarded(task: Any, run: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+    """Run a task outside its tracer's thread, as celery-aio-pool does.
+
+    There, `task.request` is a copy that all runs share, so a claim could not deduplicate the
+    successors that the tracer sends. A coroutine has not even started when `run` returns.
+    """
+    context = task.request
+    if claims.is_contestable(task, context):
+        _warn_unguarded()
+    if ON_TRIAL not in (context.properties or ()):
+        return run(*args, **kwargs)
+    with as_current_task(task, context):
+        return run_trial(task, run, args, kwargs)
+
+
+def _must_claim(task: Any) -> bool:
+    context = task.request_stack.top
+    return context is not None and claims.is_contestable(task, context)
 
 
 def _claim(task: Any, outcome: EndState, value: Any) -> bool:
@@ -112,11 +135,11 @@ def claiming_retry(retry: Callable[..., Any]) -> Callable[..., Any]:
 
     @wraps(retry)
     def claim_and_retry(task: Any, /, *args: Any, **options: Any) -> Any:
-        if claims.is_contestable(task, context := task.request):
+        if _must_claim(task):
             _abort_if_lost(task)  # before `RETRY` overwrites the failure
             limit = parameters.bind(task, *args, **options).arguments.get("max_retries")
             if has_retries_left(task, limit):
-                setattr(context, RETRY_HOOK, partial(_claim_retry, task))
+                setattr(task.request, RETRY_HOOK, partial(_claim_retry, task))
         return retry(task, *args, **options)
 
     return claim_and_retry
@@ -136,7 +159,7 @@ def claiming_replacement(on_replace: Callable[..., Any]) -> Callable[..., Any]:
 
     @wraps(on_replace)
     def claim_and_replace(task: Any, /, sig: Any, *args: Any, **options: Any) -> Any:
-        if claims.is_contestable(task, task.request) and not _claim(task, EndState.IGNORED, sig):
+        if _must_claim(task) and not _claim(task, EndState.IGNORED, sig):
             _abort(task)
         return on_replace(task, sig, *args, **options)
 

@@ -1,0 +1,30 @@
+"""Tasks for a worker that uses celery-aio-pool."""
+
+import asyncio
+
+from celery import Task
+
+from kombu_transport import resumable
+from tests.kombu_transport.interruptions.app import app, run
+
+
+@app.task(name="coroutine", shared=False)
+async def coroutine(name):
+    await asyncio.sleep(0)
+    return run(name)
+
+
+@resumable(app.task, name="resumable", shared=False, bind=True)
+def with_checkpoint(self, name):
+    self.checkpoint(name)
+    return run(self.progress)
+
+
+class WithoutTenant(Task):
+    def __call__(self, *args, tenant):
+        return self.run(*args)
+
+
+@app.task(name="hooked", shared=False, base=WithoutTenant)
+def hooked(name):
+    raise TypeError(run(name))
