@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import logging
 import sys
+from uuid import UUID
 
 from kombu.exceptions import KombuError
 from kombu.serialization import loads
@@ -63,4 +64,4 @@ def revoked_tasks(message: Content) -> list[str]:
         return []
     named = arguments.get("task_id")
     ids = named if isinstance(named, list | tuple | set) else (named,)
-    return [id for id in ids if isinstance(id, str) and id]
+    return [str(id) for id in ids if isinstance(id, str | UUID) and id]

@@ -14,6 +14,9 @@ import functools
 import itertools
 from collections.abc import Callable, Iterable
 from typing import Any, Final
+from uuid import UUID
+
+from kombu.utils.functional import maybe_list
 
 from kombu_transport.name_collision import collision_message
 from kombu_transport.patching import Patch
@@ -39,9 +42,15 @@ def noting_revocations(revoke: Callable[..., Any], _: object) -> Callable[..., A
 
     @functools.wraps(revoke)
     def note_and_revoke(state: Any, task_id: Any, *args: Any, **kwargs: Any) -> Any:
-        ids = (task_id,) if isinstance(task_id, str) else task_id or ()
+        ids = maybe_list(task_id) or ()
         if collision_message() is None:  # otherwise the application cannot be using RaftMQ
             mark_keys_revoked(_key_of(each) for each in ids)
+        if (
+            hasattr(getattr(state, "consumer", None), "raftmq")
+            and state.app.conf.task_protocol != 1
+        ):
+            # RaftMQ delivers a UUID in a task's headers as a string.
+            task_id = [str(each) if isinstance(each, UUID) else each for each in ids]
         return revoke(state, task_id, *args, **kwargs)
 
     return note_and_revoke

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
+from uuid import uuid4
 
 import pytest
 from celery import Celery
@@ -18,9 +19,11 @@ from broker.wire.queues import task_key
 from kombu_transport import is_cancelled, safe_defaults
 from kombu_transport.runtime import shared_memory
 from kombu_transport.worker.cancellation import REVOKED_TASKS_MAX, mark_keys_revoked, mark_revoked
+from tests.bench.redis_server import redis_is_installed, redis_server
+from tests.kombu_transport.interruptions.site import WAIT_S, Site
 from tests.kombu_transport.results.support import app_on_cluster, early_ack_worker
 from tests.support import results_app as tasks
-from tests.support.celery_worker import lines_of
+from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import Cluster, eventually
 from tests.support.entry_points import entry_points_installed
 
@@ -74,6 +77,41 @@ def test_broker_notifies_task_of_revocation_without_control_message(
                 running.get(timeout=10)
         states = lambda: [run.state for run in client.tasks.runs(TaskFilter(queue=f"told-{pool}"))]  # noqa: E731
         eventually(lambda: states() == ["revoked", "revoked"], 20, "two records")
+
+
+@pytest.mark.slow
+def test_task_with_uuid_object_as_id_is_revoked_and_terminated(tmp_path: Path) -> None:
+    with Site(tmp_path) as site:
+        app = site.start().producer()
+        queued = app.send_task("early", ["queued"], task_id=uuid4())
+        queued.revoke()
+        running = app.send_task("early", ["running", "never"], task_id=uuid4())
+        site.worker()
+        site.wait_for("running")
+        assert "queued" not in site.runs()
+        running.revoke(terminate=True)
+        for result in (queued, running):
+            with pytest.raises(TaskRevokedError):
+                result.get(timeout=WAIT_S)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not redis_is_installed(), reason="needs redis-server and the redis package")
+def test_worker_on_redis_revokes_ids_of_any_type(tmp_path: Path) -> None:
+    with (
+        redis_server(tmp_path / "redis", durable=False) as url,
+        Worker(url, tmp_path, pool="solo") as worker,
+        Celery(broker=url, set_as_current=False) as app,
+    ):
+        worker.wait_ready()
+        inspect = app.control.inspect(limit=1)
+        eventually(inspect.ping, WAIT_S, "the subscription to control messages")
+        ids = {"text", uuid4(), 17}
+        for id in ids:
+            # Without `terminate`, Celery fails to log such an ID, and resets its subscription.
+            app.control.revoke(id, terminate=True)
+        inspect.timeout = WAIT_S
+        assert set(inspect.revoked()["w1@test"]) == ids
 
 
 def test_bound_task_has_is_cancelled_method() -> None:
