@@ -8,6 +8,7 @@ import sys
 
 import pytest
 from celery import Celery
+from celery.worker.consumer import Consumer
 
 from kombu_transport.patching import missing_names
 from kombu_transport.worker.startup import PRIVATE_NAMES
@@ -17,6 +18,7 @@ from tests.support.cluster import ROOT
 OTHER_BROKER = """
 import sys
 from celery import Celery
+from celery.worker.consumer import Consumer
 Celery(broker="memory://").WorkController(pool="solo", hostname="w1@test")
 from kombu_transport import hooks, patching
 print(patching._installed == {patch.target for patch in hooks.FIRST_APP_PATCHES})
@@ -36,6 +38,16 @@ def test_installed_celery_has_every_attribute_that_transport_needs():
     consumer = app.WorkController(pool="threads", hostname="w1@test").consumer
     patches = [patch for table in TABLES for patch in patches_in(table)]
     assert missing_names(patches, *PRIVATE_NAMES, app=app, consumer=consumer) == []
+
+
+def test_bootstep_that_application_removed_stays_removed():
+    class Quiet(Consumer):
+        class Blueprint(Consumer.Blueprint):
+            default_steps = tuple(s for s in Consumer.Blueprint.default_steps if "Heart" not in s)
+
+    app = Celery(broker="memory://", set_as_current=False)
+    worker = app.WorkController(pool="threads", hostname="w1@test", consumer_cls=Quiet)
+    assert {"Heart", "Control"} & {step.alias for step in worker.consumer.steps} == {"Control"}
 
 
 @pytest.mark.slow
