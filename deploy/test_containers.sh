@@ -26,7 +26,6 @@ PAUSE_MS=2
 PROJECT=raftmq-test-$$
 IMAGE=raftmq:test-$$
 OWN_BASE=raftmq-test-base:bookworm
-PREVIOUS_RELEASE=04f39e71
 LIMIT_S=90 # timeout for each wait
 
 say() { printf '\n== %s (after %d s)\n' "$*" "$SECONDS"; }
@@ -464,7 +463,8 @@ remove_containers
 
 say "rolling upgrade from the previous release, and rollback"
 mkdir "$WORK/previous"
-git -C "$ROOT" archive "$PREVIOUS_RELEASE" | tar --extract --directory "$WORK/previous"
+previous_release=$(tail -n 1 "$ROOT/tests/upgrade/releases.txt")
+git -C "$ROOT" archive "$previous_release" | tar --extract --directory "$WORK/previous"
 build_image "$IMAGE-previous" "$WORK/previous" --file "$WORK/previous/deploy/Dockerfile" --build-arg "BASE_IMAGE=$IMAGE-base"
 plain=${compose_files[0]} held=$WORK/held.yaml
 sed '/^x-node-environment:/a\  RAFTMQ_HOLD_UPGRADES: "true"' "$plain" >"$held"

@@ -31,7 +31,7 @@ jobs:
         with:
           python-version: "3.11"
       - run: docker build -f deploy/Dockerfile -t raftmq:test .
-      - run: git archive 04f39e71 | docker build -f deploy/Dockerfile -t raftmq:0.2.0 -
+      - run: git archive "$(tail -n 1 tests/upgrade/releases.txt)" | docker build -f deploy/Dockerfile -t raftmq:previous -
       - run: kind create cluster --wait 5m
-      - run: kind load docker-image raftmq:test raftmq:0.2.0
-      - run: make test-kubernetes CONTEXT=kind-kind IMAGE=raftmq:test PREVIOUS_IMAGE=raftmq:0.2.0
+      - run: kind load docker-image raftmq:test raftmq:previous
+      - run: make test-kubernetes CONTEXT=kind-kind IMAGE=raftmq:test PREVIOUS_IMAGE=raftmq:previous

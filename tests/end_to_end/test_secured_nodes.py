@@ -20,6 +20,7 @@ from broker.security.tls import Tls, TlsFiles, client_context
 from broker.wire.zmtp import encode_frame, encode_handshake
 from tests.support.certificates import Authority, settings_of
 from tests.support.cluster import NODES, Cluster, ClusterNode, eventually, python_environment
+from tests.upgrade.earlier import PEERS, MixedVersionCluster, NoHistory, check_out
 
 PASSWORD = "password-of-admin"
 FIRST, SECOND = "the-first-secret-of-nodes", "the-second-secret-of-nodes"
@@ -236,13 +237,12 @@ def test_peers_connect_during_flood_of_unauthenticated_connections(
     assert len(lines) < 60
 
 
+@pytest.mark.parametrize("release", PEERS)
 def test_peer_authentication_is_compatible_with_previous_release(
-    trust: TlsFiles, tmp_path: Path
+    trust: TlsFiles, tmp_path: Path, release: str
 ) -> None:
-    from tests.upgrade.earlier import LATEST, MixedVersionCluster, NoHistory, check_out
-
     try:
-        code = check_out(tmp_path / "earlier", LATEST)
+        code = check_out(tmp_path / "earlier", release)
     except NoHistory as why:
         pytest.skip(str(why))
     ours = settings(trust)

@@ -2,6 +2,7 @@
 
 import os
 import re
+import runpy
 from contextlib import closing
 
 import pytest
@@ -15,10 +16,10 @@ from tests.kubernetes.application import (
 )
 from tests.kubernetes.namespace import Namespace, documented, poll
 from tests.support.cluster import ROOT
+from tests.upgrade.earlier import LATEST
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1500)]
 
-PREVIOUS_RELEASE = "04f39e71"
 UPGRADE = 'helm upgrade raftmq "$DEPLOY/chart" --reuse-values --set'
 
 
@@ -84,14 +85,14 @@ def test_helm_alone_scales_without_restarting_pods(space):
 
 
 def test_previous_release_upgrades_and_rolls_back(space):
-    space.run(f'git -C "{ROOT}" archive {PREVIOUS_RELEASE} deploy | tar -x', cwd=space.home)
+    space.run(f'git -C "{ROOT}" archive {LATEST} deploy broker/version.py | tar -x', cwd=space.home)
     image, space.image = space.image, os.environ["TEST_KUBE_PREVIOUS_IMAGE"]
     install(space, clone=space.home, certified_pods=3)
-    assert "0.2.0" in space.run("kubectl exec raftmq-0 -- raftmq --version")
+    version = runpy.run_path(str(space.home / "broker" / "version.py"))["NUMBER"]
+    assert version in space.run("kubectl exec raftmq-0 -- raftmq --version")
     with under_load(space):
         assert_refused(space, "nodes=5", "is not valid for raftmq-3.raftmq-nodes")
         space.run(*documented("Renew the certificate"))
-        assert_refused(space, "nodes=5", "upgrade the image before")
         previous, space.image = space.image, image
         upgrade = documented("Upgrade")[0].strip()
         for command, expected in (

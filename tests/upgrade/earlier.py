@@ -15,10 +15,12 @@ from tests.support.archives import open_archive
 from tests.support.cluster import ROOT, Cluster, ClusterNode, python_environment
 from tests.support.warm_start import Process, Starter
 
-RELEASES = ("70b00d3", "fee275f9", "e932b954", "ea1ab1a6", "04f39e71")
+RELEASES = tuple(Path(__file__).with_name("releases.txt").read_text().split())
 """docs/reference/compatibility.md has the version of each commit."""
-FIRST, SECOND, THIRD, FOURTH = RELEASES[:4]
+FIRST, SECOND, THIRD, FOURTH, V0_2 = RELEASES[:5]
 LATEST = RELEASES[-1]
+PEERS = RELEASES[RELEASES.index(V0_2) :]
+"""The releases whose nodes can run beside current ones."""
 PACKAGES = ("broker", "kombu_transport", "raftlog")
 
 

@@ -11,6 +11,7 @@ import os
 import signal
 import subprocess
 import sys
+from importlib.util import find_spec
 
 from broker.client import Client
 
@@ -23,6 +24,8 @@ def fill(url: str, keep: str) -> None:
     with Client(url, grace=0.1) as client:
         if hasattr(client, "pause_task"):
             _use_task_features(client, url)
+        if find_spec("broker.wire.mutes"):  # since 0.3.0
+            _mute_warning(url)
         _publish(client)
         client.results.put("result", b"value")
         client.results.increment("counter", 7)
@@ -63,6 +66,13 @@ def _use_task_features(client: Client, url: str) -> None:
         for version in (1, 2):
             app.send_task("render", (version,), queue="unique", headers={"x-unique-task": "page"})
     client.set_key("tenants", "a", running=1)
+
+
+def _mute_warning(url: str) -> None:
+    for words in ("cluster finalize --yes", "warning mute RaftMQTasksFail 90d --task charge"):
+        subprocess.run(
+            [sys.executable, "-m", "broker.cli", *words.split(), "--url", url], check=True
+        )
 
 
 def _publish(client: Client) -> None:

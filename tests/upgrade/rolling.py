@@ -9,7 +9,12 @@ import pytest
 
 from tests.support.cluster import READY_S, eventually
 from tests.support.commands import raftmq
-from tests.upgrade.earlier import MixedVersionCluster, NoHistory, check_out
+from tests.upgrade.earlier import PEERS, MixedVersionCluster, NoHistory, check_out
+
+with_each_peer = pytest.mark.parametrize(
+    "release", [PEERS[0], *(pytest.param(each, marks=pytest.mark.long) for each in PEERS[1:])]
+)
+"""CI runs such a test only with the oldest release, which differs most from the current code."""
 
 
 @pytest.fixture

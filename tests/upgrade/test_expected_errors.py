@@ -10,7 +10,7 @@ from broker.client import Client, Content, TaskFilter
 from broker.protocol import encode_content
 from broker.wire.task_ends import RETRIABLE, EndState, KeptMessage, TaskEnd
 from tests.support.cluster import READY_S, eventually
-from tests.upgrade.earlier import RELEASES, MixedVersionCluster, NoHistory, check_out
+from tests.upgrade.earlier import V0_2, MixedVersionCluster, NoHistory, check_out
 from tests.upgrade.rolling import replace
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -26,7 +26,7 @@ def record(client, id):
 
 def test_expected_error_is_failure_for_older_nodes_and_clients(tmp_path):
     try:
-        code = check_out(tmp_path / "earlier", RELEASES[4])
+        code = check_out(tmp_path / "earlier", V0_2)
     except NoHistory as why:
         pytest.skip(str(why))
     cluster = MixedVersionCluster(tmp_path / "cluster", code, shards=2, RAFTMQ_AUDIT_MS="100")

@@ -7,14 +7,14 @@ import pytest
 from tests.end_to_end.http_calls import done
 from tests.end_to_end.queries import read
 from tests.support.cluster import eventually
-from tests.upgrade.earlier import LATEST, MixedVersionCluster
+from tests.upgrade.earlier import V0_2, MixedVersionCluster
 from tests.upgrade.rolling import cluster, replace
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 __all__ = ["cluster"]
 
 
-@pytest.mark.parametrize("release", [LATEST])
+@pytest.mark.parametrize("release", [V0_2])
 def test_last_hour_of_both_versions_covers_all_leaders(cluster: MixedVersionCluster) -> None:
     replace(cluster, "n1", kill=False)
     for number in range(9):  # enough for every node to lead some

@@ -13,7 +13,7 @@ from broker.client import Client
 from broker.errors import AccessRefused
 from tests.support.cluster import NODES, READY_S, eventually, python_environment
 from tests.upgrade import task_workload
-from tests.upgrade.earlier import LATEST, MixedVersionCluster, NoHistory, check_out
+from tests.upgrade.earlier import PEERS, V0_2, MixedVersionCluster, NoHistory, check_out
 from tests.upgrade.rolling import finalize, replace
 from tests.upgrade.task_workload import OUTCOMES, PASSWORD
 
@@ -51,9 +51,12 @@ def state_of(cluster: MixedVersionCluster, id: str) -> list[object]:
         ]
 
 
-def test_replica_state_stays_consistent_during_and_after_upgrade(tmp_path: Path) -> None:
+@pytest.mark.parametrize("release", PEERS)
+def test_replica_state_stays_consistent_during_and_after_upgrade(
+    tmp_path: Path, release: str
+) -> None:
     try:
-        code = check_out(tmp_path / "earlier", LATEST)
+        code = check_out(tmp_path / "earlier", release)
     except NoHistory as why:
         pytest.skip(str(why))
     names = ("old", "new")
@@ -96,7 +99,7 @@ def test_replica_state_stays_consistent_during_and_after_upgrade(tmp_path: Path)
 
 def test_upgrade_can_be_rolled_back_while_hold_upgrades_is_set(tmp_path: Path) -> None:
     try:
-        code = check_out(tmp_path / "earlier", LATEST)
+        code = check_out(tmp_path / "earlier", V0_2)
     except NoHistory as why:
         pytest.skip(str(why))
     keys = [f"celery-task-meta-{number}" for number in range(100)]

@@ -19,11 +19,12 @@ from tests.end_to_end.disks import open_store
 from tests.support.archives import open_archive
 from tests.support.cluster import Cluster, eventually
 from tests.support.commands import raftmq
+from tests.upgrade.earlier import RELEASES, SECOND, V0_2
 from tests.upgrade.fill import LARGE, YEAR_2100_MS
 
 HERE = Path(__file__).parent
-DIRECTORIES = ("data-directory.tar.xz", "directory-ea1ab1a6.tar.xz", "directory-04f39e71.tar.xz")
-BACKUPS = ("backup-fee275f9.xz", "backup-ea1ab1a6.xz", "backup-04f39e71.xz")
+DIRECTORIES = ("data-directory.tar.xz", *(f"directory-{each}.tar.xz" for each in RELEASES[3:]))
+BACKUPS = tuple(f"backup-{each}.xz" for each in (SECOND, *RELEASES[3:]))
 WITH_TASK_FEATURES = (*DIRECTORIES[2:], *BACKUPS[2:])
 
 pytestmark = pytest.mark.slow
@@ -126,10 +127,13 @@ def test_fencing_tokens_keep_increasing(client: Client) -> None:
 
 
 @pytest.mark.parametrize("name", WITH_TASK_FEATURES)
-def test_archive_contains_checkpoint_of_format_3(name, tmp_path):
+def test_archive_contains_newest_checkpoint_format_of_its_release(name, tmp_path):
+    newest = 3 if V0_2 in name else 4
     with open_store(cluster_from(name, tmp_path).nodes[0].data_dir) as store:
         groups = [store.group(shard) for shard in (1, 2)]
-        assert 3 in {format_of(each.chunk(0)) for each in groups if each.state.checkpoint_index}
+        assert newest in {
+            format_of(each.chunk(0)) for each in groups if each.state.checkpoint_index
+        }
 
 
 @pytest.mark.parametrize("name", WITH_TASK_FEATURES)

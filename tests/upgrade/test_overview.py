@@ -8,14 +8,14 @@ from tests.end_to_end.http_calls import done
 from tests.end_to_end.queries import read
 from tests.support.cluster import HOST_CHECKS
 from tests.support.commands import raftmq
-from tests.upgrade.earlier import FIRST, LATEST, MixedVersionCluster
-from tests.upgrade.rolling import cluster, replace
+from tests.upgrade.earlier import FIRST, MixedVersionCluster
+from tests.upgrade.rolling import cluster, replace, with_each_peer
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 __all__ = ["cluster"]
 
 
-@pytest.mark.parametrize("release", [LATEST])
+@with_each_peer
 def test_both_versions_report_on_whole_cluster(cluster: MixedVersionCluster) -> None:
     replace(cluster, "n1", kill=False)
     today, earlier, _ = cluster.nodes

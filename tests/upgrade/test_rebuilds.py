@@ -9,7 +9,7 @@ import pytest
 from tests.end_to_end.celery_load import celery_load
 from tests.end_to_end.members import done
 from tests.end_to_end.rebuilds import FAULTS, fail_in_turn, start_from, take_snapshot, wait_rebuilt
-from tests.upgrade.earlier import LATEST, MixedVersionCluster, NoHistory, check_out
+from tests.upgrade.earlier import V0_2, MixedVersionCluster, NoHistory, check_out
 from tests.upgrade.rolling import replace
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 def test_upgraded_nodes_are_rebuilt(tmp_path: Path) -> None:
     try:
-        code = check_out(tmp_path / "earlier", LATEST)
+        code = check_out(tmp_path / "earlier", V0_2)
     except NoHistory as why:
         pytest.skip(str(why))
     with MixedVersionCluster(tmp_path / "cluster", code, RAFTMQ_HOLD_UPGRADES="true") as cluster:

@@ -9,7 +9,7 @@ import pytest
 from tests.end_to_end.celery_load import celery_load
 from tests.end_to_end.members import done, raftmq
 from tests.end_to_end.replicas import survive, voters_of, wait_replicas
-from tests.upgrade.earlier import LATEST, MixedVersionCluster, NoHistory, check_out
+from tests.upgrade.earlier import V0_2, MixedVersionCluster, NoHistory, check_out
 from tests.upgrade.rolling import replace
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 def test_upgraded_cluster_gets_five_replicas_once_finalized(tmp_path: Path) -> None:
     try:
-        code = check_out(tmp_path / "earlier", LATEST)
+        code = check_out(tmp_path / "earlier", V0_2)
     except NoHistory as why:
         pytest.skip(str(why))
     with MixedVersionCluster(tmp_path / "cluster", code, 5, RAFTMQ_HOLD_UPGRADES="true") as cluster:

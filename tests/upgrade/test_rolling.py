@@ -16,6 +16,7 @@ from kombu import Producer
 from broker.backup.create import verify_backup
 from broker.cli import cli
 from broker.client import Client
+from broker.wire.features import NEWEST
 from tests.end_to_end.traffic import Publisher
 from tests.support.celery_app import record
 from tests.support.celery_worker import lines_of
@@ -26,13 +27,15 @@ from tests.upgrade.deployed import DeployedCluster
 from tests.upgrade.earlier import (
     FOURTH,
     LATEST,
+    PEERS,
     RELEASES,
+    V0_2,
     MixedVersionCluster,
     NoHistory,
     check_out,
 )
 from tests.upgrade.programs import Programs, assert_nothing_is_lost
-from tests.upgrade.rolling import cluster, finalize, replace
+from tests.upgrade.rolling import cluster, finalize, replace, with_each_peer
 
 __all__ = ["cluster"]
 
@@ -46,7 +49,7 @@ __all__ = ["cluster"]
                 id=f"quick-{release}",
                 marks=[pytest.mark.slow, pytest.mark.timeout(600)],
             )
-            for release in (FOURTH, LATEST)
+            for release in (FOURTH, V0_2, LATEST)
         ),
         *(
             pytest.param(
@@ -66,13 +69,13 @@ def test_rolling_upgrade_does_not_lose_duplicate_or_reorder_messages(
     stage_s: float,
     pause_s: float,
 ) -> None:
-    """Older nodes roll through the latest release, and their clients stay as they are.
+    """Older nodes roll through the oldest of `PEERS`, and their clients stay as they are.
 
     `stage_s` is the delay between node upgrades, and `pause_s` is the delay between a client's
     calls of the same kind.
     """
     programs = Programs(cluster, tmp_path / "programs", pause_s)
-    steps = [] if release == LATEST else [check_out(tmp_path / "latest", LATEST)]
+    steps = [] if release in PEERS else [check_out(tmp_path / "step", PEERS[0])]
     for step in (*steps, None):
         for id in ("n1", "n2", "n3"):
             time.sleep(stage_s)
@@ -96,15 +99,20 @@ def test_rolling_upgrade_does_not_lose_duplicate_or_reorder_messages(
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("release", [LATEST])
+@with_each_peer
 def test_held_upgrade_and_its_rollback_lose_nothing_under_load(cluster, tmp_path):
     finalize(cluster, tmp_path)
+    with Client(cluster.url) as client:
+        has_new_level = client.io_thread().core.feature < NEWEST
     programs = Programs(cluster, tmp_path / "programs", 0.05)
     cluster.settings |= {"RAFTMQ_HOLD_UPGRADES": "true", "RAFTMQ_REPLAY_COMMANDS_MAX": "50"}
     for id in ("n1", "n2", "n3"):
         replace(cluster, id, kill=id == "n2")
     words = ["status", "--url", cluster.nodes[0].http_url]
-    eventually(lambda: "not finalized" in CliRunner().invoke(cli, words).output, READY_S, "a hold")
+    if has_new_level:
+        eventually(
+            lambda: "not finalized" in CliRunner().invoke(cli, words).output, READY_S, "a hold"
+        )
     time.sleep(2)  # without the hold, this would be enough to finalize the upgrade
     del cluster.settings["RAFTMQ_HOLD_UPGRADES"]
     for id in ("n1", "n2", "n3"):
@@ -114,7 +122,7 @@ def test_held_upgrade_and_its_rollback_lose_nothing_under_load(cluster, tmp_path
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("release", [LATEST])
+@with_each_peer
 def test_old_and_new_cli_can_back_up_mixed_cluster(
     cluster: MixedVersionCluster, tmp_path: Path
 ) -> None:
@@ -148,10 +156,11 @@ class TaskSender(Publisher):
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_tasks_keep_running_during_upgrade_with_deploy_files(tmp_path: Path) -> None:
+@with_each_peer
+def test_tasks_keep_running_during_upgrade_with_deploy_files(tmp_path: Path, release: str) -> None:
     """The worker runs the earlier version, and the producer runs the current one."""
     try:
-        code = check_out(tmp_path / "earlier", LATEST)
+        code = check_out(tmp_path / "earlier", release)
     except NoHistory as why:
         pytest.skip(str(why))
     done = tmp_path / "done"

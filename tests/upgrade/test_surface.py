@@ -18,9 +18,9 @@ from broker.client.tasks import stats
 from kombu_transport.old_paths import MOVED_MODULES
 from tests.support.cluster import ROOT, python_environment
 from tests.upgrade.compatibility import breaking_changes
+from tests.upgrade.earlier import LATEST, RELEASES
 
 HERE = Path(__file__).parent
-FILES = sorted(HERE.glob("surface-*.txt"))
 IMPORT = re.compile(
     r"^[ \t>]*from ((?:raftmq|broker|kombu_transport)[\w.]*) import (\w+(?:, \w+)*)", re.MULTILINE
 )
@@ -48,15 +48,26 @@ def today() -> set[str]:
     return set(taken.stdout.splitlines())
 
 
+def listing_of(release: str) -> str:
+    """Return the first release's listing and the additions up to `release`."""
+    commits = RELEASES[: RELEASES.index(release) + 1]
+    return "".join((HERE / f"surface-{commit}.txt").read_text() for commit in commits)
+
+
+def test_listings_repeat_no_line() -> None:
+    lines = listing_of(LATEST).splitlines()
+    assert len(lines) == len(set(lines))
+
+
 @pytest.mark.smoke
-@pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
-def test_released_api_has_no_breaking_changes(today: set[str], file: Path) -> None:
-    listing = file.read_text()
+@pytest.mark.parametrize("release", RELEASES)
+def test_released_api_has_no_breaking_changes(today: set[str], release: str) -> None:
+    listing = listing_of(release)
     for wrong, corrected in CORRECTIONS.items():
         listing = re.sub(wrong, corrected, listing)
-    released = {line for line in listing.splitlines() if not line.startswith("import ")}
+    released = {line for line in listing.splitlines() if not line.startswith("import")}
     found = breaking_changes(released, today)
-    assert not found, "\n".join([f"{len(found)} of {file.name}:", *found])
+    assert not found, "\n".join([f"{len(found)} of {release}:", *found])
 
 
 def imported(path: str) -> object:
@@ -67,9 +78,14 @@ def imported(path: str) -> object:
         return error
 
 
-@pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
-def test_public_names_import_from_their_released_modules(file: Path) -> None:
-    paths = re.findall(r"^import (\S+) is (\S+)$", file.read_text(), re.MULTILINE)
+def test_undocumented_names_of_public_modules_are_importable() -> None:
+    paths = re.findall(r"^importable (\S+)$", listing_of(LATEST), re.MULTILINE)
+    assert paths
+    assert [path for path in paths if isinstance(imported(path), Exception)] == []
+
+
+def test_public_names_import_from_their_released_modules() -> None:
+    paths = re.findall(r"^import (\S+) is (\S+)$", listing_of(LATEST), re.MULTILINE)
     assert len(paths) > 20
     assert [old for old, public in paths if imported(old) is not imported(public)] == []
 

@@ -4,7 +4,7 @@ import pytest
 
 from broker.client import Client
 from tests.support.cluster import READY_S
-from tests.upgrade.earlier import FIRST, FOURTH, LATEST, SECOND, check_out
+from tests.upgrade.earlier import FIRST, FOURTH, SECOND, V0_2, check_out
 from tests.upgrade.rolling import cluster, finalize, replace, upgrade_stopped
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -70,10 +70,10 @@ def test_older_node_that_missed_the_upgrade_stops_until_it_is_upgraded(cluster):
 @pytest.mark.parametrize("release", [FOURTH])
 def test_unfinalized_older_upgrade_must_be_finalized_first(cluster, tmp_path):
     assert publish(cluster) == 1
-    latest = check_out(tmp_path / "latest", LATEST)
+    step = check_out(tmp_path / "step", V0_2)
     cluster.settings["RAFTMQ_HOLD_UPGRADES"] = "true"
     for node in cluster.nodes:
-        replace(cluster, node.id, kill=False, code=latest)
+        replace(cluster, node.id, kill=False, code=step)
     code, output = rejected_start(cluster, "n1")
     assert code == 2 and "raftmq cluster finalize" in output
     cluster.earlier.add("n1")
@@ -84,7 +84,7 @@ def test_unfinalized_older_upgrade_must_be_finalized_first(cluster, tmp_path):
     assert publish(cluster) == 3
 
 
-@pytest.mark.parametrize("release", [LATEST])
+@pytest.mark.parametrize("release", [V0_2])
 def test_node_that_is_downgraded_too_late_stops_and_keeps_its_data(cluster, tmp_path):
     upgrade_stopped(cluster)
     finalize(cluster, tmp_path)

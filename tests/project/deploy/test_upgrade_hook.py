@@ -77,6 +77,13 @@ def test_nodes_outside_the_release_are_not_removed():
     assert hook.resize(cluster, "mq", until_settled=True) == ""
 
 
+def test_nodes_of_0_2_are_not_scaled_up():
+    cluster = Described("member member")
+    del cluster.fields["stand_ins"]
+    with pytest.raises(hook.Refused, match="upgrade the image before"):
+        hook.resize(cluster, "mq", until_settled=True)
+
+
 def test_removed_name_does_not_block_upgrade_from_previous_release():
     cluster = Described("member removed member")
     del cluster.fields["stand_ins"]

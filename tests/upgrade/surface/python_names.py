@@ -7,6 +7,7 @@
     attribute broker.client.Client.timeout
     value broker.errors.Code.NO_ROUTE = 312
     import broker.client.session.url.parse_url is broker.client.parse_url
+    importable kombu_transport.plugin.table                 undocumented, in a public module
 
 An argument with a default is followed by `=`. The members of a returned object are listed under the
 path by which an application reaches it, unless its class has a public name. An `import` line
@@ -119,6 +120,8 @@ def lines() -> Iterator[str]:
             yield f"value {name} = {thing!r}"
         else:
             yield f"name {name}"
+    for module in filter(_exists, MODULES):
+        yield from _undocumented_lines(module, public)
     for module in filter(_exists, FACADES):
         yield from (f"name {module}.{name}" for name in importlib.import_module(module).__all__)
 
@@ -129,6 +132,13 @@ def _exists(module: str) -> bool:
         return importlib.util.find_spec(module) is not None
     except ModuleNotFoundError:  # its package is missing too
         return False
+
+
+def _undocumented_lines(module: str, public: dict[str, Any]) -> Iterator[str]:
+    for name, thing in vars(importlib.import_module(module)).items():
+        is_own = callable(thing) and getattr(thing, "__module__", None) == module
+        if is_own and name[0] != "_" and f"{module}.{name}" not in public:
+            yield f"importable {module}.{name}"
 
 
 def _import_lines(name: str, thing: Any) -> Iterator[str]:
