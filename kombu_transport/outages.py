@@ -7,7 +7,6 @@ longer deadline still waits. One background thread per outage detects its end.
 
 from __future__ import annotations
 
-import threading
 import time
 from contextlib import suppress
 from dataclasses import dataclass
@@ -17,6 +16,7 @@ import kombu_transport.require_broker  # noqa: F401
 from broker.client import Client
 from broker.client.session.url import Address
 from broker.errors import DeadlineExceeded, RaftMQError, Unavailable
+from broker.system.background import daemon_thread
 from broker.system.native_threads import after_fork
 from broker.wire.placement import shard_of
 from kombu_transport import url
@@ -78,9 +78,7 @@ def report(client: Client, name: str, since: float, reason: str) -> None:
     known.append(outage)
     if find(client, name) is outage:  # of several threads, only the first gets here
         with suppress(RuntimeError):  # the interpreter is exiting
-            threading.Thread(
-                target=_probe, args=(outage,), name="raftmq-probe", daemon=True
-            ).start()
+            daemon_thread(lambda: _probe(outage), "raftmq-probe").start()
             return
     _forget(outage)
 

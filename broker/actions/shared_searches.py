@@ -8,6 +8,8 @@ from collections.abc import Callable, Hashable
 from concurrent.futures import Future
 from typing import Final, Generic, TypeVar
 
+from broker.system.background import start_timer
+
 T = TypeVar("T")
 
 SLOW_S: Final = 0.05
@@ -50,9 +52,8 @@ class SharedSearches(Generic[T]):
         if took_s < SLOW_S:
             self._delete(query)
         else:
-            timer = threading.Timer(min(KEPT_FACTOR * took_s, KEPT_MAX_S), self._delete, [query])
-            timer.daemon = True
-            timer.start()
+            kept_s = min(KEPT_FACTOR * took_s, KEPT_MAX_S)
+            start_timer(kept_s, lambda: self._delete(query), "raftmq-search-expiry")
         return own.result()
 
     def _delete(self, query: Hashable) -> None:

@@ -22,6 +22,7 @@ from typing import ClassVar, Final
 import click
 
 from broker.cli.terminal import escape_controls
+from broker.system.background import daemon_thread
 
 DELAY_S: Final = 2.0
 EVERY_S: Final = 0.5
@@ -55,7 +56,7 @@ class ProgressLine:
         is_picture = sys.stderr is not sys.__stderr__  # --watch captures the output
         if sys.stderr.isatty() and not is_picture and not ProgressLine.is_taken:
             ProgressLine.is_taken = True
-            self._drawer = threading.Thread(target=self._draw, name="progress", daemon=True)
+            self._drawer = daemon_thread(self._draw, "progress")
             self._drawer.start()
 
     def __enter__(self) -> ProgressLine:

@@ -24,6 +24,7 @@ from broker.client.session.awaiting import WaitStrategy
 from broker.client.session.calls import Call
 from broker.client.session.io_thread import IoThread, raise_copy, timeout_error
 from broker.client.session.session import Session
+from broker.system.futures import start_task
 from broker.wire.locks import Mode
 
 T = TypeVar("T")
@@ -125,7 +126,7 @@ class AsyncLock(BaseLock):
         def call_on_lost(hold: Hold, reason: str) -> None:
             returned = on_lost(lock_of(hold), reason)
             if asyncio.iscoroutine(returned):
-                task = loop.create_task(returned)
+                task = start_task(loop, returned, "raftmq-lock-lost")
                 tasks.add(task)
                 task.add_done_callback(tasks.discard)
 

@@ -1,7 +1,7 @@
 """Reports the unexpected errors of background jobs, which have no caller to raise them to.
 
 Python prints a thread's error to standard error, bypassing the log, and reports an asyncio task's
-error only once the task is garbage collected. Start jobs with `daemon_thread`,
+error only once the task is garbage collected. Start jobs with `daemon_thread`, `start_timer`,
 `native_threads.start_thread` or `futures.start_task` instead.
 """
 
@@ -52,3 +52,11 @@ def supervised(run: Callable[[], object], job: str) -> Callable[[], None]:
 def daemon_thread(run: Callable[[], object], name: str) -> threading.Thread:
     """Return an unstarted, supervised thread, which is a greenlet under gevent or eventlet."""
     return threading.Thread(target=supervised(run, name), name=name, daemon=True)
+
+
+def start_timer(delay_s: float, run: Callable[[], object], name: str) -> threading.Timer:
+    """Call `run` in a supervised daemon thread after a delay, unless the timer is canceled."""
+    timer = threading.Timer(delay_s, supervised(run, name))
+    timer.daemon = True
+    timer.start()
+    return timer

@@ -16,7 +16,6 @@ import os
 import signal
 import sys
 import tempfile
-import threading
 import time
 from typing import TYPE_CHECKING
 
@@ -25,6 +24,7 @@ import uvloop
 from broker.cluster.members.identity import founding_identity
 from broker.config import Config, Peer
 from broker.server.node import Node
+from broker.system.background import daemon_thread
 
 if TYPE_CHECKING:
     from aiohttp.web import AppRunner
@@ -62,7 +62,7 @@ def main() -> int:
     """Run the node with the command-line arguments and return its exit code."""
     port, peer_port, http_port, parent = map(int, sys.argv[1:])
     logging.basicConfig(level=logging.WARNING)
-    threading.Thread(target=_exit_with_parent, args=[parent], name="parent", daemon=True).start()
+    daemon_thread(lambda: _exit_with_parent(parent), "parent").start()
     with tempfile.TemporaryDirectory(prefix="raftmq-tests-") as directory:
         config = Config(
             cluster_nodes=(Peer("n1", HOST, peer_port),),

@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from broker.client import Client, Lock
 from broker.errors import LockLost, LockTimeout
+from broker.system.background import start_timer
 
 OWNERS: Final = 1 << 31
 """Exclusive upper bound for lock owner numbers."""
@@ -67,10 +68,7 @@ class LockExpiry:
 
     def _start_timer(self) -> Timer:
         seconds = min(max(0.0, self._ends - time.monotonic()), TIMEOUT_MAX)
-        timer = Timer(seconds, self._hold.abandon)
-        timer.daemon = True
-        timer.start()
-        return timer
+        return start_timer(seconds, self._hold.abandon, "raftmq-lock-timeout")
 
 
 class CacheLock:

@@ -21,6 +21,7 @@ import msgspec
 from django.utils import timezone as django_time
 
 from broker.errors import RaftMQError, Unavailable
+from broker.system.background import daemon_thread, report_failure
 from broker.system.native_threads import after_fork
 from kombu_transport.runtime.link import SharedClient, is_exiting
 
@@ -120,7 +121,7 @@ class _Backlog:
                 logger.warning("cannot store the record %s: too many wait for the cluster", key)
                 return
             if not self._records:
-                threading.Thread(target=self._drain, name="raftmq-records", daemon=True).start()
+                daemon_thread(self._drain, "raftmq-records").start()
             self._records[key] = data, ttl
             self._bytes += len(data)
             if not self._is_stalled:
@@ -154,6 +155,8 @@ class _Backlog:
             return False
         except RaftMQError as error:
             logger.warning("cannot store the records of Django tasks: %s", error)
+        except Exception as error:  # noqa: BLE001  no other thread would store the later records
+            report_failure("raftmq-records", error)
         return True
 
 

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from broker.client import Client
 from broker.errors import LockTimeout, RaftMQError
+from broker.system.background import report_failure
 from kombu_transport.outbox.options import application_name, is_django_alias, outbox_options
 from kombu_transport.outbox.relay import relay_of
 from kombu_transport.outbox.rows import Table, now_us
@@ -77,6 +78,9 @@ class Sweeper:
                 if not self._stopping.is_set():
                     logger.warning("outbox: cannot take part in the election: %s", error)
                     self._stopping.wait(ERROR_PAUSE_S)
+            except Exception as error:  # noqa: BLE001  this may be the only worker that sweeps
+                report_failure("raftmq-outbox", error)
+                self._stopping.wait(ERROR_PAUSE_S)
 
     def stop(self) -> None:
         """Make `run` return, and let another worker take over. May be called from any thread."""

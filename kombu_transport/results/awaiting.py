@@ -22,6 +22,8 @@ from celery import states
 
 from broker.client.result_watches import Watches
 from broker.errors import RaftMQError, Refused
+from broker.system.background import reporting_failure
+from broker.system.futures import start_task
 from broker.system.native_threads import after_fork
 from kombu_transport.results.consumer import INTERVAL_S
 from kombu_transport.results.removed_tasks import RemovedTaskCheck
@@ -159,7 +161,8 @@ class _RemovalCheck:
     async def run_periodically(self, backend: Any) -> None:
         while True:
             if self._check.is_due:
-                await in_thread(partial(self._run, backend))
+                with reporting_failure("raftmq-removal-check"):
+                    await in_thread(partial(self._run, backend))
             await asyncio.sleep(INTERVAL_S)
 
     def _run(self, backend: Any) -> None:
@@ -178,7 +181,11 @@ class _LoopWaits:
         self._backend = backend
         self._count = 0
         self._removals = _removal_checks.setdefault(backend, _RemovalCheck())
-        self._checking = asyncio.ensure_future(self._removals.run_periodically(backend))
+        self._checking = start_task(
+            asyncio.get_running_loop(),
+            self._removals.run_periodically(backend),
+            "raftmq-removal-check",
+        )
         self._opening: asyncio.Future[Any] | None = None
 
     @classmethod

@@ -36,6 +36,7 @@ from broker.client.session.calls import Call
 from broker.client.session.waiting import Platform
 from broker.errors import Refused, StorageFull, Unavailable
 from broker.system.at_exit import at_exit
+from broker.system.background import reporting_failure
 from broker.system.native_threads import after_fork
 from broker.system.native_threads import lock as native_lock
 from kombu_transport.errors import ResultsUnavailable
@@ -280,7 +281,11 @@ class UnconfirmedWrites:
 
     def on_confirmed(self, sent: PendingWrite, value: Any) -> None:
         """Handle a confirmed operation and start its follow-up work, if any."""
-        rest = None if sent.go_on is None else sent.go_on(value)
+        try:
+            rest = None if sent.go_on is None else sent.go_on(value)
+        except Exception:
+            self._finish(sent, WriteOutcome.UNKNOWN)
+            raise
         if rest is None:
             self._finish(sent)
         else:
@@ -331,7 +336,8 @@ class UnconfirmedWrites:
             try:
                 self._waits_for_space = True
                 while self._lost:
-                    self._retry(self._lost[0])
+                    with reporting_failure("raftmq-results"):
+                        self._retry(self._lost[0])
             finally:
                 self._retry_lock.release()
 
@@ -349,6 +355,9 @@ class UnconfirmedWrites:
                 self._waits_for_space = False  # the others have already waited just as long
             self._lost.popleft()
             self._reject(sent, error)
+        except Exception:  # `settle` would otherwise wait for this write forever
+            self._finish(self._lost.popleft(), WriteOutcome.UNKNOWN)
+            raise
         else:
             self._lost.popleft()
             self.on_confirmed(sent, value)

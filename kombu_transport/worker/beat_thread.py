@@ -10,6 +10,7 @@ from typing import Any, Final
 from celery import bootsteps
 from celery.utils.imports import load_extension_class_names, symbol_by_name
 
+from broker.system.background import daemon_thread
 from kombu_transport.runtime.thread_state import renewed_connections
 
 logger = logging.getLogger(__name__)
@@ -59,7 +60,7 @@ class BeatThread(bootsteps.StartStopStep):
 
         address_of_app(worker.app)
         self._scheduler = RaftMQScheduler(worker.app)
-        self._thread = threading.Thread(target=self._run, name="raftmq-beat", daemon=True)
+        self._thread = daemon_thread(self._run, "raftmq-beat")
         self._thread.start()
 
     def _run(self) -> None:

@@ -9,6 +9,8 @@ import threading
 import time
 from collections.abc import Callable
 
+from broker.system.background import daemon_thread
+
 logger = logging.getLogger(__name__)
 
 
@@ -31,17 +33,17 @@ class DelayedCalls:
 
     def add(self, delay_s: float, call: Callable[[], object]) -> None:
         with self._changed:
+            if not self._is_running:  # first, so that nothing changes if the thread cannot start
+                daemon_thread(self._run, self._thread_name).start()
+                self._is_running = True
             heapq.heappush(self._calls, (time.monotonic() + delay_s, next(self._numbers), call))
             self._changed.notify()
-            if not self._is_running:
-                self._is_running = True
-                threading.Thread(target=self._run, name=self._thread_name, daemon=True).start()
 
     def _run(self) -> None:
         while (call := self._next()) is not None:
             try:
                 call()
-            except Exception:  # the remaining calls must still run
+            except (Exception, SystemExit):  # the remaining calls must still run
                 logger.exception("A delayed call failed")
 
     def _next(self) -> Callable[[], object] | None:

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from celery import bootsteps
 
+from broker.system.background import daemon_thread
 from kombu_transport.runtime.which_broker import is_raftmq_app
 
 STOP_TIMEOUT_S: Final = 5.0
@@ -39,7 +40,7 @@ class OutboxThread(bootsteps.StartStopStep):
         self._sweeper = Sweeper(worker.app)
 
     def start(self, worker: Any) -> None:
-        self._thread = threading.Thread(target=self._sweeper.run, name="raftmq-outbox", daemon=True)
+        self._thread = daemon_thread(self._sweeper.run, "raftmq-outbox")
         self._thread.start()
 
     def close(self, worker: Any) -> None:

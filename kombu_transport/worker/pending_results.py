@@ -20,6 +20,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 from weakref import WeakValueDictionary
 
+from broker.system.background import daemon_thread, report_failure
 from kombu_transport.runtime import shared_memory
 from kombu_transport.runtime.shared_memory import RESULT_SLOTS
 from kombu_transport.worker.delayed_calls import DelayedCalls
@@ -132,13 +133,15 @@ def when_done(
         settle(WriteOutcome.STORED)
         return
     _Marks.waiting.append(_PendingTask(slot, time.monotonic(), settle, on_overdue))
-    if _Marks.wakeup is None:
-        _Marks.wakeup = threading.Event()
-        threading.Thread(
-            target=_poll_pending, args=(_Marks.wakeup,), name="raftmq-ends", daemon=True
-        ).start()
-    if not _Marks.wakeup.is_set():
-        _Marks.wakeup.set()
+    if (wakeup := _Marks.wakeup) is None:
+        _Marks.wakeup = wakeup = threading.Event()
+        try:
+            daemon_thread(partial(_poll_pending, wakeup), "raftmq-ends").start()
+        except RuntimeError:
+            _Marks.wakeup = None  # the next call tries again
+            raise
+    if not wakeup.is_set():
+        wakeup.set()
 
 
 def wait_for_pending() -> None:
@@ -156,7 +159,13 @@ def _poll_pending(wanted: threading.Event) -> None:
             time.sleep(URGENT_POLL_S if is_urgent else POLL_INTERVAL_S)
         wanted.clear()
         for _ in range(len(waiting)):
-            if (later := _try_to_finish(waiting[0])) is not None:
+            try:
+                later = _try_to_finish(waiting[0])
+            except Exception as error:  # noqa: BLE001  no other thread would settle the messages
+                report_failure("raftmq-ends", error)
+                time.sleep(LIVENESS_CHECK_S)
+                later = waiting[0]
+            if later is not None:
                 waiting.append(later)
             waiting.popleft()
         if waiting:

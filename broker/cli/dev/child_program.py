@@ -11,10 +11,10 @@ import os
 import runpy
 import signal
 import sys
-import threading
 from functools import cache
 from typing import Final
 
+from broker.system.background import daemon_thread
 from broker.system.python_command import python_command
 
 STDIN: Final = 0
@@ -39,6 +39,6 @@ def _end_with_parent() -> None:
 
 
 if __name__ == "__main__":
-    threading.Thread(target=_end_with_parent, name="parent", daemon=True).start()
+    daemon_thread(_end_with_parent, "parent").start()
     del sys.argv[0]
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)

@@ -19,12 +19,14 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from broker.cli.dev.child_program import child_program, lifeline
 from broker.cli.http_client import status_of
 from broker.config import join_address
 from broker.errors import ConfigError
+from broker.system.background import daemon_thread
 from broker.wire.status import NodeStatus
 
 HOST = "127.0.0.1"
@@ -136,7 +138,7 @@ class LocalCluster:
             # A separate session shields the node from Ctrl-C; this process stops it instead.
             start_new_session=True,
         )
-        reader = threading.Thread(target=self._read, args=(node, node.process), daemon=True)
+        reader = daemon_thread(partial(self._read, node, node.process), "node-output")
         reader.start()
         self._readers.append(reader)
 

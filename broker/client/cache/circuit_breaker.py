@@ -7,7 +7,6 @@ the web server's threads, even if the application can work without its cache.
 from __future__ import annotations
 
 import logging
-import threading
 import time
 from typing import Any, Final
 
@@ -17,6 +16,7 @@ from broker.client.session.calls import Call
 from broker.client.session.io_thread import IoThread
 from broker.client.session.session import Session
 from broker.errors import CacheUnreachable, ConnectFailed, DeadlineExceeded, RaftMQError
+from broker.system.background import daemon_thread
 
 logger = logging.getLogger(__name__)
 
@@ -31,7 +31,8 @@ class CircuitBreaker(WaitStrategy):
     def __init__(self, session: Session, failover_s: float) -> None:
         self._session, self._failover_s = session, failover_s
         self._reason = ""
-        self._reconnecting = threading.Thread()  #: alive during an outage, but not after a fork
+        #: alive during an outage, but not after a fork
+        self._reconnecting = daemon_thread(lambda: None, "raftmq-cache")
 
     async def io_thread(self, session: Session, timeout: float | None) -> IoThread:
         if not self._reconnecting.is_alive():
@@ -63,7 +64,7 @@ class CircuitBreaker(WaitStrategy):
     def _trip(self, reason: str) -> None:
         self._reason = f"the cache is unavailable: {reason}"
         if not self._reconnecting.is_alive():
-            thread = threading.Thread(target=self._reconnect, name="raftmq-cache", daemon=True)
+            thread = daemon_thread(self._reconnect, "raftmq-cache")
             thread.start()
             self._reconnecting = thread
             logger.warning("%s; calls fail until the client has reconnected", self._reason)

@@ -9,7 +9,7 @@ thread if it is asleep. Calls are therefore safe from any thread, from a signal 
 finalizer that runs in the middle of another call, and an interrupted caller leaves no partial
 state. Commands submitted during one loop iteration are batched into one frame.
 
-An unexpected exception in the I/O thread fails the client and all pending calls.
+An unexpected exception in the I/O thread is logged, and fails the client and all pending calls.
 
 A forked child has no I/O thread, so every call on an inherited `IoThread` raises `ClientClosed`.
 The child keeps references to the inherited objects so that no finalizer closes the parent's
@@ -49,6 +49,7 @@ from broker.errors import (
     Unavailable,
 )
 from broker.protocol import ProtocolError, decode_answers, encode_operations
+from broker.system.background import report_failure, reporting_failure
 from broker.system.host_names import RESOLVER, Resolver
 from broker.system.native_threads import after_fork
 
@@ -89,6 +90,7 @@ EXTENSION_MS = 6_000
 """Time that remains for reconnecting after `keeps_reconnecting` last returned True."""
 
 FRAMES_PER_ITERATION = 64
+THREAD_NAME = "raftmq-client"
 
 T = TypeVar("T")
 Command: TypeAlias = "tuple[Callable[..., None], tuple[Any, ...]]"
@@ -182,7 +184,7 @@ class IoThread:
         self._idle.register(self._wake.fd, zmq.POLLIN)
         self._zmq = _shared_context()
         _threads.add(self)
-        self.platform.start(self._run, "raftmq-client")
+        self.platform.start(self._run, THREAD_NAME)
 
     # --- thread-safe interface for callers ------------------------------------------------
 
@@ -325,10 +327,11 @@ class IoThread:
                     pass
         except RaftMQError as error:
             self._end(error)
-        except Exception as error:  # noqa: BLE001 - the thread ends here: all callers get the error
+        except BaseException as error:
             failure = Unavailable(f"the client's I/O thread failed: {error!r}")
             failure.__cause__ = error
             self._end(failure)
+            raise  # logged by `start_thread`, because there may be no caller to see it
         else:
             self._end(self.core.error or ClientClosed("the client is closed"))
 
@@ -392,7 +395,11 @@ class IoThread:
         commands = self.commands
         for _ in range(len(commands)):
             act, args = commands.popleft()
-            act(*args)
+            try:
+                act(*args)
+            except BaseException:
+                commands.appendleft((act, args))  # so that `_end` fails its call
+                raise
 
     def _sleep(self, now: int) -> None:
         ends = self._timer_ms = self._next_wakeup_ms(now)
@@ -472,7 +479,7 @@ class IoThread:
         if self.error is None:
             self.error = error
         error = self.error
-        self.core.fail(error)
+        self._fail_core(error)
         while self.commands:
             _, args = self.commands.popleft()
             if args and isinstance(args[0], Call):
@@ -482,7 +489,8 @@ class IoThread:
         while self._space_waiters:
             self._space_waiters.popleft()[3].set()
         for part in self.core.parts:
-            part.ended()
+            with reporting_failure(THREAD_NAME):
+                part.ended()
         self.opened.fail(error)
         for link in (self._link, self._nearer, *self._skipped_links):
             if link is not None:
@@ -492,6 +500,21 @@ class IoThread:
         self._former.close()
         self._wake = NoSignal()  # a caller about to set the old signal still holds a reference
         self.ended.resolve()
+
+    def _fail_core(self, error: RaftMQError) -> None:
+        """Fail all pending calls, even if the state is inconsistent or a callback raises."""
+        core, calls = self.core, self.core.sender.calls()
+        try:
+            core.fail(error)
+        except Exception as bug:  # noqa: BLE001  logged with its traceback
+            for part in core.parts:
+                with suppress(Exception):
+                    calls += part.calls()
+                    part.fail(error)
+            for call in calls:
+                with suppress(Exception):
+                    call.fail(error)
+            report_failure(THREAD_NAME, bug)
 
     # --- connection management ------------------------------------------------------------
 

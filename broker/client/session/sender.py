@@ -215,12 +215,16 @@ class Sender:
         if entry is None:
             return
         op, call, answered, _ = entry
-        if answered is not None:
-            answered(value)
-        if call is not None:
-            if call.group is not None:
-                _leave_group(op, call)
-            call.resolve(value)
+        try:
+            if answered is not None:
+                answered(value)
+            if call is not None:
+                if call.group is not None:
+                    _leave_group(op, call)
+                call.resolve(value)
+        except BaseException:
+            self._unanswered[seq] = entry  # the session ends, and `fail` must find the call
+            raise
 
     def reject(self, seq: int, error: RaftMQError) -> None:
         """Fail an operation that the broker has rejected."""
@@ -228,11 +232,15 @@ class Sender:
         if entry is None:
             return
         op, call, _, refused = entry
-        if refused is not None:
-            refused(error)
-        if call is not None:
-            _leave_group(op, call)
-            call.fail(error)
+        try:
+            if refused is not None:
+                refused(error)
+            if call is not None:
+                _leave_group(op, call)
+                call.fail(error)
+        except BaseException:
+            self._unanswered[seq] = entry  # the session ends, and `fail` must find the call
+            raise
 
     def fail(self, error: RaftMQError) -> None:
         """Fail all pending calls with `error` because the session has ended."""

@@ -17,6 +17,7 @@ from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
 from broker.client.session.wake_signal import WakeSignal
+from broker.system.background import daemon_thread, reporting_failure
 from broker.system.native_threads import green_library, reentrant_lock, start_thread
 
 HUB_S = 3600.0
@@ -110,17 +111,20 @@ def eventlet_calls() -> _EventletCalls:
     return calls
 
 
-def greenlet_spawner(library: str) -> Callable[[Callable[[], None]], None]:
+def greenlet_spawner(
+    library: str, name: str = "raftmq-greenlet"
+) -> Callable[[Callable[[], None]], None]:
     """Return a thread-safe function that spawns a greenlet in the current thread."""
+    reported = reporting_failure(name)  # unlike `supervised`, it lets SystemExit end the process
     if library == "gevent":
         from gevent import get_hub, spawn
 
         loop: Any = get_hub().loop
-        return lambda run: loop.run_callback_threadsafe(spawn, run)
+        return lambda run: loop.run_callback_threadsafe(spawn, reported(run))
     from eventlet import spawn as begin  # type: ignore[import-untyped]
 
     calls = eventlet_calls()
-    return lambda run: calls.add(lambda: begin(run))
+    return lambda run: calls.add(lambda: begin(reported(run)))
 
 
 class Waiter(Protocol):
@@ -176,8 +180,8 @@ class Platform:
         Each callback gets its own thread, or a greenlet in the current thread.
         """
         if self.green:
-            return greenlet_spawner(self._library)
-        return lambda run: threading.Thread(target=run, name=name, daemon=True).start()
+            return greenlet_spawner(self._library, name)
+        return lambda run: daemon_thread(run, name).start()
 
 
 _WAITERS: dict[str, Callable[[], Waiter]] = {

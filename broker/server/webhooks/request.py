@@ -6,7 +6,6 @@ import os
 import re
 import socket
 import ssl
-import threading
 import time
 import urllib.request
 from base64 import b64encode
@@ -18,6 +17,7 @@ from typing import Any, Final, NamedTuple
 from urllib.error import URLError
 from urllib.parse import unquote, urlsplit
 
+from broker.system.background import start_timer
 from broker.version import __version__
 from broker.wire.status import excerpt
 
@@ -91,9 +91,8 @@ class DeadlineHandler(urllib.request.AbstractHTTPHandler):
             connected.close()  # the attempt already counts as failed, so it must not be delivered
             raise TimeoutError
         # TLS detaches the original socket object from its file descriptor.
-        timer = threading.Timer(left_s, _shut_down, [self._cleanup.enter_context(connected.dup())])
-        timer.daemon = True
-        timer.start()
+        duplicate = self._cleanup.enter_context(connected.dup())
+        timer = start_timer(left_s, lambda: _shut_down(duplicate), "raftmq-webhook")
         self._cleanup.callback(timer.cancel)
         return connected
 

@@ -49,6 +49,18 @@ def test_outcome_of_write_is_not_hidden_by_other_confirms(outcome):
     assert settled.get(timeout=10) is outcome
 
 
+def test_task_is_settled_after_an_error_in_the_polling_thread(monkeypatch, caplog):
+    checks = [{}.popitem, lambda: False]
+    monkeypatch.setattr(pending, "LIVENESS_CHECK_S", 0.01)
+    run, settled = Run(), queue.Queue()
+    monkeypatch.setattr(pending, "_is_alive", lambda _: checks.pop(0)())
+    pending.mark(run.slot, 1)
+    pending.when_done(run.slot, settled.put)
+    assert settled.get(timeout=10) is WriteOutcome.UNKNOWN
+    pending.mark(run.slot, -1)
+    assert "raftmq-ends failed: KeyError" in caplog.text
+
+
 def test_process_without_shared_memory_ignores_its_slot():
     context = Context(properties={pending.SLOT_PROPERTY: 0})
     assert pending.result_slot(context) == 0
