@@ -153,8 +153,13 @@ class Config:
     admin_password_file: str = common_setting("", "File containing the admin password.")
     require_security: bool = common_setting(
         False,
-        "Refuse to start without TLS and the secrets that security needs, unless the node "
-        "listens only on 127.0.0.1.",
+        "Require remote clients and peers to authenticate, even while security is off. Unless the "
+        "node listens only on 127.0.0.1, it does not start without TLS and the secrets.",
+    )
+    allow_anonymous: bool = setting(
+        False,
+        "Despite --require-security, accept anonymous remote clients and peers while security is "
+        "off, so that they can switch over one at a time.",
     )
     hold_upgrades: bool = setting(
         False,

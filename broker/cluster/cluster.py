@@ -169,6 +169,8 @@ class Cluster:
 
         The result is keyed by client identity or peer name.
         """
+        self.open_to_everybody: Callable[[], str] = str  #: see `NodeStatus`
+        self.ignores_require_security: Callable[[], bool] = bool  #: see `Signs`
         self.dismissed: tuple[int, str] | None = None
         """(exit code, reason) if this node must stop."""
         self.shard_zero = shards[TOPOLOGY]

@@ -97,13 +97,14 @@ def observe(
 def _find_warnings(
     rule: AlertRule, seen: CheckInput | None, overdue: OverdueSchedules
 ) -> dict[WarningKey, WarningEvent]:
-    warnings = {}
+    warnings: dict[WarningKey, WarningEvent] = {}
     for subject, vhost, part in _split_input(rule, seen, overdue) if seen else ():
         for severity, text, _, *more in rule.check(part):
             about = more[0] if more else {}
             own = about.get("node" if rule.scope is Scope.PEER else "task", subject)
             key = WarningKey(check_name(rule), own, about.get("vhost", vhost))
-            warnings[key] = WarningEvent(key, severity.value, excerpt(text, TEXT_LENGTH_MAX))
+            if severity is CRITICAL or key not in warnings or warnings[key].severity != CRITICAL:
+                warnings[key] = WarningEvent(key, severity.value, excerpt(text, TEXT_LENGTH_MAX))
     return warnings
 
 

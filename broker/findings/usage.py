@@ -18,6 +18,7 @@ from broker.findings.rules import (
     Scope,
     rule,
 )
+from broker.findings.text import list_text
 from broker.wire.status import NodeStatus, SessionStatus, age_text, count_text
 
 
@@ -72,11 +73,18 @@ def _check_certificates(seen: CheckInput) -> CheckResults:
     "raftmq_open_to_everybody",
     "== 1",
     "Anyone who can reach {{ $labels.instance }} can use it.",
+    scope=Scope.ALL_NODES,
 )
 def _check_security(seen: CheckInput) -> CheckResults:
-    if seen.status.open_to_everybody:
-        text = f"Security is off on node {seen.status.node}: {seen.status.open_to_everybody}."
-        yield WARNING, text, "/cluster/members"
+    reasons = {node: signs.open_to_everybody for node, signs in seen.signs.items()}
+    # Nodes up to 0.3.0 report it only in their own status.
+    for status in (*seen.measured.nodes.values(), seen.status):
+        reasons[status.node] = status.open_to_everybody
+    exempt = {node for node, signs in seen.signs.items() if signs.ignores_require_security}
+    for reason in sorted(set(reasons.values()) - {""}):
+        nodes = sorted(node for node, its in reasons.items() if its == reason)
+        text = f"Security is off on {list_text('node', nodes)}: {reason}."
+        yield WARNING if exempt.isdisjoint(nodes) else CRITICAL, text, "/cluster/members"
 
 
 @rule(

@@ -1,7 +1,7 @@
 """Authentication and role checks for HTTP requests.
 
-Public routes need no login, and while security is off every request has admin rights. Any other
-request must pass these checks, in order:
+Public routes need no login. While security is off, a request has admin rights, unless it is remote
+and the node requires security. Any other request must pass these checks, in order:
 
 1. If it comes from another machine, it must use HTTPS. Otherwise the response is 403.
 2. It must have valid HTTP Basic credentials or a login cookie. Otherwise the response is 401.
@@ -66,7 +66,7 @@ class UserDirectory(Protocol):
         """Return the most recent audit log records of all nodes, newest first."""
         ...
 
-    def security(self) -> bool | None:
+    def security(self, *, is_remote: bool = False) -> bool | None:
         """Return whether login is required, or None if the setting is not yet available."""
 
     def secrets(self) -> Sequence[bytes]:
@@ -106,9 +106,9 @@ class HttpAuthenticator:
         """Return the most recent audit log records, newest first."""
         return [] if self._users is None else await self._users.records()
 
-    def is_security_off(self) -> bool:
-        """Return True if security is known to be off, so that no login is required."""
-        return self._users is None or self._users.security() is False
+    def is_security_off(self, request: web.Request) -> bool:
+        """Return True if this request is known to need no login."""
+        return self._users is None or self._users.security(is_remote=_is_remote(request)) is False
 
     async def authenticate(self, request: web.Request) -> RequestUser:
         """Authenticate a request and return its user.
@@ -118,7 +118,7 @@ class HttpAuthenticator:
             AccessRefused: The request is unencrypted or is a cross-site write.
             Unavailable: The credentials cannot be verified right now.
         """
-        users = self._users_if_login_required()
+        users = self._users_if_login_required(request)
         if users is None:
             return ANONYMOUS_ADMIN
         origin, header = _safe_origin(request), request.headers.get("Authorization")
@@ -141,14 +141,14 @@ class HttpAuthenticator:
         With security on, this requires a valid cookie. Only the cookie itself is checked, because
         the dashboard must load even while the node cannot look up users.
         """
-        if self._users is None or self._users.security() is False:
+        if self._users is None or self.is_security_off(request):
             return True
         cookie = request.cookies.get(COOKIE, "")
         return verify_cookie(cookie, map(derive_key, self._users.secrets())) is not None
 
     async def login(self, request: web.Request, body: Credentials) -> web.Response:
         """Verify the password and return a response that sets the login cookie."""
-        users = self._users_if_login_required()
+        users = self._users_if_login_required(request)
         if users is None:
             return response(_user_json(ANONYMOUS_ADMIN))
         origin = _safe_origin(request)
@@ -174,13 +174,14 @@ class HttpAuthenticator:
 
         return await handle_with_audit(request, lambda: response_or_error(request, handler), write)
 
-    def _users_if_login_required(self) -> UserDirectory | None:
+    def _users_if_login_required(self, request: web.Request) -> UserDirectory | None:
         """Return the user accounts, or None if no login is required."""
-        if self._users is None or (security := self._users.security()) is False:
+        if self._users is None:
             return None
+        security = self._users.security(is_remote=_is_remote(request))
         if security is None:
             raise Unavailable(USERS_NOT_LOADED)
-        return self._users
+        return self._users if security else None
 
 
 async def _verify_password(
@@ -373,6 +374,11 @@ def _origin(request: web.Request) -> Origin:
         for name in ("peername", "sockname")
     )
     return Origin("127.0.0.1" if theirs == ours != "?" else theirs, encrypted=request.secure)
+
+
+def _is_remote(request: web.Request) -> bool:
+    """Return whether a request's address is not loopback, even if it is this machine's own."""
+    return Origin((request.remote or "?").removeprefix("::ffff:")).is_remote
 
 
 def is_cross_site_write(method: str, headers: Mapping[str, str]) -> bool:

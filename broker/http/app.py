@@ -164,7 +164,7 @@ async def _known_hosts(request: web.Request, handler: Handler) -> web.StreamResp
     With security on, any host name is allowed, because the browser does not send the login cookie
     to another site's host name.
     """
-    if not request.app[ACCESS].is_security_off():
+    if not request.app[ACCESS].is_security_off(request):
         return await handler(request)
     fault = request.app[_HOSTS].rejection_reason(request.method, request.path, request.headers)
     return error(MISDIRECTED, fault) if fault else await handler(request)

@@ -164,7 +164,7 @@ class NodeHandlers:
         if ready:
             return {"ready": True}
         # The reason contains node names, so with security on it is available only from /status.
-        told = {"reason": reason} if request.app[ACCESS].is_security_off() else {}
+        told = {"reason": reason} if request.app[ACCESS].is_security_off(request) else {}
         return response({"ready": False, **told}, 503)
 
     async def status(self, request: web.Request) -> bytes:

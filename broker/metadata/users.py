@@ -2,7 +2,7 @@
 
 A new cluster has no users until `AccessFound` or `UserPut` creates the first one. `SecuritySet`
 turns security on or off. While security is on, clients must log in; while it is off, every client
-has full access.
+has full access, unless its node requires a login (see `broker.server.exposure`).
 """
 
 from __future__ import annotations
@@ -57,8 +57,10 @@ class Access:
 
     def role(self, name: str, vhost: str) -> wire.Role:
         """Return a user's role in a virtual host. Pass `*` to get the user's cluster-wide role."""
-        if not self.on:
-            return wire.Role.ADMIN
+        return self.granted_role(name, vhost) if self.on else wire.Role.ADMIN
+
+    def granted_role(self, name: str, vhost: str) -> wire.Role:
+        """Return the role that a user was granted, whether or not security is on."""
         user = self._users.get(name)
         return wire.Role.NOBODY if user is None else role_in(user.grants, vhost)
 

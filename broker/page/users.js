@@ -30,7 +30,9 @@ export function Users() {
   ];
   return html`
     <div class=${`heading note ${security.on ? "" : "warning"}`}>
-      <span>${security.on ? "Security is on: clients must log in." : "Security is off: anyone who can reach a node can use it."}</span>
+      <span>${security.on ? "Security is on: clients must log in." : security.required_by?.length
+        ? `Security is off: only remote clients of ${security.required_by.join(", ")} must log in.`
+        : "Security is off: anyone who can reach a node can use it."}</span>
       <button onClick=${() => setChange([Security])}>Turn security ${security.on ? "off" : "on"}…</button>
     </div>
     <${Table} label="Users" columns=${columns} rows=${data} id=${(each) => each.name} empty="No users." />
@@ -86,7 +88,7 @@ function DeleteUser({ user, close }) {
 const SHOWN = 20;
 
 /** The dialog that turns security on or off. It lists the clients and nodes that would be locked out. */
-function Security({ security: { on, sessions, nodes }, close }) {
+function Security({ security: { on, sessions, nodes, required_by }, close }) {
   const lacking = Object.entries(nodes).filter(([, lacks]) => lacks === null || lacks.length);
   const isReady = on || !(sessions.length + lacking.length);
   const work = async () => {
@@ -99,7 +101,9 @@ function Security({ security: { on, sessions, nodes }, close }) {
     danger=${on || !isReady} work=${work} close=${close}
   >
     <p>${on
-      ? "Anyone who can reach a node will have full access."
+      ? required_by?.length
+        ? `Only remote clients of ${required_by.join(", ")} will have to log in. All others will have full access.`
+        : "Anyone who can reach a node will have full access."
       : isReady
         ? "All clients and nodes are ready. You may be asked to log in."
         : "These clients and nodes are not ready and would be disconnected:"}</p>

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import secrets
+from collections.abc import Callable
 from typing import Final
 
 from broker.config import Config
@@ -17,7 +18,14 @@ OWN_KEY_BYTES: Final = 32
 log = logging.getLogger("raftmq.node")
 
 
-def client_auth(config: Config, clients: Port, audit: AuditWriter, *, founds: bool) -> ClientAuth:
+def client_auth(
+    config: Config,
+    clients: Port,
+    audit: AuditWriter,
+    *,
+    founds: bool,
+    guards_remote: Callable[[], bool] = bool,
+) -> ClientAuth:
     """Return the settings and callbacks that the engine needs to authenticate clients."""
     admin = admin_password(config)
     return ClientAuth(
@@ -33,4 +41,5 @@ def client_auth(config: Config, clients: Port, audit: AuditWriter, *, founds: bo
         is_alone=is_local(config.peer_host),
         warn=log.warning,
         handshakes_waiting=clients.handshakes_waiting,
+        guards_remote=guards_remote,
     )

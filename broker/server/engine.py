@@ -103,6 +103,7 @@ class Engine:
         warn: Callable[[str], None] | None = None,
         auth: ClientAuth = LOCAL,
         open_to_everybody: Callable[[], str] = lambda: "",
+        ignores_require_security: Callable[[], bool] = bool,
         wake: Callable[[], None] = lambda: None,
         unsent_bytes: Callable[[], dict[bytes | str, int]] = dict,
     ) -> None:
@@ -126,10 +127,11 @@ class Engine:
             warn: Logs a warning. Defaults to `log`.
             auth: Settings and callbacks for authenticating clients.
             open_to_everybody: See `NodeStatus`. Supplied by the process, which owns the sockets.
+            ignores_require_security: See `Signs`.
             wake: Schedules a loop iteration because there is output to send.
             unsent_bytes: See `Cluster.unsent_bytes`.
         """
-        self._open_to_everybody, self._wake = open_to_everybody, wake
+        self._wake = wake
         self._config, self._store, self._random = config, store, random
         if TOPOLOGY not in store.storages:
             # A joining node starts with an empty metadata shard, which the leader then fills.
@@ -152,6 +154,8 @@ class Engine:
             founding_factor=founding_factor,
         )
         cluster.unsent_bytes, cluster.warn = unsent_bytes, warn or log
+        cluster.open_to_everybody = open_to_everybody
+        cluster.ignores_require_security = ignores_require_security
         self.counters = cluster.counters
         self.webhooks = cluster.webhooks
         self.disk = cluster.disk_speed
@@ -591,17 +595,9 @@ class Engine:
 
     def gather(self, what: str, then: Callable[[GatheredStatus], None]) -> None:
         """Query all nodes and call `then` with the combined responses within about a second."""
-        open_to = self._open_to_everybody()
-
-        def on_gathered(gathered: GatheredStatus) -> None:
-            make = gathered.build_local_status
-            look = lambda: msgspec.structs.replace(make(), open_to_everybody=open_to)  # noqa: E731
-            then(gathered._replace(build_local_status=look))
-
-        self._clients.inspector.gather(what, on_gathered)
+        self._clients.inspector.gather(what, then)
         self._wake()
 
     def capture_status(self) -> Callable[[], NodeStatus]:
         """Capture the node's state and return a thread-safe function that builds its `status`."""
-        make, open_to = self._clients.status.capture_status(), self._open_to_everybody()
-        return lambda: msgspec.structs.replace(make(), open_to_everybody=open_to)
+        return self._clients.status.capture_status()

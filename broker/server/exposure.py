@@ -1,10 +1,14 @@
 """Determines whether other machines can use a node without logging in, and suggests a fix.
 
-node listens on                                   starts        warns
-127.0.0.1 only                                    yes           no
-a network; all security settings, or security on  yes           no
-a network; security settings missing              yes           in the log, /status and metrics
-... with --require-security                       no: code 2    the error names what is missing
+For a node that listens on a network while security is off:
+
+settings                                 remote clients and peers    health check
+none                                     have full access            warning
+--require-security                       must authenticate           none
+... and --allow-anonymous                have full access            warning
+... on a directory that is `EXEMPT`      have full access            critical
+
+With --require-security, such a node exits with code 2 if a security setting is missing.
 """
 
 from __future__ import annotations
@@ -22,12 +26,23 @@ from raftlog.store.peek import peek
 
 SECURED: Final = "secured"
 """Store key that records the last known security state, on or off."""
+EXEMPT: Final = "exempt"
+"""Store key that records whether --require-security is suspended; absent before version 0.4.0.
+
+Earlier versions served anonymous clients despite that setting, and an upgrade must not lock those
+out. The exemption ends permanently when security is turned on, or when the node starts with
+settings that do not need it.
+"""
 ON, OFF = b"1", b"0"
 CONFIRM_OFF_S: Final = 10.0
 """Seconds for which security must stay off before an up-to-date node stores that state on disk."""
 
 OPEN: Final = "anyone who can reach this node has full access without logging in"
-
+GUARDED: Final = (
+    "remote clients must log in because of --require-security, but local ones have full access "
+    "until you run `raftmq security on`"
+)
+UNUSED_ALLOWANCE: Final = "--allow-anonymous has no effect while security is on: remove it"
 
 ADMIN_PASSWORD_OPTION: Final = "--admin-password-file"
 """The option that creates the first user. A cluster that already has users doesn't need it."""
@@ -60,9 +75,21 @@ def is_remotely_reachable(config: Config) -> bool:
     return not all(map(is_local, {config.host, config.peer_host, config.http_host}))
 
 
+def forbids_anonymous(config: Config) -> bool:
+    """Return whether the settings require authentication even while security is off."""
+    return config.require_security and not config.allow_anonymous
+
+
 def exposure_warning(config: Config) -> str:
     """Return the warning for an unsecured node, including how to secure it."""
+    if forbids_anonymous(config):
+        return (
+            f"{OPEN}, despite --require-security, because an earlier version allowed it: run "
+            "`raftmq security status`, and then `raftmq security on`"
+        )
     missing = ", ".join(config.missing_security)
+    if config.allow_anonymous and not missing:
+        return f"{OPEN}: run `raftmq security on`, and then remove --allow-anonymous"
     return f"{OPEN}: {f'set {missing}' if missing else 'run `raftmq security on`'}"
 
 
@@ -86,7 +113,18 @@ def check_exposure(config: Config) -> str:
                 f"--require-security: {OPEN}: set {', '.join(lacks)}, or listen only on 127.0.0.1"
             )
     if is_on or (is_new and not missing):
-        return "clients must log in"
+        return f"warning: {UNUSED_ALLOWANCE}" if config.allow_anonymous else "clients must log in"
+    if forbids_anonymous(config):
+        exempt = peek(Path(config.data_dir), EXEMPT)
+        if exempt is None:
+            return "remote clients must log in"
+        if exempt[1] == OFF:
+            return GUARDED
+        if exempt[1] is None:
+            return (
+                "warning: security is off, so if an earlier version served anonymous remote "
+                "clients, this one will too: run `raftmq security on`"
+            )
     return f"warning: {exposure_warning(config)}"
 
 
@@ -101,6 +139,7 @@ class Exposure:
         secured: bool,
         is_secured: Callable[[], bool] = lambda: False,
         is_ready: Callable[[], bool] = lambda: False,
+        has_users: Callable[[], bool] = lambda: False,
     ) -> None:
         """Load the stored security state, or initialize it.
 
@@ -114,6 +153,9 @@ class Exposure:
                 created with it.
             is_secured: Returns whether security is on according to the node's replica.
             is_ready: Returns whether the node is up to date.
+            has_users: Returns whether the stored log has created a user. Earlier versions did not
+                record where they listened, but one that listened on a network with
+                --require-security had the admin password, and so created that user.
         """
         self._config, self._kept = config, kept
         self._secured, self._is_ready = is_secured, is_ready
@@ -124,6 +166,15 @@ class Exposure:
         self._off_since: float | None = None
         self._listens = is_remotely_reachable(config)
         self._is_alone = is_local(config.peer_host)
+        self._forbids_anonymous = self._listens and forbids_anonymous(config)
+        exempt = kept.read_meta(EXEMPT)
+        self._is_exempt = (
+            self._forbids_anonymous
+            and not self._stored_on
+            and (has_users() if exempt is None else exempt == ON)
+        )
+        if exempt != (value := ON if self._is_exempt else OFF):
+            kept.write_meta(EXEMPT, value)
 
     @property
     def is_expected(self) -> bool:
@@ -133,6 +184,9 @@ class Exposure:
     def persist_state(self) -> None:
         """Store whether security is on, so that the node knows immediately after a restart."""
         now = self._secured()
+        if now and self._is_exempt:
+            self._is_exempt = False
+            self._kept.write_meta(EXEMPT, OFF)
         if now == self._stored_on or not (now or self._is_ready()):
             self._off_since = None
             return
@@ -147,13 +201,29 @@ class Exposure:
         """Return whether security is on. Just after a restart, the stored state applies."""
         return self._stored_on or self._secured()
 
+    def is_exempt(self) -> bool:
+        """Return whether the node serves anonymous remote clients despite its settings."""
+        return self._is_exempt
+
+    def guards_remote(self) -> bool:
+        """Return whether remote clients must log in even while security is off."""
+        return self._forbids_anonymous and not self._is_exempt
+
     def requires_peer_auth(self) -> bool:
         """Return whether peers must authenticate with the cluster secret."""
+        if self.guards_remote() and not self._is_alone:
+            return True
         lacks = not (self._config.tls_cert and self._config.has_secret("cluster_secret"))
         return self.is_on() and not (lacks and self._is_alone)
 
     def warning(self) -> str:
         """Return a warning if other machines can use the node without logging in, otherwise ""."""
-        if not self._listens or self.is_on():
+        if not self._listens or self.is_on() or self.guards_remote():
             return ""
         return exposure_warning(self._config)
+
+    def startup_warning(self) -> str:
+        """Return what the operator must still do to secure the node, or ""."""
+        if self.is_on():
+            return UNUSED_ALLOWANCE if self._config.allow_anonymous else ""
+        return GUARDED if self.guards_remote() else self.warning()

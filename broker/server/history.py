@@ -172,6 +172,8 @@ class HistoryService(Service):
             awaits_finalization=self._cluster.awaits_finalization,
             full_in_s=pressure.full_in_s,
             growth_is_foreign=pressure.growth_is_foreign,
+            open_to_everybody=self._cluster.open_to_everybody(),
+            ignores_require_security=self._cluster.ignores_require_security(),
             aside=pressure.aside_text,
             waiting_rebuild=rebuild if rebuild and rebuild.waiting else None,
             # The total drops when a replica is removed.

@@ -28,6 +28,7 @@ from broker.cluster.members.membership import NAME
 from broker.config import Config, Peer, join_address, parse_addresses
 from broker.errors import ConfigError
 from broker.security.credentials import Secret
+from broker.server.exposure import forbids_anonymous
 from broker.server.markers import Marker
 from broker.server.net.certificates import peer_context
 from broker.server.net.dealer_socket import PeerLink
@@ -156,7 +157,7 @@ def config_from_identity(
 
 def proofs_of(config: Config) -> PeerAuthenticator:
     """Return the peer authenticator for a node that is not running yet."""
-    return PeerAuthenticator(Secret(config, "cluster_secret"), lambda: config.require_security)
+    return PeerAuthenticator(Secret(config, "cluster_secret"), lambda: forbids_anonymous(config))
 
 
 def connect_to_peer(

@@ -55,7 +55,7 @@ from broker.server.net.http_port import HttpPort
 from broker.server.net.peer_auth import PeerAuthenticator
 from broker.server.net.transport import Transport
 from broker.server.network_disk import remote_file_system
-from broker.server.offline_replay import save_commit_indexes, save_initial_limits
+from broker.server.offline_replay import has_stored_users, save_commit_indexes, save_initial_limits
 from broker.server.other_cluster import find_other_cluster
 from broker.server.password_checks import PasswordChecks
 from broker.server.queue_history_files import QueueHistoryFiles, delete_queue_history
@@ -145,6 +145,7 @@ class Node:
             secured=charter.secured and (self._is_new or charter.incarnation > 0),
             is_secured=lambda: self.engine.secured,
             is_ready=lambda: self.engine.readiness()[0],
+            has_users=lambda: has_stored_users(self._store, config.shards),
         )
         self._charter = charter
         self._audit = AuditWriter(Path(config.data_dir))
@@ -152,7 +153,11 @@ class Node:
         if restored := self._store.read_meta(RESTORED):
             self._audit.write(msgspec.json.decode(restored, type=AuditRecord))
         self._auth = client_auth(
-            config, self._transport.clients, self._audit, founds=self._exposure.is_expected
+            config,
+            self._transport.clients,
+            self._audit,
+            founds=self._exposure.is_expected,
+            guards_remote=self._exposure.guards_remote,
         )
         self.engine = Engine(
             config,
@@ -169,6 +174,7 @@ class Node:
             detail=RateLimitedLog(SESSIONS, logging.DEBUG),
             auth=self._auth,
             open_to_everybody=self._exposure.warning,
+            ignores_require_security=self._exposure.is_exempt,
             wake=self._wake,
             unsent_bytes=self._transport.unsent_bytes,
         )
@@ -421,7 +427,7 @@ class Node:
             Path(self.config.data_dir).absolute(),
             " (new directory)" if self._is_new else "",
         )
-        if text := self._exposure.warning():
+        if text := self._exposure.startup_warning():
             log.warning("%s", text)
 
     def _start_shutdown(self) -> None:

@@ -13,10 +13,12 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.config import Config
+from broker.metadata.machine import MetadataMachine
 from broker.server.services import MACHINES
 from broker.shard.limits import Limits, limits_as_dict
 from broker.shard.opening import initial_limits, open_shard
 from broker.shard.shard import Shard
+from broker.wire.plans import TOPOLOGY
 from raftlog.randomness import SeededRandom
 from raftlog.store.store import LmdbStore
 from raftlog.write import GroupWrite
@@ -61,3 +63,10 @@ def replay_committed(store: LmdbStore, number: int, shards: int) -> Shard:
         for entry in storage.entries(shard.applied + 1, shard.raft.commit + 1, READ_BYTES):
             shard.apply(entry)
     return shard
+
+
+def has_stored_users(store: LmdbStore, shards: int) -> bool:
+    """Return whether the committed log has created a user."""
+    if TOPOLOGY not in store.storages:
+        return False
+    return bool(replay_committed(store, TOPOLOGY, shards).machine[MetadataMachine].access.changed)

@@ -48,10 +48,11 @@ class WebUsers:
         self._engine, self._exposure, self._secret = engine, exposure, secret
         self.own_key, self._wake = own_key, wake
 
-    def security(self) -> bool | None:
+    def security(self, *, is_remote: bool = False) -> bool | None:
         """Return whether users must log in, or None if the node must first catch up to find out."""
-        if self._engine.secured:
-            return True
+        logins = self._engine.logins
+        if logins.is_required(is_remote=is_remote):
+            return True if logins.has_users or self._engine.readiness()[0] else None
         return None if self._exposure.is_on() and not self._engine.readiness()[0] else False
 
     def secrets(self) -> Sequence[bytes]:

@@ -55,7 +55,7 @@ class Clients:
         self.questions = QueryDispatcher(cluster, sessions)
         for service in used.all:
             service.register(self.questions)
-        access = AccessRules(cluster, sessions)
+        access = AccessRules(cluster, sessions, auth)
         self.first_admin = FirstAdmin(cluster, auth, self.reads)
         self.audit = AuditLog(cluster, sessions, auth)
         self.handshake = Handshakes(cluster, sessions, self.reads, auth, self.audit, access)

@@ -82,6 +82,7 @@ class NodeReport(msgspec.Struct, array_like=True):
     unresponsive: dict[int, bool] = {}  #: see `LocalSessions.unresponsive`
     totals: dict[int, ClusterTotals] = {}
     """The node's copy of the last hour, by start time. Merging the copies fills their gaps."""
+    guarded: dict[str, bool] = {}  #: by node name: see `ClientAuth.guards_remote`
 
 
 def queue_status(record: QueueRecord, governed: EffectiveSettings, counts: Counts) -> QueueStatus:
@@ -165,7 +166,8 @@ def report(what: str, known: NodeReport, status: NodeStatus) -> Any:
             # A cluster on a single machine needs no secret. Once one node has a secret, however,
             # all nodes need it.
             lacks = {node: [] for node in nodes}
-        return {"sessions": cut_off, "nodes": lacks}
+        guarded = [node for node in nodes if known.guarded.get(node)]
+        return {"sessions": cut_off, "nodes": lacks, "required_by": guarded}
     if what == "caches":
         return msgspec.to_builtins([view for _, view in sorted(known.caches.items())])
     plain = msgspec.to_builtins(status)

@@ -56,7 +56,7 @@ class FirstAdmin:
             return
         if self._leaves_open and cluster.access.changed:
             self._leaves_open = False
-            if not cluster.access.on:
+            if not self._auth.requires_login(cluster.access, is_remote=True):
                 self._auth.warn(SECURITY_OFF_WARNING)
         if self._auth.resets_admin and not self.has_reset:
             self._create_admin(on=False, again=True)

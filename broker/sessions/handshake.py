@@ -37,7 +37,7 @@ from broker.sessions.session_limit import too_many_sessions
 from broker.sessions.sessions import ClientLink, LocalSession, LocalSessions
 from broker.sessions.topology_reads import TopologyReads
 from broker.wire import effects as fx
-from broker.wire.access import Role
+from broker.wire.access import NODE, Role
 from broker.wire.base import convert_struct
 from broker.wire.commands import (
     SessionDown,
@@ -118,15 +118,18 @@ class Handshakes:
     ) -> None:
         """Request a session from the metadata shard after a client's login was accepted."""
         record = self._cluster.registry.get(hello.session)
-        if self._cluster.access.on and record is not None and record.user != hello.user:
+        is_own = logged_in and OWN_KEY in hello.credentials
+        is_remote = hello.user != NODE if is_own else origin.is_remote
+        needs_login = self.logins.is_required(is_remote=is_remote)
+        if needs_login and record is not None and record.user != hello.user:
             self.deny(identity, Code.ACCESS_REFUSED, _wrong_user_message(hello.user))
             return
-        if record is None and (why := too_many_sessions(self._cluster, hello.user)):
+        if needs_login and record is None and (why := too_many_sessions(self._cluster, hello.user)):
             self.deny(identity, Code.RESOURCE_EXHAUSTED, why)
             return
         link = self._sessions.open_link(identity, self._cluster.now_ms)
         link.user, link.logged_in, link.is_safe = hello.user, logged_in, origin.is_safe
-        link.is_own = logged_in and OWN_KEY in hello.credentials
+        link.is_own, link.is_remote = is_own, is_remote
         link.hello = self._build_request(link, hello)
         if hello.session:
             link.others = hello.seq or SEQ_MAX
@@ -166,7 +169,7 @@ class Handshakes:
         another address.
         """
         config = self._cluster.config
-        if self._cluster.access.on and config.http_host == config.host:
+        if self.logins.is_required(is_remote=True) and config.http_host == config.host:
             return join_address(ANY_HOST, config.http_port)
         return config.http_address
 
@@ -269,7 +272,8 @@ class Handshakes:
         With `on`, evaluate the session as if security were already enabled.
         """
         link, access = local.link, self._cluster.access
-        if link is None or not (on or access.on):
+        is_restricted = self._access.is_restricted(local.caller.session)
+        if link is None or not (on or is_restricted):
             return ""
         if not (link.is_own or link.is_safe):
             return TLS_REQUIRED
@@ -277,7 +281,7 @@ class Handshakes:
             return NO_PASSWORD
         if link.user != self._user_of(local):
             return _wrong_user_message(link.user)
-        if access.on and local.role == Role.NOBODY:
+        if is_restricted and local.role == Role.NOBODY:
             user = self._user_of(local)
             has_gone = access.get(user) is None
             return (
@@ -367,6 +371,7 @@ class Handshakes:
         local.link, local.is_silent = link, True
         if link is not None:
             link.session, local.others = moved.session, link.others
+            local.is_remote = link.is_remote
             local.rejected.clear()
         local.lost_ms = now_ms
         self._update_role(local)

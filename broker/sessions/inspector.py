@@ -107,7 +107,7 @@ class Inspector:
 
     def _filter_visible(self, session: int, status: NodeStatus) -> NodeStatus:
         """Return `status` without the virtual hosts that the session's user cannot access."""
-        if not self._cluster.access.on:
+        if not self._access.is_restricted(session):
             return status
         sees = self._access.can_view
         return msgspec.structs.replace(

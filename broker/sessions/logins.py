@@ -2,7 +2,7 @@
 
 The first of these rules that applies decides the outcome of a client's `Hello`:
 
-1. If security is off and there is no password to check, the client is accepted.
+1. If the client needs no login and there is no password to check, the client is accepted.
 2. If this node has already verified the same credentials, the client is accepted.
 3. If the same credentials recently failed, the login fails without another check.
 4. If the user is being throttled (see `login_throttle.py`), the login fails immediately.
@@ -27,7 +27,7 @@ import msgspec
 
 from broker.cluster.cluster import Cluster
 from broker.errors import Code
-from broker.metadata.users import UserRecord
+from broker.metadata.users import Access, UserRecord
 from broker.protocol import Hello
 from broker.sessions.login_throttle import LoginThrottle
 from broker.sessions.topology_reads import TopologyReads
@@ -62,9 +62,14 @@ class Origin(NamedTuple):
     encrypted: bool = False
 
     @property
+    def is_remote(self) -> bool:
+        """Whether the connection comes from an address other than loopback."""
+        return not (self.address in ("", "::1") or self.address.startswith("127."))
+
+    @property
     def is_safe(self) -> bool:
         """Whether the connection is safe from eavesdropping: encrypted or local."""
-        return self.encrypted or self.address in ("", "::1") or self.address.startswith("127.")
+        return self.encrypted or not self.is_remote
 
 
 class ClientAuth(NamedTuple):
@@ -83,6 +88,12 @@ class ClientAuth(NamedTuple):
     is_alone: bool = False  #: the peer port is reachable only from this machine
     warn: Callable[[str], None] = lambda text: None  #: logs a warning for the operator
     handshakes_waiting: Callable[[], int] = int  #: returns the number of pending TLS handshakes
+    guards_remote: Callable[[], bool] = bool
+    """Returns whether remote clients must log in even while security is off."""
+
+    def requires_login(self, access: Access, *, is_remote: bool) -> bool:
+        """Return whether a client must log in, and is then limited to its user's roles."""
+        return access.on or (is_remote and self.guards_remote())
 
 
 LOCAL: Final = ClientAuth()
@@ -213,6 +224,15 @@ class Authenticator:
             LoginAttempt(user, password, None, origin, now_ms, let_in, deny), fresh=False
         )
 
+    def is_required(self, *, is_remote: bool) -> bool:
+        """Return whether a client must log in."""
+        return self.auth.requires_login(self._access, is_remote=is_remote)
+
+    @property
+    def has_users(self) -> bool:
+        """Whether this node's replica has reached the creation of the first user."""
+        return bool(self._access.changed)
+
     def refresh(self, then: Callable[[], None]) -> None:
         """Call `then` once this node's user list includes all changes made before this call."""
         self._reads.wait(then)
@@ -264,7 +284,7 @@ class Authenticator:
             self._handle_failed_login(attempt)
 
     def _handle_failed_login(self, attempt: LoginAttempt) -> None:
-        if self._access.on:
+        if self.is_required(is_remote=attempt.origin.is_remote):
             self._denials.append((attempt, bad_credentials_message(attempt.user)))
             return
         self._cluster.log(
@@ -293,16 +313,19 @@ class Authenticator:
         """Accept, reject or defer a login. `fresh` means that the user list was just refreshed."""
         access, name, password, vhost = self._access, attempt.user, attempt.password, attempt.vhost
         user = access.get(name)
-        if not access.on and (user is None or not 0 < len(password) <= PASSWORD_BYTES):
+        is_required = self.is_required(is_remote=attempt.origin.is_remote)
+        if not is_required and (user is None or not 0 < len(password) <= PASSWORD_BYTES):
             attempt.let_in(False)
             return
-        if access.on and (fault := _precheck_login(attempt.origin, password)):
+        if is_required and (fault := _precheck_login(attempt.origin, password)):
             self._refuse(attempt, fault)
             return
         if user is None and not fresh:
             self._refresh_and_retry(attempt)
             return
-        if not self._is_verified(user, name, password):
+        if not self.has_users and self.auth.admin is not None:
+            self._shed_attempt(attempt, "the first user is being created: try again")
+        elif not self._is_verified(user, name, password):
             changed = 0 if user is None else user.changed
             if not self._throttle.was_wrong(self._key(name, password), changed):
                 self._queue_check(attempt, user)
@@ -310,7 +333,7 @@ class Authenticator:
                 self._handle_failed_login(attempt)
             else:
                 self._refresh_and_retry(attempt)
-        elif access.on and vhost is not None and access.role(name, vhost) == Role.NOBODY:
+        elif is_required and vhost is not None and access.granted_role(name, vhost) == Role.NOBODY:
             if fresh:
                 self._refuse(attempt, no_role_message(name, vhost))
             else:
@@ -357,7 +380,7 @@ class Authenticator:
                 self._shed_attempt(attempt)
                 return
             if wait_ms := self._throttle_delay_ms(name, address):
-                if self._access.on:
+                if self.is_required(is_remote=attempt.origin.is_remote):
                     self._note_refused(name, address, attempt.vhost or "", "too many failed logins")
                 self._shed_attempt(
                     attempt,
@@ -388,9 +411,9 @@ class Authenticator:
     def _shed_attempt(self, attempt: LoginAttempt, text: str = TOO_MANY_LOGINS) -> None:
         """Skip the password check because of overload or throttling.
 
-        With security on, the login is rejected, and the client can retry here or on another node.
+        A required login is rejected, and the client can retry here or on another node.
         """
-        if self._access.on:
+        if self.is_required(is_remote=attempt.origin.is_remote):
             self._cluster.counters.logins_refused += 1
             attempt.deny(Code.COMMAND_INVALID, text)
         else:

@@ -93,6 +93,7 @@ class StatusReporter:
             version=__version__,
             node=cluster.node,
             boot=cluster.boot,
+            open_to_everybody=cluster.open_to_everybody(),
             cluster=cluster.config.cluster_name,
             ready=ready,
             reason=reason,
@@ -208,6 +209,7 @@ class StatusReporter:
             auth = self._handshake.logins.auth
             known.open[self._cluster.node] = list(auth.lacks)
             known.alone[self._cluster.node] = auth.is_alone
+            known.guarded[self._cluster.node] = auth.guards_remote()
         for of_service in self._report_hooks:
             for name, value in of_service(what).items():
                 setattr(known, name, value)

@@ -1,6 +1,6 @@
 """Role-based access control: the role that each operation requires, and what a user can see.
 
-A session has the role of its user in its virtual host. While security is off, every session has the
+A session has the role of its user in its virtual host. A session that needs no login has the
 highest role.
 """
 
@@ -14,6 +14,7 @@ import msgspec
 from broker import protocol as p
 from broker.cluster.cluster import Cluster
 from broker.errors import Code
+from broker.sessions.logins import LOCAL, ClientAuth
 from broker.sessions.sessions import LocalSessions
 from broker.wire.access import ALL_VHOSTS, NODE, AccessOperation, Role, cost_error
 from broker.wire.commands import command_for, encode
@@ -97,14 +98,22 @@ KEEP_MS_MAX: Final = 366 * 24 * 3_600_000
 class AccessRules:
     """Resolves the roles of sessions, and validates and routes user management operations."""
 
-    def __init__(self, cluster: Cluster, sessions: LocalSessions) -> None:
+    def __init__(self, cluster: Cluster, sessions: LocalSessions, auth: ClientAuth = LOCAL) -> None:
         self._cluster, self._access, self._sessions = cluster, cluster.access, sessions
+        self._auth = auth
+
+    def is_restricted(self, session: int) -> bool:
+        """Return whether a local session needs a login and is limited to its user's roles."""
+        local = self._sessions.by_session.get(session)
+        return self._auth.requires_login(self._access, is_remote=local is None or local.is_remote)
 
     def role(self, session: int, vhost: str) -> Role:
         """Return a local session's role in a virtual host, or in all of them for `*`."""
+        if not self.is_restricted(session):
+            return Role.ADMIN
         record, local = self._cluster.registry.get(session), self._sessions.by_session.get(session)
         user = record.user if record is not None else ""
-        role = self._access.role(user, vhost)
+        role = self._access.granted_role(user, vhost)
         if user == NODE and local is not None and local.link is not None and local.link.is_own:
             # The HTTP server authorizes requests itself. It uses this session to count messages,
             # list names, and settle messages that were fetched before security was enabled.

@@ -14,13 +14,13 @@ A user who already holds more than half of `sessions_max` cannot use the reserve
 
 
 def too_many_sessions(cluster: Cluster, user: str) -> str:
-    """Return an error message if a user may not open another session, otherwise "".
+    """Return an error message if a logged-in user may not open another session, otherwise "".
 
     Without this quota, an application that leaks sessions could lock out all other users, including
     the admin.
     """
     registry, most = cluster.registry, cluster.shard_zero.machine.limits.sessions_max
-    if not cluster.access.on or len(registry) < most - most // RESERVE_DIVISOR:
+    if len(registry) < most - most // RESERVE_DIVISOR:
         return ""
     own = registry.count_of(user)
     if 2 * own <= most:

@@ -68,6 +68,7 @@ class ClientLink:
     user: str = ""  #: the user named by the client, which may differ from the session's
     logged_in: bool = False  #: authenticated with a valid user and password
     is_safe: bool = False  #: safe from eavesdropping: encrypted or local
+    is_remote: bool = False  #: from another machine, or opened for an HTTP user who had to log in
     is_own: bool = False  #: opened by this node's HTTP server, which cannot fail over
     others: int = 0  #: operations with a lower sequence number may have been sent on earlier links
     is_silent: bool = False  #: this node is closing it because the client does not respond
@@ -131,6 +132,7 @@ class LocalSession:
     arrival: int = 0  #: see `Welcome.arrival`
     is_silent: bool = True
     """Whether the link was lost without any sign that the client's process has ended."""
+    is_remote: bool = False  #: `ClientLink.is_remote` of its latest link
 
     def may_be_applied(self, seq: int) -> bool:
         """Return whether a shard may have received an earlier copy of operation `seq`."""

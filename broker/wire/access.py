@@ -226,6 +226,7 @@ class SecurityView(msgspec.Struct, frozen=True, kw_only=True):
     """Maps each node to the settings that it needs in order to stay in the cluster, or to None if
     the node did not respond.
     """
+    required_by: list[str] = []  #: nodes whose remote clients must log in even with security off
 
 
 def describe_locked_out(seen: SecurityView) -> str:

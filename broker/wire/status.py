@@ -295,6 +295,8 @@ class Signs(msgspec.Struct, frozen=True, kw_only=True):
     waiting_rebuild: RebuildStatus | None = None  #: its own, while it keeps running
     growth_is_foreign: bool = False  #: `full_in_s` is mostly due to files other than the data file
     failed_jobs: list[str] = []  #: background jobs with an unexpected error since the node started
+    open_to_everybody: str = ""  #: see `NodeStatus`
+    ignores_require_security: bool = False  #: it stays open because an earlier version was
 
 
 class Hour(msgspec.Struct, frozen=True, array_like=True):

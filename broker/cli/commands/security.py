@@ -72,10 +72,25 @@ def on(force: bool, url: str) -> None:
 @security.command("off")
 @url_option
 def off(url: str) -> None:
-    """Accept all clients without authentication."""
+    """Accept clients without authentication.
+
+    A node with --require-security still requires it from remote clients.
+    """
     with connected(url) as client:
+        seen = client.security()
         client.set_security(False)
-    click.echo("security is off: anyone who can reach a node can use it")
+    click.echo(_describe_state(msgspec.structs.replace(seen, on=False)))
+
+
+def _describe_state(seen: SecurityView) -> str:
+    if seen.on:
+        return "security is on: clients must log in"
+    if not seen.required_by:
+        return "security is off: anyone who can reach a node can use it"
+    return (
+        f"security is off: only remote clients of {', '.join(seen.required_by)} must log in, "
+        "because of --require-security"
+    )
 
 
 def without_session(seen: SecurityView, session: int) -> SecurityView:
@@ -86,9 +101,8 @@ def without_session(seen: SecurityView, session: int) -> SecurityView:
 
 def describe(seen: SecurityView) -> str:
     """Format the security status for a terminal."""
-    state = "on: clients must log in" if seen.on else "off: anyone who can reach a node can use it"
     lacking = [node for node in seen.nodes.items() if node[1] is None or node[1]]
-    parts = [f"security is {state}"]
+    parts = [_describe_state(seen)]
     # Group clients by reason, because many share the same long explanation.
     for why in dict.fromkeys(each.why for each in seen.sessions):
         alike = [each for each in seen.sessions if each.why == why]

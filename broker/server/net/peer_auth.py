@@ -8,7 +8,7 @@ The proof is an HMAC keyed with the secret, so the secret itself is never sent. 
 changes, a node sends its new proof over its existing links, so rotating the secret causes no
 disconnects.
 
-Proofs are required only while security is on. Otherwise every peer is trusted.
+Proofs are required only while security is on or required. Otherwise every peer is trusted.
 """
 
 from __future__ import annotations

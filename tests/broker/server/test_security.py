@@ -99,7 +99,7 @@ def test_node_remembers_security_across_restart(monkeypatch: pytest.MonkeyPatch)
     assert node.requires_peer_auth()
     assert not node.warning()
     node.persist_state()
-    assert kept == {SECURED: ON}
+    assert kept[SECURED] == ON
 
     state["on"] = False
     node = started()
@@ -111,7 +111,7 @@ def test_node_remembers_security_across_restart(monkeypatch: pytest.MonkeyPatch)
         now[0] = second
         node.persist_state()
     assert not node.requires_peer_auth()
-    assert kept == {SECURED: OFF}
+    assert kept[SECURED] == OFF
     assert not started(secured=True).requires_peer_auth(), (
         "the initial setting applies only to a new directory"
     )
@@ -184,3 +184,47 @@ def test_unsecured_node_warns_in_log_status_and_metrics(tmp_path: Path) -> None:
     assert f"WARNING raftmq.node: {missing}\n" in done.stdout, "the log"
     assert done.stdout.count(f"raftmq: --require-security: {missing}, or listen only on") == 2
     assert done.stdout.count("code 2") == 2
+
+
+REQUIRED = Config(host="0.0.0.0", peer_host="0.0.0.0", require_security=True, **ALL)
+
+
+@pytest.mark.parametrize(
+    ("changes", "guards_clients", "guards_peers"),
+    [
+        ({}, True, True),
+        ({"peer_host": "127.0.0.1"}, True, False),
+        ({"allow_anonymous": True}, False, False),
+        ({"require_security": False}, False, False),
+    ],
+)
+def test_required_security_applies_while_security_is_off(changes, guards_clients, guards_peers):
+    node = Exposure(replace(REQUIRED, **changes), FakeMetaStore(), secured=False)
+    assert (node.guards_remote(), node.requires_peer_auth()) == (guards_clients, guards_peers)
+    assert bool(node.warning()) != guards_clients
+
+
+@pytest.mark.parametrize(
+    ("config", "is_on"),
+    [
+        (REQUIRED, True),
+        (replace(REQUIRED, allow_anonymous=True), False),
+        (Config(require_security=True), False),
+    ],
+)
+def test_exemption_of_upgraded_node_ends_permanently(config, is_on):
+    kept = FakeMetaStore({SECURED: OFF})
+
+    def started(config, **more):
+        return Exposure(config, kept, secured=False, has_users=lambda: True, **more)
+
+    assert started(REQUIRED).is_exempt() and not started(REQUIRED).requires_peer_auth()
+    started(config, is_secured=lambda: is_on).persist_state()
+    kept[SECURED] = OFF
+    assert started(REQUIRED).guards_remote()
+
+
+def test_allow_anonymous_is_reported_once_security_is_on(tmp_path):
+    config = replace(REQUIRED, allow_anonymous=True, data_dir=str(tmp_path))
+    assert "has no effect" in Exposure(config, FakeMetaStore(), secured=True).startup_warning()
+    assert "has no effect" in check_exposure(config)

@@ -1,0 +1,19 @@
+"""Tests that any node reports the unsecured nodes of the whole cluster."""
+
+from broker.findings import run_health_checks
+from broker.findings.observations import observe
+from broker.wire.status import Signs
+from tests.broker.findings.samples import HEALTHY
+
+
+def test_closed_node_reports_open_peers():
+    allowed = Signs(open_to_everybody="it is allowed")
+    exempt = Signs(open_to_everybody="it has been upgraded", ignores_require_security=True)
+    signs = {"n1": Signs(), "n2": allowed, "n3": allowed, "n4": exempt}
+    found = run_health_checks(HEALTHY, signs)
+    assert [(each.severity, each.text) for each in found] == [
+        ("critical", "Security is off on node n4: it has been upgraded."),
+        ("warning", "Security is off on nodes n2, n3: it is allowed."),
+    ]
+    (event,) = observe(HEALTHY, signs, len(HEALTHY.shards), {}).warnings.values()
+    assert event.severity == "critical"
