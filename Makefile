@@ -26,6 +26,7 @@ help-all: help
 	@echo
 	@echo "More tests (docs/internals/testing.md):"
 	@echo "make test-page         the dashboard and the documentation site in Chromium"
+	@echo "make test-stale        whether mutants, generated pages and API listings still fit the code"
 	@echo "make test-lowest       the lowest versions that setup.cfg allows"
 	@echo "make test-long         the tests that take minutes each"
 	@echo "make test-containers   a cluster in containers; needs a container engine"
@@ -139,13 +140,13 @@ LOWEST := $(VENV)/lowest
 OLDEST ?= python3.10
 
 # $(call suite,ENVIRONMENT,NAME) runs a suite of tests/support/suites.py. Tests that depend on
-# wall-clock time run last, one at a time. pytest exits with 5 if it selects nothing, which is an
-# error only if it happens in both phases.
+# wall-clock time run last, one at a time, even after a failure. pytest exits with 5 if it selects
+# nothing, which is an error only if it happens in both phases.
 define suite
 @run() { $(LIMITED) $(1)/bin/python $(PYTEST) -p tests.support.suites --suite=$(2) "$$@" $(TESTS); }; \
 run -m "not timing" $(PARALLEL); first=$$?; \
-test $$first -eq 0 || test $$first -eq 5 || exit $$first; \
-run -m timing || { test $$? -eq 5 && exit $$first; }
+case $$first in 0|1|5) ;; *) exit $$first;; esac; \
+run -m timing; case $$first,$$? in 0,0|0,5|5,0) ;; *) exit 1;; esac
 endef
 
 .PHONY: test test-integration test-lowest test-page test-long test-containers test-kubernetes matrix
@@ -154,6 +155,10 @@ test: $(TEST_TOOLS)
 
 test-integration: $(DEV_TOOLS)
 	$(call suite,$(VENV),integration)
+
+.PHONY: test-stale
+test-stale: $(DEV_TOOLS)
+	$(BIN)/python $(PYTEST) -p tests.support.suites --suite=stale
 
 # Uses Python 3.10 if it is installed. The lowest versions have wheels for Python up to 3.12.
 test-lowest: $(TEST_TOOLS)

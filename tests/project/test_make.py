@@ -81,14 +81,12 @@ def test_suite_runs_its_tests_and_fails_if_there_are_none(tmp_path, target, path
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("failing", "runs"), [("parallel", ["parallel"]), ("serial", ["parallel", "serial"])]
-)
-def test_make_test_fails_if_test_fails_once(tmp_path, failing, runs):
+@pytest.mark.parametrize("failing", ["parallel", "serial"])
+def test_make_test_fails_if_test_fails_once(tmp_path, failing):
     (tmp_path / "test_flaky.py").write_text(FAILS_ONCE.format(failing=failing))
     done = make("test", f"TESTS={tmp_path}")
     assert done.returncode != 0 and "1 failed" in done.stdout, done.stdout
-    assert (tmp_path / "runs").read_text().split() == runs
+    assert (tmp_path / "runs").read_text().split() == ["parallel", "serial"]
 
 
 def test_demo_installs_only_the_product(tmp_path):

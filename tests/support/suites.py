@@ -3,6 +3,7 @@
     fast          `make test`: tests without a mark, and those marked `smoke`
     integration   `make test-integration`: the other tests marked `slow`
     lowest        `make test-lowest`: tests of the code that uses the dependencies directly
+    stale         `make test-stale`: tests that compare a copy or description with the product
 
 Tests marked `long` or `browser` have make targets of their own. Importing all test files would take
 much of the fast suite's time, so a file is not collected if its text shows that none of its tests
@@ -52,6 +53,13 @@ LOWEST_WITH_SLOW = (
     "kombu_transport/test_url.py",
 )
 """So do the slow tests in these."""
+STALE = ("mutants", "project", "raftmq/test_exports.py", "upgrade/test_surface.py")
+"""The fast tests in these paths fail when the code has changed and its description has not."""
+STALE_WITH_SLOW = (
+    "project/test_links.py",
+    "project/test_timing_marks.py",
+    "upgrade/test_surface.py",
+)
 
 _MARK = re.compile(r"\bmark\.(\w+)")
 _MODULE_MARKS = re.compile(r"^pytestmark = (\[[^\]]*|.*)", re.MULTILINE)
@@ -63,6 +71,8 @@ def is_selected(suite: str, file: Path, marks: set[str]) -> bool:
         return False
     if suite == "lowest":
         return _is_under(file, LOWEST_WITH_SLOW if "slow" in marks else LOWEST)
+    if suite == "stale":
+        return _is_under(file, STALE_WITH_SLOW if "slow" in marks else STALE)
     return suite == ("integration" if "slow" in marks and "smoke" not in marks else "fast")
 
 
@@ -78,7 +88,7 @@ def marks_in(file: Path) -> tuple[set[str], set[str]]:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--suite", choices=("fast", "integration", "lowest"), default="fast")
+    parser.addoption("--suite", choices=("fast", "integration", "lowest", "stale"), default="fast")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
