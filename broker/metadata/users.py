@@ -55,12 +55,8 @@ class Access:
     def get(self, name: str) -> UserRecord | None:
         return self._users.get(name)
 
-    def role(self, name: str, vhost: str) -> wire.Role:
-        """Return a user's role in a virtual host. Pass `*` to get the user's cluster-wide role."""
-        return self.granted_role(name, vhost) if self.on else wire.Role.ADMIN
-
     def granted_role(self, name: str, vhost: str) -> wire.Role:
-        """Return the role that a user was granted, whether or not security is on."""
+        """Return a user's role in a virtual host. Pass `*` to get the user's cluster-wide role."""
         user = self._users.get(name)
         return wire.Role.NOBODY if user is None else role_in(user.grants, vhost)
 
@@ -160,7 +156,11 @@ class Access:
 
     def _last_admin(self, name: str, grants: Mapping[str, int]) -> Refusal | None:
         """Return a rejection if this change would remove the last admin while security is on."""
-        if not self.on or _is_admin(grants) or self._admins() != [name]:
+        return self.check_last_admin(name, grants) if self.on else None
+
+    def check_last_admin(self, name: str, grants: Mapping[str, int]) -> Refusal | None:
+        """Return a rejection if no admin would remain once this user has only `grants`."""
+        if _is_admin(grants) or self._admins() != [name]:
             return None
         text = f"'{name}' is the only admin: give another user this role first"
         return Refusal(Code.PRECONDITION_FAILED, text)

@@ -84,7 +84,7 @@ def exposure_warning(config: Config) -> str:
     """Return the warning for an unsecured node, including how to secure it."""
     if forbids_anonymous(config):
         return (
-            f"{OPEN}, despite --require-security, because an earlier version allowed it: run "
+            f"{OPEN}, despite --require-security, so that the upgrade locks no client out: run "
             "`raftmq security status`, and then `raftmq security on`"
         )
     missing = ", ".join(config.missing_security)
@@ -110,7 +110,8 @@ def check_exposure(config: Config) -> str:
         lacks = [name for name in missing if not (needs_none and name == ADMIN_PASSWORD_OPTION)]
         if lacks:
             raise ConfigError(
-                f"--require-security: {OPEN}: set {', '.join(lacks)}, or listen only on 127.0.0.1"
+                f"--require-security: other machines can reach this node: set {', '.join(lacks)}, "
+                "or listen only on 127.0.0.1"
             )
     if is_on or (is_new and not missing):
         return f"warning: {UNUSED_ALLOWANCE}" if config.allow_anonymous else "clients must log in"

@@ -59,14 +59,20 @@ def replay_committed(store: LmdbStore, number: int, shards: int) -> Shard:
     }
     config, storage = Config(shards=shards, **settings), store.group(number)
     shard = open_shard(config, MACHINES, number, storage, SeededRandom(0), config.node_id)
-    while shard.applied < shard.raft.commit:
-        for entry in storage.entries(shard.applied + 1, shard.raft.commit + 1, READ_BYTES):
-            shard.apply(entry)
+    _apply_through(shard, shard.raft.commit)
     return shard
 
 
+def _apply_through(shard: Shard, index: int) -> None:
+    while shard.applied < index:
+        for entry in shard.storage.entries(shard.applied + 1, index + 1, READ_BYTES):
+            shard.apply(entry)
+
+
 def has_stored_users(store: LmdbStore, shards: int) -> bool:
-    """Return whether the committed log has created a user."""
+    """Return whether the stored log has created a user."""
     if TOPOLOGY not in store.storages:
         return False
-    return bool(replay_committed(store, TOPOLOGY, shards).machine[MetadataMachine].access.changed)
+    shard = replay_committed(store, TOPOLOGY, shards)
+    _apply_through(shard, shard.storage.last_index())  # after a crash, the commit index lags
+    return bool(shard.machine[MetadataMachine].access.changed)

@@ -284,7 +284,7 @@ class Authenticator:
             self._handle_failed_login(attempt)
 
     def _handle_failed_login(self, attempt: LoginAttempt) -> None:
-        if self.is_required(is_remote=attempt.origin.is_remote):
+        if self._must_succeed(attempt):
             self._denials.append((attempt, bad_credentials_message(attempt.user)))
             return
         self._cluster.log(
@@ -309,11 +309,18 @@ class Authenticator:
 
     # --- decisions ------------------------------------------------------------------------
 
+    def _must_succeed(self, attempt: LoginAttempt) -> bool:
+        """Return whether a failed attempt is rejected, instead of accepted as anonymous.
+
+        The HTTP server checks a password only after it has decided that a login is required.
+        """
+        return attempt.vhost is None or self.is_required(is_remote=attempt.origin.is_remote)
+
     def _evaluate(self, attempt: LoginAttempt, *, fresh: bool) -> None:
         """Accept, reject or defer a login. `fresh` means that the user list was just refreshed."""
         access, name, password, vhost = self._access, attempt.user, attempt.password, attempt.vhost
         user = access.get(name)
-        is_required = self.is_required(is_remote=attempt.origin.is_remote)
+        is_required = self._must_succeed(attempt)
         if not is_required and (user is None or not 0 < len(password) <= PASSWORD_BYTES):
             attempt.let_in(False)
             return
@@ -380,7 +387,7 @@ class Authenticator:
                 self._shed_attempt(attempt)
                 return
             if wait_ms := self._throttle_delay_ms(name, address):
-                if self.is_required(is_remote=attempt.origin.is_remote):
+                if self._must_succeed(attempt):
                     self._note_refused(name, address, attempt.vhost or "", "too many failed logins")
                 self._shed_attempt(
                     attempt,
@@ -413,7 +420,7 @@ class Authenticator:
 
         A required login is rejected, and the client can retry here or on another node.
         """
-        if self.is_required(is_remote=attempt.origin.is_remote):
+        if self._must_succeed(attempt):
             self._cluster.counters.logins_refused += 1
             attempt.deny(Code.COMMAND_INVALID, text)
         else:

@@ -16,6 +16,7 @@ from broker.cluster.cluster import Cluster
 from broker.errors import Code
 from broker.sessions.logins import LOCAL, ClientAuth
 from broker.sessions.sessions import LocalSessions
+from broker.shard.contract import Refusal
 from broker.wire.access import ALL_VHOSTS, NODE, AccessOperation, Role, cost_error
 from broker.wire.commands import command_for, encode
 from broker.wire.plans import STALE, TOPOLOGY, Caller, Plan, Send
@@ -124,6 +125,8 @@ class AccessRules:
         """Validate an access management operation and return its routing plan."""
         if fault := self._validate(operation):
             return p.RefusedAnswer(operation.seq, Code.INVALID_ARGUMENT, fault)
+        if refusal := self._check_last_admin(caller, operation):
+            return p.RefusedAnswer(operation.seq, refusal.code, refusal.text) if fresh else STALE
         if isinstance(operation, p.EndSession):
             target = self._cluster.registry.get(operation.target)
             if target is None and not fresh:
@@ -135,6 +138,16 @@ class AccessRules:
                 )
                 return p.RefusedAnswer(operation.seq, Code.ACCESS_REFUSED, text)
         return [Send(TOPOLOGY, encode(command_for(operation, caller)))]
+
+    def _check_last_admin(self, caller: Caller, operation: AccessOperation) -> Refusal | None:
+        """Keep a remote admin from locking itself out. With security on, the shard does that."""
+        if self._access.on or not self.is_restricted(caller.session):
+            return None
+        if isinstance(operation, p.DeleteUser):
+            return self._access.check_last_admin(operation.name, {})
+        if isinstance(operation, p.SetUser) and operation.grants and ALL_VHOSTS in operation.grants:
+            return self._access.check_last_admin(operation.name, operation.grants)
+        return None
 
     def users(self) -> list[Any]:
         """Return all users as plain, serializable data."""

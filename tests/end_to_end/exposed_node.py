@@ -2,7 +2,8 @@
 
     python -m tests.end_to_end.exposed_node SCENARIO FOLDER
 
-They run in a network namespace in which connections to `REMOTE` come from another address.
+They run in a network namespace in which connections to `REMOTE` come from `SOURCE`. Those to
+`SOURCE` come from the node's own address, as they would through a proxy on its machine.
 """
 
 from __future__ import annotations
@@ -27,10 +28,10 @@ from tests.support.cluster import QUICK_ELECTION, eventually
 from tests.support.warm_start import Starter
 from tests.upgrade.earlier import MixedVersionCluster
 
-REMOTE = "192.0.2.1"
+REMOTE, SOURCE = "192.0.2.1", "192.0.2.2"
 NETWORK = f"""
-ip link set lo up && ip address add {REMOTE}/32 dev lo && ip address add 192.0.2.2/32 dev lo &&
-ip route replace local {REMOTE} dev lo src 192.0.2.2 table local && exec "$@"
+ip link set lo up && ip address add {REMOTE}/32 dev lo && ip address add {SOURCE}/32 dev lo &&
+ip route replace local {REMOTE} dev lo src {SOURCE} table local && exec "$@"
 """
 
 
@@ -59,7 +60,10 @@ class Server(MixedVersionCluster):
         self.settings.update(secured_by(self.trust), **settings)
         self.restart(self.first)
         self.wait_ready()
-        eventually(lambda: b'"admin"' in self.first.http("/users")[1], 30, "the first user")
+        if self.earlier:  # a request for the users would write to the log
+            eventually(lambda: "created the first user" in self.first.log(), 30, "the first user")
+        else:
+            eventually(lambda: b'"admin"' in self.first.http("/users")[1], 30, "the first user")
 
     def remote_url(self, user: str = "") -> str:
         place = f"{REMOTE}:{self.first.port}//"
@@ -67,10 +71,17 @@ class Server(MixedVersionCluster):
             return f"raftmqs://{user}:{PASSWORD}@{place}?ca={self.trust.ca}"
         return f"raftmq://{place}"
 
-    def get(self, path: str, user: str = "", scheme: str = "https") -> tuple[int, bytes]:
+    def get(
+        self,
+        path: str,
+        user: str = "",
+        scheme: str = "https",
+        host: str = REMOTE,
+        password: str = PASSWORD,
+    ) -> tuple[int, bytes]:
         """Send a remote HTTP request."""
-        login = {"Authorization": f"Basic {b64encode(f'{user}:{PASSWORD}'.encode()).decode()}"}
-        url = f"{scheme}://{REMOTE}:{self.first.http_port}{path}"
+        login = {"Authorization": f"Basic {b64encode(f'{user}:{password}'.encode()).decode()}"}
+        url = f"{scheme}://{host}:{self.first.http_port}{path}"
         opener = urllib.request.build_opener(
             urllib.request.ProxyHandler({}),
             urllib.request.HTTPSHandler(context=ssl.create_default_context(cafile=self.trust.ca)),
@@ -133,6 +144,9 @@ def exposed_later(server: Server) -> None:
         with pytest.raises(AccessRefused, match="admin role"):
             shop.users()
     assert [server.get("/users", user)[0] for user in ("shop", "admin")] == [403, 200]
+    for host, scheme in ((REMOTE, "https"), (SOURCE, "http")):
+        codes = [server.get("/users", "admin", scheme, host, each)[0] for each in ("no", PASSWORD)]
+        assert codes == [401, 200]
     queues = server.get("/queues", "shop")[1]
     assert b"orders" in queues and b"salaries" not in queues
 
@@ -155,7 +169,7 @@ def exposed_later(server: Server) -> None:
 
 def exposed_before_upgrade(server: Server) -> None:
     server.restart_exposed()
-    server.assert_open("warning")
+    server.kill(server.first)  # before it stores the commit index of the first user
     assert "if an earlier version served anonymous" in server.check()
     server.earlier.clear()
     for _ in range(2):

@@ -65,7 +65,7 @@ def test_missing_security_settings_are_listed(given: tuple[bool, ...], tmp_path:
         assert check_exposure(replace(config, require_security=True))
         return
     assert check_exposure(config) == f"warning: {exposure.OPEN}: set {missing}"
-    with pytest.raises(ConfigError, match=f"--require-security: anyone .*: set {missing}, or"):
+    with pytest.raises(ConfigError, match=f"--require-security: other .*: set {missing}, or"):
         check_exposure(replace(config, require_security=True))
 
 
@@ -182,7 +182,8 @@ def test_unsecured_node_warns_in_log_status_and_metrics(tmp_path: Path) -> None:
     assert "raftmq_open_to_everybody 1.0" in done.stdout
     assert f"warning: Security is off on node n1: {missing}." in done.stdout, "`raftmq status`"
     assert f"WARNING raftmq.node: {missing}\n" in done.stdout, "the log"
-    assert done.stdout.count(f"raftmq: --require-security: {missing}, or listen only on") == 2
+    error = f"--require-security: other machines can reach this node: set {', '.join(OPTIONS)}, or"
+    assert done.stdout.count(f"raftmq: {error}") == 2
     assert done.stdout.count("code 2") == 2
 
 

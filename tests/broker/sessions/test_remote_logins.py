@@ -51,3 +51,11 @@ def test_http_session_is_limited_only_if_it_has_a_user(cluster, user, response):
     hello = p.Hello(p.VERSION, 0, b"t" * 16, "shop", user, {OWN_KEY: KEY}, 0, {})
     assert isinstance(cluster.ask(b"clear", hello), p.Welcome)
     assert isinstance(cluster.ask(b"clear", p.Inspect(1, "users")), response)
+
+
+@pytest.mark.parametrize(
+    "change", [DeleteUser(1, "admin"), SetUser(1, "admin", None, grants={"*": Role.APP})]
+)
+def test_remote_client_cannot_remove_the_only_admin(cluster, change):
+    assert isinstance(cluster.login(b"sealed", "admin", b"of the admin"), p.Welcome)
+    assert "is the only admin" in cluster.ask(b"sealed", change).text
