@@ -6,7 +6,6 @@ import pytest
 
 from tests.end_to_end.http_calls import done
 from tests.end_to_end.queries import read
-from tests.support.cluster import HOST_CHECKS
 from tests.support.commands import raftmq
 from tests.upgrade.earlier import FIRST, MixedVersionCluster
 from tests.upgrade.rolling import cluster, replace, with_each_peer
@@ -28,7 +27,7 @@ def test_both_versions_report_on_whole_cluster(cluster: MixedVersionCluster) -> 
         queues = read(node, "/queues")
         assert {queue["name"]: queue["ready"] for queue in queues} == dict.fromkeys(names, 1)
     seen = read(today, "/overview")
-    assert {each["name"] for each in seen["findings"]} - HOST_CHECKS == {"RaftMQVersionsDiffer"}
+    assert {each["name"] for each in seen["findings"]} == {"RaftMQVersionsDiffer"}
     assert seen["sums"]["ready"] == 9
     assert {each["node"] for each in read(today, "/sessions")} <= {"n1", "n2", "n3"}
     done(earlier, "POST", "/queues/%2F/q1/pause", {})

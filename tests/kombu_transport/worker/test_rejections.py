@@ -51,7 +51,7 @@ def single(tmp_path_factory):
         "RAFTMQ_KEY_BYTES_MAX": "200",
     }
     with Cluster(tmp_path_factory.mktemp("single"), nodes=1, settings=limits) as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()
         yield cluster
 
 
