@@ -15,6 +15,7 @@ import pytest
 from tests.end_to_end.stalls import c_compiler
 from tests.end_to_end.traffic import Publisher, assert_each_once, receive
 from tests.support.cluster import Cluster, ClusterNode, eventually
+from tests.support.commands import raftmq
 
 pytestmark = pytest.mark.slow
 
@@ -88,6 +89,7 @@ def test_disk_error_stops_node_without_confirming_failed_write(
     tmp_path: Path, library: Path, call: str, settings: dict[str, str]
 ) -> None:
     """With a single node, any premature confirm shows up as a lost message."""
+    raftmq("--version", cwd=tmp_path, timeout_s=60)  # or the restart would wait for a fork server
     cluster = Cluster(tmp_path, nodes=1, settings=settings)
     (node,) = cluster.nodes
     disk = FailingDisk(tmp_path, library, call)
