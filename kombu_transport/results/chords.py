@@ -48,6 +48,8 @@ CLAIM_BEYOND_S = BEYOND_GRACE_S
 CHORD_OPTIONS: ContextVar[dict[str, Any]] = ContextVar("raftmq_chord_options")
 """The options of the chord being sent, such as its retry policy. `set_chord_size` receives none."""
 
+_PART_LIMIT = "(parts_per_chord_max)"
+"""Marks the one rejection with code 506 that lasts as long as the chord."""
 _ABORTED = "-aborted"
 """Follows a chord's key in the key that names the part that aborts the chord."""
 
@@ -154,7 +156,7 @@ class ChordMixin:
                 if not may_replace:
                     raise error
                 self._count_part(request, states.FAILURE, error, may_replace=False)
-            elif isinstance(error.__cause__, ResourceExhausted):
+            elif isinstance(error.__cause__, ResourceExhausted) and _PART_LIMIT in str(error):
                 self._abort(key, part, request.chord, error)
             else:
                 raise error

@@ -25,6 +25,7 @@ from billiard.exceptions import WorkerLostError
 from celery import signals, states
 from celery.exceptions import BackendStoreError, TaskRevokedError
 
+from broker.errors import AccessRefused
 from broker.wire.queues import REMOVED, Ending, removal_reason
 from broker.wire.queues import Reason as DeathReason
 from broker.wire.task_ends import WORKER_LOST_TEXT, EndState
@@ -239,7 +240,8 @@ class Finalizer:
                 if _cannot_succeed(job, error):
                     self.finalize(request, Reason.COPY_REJECTED, error)
                     return
-                if message.ending < REMOVED or time.monotonic() < deadline:
+                has_time = message.ending < REMOVED or time.monotonic() < deadline
+                if has_time and not _is_hopeless(error):
                     logger.exception("Cannot finalize task %s[%s] yet", request.name, request.id)
                     delay = RETRY_DELAYS_S[min(failures, len(RETRY_DELAYS_S) - 1)]
                     self._defer(delay, job, reason, failures + 1, deadline)
@@ -271,6 +273,15 @@ class Finalizer:
                 message.finish()
 
 
+def _is_hopeless(error: Exception) -> bool:
+    """Return whether to finalize a task without the step that raised `error`.
+
+    Rejected credentials concern this worker instead of the task, whose outcome must not be lost.
+    """
+    is_denied = isinstance(error, AccessRefused) or isinstance(error.__cause__, AccessRefused)
+    return is_permanent(error) and not is_denied
+
+
 def _cannot_succeed(job: Finalization, error: Exception) -> bool:
     """Return whether a success can never be stored, or passed on to the task's successors."""
     # Celery raises these for a signature with invalid arguments or an unknown queue.
@@ -293,7 +304,7 @@ def _store(job: Finalization, rule: Rule) -> None:
         try:
             publish_dead_letter(request.app, request.message, DeathReason.DELIVERY_LIMIT)
         except Exception as error:
-            if not is_permanent(error):
+            if not _is_hopeless(error):
                 raise
             logger.error("Cannot dead-letter task %s[%s]: %s", request.name, request.id, error)
             job.result = rule.error(f"{rule.text} Its dead letter was rejected: {error}")

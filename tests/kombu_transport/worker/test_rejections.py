@@ -166,12 +166,14 @@ def test_singleton_fails_if_it_cannot_be_republished(call, client):
         assert_fails(call(f"{APP}.alone", "y" * LIMIT, compression="zlib").delay())
 
 
-def test_lost_task_with_unusable_id_is_finalized(app, call, single, tmp_path):
+@pytest.mark.parametrize("length", [300, 600], ids=["for the node", "for the client"])
+def test_lost_task_with_unusable_id_is_finalized(app, call, single, tmp_path, length):
+    queue = f"lost-{length}"
     errback = call(SHARED + "note_failure", kwargs={"path": str(path := tmp_path / "errors")})
     with Celery(broker=single.url, set_as_current=False) as sender:  # a backend checks the id
-        sender.send_task("produce", [1], task_id="i" * 600, queue="lost", link_error=errback)
-    lose_next_task(single.url, "lost")
-    app.control.add_consumer("lost")
+        sender.send_task("produce", [1], task_id="i" * length, queue=queue, link_error=errback)
+    lose_next_task(single.url, queue)
+    app.control.add_consumer(queue)
     eventually(path.exists, WAIT_S, "the errback")
 
 
