@@ -10,7 +10,6 @@ from typing import Any, Final
 from celery import bootsteps
 from celery.utils.imports import load_extension_class_names, symbol_by_name
 
-from broker.system.background import daemon_thread
 from kombu_transport.runtime.thread_state import renewed_connections
 
 logger = logging.getLogger(__name__)
@@ -55,6 +54,7 @@ class BeatThread(bootsteps.StartStopStep):
 
     def start(self, worker: Any) -> None:
         """Start the thread. Raises `ConfigError` if the broker is unsuitable."""
+        from broker.system.background import daemon_thread
         from kombu_transport.beat import RaftMQScheduler
         from kombu_transport.runtime.client import address_of_app
 

@@ -9,8 +9,6 @@ import threading
 import time
 from collections.abc import Callable
 
-from broker.system.background import daemon_thread
-
 logger = logging.getLogger(__name__)
 
 
@@ -32,6 +30,8 @@ class DelayedCalls:
         return self._is_running
 
     def add(self, delay_s: float, call: Callable[[], object]) -> None:
+        from broker.system.background import daemon_thread  # other brokers must not import it
+
         with self._changed:
             if not self._is_running:  # first, so that nothing changes if the thread cannot start
                 daemon_thread(self._run, self._thread_name).start()

@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from celery import bootsteps
 
-from broker.system.background import daemon_thread
 from kombu_transport.runtime.which_broker import is_raftmq_app
 
 STOP_TIMEOUT_S: Final = 5.0
@@ -40,6 +39,8 @@ class OutboxThread(bootsteps.StartStopStep):
         self._sweeper = Sweeper(worker.app)
 
     def start(self, worker: Any) -> None:
+        from broker.system.background import daemon_thread  # other brokers must not import it
+
         self._thread = daemon_thread(self._sweeper.run, "raftmq-outbox")
         self._thread.start()
 

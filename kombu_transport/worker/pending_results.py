@@ -20,7 +20,6 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 from weakref import WeakValueDictionary
 
-from broker.system.background import daemon_thread, report_failure
 from kombu_transport.runtime import shared_memory
 from kombu_transport.runtime.shared_memory import RESULT_SLOTS
 from kombu_transport.worker.delayed_calls import DelayedCalls
@@ -134,6 +133,8 @@ def when_done(
         return
     _Marks.waiting.append(_PendingTask(slot, time.monotonic(), settle, on_overdue))
     if (wakeup := _Marks.wakeup) is None:
+        from broker.system.background import daemon_thread  # other brokers must not import it
+
         _Marks.wakeup = wakeup = threading.Event()
         try:
             daemon_thread(partial(_poll_pending, wakeup), "raftmq-ends").start()
@@ -162,6 +163,8 @@ def _poll_pending(wanted: threading.Event) -> None:
             try:
                 later = _try_to_finish(waiting[0])
             except Exception as error:  # noqa: BLE001  no other thread would settle the messages
+                from broker.system.background import report_failure
+
                 report_failure("raftmq-ends", error)
                 time.sleep(LIVENESS_CHECK_S)
                 later = waiting[0]

@@ -18,7 +18,6 @@ from tests.support.cluster import ROOT
 OTHER_BROKER = """
 import sys
 from celery import Celery
-from celery.worker.consumer import Consumer
 Celery(broker="memory://").WorkController(pool="solo", hostname="w1@test")
 from kombu_transport import hooks, patching
 print(patching._installed == {patch.target for patch in hooks.FIRST_APP_PATCHES})
