@@ -8,13 +8,12 @@ from __future__ import annotations
 import logging
 import os
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import Any, Final
 
 import billiard
 import celery
 from celery import bootsteps, signals
-from celery.utils.imports import symbol_by_name
 
 from kombu_transport.config.celery_settings import assign_setting
 from kombu_transport.patching import install, missing_names
@@ -32,6 +31,7 @@ from kombu_transport.worker.prefetch import (
     configure_task_channel,
     is_prefork,
 )
+from kombu_transport.worker.present_steps import PresentSteps
 from kombu_transport.worker.report import Report, connection_of, uses_raftmq
 
 logger = logging.getLogger(__name__)
@@ -60,19 +60,7 @@ def add_bootsteps(worker: Any) -> None:
     if not any(isinstance(step, type) and issubclass(step, Report) for step in steps):
         steps.add(Report)
     worker.app.steps["worker"].update((BeatThread, OutboxThread))
-    ExtendWorker.requires = _present_steps(worker, ExtendWorker._follows)
-
-
-def _present_steps(worker: Any, names: Iterable[str]) -> Iterator[str]:
-    """Skip the steps that the application has removed, because requiring one would add it again.
-
-    Celery runs this generator once, when it builds the consumer. Importing the consumer any earlier
-    would keep a pool such as celery-aio-pool from replacing its tracer.
-    """
-    blueprint = getattr(symbol_by_name(worker.consumer_cls), "Blueprint", None)
-    steps = (*getattr(blueprint, "default_steps", names), *worker.app.steps["consumer"])
-    present = set(map(symbol_by_name, steps))
-    yield from (name for name in names if symbol_by_name(name) in present)
+    ExtendWorker.requires = PresentSteps(worker, ExtendWorker._follows)
 
 
 def _share_state_with_pool(worker: Any) -> None:
