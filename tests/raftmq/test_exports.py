@@ -33,7 +33,10 @@ def test_error_modules_export_every_error_of_applications() -> None:
         assert {name: getattr(public, name) for name in public.__all__} == {
             name: value
             for name, value in vars(import_module(source)).items()
-            if isinstance(value, type) and value.__module__ == source and name not in only_in_nodes
+            if isinstance(value, type)
+            and value.__module__ == source
+            and name not in only_in_nodes
+            and not name.startswith("_")
         }
 
 
