@@ -34,6 +34,7 @@ from broker.wire.queues import DEATHS
 from kombu_transport.config.options import BEYOND_GRACE_S
 from kombu_transport.results.chord_repair import KEEP_S, ChordRepair
 from kombu_transport.results.unconfirmed import UnconfirmedWrites
+from kombu_transport.runtime.retry_policy import SpaceWait
 from kombu_transport.runtime.thread_state import as_current_task
 from kombu_transport.worker.follow_ups import send_follow_up
 
@@ -161,6 +162,20 @@ class ChordMixin:
             else:
                 raise error
 
+        def on_late_refusal(error: BackendStoreError) -> None:
+            """Wait for a full shard, because the task has finished and cannot be redelivered."""
+            wait = SpaceWait("a part of a chord")
+            while _is_shard_full(error) and wait.pause(error):
+                try:
+                    progress = self.ensured(report_part)
+                except BackendStoreError as again:
+                    error = again
+                else:
+                    return go_on(progress)
+            if _is_shard_full(error):
+                return self._abort(key, part, request.chord, error)
+            return on_refusal(error)
+
         if not self.goes_ahead(request, state):
             try:
                 progress = self.ensured(report_part)
@@ -180,7 +195,7 @@ class ChordMixin:
             len(data),
             lambda results: results.chord_part_nowait(key, part, data, index=index, ttl=ttl),
             report_part,
-            on_refusal=as_current_task(task, request)(on_refusal),
+            on_refusal=as_current_task(task, request)(on_late_refusal),
             go_on=lambda progress: (
                 partial(as_current_task(task, request)(go_on), progress)
                 if progress.claimed or _is_stuck(progress)
@@ -333,6 +348,11 @@ class ChordMixin:
         if expires is not None:
             expires = self.prepare_expires(expires, type=int)
         return float((self.expires if expires is None else expires) or 0)
+
+
+def _is_shard_full(error: BackendStoreError) -> bool:
+    """Return whether a part was rejected for a temporary limit that `ensured` does not wait for."""
+    return type(error.__cause__) is ResourceExhausted and _PART_LIMIT not in str(error)
 
 
 def _is_stuck(progress: Any) -> bool:

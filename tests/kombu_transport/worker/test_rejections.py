@@ -15,6 +15,7 @@ from kombu import Producer
 from kombu.exceptions import OperationalError
 
 from broker.client import Client
+from broker.errors import ResourceExhausted
 from tests.kombu_transport.lifecycle.backends import backend_settings
 from tests.kombu_transport.lifecycle.support import WAIT_S, lose_next_task
 from tests.kombu_transport.subprocesses import line_process
@@ -200,6 +201,26 @@ def test_kombu_does_not_retry_oversized_message(connection):
     with pytest.raises(amqp.ContentTooLarge, match=TOO_LARGE) as caught:
         Producer(connection).publish(bytes(LIMIT + 1), retry=True, retry_policy=policy)
     assert isinstance(caught.value, OperationalError)
+
+
+@pytest.mark.parametrize("task", ["produce", "produce_early"])
+def test_chord_ends_once_full_shard_can_count_its_part(tmp_path, task):
+    limits = {"RAFTMQ_RESULTS_PER_SHARD_MAX": "16"}
+    with Cluster(tmp_path, nodes=1, shards=2, settings=limits) as cluster:
+        cluster.wait_settled()
+        with app_with_worker(cluster.url, tmp_path) as app, Client(cluster.url) as client:
+            result = chord_of(calls_of(app), 2, 1, task, queue="later").delay()
+            with pytest.raises(ResourceExhausted):  # noqa: PT012 - fills the shard
+                for number in range(32):
+                    client.results.chord_part("other", str(number), b"")
+            app.control.add_consumer("later")
+            (log,) = tmp_path.glob("*.log")
+            eventually(lambda: "results_per_shard_max" in log.read_text(), WAIT_S, "the rejection")
+            client.results.chord_end("other")
+            if task == "produce_early":
+                assert result.get(timeout=WAIT_S) == 2
+            else:
+                assert_fails(result, "rejected")
 
 
 def test_chord_over_default_limit_finishes_with_raised_limit(tmp_path):
