@@ -77,6 +77,7 @@ def retry_task(client: Client, id: str, how: Again, origin: str) -> RetryOutcome
             f"task '{id}' is the body of a failed chord and was never sent. With RaftMQ's "
             "result backend, retrying the failed parts completes the chord, unless it contains "
             "groups, a part was removed or revoked, or its data was erased. "
+            "If no part has failed, send the chord again. "
             f"Run `{command_line('task show', id)}` to see the cause"
         )
     sent = (run for run in past.runs if not is_failed_body(run.sent_ms, run.error))

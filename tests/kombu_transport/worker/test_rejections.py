@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import uuid
 from contextlib import contextmanager
+from functools import partial
 
 import amqp
 import pytest
@@ -21,6 +22,7 @@ from tests.kombu_transport.lifecycle.support import WAIT_S, lose_next_task
 from tests.kombu_transport.subprocesses import line_process
 from tests.support.celery_worker import Worker
 from tests.support.cluster import Cluster, eventually
+from tests.support.commands import raftmq
 
 pytestmark = pytest.mark.slow
 
@@ -112,6 +114,13 @@ def test_oversized_follow_up_fails_workflow_with_redis_backend(single, tmp_path)
     with app_with_worker(single.url, tmp_path, "redis") as app:
         for name in ("chord body", "chain step", "retry"):
             assert_fails(OVERSIZED[name](calls_of(app)).delay())
+
+
+def test_timeline_explains_oversized_chord_body(call, single, tmp_path):
+    assert_fails(result := OVERSIZED["chord body"](call).delay())
+    show = partial(raftmq, "task", "show", result.id, "--url", single.url, cwd=tmp_path)
+    sentence = "The chord body count could not be sent: ChordError"
+    eventually(lambda: sentence in " ".join(show().stdout.split()), WAIT_S, "the reason")
 
 
 def test_oversized_chain_step_calls_errback(call, tmp_path):

@@ -245,7 +245,10 @@ class GroupCollector:
         if any(each.line.parent_id == id for each in self._traces):
             traces = [each for each in traces if each.line.state != views.IGNORED]
         if not was_sent(traces):
-            return unsent_line(self._body)
+            line = unsent_line(self._body)
+            if traces and not any(each.line.state in views.UNSUCCESSFUL for each in self._traces):
+                return replace(line, error=traces[0].line.error, message=traces[0].line.message)
+            return line
         return current_line(traces, self._past.results([id]))
 
     def _body_members(self) -> list[Trace]:

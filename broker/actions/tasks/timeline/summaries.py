@@ -319,6 +319,8 @@ def _chord_outlook(
         if idle and tally.counted is not None and tally.counted < tally.size:
             text += f" The chord may not be marked as failed until queue {idle[0]} has a worker."
         return text
+    if body is not None and body.error:
+        return f"The {name} could not be sent: {error_text(body)}"
     if tally.counted is not None and tally.counted >= tally.size and not tally.is_sending:
         return f"All parts have been counted, but the {name} was not found." if body else ""
     if views.IGNORED in states:
