@@ -26,7 +26,7 @@ from kombu_transport.config import options
 from kombu_transport.config.checks import check_broker_options
 from kombu_transport.config.findings import log_findings
 from kombu_transport.connection import Connection
-from kombu_transport.errors import LimitReached, translate_error
+from kombu_transport.errors import LimitReached, is_permanent, translate_error
 from kombu_transport.install import install_for_apps
 from kombu_transport.patching import install
 from kombu_transport.publishing import quorum_queues
@@ -164,7 +164,8 @@ class Transport(base.Transport, RaftMQTransport):
                 call.connect(broker, timeout)
         except RaftMQError as error:
             broker.collect()
-            _failures.add(error)
+            if not is_permanent(error):
+                _failures.add(error)
             abort_if_shutting_down()
             raise translate_error(error) from error
         _failures.reset()
