@@ -83,7 +83,8 @@ def _check_security(seen: CheckInput) -> CheckResults:
     exempt = {node for node, signs in seen.signs.items() if signs.ignores_require_security}
     for reason in sorted(set(reasons.values()) - {""}):
         nodes = sorted(node for node, its in reasons.items() if its == reason)
-        text = f"Security is off on {list_text('node', nodes)}: {reason}."
+        why = reason.replace("this node", "them") if len(nodes) > 1 else reason
+        text = f"Security is off on {list_text('node', nodes)}: {why}."
         yield WARNING if exempt.isdisjoint(nodes) else CRITICAL, text, "/cluster/members"
 
 

@@ -31,7 +31,7 @@ export function Users() {
   return html`
     <div class=${`heading note ${security.on ? "" : "warning"}`}>
       <span>${security.on ? "Security is on: clients must log in." : security.required_by?.length
-        ? `Security is off: only remote clients of ${security.required_by.join(", ")} must log in.`
+        ? `Security is off: only remote clients of ${security.required_by.join(", ")} must log in. All others have full access.`
         : "Security is off: anyone who can reach a node can use it."}</span>
       <button onClick=${() => setChange([Security])}>Turn security ${security.on ? "off" : "on"}…</button>
     </div>

@@ -84,8 +84,8 @@ def exposure_warning(config: Config) -> str:
     """Return the warning for an unsecured node, including how to secure it."""
     if forbids_anonymous(config):
         return (
-            f"{OPEN}, despite --require-security, so that the upgrade locks no client out: run "
-            "`raftmq security status`, and then `raftmq security on`"
+            f"{OPEN}, despite --require-security, so that the upgrade locks no client out: add "
+            "users for the clients, and then run `raftmq security on`"
         )
     missing = ", ".join(config.missing_security)
     if config.allow_anonymous and not missing:
@@ -140,7 +140,7 @@ class Exposure:
         secured: bool,
         is_secured: Callable[[], bool] = lambda: False,
         is_ready: Callable[[], bool] = lambda: False,
-        has_users: Callable[[], bool] = lambda: False,
+        was_open: Callable[[], bool] = lambda: False,
     ) -> None:
         """Load the stored security state, or initialize it.
 
@@ -154,9 +154,9 @@ class Exposure:
                 created with it.
             is_secured: Returns whether security is on according to the node's replica.
             is_ready: Returns whether the node is up to date.
-            has_users: Returns whether the stored log has created a user. Earlier versions did not
-                record where they listened, but one that listened on a network with
-                --require-security had the admin password, and so created that user.
+            was_open: Returns whether the stored log ends with users and with security off. Earlier
+                versions did not record where they listened, but one that listened on a network
+                with --require-security had the admin password, and so created a user.
         """
         self._config, self._kept = config, kept
         self._secured, self._is_ready = is_secured, is_ready
@@ -169,10 +169,8 @@ class Exposure:
         self._is_alone = is_local(config.peer_host)
         self._forbids_anonymous = self._listens and forbids_anonymous(config)
         exempt = kept.read_meta(EXEMPT)
-        self._is_exempt = (
-            self._forbids_anonymous
-            and not self._stored_on
-            and (has_users() if exempt is None else exempt == ON)
+        self._is_exempt = self._forbids_anonymous and (
+            was_open() if exempt is None else exempt == ON
         )
         if exempt != (value := ON if self._is_exempt else OFF):
             kept.write_meta(EXEMPT, value)
@@ -185,7 +183,7 @@ class Exposure:
     def persist_state(self) -> None:
         """Store whether security is on, so that the node knows immediately after a restart."""
         now = self._secured()
-        if now and self._is_exempt:
+        if now and self._is_exempt and self._is_ready():  # the log may yet turn it off again
             self._is_exempt = False
             self._kept.write_meta(EXEMPT, OFF)
         if now == self._stored_on or not (now or self._is_ready()):

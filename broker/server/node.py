@@ -55,7 +55,11 @@ from broker.server.net.http_port import HttpPort
 from broker.server.net.peer_auth import PeerAuthenticator
 from broker.server.net.transport import Transport
 from broker.server.network_disk import remote_file_system
-from broker.server.offline_replay import has_stored_users, save_commit_indexes, save_initial_limits
+from broker.server.offline_replay import (
+    has_users_without_security,
+    save_commit_indexes,
+    save_initial_limits,
+)
 from broker.server.other_cluster import find_other_cluster
 from broker.server.password_checks import PasswordChecks
 from broker.server.queue_history_files import QueueHistoryFiles, delete_queue_history
@@ -145,7 +149,7 @@ class Node:
             secured=charter.secured and (self._is_new or charter.incarnation > 0),
             is_secured=lambda: self.engine.secured,
             is_ready=lambda: self.engine.readiness()[0],
-            has_users=lambda: has_stored_users(self._store, config.shards),
+            was_open=lambda: has_users_without_security(self._store, config.shards),
         )
         self._charter = charter
         self._audit = AuditWriter(Path(config.data_dir))

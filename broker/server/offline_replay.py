@@ -69,10 +69,11 @@ def _apply_through(shard: Shard, index: int) -> None:
             shard.apply(entry)
 
 
-def has_stored_users(store: LmdbStore, shards: int) -> bool:
-    """Return whether the stored log has created a user."""
+def has_users_without_security(store: LmdbStore, shards: int) -> bool:
+    """Return whether the stored log has created a user, and ends with security off."""
     if TOPOLOGY not in store.storages:
         return False
     shard = replay_committed(store, TOPOLOGY, shards)
     _apply_through(shard, shard.storage.last_index())  # after a crash, the commit index lags
-    return bool(shard.machine[MetadataMachine].access.changed)
+    access = shard.machine[MetadataMachine].access
+    return bool(access.changed) and not access.on

@@ -181,6 +181,15 @@ def exposed_before_upgrade(server: Server) -> None:
     server.assert_closed()
 
 
+def opened_just_before_upgrade(server: Server) -> None:
+    server.restart_exposed()
+    server.security("on")
+    server.security("off")
+    server.earlier.clear()
+    server.restart_exposed()
+    assert server.get("/users", scheme="http")[0] == 200
+
+
 def exposed_with_upgrade(server: Server) -> None:
     server.earlier.clear()
     for _ in range(2):

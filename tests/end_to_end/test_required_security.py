@@ -27,7 +27,9 @@ def test_node_that_first_ran_on_loopback_requires_remote_logins(tmp_path):
     assert run_scenario("exposed_later", tmp_path) == 0
 
 
-@pytest.mark.parametrize("scenario", ["exposed_before_upgrade", "exposed_with_upgrade"])
+@pytest.mark.parametrize(
+    "scenario", ["exposed_before_upgrade", "opened_just_before_upgrade", "exposed_with_upgrade"]
+)
 def test_upgraded_node_stays_open_only_if_it_was_open(scenario, tmp_path):
     try:
         check_out(tmp_path / "earlier", "5bc3e2f3")

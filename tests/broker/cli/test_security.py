@@ -20,3 +20,9 @@ def test_security_view_groups_clients_by_reason() -> None:
     assert text.count(WHY) == 1
     assert f"2 clients: {WHY}\nSESSION" in text
     assert "1 client: another\n" in text
+
+
+def test_security_view_names_nodes_that_stay_open() -> None:
+    text = describe(SecurityView(on=False, nodes={"n1": [], "n2": []}, required_by=["n2"]))
+    assert "remote clients of n2 must log in" in text
+    assert "anyone who can reach n1 has full access" in text

@@ -217,10 +217,12 @@ def test_exemption_of_upgraded_node_ends_permanently(config, is_on):
     kept = FakeMetaStore({SECURED: OFF})
 
     def started(config, **more):
-        return Exposure(config, kept, secured=False, has_users=lambda: True, **more)
+        return Exposure(config, kept, secured=False, was_open=lambda: True, **more)
 
-    assert started(REQUIRED).is_exempt() and not started(REQUIRED).requires_peer_auth()
-    started(config, is_secured=lambda: is_on).persist_state()
+    assert not started(REQUIRED).requires_peer_auth()
+    started(REQUIRED, is_secured=lambda: True).persist_state()  # while it replays its log
+    assert started(REQUIRED).is_exempt()
+    started(config, is_secured=lambda: is_on, is_ready=lambda: True).persist_state()
     kept[SECURED] = OFF
     assert started(REQUIRED).guards_remote()
 
