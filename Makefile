@@ -180,7 +180,7 @@ test-long: $(DEV_TOOLS)
 test-containers:
 	PATH="$(abspath $(BIN)):$$PATH" bash deploy/test_containers.sh
 
-# Needs kubectl, Helm and OpenSSL. The cluster must have the images of this checkout and of 0.2.0.
+# Needs kubectl, Helm and OpenSSL. The cluster needs the images of this checkout and the last release.
 test-kubernetes:
 	$(foreach name,CONTEXT IMAGE PREVIOUS_IMAGE,$(if $(call given,$(name)),,\
 		$(error set $(name) on the command line; see docs/internals/releasing.md)))
