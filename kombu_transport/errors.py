@@ -20,7 +20,7 @@ from amqp import exceptions as amqp
 from kombu.exceptions import EncodeError, OperationalError
 
 import kombu_transport.require_broker  # noqa: F401
-from broker.errors import Code, RaftMQError, Refused, Unavailable, is_storage_full
+from broker.errors import AccessRefused, Code, RaftMQError, Refused, Unavailable, is_storage_full
 
 
 class BrokerRefused(amqp.IrrecoverableChannelError):
@@ -134,17 +134,28 @@ def is_permanent(error: BaseException | None) -> bool:
 
     Outages, exhausted resources and the errors of other libraries may be temporary.
     """
+    error = _deciding_error(error)
+    if isinstance(error, Refused):
+        return error.code != Code.RESOURCE_EXHAUSTED
+    return isinstance(error, _PERMANENT)
+
+
+def is_access_refused(error: BaseException) -> bool:
+    """Return whether an error is, or wraps, a rejection of the client's credentials or role."""
+    return isinstance(_deciding_error(error), AccessRefused | amqp.AccessRefused)
+
+
+def _deciding_error(error: BaseException | None) -> BaseException | None:
+    """Return the first error of RaftMQ or its transport in a chain of causes."""
     seen = set()
     while error is not None and id(error) not in seen:
         seen.add(id(error))
-        if isinstance(error, RaftMQError):
-            return isinstance(error, Refused) and error.code != Code.RESOURCE_EXHAUSTED
         # Their causes do not count: a missing queue can be redeclared, and the cause of
         # `PublishFailed` concerns an earlier message.
-        if isinstance(error, amqp.AMQPError | EncodeError):
-            return isinstance(error, _PERMANENT)
+        if isinstance(error, RaftMQError | amqp.AMQPError | EncodeError):
+            return error
         error = error.__cause__
-    return False
+    return None
 
 
 def translate_error(error: RaftMQError) -> Exception:

@@ -25,11 +25,10 @@ from billiard.exceptions import WorkerLostError
 from celery import signals, states
 from celery.exceptions import BackendStoreError, TaskRevokedError
 
-from broker.errors import AccessRefused
 from broker.wire.queues import REMOVED, Ending, removal_reason
 from broker.wire.queues import Reason as DeathReason
 from broker.wire.task_ends import WORKER_LOST_TEXT, EndState
-from kombu_transport.errors import is_permanent
+from kombu_transport.errors import is_access_refused, is_permanent
 from kombu_transport.worker import evidence, merged_calls
 from kombu_transport.worker.checkpoints import discard_checkpoint
 from kombu_transport.worker.dead_letters import keep, keeps_failed, publish_dead_letter
@@ -278,15 +277,14 @@ def _is_hopeless(error: Exception) -> bool:
 
     Rejected credentials concern this worker instead of the task, whose outcome must not be lost.
     """
-    is_denied = isinstance(error, AccessRefused) or isinstance(error.__cause__, AccessRefused)
-    return is_permanent(error) and not is_denied
+    return is_permanent(error) and not is_access_refused(error)
 
 
 def _cannot_succeed(job: Finalization, error: Exception) -> bool:
     """Return whether a success can never be stored, or passed on to the task's successors."""
     # Celery raises these for a signature with invalid arguments or an unknown queue.
     is_invalid = bool(job.unsent) and isinstance(error, TypeError | ValueError | LookupError)
-    return job.state == states.SUCCESS and (is_invalid or is_permanent(error))
+    return job.state == states.SUCCESS and (is_invalid or _is_hopeless(error))
 
 
 def _has_many_dependents(request: Any) -> bool:
