@@ -87,7 +87,8 @@ def _describe_state(seen: SecurityView) -> str:
         return "security is on: clients must log in"
     if not seen.required_by:
         return "security is off: anyone who can reach a node can use it"
-    others = ", ".join(node for node in seen.nodes if node not in seen.required_by)
+    responding = (node for node, lacks in seen.nodes.items() if lacks is not None)
+    others = ", ".join(node for node in responding if node not in seen.required_by)
     return (
         f"security is off: only remote clients of {', '.join(seen.required_by)} must log in, "
         "because of --require-security"

@@ -23,6 +23,8 @@ def test_security_view_groups_clients_by_reason() -> None:
 
 
 def test_security_view_names_nodes_that_stay_open() -> None:
-    text = describe(SecurityView(on=False, nodes={"n1": [], "n2": []}, required_by=["n2"]))
+    text = describe(
+        SecurityView(on=False, nodes={"n1": [], "n2": [], "n3": None}, required_by=["n2"])
+    )
     assert "remote clients of n2 must log in" in text
     assert "anyone who can reach n1 has full access" in text
