@@ -140,7 +140,7 @@ def test_warning_is_reported_once_across_failover_and_restart(tmp_path, restart)
     settings = FAST | {"RAFTMQ_BEAT_MS": "250", "RAFTMQ_LINK_LOST_MS": "1000"}
     nodes = Cluster(tmp_path, shards=2, settings=settings)
     with Receiver() as receiver, Receiver() as pulse, nodes as cluster:
-        cluster.wait_ready()
+        cluster.wait_settled()  # a new leader repeats a message that is not recorded yet
         set_url(cluster, receiver)
         set_url(cluster, pulse, "--heartbeat")
         park_message(cluster, "first")
