@@ -19,12 +19,11 @@ from typing import Any, NamedTuple
 from kombu.compression import decompress
 from kombu.message import Message as KombuMessage
 
-from broker.client import Client, Delivery, Outcome
+from broker.client import Client, Delivery
 from broker.client.queues.consuming import ConsumerManager
 from broker.errors import RaftMQError
 from broker.protocol import UNENCODABLE, Content, DeleteResult, ProtocolError, encode_content
 from broker.wire.queues import Ending
-from broker.wire.set_aside import WaitCause
 from broker.wire.unique import UNIQUE
 from kombu_transport.envelope import envelope_options, envelope_priority
 from kombu_transport.errors import BrokerUnavailable, Unsendable
@@ -33,6 +32,7 @@ from kombu_transport.publishing.header_values import ESCAPED, encodable_headers,
 from kombu_transport.publishing.hidden_arguments import CHORD_UNLOCK, without_chord_arguments
 from kombu_transport.publishing.revocation import mark_revoked_in_worker
 from kombu_transport.publishing.scope_header import with_scope
+from kombu_transport.runtime.run_states import Event, RunState
 
 logger = logging.getLogger(__name__)
 
@@ -73,11 +73,9 @@ class Message(KombuMessage):
 
     ending = 0  #: an `Ending` if the task must be finalized instead of run
     lifecycle: Any = None  #: the `Lifecycle` of the Celery worker that received the message
-    #: whether this run was provisionally counted as a crash; see `worker.crash_limit`
-    is_counted_as_crash = False
+    run_state = RunState()  #: in that worker; changed only by `worker.settlement`
     may_decline = False  #: whether the worker may return the task if it cannot run it
-    _begun: Delivery | None = None  #: set once the broker is tracking the task as running
-    _has_ended = False
+    has_begun = False  #: whether the broker tracks the task as running, instead of as in flight
 
     def __init__(
         self,
@@ -171,108 +169,30 @@ class Message(KombuMessage):
         if self.headers.get(UNIQUE) is not None and not envelope.is_unique:
             _warn_not_unique()
 
-    @property
-    def has_begun(self) -> bool:
-        return self._begun is not None
-
-    def begin(self) -> None:
-        """Acknowledge the message early, which frees its prefetch slot.
-
-        The broker keeps the message until `end` is called. If this worker is lost before then,
-        another worker finalizes the task. Celery also acknowledges the message, but some pools do
-        so only after the task has finished.
-        """
-        if self._begun is None:
-            self._begun = self.channel.begin(self.delivery_tag)
-            if self._begun is not None:
-                self._state = "ACK"
-            else:
-                self.start()
-
-    def begin_before_running(self) -> bool:
-        """Acknowledge the task early and wait until the acknowledgment has been sent.
-
-        This ensures that the task does not run again after a crash. Returns False if the session
-        has ended, in which case the message is requeued.
-        """
-        self.begin()
-        try:
-            if self._begun is None and not self.acknowledged:  # older nodes do not support `begin`
-                self.ack()
-            self.client.io_thread().wait_until_sent()
-        except (RaftMQError, BrokerUnavailable):
-            return False
-        return True
-
     def ack(self, multiple: bool = False, *args: Any, **options: Any) -> None:
-        """Acknowledge the message, unless RaftMQ's worker code has already done so."""
-        if self._begun is None and not (self.lifecycle and self._state == "ACK"):
+        """Acknowledge the message. In a worker, this waits until the task's outcome is durable."""
+        if self.lifecycle is None or multiple:
             super().ack(multiple, *args, **options)
+        else:
+            self.lifecycle.report(self, Event.ACK)
 
     def reject(self, requeue: bool = False, *args: Any, **options: Any) -> None:
-        if self._begun is None:
+        if self.lifecycle is None:
             super().reject(requeue, *args, **options)
         else:
-            self.end(Outcome.REQUEUE if requeue else Outcome.DROP)
+            self.lifecycle.report(self, Event.REQUEUE if requeue else Event.DROP)
 
-    def end(self, outcome: Outcome = Outcome.ENDED) -> None:
-        """Report the outcome of a run that was started with `begin`. Idempotent."""
-        if self._begun is not None and not self._has_ended:
-            self._has_ended = True
-            self.channel.end(self._begun, outcome)
-
-    def finish(self) -> None:
-        """Remove the message from its queue, unless it is settled or its session has ended."""
-        if self._begun is not None:
-            self.end()
-        elif not self.acknowledged:
-            with contextlib.suppress(BrokerUnavailable):
-                self.ack()
-
-    def release(self) -> None:
-        """Requeue the message without counting the delivery. Connection errors are ignored."""
-        self.delivery.end = b""
-        self._release_with_record()
-
-    def _release_with_record(self) -> None:
-        if self._begun is not None:
-            self.end(Outcome.RELEASE)
+    def requeue(self, *args: Any, **options: Any) -> None:
+        if self.lifecycle is None:
+            super().requeue(*args, **options)
         else:
-            with contextlib.suppress(BrokerUnavailable):
-                self.channel.release(self.delivery_tag)
-
-    def start(self) -> None:
-        """Report to the broker that the task has started, if a rate limit applies to it."""
-        self.channel.start(self.delivery_tag)
-
-    def hold(self, seconds: float) -> None:
-        """Requeue a running task at its original position and put its fairness key on hold."""
-        self._state, self._has_ended = "REQUEUED", True
-        self.channel.hold(self.delivery_tag, self._begun, seconds)
-
-    def decline(self, name: str, cause: WaitCause, wait: float) -> None:
-        """Return the task to its queue, where it waits for a worker with other code."""
-        self._state = "REQUEUED"
-        self.channel.decline(self.delivery_tag, name, cause, wait)
+            self.lifecycle.report(self, Event.REQUEUE)
 
     @property
     def _is_read_ahead(self) -> bool:
         """Whether the message's channel is currently reading ahead of short tasks."""
         ahead = self.delivery.consumer.window.ahead
         return ahead.short is not None and ahead.extra > 0
-
-    def _free_slot(self) -> None:
-        """Report that the run has finished, so that a buffered task can start.
-
-        The message stays in flight until it is settled. This method is thread-safe and idempotent,
-        and never raises.
-        """
-        self.delivery.consumer.channel._free_slot(self.delivery)
-
-    def _keep_without_slot(self) -> None:
-        """Keep the message in flight without a prefetch slot, even if prefetching is disabled."""
-        self.begin()
-        self._free_slot()
 
     def _delete_when_settled(self, key: str) -> None:
         """Delete a key from the result store once the broker has removed this message."""
@@ -284,19 +204,7 @@ class Message(KombuMessage):
     def is_redelivered_as(self, again: Message) -> bool:
         """Return whether `again` is a redelivery of this running task after a lost session."""
         is_same = self.run_id == again.run_id and self.delivery.queue == again.delivery.queue
-        return self._begun is not None and is_same
-
-    def adopt_redelivery(self, again: Message) -> None:
-        """Take over a redelivery of this running task, so that the current run acknowledges it.
-
-        Another thread may call `end` concurrently.
-        """
-        again.begin()
-        before, self.delivery = self.delivery, again.delivery
-        self.channel, self._begun = again.channel, again._begun
-        again.delivery.end = again.delivery.end or before.end
-        if self._has_ended:
-            again.end()
+        return self.has_begun and is_same
 
 
 @functools.cache

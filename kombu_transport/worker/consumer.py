@@ -128,7 +128,7 @@ class TaskConsumer(Consumer):
         # receives this message.
         except Exception:
             logger.exception("Cannot finalize task %s; discarding it", message.headers["id"])
-            return message.finish()
+            return message.ack()
         return lifecycle.finalizer.finalize(request, reason)
 
 

@@ -18,6 +18,7 @@ import logging
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
+from weakref import WeakSet
 
 from broker.errors import PreconditionFailed, RaftMQError
 from broker.task_model.headers import build_run_record
@@ -51,6 +52,7 @@ class CrashCounter:
     def __init__(self, limit: int) -> None:
         """Create a counter. A `limit` of 0 disables counting."""
         self._limit = limit
+        self._counted: WeakSet[Message] = WeakSet()  #: those with a provisional count
 
     def is_at_limit(self, message: Message) -> bool:
         """Return whether a redelivered task has reached the crash limit and must not run."""
@@ -72,40 +74,46 @@ class CrashCounter:
             )
             if is_at_limit and counter >= UNREPORTED:
                 _record_lost_run(message)
-        message.is_counted_as_crash = is_at_limit  # so that the finalizer deletes the counter
+        if is_at_limit:
+            self._counted.add(message)  # so that the counter is deleted with the message
         return is_at_limit
 
     def count_run(self, message: Message) -> None:
         """Provisionally count a run as a crash before it starts."""
-        if self._limit and not message.is_counted_as_crash:
+        if self._limit and message not in self._counted:
             with _logging_errors(message):
                 counter = _add(message, 1 + UNREPORTED)
-                message.is_counted_as_crash = True
+                self._counted.add(message)
                 if counter >= 2 * UNREPORTED:
                     _record_lost_run(message)
 
     def confirm_crash(self, message: Message) -> None:
         """Confirm that a run crashed its process, before the task is requeued."""
-        was_counted, message.is_counted_as_crash = message.is_counted_as_crash, False
+        was_counted = self._take(message)
         if self._limit:
             with _logging_errors(message):
                 _add(message, -UNREPORTED if was_counted else 1)
 
     def uncount_run(self, message: Message) -> None:
         """Undo a run's provisional count, because the task is being requeued voluntarily."""
-        if message.is_counted_as_crash:
-            message.is_counted_as_crash = False
+        if self._take(message):
             with _logging_errors(message):
                 if _add(message, -1 - UNREPORTED) <= 0:
                     message.client.results.delete(_key(message), timeout=TIMEOUT_S)
 
     def forget(self, message: Message) -> None:
         """Delete the crash counter of a message that will not be redelivered."""
-        if message.is_counted_as_crash:
-            message.is_counted_as_crash = False
+        if self._take(message):
             # Let the counter expire, because a delete would wait for a commit.
             with _logging_errors(message):
                 message.client.results.put_nowait(_key(message), b"", ttl=0.001)
+
+    def _take(self, message: Message) -> bool:
+        """Return whether a message has a provisional count, which the caller must resolve."""
+        if message.delivery.message.count == 1 or message not in self._counted:
+            return False
+        self._counted.discard(message)
+        return True
 
 
 def _key(message: Message) -> str:

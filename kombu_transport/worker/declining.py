@@ -13,6 +13,8 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 from broker.task_model.headers import listed_task_name
 from broker.task_model.mapped_tasks import mapped_calls, mapped_task_name
 from broker.wire.set_aside import WaitCause
+from kombu_transport.runtime.run_states import Event
+from kombu_transport.worker.settlement import report
 from kombu_transport.worker.signatures import call_check, overrides_call
 from kombu_transport.worker.trial_runs import start_trial
 
@@ -77,7 +79,7 @@ def decline(message: Any, error: BaseException) -> bool:
         # of two keep the number of the queue's wait lists small.
         wait_s = min(wait_s, 2 ** math.ceil(math.log2(max(left_s, 1))))
     logger.info("Task %s[%s] was returned to the queue: this worker %s", name, headers["id"], why)
-    message.decline(name, cause, wait_s)
+    report(message, Event.DECLINE, name, cause, wait_s)
     return True
 
 

@@ -31,6 +31,7 @@ from kombu_transport.worker.finalization import Action, Finalization, Signal, ex
 from kombu_transport.worker.follow_ups import send_follow_up, successor_senders
 from kombu_transport.worker.records import outcome_of_result, record_run
 from kombu_transport.worker.report import active_requests, reports_run
+from kombu_transport.worker.settlement import adopt_redelivery
 from kombu_transport.worker.workflows import counts_parts_once, is_readable
 
 logger = logging.getLogger(__name__)
@@ -185,7 +186,7 @@ def check_worker_lost(job: Finalization) -> Action:
     for running in active_requests():
         if isinstance(running.message, Message) and running.message.is_redelivered_as(message):
             logger.info("Task %s[%s] is still running in this worker", request.name, request.id)
-            running.message.adopt_redelivery(message)
+            adopt_redelivery(running.message, message)
             return Action.NOTHING
     for run_id, outcome in tuple(message.lifecycle.recent_runs):
         if run_id == message.run_id:

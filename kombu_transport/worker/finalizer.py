@@ -29,6 +29,7 @@ from broker.wire.queues import REMOVED, Ending, removal_reason
 from broker.wire.queues import Reason as DeathReason
 from broker.wire.task_ends import WORKER_LOST_TEXT, EndState
 from kombu_transport.errors import is_access_refused, is_permanent
+from kombu_transport.runtime.run_states import Event
 from kombu_transport.worker import evidence, merged_calls
 from kombu_transport.worker.checkpoints import discard_checkpoint
 from kombu_transport.worker.dead_letters import keep, keeps_failed, publish_dead_letter
@@ -42,6 +43,7 @@ from kombu_transport.worker.finalization import (
 )
 from kombu_transport.worker.late_runs import is_interruption
 from kombu_transport.worker.records import record_run
+from kombu_transport.worker.settlement import report
 from kombu_transport.worker.workflows import has_many_followers
 
 logger = logging.getLogger(__name__)
@@ -186,6 +188,8 @@ class Finalizer:
     ) -> None:
         """Finalize a task and settle its message, now or in the background. Never raises.
 
+        Does nothing if the task already has another outcome.
+
         Args:
             request: The task's request.
             reason: Why the task is being finalized.
@@ -193,13 +197,24 @@ class Finalizer:
             discard: Called to settle the message instead of acknowledging it.
             explanation: The text for the log and the task history, instead of the error's.
         """
+        is_revocation = reason.value.state == states.REVOKED
+        if report(request.message, Event.REVOKE if is_revocation else Event.FINALIZE):
+            self._begin(request, reason, error, discard, explanation)
+
+    def _begin(
+        self,
+        request: Any,
+        reason: Reason,
+        error: BaseException | None,
+        discard: Callable[[], object] | None = None,
+        explanation: str = "",
+    ) -> None:
         rule, message = reason.value, request.message
         if error is None:
             is_removed, detail = message.ending >= REMOVED, message.delivery.message.detail
             error = rule.error(removal_reason(message.ending, detail) if is_removed else rule.text)
         elif not isinstance(error, Exception):  # Celery cannot store a BaseException before 5.7
             error = WorkerLostError(repr(error))
-        request.is_finalized = True
         job = Finalization(request, rule.state, error, rule.calls_errbacks, rule.signal, discard)
         job.explanation = explanation
         deadline = time.monotonic() + GIVE_UP_S
@@ -208,16 +223,22 @@ class Finalizer:
         if self._retries or _has_many_dependents(request):
             self._defer(0, job, reason, 0, deadline)
         elif message.is_connected or not message.ending:
-            self._attempt(job, reason, 0, deadline)
+            try:
+                self._attempt(job, reason, 0, deadline)
+            except (SystemExit, KeyboardInterrupt):
+                raise
+            except BaseException:  # gevent enforces a time limit in the pool's callbacks too
+                self._defer(0, job, reason, 0, deadline)
+                raise
 
     def _defer(self, delay_s: float, job: Finalization, *arguments: Any) -> None:
-        request, message = job.request, job.request.message
+        message = job.request.message
 
         def attempt_unless_redelivered() -> None:
-            if message.is_connected or (request.acknowledged and not message.has_begun):
+            if message.is_connected or (message.acknowledged and not message.has_begun):
                 self._attempt(job, *arguments)
 
-        message._keep_without_slot()
+        report(message, Event.DEFER)
         self._retries.add(delay_s, attempt_unless_redelivered)
 
     def _attempt(self, job: Finalization, reason: Reason, failures: int, deadline: float) -> None:
@@ -234,10 +255,10 @@ class Finalizer:
             # receives this message.
             except Exception as error:
                 if reason is Reason.COMPLETED and not is_interruption(request.task.backend, error):
-                    self.finalize(request, Reason.INCOMPLETE, error)
+                    self._begin(request, Reason.INCOMPLETE, error)
                     return
                 if _cannot_succeed(job, error):
-                    self.finalize(request, Reason.COPY_REJECTED, error)
+                    self._begin(request, Reason.COPY_REJECTED, error)
                     return
                 has_time = message.ending < REMOVED or time.monotonic() < deadline
                 if has_time and not _is_hopeless(error):
@@ -251,25 +272,20 @@ class Finalizer:
                 _announce(job, reason)
         if reason in (Reason.EXPIRED, Reason.COMPLETED):
             discard_checkpoint(request)
-        self._settle(job, action)
+        self._report(job, action)
 
-    def _settle(self, job: Finalization, action: Action) -> None:
-        request, message = job.request, job.request.message
-        was_settled, request.acknowledged = request.acknowledged, True
+    def _report(self, job: Finalization, action: Action) -> None:
+        message = job.request.message
         if action is Action.PASS_ON:
-            message._keep_without_slot()
-            self._releases.add(PASS_ON_S, message.release)
-        elif action is Action.REQUEUE:
-            message.reject_log_error(logger, (Exception,), requeue=True)
-        elif action is not Action.NOTHING:
-            message.lifecycle.crashes.forget(message)
-            if job.discard is not None:
-                with _logging_errors(request):
-                    job.discard()
-            if was_settled:  # Celery's ack or reject may still be queued in its event loop
-                message.end()
-            else:
-                message.finish()
+            report(message, Event.DEFER)
+            self._releases.add(PASS_ON_S, partial(report, message, Event.PASS_ON))
+            return
+        if action is Action.REQUEUE:
+            report(message, Event.REQUEUE)
+        elif action is not Action.NOTHING and job.discard is not None:
+            with _logging_errors(job.request):
+                job.discard()
+        report(message, Event.FINALIZED)
 
 
 def _is_hopeless(error: Exception) -> bool:

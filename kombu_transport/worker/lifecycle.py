@@ -12,12 +12,15 @@ from kombu_transport.config.options import parse
 from kombu_transport.message import RunId
 from kombu_transport.worker.crash_limit import CrashCounter
 from kombu_transport.worker.finalizer import Finalizer
+from kombu_transport.worker.settlement import report
 from kombu_transport.worker.task_monitor import TaskMonitor
 
 RECENT_RUNS_MAX: Final = 10_000
 
 
 class Lifecycle:
+    report = staticmethod(report)  #: for `Message`, which cannot import the worker's modules
+
     def __init__(self, consumer: Any) -> None:
         """Create the state for a Celery consumer, which stores it as its `raftmq` attribute."""
         self.consumer, pool = consumer, consumer.pool

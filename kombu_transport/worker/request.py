@@ -1,4 +1,4 @@
-"""The Celery request class that reports the start and outcome of each run to the broker.
+"""The Celery request class that turns Celery's callbacks into events of `run_states`.
 
 When the pool accepts a task that is acknowledged early, the broker starts tracking which worker
 runs it. When the run finishes, its outcome is sent to the broker and added to the task history.
@@ -18,7 +18,7 @@ from functools import cache, partial
 from typing import Any, Final
 
 from billiard.einfo import ExceptionInfo
-from billiard.exceptions import WorkerLostError
+from billiard.exceptions import Terminated, WorkerLostError
 from celery import states
 from celery._state import get_current_worker_task
 from celery.exceptions import Reject, TaskRevokedError, TimeLimitExceeded, WorkerTerminate
@@ -30,6 +30,7 @@ from broker.errors import RaftMQError
 from broker.wire.task_ends import CRASH_ERROR, INTERRUPTION_ERROR, EndState
 from kombu_transport.errors import BrokerUnavailable, ResultsUnavailable
 from kombu_transport.publishing.argument_policy import redact_headers
+from kombu_transport.runtime.run_states import Event, Phase, Settlement
 from kombu_transport.runtime.shutdown import is_shutting_down
 from kombu_transport.runtime.thread_state import renewed_connections
 from kombu_transport.worker.checkpoints import (
@@ -74,6 +75,7 @@ from kombu_transport.worker.records import (
     unwrap_error,
 )
 from kombu_transport.worker.revocations import adopt_revocation, is_revoked
+from kombu_transport.worker.settlement import report
 from kombu_transport.worker.trial_runs import FailedTrial, record_failed_trial
 
 logger = logging.getLogger(__name__)
@@ -92,19 +94,14 @@ class TrackedRequest(Request):
     """
 
     lifecycle: Lifecycle | None = None
-    is_finalized = False  #: the finalizer has taken over, so Celery must not report anything else
     is_readable = True  #: false if the worker cannot decode the arguments and callbacks
-    _is_dispatched = False  #: stays false under a custom strategy that bypasses the pool
-    _is_interrupted = False  #: Celery has asked the pool to kill the run
-    _is_handed_over = False  #: its process was killed, perhaps after it had claimed success
-    _is_skipped = False  #: it was revoked or released while it waited in the pool
     _result_slot: int | None = None  #: see `pending_results`
     _checkpoint_ms = 0  #: a resumed task has been waiting only since its last checkpoint
     expires: Any
+    acknowledged: bool
     _already_revoked: bool
-    _failure: BaseException | None = None
+    _error: BaseException | None = None  #: what ended the run
     signum: Any = None  #: the signal that terminated the run
-    killed_with: int | None = None  #: the signal that `TaskMonitor` sent to the run's process
 
     def __init__(self, message: Any, *args: Any, **kwargs: Any) -> None:
         self.lifecycle = getattr(message, "lifecycle", None)
@@ -123,6 +120,10 @@ class TrackedRequest(Request):
             # consumer receives even a message with no time to live left.
             self.expires = self.request_dict["expires"] = None
             self._context.update(expires=None)
+
+    @property
+    def _is_tracked(self) -> bool:
+        return self.lifecycle is not None and self.message.run_state.phase is not Phase.UNTRACKED
 
     # --- expiry of unique tasks -----------------------------------------------------------
 
@@ -145,35 +146,35 @@ class TrackedRequest(Request):
             return super().revoked(*args, **kwargs)
         _returned.append((self.id, self.message.run_id))
         worker_state.task_ready(self)
-        self.message.release()
-        self._already_revoked = self.acknowledged = True
+        report(self.message, Event.WITHDRAW)
+        self._already_revoked = True
         return True
 
     # --- start of a run -------------------------------------------------------------------
 
     def on_accepted(self, *args: Any, **kwargs: Any) -> None:
-        if self._is_skipped:
-            return
-        lifecycle, message = self.lifecycle, self.message
-        if lifecycle is not None:
-            # These pools wait for a free slot after Celery has checked for a revocation.
-            if lifecycle.runs_in_process and self._is_dispatched and is_revoked(self.id):
-                logger.info("Discarding revoked task: %s[%s]", self.name, self.id)
-                self._is_skipped = True
-                self._announce_revoked("revoked", False, None, False)
-                return
-            if self.task.acks_late:
-                message.start()
-            elif not lifecycle.runs_in_process:
-                message.begin()
-            elif not message.begin_before_running():
-                worker_state.task_ready(self)
-                logger.info("Task %s[%s] was requeued after a connection loss", self.name, self.id)
-                # Raising an exception is the only way to stop the pool from running the task.
-                raise TaskRevokedError(self.id)
-            if lifecycle.runs_in_process and message.delivery.message.count > 1:
-                lifecycle.crashes.count_run(message)
-        super().on_accepted(*args, **kwargs)
+        if self.lifecycle is None or self._start(self.lifecycle):
+            super().on_accepted(*args, **kwargs)
+
+    def _start(self, lifecycle: Lifecycle) -> bool:
+        """Report that the pool has accepted the task, and return whether it will run."""
+        message, is_early = self.message, not self.task.acks_late
+        if not lifecycle.runs_in_process:
+            report(message, Event.START_ACKNOWLEDGED if is_early else Event.START)
+            return True
+        # These pools wait for a free slot after Celery has checked for a revocation.
+        if is_revoked(self.id) and message.run_state.phase is Phase.DISPATCHED:
+            logger.info("Discarding revoked task: %s[%s]", self.name, self.id)
+            self._announce_revoked("revoked", False, None, False)
+        if not report(message, Event.START_ACKNOWLEDGED if is_early else Event.START):
+            return not message.run_state.is_taken_over
+        if is_early and not _is_acknowledgment_sent(message):
+            worker_state.task_ready(self)
+            report(message, Event.RELEASE)
+            logger.info("Task %s[%s] was requeued after a connection loss", self.name, self.id)
+            # Raising an exception is the only way to stop the pool from running the task.
+            raise TaskRevokedError(self.id)
+        return True
 
     # --- end of a run ---------------------------------------------------------------------
 
@@ -183,17 +184,18 @@ class TrackedRequest(Request):
         Overriding `on_success` would not work, because Celery generates a subclass for each task
         whose `on_success` does not call `super()`.
         """
-        if self._is_skipped:
+        if result is None:  # `_run_in_process` skipped it
             return
         if isinstance(result, ExceptionInfo):  # an exception escaped from Celery's tracer
             self.on_failure(result)
             return
         failed, _, runtime = result
         if failed is False and runtime is None:  # gevent or eventlet killed the greenlet
-            if not self._is_interrupted:
+            if self.message.run_state.phase is Phase.RUNNING:
                 self.on_failure(exception_info(WorkerLostError("The task's greenlet was killed.")))
             return
-        if failed or self.is_finalized:  # for a failure, Celery goes on to call `on_failure`
+        # For a failure, Celery goes on to call `on_failure`.
+        if failed or not report(self.message, Event.RETURN):
             self.on_success(result, **kwargs)
             return
         record_run(self, EndState.SUCCESS, ran_s=runtime)
@@ -202,11 +204,7 @@ class TrackedRequest(Request):
         try:
             self.on_success(result, **kwargs)
         finally:
-            self._note_outcome(EndState.SUCCESS)
-            if not self.task.acks_late:
-                if self.message.has_begun:
-                    self.message._free_slot()
-                when_done(self._result_slot, self._end_after_write)
+            self._finish(EndState.SUCCESS)
 
     def release_claim(self) -> None:
         """Have the claim of this run's success deleted once no finalizer can need it."""
@@ -217,7 +215,7 @@ class TrackedRequest(Request):
 
     def _hand_over_if_claimed(self, error: BaseException) -> bool:
         """Pass a killed run to the finalizer if it may have sent successors. Return whether so."""
-        if self.lifecycle is None or self._failure is not None or self._is_requeued_after(error):
+        if self._is_requeued_after(error):
             return False
         try:
             if claimed_success(self) is None:
@@ -225,7 +223,6 @@ class TrackedRequest(Request):
         except (RaftMQError, BrokerUnavailable) as problem:
             logger.warning("Cannot check the outcome of task %s yet: %s", self.id, problem)
         worker_state.task_ready(self)
-        self._is_handed_over = True
         self._finalize(Reason.RESULT_LOST, error)
         return True
 
@@ -246,30 +243,50 @@ class TrackedRequest(Request):
 
         `return_ok` is true if the task itself raised and Celery's tracer has stored the failure.
         """
-        if self.is_finalized:
-            return None
-        if self.killed_with is not None and not return_ok:
-            return self._announce_revoked("terminated", True, self.killed_with, False)
         error = unwrap_error(exc_info)
         handle = partial(
             super().on_failure, exc_info, send_failed_event, return_ok, *args, **kwargs
         )
-        is_killed = not return_ok and isinstance(error, WorkerLostError | TimeLimitExceeded)
-        if is_killed and self._hand_over_if_claimed(error):
-            return None
+        if not self._is_tracked:
+            self._keep_if_failed(exc_info, error)
+            return handle()
+        if self._report_end(error, has_returned=return_ok):
+            self._fail(exc_info, error, handle, return_ok)
+        return None
+
+    def _report_end(self, error: BaseException, *, has_returned: bool) -> bool:
+        """Report that a run has failed, and return whether Celery decides what follows."""
+        message = self.message
+        is_stopped = message.run_state.phase is Phase.STOPPING and not has_returned
+        if is_stopped or isinstance(error, Terminated):
+            self._announce_revoked("terminated", True, self.signum or str(error), False)
+            return False
+        if isinstance(error, Interrupted) and error.args[0] is Cause.REVOKED:
+            self._announce_revoked("revoked", False, None, False)
+            return False
+        if has_returned:
+            return report(message, Event.RETURN)
+        is_killed = isinstance(error, WorkerLostError | TimeLimitExceeded)
+        return report(message, Event.KILLED) and not (
+            is_killed and self._hand_over_if_claimed(error)
+        )
+
+    def _keep_if_failed(self, exc_info: Any, error: BaseException) -> None:
         if (
             keeps_failed(self.app)
             and has_failed_permanently(self.task, self.message, error)
             and not is_expected(self.task, exc_info)
         ):
             keep(self.app, self.message)
-        if self.lifecycle is None:
-            return handle()
-        if self._already_cancelled and not return_ok:
-            return None  # the message is requeued when the worker disconnects
+
+    def _fail(
+        self, exc_info: Any, error: BaseException, handle: Callable[[], object], return_ok: bool
+    ) -> None:
+        assert self.lifecycle is not None
+        self._keep_if_failed(exc_info, error)
         if isinstance(error, FailedTrial):
             record_failed_trial(self.message)
-            return self._requeue_uncounted(self.message.release)
+            return self._give_back(Event.RELEASE)
         if isinstance(error, Interrupted):
             return self._interrupt(*error.args)
         if isinstance(error, Hold):
@@ -279,7 +296,7 @@ class TrackedRequest(Request):
         if isinstance(error, Reject) and not (error.requeue and self.task.acks_late):
             worker_state.task_ready(self)
             return self._finalize(Reason.REJECTED, error, self._drop)
-        state, self._failure = record_failure(self, exc_info), error
+        state, self._error = record_failure(self, exc_info), error
         if isinstance(error, MemoryError) and self.lifecycle.runs_in_process and return_ok:
             self.acknowledge()  # Celery only re-raises the error, which most pools ignore
         try:
@@ -290,30 +307,40 @@ class TrackedRequest(Request):
                 self._finalize(Reason.TRACER_ERROR, error)
             return None
         finally:
-            self._end(state)
+            if isinstance(error, TimeLimitExceeded) and not return_ok:
+                # The prefork pool calls `on_timeout` next, which stores the failure again. A custom
+                # class may not pass that call on.
+                self.lifecycle.consumer.call_soon(self._finish, state)
+            else:
+                self._finish(state)
 
     def on_timeout(self, soft: bool, timeout: float, *args: Any, **kwargs: Any) -> None:
         handle = partial(super().on_timeout, soft, timeout, *args, **kwargs)
-        if not soft and self._is_handed_over:
-            return
-        # During a cold shutdown, Celery only kills the task, and the next worker finalizes it.
-        if soft or self.lifecycle is None or worker_state.should_terminate or self.is_finalized:
+        if soft or not self._is_tracked:
             handle()
             return
-        error = TimeLimitExceeded(timeout)
-        if self._hand_over_if_claimed(error):
+        if worker_state.should_terminate:
+            # Celery only kills the task, and the next worker finalizes it.
+            if not self.message.run_state.is_taken_over:
+                handle()
             return
-        if self._failure is None:
-            self._failure = error
-            record_run(self, EndState.FAILURE, error=error)
-            if keeps_failed(self.app) and not requeues_on_timeout(self.task):
-                keep(self.app, self.message)
-        else:  # the prefork pool also called `on_failure`, and a chord part must count only once
+        error = TimeLimitExceeded(timeout)
+        if self.message.run_state.phase is Phase.REPORTING:
+            # The prefork pool also called `on_failure`, and a chord part must count only once.
             self._context.update(chord=None, chain=None)
+        elif self._report_end(error, has_returned=False):
+            self._error = error
+            record_run(self, EndState.FAILURE, error=error)
+            if requeues_on_timeout(self.task):
+                self.reject(requeue=True)  # Celery 5.5 forgets to, and so does a failing backend
+            elif keeps_failed(self.app):
+                keep(self.app, self.message)
+        else:
+            return
         try:
             self._fail_in_main_process(error, handle)
         finally:
-            self._end(EndState.FAILURE)
+            self._finish(EndState.FAILURE)
 
     def _fail_in_main_process(self, error: BaseException, handle: Callable[[], object]) -> None:
         """Have Celery store a failure, falling back to the finalizer if the backend raises."""
@@ -327,52 +354,49 @@ class TrackedRequest(Request):
             self._finalize(Reason.FAILURE_UNSTORED, error)
 
     def _interrupt(self, cause: Cause) -> None:
-        if cause is Cause.REVOKED:
-            self._announce_revoked("revoked", False, None, False)
-            return
         logger.info("Task %s[%s] was interrupted: %s", self.name, self.id, cause.value)
         record_run(self, EndState.RETRY, error=cause.value, error_name=INTERRUPTION_ERROR)
-        self._requeue_uncounted(self.message._release_with_record)
+        self._give_back(Event.INTERRUPT)
 
     def _hold(self, seconds: float) -> None:
         logger.info(
             "Task %s[%s] put its fairness key on hold for %g s", self.name, self.id, seconds
         )
-        self._requeue_uncounted(partial(self.message.hold, seconds))
+        self._give_back(Event.HOLD, seconds)
 
-    def _requeue_uncounted(self, requeue: Callable[[], None]) -> None:
-        assert self.lifecycle is not None
-        worker_state.task_ready(self)
-        self.lifecycle.crashes.uncount_run(self.message)
-        requeue()
-        self.acknowledged = True
-        self.send_event("task-rejected", requeue=True)
+    def _give_back(self, event: Event, *details: Any) -> None:
+        """Requeue the message without counting the delivery."""
+        if report(self.message, event, *details):
+            worker_state.task_ready(self)
+            self.send_event("task-rejected", requeue=True)
 
-    def _end(self, state: EndState) -> None:
-        """Report the end of the run to the broker, unless the finalizer has taken over."""
-        if not self.is_finalized:
-            self._note_outcome(state)
-            self.message.end()
-
-    def _note_outcome(self, state: EndState) -> None:
-        lifecycle, message = self.lifecycle, self.message
-        assert lifecycle is not None
-        if message.is_counted_as_crash:
-            lifecycle.crashes.forget(message)
-        if message.has_begun:
-            lifecycle.recent_runs.append((message.run_id, state))
+    def _finish(self, outcome: EndState) -> None:
+        """Report that Celery's handlers have run, and wait for the run's unconfirmed writes."""
+        message, slot, is_late = self.message, self._result_slot, self.task.acks_late
+        if not is_late:
+            if message.run_state.phase is not Phase.REPORTING:
+                return
+            assert self.lifecycle is not None
+            if message.has_begun:
+                self.lifecycle.recent_runs.append((message.run_id, outcome))
+            else:  # the pool may have lost it before accepting it
+                report(message, Event.ACK)
+        is_removed = message.run_state.settlement in (None, Settlement.ACK)
+        if is_stored(slot) or not is_removed or not (is_late or outcome is EndState.SUCCESS):
+            report(message, Event.HANDLED)
+        elif report(message, Event.WRITE_PENDING):
+            when_done(slot, self._on_write, self._ask_for_result if is_late else None)
 
     # --- acknowledgments ------------------------------------------------------------------
 
     def acknowledge(self, *args: Any, **kwargs: Any) -> None:
-        if self.lifecycle is not None and not self._is_dispatched and self.task.acks_late:
-            self._record_from_result()
-        if self.acknowledged or not self.task.acks_late or is_stored(self._result_slot):
-            super().acknowledge(*args, **kwargs)
-            return
-        self.acknowledged = True
-        self.message._free_slot()
-        when_done(self._result_slot, self._acknowledge_after_write, self._acknowledge_if_stored)
+        if self.lifecycle is not None and self.task.acks_late and not self.acknowledged:
+            if self.message.run_state.phase is Phase.RECEIVED:
+                self._record_from_result()
+            elif not is_stored(self._result_slot):  # Celery's event loop need not be involved
+                self.acknowledged = True
+                report(self.message, Event.ACK)
+        super().acknowledge(*args, **kwargs)
 
     def _record_from_result(self) -> None:
         """Add a run to the task history from its stored result, if the run bypassed the pool.
@@ -393,24 +417,26 @@ class TrackedRequest(Request):
         return meta if meta is not None and meta["status"] in states.READY_STATES else None
 
     def reject(self, requeue: bool = False, *args: Any, **kwargs: Any) -> None:
-        lifecycle, message = self.lifecycle, self.message
-        if lifecycle is not None and not self.acknowledged:
+        message, error = self.message, self._error
+        # Celery passes the request on from its event loop, which may be too late.
+        if self.lifecycle is not None and not self.acknowledged:
             if not requeue:
                 if not message.delivery.end:
                     record_run(self, EndState.REJECTED)
-            elif isinstance(self._failure, WorkerLostError | SystemExit | KeyboardInterrupt):
-                record_run(self, EndState.RETRY, error=self._failure, error_name=CRASH_ERROR)
-                lifecycle.crashes.confirm_crash(message)
+                report(message, Event.DROP)
+            elif isinstance(error, WorkerLostError | SystemExit | KeyboardInterrupt):
+                record_run(self, EndState.RETRY, error=error, error_name=CRASH_ERROR)
+                report(message, Event.REQUEUE_CRASHED)
             else:
-                if self._failure is not None:
-                    record_run(self, EndState.RETRY, error=self._failure)
-                lifecycle.crashes.uncount_run(message)
+                if error is not None:
+                    record_run(self, EndState.RETRY, error=error)
+                report(message, Event.REQUEUE)
         super().reject(requeue, *args, **kwargs)
 
     def _drop(self) -> None:
-        """Reject the message immediately, so that it is routed to the dead-letter exchange."""
+        """Reject the message, so that it is routed to the dead-letter exchange."""
         if self.task.acks_late:
-            self.message.reject_log_error(logger, (Exception,))
+            report(self.message, Event.DROP)
             self.send_event("task-rejected", requeue=False)
 
     # --- asynchronous result writes -------------------------------------------------------
@@ -426,57 +452,55 @@ class TrackedRequest(Request):
             self._result_slot = reserve_slot(self)
         message.properties[SLOT_PROPERTY] = self._result_slot
 
-    def _end_after_write(self, outcome: WriteOutcome) -> None:
-        if outcome is WriteOutcome.STORED:
-            self.message.end()
-        elif not is_shutting_down():  # otherwise, the next worker finalizes it
-            self._finalize(Reason.RESULT_LOST)
-
-    def _acknowledge_if_stored(self) -> None:
+    def _ask_for_result(self) -> None:
         """Ask the cluster, because a process cannot report a confirm while a task holds the GIL."""
-        if self.message.acknowledged or is_stored(self._result_slot):
-            return
-        with suppress(ResultsUnavailable):
-            if (own_result(self) or {}).get("status") == states.SUCCESS:
-                self.message.finish()
+        if self.message.run_state.phase is Phase.AWAITING_RESULT:
+            with suppress(ResultsUnavailable):
+                if (own_result(self) or {}).get("status") == states.SUCCESS:
+                    report(self.message, Event.WRITE_STORED)
 
-    def _acknowledge_after_write(self, outcome: WriteOutcome) -> None:
-        if self.message.acknowledged:
-            return
-        if outcome is WriteOutcome.REJECTED:
-            self.acknowledged = False
+    def _on_write(self, outcome: WriteOutcome) -> None:
+        message = self.message
+        if outcome is WriteOutcome.STORED:
+            report(message, Event.WRITE_STORED)
+        elif not self.task.acks_late:
+            if not is_shutting_down():  # otherwise, the next worker finalizes it
+                self._finalize(Reason.RESULT_LOST)
+        elif outcome is WriteOutcome.REJECTED:
             self._finalize(Reason.RESULT_REJECTED)
-        elif outcome is WriteOutcome.STORED or self._read_final_result() is not None:
-            self.message.finish()
-        else:  # a release is not counted, because another task may have crashed the process
+        elif self._read_final_result() is not None:
+            report(message, Event.WRITE_STORED)
+        # A release is not counted, because another task may have crashed the process.
+        elif report(message, Event.RELEASE):
             logger.warning("Task %s[%s] will run again: its result was lost", self.name, self.id)
-            self.message.release()
 
     # --- termination and revocation -------------------------------------------------------
 
     def terminate(self, *args: Any, **kwargs: Any) -> None:
-        self._is_interrupted = True
+        if self.lifecycle is not None:
+            report(self.message, Event.STOP)
         super().terminate(*args, **kwargs)
 
     def cancel(self, *args: Any, **kwargs: Any) -> None:
-        self._is_interrupted = True
+        if self.lifecycle is None:
+            super().cancel(*args, **kwargs)
+            return
+        report(self.message, Event.CANCEL)
         try:
             super().cancel(*args, **kwargs)
         except NotImplementedError:
-            if self.lifecycle is None or not _is_inside_task(self.id):
+            if not _is_inside_task(self.id):
                 raise
             # A cold shutdown interrupted the task in the solo pool. Propagating
             # `NotImplementedError` would mark the task as failed.
             raise WorkerTerminate from None
-        if self.lifecycle is not None:
-            self.lifecycle.crashes.uncount_run(self.message)
 
     def _announce_revoked(
         self, reason: str, terminated: bool, signum: Any, *args: Any, **kwargs: Any
     ) -> None:
-        if self.lifecycle is None:
+        if not self._is_tracked:
             super()._announce_revoked(reason, terminated, signum, *args, **kwargs)
-        elif not self.is_finalized:
+        elif not self.message.run_state.is_taken_over:
             worker_state.task_ready(self)
             self._already_revoked, self.signum = True, signum
             self._finalize(_REVOCATIONS.get(reason, Reason.REVOKED))
@@ -510,17 +534,26 @@ class TrackedRequest(Request):
 
 
 def _is_unstarted(request: TrackedRequest) -> bool:
-    message = request.message
-    is_over = request.acknowledged or request.is_finalized or message.acknowledged
-    return bool(message.is_connected and not (is_over or request.time_start))
+    return bool(request.message.is_connected and request.message.run_state.is_waiting)
 
 
 def release_unstarted(lifecycle: Lifecycle) -> None:
     """Requeue a stopping worker's prefetched resumable tasks, which Celery keeps until it exits."""
     for request in filter(_is_unstarted, lifecycle.unstarted):
-        if lifecycle.runs_in_process or not request._is_dispatched:
-            request._is_skipped = True
-            request._requeue_uncounted(request.message.release)
+        if lifecycle.runs_in_process or request.message.run_state.phase is Phase.RECEIVED:
+            request._give_back(Event.WITHDRAW)
+
+
+def _is_acknowledgment_sent(message: Any) -> bool:
+    """Wait until an early acknowledgment has been sent, so that a crash cannot repeat the task.
+
+    Returns False if the session has ended, in which case the message is requeued.
+    """
+    try:
+        message.client.io_thread().wait_until_sent()
+    except (RaftMQError, BrokerUnavailable):
+        return False
+    return True
 
 
 def _is_inside_task(task_id: str) -> bool:
@@ -552,17 +585,16 @@ def observing_runs(apply_async: Callable[..., Any], consumer: Any) -> Callable[.
     def apply_observed(target: Any, *args: Any, **options: Any) -> Any:
         request = getattr(options.get("callback"), "__self__", None)
         if isinstance(request, TrackedRequest) and request.lifecycle is not None:
-            request._is_dispatched, options["callback"] = True, request.on_pool_result
+            message, options["callback"] = request.message, request.on_pool_result
+            if not report(message, Event.DISPATCH) and message.run_state.is_taken_over:
+                raise TaskRevokedError(request.id)  # Celery then frees the pool's slot
             request._reserve_result_slot()
             if is_resumable(request.task):
-                enable_checkpoints(request.message)
+                enable_checkpoints(message)
                 with suppress(RaftMQError, BrokerUnavailable):
-                    request._checkpoint_ms = read_checkpoint(request.message).at_ms
+                    request._checkpoint_ms = read_checkpoint(message).at_ms
             if lifecycle.runs_in_process:
                 target = partial(_run_in_process, request, target)
-            elif request.message.delivery.message.count > 1:
-                # The pool process may crash the whole worker before `on_accepted` is called.
-                lifecycle.crashes.count_run(request.message)
         return apply_async(target, *args, **options)
 
     return apply_observed
@@ -571,7 +603,7 @@ def observing_runs(apply_async: Callable[..., Any], consumer: Any) -> Callable[.
 def _run_in_process(
     request: TrackedRequest, trace: Callable[..., Any], /, *args: Any, **kwargs: Any
 ) -> Any:
-    if request._is_skipped:
+    if request.message.run_state.is_taken_over:
         return None
     try:
         return trace(*args, **kwargs)

@@ -39,6 +39,7 @@ from broker.wire import running_tasks as wire
 from broker.wire.running_tasks import HungRun, WorkerReply, WorkerRequest
 from broker.wire.task_ends import PROGRESS_KEY, sanitize_name
 from kombu_transport.runtime import shared_memory
+from kombu_transport.runtime.run_states import Event
 from kombu_transport.worker.cancellation import mark_revoked
 from kombu_transport.worker.checkpoints import is_resumable
 from kombu_transport.worker.hang_limits import Usual, checkpoint_due_s, read_usual, time_limit_of
@@ -49,6 +50,7 @@ from kombu_transport.worker.report import (
     active_requests,
     worker_info,
 )
+from kombu_transport.worker.settlement import report
 from kombu_transport.worker.stacks import pause, stack_in_pool_process, stack_in_worker
 
 logger = logging.getLogger(__name__)
@@ -285,7 +287,8 @@ class TaskMonitor:
         for signum in (signal.SIGTERM, getattr(signal, "SIGKILL", signal.SIGTERM)):
             # `Request.terminate` is not thread-safe, so the main thread stores the final state
             # when the pool reports the lost process.
-            request.killed_with = signum
+            request.signum = signum
+            report(request.message, Event.STOP)
             with suppress(ProcessLookupError):
                 self._consumer.pool.terminate_job(request.worker_pid, signum)
             if self._ends(request):
@@ -315,7 +318,7 @@ class TaskMonitor:
         deadline = time.monotonic() + STOP_S
         while request in self._running():
             # The pool can take seconds to notice that a process has exited.
-            if request.killed_with is not None and _has_exited(request.worker_pid):
+            if not self._consumer.raftmq.runs_in_process and _has_exited(request.worker_pid):
                 break
             if time.monotonic() >= deadline:
                 return False

@@ -16,7 +16,7 @@ from broker.queues.machine import QueueMachine
 from broker.queues.queue import Queue
 from broker.tasks.history import ShardHistory
 from broker.tasks.statistics import ShardNumbers
-from kombu_transport.message import Message
+from kombu_transport.channel import Channel
 from kombu_transport.worker import consumer, finalizer
 from kombu_transport.worker.request import TrackedRequest
 from tests.mutants.edit import edit, edit_everywhere
@@ -124,13 +124,13 @@ def lost_task_dies_of_the_delivery_limit(patch: pytest.MonkeyPatch) -> None:
 @mutant(TASK_ENDS)
 def worker_does_not_say_what_it_runs(patch: pytest.MonkeyPatch) -> None:
     """A worker acknowledges a starting task normally, so the broker stops tracking it."""
-    patch.setattr(Message, "begin", lambda self: None)
+    patch.setattr(Channel, "begin", lambda self, tag: None)
 
 
 @mutant(TASK_ENDS)
 def worker_does_not_say_what_has_ended(patch: pytest.MonkeyPatch) -> None:
     """Finished tasks are not reported, so they count as lost when their worker stops."""
-    patch.setattr(Message, "end", lambda self, outcome=0: None)
+    patch.setattr(Channel, "end", lambda self, delivery, outcome=0: None)
 
 
 @mutant(TASK_ENDS)
