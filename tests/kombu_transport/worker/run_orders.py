@@ -73,11 +73,12 @@ def work():
 
 
 TASKS = {
-    "early": app.task(work, name="early"),
-    "late": app.task(work, name="late", acks_late=True),
+    "early": app.task(work, name="early", shared=False),
+    "late": app.task(work, name="late", shared=False, acks_late=True),
     "late, requeued": app.task(
         work,
         name="requeued",
+        shared=False,
         acks_late=True,
         reject_on_worker_lost=True,
         acks_on_failure_or_timeout=False,
