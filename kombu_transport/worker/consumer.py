@@ -23,6 +23,7 @@ from kombu_transport.patching import Patch, install
 from kombu_transport.publishing.argument_policy import task_policy
 from kombu_transport.reconnection import marking_connections
 from kombu_transport.runtime.shutdown import keeping_sent_jobs
+from kombu_transport.worker.crash_limit import Admission, return_suspect
 from kombu_transport.worker.declining import (
     IncompatibleCall,
     decline,
@@ -116,10 +117,12 @@ class TaskConsumer(Consumer):
         message.assign_to(lifecycle)
         if message.ending:
             reason = reason_for(message.ending)
-        elif message.delivery.message.count > 1 and lifecycle.crashes.is_at_limit(message):
-            reason = Reason.CRASH_LIMIT
-        else:
+        elif (admission := lifecycle.crashes.admit(message)) is Admission.RUN:
             return super()._receive_callback(message, *args, **options)
+        elif admission is Admission.WAIT:
+            return return_suspect(message)
+        else:
+            reason = Reason.CRASH_LIMIT
         if self.accept is not None:
             message.accept = self.accept
         try:

@@ -8,6 +8,9 @@ voluntary requeues and healthy tasks that a crashed worker had merely prefetched
 The counter also tracks runs whose outcome was never reported. The next worker that receives the
 task records them in the task history as crashes.
 
+A crash of the whole worker is counted for every task that was running. To spare the healthy ones, a
+task becomes a *suspect* after two crashes, and a worker runs only one suspect at a time.
+
 First deliveries are not counted, to keep them free of overhead, so a crash of the whole worker
 during the first run is missed. Health checks do count it; see `broker.tasks.crash_suspects`.
 """
@@ -17,8 +20,9 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from enum import Enum, auto
 from typing import Final
-from weakref import WeakSet
+from weakref import WeakSet, ref
 
 from broker.errors import PreconditionFailed, RaftMQError
 from broker.task_model.headers import build_run_record
@@ -26,8 +30,10 @@ from broker.wire.task_ends import CRASH_ERROR, EndState
 from kombu_transport.errors import BrokerUnavailable
 from kombu_transport.message import Message
 from kombu_transport.publishing.argument_policy import redact_headers
+from kombu_transport.runtime.run_states import Event
 from kombu_transport.worker.checkpoints import is_resumable, read_checkpoint
 from kombu_transport.worker.run_privacy import arguments_of
+from kombu_transport.worker.settlement import report
 
 logger = logging.getLogger(__name__)
 
@@ -36,11 +42,21 @@ KEEP_S: Final = 7 * 86_400
 """Seconds for which a crash counter is kept after the task's last run."""
 TIMEOUT_S: Final = 5.0
 WARN_EVERY: Final = 10  #: number of deliveries between warnings
+SUSPECT_CRASHES: Final = 2  #: including an uncounted one during the first delivery
+SUSPECT_PAUSE_S: Final = 2.0
 UNREPORTED: Final = 1 << 32
 """Amount added to a crash counter for each run whose outcome has not been reported.
 
 One integer thus holds two counts: crashes in the low 32 bits, and unreported runs above them.
 """
+
+
+class Admission(Enum):
+    """What a worker does with a task that may have crashed workers."""
+
+    RUN = auto()
+    WAIT = auto()  #: it is a suspect, and so is another task of this worker
+    FAIL = auto()  #: it has reached the crash limit
 
 
 class CrashCounter:
@@ -53,30 +69,44 @@ class CrashCounter:
         """Create a counter. A `limit` of 0 disables counting."""
         self._limit = limit
         self._counted: WeakSet[Message] = WeakSet()  #: those with a provisional count
+        self._suspect: ref[Message] | None = None  #: the last one that was admitted
 
-    def is_at_limit(self, message: Message) -> bool:
-        """Return whether a redelivered task has reached the crash limit and must not run."""
-        deliveries, headers = message.delivery.count, message.headers
-        if not message.is_task:
-            return False
-        if deliveries % WARN_EVERY == 0:
+    def admit(self, message: Message) -> Admission:
+        """Decide whether a task runs now."""
+        if message.delivery.message.count == 1 or not message.is_task:
+            return Admission.RUN
+        admission, deliveries = Admission.RUN, message.delivery.count
+        if self._limit and deliveries > min(self._limit, SUSPECT_CRASHES):
+            with _logging_errors(message):
+                admission = self._admit_by_counter(message)
+        if deliveries % WARN_EVERY == 0 and admission is not Admission.WAIT:
             text = "Task %s[%s] has been delivered %d times and may be crashing workers."
-            logger.warning(text, headers["task"], headers["id"], deliveries)
-        if not self._limit or deliveries <= self._limit:
-            return False
-        is_at_limit = False
-        with _logging_errors(message):
-            counter = int(message.client.results.get(_key(message), timeout=TIMEOUT_S) or 0)
-            is_at_limit = (
-                counter % UNREPORTED >= self._limit
-                and deliveries - _last_progress(message) >= self._limit
-                and not _has_delivery_limit(message)
-            )
-            if is_at_limit and counter >= UNREPORTED:
-                _record_lost_run(message)
-        if is_at_limit:
+            logger.warning(text, message.headers["task"], message.headers["id"], deliveries)
+        return admission
+
+    def _admit_by_counter(self, message: Message) -> Admission:
+        counter = int(message.client.results.get(_key(message), timeout=TIMEOUT_S) or 0)
+        if (crashes := counter % UNREPORTED) == 0:
+            return Admission.RUN
+        since_progress = message.delivery.count - _last_progress(message)
+        if min(crashes, since_progress) >= self._limit and not _has_delivery_limit(message):
             self._counted.add(message)  # so that the counter is deleted with the message
-        return is_at_limit
+            if counter >= UNREPORTED:
+                with _logging_errors(message):
+                    _record_lost_run(message)
+            return Admission.FAIL
+        if since_progress <= SUSPECT_CRASHES:
+            return Admission.RUN
+        if self._has_suspect():
+            return Admission.WAIT
+        self._suspect = ref(message)
+        return Admission.RUN
+
+    def _has_suspect(self) -> bool:
+        if self._suspect is None or (message := self._suspect()) is None:
+            return False
+        state = message.run_state
+        return state.is_active or (state.is_waiting and message.is_connected)
 
     def count_run(self, message: Message) -> None:
         """Provisionally count a run as a crash before it starts."""
@@ -114,6 +144,23 @@ class CrashCounter:
             return False
         self._counted.discard(message)
         return True
+
+
+def return_suspect(message: Message) -> None:
+    """Return a suspect to its queue, for another worker or for when this one is free.
+
+    It would come straight back, so it is kept for a moment, like an ETA task: without using up the
+    prefetch limit, which would keep the tasks behind it waiting too.
+    """
+    consumer = message.lifecycle.consumer
+    qos, before = consumer.qos, consumer.qos.value
+    added = qos.increment_eventually() - before  # `worker_eta_task_limit` may prevent it
+
+    def release() -> None:
+        qos.decrement_eventually(added)
+        report(message, Event.WITHDRAW)
+
+    consumer.timer.call_after(SUSPECT_PAUSE_S, release)
 
 
 def _key(message: Message) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import sys
+import time
 
 from celery.exceptions import Reject
 
@@ -25,6 +26,34 @@ def crash_worker(path: str) -> None:
     append(path, "run")
     os.kill(os.getppid(), signal.SIGKILL)
     os.kill(os.getpid(), signal.SIGKILL)
+
+
+@app.task(name="neighbor")
+def neighbor(folder: str, name: str, count: int) -> str:
+    """Run beside the other `count - 1` tasks in the first two workers, and alone afterward.
+
+    The one called "greedy" kills the worker once those that can run beside it have started.
+    """
+    append(path := f"{folder}/{name}", "run")
+    append(f"{folder}/all", name)
+    if (runs := len(_lines(path))) <= 2:
+        while name != "greedy" or len(_lines(f"{folder}/all")) < runs * count:
+            time.sleep(0.05)
+    else:
+        time.sleep(0.5 if name == "greedy" else 1)  # long enough to be killed by a neighbor
+    if name == "greedy":
+        os.killpg(0, signal.SIGKILL)
+    return name
+
+
+@app.task(name="suspect")
+def suspect(folder: str, name: str) -> str:
+    """Crash the pool process twice, and then run until the test creates a file."""
+    crash(f"{folder}/{name}", 2)
+    append(f"{folder}/surviving", name)
+    while not os.path.exists(f"{folder}/go"):
+        time.sleep(0.05)
+    return name
 
 
 @app.task(name="retried if lost", retry_on_worker_lost=True)

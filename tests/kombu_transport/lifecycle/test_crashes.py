@@ -69,6 +69,35 @@ def test_task_that_crashes_its_worker_does_not_fail_prefetched_tasks(
     eventually(lambda: crash_warnings(single, client) == [THREE_WORKERS], WAIT_S, "the warning")
 
 
+@pytest.mark.parametrize("pool", ["prefork", pytest.param("gevent", marks=pytest.mark.long)])
+def test_task_that_crashes_its_worker_does_not_fail_running_tasks(app, url, client, tmp_path, pool):
+    names = ["a", "greedy", "b"]
+    results = [app.send_task("neighbor", (str(tmp_path), name, len(names))) for name in names]
+    with worker_for(url, tmp_path, pool, concurrency=len(names)) as worker:
+        restart_until_ready(worker, results)
+    assert isinstance(results.pop(1).result, WorkerLostError)
+    assert [each.result for each in results] == ["a", "b"]
+    assert [len(lines_of(tmp_path / name)) for name in names] == [3, 3, 3]
+
+
+def test_waiting_suspects_block_no_other_task_and_move_to_other_workers(app, url, tmp_path):
+    def start(name):
+        return worker_for(
+            url, tmp_path, "prefork", 20, concurrency=2, name=name, worker_prefetch_multiplier=1
+        )
+
+    suspects = [app.send_task("suspect", (str(tmp_path), name)) for name in "ab"]
+    with start("w1"):
+        eventually(lambda: lines_of(tmp_path / "surviving"), 120, "the first suspect")
+        healthy = app.send_task("requeue", (str(tmp_path / "healthy"), 0))
+        assert healthy.get(timeout=WAIT_S) == "done"
+        assert len(lines_of(tmp_path / "surviving")) == 1
+        with start("w2"):
+            eventually(lambda: len(lines_of(tmp_path / "surviving")) == 2, 120, "the other one")
+            (tmp_path / "go").touch()
+            assert [each.get(timeout=WAIT_S) for each in suspects] == ["a", "b"]
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("pool", "acks_late"), [("prefork", True), ("threads", True), ("threads", False)]
