@@ -37,6 +37,7 @@ from kombu_transport.results.unconfirmed import UnconfirmedWrites
 from kombu_transport.runtime.retry_policy import SpaceWait
 from kombu_transport.runtime.thread_state import as_current_task
 from kombu_transport.worker.follow_ups import send_follow_up
+from kombu_transport.worker.workflows import MAY_WAIT_FOR_CHORD, ChordClaimed
 
 logger = logging.getLogger(__name__)
 
@@ -272,6 +273,8 @@ class ChordMixin:
         while not progress.claimed and _is_stuck(progress) and time.monotonic() < ends:
             # All parts had already been counted. Either the claim holder is sending the body now,
             # or it crashed and its task was redelivered to this worker.
+            if not MAY_WAIT_FOR_CHORD.get():
+                raise ChordClaimed(f"another process has claimed chord {group_id}")
             time.sleep(CLAIM_RETRY_S)
             progress = self.ensured(report_part)
         if progress.claimed:

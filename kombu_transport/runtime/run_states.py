@@ -1,8 +1,6 @@
 """The states of a delivery in a worker, and the table that decides its fate. Pure.
 
-    RECEIVED -> DISPATCHED -> RUNNING -> REPORTING -> [AWAITING_RESULT] -> FINISHED -> SETTLED
-        |            |           |           |               |
-        '------------+-----------+-----------+---------------'--> FINALIZING -> FINALIZED
+docs/internals/architecture.md has the diagram.
 
 Celery's callbacks and RaftMQ's threads only report events. An event without a row in the table has
 lost a race, such as a revocation after the task has returned, and its reporter must do nothing.

@@ -50,6 +50,12 @@ def requeues_on_timeout(task: Any) -> bool:
     return bool(task.acks_late) and not getattr(task, option)
 
 
+def drops_on_failure(task: Any) -> bool:
+    """Return whether Celery rejects the message of a task that raises, instead of acknowledging."""
+    option = "acks_on_failure" if hasattr(Task, "acks_on_failure") else "acks_on_failure_or_timeout"
+    return bool(task.acks_late) and not getattr(task, option)
+
+
 def has_failed_permanently(task: Any, message: Any, error: BaseException) -> bool:
     """Return whether an error is final, meaning that Celery will not run the task again."""
     if isinstance(error, TimeLimitExceeded):

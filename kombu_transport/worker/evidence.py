@@ -15,6 +15,7 @@ from typing import Any, Final
 from billiard.exceptions import WorkerLostError
 from celery import signature, states
 from celery.backends.rpc import RPCBackend
+from celery.exceptions import Reject
 from kombu.exceptions import KombuError
 
 from broker.client import Client
@@ -26,7 +27,7 @@ from broker.wire.task_ends import EndState
 from kombu_transport.message import Message
 from kombu_transport.reconnection import waiting_until_stopping
 from kombu_transport.worker import outcome_claims
-from kombu_transport.worker.dead_letters import retries_on_worker_lost
+from kombu_transport.worker.dead_letters import drops_on_failure, retries_on_worker_lost
 from kombu_transport.worker.finalization import Action, Finalization, Signal, exception_info
 from kombu_transport.worker.follow_ups import send_follow_up, successor_senders
 from kombu_transport.worker.records import outcome_of_result, record_run
@@ -99,15 +100,37 @@ def check_own_result(job: Finalization) -> Action:
 
 def check_lost_run(job: Finalization) -> Action:
     """Decide how to finalize a task whose last run did not report its outcome."""
-    action = check_own_result(job)
+    action = _check_earlier_outcome(job)
     return claim_failure(job) if action is Action.STORE else action
+
+
+def check_decided_run(job: Finalization) -> Action:
+    """Decide how to finalize a redelivered task whose outcome an earlier delivery has claimed."""
+    if (action := _check_earlier_outcome(job)) is not Action.STORE:
+        return action
+    winner = _decide(job.request, None)
+    # It was deleted in the meantime if the earlier run had asked to be requeued.
+    return Action.REQUEUE if winner is None else _follow_claim(job, winner)
+
+
+def _check_earlier_outcome(job: Finalization) -> Action:
+    """Like `check_own_result`, but a stored failure does not prove that its errbacks have run."""
+    winner = _decide(job.request, None)
+    if winner is None or winner.is_success or winner.is_lost:
+        return check_own_result(job)
+    return Action.STORE
 
 
 def claim_failure(job: Finalization) -> Action:
     """Claim that a run has failed, or else prepare to complete it. See `outcome_claims`."""
+    winner = earlier_claim(job.request)
+    return Action.STORE if winner is None else _follow_claim(job, winner)
+
+
+def _follow_claim(job: Finalization, winner: outcome_claims.Claim) -> Action:
     request = job.request
-    if (winner := claimed_success(request)) is None:
-        return Action.STORE
+    if not winner.is_success:
+        return _prepare_failure(job, winner)
     if winner.value is not None:
         with suppress(KombuError):
             job.result = outcome_claims.claimed_value(request.app, winner.value)
@@ -122,15 +145,50 @@ def claim_failure(job: Finalization) -> Action:
     return Action.STORE
 
 
-def claimed_success(request: Any) -> outcome_claims.Claim | None:
-    """Claim a run's failure, and return the claim of success if one came first."""
+def _prepare_failure(job: Finalization, claim: outcome_claims.Claim) -> Action:
+    """Arrange to store a run's claimed error and to call its errbacks, which it may have done."""
+    request = job.request
+    task, context = request.task, request._context
+    job.result = WorkerLostError("The task failed, but its error was lost with its process.")
+    if claim.value is not None:
+        with suppress(
+            Exception
+        ):  # from the exception's class, or a serializer that is not accepted
+            error = outcome_claims.claimed_value(request.app, claim.value)
+            job.result = task.backend.exception_to_python(error)
+    if (meta := own_result(request)) is not None and meta["status"] == states.FAILURE:
+        job.result, job.traceback = meta["result"], meta.get("traceback")
+        if not counts_parts_once(task.backend):
+            context.update(chord=None, chain=None)
+    job.claimed = outcome_of_result(task, {"status": states.FAILURE, "result": job.result})
+    if isinstance(job.result, Reject) or drops_on_failure(task):
+        job.discard = request._drop
+    request.release_claim()
+    outcome_claims.deduplicate_errbacks(context, outcome_claims.KEEP_S)
+    return Action.FAIL
+
+
+def earlier_claim(request: Any, error: BaseException | None = None) -> outcome_claims.Claim | None:
+    """Claim that a run was lost or, with `error`, has failed. Return an outcome that came first."""
     if not outcome_claims.is_contestable(request.task, context := request._context):
         return None
-    failure = outcome_claims.failure_claim(context)
+    if error is None:
+        claim = outcome_claims.lost_claim(context)
+    else:
+        claim = outcome_claims.failure_claim(request.task, context, error)
+    winner = _decide(request, claim)
+    if winner == claim and error is not None:
+        request.release_claim()
+        outcome_claims.deduplicate_errbacks(context, outcome_claims.STEP_WINDOW_S)
+    return None if winner is None or winner == claim or winner.is_lost else winner
+
+
+def _decide(request: Any, claim: outcome_claims.Claim | None) -> outcome_claims.Claim | None:
+    if not outcome_claims.is_contestable(request.task, context := request._context):
+        return None
     client = request.message.client
     with waiting_until_stopping(client.timeout):
-        winner = outcome_claims.decide(client, context, failure)
-    return winner if winner is not None and winner.is_success else None
+        return outcome_claims.decide(client, context, claim)
 
 
 def prepare_successors(job: Finalization) -> Action:
@@ -155,6 +213,14 @@ def check_unstored_failure(job: Finalization) -> Action:
         record_run(job.request, EndState.RETRY, error=job.result)
         return Action.SETTLE
     return check_sent_chain(job)
+
+
+def check_claimed_chord(job: Finalization) -> Action:
+    """Decide how to finalize a task whose process was killed while it was finishing its chord."""
+    if (own_result(job.request) or {}).get("status") != states.SUCCESS:
+        return check_unstored_failure(job)
+    record_run(job.request, EndState.SUCCESS)
+    return check_own_result(job)
 
 
 def check_sent_chain(job: Finalization) -> Action:
@@ -192,7 +258,7 @@ def check_worker_lost(job: Finalization) -> Action:
         if run_id == message.run_id:
             record_run(request, outcome, error="" if outcome is EndState.SUCCESS else _SEE_RESULT)
             return Action.SETTLE
-    if (action := check_own_result(job)) is not Action.STORE:
+    if (action := _check_earlier_outcome(job)) is not Action.STORE:
         return action
     sessions = message.client.inspect("sessions")
     if any(reports_run(each["info"], message) for each in sessions if each["connected"]):

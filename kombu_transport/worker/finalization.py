@@ -20,6 +20,7 @@ class Action(Enum):
 
     STORE = auto()  #: store the final state, run callbacks and acknowledge the message
     COMPLETE = auto()  #: finish the work of a run that has claimed its success
+    FAIL = auto()  #: finish the work of a run that has claimed its failure
     SETTLE = auto()  #: only acknowledge the message, because the task already has a state
     REQUEUE = auto()  #: requeue the message, which the broker redelivers after a delay
     PASS_ON = auto()  #: release the message after a delay, so that another worker gets it
@@ -48,7 +49,7 @@ class Finalization:
     traceback: str | None = None
     #: functions that send the callbacks and chain steps that are still unsent
     unsent: list[Callable[[], object]] | None = None
-    claimed: EndState = EndState.SUCCESS  #: for `Action.COMPLETE`: see `Claim.outcome`
+    claimed: EndState = EndState.SUCCESS  #: the outcome for `Action.COMPLETE` and `Action.FAIL`
 
 
 def exception_info(error: BaseException) -> Any:

@@ -44,7 +44,11 @@ from kombu_transport.worker.finalization import (
 from kombu_transport.worker.late_runs import is_interruption
 from kombu_transport.worker.records import record_run
 from kombu_transport.worker.settlement import report
-from kombu_transport.worker.workflows import has_many_followers
+from kombu_transport.worker.workflows import (
+    ChordClaimed,
+    has_many_followers,
+    without_waiting_for_chords,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -127,10 +131,19 @@ class Reason(Enum):
         signal=Signal.NONE,
         check=evidence.prepare_successors,
     )
+    DECIDED = _lost("an earlier run has ended", check=evidence.check_decided_run)
+    FAILED = _failed(
+        "failed",
+        outcome=EndState.FAILURE,
+        signal=Signal.FAILURE,
+        dead_letter=DeadLetter.WITH_KEEP_FAILED,
+    )
+    FAILED_AS_EXPECTED = _failed("failed", outcome=EndState.EXPECTED, signal=Signal.FAILURE)
     INCOMPLETE = _lost("its successors cannot be sent", calls_errbacks=False)
     # Celery already tried to store a state, in the main process or in its tracer.
     FAILURE_UNSTORED = _unstored("not stored", check=evidence.check_unstored_failure)
     TRACER_ERROR = _unstored("not stored", check=evidence.check_tracer_error)
+    CHORD_CLAIMED = _unstored("not counted", check=evidence.check_claimed_chord)
     RESULT_REJECTED = _failed(
         "The task has run, but the cluster rejected its result: see the worker's log.",
         error=BackendStoreError,
@@ -243,12 +256,16 @@ class Finalizer:
 
     def _attempt(self, job: Finalization, reason: Reason, failures: int, deadline: float) -> None:
         request, message, rule = job.request, job.request.message, reason.value
-        with task_context(request):
+        with task_context(request), without_waiting_for_chords():
             try:
                 action = Action.STORE if rule.check is None else rule.check(job)
                 if action is Action.COMPLETE:
                     reason, rule = Reason.COMPLETED, Reason.COMPLETED.value
                     action = evidence.prepare_successors(job)
+                elif action is Action.FAIL:
+                    is_expected = job.claimed is EndState.EXPECTED
+                    reason = Reason.FAILED_AS_EXPECTED if is_expected else Reason.FAILED
+                    action, rule = Action.STORE, reason.value
                 if action is Action.STORE:
                     _store(job, rule)
             # Any result backend may raise. Unhandled, the error would crash every worker that
@@ -262,7 +279,8 @@ class Finalizer:
                     return
                 has_time = message.ending < REMOVED or time.monotonic() < deadline
                 if has_time and not _is_hopeless(error):
-                    logger.exception("Cannot finalize task %s[%s] yet", request.name, request.id)
+                    log = logger.info if isinstance(error, ChordClaimed) else logger.exception
+                    log("Cannot finalize task %s[%s] yet: %s", request.name, request.id, error)
                     delay = RETRY_DELAYS_S[min(failures, len(RETRY_DELAYS_S) - 1)]
                     self._defer(delay, job, reason, failures + 1, deadline)
                     return

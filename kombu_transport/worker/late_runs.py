@@ -1,4 +1,4 @@
-"""Stops a run from continuing its workflow after it was finalized as lost. See `outcome_claims`.
+"""Stops a run from contradicting an outcome that was claimed first. See `outcome_claims`.
 
 Celery has no hook between a task's return and the sending of its successors, so the function that
 its tracer calls is replaced. The task itself is unchanged, and so are direct and eager calls.
@@ -21,7 +21,7 @@ from broker.errors import RaftMQError
 from broker.task_model.headers import build_run_record
 from broker.wire.task_ends import WORKER_LOST_TEXT, EndState
 from kombu_transport.errors import MaybeQueued, NotQueued
-from kombu_transport.message import QUEUE_PROPERTY, RUN_PROPERTY
+from kombu_transport.message import FENCING_TOKEN, QUEUE_PROPERTY, RUN_PROPERTY
 from kombu_transport.publishing.celery_wrappers import RETRY_HOOK
 from kombu_transport.runtime.thread_state import as_current_task
 from kombu_transport.worker import outcome_claims as claims
@@ -32,9 +32,6 @@ from kombu_transport.worker.trial_runs import ON_TRIAL, run_trial
 from kombu_transport.worker.workflows import failing_rest_of_chain, needs_value
 
 logger = logging.getLogger(__name__)
-
-STEP_WINDOW_S: Final = 600
-"""Time for which a queue recognizes a successor, in case the finalizer sends it again."""
 
 FINISHED_LATE: Final = (
     "The task finished late, after its errbacks had run, so its workflow was not continued. "
@@ -77,17 +74,23 @@ def _guarded(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
     def run_task(*args: Any, **kwargs: Any) -> Any:
         if (context := requests.top) is None:
             return _run_unguarded(task, run, args, kwargs)
+        if (context.delivery_info or {}).get("redelivered"):
+            _abort_if_decided(task)
         try:
             if ON_TRIAL in (context.properties or ()):
                 value = run_trial(task, run, args, kwargs)
             else:
                 value = run(*args, **kwargs)
-        except (Ignore, Reject, Retry):
+        except (Ignore, Retry):
+            raise
+        except Reject as error:
+            if not (error.requeue and task.acks_late):
+                _claim_failure(task, error)
             raise
         except Exception as error:
             if isinstance(error, OSError):  # its own error after a retry, and not an interruption
                 vars(requests.top).pop(_HAS_CLAIMED, None)
-            _abort_if_lost(task)  # the errbacks have already run
+            _claim_failure(task, error)
             raise
         if claims.is_contestable(task, requests.top):
             _claim_success(task, value)
@@ -124,8 +127,10 @@ def _claim(task: Any, outcome: EndState, value: Any) -> bool:
     is_first = not hasattr(context, _HAS_CLAIMED)  # a task can continue after `retry(throw=False)`
     setattr(context, _HAS_CLAIMED, True)
     winner = with_broker(task.app, lambda client: claims.decide(client, context, claim))
+    if winner is not None and not winner.is_success and _is_earlier(winner, context):
+        raise claims.AlreadyDecided
     if is_first:
-        claims.deduplicate_successors(context, STEP_WINDOW_S)
+        claims.deduplicate_successors(context, claims.STEP_WINDOW_S)
     return winner is None or winner.is_success
 
 
@@ -204,11 +209,44 @@ def _claim_success(task: Any, value: Any) -> None:
     _abort(task)
 
 
+def _claim_failure(task: Any, error: Exception) -> None:
+    """Claim that the current run has failed, or raise `Ignore` if another outcome came first."""
+    if not claims.is_contestable(task, context := task.request):
+        return
+    claim = claims.failure_claim(task, context, error)
+    winner = with_broker(task.app, lambda client: claims.decide(client, context, claim))
+    if winner is None:
+        return
+    if _is_earlier(winner, context):
+        raise claims.AlreadyDecided
+    if winner.is_lost or winner.token != claim.token:
+        _abort(task)
+    if not winner.is_success:  # otherwise, this run has failed after sending a retry
+        claims.deduplicate_errbacks(context, claims.STEP_WINDOW_S)
+
+
+def _abort_if_decided(task: Any) -> None:
+    """Keep a redelivered task from running if its outcome is known."""
+    if claims.is_contestable(task, context := task.request):
+        winner = with_broker(task.app, lambda client: claims.decide(client, context, None))
+        if winner is None or (winner.is_success and winner.value is None):
+            return  # only another run can provide a value that the claim could not hold
+        if _is_earlier(winner, context):
+            raise claims.AlreadyDecided
+
+
+def _is_earlier(claim: claims.Claim, context: Any) -> bool:
+    """Return whether an earlier delivery made a claim, and left it to this one to complete."""
+    return bool(claim.token < context.get(FENCING_TOKEN))
+
+
 def _abort_if_lost(task: Any) -> None:
-    """Raise `Ignore` if the current run has been finalized as lost."""
+    """Raise `Ignore` if the current run has been finalized as lost, or another has failed."""
     if claims.is_contestable(task, context := task.request):
         winner = with_broker(task.app, lambda client: claims.decide(client, context, None))
         if winner is not None and not winner.is_success:
+            if _is_earlier(winner, context):
+                raise claims.AlreadyDecided
             _abort(task)
 
 

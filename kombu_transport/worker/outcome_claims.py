@@ -1,9 +1,12 @@
-"""Decides whether a run succeeded or was lost, with one compare-and-set in the cluster.
+"""Decides whether a run succeeded, failed or was lost, with one compare-and-set in the cluster.
 
 A worker that is cut off for longer than its grace period can finish a task that another worker is
 finalizing as lost. Each claims the run's outcome before it sends any successor or errback, and the
 first claim wins. A claim of success contains the return value, so that the finalizer can send the
 successors if the worker cannot. A retry or a replacement is claimed in the same way.
+
+So is a failure, with its exception. If the process dies after a claim, a late-acknowledged task is
+redelivered, and its second run could end differently. The worker completes the first one instead.
 
 Claims are final values in the broker's result store, whichever result backend the application uses.
 """
@@ -18,6 +21,7 @@ from typing import Any, Final
 from uuid import NAMESPACE_OID, uuid5
 
 import msgspec
+from celery.exceptions import Ignore
 from kombu import serialization
 from kombu.exceptions import EncodeError
 from kombu.utils.encoding import str_to_bytes
@@ -34,8 +38,11 @@ logger = logging.getLogger(__name__)
 
 KEY_PREFIX: Final = "raftmq-outcome-"
 
+STEP_WINDOW_S: Final = 600
+"""Time for which a queue recognizes a successor, in case the finalizer sends it again."""
+
 KEEP_S: Final = 7 * 86_400
-"""Time for which a claim is kept. A success is deleted as soon as its message is settled."""
+"""Time for which a claim is kept. Only that of a lost run outlasts its message's settlement."""
 
 
 class Claim(msgspec.Struct, frozen=True, array_like=True):
@@ -44,9 +51,19 @@ class Claim(msgspec.Struct, frozen=True, array_like=True):
     is_success: bool
     token: int  #: the fencing token of the claimant's delivery
     value: tuple[bytes, str, str] | None = None  #: (data, content type, encoding), if it was kept
-    #: `RETRY` or `IGNORED` if `value` is the signature of a retry or replacement
+    #: `RETRY` or `IGNORED` if `value` is the signature of a retry or replacement, and `FAILURE` if
+    #: it is an exception
     outcome: EndState = EndState.SUCCESS
     cleared: tuple[str, ...] = ()  #: the successors that are absent, or that the task has removed
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the run was given up without an outcome, so that a later delivery may run."""
+        return not self.is_success and self.outcome is not EndState.FAILURE
+
+
+class AlreadyDecided(Ignore):
+    """Reports to the worker's main process that an earlier delivery has claimed the outcome."""
 
 
 def is_contestable(task: Any, context: Any) -> bool:
@@ -66,8 +83,15 @@ def claim_key(context: Any) -> str:
     return KEY_PREFIX + blake2b(ascii(run).encode(), digest_size=16).hexdigest()
 
 
-def failure_claim(context: Any) -> Claim:
+def lost_claim(context: Any) -> Claim:
     return Claim(False, context.get(FENCING_TOKEN))
+
+
+def failure_claim(task: Any, context: Any, error: BaseException) -> Claim:
+    value = None
+    with suppress(Exception):  # the application's exception must not keep it from failing
+        value = _encode(task.backend.prepare_exception(error), task.app.conf.result_serializer)
+    return Claim(False, context.get(FENCING_TOKEN), value, EndState.FAILURE)
 
 
 def success_claim(task: Any, context: Any, value: Any, outcome: EndState) -> Claim:
@@ -75,9 +99,13 @@ def success_claim(task: Any, context: Any, value: Any, outcome: EndState) -> Cla
     cleared = tuple(name for name in ("chain", "callbacks") if not context.get(name))
     for serializer in (task.serializer, task.app.conf.result_serializer):
         with suppress(EncodeError):
-            kind, encoding, data = serialization.dumps(value, serializer)
-            return Claim(True, token, (str_to_bytes(data), kind, encoding), outcome, cleared)
+            return Claim(True, token, _encode(value, serializer), outcome, cleared)
     return Claim(True, token, None, outcome)
+
+
+def _encode(value: Any, serializer: str) -> tuple[bytes, str, str]:
+    kind, encoding, data = serialization.dumps(value, serializer)
+    return str_to_bytes(data), kind, encoding
 
 
 def claimed_value(app: Any, value: tuple[bytes, str, str]) -> Any:
@@ -95,9 +123,9 @@ def decide(client: Client, context: Any, claim: Claim | None) -> Claim | None:
         if (stored := client.results.get(key)) is None:
             return claim
         winner = msgspec.msgpack.decode(stored, type=Claim)
-        if winner.is_success or winner.token >= context.get(FENCING_TOKEN):
+        if not winner.is_lost or winner.token >= context.get(FENCING_TOKEN):
             return winner
-        # An earlier delivery failed, and the same message has been requeued or redriven since.
+        # An earlier delivery was lost, and the same message has been requeued or redriven since.
         key = f"{first}-{winner.token}"
 
 
@@ -118,11 +146,31 @@ def deduplicate_successors(context: Any, window_s: int) -> None:
     The ID depends on the task ID. A linked workflow that has none yet is thus sent again whole,
     because a chord cannot be completed under another group ID.
     """
-    key, counts = claim_key(context), Counter[str]()
+    key = claim_key(context)
     for number, callback in enumerate(context.callbacks or ()):
         if not callback.get("subtask_type"):
             task_id = str(uuid5(NAMESPACE_OID, f"{key}/{number}"))
             callback["options"] = {"task_id": task_id, **(callback.get("options") or {})}
+    _name_steps(context, key, window_s)
+
+
+def deduplicate_errbacks(context: Any, window_s: int) -> None:
+    """Do the same for the errbacks that a failed run sends as tasks."""
+    key = claim_key(context)
+
+    def with_id(number: int, errback: Any) -> Any:
+        if not isinstance(errback, dict) or errback.get("subtask_type"):
+            return errback
+        task_id = str(uuid5(NAMESPACE_OID, f"{key}/errback/{number}"))
+        return {**errback, "options": {"task_id": task_id, **(errback.get("options") or {})}}
+
+    if isinstance(context.errbacks, list | tuple):  # with pickle, later steps share these objects
+        context.errbacks = [with_id(*each) for each in enumerate(context.errbacks)]
+    _name_steps(context, key, window_s)
+
+
+def _name_steps(context: Any, key: str, window_s: int) -> None:
+    counts = Counter[str]()
 
     def name_step(task: str) -> tuple[int, int]:
         counts[task] += 1

@@ -50,8 +50,8 @@ from kombu_transport.worker.dead_letters import (
 from kombu_transport.worker.declining import check_arguments
 from kombu_transport.worker.evidence import (
     can_read_result,
-    claimed_success,
     count_in_chord,
+    earlier_claim,
     is_result_of,
     own_result,
 )
@@ -59,7 +59,7 @@ from kombu_transport.worker.finalization import exception_info, task_context
 from kombu_transport.worker.finalizer import Reason
 from kombu_transport.worker.hold import Hold
 from kombu_transport.worker.lifecycle import Lifecycle
-from kombu_transport.worker.outcome_claims import claim_key, is_contestable
+from kombu_transport.worker.outcome_claims import AlreadyDecided, claim_key, is_contestable
 from kombu_transport.worker.pending_results import (
     SLOT_PROPERTY,
     WriteOutcome,
@@ -77,6 +77,7 @@ from kombu_transport.worker.records import (
 from kombu_transport.worker.revocations import adopt_revocation, is_revoked
 from kombu_transport.worker.settlement import report
 from kombu_transport.worker.trial_runs import FailedTrial, record_failed_trial
+from kombu_transport.worker.workflows import ChordClaimed, without_waiting_for_chords
 
 logger = logging.getLogger(__name__)
 
@@ -207,18 +208,19 @@ class TrackedRequest(Request):
             self._finish(EndState.SUCCESS)
 
     def release_claim(self) -> None:
-        """Have the claim of this run's success deleted once no finalizer can need it."""
+        """Have the claim of this run's outcome deleted once no finalizer can need it."""
         links = self._payload[2]
         has_links = isinstance(links, dict) and any(links.values())  # cheaper than `_context`
         if has_links and is_contestable(self.task, self._context):
             self.message._delete_when_settled(claim_key(self._context))
 
     def _hand_over_if_claimed(self, error: BaseException) -> bool:
-        """Pass a killed run to the finalizer if it may have sent successors. Return whether so."""
-        if self._is_requeued_after(error):
+        """Pass a killed run to the finalizer if it has claimed an outcome. Return whether so."""
+        if self._is_requeued_after(error):  # its redelivery checks the claim
             return False
+        is_final = has_failed_permanently(self.task, self.message, error)
         try:
-            if claimed_success(self) is None:
+            if earlier_claim(self, error if is_final else None) is None:
                 return False
         except (RaftMQError, BrokerUnavailable) as problem:
             logger.warning("Cannot check the outcome of task %s yet: %s", self.id, problem)
@@ -291,6 +293,9 @@ class TrackedRequest(Request):
             return self._interrupt(*error.args)
         if isinstance(error, Hold):
             return self._hold(error.seconds)
+        if isinstance(error, AlreadyDecided):
+            worker_state.task_ready(self)
+            return self._finalize(Reason.DECIDED)
         if return_ok:
             self.release_claim()
         if isinstance(error, Reject) and not (error.requeue and self.task.acks_late):
@@ -345,10 +350,12 @@ class TrackedRequest(Request):
     def _fail_in_main_process(self, error: BaseException, handle: Callable[[], object]) -> None:
         """Have Celery store a failure, falling back to the finalizer if the backend raises."""
         try:
-            with task_context(self):
+            with task_context(self), without_waiting_for_chords():
                 handle()
         except MemoryError:
             raise
+        except ChordClaimed:
+            self._finalize(Reason.CHORD_CLAIMED, error)
         except Exception:
             logger.exception("Cannot handle the failure of task %s[%s]", self.name, self.id)
             self._finalize(Reason.FAILURE_UNSTORED, error)
@@ -520,6 +527,8 @@ class TrackedRequest(Request):
         record_run(self, EndState.SUCCESS)
         try:
             count_in_chord(self, meta)
+        except ChordClaimed:
+            raise
         except Exception:  # from the result backend; the task must not fail
             logger.exception(
                 "Cannot record the completion of task %s[%s] in its chord", self.name, self.id

@@ -13,7 +13,9 @@ from __future__ import annotations
 
 import itertools
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import wraps
 from typing import Any, Final
 
@@ -39,6 +41,26 @@ FEW_FOLLOWERS: Final = 50
 
 Each one costs a round trip to the result backend.
 """
+
+
+MAY_WAIT_FOR_CHORD: Final = ContextVar("raftmq_may_wait_for_chord", default=True)
+"""False in a worker's own threads. The chord may be claimed by a pool process that the main loop
+has yet to kill, or whose session has yet to expire.
+"""
+
+
+class ChordClaimed(ConnectionError):
+    """Another process is finishing a chord, or has died while doing so. Try again later."""
+
+
+@contextmanager
+def without_waiting_for_chords() -> Iterator[None]:
+    """Have RaftMQ's result backend raise `ChordClaimed` instead of waiting for the claim."""
+    token = MAY_WAIT_FOR_CHORD.set(False)
+    try:
+        yield
+    finally:
+        MAY_WAIT_FOR_CHORD.reset(token)
 
 
 def has_many_followers(request: Any) -> bool:

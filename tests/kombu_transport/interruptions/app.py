@@ -8,11 +8,13 @@ from functools import partial
 from pathlib import Path
 
 from celery import Celery, signals
+from celery.exceptions import Reject
 
 from kombu_transport import singleton, unique
 from tests.support.celery_app import CONFIGURATION, URL, append
 
 FOLDER = "RAFTMQ_TEST_FOLDER"
+LARGE_BYTES = 100_000
 
 app = Celery("interruptions", broker=os.environ.get(URL), set_as_current=FOLDER in os.environ)
 app.conf.update(json.loads(os.environ.get(CONFIGURATION, "{}")))
@@ -68,6 +70,47 @@ def then(self, name, gate, action):
     return name
 
 
+@app.task(name="charge", shared=False, acks_late=True, reject_on_worker_lost=True)
+def charge(name, *outcomes):
+    """End each run in the next of the given ways."""
+    run(name)
+    lines = (Path(os.environ[FOLDER]) / "runs").read_text().split()
+    match outcomes[lines.count(name) - 1]:
+        case "raise":
+            raise ValueError(name)
+        case "reject":
+            raise Reject(name, requeue=False)
+        case "requeue":
+            raise Reject(name, requeue=True)
+        case "hang":
+            run("hanging", "never")
+        case "large":
+            return "x" * LARGE_BYTES
+    return name
+
+
+app.task(name="charge or drop", shared=False, acks_late=True, acks_on_failure_or_timeout=False)(
+    charge.run
+)
+
+
+@app.task(name="undo", shared=False)
+def undo(name):
+    """An errback that is sent as a task, because it has only one parameter."""
+    return run(f"undo-{name}")
+
+
+@app.task(name="size", shared=False)
+def size(value):
+    return run(f"size-{len(value)}")
+
+
+def hang_once(sender, **_):
+    if (order := Path(os.environ[FOLDER]) / f"hang-before-{sender}").exists():
+        order.unlink()
+        run("hanging", "never")
+
+
 def crash_at(moment):
     """Return a handler that kills the worker or its pool process, once, if the test asks for it."""
 
@@ -82,5 +125,6 @@ def crash_at(moment):
 
 
 if FOLDER in os.environ:
+    signals.before_task_publish.connect(hang_once, weak=False)
     signals.before_task_publish.connect(crash_at("before"), weak=False)
     signals.after_task_publish.connect(crash_at("after"), weak=False)

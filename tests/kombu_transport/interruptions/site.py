@@ -23,8 +23,9 @@ class Site(ExitStack):
         super().__init__()
         self.folder, self.results = folder, ""
 
-    def start(self, nodes=1, *, tls=False, shards=4):
-        settings, self._form = {"RAFTMQ_ADVERTISE_HOST": PROXY_HOST}, "raftmq://{}//"
+    def start(self, nodes=1, *, tls=False, shards=4, settings=None):
+        settings = {"RAFTMQ_ADVERTISE_HOST": PROXY_HOST, **(settings or {})}
+        self._form = "raftmq://{}//"
         if tls:
             trust = Authority(self.folder / "ca").issue("nodes", "127.0.0.1", PROXY_HOST)
             settings |= secured_by(trust)
@@ -52,7 +53,7 @@ class Site(ExitStack):
             self.callback(setattr, app.backend.result_consumer, "_pubsub", None)
         return app
 
-    def worker(self, name="w1", *, proxied=False, options=None, **how):
+    def worker(self, name="w1", *, proxied=False, options=None, settings=None, **how):
         url, logs = self.url(proxied=proxied), self.folder / ("proxied" if proxied else "direct")
         logs.mkdir(exist_ok=True)
         worker = Worker(
@@ -64,6 +65,7 @@ class Site(ExitStack):
                 "result_backend": self.results or url,
                 "broker_transport_options": options or {},
                 "result_backend_transport_options": options or {},
+                **(settings or {}),
             },
             environment={FOLDER: str(self.folder)},
             **how,
