@@ -5,6 +5,7 @@ from __future__ import annotations
 from tests.mutants import (
     caches,
     changes,
+    deliveries,
     elections,
     graces,
     keys,
@@ -46,6 +47,7 @@ PARTS = (
     storage,
     machines,
     task_ends,
+    deliveries,
     keys,
     unique,
     set_aside,

@@ -109,6 +109,16 @@ UNENDED = Judge(
 )
 """Three-engine tests of the finalization of purged, merged and other removed tasks."""
 
+RUN_ORDERS = Judge(
+    "run orders",
+    lambda _: _run_tests(
+        "tests/kombu_transport/worker/test_run_orders.py",
+        "tests/kombu_transport/worker/test_run_states.py",
+    ),
+    seeds=1,
+)
+"""Every order of the events of one delivery in a worker."""
+
 COUNTS = Judge("counts", lambda seed: _run_tests("tests/broker/tasks/test_machine.py"), seeds=1)
 """Tests of one shard's task history and statistics, including checkpoints."""
 
