@@ -24,12 +24,7 @@ from celery import Celery, Task, states
 from celery._state import get_current_worker_task
 from celery.app.routes import MapRoute
 from celery.exceptions import BackendStoreError
-from celery.signals import (
-    before_task_publish,
-    task_success,
-    worker_process_shutdown,
-    worker_shutdown,
-)
+from celery.signals import before_task_publish, worker_process_shutdown, worker_shutdown
 
 from broker.client.results import Asked
 from broker.client.session.calls import Call
@@ -40,6 +35,7 @@ from broker.system.background import reporting_failure
 from broker.system.native_threads import after_fork
 from broker.system.native_threads import lock as native_lock
 from kombu_transport.errors import ResultsUnavailable
+from kombu_transport.results.receivers import has_result_receivers
 from kombu_transport.results.states import to_store_error
 from kombu_transport.runtime.link import SharedClient
 from kombu_transport.runtime.tenants import scope_function
@@ -90,7 +86,7 @@ def may_skip_confirm(request: Any, state: str) -> bool:
         return False
     if (request.chord or request.errbacks) and _has_sending_hooks(task.app):
         return bool(state == states.STARTED)
-    return state == states.STARTED or not (task_success.receivers or _has_handler(type(task)))
+    return state == states.STARTED or not (has_result_receivers(task) or _has_handler(type(task)))
 
 
 _ASYNC_STATES = frozenset({states.STARTED, states.SUCCESS})

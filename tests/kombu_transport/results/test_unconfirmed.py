@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 from celery import Celery, Task, states
 from celery.app.trace import build_tracer
-from celery.signals import task_success, worker_process_shutdown
+from celery.fixups.django import DjangoWorkerFixup
+from celery.signals import task_postrun, task_success, worker_process_shutdown
 
 from broker.errors import SessionExpired
 from kombu_transport.results import unconfirmed as results_unconfirmed
@@ -122,6 +123,41 @@ def test_task_success_receivers_run_after_result_is_confirmed(app: Celery, node:
         assert blocks(app, "double", node)
     finally:
         task_success.disconnect(receive)
+
+
+@pytest.mark.parametrize("retry", [False, True])
+def test_task_postrun_receiver_of_application_sees_result(
+    app: Celery, node: Loopback, retry: bool
+) -> None:
+    def receive(**_: Any) -> None:
+        """Stand in for a receiver that notifies a reader of the result."""
+
+    task = app.tasks["double"]
+    task_postrun.connect(receive, sender=task, retry=retry, weak=False, dispatch_uid="notify")
+    try:
+        assert blocks(app, "double", node)
+    finally:
+        task_postrun.disconnect(sender=task, dispatch_uid="notify")
+
+
+def test_receivers_of_celery_and_other_tasks_do_not_delay_task(app: Celery, node: Loopback) -> None:
+    def clean_up(**_: Any) -> None:
+        """Stand in for the receiver that closes Django's connections."""
+
+    def receive(**_: Any) -> None:
+        """Stand in for a receiver that notifies a reader of the result."""
+
+    clean_up.__module__ = DjangoWorkerFixup.__module__
+    task_postrun.connect(clean_up)
+    task_postrun.connect(receive, sender=app.tasks["late"])
+    try:
+        assert not blocks(app, "double", node, wait_s=30)
+        task_postrun.connect(receive)
+        assert blocks(app, "double", node)
+    finally:
+        task_postrun.disconnect(clean_up)
+        task_postrun.disconnect(receive)
+        task_postrun.disconnect(receive, sender=app.tasks["late"])
 
 
 def test_confirm_results_option_makes_task_wait(node: Loopback) -> None:
