@@ -30,6 +30,7 @@ from kombu_transport.publishing.retries import (
 from kombu_transport.publishing.sending import Sending
 from kombu_transport.publishing.stream import BLOCK, BlockPipeline, PublishPipeline
 from kombu_transport.publishing.task_call import SentMessage, TaskCall
+from kombu_transport.runtime.client import borrow_producer
 
 WINDOW = 256
 """Maximum number of unconfirmed tasks while a group is being published."""
@@ -136,7 +137,7 @@ def finish_block(block: BlockPipeline, app: Any = None) -> None:
     lost = finish_pipeline(block, app, {})
     if not lost:
         return
-    with app.producer_or_acquire() as producer:
+    with borrow_producer(app) as producer:
         producer.connection.declared_entities.clear()  # a queue may have been deleted
         try:
             for call, sent in lost:

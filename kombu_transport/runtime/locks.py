@@ -10,12 +10,9 @@ from __future__ import annotations
 from typing import Any
 from weakref import WeakKeyDictionary
 
-import msgspec
-
 from broker.client import Client
-from kombu_transport.config.options import parse_struct
-from kombu_transport.runtime.client import address_of_app
-from kombu_transport.runtime.link import LinkOptions, SharedClient, get_shared_client
+from kombu_transport.runtime.client import link_of_app
+from kombu_transport.runtime.link import SharedClient
 
 _links: WeakKeyDictionary[Any, dict[str, SharedClient]] = WeakKeyDictionary()
 
@@ -30,9 +27,7 @@ def get_app_link(app: Any, name: str) -> SharedClient:
     links = _links.setdefault(app, {})
     link = links.get(name)
     if link is None:
-        options = parse_struct(app.conf.broker_transport_options, LinkOptions)
-        options = msgspec.structs.replace(options, connection_name=name)
-        link = links[name] = get_shared_client(address_of_app(app), options, is_direct=False)
+        link = links[name] = link_of_app(app, name)
     return link
 
 

@@ -22,6 +22,7 @@ from kombu_transport.channel import Channel
 from kombu_transport.envelope import DEDUPLICATION_ID, DEDUPLICATION_WINDOW
 from kombu_transport.message import FENCING_TOKEN, Message
 from kombu_transport.publishing.sending import Sending
+from kombu_transport.runtime.client import borrow_producer
 from kombu_transport.worker.follow_ups import send_follow_up
 
 logger = logging.getLogger(__name__)
@@ -81,7 +82,7 @@ def keep(app: Any, message: Any) -> None:
 
 def publish_dead_letter(app: Any, message: Any, reason: Reason = Reason.REJECTED) -> None:
     properties = message.properties
-    with app.producer_pool.acquire(block=True) as producer, Sending(app, {}):
+    with borrow_producer(app) as producer, Sending(app, {}):
         send_follow_up(
             app,
             producer.publish,
