@@ -20,6 +20,7 @@ from msgspec.structs import asdict
 from broker.client import Cache, Client
 from broker.client.cache.cache import checked_options
 from broker.client.session.checks import KEY_BYTES_MAX
+from kombu_transport.app.waiting_cache import WaitingCache
 from kombu_transport.config.options import parse_struct
 from kombu_transport.runtime.client import address_of_app
 from kombu_transport.runtime.shared_caches import CacheLink, CacheOptions, get_shared_cache
@@ -28,7 +29,7 @@ from kombu_transport.runtime.tenants import current_scope, scoped_name
 _caches: dict[tuple[Any, CacheOptions], _AppCache] = {}
 
 
-class _AppCache(Cache):
+class _AppCache(WaitingCache):
     _app: Any
 
     def _memoization_key(self, key: str) -> str:
@@ -41,6 +42,7 @@ def app_cache(app: Any, name: str, **options: Any) -> Cache:
     The broker URL and `broker_transport_options` are read on the first cache operation, so the
     application can be configured later. That operation raises `ConfigError` if the broker is not
     RaftMQ. If `raftmq_scope` is set, memoized functions keep separate results for each scope.
+    A task's calls wait through an outage, unless they pass a `timeout`.
 
     Args:
         app: The Celery application.

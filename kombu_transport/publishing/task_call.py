@@ -26,6 +26,7 @@ from kombu_transport.publishing.deadlines import Deadline, call_deadline, follow
 from kombu_transport.publishing.retries import IS_FOLLOW_UP
 from kombu_transport.publishing.sending import IS_BEAT, SENDING
 from kombu_transport.reconnection import POLL_S, Reconnection, wait_until_stopping
+from kombu_transport.runtime.task_threads import acts_for_task
 
 FIRST_WAIT_S: Final = 0.05
 """Time for which a call waits before it works out its deadline, which most calls never need."""
@@ -72,7 +73,7 @@ class TaskCall:
         transport = self.transport or parse(self._app.conf.broker_transport_options)
         if self._is_follow_up:
             return follow_up_deadline(self._app, transport)
-        is_background = self._request is not None or IS_BEAT.get()
+        is_background = self._request is not None or IS_BEAT.get() or acts_for_task()
         return call_deadline(self._app, self._options, transport, is_background=is_background)
 
     def _seconds_left(self) -> float:

@@ -64,11 +64,16 @@ from kombu_transport.runtime.link import (
     ssl_of_broker,
 )
 from kombu_transport.runtime.retry_policy import SpaceWait, pause_s
+from kombu_transport.runtime.task_threads import acts_for_task
 from kombu_transport.runtime.thread_state import as_current_task
 
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
+
+
+def _is_for_task() -> bool:
+    return get_current_worker_task() is not None or acts_for_task()
 
 
 class ResultWriter(threading.local):
@@ -190,7 +195,7 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         `ensured`. Raises `ResultsUnavailable` if no node is reachable or `request_timeout` expires.
         That timeout counts from the start of a known outage of the cluster, or of `key`'s shard.
         """
-        if get_current_worker_task() is not None:
+        if _is_for_task():
             return self.ensured(act)
         again, began = True, time.monotonic()
         while True:
@@ -210,7 +215,7 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
 
     def _while_sending(self, key: str, act: Callable[[Any], T]) -> T:
         """Like `ensured`, but with the deadline for sending a task."""
-        if self.has_own_limit or get_current_worker_task() is not None:
+        if self.has_own_limit or _is_for_task():
             return self.ensured(act)
         call = TaskCall(self.app, CHORD_OPTIONS.get({}))
         call.target = key
@@ -254,7 +259,7 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
             except StorageFull as error:
                 wait = wait or SpaceWait("a result")
                 if may_wait is None:
-                    may_wait = get_current_worker_task() is not None
+                    may_wait = _is_for_task()
                 if not (may_wait and wait.pause(error)):
                     raise to_store_error(error) from error
             except Unavailable as error:
@@ -267,7 +272,7 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
 
     def _pause_in_task(self, error: Exception, lost: int, for_task: bool) -> float:
         task = get_current_worker_task()
-        if (task is None and not for_task) or self.has_own_limit:
+        if not (for_task or _is_for_task()) or self.has_own_limit:
             return self.pause_s(error, lost)
         try:
             return pause_s(self.retry_policy, error, lost, "the result backend", endless=True)
