@@ -9,6 +9,7 @@ from kombu.exceptions import OperationalError
 
 from kombu_transport.patching import Patch
 from kombu_transport.runtime.shutdown import finishing_reads, note_stop_signal
+from kombu_transport.runtime.task_threads import marking_task_threads
 from kombu_transport.worker.extended_results import omitting_unserializable_arguments
 from kombu_transport.worker.follow_ups import (
     calling_errbacks_once,
@@ -104,6 +105,11 @@ WORKER_PATCHES: Final = (
         "Before 5.7, a result that is half read at shutdown is lost, and delays the exit by 30 s.",
         versions="those with this method",
         only_if_imported=True,
+    ),
+    Patch(
+        "threading:Thread.start",
+        marking_task_threads,
+        "A task would fail in an outage if it sent another from a thread of its own.",
     ),
     *(
         Patch(

@@ -20,6 +20,7 @@ from kombu_transport.patching import install, missing_names
 from kombu_transport.publishing.celery_wrappers import FIRST_APP_PATCHES
 from kombu_transport.runtime import shared_memory
 from kombu_transport.runtime.shutdown import is_stopping, note_stop_signal
+from kombu_transport.runtime.task_threads import note_pool, note_pool_process
 from kombu_transport.runtime.which_broker import is_raftmq_app
 from kombu_transport.worker.beat_thread import BeatThread
 from kombu_transport.worker.cancellation import CANCELLATION_PATCHES, add_is_cancelled_method
@@ -93,6 +94,7 @@ def prepare_pool_process() -> None:
         from kombu_transport.worker.late_runs import guard_tracers
         from kombu_transport.worker.stacks import serve_stacks
 
+        note_pool_process()
         guard_tracers(app)
         serve_stacks(memory)
 
@@ -150,7 +152,8 @@ class ExtendWorker(bootsteps.StartStopStep):
             return
         from kombu_transport.check.application import log_at_startup
 
-        log_at_startup(app)
+        log_at_startup(app, consumer)
+        note_pool(consumer.pool)
         enable_read_ahead(app, consumer.prefetch_multiplier)
         if missing := _patch_worker(consumer):
             logger.warning(
