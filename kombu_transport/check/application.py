@@ -30,12 +30,13 @@ from kombu_transport.config.findings import (
 from kombu_transport.config.options import apply_tls_settings, parse, parse_struct
 from kombu_transport.config.rules import BY_SETTING, Level, Rule
 from kombu_transport.runtime.link import LinkOptions, address_of
+from kombu_transport.runtime.scope_context import SCOPE_CONTEXT, scope_context
 from kombu_transport.runtime.tenants import scope_function, uses_schemas
 from kombu_transport.url import LOCAL
 
 logger = logging.getLogger(__name__)
 
-OWN_SETTINGS: Final = ("raftmq_beat", "raftmq_outbox", "raftmq_scope")
+OWN_SETTINGS: Final = ("raftmq_beat", "raftmq_outbox", "raftmq_scope", SCOPE_CONTEXT)
 _OWN_SCHEMES: Final = (SCHEME, TLS_SCHEME)
 _REDIS_SCHEMES: Final = ("redis", "rediss", "redis+socket", "socket", "sentinel")
 
@@ -77,6 +78,7 @@ def _check_celery(app: Any) -> Iterator[Finding]:
     yield from check_routing(app, uses_redis=broker in _REDIS_SCHEMES)
     yield from _check_own_names(conf)
     yield from report_invalid("raftmq_scope", scope_function, app)
+    yield from report_invalid(SCOPE_CONTEXT, scope_context, app)
     if uses_schemas() and not conf.get("raftmq_scope"):
         yield report(Rule.TENANT_SCHEMAS, "raftmq_scope")
     if "redbeat" in str(conf.beat_scheduler).lower() and not conf.get("redbeat_redis_url"):

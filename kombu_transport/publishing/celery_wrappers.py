@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from kombu_transport.patching import Patch
 from kombu_transport.publishing.sending import sending_once
+from kombu_transport.runtime.scope_context import applying_in_scope
 from kombu_transport.runtime.which_broker import is_raftmq_app
 
 DRIVER: Final = "raftmq"
@@ -122,6 +123,11 @@ FIRST_APP_PATCHES: Final = (
         "celery.app.base:Celery.send_task",
         sending_once,
         "Kombu's retries have no overall deadline, and can queue a task twice.",
+    ),
+    Patch(
+        "celery.app.task:Task.apply",
+        applying_in_scope,
+        "An eager call must run in `raftmq_scope_context`, and leave its caller's tenant selected.",
     ),
 )
 """Installed when the first application is created. The patched call may be the first use of the

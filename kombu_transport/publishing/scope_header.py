@@ -27,8 +27,8 @@ def with_scope(headers: dict[str, Any]) -> dict[str, Any]:
 def _tenant_headers(headers: dict[str, Any]) -> dict[str, Any]:
     """Return a finalized task's scope, and the application's headers that have the same value.
 
-    No hook has selected the task's tenant in the worker's main process, so the application would
-    send its follow-ups without a tenant, or with that of the last task that ran there.
+    Without `raftmq_scope_context`, nothing selects the task's tenant in the worker's main process,
+    so the application would send its follow-ups without a tenant, or with that of an earlier task.
     """
     return {
         name: value

@@ -29,16 +29,21 @@ def scope_function(app: Any) -> Callable[[], object] | None:
     Like Celery's own settings for publishing, it is read only once, because a lookup is slow.
     """
     if _FUNCTION not in vars(app):
-        setting = app.conf.get(SCOPE)
-        try:
-            found = symbol_by_name(setting)
-        except (ImportError, AttributeError, ValueError) as error:
-            raise ConfigError(f"{SCOPE}: cannot import {setting!r}: {error}") from error
-        if not (found is None or callable(found)):
-            raise ConfigError(f"{SCOPE} is {setting!r}; it must be a function or its import path")
-        vars(app)[_FUNCTION] = found
+        vars(app)[_FUNCTION] = function_in_setting(app, SCOPE)
     function: Callable[[], object] | None = vars(app)[_FUNCTION]
     return function
+
+
+def function_in_setting(app: Any, name: str) -> Any:
+    """Return the function that a setting holds or names, or None. Raises `ConfigError`."""
+    setting = app.conf.get(name)
+    try:
+        found = symbol_by_name(setting)
+    except (ImportError, AttributeError, ValueError) as error:
+        raise ConfigError(f"{name}: cannot import {setting!r}: {error}") from error
+    if not (found is None or callable(found)):
+        raise ConfigError(f"{name} is {setting!r}; it must be a function or its import path")
+    return found
 
 
 def current_scope(app: Any) -> Any:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any
@@ -13,6 +13,7 @@ from billiard.einfo import ExceptionInfo
 from broker.wire.task_ends import EndState
 from kombu_transport.runtime.tenants import in_schema_of
 from kombu_transport.runtime.thread_state import as_current_task, renewed_connections
+from kombu_transport.worker.scoped_runs import enter_scope_of
 
 
 class Action(Enum):
@@ -68,5 +69,7 @@ def task_context(request: Any) -> Iterator[None]:
         as_current_task(task, context),
         renewed_connections(reuse=False),
         in_schema_of(vars(context), task),
+        ExitStack() as scope,
     ):
+        enter_scope_of(request, scope)
         yield

@@ -1,0 +1,79 @@
+"""Runs each task of a worker in the application's `raftmq_scope_context`.
+
+Celery's signals cannot do this, because the task would still run after a receiver had failed to
+select its tenant.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import wraps
+from typing import Any, Final
+
+from billiard.einfo import ExceptionInfo
+from celery import states
+from celery.app import trace
+from celery.app.task import Context
+
+from broker.task_model.tenants import SCOPE
+from kombu_transport.runtime.scope_context import (
+    SCOPE_CONTEXT,
+    ScopeContext,
+    in_scope,
+    scope_context,
+)
+from kombu_transport.runtime.thread_state import as_current_task, renewed_connections
+
+logger = logging.getLogger(__name__)
+
+_MARK: Final = "enters_scope"
+
+
+def scope_tracers(app: Any) -> None:
+    """Wrap the tracers that Celery has built for this process. Raises `ConfigError`."""
+    if (select := scope_context(app)) is None:
+        return
+    for task in app.tasks.values():
+        if task.__trace__ is not None and not hasattr(task.__trace__, _MARK):
+            task.__trace__ = _scoped(task, task.__trace__, select)
+
+
+def _scoped(task: Any, tracer: Callable[..., Any], select: ScopeContext) -> Callable[..., Any]:
+    @wraps(tracer)
+    def trace_in_scope(id: str, args: Any, kwargs: Any, request: Any = None) -> Any:
+        with ExitStack() as stack:
+            # The context manager may make queries before and after Celery renews the connections.
+            stack.enter_context(renewed_connections(reuse=True))
+            try:
+                stack.enter_context(in_scope(select, _scope_of(request or {})))
+            except Exception as error:  # noqa: BLE001  it becomes the task's failure
+                context = Context(request, args=args, kwargs=kwargs, called_directly=False)
+                return _fail(task, context, error)
+            return tracer(id, args, kwargs, request)
+
+    setattr(trace_in_scope, _MARK, True)
+    return trace_in_scope
+
+
+def _scope_of(request: dict[str, Any]) -> object:
+    return request.get(SCOPE, (request.get("headers") or {}).get(SCOPE))  # protocol 2, or 1
+
+
+def _fail(task: Any, context: Any, error: Exception) -> Any:
+    """Fail a task as if it had raised the error that is being handled, and return as a tracer."""
+    info, raised = trace.TraceInfo(states.FAILURE, error), ExceptionInfo()
+    with as_current_task(task, context):
+        info.handle_error_state(task, context)
+    return trace.trace_ok_t(raised, info, None, None)
+
+
+def enter_scope_of(request: Any, stack: ExitStack) -> None:
+    """Select the tenant of a task that is being finalized, which must continue even without it."""
+    try:
+        if (select := scope_context(request.app)) is not None:
+            stack.enter_context(in_scope(select, _scope_of(request.request_dict)))
+    except Exception:
+        text = "%s failed, so task %s[%s] is finalized outside its scope"
+        logger.exception(text, SCOPE_CONTEXT, request.name, request.id)
