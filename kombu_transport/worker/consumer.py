@@ -35,6 +35,7 @@ from kombu_transport.worker.late_runs import guard_tracers
 from kombu_transport.worker.lifecycle import Lifecycle
 from kombu_transport.worker.report import report_running
 from kombu_transport.worker.request import extend_requests, observing_runs, request_to_finalize
+from kombu_transport.worker.scoped_runs import scope_tracers
 from kombu_transport.worker.signatures import code_version
 
 logger = logging.getLogger(__name__)
@@ -55,6 +56,7 @@ def preparing_tasks(update_strategies: Callable[..., None], consumer: Any) -> Ca
             declare_for_worker(consumer)
         update_strategies(*args, **options)
         guard_tracers(consumer.app)
+        scope_tracers(consumer.app)
 
     return prepare_and_update
 

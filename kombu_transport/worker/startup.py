@@ -92,10 +92,12 @@ def prepare_pool_process() -> None:
     # The solo pool sends the same signal in the worker's own process.
     if memory is not None and (is_spawned or memory.pid != os.getpid()) and is_raftmq_app(app):
         from kombu_transport.worker.late_runs import guard_tracers
+        from kombu_transport.worker.scoped_runs import scope_tracers
         from kombu_transport.worker.stacks import serve_stacks
 
         note_pool_process()
         guard_tracers(app)
+        scope_tracers(app)
         serve_stacks(memory)
 
 
