@@ -11,6 +11,7 @@ from celery.app.defaults import DEFAULTS
 
 from broker.client.session.url import SCHEME, TLS_SCHEME, parse_url
 from broker.errors import ConfigError
+from kombu_transport.check.batches import check_batches
 from kombu_transport.check.routing import check_routing
 from kombu_transport.config.checks import (
     BACKEND_OPTIONS,
@@ -43,14 +44,15 @@ _REDIS_SCHEMES: Final = ("redis", "rediss", "redis+socket", "socket", "sentinel"
 
 def check_app(app: Any) -> list[Finding]:
     """Return all findings for an application whose tasks have been imported."""
-    return [*_check_celery(app), *_check_features(app)]
+    return [*_check_celery(app), *check_batches(app), *_check_features(app)]
 
 
-def log_at_startup(app: Any) -> None:
+def log_at_startup(app: Any, consumer: Any = None) -> None:
     """Log a worker's errors and warnings."""
     found: list[Finding] = []
     try:
         found.extend(_check_celery(app))
+        found.extend(check_batches(app, consumer))
     except Exception:  # an unusual value must not keep the worker from starting
         logger.exception("cannot check the application's settings")
     # An earlier connection may have logged some before Celery opened the worker's log.

@@ -275,6 +275,13 @@ class Rule(Enum):
         "or `@singleton`, or keep Redis and set `singleton_backend_url`.",
         case="a task of celery-singleton without its own URL",
     )
+    SMALL_BATCHES = Difference(
+        Level.WARNING,
+        "Batches cannot fill, because a worker reserves only its concurrency times "
+        "`worker_prefetch_multiplier` tasks, and `safe_defaults` sets that multiplier to 1. Give "
+        "the task its own queue and a worker with `--prefetch-multiplier 0`, or raise the setting.",
+        case="a task of celery-batches whose `flush_every` exceeds the prefetch limit",
+    )
     TENANT_SCHEMAS = Difference(
         Level.WARNING,
         "Tenants share singleton locks, deduplication IDs and memoized results. Set "

@@ -1,0 +1,43 @@
+"""Finds tasks of celery-batches whose batches cannot fill, because a worker reserves too few."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from kombu_transport.config.findings import Finding, report
+from kombu_transport.config.rules import Rule
+
+
+def check_batches(app: Any, consumer: Any = None) -> Iterator[Finding]:
+    """Check a worker's actual limit, or without its `consumer`, the limit in the settings."""
+    for name, task in app.tasks.items():
+        if not any(
+            each.__module__.split(".")[0] == "celery_batches" for each in type(task).__mro__
+        ):
+            continue
+        limit = _prefetch_limit(app.conf, consumer)
+        if 0 < limit < task.flush_every and (consumer is None or _may_receive(app, task)):
+            yield report(Rule.SMALL_BATCHES, f"task {name!r}")
+
+
+def _prefetch_limit(conf: Any, consumer: Any) -> int:
+    if consumer is None:
+        slots, multiplier = conf.worker_concurrency or 1, conf.worker_prefetch_multiplier
+    else:
+        worker = consumer.controller
+        slots = getattr(worker, "max_concurrency", None) or worker.concurrency
+        multiplier = consumer.prefetch_multiplier
+    return int(slots) * (1 if conf.get("worker_disable_prefetch") else int(multiplier))
+
+
+def _may_receive(app: Any, task: Any) -> bool:
+    try:
+        route = app.amqp.router.lookup_route(task.name, (), {}, {}, task) or {}
+    except Exception:  # noqa: BLE001  a router function that needs the call's arguments
+        return True
+    queue = getattr(task, "queue", None) or route.get("queue")
+    if queue is None and route:  # routed by exchange
+        return True
+    name = getattr(queue, "name", queue) or app.conf.task_default_queue
+    return name in app.amqp.queues.consume_from
