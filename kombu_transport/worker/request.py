@@ -83,6 +83,7 @@ logger = logging.getLogger(__name__)
 
 _REVOCATIONS: Final = {"expired": Reason.EXPIRED, "terminated": Reason.TERMINATED}
 """Finalization reasons, keyed by the string that Celery passes to `_announce_revoked`."""
+_CRASHES: Final = (WorkerLostError, SystemExit, KeyboardInterrupt)
 _NO_BODY: Final[tuple[Any, ...]] = ((), {}, {})
 _returned: Final[deque[tuple[str, object]]] = deque(maxlen=10_000)
 """Task ID and run ID of the overdue unique tasks that were last returned to their queues."""
@@ -229,7 +230,7 @@ class TrackedRequest(Request):
         return True
 
     def _is_requeued_after(self, error: BaseException) -> bool:
-        if isinstance(error, WorkerLostError):
+        if isinstance(error, _CRASHES):
             return bool(self.task.acks_late and self.task.reject_on_worker_lost)
         return requeues_on_timeout(self.task)
 
@@ -268,7 +269,7 @@ class TrackedRequest(Request):
             return False
         if has_returned:
             return report(message, Event.RETURN)
-        is_killed = isinstance(error, WorkerLostError | TimeLimitExceeded)
+        is_killed = isinstance(error, (*_CRASHES, TimeLimitExceeded))
         return report(message, Event.KILLED) and not (
             is_killed and self._hand_over_if_claimed(error)
         )
@@ -296,7 +297,7 @@ class TrackedRequest(Request):
         if isinstance(error, AlreadyDecided):
             worker_state.task_ready(self)
             return self._finalize(Reason.DECIDED)
-        if return_ok:
+        if return_ok or has_failed_permanently(self.task, self.message, error):
             self.release_claim()
         if isinstance(error, Reject) and not (error.requeue and self.task.acks_late):
             worker_state.task_ready(self)
@@ -431,7 +432,7 @@ class TrackedRequest(Request):
                 if not message.delivery.end:
                     record_run(self, EndState.REJECTED)
                 report(message, Event.DROP)
-            elif isinstance(error, WorkerLostError | SystemExit | KeyboardInterrupt):
+            elif isinstance(error, _CRASHES):
                 record_run(self, EndState.RETRY, error=error, error_name=CRASH_ERROR)
                 report(message, Event.REQUEUE_CRASHED)
             else:
