@@ -137,8 +137,8 @@ ErasureCommand: TypeAlias = RunsErase | ErasureFinish
 class Remaining(msgspec.Struct, kw_only=True):
     """Data that an erasure does not delete, and that can bring the erased data back.
 
-    Except for `unfinalized_tasks` and `embedded`, it is searched only if a phrase is the only
-    filter.
+    Except for `unfinalized_tasks`, `embedded` and the `messages` of running tasks that have a
+    checkpoint, it is searched only if a phrase is the only filter.
     """
 
     unfinalized_tasks: int = 0  #: removed or lost tasks, whether or not they match

@@ -48,9 +48,9 @@ class EraseRuns(RunFilters, kw_only=True):
     the phrase is deleted too, and matching queued messages and schedule entries are reported.
 
     Matching last errors are removed from the statistics, but run counts are kept. Tasks that have
-    not finished are not affected. To remove the deleted bytes from a node's files, run `raftmq node
-    compact --erase-deleted` afterward. Exits with 1 if matching data may remain, except in a
-    dry run.
+    not finished are not affected, and a running task with a matching checkpoint is reported. To
+    remove the deleted bytes from a node's files, run `raftmq node compact --erase-deleted`
+    afterward. Exits with 1 if matching data may remain, except in a dry run.
     """
 
     command = "task erase"

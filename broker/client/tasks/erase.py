@@ -35,7 +35,7 @@ from broker.task_model.chord_keys import BODY
 from broker.wire import erasure as wire
 from broker.wire.erasure import ERASED_MAX, ChordCopy, Erasable, Remaining, Source
 from broker.wire.phrases import Phrase
-from broker.wire.task_ends import FAILED, EndState
+from broker.wire.task_ends import FAILED, PROGRESS_KEY, EndState
 from broker.wire.tasks import TaskFilter
 
 if TYPE_CHECKING:
@@ -106,6 +106,8 @@ def erase_runs(
     for source, add in ((Source.LAST_ERRORS, erasure.add_errors), (Source.RUNS, erasure.add_runs)):
         for found in _search(client, source, wanted, progress, embedded):
             add(erasure.select(source, [each for each in found if selects_task(each.task)]))
+    if filters == ["task_id"]:
+        erasure.report_running({wanted.task_id})
     erasure.flush()
     remaining.messages = dict(Counter(sorted(each.queue for each in erasure.live_messages)))
     remaining.unfinalized_tasks = sum(queue.unfinalized for queue in own_queues(client))
@@ -287,12 +289,39 @@ class _Erasure:
         ids -= {run.full_id for run in unreadable if run.task_id in succeeded}
         ids |= {run.task_id for run in runs if run.state not in (*_UNSUCCESSFUL, EndState.RETRY)}
         self._delete_results(ids)
+        self.report_running({run.task_id for run in runs if run.state is EndState.RETRY})
+
+    def report_running(self, ids: set[str]) -> set[str]:
+        """Report the running tasks that have a checkpoint, and return their IDs."""
+        return self._report_in_flight(self._with_checkpoints(ids))
+
+    def _with_checkpoints(self, ids: set[str]) -> list[str]:
+        valid = [id for id in ids if len((PROGRESS_KEY + id).encode()) <= KEY_BYTES_MAX]
+        values = self._client.results.get_many([PROGRESS_KEY + id for id in valid])
+        return [id for id, value in zip(valid, values, strict=True) if value is not None]
+
+    def _report_in_flight(self, ids: list[str]) -> set[str]:
+        running = {
+            place: id
+            for id, places in self._client.find_tasks(ids).items()
+            for place in places
+            if place.state == "checked_out"
+        }
+        self.live_messages |= running
+        return set(running.values())
 
     def _delete_results(self, ids: set[str]) -> None:
         for id in ids:
             self.embedded.pop(id, None)
         keys = [prefix + id for id in ids - self._counted_results for prefix in wire.RESULT_KEYS]
-        self._delete_keys([key for key in keys if len(key.encode()) <= KEY_BYTES_MAX])
+        # A running task would store its checkpoint again. Until then, a repeated erasure would
+        # find nothing and report success, so the checkpoint is kept.
+        resumable = self._with_checkpoints(ids)
+        kept = {PROGRESS_KEY + id for id in self._report_in_flight(resumable)}
+        self._delete_keys(
+            [key for key in keys if key not in kept and len(key.encode()) <= KEY_BYTES_MAX]
+        )
+        self._report_in_flight(resumable)  # a task may have started just before the deletion
 
     def _delete_keys(self, keys: list[str]) -> None:
         results = self._client.results
