@@ -1,15 +1,21 @@
-"""Delays a value until the Django transactions of the current thread have been committed."""
+"""Delays a value until the open Django and SQLAlchemy transactions have been committed."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from functools import partial
-from typing import Any, Final, Generic, TypeVar, cast
+from functools import cache, partial
+from importlib import import_module
+from importlib.util import find_spec
+from typing import Any, Final, Generic, TypeVar
 
 from kombu_transport.runtime.thread_state import django_connections
 
 T = TypeVar("T")
+
+logger = logging.getLogger(__name__)
 
 _RUN_HOOKS: Final = "run_and_clear_commit_hooks"
 
@@ -21,12 +27,18 @@ class CommitGate(Generic[T]):
         """`accept` is called after all other commit hooks, which its exception would cancel."""
         self._accept = accept
         self._committed: _Hook[T] | None = None
+        self._offers = 0
 
     def offer(self, value: T) -> None:
-        """Pass on a value now or, inside `atomic` blocks, once all of them have committed."""
-        if not (connections := open_transactions()):
+        """Pass on a value now or, inside transactions, once all of them have committed."""
+        connections, watcher = open_transactions(), _watcher()
+        transactions = watcher.open_transactions() if watcher else {}
+        self._offers += 1
+        hook = _Hook(self, value, len(connections) + bool(transactions), self._offers)
+        if not hook.commits_left:
             self._accept(value)
-        hook = _Hook(self, value, len(connections))
+        if transactions:
+            watcher.on_commit(hook, transactions)
         for connection in connections:
             connection.on_commit(hook)
             if getattr(getattr(connection, _RUN_HOOKS), "func", None) != self._run_hooks:
@@ -35,11 +47,24 @@ class CommitGate(Generic[T]):
 
     def uncommitted(self) -> T | None:
         """Return the last value of an open transaction that has not been rolled back."""
+        hooks = list(self._last_hooks())
+        intact = [hook for hook in hooks if hooks.count(hook) == hook.commits_left]
+        return max(intact, key=lambda hook: hook.number).value if intact else None
+
+    def release(self) -> None:
+        """Pass on the last value whose transactions have all committed, if there is one."""
+        hook, self._committed = self._committed, None
+        if hook is not None:
+            self._accept(hook.value)
+
+    def _last_hooks(self) -> Iterator[_Hook[T]]:
         for connection in open_transactions():
             for _, hook, *_ in reversed(connection.run_on_commit):
                 if isinstance(hook, _Hook) and hook.gate is self:
-                    return cast(T, hook.value)
-        return None
+                    yield hook
+                    break
+        if (watcher := _watcher()) and (hook := watcher.last_hook(self)):
+            yield hook
 
     def _run_hooks(self, connection: Any, inner: object) -> None:
         if inner is None:
@@ -48,17 +73,18 @@ class CommitGate(Generic[T]):
             vars(connection)[_RUN_HOOKS] = inner
         try:
             connection.run_and_clear_commit_hooks()
-        finally:
-            hook, self._committed = self._committed, None
-        if hook is not None:
-            self._accept(hook.value)
+        except BaseException:
+            self._committed = None
+            raise
+        self.release()
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Hook(Generic[T]):
     gate: CommitGate[T]
     value: T
-    commits_left: int
+    commits_left: int  #: one for each Django connection, and one for all of SQLAlchemy
+    number: int
 
     def __call__(self) -> None:
         self.commits_left -= 1
@@ -73,3 +99,28 @@ def open_transactions() -> list[Any]:
         for connection in django_connections()
         if not all(block._from_testcase for block in connection.atomic_blocks)
     ]
+
+
+def watch_transactions(*, ignores_earlier: bool) -> AbstractContextManager[None]:
+    """Return the context in which a `CommitGate` sees SQLAlchemy's transactions.
+
+    `ignores_earlier` leaves out those that are open already, such as that of a test fixture.
+    """
+    support = _sqlalchemy_support()
+    return support.watch(ignores_earlier=ignores_earlier) if support else nullcontext()
+
+
+def _watcher() -> Any:
+    return support.current.get() if (support := _sqlalchemy_support()) else None
+
+
+@cache
+def _sqlalchemy_support() -> Any:
+    """Import SQLAlchemy if it is installed, because a task may import it only while it runs."""
+    if find_spec("sqlalchemy") is None:
+        return None
+    try:
+        return import_module("kombu_transport.runtime.sqlalchemy_transactions")
+    except ImportError as error:
+        logger.warning("Checkpoints wait for transactions only with SQLAlchemy 2: %s", error)
+        return None
