@@ -27,6 +27,8 @@ from kombu_transport.runtime import shared_memory
 
 RESULT_READ_S = 5.0
 """Time for which a stopping worker waits for the rest of a pool process's message."""
+_DRAINING = 2
+"""The value of the shutdown flag that stops resumable tasks, but has no effect on other work."""
 
 
 def note_stop_signal(**_: object) -> None:
@@ -45,6 +47,29 @@ def is_stopping() -> bool:
     state = sys.modules.get("celery.worker.state")
     flags = (getattr(state, name, None) for name in ("should_stop", "should_terminate"))
     return is_shutting_down() or any(flag is not None and flag is not False for flag in flags)
+
+
+def is_draining() -> bool:
+    """Return whether this process's worker is stopping, or waits for its tasks in order to stop."""
+    memory = shared_memory.current
+    return is_stopping() or (memory is not None and memory.stop_flag[0] == _DRAINING)
+
+
+def draining(wait: Callable[..., Any], _: object) -> Callable[..., Any]:
+    """Wrap a method in which a worker waits for its tasks, perhaps without any shutdown signal."""
+
+    @wraps(wait)
+    def drain_and_wait(*args: Any, **options: Any) -> Any:
+        if (memory := shared_memory.current) is None or memory.stop_flag[0]:
+            return wait(*args, **options)
+        memory.stop_flag[0] = _DRAINING
+        try:
+            return wait(*args, **options)
+        finally:
+            if memory.stop_flag[0] == _DRAINING:  # workers in other threads share the flag
+                memory.stop_flag[0] = 0
+
+    return drain_and_wait
 
 
 class _ShutdownState:

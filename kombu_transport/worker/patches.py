@@ -8,7 +8,7 @@ from typing import Any, Final
 from kombu.exceptions import OperationalError
 
 from kombu_transport.patching import Patch
-from kombu_transport.runtime.shutdown import finishing_reads, note_stop_signal
+from kombu_transport.runtime.shutdown import draining, finishing_reads, note_stop_signal
 from kombu_transport.runtime.task_threads import marking_task_threads
 from kombu_transport.worker.extended_results import omitting_unserializable_arguments
 from kombu_transport.worker.follow_ups import (
@@ -54,6 +54,14 @@ WORKER_PATCHES: Final = (
         "celery.worker.control:Panel.data.shutdown",
         noting_shutdown,
         "A resumable task must also stop when a control command shuts its worker down.",
+    ),
+    *(
+        Patch(
+            f"celery.worker.worker:WorkController.{method}",
+            draining,
+            "A resumable task must stop in a soft shutdown or a restart, which send no signal yet.",
+        )
+        for method in ("wait_for_soft_shutdown", "stop")
     ),
     Patch(
         "celery.app.task:Task.on_replace",
