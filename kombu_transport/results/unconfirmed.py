@@ -41,6 +41,7 @@ from kombu_transport.runtime.link import SharedClient
 from kombu_transport.runtime.tenants import scope_function
 from kombu_transport.runtime.thread_state import renewed_connections
 from kombu_transport.worker.pending_results import WriteOutcome, mark, result_slot
+from kombu_transport.worker.signatures import application_method
 
 logger = logging.getLogger(__name__)
 
@@ -102,7 +103,7 @@ def _has_sending_hooks(app: Any) -> bool:
             type(app).send_task is not Celery.send_task
             or not all(isinstance(each, MapRoute) for each in app.amqp.routes)
             or any(
-                getattr(type(task), name) is not getattr(Task, name)
+                application_method(type(task), name) is not getattr(Task, name)
                 for task in app.tasks.values()
                 for name in ("delay", "apply_async")
             )

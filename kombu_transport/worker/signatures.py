@@ -48,9 +48,15 @@ def signature_check(function: Any) -> CallCheck:
     return CallCheck(signature.bind, _describe(signature))
 
 
+def application_method(task: Any, name: str) -> Any:
+    """Return a method of a task or its class, skipping the one that `resumable` puts before it."""
+    methods = getattr(task, "_raftmq_methods", None)
+    return getattr(task, name) if methods is None else methods.inherited(task, name)
+
+
 def overrides_call(task: Any) -> bool:
     """Unlike Celery's `task_has_custom`, this ignores the `__call__` that a worker patches in."""
-    return type(task).__call__ is not Task.__call__
+    return application_method(type(task), "__call__") is not Task.__call__
 
 
 def _build_check(task: Any) -> CallCheck:
@@ -65,7 +71,7 @@ def _build_check(task: Any) -> CallCheck:
         # `apply_async` has made the same check, which is faster than binding a signature.
         return CallCheck(header, signature_check(header).version)
     if overrides_call(task):  # it may pass other arguments to `run`
-        return signature_check(task.__call__)
+        return signature_check(application_method(task, "__call__"))
     return signature_check(validated or run)
 
 
