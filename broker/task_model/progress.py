@@ -53,7 +53,7 @@ def call_of(headers: Mapping[str, Any], queue: str, message_id: int) -> str:
 
 def is_republished(message: MessageView) -> bool:
     """Return whether a message is a copy, which does not name the call that it continues."""
-    return bool(message.deaths or message.moved)
+    return bool(message.deaths or message.moved) and not message.headers.get(CALL)
 
 
 def decode_checkpoint(data: bytes | None) -> Checkpoint | None:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import inspect
 import json
-import logging
+import warnings
 from collections.abc import Callable
+from contextlib import nullcontext
 from contextvars import ContextVar
 from decimal import Decimal
 from functools import partial, wraps
@@ -13,21 +14,18 @@ from numbers import Real
 from typing import Any, Final
 from uuid import uuid4
 
-from celery import Signature
+from celery import Signature, Task
 
 from broker.errors import ConfigError, ContentTooLarge, InvalidArgument
-from broker.task_model.progress import CALL, VALUE_BYTES_MAX, Checkpoint
+from broker.task_model.progress import VALUE_BYTES_MAX, Checkpoint
+from kombu_transport.app.resumable_run import MEMORY, MemoryStore, Run, as_new_call, copy_call
 from kombu_transport.app.unique import is_task_decorator, reject_unique_and_resumable
-from kombu_transport.publishing.groups import flush_block
-from kombu_transport.runtime.transactions import CommitGate, open_transactions
-from kombu_transport.worker.checkpoints import Cause, CheckpointStore, Interrupted, is_resumable
-
-logger = logging.getLogger(__name__)
+from kombu_transport.runtime.transactions import watch_transactions
+from kombu_transport.worker.checkpoints import is_resumable
+from kombu_transport.worker.time_budget import mark_call_limit, mark_task_limit
 
 _REQUIRED: Final = {"acks_late": True, "reject_on_worker_lost": True}
 _AMOUNT_MAX: Final = 1 << 53
-_MEMORY: Final = "raftmq_checkpoints"
-"""The header that passes a `_MemoryStore` to an eager run and its retries."""
 
 
 def resumable(task: Callable[..., Any], **options: Any) -> Callable[[Callable[..., Any]], Any]:
@@ -37,6 +35,9 @@ def resumable(task: Callable[..., Any], **options: Any) -> Callable[[Callable[..
     `self.checkpoint(value, done=None, total=None)` after each step, and reads the last value from
     `self.progress`, which is None at first. If the worker is shutting down, `checkpoint` does not
     return: the task is requeued, and another worker calls it again with the same arguments.
+
+    A retry continues from the last checkpoint, unless you call `self.retry(start_over=True)`. A
+    retry that changes the arguments logs a warning unless `start_over` is True or False.
 
     Args:
         task: `app.task` or `shared_task`.
@@ -57,33 +58,104 @@ def resumable(task: Callable[..., Any], **options: Any) -> Callable[[Callable[..
             raise ConfigError("@resumable replaces @app.task, and cannot be combined with @unique")
         if inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function):
             raise ConfigError("a resumable task cannot be a coroutine or a generator")
-        current: ContextVar[_Run | None] = ContextVar("raftmq_run", default=None)
+        methods = _Methods(function)
 
         @wraps(function)
         def run(self: Any, /, *args: Any, **kwargs: Any) -> Any:
-            token = current.set(this := _Run(self, _store_for(self, bool(current.get()))))
-            try:
-                return this.call(function, args, kwargs)
-            finally:
-                current.reset(token)
-
-        def checkpoint(
-            self: Any, value: object, done: float | None = None, total: float | None = None
-        ) -> None:
-            """Store the JSON value from which the task resumes, and stop here if it must."""
-            if (this := current.get()) is None:
-                raise ConfigError("call checkpoint() in the thread that is running the task")
-            this.checkpoint(_checked(value, done, total))
-
-        def progress(self: Any) -> Any:
-            """Return the value of the last checkpoint, or None."""
-            return None if (this := current.get()) is None else this.progress
+            return methods.run(self, args, kwargs)
 
         # Celery checks the arguments of a call against this.
         vars(run)["__signature__"] = inspect.signature(function, follow_wrapped=False)
-        return task(checkpoint=checkpoint, progress=property(progress), **options)(run)
+        return task(**{**methods.attributes(), **mark_task_limit(options), **options})(run)
 
     return decorate
+
+
+class _Methods:
+    """The methods of one resumable task's class, which come before those of any base class."""
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self._function = function
+        self._current: ContextVar[Run | None] = ContextVar("raftmq_run", default=None)
+
+    def attributes(self) -> dict[str, Any]:
+        methods = {
+            "__call__": self._call,
+            "apply_async": self._apply_async,
+            "checkpoint": self._checkpoint,
+            "retry": self._retry,
+            "replace": self._replace,
+        }
+        attributes = {name: _as_method(method) for name, method in methods.items()}
+        return {**attributes, "progress": property(self._progress), "_raftmq_methods": self}
+
+    def inherited(self, task: Any, name: str) -> Any:
+        """Return the method that a task or its class would have without the decorator."""
+        kinds = (task if isinstance(task, type) else type(task)).__mro__
+        own = next(kind for kind in kinds if vars(kind).get("_raftmq_methods") is self)
+        return getattr(super(own, task), name)
+
+    def _call(self, task: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Run the task in this process."""
+        run = Run(task, self._function, self._current.get())
+        call = self.inherited(task, "__call__")
+        if run.is_traced and getattr(call, "__module__", None) == Task.__module__:
+            call = task.run  # as the tracer does, because Celery's method replaces the request
+        return self._enter(task, run, call, args, kwargs)
+
+    def run(self, task: Any, args: Any, kwargs: Any) -> Any:
+        if (outer := self._current.get()) is not None and not outer.is_in_function:
+            return outer.call_function(*args, **kwargs)
+        run = Run(task, self._function, outer)
+        return self._enter(task, run, run.call_function, args, kwargs)
+
+    def _enter(self, task: Any, run: Run, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        if run.is_in_worker:
+            _check_required(partial(getattr, task))  # `task_annotations` can override them
+        token = self._current.set(run)
+        try:
+            return run.call(call, args, kwargs)
+        finally:
+            self._current.reset(token)
+
+    def _apply_async(self, task: Any, /, *args: Any, **options: Any) -> Any:
+        """Send the task. The arguments are those of Celery's `Task.apply_async`."""
+        mark_call_limit(task.app, options)
+        return self.inherited(task, "apply_async")(*args, **options)
+
+    def _checkpoint(
+        self, task: Any, /, value: object, done: float | None = None, total: float | None = None
+    ) -> None:
+        """Store the JSON value from which the task resumes, and stop here if it must."""
+        if (run := self._current.get()) is None or not run.is_in_function:
+            raise ConfigError("call checkpoint() in the thread that is running the task")
+        run.checkpoint(_checked(value, done, total), value)
+
+    def _progress(self, task: Any) -> Any:
+        """Return the value of the last checkpoint, or None."""
+        return None if (run := self._current.get()) is None else run.progress
+
+    def _retry(self, task: Any, /, *args: Any, start_over: object = None, **options: Any) -> Any:
+        """Retry the task, from the beginning if `start_over`, or else from its last checkpoint."""
+        if start_over is not None and not isinstance(start_over, bool):
+            raise InvalidArgument(f"start_over is {start_over!r}; it must be True or False")
+        send = partial(self.inherited(task, "retry"), *args, **options)
+        with as_new_call(task.request) if start_over else nullcontext():
+            return send() if (run := self._current.get()) is None else run.retry(send, start_over)
+
+    def _replace(self, task: Any, /, *args: Any, **options: Any) -> Any:
+        """Replace the task, unless it has been interrupted."""
+        if (run := self._current.get()) is not None:
+            run.stop_if_interrupted()
+        return self.inherited(task, "replace")(*args, **options)
+
+
+def _as_method(bound: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(bound)
+    def method(*args: Any, **kwargs: Any) -> Any:
+        return bound(*args, **kwargs)
+
+    return method
 
 
 def run_interrupted(signature: Any, *, after: int = 1) -> Any:
@@ -94,7 +166,8 @@ def run_interrupted(signature: Any, *, after: int = 1) -> Any:
         after: The number of checkpoints after which each run is interrupted.
 
     Returns:
-        The task's return value. If the task fails, its exception is raised.
+        The task's return value. If the task fails, its exception is raised. A mistake for which a
+        worker logs a warning also causes a `RuntimeWarning`.
 
     Raises:
         ConfigError: An argument is invalid.
@@ -104,109 +177,33 @@ def run_interrupted(signature: Any, *, after: int = 1) -> Any:
         raise ConfigError("pass the signature of a resumable task, such as export.s(account)")
     if type(after) is not int or after < 1:
         raise ConfigError(f"after is {after!r}; it must be a positive integer")
-    return _run_until_finished(signature, _MemoryStore(signature.id or str(uuid4()), after))
+    store = MemoryStore(signature.id or str(uuid4()), after)
+    try:
+        with watch_transactions(ignores_earlier=True):
+            return _run_until_finished(signature, store)
+    finally:
+        for text in dict.fromkeys(store.warnings):
+            warnings.warn(text, RuntimeWarning, stacklevel=2)
 
 
-def _run_until_finished(signature: Any, store: _MemoryStore) -> Any:
-    headers, values = {**(signature.options.get("headers") or {}), _MEMORY: store}, set[str]()
+def _run_until_finished(signature: Any, store: MemoryStore) -> Any:
+    stops = set[tuple[int, str]]()
     while True:
-        result = signature.apply(task_id=store.task_id, headers=headers, throw=False)
+        call = copy_call(store.retry or signature)
+        headers = {**(call.options.get("headers") or {}), MEMORY: store}
+        result = call.apply(task_id=store.task_id, headers=headers, throw=False)
         if result.failed() or not store.is_interrupted:
             break
-        if store.last.value in values:
+        if (stop := (store.fresh_starts, store.last.value)) in stops:
             raise AssertionError(f"the task stopped twice at the checkpoint {store.last.value}")
-        values.add(store.last.value)
+        stops.add(stop)
     value = result.get(disable_sync_subtasks=False)
-    if not values:
+    if not stops:
         raise AssertionError(
             f"the task committed fewer than {store.limit} checkpoints in a run; those inside "
             "atomic() need a TransactionTestCase"
         )
     return value
-
-
-class _MemoryStore:
-    """Keeps the checkpoint of a run that no RaftMQ worker has started."""
-
-    def __init__(self, task_id: str = "", limit: int | None = None) -> None:
-        self.task_id, self.limit = task_id, limit
-        self.last, self._count = Checkpoint(), 0
-
-    @property
-    def is_interrupted(self) -> bool:
-        return self._count == self.limit
-
-    def load(self) -> Checkpoint:
-        self._count = 0
-        return self.last
-
-    def save(self, checkpoint: Checkpoint) -> Cause | None:
-        self.last, self._count = checkpoint, self._count + 1
-        return Cause.SHUTDOWN if self.is_interrupted else None
-
-
-def _store_for(task: Any, is_nested: bool) -> CheckpointStore | _MemoryStore:
-    request = task.request
-    if request.is_eager:
-        store: _MemoryStore | None = (request.headers or {}).get(_MEMORY)
-        if store is None or store.task_id != request.id:
-            store = _MemoryStore(request.id)
-            request.headers = {**(request.headers or {}), _MEMORY: store}
-        return store
-    if is_nested or CALL not in (request.properties or ()):
-        return _MemoryStore()
-    _check_required(partial(getattr, task))  # `task_annotations` can override them
-    if open_transactions():
-        logger.warning("Task %s runs inside one transaction, so it stores no checkpoint", task.name)
-    return CheckpointStore(task)
-
-
-class _Stop(BaseException):
-    """Unwinds a task from its checkpoint, past any `except Exception`."""
-
-
-class _Run:
-    """One call of a resumable task's function."""
-
-    def __init__(self, task: Any, store: CheckpointStore | _MemoryStore) -> None:
-        self._task, self._store = task, store
-        self._last = store.load()
-        self._gate: CommitGate[Checkpoint] = CommitGate(self._save)
-        self._cause: Cause | None = None
-        self._has_ended = False
-
-    def call(self, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
-        try:
-            value = function(self._task, *args, **kwargs)
-        except _Stop:
-            if self._cause is None:  # it is meant for a task that has called this one
-                raise
-        except Exception:
-            if self._cause is None or self._task.request.is_eager:  # a test should reveal it
-                raise
-            logger.exception("Error while task %s was being interrupted", self._task.name)
-        finally:
-            self._has_ended = True
-        if self._cause is not None:  # even if the task has caught `_Stop`, it has not finished
-            raise Interrupted(self._cause)
-        return value
-
-    @property
-    def progress(self) -> Any:
-        return json.loads((self._gate.uncommitted() or self._last).value)
-
-    def checkpoint(self, checkpoint: Checkpoint) -> None:
-        if self._cause is not None:
-            raise _Stop
-        self._gate.offer(checkpoint)
-
-    def _save(self, checkpoint: Checkpoint) -> None:
-        if self._has_ended:  # the transaction was opened outside of the task's function
-            return
-        flush_block(self._task.app)
-        self._last, self._cause = checkpoint, self._store.save(checkpoint)
-        if self._cause is not None:
-            raise _Stop
 
 
 def _check_required(option: Callable[[str], object]) -> None:

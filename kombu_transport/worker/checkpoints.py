@@ -25,8 +25,9 @@ from broker.task_model.progress import CALL, RESUMES, Checkpoint, decode_checkpo
 from broker.wire.task_ends import PROGRESS_KEY
 from kombu_transport.errors import NotQueued
 from kombu_transport.message import FENCING_TOKEN, QUEUE_PROPERTY, Message
-from kombu_transport.runtime.shutdown import is_stopping
+from kombu_transport.runtime.shutdown import is_draining
 from kombu_transport.worker.broker_requests import with_broker
+from kombu_transport.worker.time_budget import TimeBudget, limits_of_pool
 
 logger = logging.getLogger(__name__)
 
@@ -35,6 +36,7 @@ REQUEUE_DELAY_S: Final = 1.0
 """The pause of a run that cannot load its checkpoint, because the task comes straight back."""
 _DELIVERY: Final = "raftmq_delivery"
 """The message property with the message's ID, its session and a hash of its body."""
+_POOL_LIMITS: Final = "raftmq_pool_limits"
 
 
 class Cause(Enum):
@@ -44,6 +46,7 @@ class Cause(Enum):
     PAUSED = "The task was paused."
     REVOKED = "The task was revoked."
     SUPERSEDED = "The task was requeued while this worker was disconnected."
+    TIME_LIMIT = "The run had used half of the application's time limit."
     UNAVAILABLE = "The cluster could not provide the task's checkpoint."
 
 
@@ -60,6 +63,8 @@ def enable_checkpoints(message: Message) -> None:
     id, session = message.run_id.message_id, message.client.session if message.is_connected else 0
     message.properties[CALL] = progress.call_of(message.headers, message.delivery.queue, id)
     message.properties[_DELIVERY] = id, session, zlib.crc32(str_to_bytes(message.body))
+    assert message.lifecycle is not None
+    message.properties[_POOL_LIMITS] = limits_of_pool(message.lifecycle.consumer.pool)
 
 
 def read_checkpoint(message: Message) -> Checkpoint:
@@ -90,6 +95,9 @@ class CheckpointStore:
         }
         self._first = Checkpoint()
         self._saved_at, self._longest_s = time.monotonic(), 0.0
+        self._budget = TimeBudget(task, properties[_POOL_LIMITS])
+        self._has_advanced = False
+        self._has_restarted = False  #: it came back to its first value, so it ignores its progress
         self._has_queue = True
         self._is_refused = False
 
@@ -100,7 +108,7 @@ class CheckpointStore:
         except (NotQueued, ResourceExhausted):
             time.sleep(REQUEUE_DELAY_S)
             raise Interrupted(Cause.UNAVAILABLE) from None
-        self._first = stored or self._first
+        self._first, self._saved_at = stored or self._first, time.monotonic()
         return self._first
 
     def save(self, checkpoint: Checkpoint) -> Cause | None:
@@ -147,6 +155,8 @@ class CheckpointStore:
         if (message := self._read_message(client)) is None:
             return None
         has_advanced = checkpoint.value != self._first.value
+        self._has_restarted |= self._has_advanced and not has_advanced
+        self._has_advanced |= has_advanced
         checkpoint = replace(
             checkpoint,
             at_ms=int(time.time() * 1000),
@@ -159,7 +169,10 @@ class CheckpointStore:
             return Cause.REVOKED
         if message.paused_in_flight:
             return Cause.PAUSED
-        return Cause.SHUTDOWN if is_stored and is_stopping() else None
+        if is_stored and is_draining():
+            return Cause.SHUTDOWN
+        may_yield = is_stored and has_advanced and not self._has_restarted
+        return Cause.TIME_LIMIT if may_yield and self._budget.is_spent else None
 
     def _read_message(self, client: Client) -> MessageView | None:
         """Return the run's message, or None if its queue was deleted, so that it must run through.

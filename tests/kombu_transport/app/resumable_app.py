@@ -1,5 +1,6 @@
 """A resumable task that records each item, and that tests can make wait, fail or crash."""
 
+import itertools
 import json
 import os
 import signal
@@ -8,7 +9,7 @@ import time
 from functools import partial
 from pathlib import Path
 
-from celery import Celery
+from celery import Celery, Task
 
 from raftmq import Hold, publish_together, resumable, safe_defaults, singleton
 from tests.support.celery_app import CONFIGURATION, URL, append
@@ -32,6 +33,8 @@ def act(task, path, item):
         os.kill(os.getpid(), signal.SIGKILL)
     if action == "retry":
         raise task.retry(kwargs={"seconds": 0}, headers={"own": 1}, countdown=0)
+    if action == "start over":
+        raise task.retry(start_over=True, countdown=0)
     if action == "hold":
         raise Hold(0.01)
     if action in ("fail", "autoretry"):
@@ -65,6 +68,50 @@ def alone(self, path, count):
     finally:
         if not isinstance(sys.exc_info()[1], Hold):
             append(f"{path}.result", result)  # fails after an interruption
+
+
+class Careful(Task):
+    def __call__(self, *args, **kwargs):
+        try:
+            return super().__call__(*args, **kwargs)
+        except BaseException as error:  # noqa: BLE001  as careless applications do
+            self.retry(exc=error, countdown=0, throw=False)
+            return "swallowed"
+
+
+@resumable(app.task, bind=True, name="load", base=Careful)
+def load(self, path, count):
+    """Insert each item in a transaction, and checkpoint before the commit."""
+    import sqlalchemy as sql  # a task can import it only when it runs
+
+    engine = sql.create_engine(f"sqlite:///{path}.db", poolclass=sql.NullPool)
+    for item in range(self.progress or 0, count):
+        with engine.begin() as connection:
+            connection.exec_driver_sql("create table if not exists items (item)")
+            connection.exec_driver_sql("insert into items values (?)", (item,))
+            append(path, item)
+            act(self, path, item)
+            self.checkpoint(item + 1)
+    with engine.connect() as connection:
+        return connection.exec_driver_sql("select item from items").scalars().all()
+
+
+@resumable(app.task, bind=True, name="until_resumed")
+def until_resumed(self, path, count):
+    """Advance until an interruption, and finish in the next run."""
+    if self.progress is None:
+        append(path, 0)
+        for step in itertools.count(1):
+            time.sleep(0.02)
+            self.checkpoint(step)
+
+
+@resumable(app.task, bind=True, name="circle")
+def circle(self, path, count):
+    """Repeat the same `count` positions forever."""
+    for step in itertools.cycle(range(count)):
+        time.sleep(0.02)
+        self.checkpoint(step)
 
 
 @resumable(app.task, bind=True, name="stay")

@@ -8,6 +8,7 @@ from celery import Celery
 from django.conf import settings
 from django.db import connection
 from django.db.transaction import atomic, on_commit, set_rollback
+from sqlalchemy import create_engine
 
 from raftmq import resumable, run_interrupted
 
@@ -55,10 +56,27 @@ def two_databases(self):
     return [first, self.progress]
 
 
+@define
+def with_sqlalchemy(self):
+    engine, seen = create_engine("sqlite://"), []
+    with engine.begin():
+        with atomic():
+            self.checkpoint("Django rolled back")
+            set_rollback(True)
+        seen.append(self.progress)
+    with atomic(), engine.connect() as other:
+        other.begin()
+        self.checkpoint("SQLAlchemy rolled back")
+    seen.append(self.progress)
+    with atomic(), engine.begin():
+        self.checkpoint("both")
+    return [*seen, self.progress]
+
+
 if __name__ == "__main__":
     database = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
     settings.configure(DATABASES={"default": database, "other": dict(database)})
     django.setup()
     connection.cursor().execute("create table items (number integer)")
     seen = {"commit": run_interrupted(commit.s()), "rollback": rollback()}
-    print(json.dumps({**seen, "two databases": two_databases()}))
+    print(json.dumps({**seen, "two databases": two_databases(), "mixed": with_sqlalchemy()}))

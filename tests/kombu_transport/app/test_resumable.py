@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from billiard.exceptions import WorkerLostError
+from billiard.exceptions import TimeLimitExceeded, WorkerLostError
 from celery import Celery, chord
 from celery.exceptions import TaskRevokedError
 
@@ -99,7 +99,7 @@ def soon(condition, what):
 
 
 @contextmanager
-def running(url, folder, queue, pool="prefork", prefetch=1, **transport):
+def running(url, folder, queue, pool="prefork", prefetch=1, settings=(), arguments=(), **transport):
     with Worker(
         url,
         folder,
@@ -107,8 +107,16 @@ def running(url, folder, queue, pool="prefork", prefetch=1, **transport):
         pool=pool,
         queue=queue,
         application="tests.kombu_transport.app.resumable_app",
-        configuration={"broker_transport_options": {"session_grace": 2, **transport}},
-        arguments=("--without-gossip", "--without-heartbeat", f"--prefetch-multiplier={prefetch}"),
+        configuration={
+            "broker_transport_options": {"session_grace": 2, **transport},
+            **dict(settings),
+        },
+        arguments=(
+            "--without-gossip",
+            "--without-heartbeat",
+            f"--prefetch-multiplier={prefetch}",
+            *arguments,
+        ),
     ) as worker:
         yield worker
         worker.kill()
@@ -150,6 +158,22 @@ def test_task_resumes_after_retry_or_hold_and_success_deletes_checkpoint(job, ac
     job.send({1: action, 3: action})
     assert job.finish() == [0, 1, 1, 2, 3, 3]
     soon(lambda: job.stored() is None, "the deletion")
+
+
+def test_retry_can_start_over_and_later_retries_resume(job):
+    job.send({2: "start over", 3: "retry"})
+    assert job.finish() == [0, 1, 2, 0, 1, 2, 3, 3]
+
+
+def test_moved_retry_still_starts_over(job):
+    job.send({1: "wait", 2: "start over"})
+    job.wait_at(1)
+    job.client.pause_queue(job.queue)
+    job.proceed(1)
+    (message,) = soon(lambda: job.client.browse(job.queue).messages, "the retry")
+    job.client.move_messages(job.queue, [message.id], "", job.queue)
+    job.client.resume_queue(job.queue)
+    assert job.finish() == [0, 1, 2, 0, 1, 2, 3]
 
 
 def test_redriven_task_resumes(job):
@@ -288,6 +312,75 @@ def test_shutdown_command_interrupts_task(unserved):
     assert (unserved.history(), unserved.stored()) == (["interrupted"], len(unserved.items()))
 
 
+@pytest.mark.parametrize(
+    "pool", ["prefork", "threads", *long_cases(["solo", "gevent", "eventlet"])]
+)
+def test_deploy_waits_for_commit_whatever_base_class_does(unserved, pool):
+    pytest.importorskip("sqlalchemy")
+    job = unserved
+    result = job.send({1: "wait"}, task="load")
+    with job.worker(pool=pool) as worker:
+        job.deploy(worker, 1)
+    assert (len(job.client.browse(job.queue).messages), job.stored()) == (1, 2)
+    with job.worker(pool=pool):
+        assert result.get(timeout=SOON_S) == job.finish() == [0, 1, 2, 3]
+    assert job.history() == ["interrupted", "success"]
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("pool", ["prefork", "threads", *long_cases(["gevent", "eventlet"])])
+def test_soft_shutdown_interrupts_task(unserved, pool):
+    job = unserved
+    job.send({}, 100_000, 0.01)
+    with job.worker(pool=pool, settings={"worker_soft_shutdown_timeout": 3}) as worker:
+        soon(job.stored, "the first checkpoint")
+        worker.process.send_signal(signal.SIGQUIT)
+        worker.process.wait(SOON_S)
+    assert set(soon(job.history, "the record")) == {"interrupted"}
+    assert job.items() == list(range(job.stored()))
+    (message,) = soon(lambda: job.client.browse(job.queue).messages, "the requeue")
+    assert message.deliveries == 0
+
+
+def test_restart_signal_interrupts_task(unserved):
+    job = unserved
+    job.send({}, task="until_resumed")
+    with job.worker() as worker:
+        soon(job.stored, "the first checkpoint")
+        worker.process.send_signal(signal.SIGHUP)
+        worker.process.send_signal(signal.SIGURG)  # see worker_wakeup.py
+        assert soon(job.history, "the record")[0] == "interrupted"
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize(
+    ("pool", "limit"),
+    [
+        ("prefork", {"settings": {"task_time_limit": 5}}),
+        ("prefork", {"arguments": ["--soft-time-limit=5"]}),
+        *(
+            pytest.param(pool, {"settings": {"task_time_limit": 5}}, marks=pytest.mark.long)
+            for pool in ("solo", "threads", "gevent", "eventlet")
+        ),
+    ],
+)
+def test_advancing_task_yields_before_application_time_limit(unserved, pool, limit):
+    job = unserved
+    job.send({}, task="until_resumed", time_limit=limit.get("settings", {}).get("task_time_limit"))
+    with job.worker(pool=pool, **limit):
+        job.finish()
+    assert job.history() == ["interrupted", "success"]
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("cycle", [1, 2], ids=["same value", "ignored progress"])
+def test_task_that_does_not_advance_is_killed_at_time_limit(unserved, cycle):
+    job = unserved
+    result = job.send({}, cycle, task="circle")
+    with job.worker(settings={"task_time_limit": 2}), pytest.raises(TimeLimitExceeded):
+        result.get(timeout=SOON_S)
+
+
 @pytest.mark.parametrize("through", ["celery", "broker"])
 def test_revoked_task_stops_at_next_checkpoint(job, through):
     result = job.send({1: "wait"})
@@ -388,6 +481,24 @@ def test_erasure_deletes_checkpoint(job, by):
     assert job.stored() == value
     erase_runs(job.client, TaskFilter(**{by: job.id if by == "task_id" else value["after"]}))
     assert job.stored() is None
+
+
+@pytest.mark.parametrize("by", ["task_id", "text"])
+def test_erasure_reports_running_task_until_it_has_stopped(job, by):
+    value = f"{uuid.uuid4().hex}@example.org"
+    job.send({0: "wait"}, value, task="stay", argsrepr="(hidden)", compression="gzip")
+    job.wait_at(0)
+    selector = ("--task-id", job.id) if by == "task_id" else (value,)
+    try:
+        erased = erase_runs(job.client, TaskFilter(**{by: selector[-1]}))
+        assert erased.remaining.task_ids == [job.id]
+        done = raftmq("task", "erase", *selector, "--yes", "--url", job.cluster.url, cwd=job.folder)
+        assert (done.returncode, f"task {job.id}" in done.stdout) == (1, True)
+    finally:
+        job.proceed(0)
+    job.finish()
+    soon(lambda: job.stored() is None, "the deletion")
+    assert not erase_runs(job.client, TaskFilter(**{by: selector[-1]})).remaining.task_ids
 
 
 def test_checkpoint_does_not_record_unconfirmed_tasks(job):

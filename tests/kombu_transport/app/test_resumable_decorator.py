@@ -1,5 +1,6 @@
 """Tests of resumable tasks that need no cluster."""
 
+import asyncio
 import json
 import sys
 import uuid
@@ -7,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 
 import pytest
-from celery import Celery
+from celery import Celery, Task
 
 from broker.testing.celery_worker import running_worker
 from raftmq import resumable, run_interrupted, unique
@@ -86,16 +87,134 @@ def test_run_interrupted_detects_task_that_ignores_its_progress(define):
         run_interrupted(forgetful.s())
 
 
-def test_run_interrupted_raises_error_from_cleanup(define):
+def test_run_interrupted_resumes_after_error_from_cleanup_and_warns(define):
     @define
     def untidy(self):
         try:
             items = count_up(self, 1)
         finally:
             items.clear()
+        return "finished"
 
-    with pytest.raises(UnboundLocalError):
-        run_interrupted(untidy.s())
+    with pytest.warns(RuntimeWarning, match="raised UnboundLocalError while it was being"):
+        assert run_interrupted(untidy.s()) == "finished"
+
+
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="needs asyncio.TaskGroup")
+@pytest.mark.filterwarnings("error::RuntimeWarning")
+def test_interruption_passes_through_task_group(define):
+    @define
+    def crawl(self):
+        async def main():
+            async with asyncio.TaskGroup():
+                return count_up(self, 3)
+
+        return asyncio.run(main())
+
+    assert run_interrupted(crawl.s(), after=2) == [2]
+
+
+@pytest.mark.parametrize("caught", [Exception, BaseException])
+@pytest.mark.parametrize("reaction", ["return", "retry", "replace", "call again"])
+def test_base_class_cannot_change_interruption(app, caught, reaction):
+    handled, calls = [], []
+
+    class Careful(Task):
+        def __call__(self, *args, **kwargs):
+            calls.append(self.request.retries)
+            try:
+                return super().__call__(*args, **kwargs)
+            except caught as error:
+                handled.append(error)
+                if reaction == "retry":
+                    self.retry()
+                if reaction == "replace":
+                    return self.replace(self.s(0))
+                return self.run(*args, **kwargs) if reaction == "call again" else "swallowed"
+
+    task = resumable(app.task, bind=True, shared=False, base=Careful)(count_up)
+    assert run_interrupted(task.s(3), after=2) == [2]
+    assert (calls, len(handled)) == ([0, 0], caught is BaseException)
+
+
+def mailing(define, **choice):
+    """Define a task that retries once with the rest of its list, and return what it has sent."""
+    sent = []
+
+    @define
+    def mail(self, people):
+        for index in range(self.progress or 0, len(people)):
+            if people[index] == 2 and not self.request.retries:
+                raise self.retry(args=[people[index:]], headers={"own": 1}, **choice)
+            sent.append(people[index])
+            self.checkpoint(index + 1)
+        return sent
+
+    return mail.s([0, 1, 2, 3, 4])
+
+
+@pytest.mark.filterwarnings("error::RuntimeWarning")
+@pytest.mark.parametrize(("start_over", "sent"), [(True, [0, 1, 2, 3, 4]), (False, [0, 1, 4])])
+def test_retry_starts_over_or_keeps_position(define, start_over, sent):
+    assert run_interrupted(mailing(define, start_over=start_over)) == sent
+
+
+def test_retry_with_other_arguments_keeps_position_and_warns(define):
+    with pytest.warns(RuntimeWarning, match="retries with other arguments"):
+        assert run_interrupted(mailing(define)) == [0, 1, 4]
+
+
+def test_retry_rejects_invalid_choice(define):
+    with pytest.raises(InvalidArgument, match="start_over is 'no'"):
+        run_interrupted(mailing(define, start_over="no"))
+
+
+@pytest.mark.parametrize("change", ["none", "spelling", "in place"])
+def test_retry_warns_only_if_arguments_have_changed(define, caplog, change):
+    @define
+    def again(self, items, size=1):
+        if change == "in place":
+            items.pop()
+        if not self.request.retries:
+            raise self.retry(*([(), {"size": 1, "items": items}] if change == "spelling" else []))
+
+    again.apply(([1, 2],)).get()
+    assert ("other arguments" in caplog.text) is (change == "in place")
+
+
+def test_run_interrupted_passes_unmodified_arguments_to_each_run(define):
+    @define
+    def consume(self, items):
+        del items[: self.progress or 0]
+        while items:
+            items.pop(0)
+            self.checkpoint((self.progress or 0) + 1)
+        return self.progress
+
+    assert run_interrupted(consume.s([1, 2, 3, 4])) == 4
+
+
+def test_direct_call_of_same_task_has_own_checkpoints(define):
+    @define
+    def tree(self, is_root):
+        return (tree(False), count_up(self, 1)) if is_root else count_up(self, 2)
+
+    assert run_interrupted(tree.s(True)) == ([0, 1], [])
+
+
+def test_first_checkpoint_with_integer_key_warns(define, caplog):
+    @define
+    def totals(self, key):
+        for step in range((self.progress or [0])[0], 3):
+            self.checkpoint([step + 1, {"by account": {key: step}}])
+
+    totals("7")
+    assert not caplog.text
+    totals(7)
+    assert caplog.text.count("key that is not a string") == 1
+    with pytest.warns(RuntimeWarning, match="key that is not a string") as warned:
+        run_interrupted(totals.s(7))
+    assert len(warned) == 1
 
 
 def test_eager_child_does_not_inherit_checkpoint_with_headers(define):
@@ -175,9 +294,11 @@ def test_invalid_definition_is_rejected(app, definition, text):
 @pytest.mark.slow
 def test_checkpoints_follow_django_transactions():
     pytest.importorskip("django")
+    pytest.importorskip("sqlalchemy")
     output = run(sys.executable, "-m", "tests.kombu_transport.app.resumable_django", cwd=ROOT)
     assert json.loads(output) == {
         "commit": {"rows": [0, 1, 2], "hooks": [0, 1, 2], "starts": [None, 1, 2, 3]},
         "rollback": ["rolled back", None, "outer", "outer"],
         "two databases": [None, "both"],
+        "mixed": [None, None, "both"],
     }

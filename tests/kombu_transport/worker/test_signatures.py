@@ -12,6 +12,7 @@ from celery import Celery, Task
 from broker.errors import ConfigError
 from kombu_transport.config.options import parse
 from kombu_transport.worker.signatures import call_check, code_version
+from raftmq import resumable
 
 
 class Injecting(Task):
@@ -38,12 +39,12 @@ def as_class(run, base=Task, **attributes):
     return app.register_task(type("Pay", (base,), {"name": "pay", "run": run, **attributes})())
 
 
-def with_pydantic(run, **options):
+def with_pydantic(run, decorator=lambda task, **options: task(**options), **options):
     pytest.importorskip("pydantic")
     if celery.VERSION < (5, 5):
         pytest.skip("Celery supports Pydantic from version 5.5")
     app = Celery(set_as_current=False)
-    app.task(name="pay", pydantic=True, shared=False, **{"bind": True, **options})(run)
+    decorator(app.task, name="pay", pydantic=True, shared=False, **{"bind": True, **options})(run)
     return app.tasks["pay"]
 
 
@@ -55,8 +56,9 @@ def with_pydantic(run, **options):
         lambda run: as_class(lambda *_: None, __call__=run),
         with_pydantic,
         functools.partial(with_pydantic, autoretry_for=(OSError,)),
+        functools.partial(with_pydantic, decorator=resumable),
     ],
-    ids=["class", "class-autoretry", "class-call", "pydantic", "pydantic-autoretry"],
+    ids=["class", "class-autoretry", "class-call", "pydantic", "pydantic-autoretry", "resumable"],
 )
 def test_changed_signature_is_checked_and_changes_code_version(define):
     before, after = define(old), define(new)

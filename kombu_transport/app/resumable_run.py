@@ -1,0 +1,250 @@
+"""One run of a resumable task, from the tracer's call to the outcome that the tracer sees."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from copy import deepcopy
+from typing import Any, Final
+from uuid import uuid4
+
+from celery.exceptions import Retry
+
+from broker.task_model.progress import CALL, Checkpoint
+from kombu_transport.publishing.groups import flush_block
+from kombu_transport.runtime.transactions import CommitGate, open_transactions, watch_transactions
+from kombu_transport.worker.checkpoints import Cause, CheckpointStore, Interrupted
+
+logger = logging.getLogger("kombu_transport.app.resumable")  # its released name
+
+MEMORY: Final = "raftmq_checkpoints"
+"""The header that passes a `MemoryStore` to an eager run and its retries."""
+_EXITS: Final = ("SystemExit", "KeyboardInterrupt", "GreenletExit")
+"""The exceptions with which pools kill a task. They are names, because greenlet is optional."""
+
+_NEW_ARGUMENTS: Final = (
+    "retries with other arguments, but keeps its position, so it may skip work: pass "
+    "start_over=True or start_over=False to retry()"
+)
+_CONVERTED_KEYS: Final = (
+    "has a checkpoint with a dictionary key that is not a string, which self.progress returns as "
+    "a string: convert it with str()"
+)
+_NEVER_COMMITTED: Final = (
+    "stored none of its checkpoints, because each was inside a database transaction that was not "
+    "committed: commit or close the transaction after each step"
+)
+
+
+class MemoryStore:
+    """Keeps the checkpoint of a run that no RaftMQ worker has started."""
+
+    def __init__(self, task_id: str = "", limit: int | None = None) -> None:
+        self.task_id, self.limit = task_id, limit
+        self.last, self._count = Checkpoint(), 0
+        self.retry: Any = None  #: the signature of the last retry, which an interruption requeues
+        self.fresh_starts = 0
+        self.warnings: list[str] = []
+
+    @property
+    def is_interrupted(self) -> bool:
+        return self._count == self.limit
+
+    def load(self) -> Checkpoint:
+        self._count = 0
+        return self.last
+
+    def save(self, checkpoint: Checkpoint) -> Cause | None:
+        self.last, self._count = checkpoint, self._count + 1
+        return Cause.SHUTDOWN if self.is_interrupted else None
+
+    def pass_to_retry(self, signature: Any, *, start_over: bool) -> None:
+        signature.set(headers={**(signature.options.get("headers") or {}), MEMORY: self})
+        if start_over:
+            self.last, self.fresh_starts = Checkpoint(), self.fresh_starts + 1
+        if self.limit is not None:
+            self.retry = copy_call(signature)
+
+
+def copy_call(signature: Any) -> Any:
+    """Return a call with its own arguments, because a task cannot change those in its message."""
+    args, kwargs = deepcopy((signature.args, signature.kwargs))
+    return signature.type.signature(args, kwargs, signature.options)
+
+
+def _store_for(task: Any, is_nested: bool) -> CheckpointStore | MemoryStore:
+    request = task.request
+    if request.is_eager and not is_nested:
+        store: MemoryStore | None = (request.headers or {}).get(MEMORY)
+        if store is None or store.task_id != request.id:
+            store = MemoryStore(request.id)
+            request.headers = {**(request.headers or {}), MEMORY: store}
+        return store
+    if is_nested or CALL not in (request.properties or ()):
+        return MemoryStore()
+    return CheckpointStore(task)
+
+
+class _Stop(BaseException):
+    """Unwinds a task from its checkpoint, past any `except Exception`."""
+
+
+class Run:
+    """One call of a resumable task, including the `__call__` methods of its base classes."""
+
+    def __init__(self, task: Any, function: Callable[..., Any], outer: Run | None) -> None:
+        """`outer` is the run of the same task from which this one is called, if any."""
+        self._task, self._function, self._request = task, function, task.request
+        is_nested = outer is not None and outer._request.id == self._request.id
+        self.is_traced = not (is_nested or self._request.called_directly)
+        self._store = _store_for(task, is_nested)
+        self._last = Checkpoint()
+        self._gate: CommitGate[Checkpoint] = CommitGate(self._save)
+        self._cause: Cause | None = None
+        self._arguments = ""
+        self._warned: set[str] = set()
+        self._has_offered = self._has_saved = False
+        self.is_in_function = False
+
+    @property
+    def is_in_worker(self) -> bool:
+        return isinstance(self._store, CheckpointStore)
+
+    def call(self, outermost: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        """Call the task. Once it is interrupted, raise `Interrupted` however the call ends."""
+        if self.is_traced:
+            self._arguments = self._describe(self._request.args, self._request.kwargs)
+        try:
+            with watch_transactions(ignores_earlier=not self.is_in_worker):
+                value = outermost(*args, **kwargs)
+        except BaseException as error:
+            # Without a cause, a `_Stop` is meant for a task that has called this one.
+            if self._cause is None or type(error).__name__ in _EXITS:
+                raise
+            if not _is_only_stop(error):
+                self._warn(f"raised {type(error).__name__} while it was being interrupted", error)
+        if self._cause is not None:
+            raise Interrupted(self._cause)
+        if self.is_traced and self._has_offered and not self._has_saved:
+            self._warn(_NEVER_COMMITTED)
+        return value
+
+    def call_function(self, /, *args: Any, **kwargs: Any) -> Any:
+        self.stop_if_interrupted()
+        if self.is_in_worker and open_transactions():
+            self._warn("runs inside one transaction, so it stores no checkpoint")
+        try:
+            self._last = self._store.load()
+        except Interrupted as interruption:
+            (self._cause,) = interruption.args
+            raise _Stop from None
+        self.is_in_function = True
+        try:
+            return self._function(self._task, *args, **kwargs)
+        finally:
+            self.is_in_function = False
+
+    def stop_if_interrupted(self) -> None:
+        if self._cause is not None:
+            raise _Stop
+
+    # --- checkpoints ----------------------------------------------------------------------
+
+    @property
+    def progress(self) -> Any:
+        return json.loads((self._gate.uncommitted() or self._last).value)
+
+    def checkpoint(self, checkpoint: Checkpoint, value: object) -> None:
+        self.stop_if_interrupted()
+        if _CONVERTED_KEYS not in self._warned and _has_converted_key(value):
+            self._warn(_CONVERTED_KEYS)
+        self._has_offered = True
+        self._gate.offer(checkpoint)
+
+    def _save(self, checkpoint: Checkpoint) -> None:
+        # A transaction can be committed outside of the function, or during an interruption.
+        if not self.is_in_function or self._cause is not None:
+            return
+        flush_block(self._task.app)
+        self._last, self._cause = checkpoint, self._store.save(checkpoint)
+        self._has_saved = True
+        self.stop_if_interrupted()
+
+    # --- retries --------------------------------------------------------------------------
+
+    def retry(self, send: Callable[[], Any], start_over: bool | None) -> Any:
+        self.stop_if_interrupted()  # the task is requeued, so a retry would be a second copy
+        try:
+            outcome = send()
+        except Retry as raised:
+            self._note_retry(raised.sig, start_over)
+            raise
+        self._note_retry(getattr(outcome, "sig", None), start_over)
+        return outcome
+
+    def _note_retry(self, signature: Any, start_over: bool | None) -> None:
+        if signature is None or not self.is_traced:
+            return
+        if isinstance(self._store, MemoryStore) and self._request.is_eager:
+            self._store.pass_to_retry(signature, start_over=bool(start_over))
+        is_changed = self._describe(signature.args, signature.kwargs) != self._arguments
+        if is_changed and start_over is None:
+            self._warn(_NEW_ARGUMENTS)
+
+    def _describe(self, args: Any, kwargs: Any) -> str:
+        """Return a snapshot of a call's arguments, which the task may go on to modify in place."""
+        arguments: object = (args, kwargs)
+        with suppress(TypeError):  # a base class can add arguments
+            bound = inspect.signature(self._function).bind(None, *(args or ()), **(kwargs or {}))
+            bound.apply_defaults()
+            arguments = bound.arguments
+        try:
+            return json.dumps(arguments, default=repr, skipkeys=True)
+        except Exception:  # noqa: BLE001  a pickled argument can be circular, or have any `repr`
+            return ""
+
+    def _warn(self, problem: str, error: BaseException | None = None) -> None:
+        if problem not in self._warned:
+            self._warned.add(problem)
+            level = logging.WARNING if error is None else logging.ERROR
+            logger.log(level, "Task %s %s", self._task.name, problem, exc_info=error)
+            if isinstance(self._store, MemoryStore):
+                self._store.warnings.append(f"Task {self._task.name} {problem}")
+
+
+@contextmanager
+def as_new_call(request: Any) -> Iterator[None]:
+    """Make a retry name a call of its own, to which the stored checkpoint does not apply.
+
+    Deleting the checkpoint instead would not be atomic with sending the retry.
+    """
+    if CALL not in (properties := request.properties or {}):
+        yield
+        return
+    request.properties = {**properties, CALL: uuid4().hex}
+    try:
+        yield
+    finally:
+        request.properties = properties
+
+
+def _is_only_stop(error: BaseException) -> bool:
+    members = getattr(error, "exceptions", None)  # Python 3.10 has no `BaseExceptionGroup`
+    if isinstance(members, tuple) and members:
+        return all(map(_is_only_stop, members))
+    return isinstance(error, _Stop)
+
+
+def _has_converted_key(value: object) -> bool:
+    pending = [value]
+    while pending:
+        if isinstance(each := pending.pop(), dict):
+            if not all(isinstance(key, str) for key in each):
+                return True
+            pending.extend(each.values())
+        elif isinstance(each, list | tuple):
+            pending.extend(each)
+    return False
