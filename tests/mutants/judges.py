@@ -104,6 +104,24 @@ LATE_ACKS = Judge(
 )
 """An in-process Celery worker whose result writes are stalled."""
 
+RESUMABLE_TESTS = Judge(
+    "resumable tests",
+    lambda _: _run_tests(
+        "tests/kombu_transport/worker/test_time_budget.py",
+        "tests/kombu_transport/app/test_resumable_sqlalchemy.py",
+        "tests/kombu_transport/app/test_resumable_decorator.py",
+    ),
+    seeds=1,
+)
+"""Tests of resumable tasks that run eagerly."""
+
+CHECKPOINT_ERASURE = Judge(
+    "checkpoint erasure",
+    lambda _: _run_tests("tests/kombu_transport/app/test_resumable.py", "-k", "erasure"),
+    seeds=1,
+)
+"""Tests that erase the checkpoints of a real worker."""
+
 UNENDED = Judge(
     "unended", lambda seed: _run_tests("tests/broker/queues/test_pending_finalizations.py"), seeds=1
 )
