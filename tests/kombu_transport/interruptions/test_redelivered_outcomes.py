@@ -1,6 +1,7 @@
 """Tests that a task that is redelivered after a crash keeps the outcome of its first run."""
 
 from collections import Counter
+from contextlib import suppress
 
 import pytest
 from billiard.exceptions import WorkerLostError
@@ -8,6 +9,7 @@ from celery import chord
 from celery.exceptions import TimeLimitExceeded
 
 from broker.client.queues.selection import redrive
+from broker.errors import NotFound
 from tests.kombu_transport.interruptions.app import LARGE_BYTES
 from tests.kombu_transport.interruptions.site import WAIT_S, call
 from tests.kombu_transport.lifecycle.support import history_of
@@ -23,17 +25,21 @@ def crash(site, moment, task, victim):
     (site.folder / f"crash-{moment}").write_text(f"{task} {victim}")
 
 
-def start_workers(site, victim):
+def run_through_crash(site, workflow, victim):
+    """Send a workflow, and return its result once a second worker has joined and all is done."""
     first = site.worker(options=SHORT, settings=FAST, queue="first")
+    result = workflow.delay()
     site.wait_for("x")
     if victim == "worker":
         eventually(lambda: first.process.poll() is not None, WAIT_S, "the crash")
     site.worker("w2", pool="solo", queue="celery" if victim == "process" else "first,celery")
+    wait_until_idle(site)
+    return result
 
 
-def send(app, *outcomes, task="charge", **options):
+def order(app, *outcomes, task="charge", **options):
     first = call(app, task, "x", *outcomes).on_error(call(app, "undo", "x"))
-    return (first.set(queue="first", **options) | app.signature("after")).delay()
+    return first.set(queue="first", **options) | app.signature("after")
 
 
 def wait_until_idle(site):
@@ -52,9 +58,8 @@ def wait_until_idle(site):
 )
 def test_success_is_completed_instead_of_running_again(site, victim, moment, results):
     crash(site, moment, "after", victim)
-    result = send(site.start().producer(), "return", "raise")
-    start_workers(site, victim)
-    wait_until_idle(site)
+    workflow = order(site.start().producer(), "return", "raise")
+    result = run_through_crash(site, workflow, victim)
     assert site.runs() == Counter(["x", "after-x"])
     assert (result.parent.get(timeout=WAIT_S), result.get(timeout=WAIT_S)) == ("x", "after-x")
     assert (
@@ -74,9 +79,8 @@ def test_success_is_completed_instead_of_running_again(site, victim, moment, res
 def test_failure_is_completed_instead_of_running_again(site, task, victim, moment, results):
     crash(site, moment, "undo", victim)
     arguments = ("raise", "return") if task == "charge" else ("", "raise")
-    result = send(site.start().producer(), *arguments, task=task)
-    start_workers(site, victim)
-    wait_until_idle(site)
+    workflow = order(site.start().producer(), *arguments, task=task)
+    result = run_through_crash(site, workflow, victim)
     assert site.runs() == Counter(["x", "undo-x"])
     assert (repr(result.parent.result), result.state) == ("ValueError('x')", "FAILURE")
     runs = 2 if (task, victim) == ("charge", "process") else 1
@@ -86,10 +90,9 @@ def test_failure_is_completed_instead_of_running_again(site, task, victim, momen
 @pytest.mark.parametrize("outcome", ["reject", "hang"])
 def test_failure_that_main_process_reported_is_completed(site, outcome):
     crash(site, "after", "undo", "worker")
-    limit = {"time_limit": 1} if outcome == "hang" else {}
-    result = send(site.start().producer(), outcome, "return", **limit)
-    start_workers(site, "worker")
-    wait_until_idle(site)
+    limit = {"time_limit": 3} if outcome == "hang" else {}
+    workflow = order(site.start().producer(), outcome, "return", **limit)
+    result = run_through_crash(site, workflow, "worker")
     assert site.runs() - Counter(["hanging"]) == Counter(["x", "undo-x"])
     assert result.parent.failed()
     assert isinstance(result.parent.result, TimeLimitExceeded) == (outcome == "hang")
@@ -101,9 +104,7 @@ def test_success_without_its_value_runs_again_but_calls_no_errback(site, second)
     crash(site, "before", "size", "process")
     first = call(app, "charge", "x", "large", second).on_error(call(app, "early", "undo"))
     first.set(queue="first", ignore_result=True)
-    result = (first | app.signature("size", compression="gzip")).delay()
-    start_workers(site, "process")
-    wait_until_idle(site)
+    result = run_through_crash(site, first | app.signature("size", compression="gzip"), "process")
     if second == "large":
         assert site.runs() == Counter(["x", "x", f"size-{LARGE_BYTES}"])
     else:
@@ -116,30 +117,40 @@ def test_requeued_redriven_and_repeated_tasks_run_again(site):
     site.client.set_policy("parking", "^first$", {"dead-letter-exchange": "none"})
     site.worker(queue="first,celery")
     outcomes = ("requeue", "raise", "return", "raise")
-    result = send(app, *outcomes, task="charge or drop")
+    result = order(app, *outcomes, task="charge or drop").delay()
     site.wait_for("undo-x")
     parked = eventually(lambda: site.client.browse("first", "parked").messages, WAIT_S, "parking")
     redrive(site.client, "first")(parked)
     site.wait_for("after-x")
     wait_until_idle(site)
-    send(app, *outcomes, task_id=result.parent.id)
+    order(app, *outcomes, task_id=result.parent.id).delay()
     eventually(lambda: site.runs()["undo-x"] == 2, WAIT_S, "the second failure")
     assert site.runs() == Counter({"x": 4, "undo-x": 2, "after-x": 1})
 
 
-def test_main_loop_does_not_wait_for_chord_that_its_process_has_claimed(site):
+@pytest.mark.parametrize("end", ["crash", pytest.param("time limit", marks=pytest.mark.long)])
+def test_main_loop_does_not_wait_for_chord_that_its_process_has_claimed(site, end):
     app = site.start().producer()
-    (site.folder / "hang-before-size").touch()
+    part = call(app, "late", "part")
+    if end == "crash":
+        crash(site, "before", "size", "process")
+    else:
+        (site.folder / "hang-before-size").touch()
+        part.set(time_limit=5)
     # The chord's claim outlasts the process for as long as its session does.
-    site.worker(concurrency=2, options={"session_grace": 2 * WAIT_S})
-    part = call(app, "late", "part").set(time_limit=2)
+    site.worker(concurrency=2, options={"session_grace": 2 * WAIT_S}, settings=FAST)
     result = chord([part], app.signature("size"), app=app).delay()
-    site.wait_for("hanging")
-    eventually(lambda: site.cluster.queue("celery").checked_out, WAIT_S, "the part")
+    site.wait_for("part")
     site.wait_marked(1)  # the finalizer keeps the part
     assert call(app, "early", "other").delay().get(timeout=WAIT_S) == "other"
-    for session in site.client.inspect("sessions"):
-        if not session["connected"]:
-            site.end_session(session["id"])
+
+    def has_body_run():
+        for session in site.client.inspect("sessions"):
+            if not session["connected"]:
+                with suppress(NotFound):  # the list may be outdated
+                    site.end_session(session["id"])
+        return site.runs()["size-1"]
+
+    eventually(has_body_run, WAIT_S, "the chord's body")
     assert result.get(timeout=WAIT_S) == "size-1"
     assert history_of(site.client, result.parent.results[0].id, 1) == ["success"]
