@@ -20,7 +20,7 @@ REVOKED_BYTES: Final = 32 << 10
 RESULT_SLOTS: Final = 1 << 18
 STACK_BYTES: Final = 256 << 10
 _STACKS_AT: Final = REVOKED_BYTES + 4 * RESULT_SLOTS
-_SIZE: Final = _STACKS_AT + STACK_BYTES + 1
+_SIZE: Final = _STACKS_AT + STACK_BYTES + 2
 _PATH_VARIABLE: Final = "_RAFTMQ_WORKER_MEMORY"
 
 
@@ -33,8 +33,10 @@ class WorkerMemory:
         """
         self.result_pids = memoryview(mapping)[REVOKED_BYTES:_STACKS_AT].cast("i")
         """For each slot, the id of the process with an unconfirmed result, or a `WriteOutcome`."""
-        self.stacks = memoryview(mapping)[_STACKS_AT:-1]
+        self.stacks = memoryview(mapping)[_STACKS_AT:-2]
         """The area through which `stacks` reads the stack of a pool process."""
+        self.unguarded_flag = memoryview(mapping)[-2:-1]
+        """Whether a process could not guard its tracer, used by `degradation`."""
         self.stop_flag = memoryview(mapping)[-1:]
         """The shutdown flag, used by `shutdown`."""
 
@@ -50,7 +52,7 @@ def create(*, for_spawned: bool = False) -> None:
         current = WorkerMemory(_map_new_file())
     elif current is None or current.pid != os.getpid():
         current = WorkerMemory(mmap.mmap(-1, _SIZE))
-    current.stop_flag[0] = 0
+    current.stop_flag[0] = current.unguarded_flag[0] = 0
 
 
 def _map_new_file() -> mmap.mmap:
