@@ -1,55 +1,54 @@
 """Replaces the methods of Celery that have no public extension point.
 
-Each layer lists its own patches, with their reasons, in a table named `*_PATCHES`.
+`internals.FEATURES` lists every target with the feature that needs it. Each layer binds its
+wrappers to those targets in a table named `*_PATCHES`.
 """
 
 from __future__ import annotations
 
+import inspect
 import sys
 from collections.abc import Callable, Iterable
 from functools import reduce
 from importlib import import_module
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Any, Final, NamedTuple
+
+from kombu_transport.internals import FEATURES, Feature
 
 
 class Patch(NamedTuple):
     target: str
-    """The attribute to replace, written as `module:attribute`. For an object that belongs to one
-    worker, the form is `app:attribute` or `consumer:attribute`.
-    """
+    """The attribute to replace, which must be among the `patches` of one of `FEATURES`."""
     wrapper: Callable[[Any, Any], Any]
     """Builds the replacement from the original attribute and its root object (the module, `app` or
     `consumer`).
     """
     reason: str
-    #: Celery versions that have the target; unless this is "all", the target may be missing
-    versions: str = "all"
-    only_if_imported: bool = False
 
 
 _MARK: Final = "patched_by_raftmq"
+_ROOTS: Final = ("app", "consumer")
+_FEATURE_OF: Final = {target: feature for feature in FEATURES for target in feature.patches}
 
 _installed: set[str] = set()
 """Module-level targets that are already patched. Per-worker objects are tagged with `_MARK`."""
 
 
-def install(patches: Iterable[Patch], **roots: Any) -> None:
-    """Install the patches that are not installed yet.
+def install(patches: Iterable[Patch], **roots: Any) -> list[str]:
+    """Install the patches of the available features, and return the targets that others lack.
 
     `roots` supplies the `app` and `consumer` objects for patches that target them.
     """
+    missing: list[str] = []
     for patch in patches:
-        if patch.target in _installed:
+        if patch.target in _installed or not _is_used(feature := _FEATURE_OF[patch.target]):
             continue
-        if patch.only_if_imported and patch.target.partition(":")[0] not in sys.modules:
+        if lacking := missing_names(feature, **roots):
+            missing += lacking
             continue
-        try:
-            root, owner, name = _resolve(patch.target, roots)
-            original = _child(owner, name)
-        except (ImportError, AttributeError, KeyError):  # no Celery, or a different version
-            continue
-        if not getattr(original, _MARK, False):
+        root, owner, name = _resolve(patch.target, roots)
+        if not getattr(original := _child(owner, name), _MARK, False):
             replacement = patch.wrapper(original, root)
             setattr(replacement, _MARK, True)
             if isinstance(owner, dict):
@@ -58,29 +57,56 @@ def install(patches: Iterable[Patch], **roots: Any) -> None:
                 setattr(owner, name, replacement)
         if isinstance(root, ModuleType):
             _installed.add(patch.target)
-
-
-def missing_patches(patches: Iterable[Patch]) -> list[str]:
-    """Return the module-level targets that `install` has not patched."""
-    return [each.target for each in patches if each.target not in _installed]
-
-
-def missing_names(patches: Iterable[Patch], *others: str, **roots: Any) -> list[str]:
-    """Return the required targets, and the `others`, that the installed Celery lacks."""
-    targets = [each.target for each in patches if each.versions == "all"]
-    missing = []
-    for target in (*targets, *others):
-        try:
-            _child(*_resolve(target, roots)[1:])
-        except (ImportError, AttributeError, KeyError):
-            missing.append(target)
     return missing
+
+
+def missing_names(feature: Feature, **roots: Any) -> list[str]:
+    """Return the missing targets of a feature and of the feature that it requires.
+
+    Targets in `app` or `consumer` are checked only if `roots` has that object.
+    """
+    inherited = [] if feature.requires is None else missing_names(feature.requires, **roots)
+    own = (*feature.patches, *feature.names)
+    return inherited + [target for target in own if not _exists(target, roots)]
+
+
+def unavailable_features(**roots: Any) -> dict[Feature, list[str]]:
+    """Return the features that this process needs but cannot have, with their missing targets."""
+    from celery import VERSION
+
+    needed = (each for each in FEATURES if each.since <= VERSION[:2] < each.before)
+    missing = {each: missing_names(each, **roots) for each in needed if _is_used(each)}
+    return {feature: names for feature, names in missing.items() if names}
+
+
+def _is_used(feature: Feature) -> bool:
+    return not feature.module or feature.module in sys.modules
+
+
+def _exists(target: str, roots: dict[str, Any]) -> bool:
+    if (root_name := target.partition(":")[0]) in _ROOTS and root_name not in roots:
+        return True
+    path, _, attribute = target.partition("().")
+    try:
+        found = _child(*_resolve(path, roots)[1:])
+    except (ImportError, AttributeError, KeyError):
+        return False
+    if attribute:
+        return hasattr(found, attribute) or _mentions(found, attribute)
+    return found is not object.__new__  # which every class inherits
+
+
+def _mentions(owner: Any, attribute: str) -> bool:
+    """Return whether a function, or any method of a class, uses an attribute."""
+    members = [each for kind in getattr(owner, "__mro__", ()) for each in vars(kind).values()]
+    functions = (inspect.unwrap(each) for each in members or [owner] if type(each) is FunctionType)
+    return any(type(f) is FunctionType and attribute in f.__code__.co_names for f in functions)
 
 
 def _resolve(target: str, roots: dict[str, Any]) -> tuple[Any, Any, str]:
     """Return a target's root object, the object that owns the attribute, and the attribute name."""
     root_name, _, path = target.partition(":")
-    root = roots[root_name] if root_name in roots else import_module(root_name)
+    root = roots[root_name] if root_name in _ROOTS else import_module(root_name)
     *parents, name = path.split(".")
     return root, reduce(_child, parents, root), name
 

@@ -69,8 +69,6 @@ TRANSPORT_PATCHES: Final = (
             f"{module}:detect_quorum_queues",
             without_quorum_queues,
             "Celery would delay an ETA task twice if it were sent to a quorum queue.",
-            versions="those with this function",
-            only_if_imported=module != _QUORUM_QUEUE_USERS[0],
         )
         for module in _QUORUM_QUEUE_USERS
     ),

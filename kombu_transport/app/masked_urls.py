@@ -40,6 +40,5 @@ COMMAND_LINE_PATCHES: Final = (
         "celery.app.utils:maybe_sanitize_url",
         masking_all_nodes,
         "`celery report` cannot parse a URL with several nodes.",
-        versions="before 5.7",
     ),
 )

@@ -68,6 +68,5 @@ FLOWER_PATCHES: Final = (
         "flower.utils.broker:Broker.__new__",
         choosing_raftmq,
         "Flower has a fixed list of URL schemes.",
-        versions="Flower 2",
     ),
 )

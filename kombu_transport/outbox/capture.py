@@ -30,7 +30,7 @@ from kombu_transport.errors import refusal, translate_error
 from kombu_transport.message import encode_message, to_content
 from kombu_transport.outbox.options import application_name, outbox_options
 from kombu_transport.outbox.rows import Declaration, Row, StoredMessage, now_us
-from kombu_transport.patching import Patch, install, missing_patches
+from kombu_transport.patching import Patch, install
 from kombu_transport.publishing.retries import IS_FOLLOW_UP
 from kombu_transport.publishing.sending import SENDING
 from kombu_transport.runtime.locks import get_app_link
@@ -72,8 +72,7 @@ def current_transaction() -> Transaction | None:
 @cache
 def require_patches(patches: tuple[Patch, ...]) -> None:
     """Install patches without which tasks would bypass the outbox, or raise `ConfigError`."""
-    install(patches)
-    if missing := missing_patches(patches):
+    if missing := install(patches):
         raise ConfigError(
             f"the outbox does not support this version of Celery, which lacks {missing[0]}"
         )

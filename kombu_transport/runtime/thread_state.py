@@ -20,7 +20,7 @@ def as_current_task(task: Any, request: Any) -> Iterator[None]:
     from celery import _state
 
     with ExitStack() as undo:
-        # A worker warns at startup if Celery lacks this name; see `startup.PRIVATE_NAMES`.
+        # A worker warns at startup if Celery lacks this name; see `internals`.
         if (tasks := getattr(_state, "_task_stack", None)) is not None:
             tasks.push(task)
             undo.callback(tasks.pop)

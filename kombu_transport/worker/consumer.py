@@ -18,11 +18,10 @@ from kombu import Consumer
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS, WORKER
 from broker.wire.set_aside import CODE_VERSION
 from kombu_transport.declaring import declare_for_worker
+from kombu_transport.internals import OUTCOME_CLAIMS, SAFE_DEPLOYS, SCOPE_CONTEXT
 from kombu_transport.message import Message
-from kombu_transport.patching import Patch, install
+from kombu_transport.patching import Patch, install, missing_names
 from kombu_transport.publishing.argument_policy import task_policy
-from kombu_transport.reconnection import marking_connections
-from kombu_transport.runtime.shutdown import keeping_sent_jobs
 from kombu_transport.worker.crash_limit import Admission, return_suspect
 from kombu_transport.worker.declining import (
     IncompatibleCall,
@@ -55,8 +54,10 @@ def preparing_tasks(update_strategies: Callable[..., None], consumer: Any) -> Ca
             lifecycle.has_connected = True
             declare_for_worker(consumer)
         update_strategies(*args, **options)
-        guard_tracers(consumer.app)
-        scope_tracers(consumer.app)
+        if not missing_names(OUTCOME_CLAIMS):
+            guard_tracers(consumer.app)
+        if not missing_names(SCOPE_CONTEXT):
+            scope_tracers(consumer.app)
 
     return prepare_and_update
 
@@ -79,7 +80,9 @@ class TaskConsumer(Consumer):
         # Celery passes this callback only to the task consumer.
         self._lifecycle: Lifecycle | None = getattr(self.on_decode_error, "lifecycle", None)
         if self._lifecycle is not None:
-            report_running(self._lifecycle.consumer)
+            worker = self._lifecycle.consumer
+            self._may_decline = not missing_names(SAFE_DEPLOYS, consumer=worker)
+            report_running(worker)
 
     def consume(self, no_ack: bool | None = None, *args: Any, **options: Any) -> None:
         if self._lifecycle is None:
@@ -117,6 +120,8 @@ class TaskConsumer(Consumer):
         if lifecycle is None:
             return super()._receive_callback(message, *args, **options)
         message.assign_to(lifecycle)
+        if not self._may_decline:  # Celery would discard a call that the request rejects
+            message.may_decline = False
         if message.ending:
             reason = reason_for(message.ending)
         elif (admission := lifecycle.crashes.admit(message)) is Admission.RUN:
@@ -172,11 +177,6 @@ def finalizing_first(discard: Callable[..., Any], consumer: Any) -> Callable[...
 
 CONSUMER_PATCHES: Final = (
     Patch(
-        "consumer:ensure_connected",
-        marking_connections,
-        "An error on any of a worker's connections makes Celery abandon the tasks in flight.",
-    ),
-    Patch(
         "app:amqp.Consumer",
         with_task_consumer,
         "Celery must not run a lost or removed task that is delivered only to be finalized.",
@@ -190,11 +190,6 @@ CONSUMER_PATCHES: Final = (
         "consumer:pool.apply_async",
         observing_runs,
         "Thread and green pools report a killed task as a success, and do not report some errors.",
-    ),
-    Patch(
-        "consumer:pool.flush",
-        keeping_sent_jobs,
-        "A warm shutdown can run a task without acknowledging it, and then takes 30 s longer.",
     ),
     *(
         Patch(

@@ -8,7 +8,13 @@ from typing import Any, Final
 from kombu.exceptions import OperationalError
 
 from kombu_transport.patching import Patch
-from kombu_transport.runtime.shutdown import draining, finishing_reads, note_stop_signal
+from kombu_transport.reconnection import marking_connections
+from kombu_transport.runtime.shutdown import (
+    draining,
+    finishing_reads,
+    keeping_sent_jobs,
+    note_stop_signal,
+)
 from kombu_transport.runtime.task_threads import marking_task_threads
 from kombu_transport.worker.extended_results import omitting_unserializable_arguments
 from kombu_transport.worker.follow_ups import (
@@ -78,7 +84,6 @@ WORKER_PATCHES: Final = (
         "app:amqp._retry_publish",
         retrying_until_sent,
         "Callbacks and the next task of a chain must survive a temporary broker outage.",
-        versions="since 5.7",
     ),
     Patch(
         "celery.backends.base:Backend._call_task_errbacks",
@@ -111,8 +116,6 @@ WORKER_PATCHES: Final = (
         "celery.concurrency.asynpool:ResultHandler._recv_message",
         finishing_reads,
         "Before 5.7, a result that is half read at shutdown is lost, and delays the exit by 30 s.",
-        versions="those with this method",
-        only_if_imported=True,
     ),
     Patch(
         "threading:Thread.start",
@@ -124,9 +127,21 @@ WORKER_PATCHES: Final = (
             f"celery.concurrency.asynpool:AsynPool._on_{kind}_timeout",
             postponing_in_outage,
             "A task that has finished, but cannot reach the broker, would exceed its time limit.",
-            versions="those with this method",
-            only_if_imported=True,
         )
         for kind in ("soft", "hard")
     ),
 )
+
+SESSION_PATCHES: Final = (
+    Patch(
+        "consumer:ensure_connected",
+        marking_connections,
+        "An error on any of a worker's connections makes Celery abandon the tasks in flight.",
+    ),
+    Patch(
+        "consumer:pool.flush",
+        keeping_sent_jobs,
+        "A warm shutdown can run a task without acknowledging it, and then takes 30 s longer.",
+    ),
+)
+"""Installed each time a RaftMQ worker connects, even one without task tracking."""

@@ -26,6 +26,7 @@ from celery.worker import state
 
 from kombu_transport.reconnection import Reconnection, log_recovery, warn_of_outage
 from kombu_transport.runtime.shutdown import is_stopping
+from kombu_transport.worker.degradation import check_features
 
 if TYPE_CHECKING:
     from broker.client import Client
@@ -201,6 +202,7 @@ def worker_info(consumer: Any) -> dict[str, Any]:
     orphans        a hash of every run that started in an earlier session; never truncated
     detached       the queue of each of `tasks` that has lost its message with an earlier session
     stopping       present while the worker is shutting down
+    missing        the missing targets of each feature that is off; see `degradation`
     inbox, hung    where the worker accepts requests, and its hung runs; see `task_monitor`
     """
     active, lifecycle = active_requests(), getattr(consumer, "raftmq", None)
@@ -227,6 +229,7 @@ def worker_info(consumer: Any) -> dict[str, Any]:
         "orphans": sorted(orphans),
         **({"detached": detached} if detached else {}),
         **({"stopping": True} if is_stopping() else {}),
+        **({"missing": missing} if (missing := check_features(consumer)) else {}),
         **({} if lifecycle is None else lifecycle.monitor.report_fields()),
     }
 

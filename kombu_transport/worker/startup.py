@@ -16,14 +16,15 @@ import celery
 from celery import bootsteps, signals
 
 from kombu_transport.config.celery_settings import assign_setting
+from kombu_transport.internals import HEARTBEAT_PACING, OUTCOME_CLAIMS, SCOPE_CONTEXT, TRACKING
 from kombu_transport.patching import install, missing_names
-from kombu_transport.publishing.celery_wrappers import FIRST_APP_PATCHES
 from kombu_transport.runtime import shared_memory
 from kombu_transport.runtime.shutdown import is_stopping, note_stop_signal
 from kombu_transport.runtime.task_threads import note_pool, note_pool_process
 from kombu_transport.runtime.which_broker import is_raftmq_app
 from kombu_transport.worker.beat_thread import BeatThread
 from kombu_transport.worker.cancellation import CANCELLATION_PATCHES, add_is_cancelled_method
+from kombu_transport.worker.degradation import check_features
 from kombu_transport.worker.gossip_pacing import pace_heartbeats
 from kombu_transport.worker.outbox_thread import OutboxThread
 from kombu_transport.worker.pending_results import wait_for_pending
@@ -40,17 +41,6 @@ logger = logging.getLogger(__name__)
 _COMMAND_LINE: Final = "kombu_transport.plugin"
 """A module whose presence indicates that the process was started by the `celery` command."""
 _BACKEND: Final = "kombu_transport.results.backend"
-
-PRIVATE_NAMES: Final = (
-    "celery.worker.request:Request._already_cancelled",
-    "celery.worker.request:Request._already_revoked",
-    "celery.worker.request:Request._announce_revoked",
-    "celery.worker.request:Request._context",
-    "celery.worker.request:Request._payload",
-    "celery._state:_task_stack",
-    "kombu.messaging:Consumer._receive_callback",
-)
-"""Private names that RaftMQ's worker classes override or read, in addition to patch targets."""
 
 
 def add_bootsteps(worker: Any) -> None:
@@ -96,8 +86,10 @@ def prepare_pool_process() -> None:
         from kombu_transport.worker.stacks import serve_stacks
 
         note_pool_process()
-        guard_tracers(app)
-        scope_tracers(app)
+        if not missing_names(OUTCOME_CLAIMS):
+            guard_tracers(app)
+        if not missing_names(SCOPE_CONTEXT):
+            scope_tracers(app)
         serve_stacks(memory)
 
 
@@ -108,25 +100,21 @@ def enable_read_ahead(app: Any, prefetch_multiplier: int) -> None:
         assign_setting(app.conf, "broker_transport_options", {"read_ahead": True, **options})
 
 
-def _patch_worker(consumer: Any) -> list[str]:
-    """Install task tracking before the pool forks, or return the names that Celery lacks for it."""
+def _patch_worker(consumer: Any) -> None:
+    """Install the available features before the pool forks."""
     from kombu_transport.transport_patches import TRANSPORT_PATCHES
+    from kombu_transport.worker.patches import SESSION_PATCHES, WORKER_PATCHES
 
-    install(TRANSPORT_PATCHES)
-    # Check these first, because the imports below could fail with such a version of Celery.
-    earlier = (*FIRST_APP_PATCHES, *CANCELLATION_PATCHES, *TRANSPORT_PATCHES)
-    if missing := missing_names(earlier, *PRIVATE_NAMES):
-        return missing
+    roots = {"app": consumer.app, "consumer": consumer}
+    install((*TRANSPORT_PATCHES, *WORKER_PATCHES, *SESSION_PATCHES), **roots)
+    if missing_names(TRACKING, **roots):  # the imports below could fail too
+        return
     from kombu_transport.worker.consumer import CONSUMER_PATCHES
     from kombu_transport.worker.lifecycle import Lifecycle
-    from kombu_transport.worker.patches import WORKER_PATCHES
 
-    patches = (*WORKER_PATCHES, *CONSUMER_PATCHES)
-    if not (missing := missing_names(patches, app=consumer.app, consumer=consumer)):
-        consumer.raftmq = Lifecycle(consumer)
-        install(patches, app=consumer.app, consumer=consumer)
-        apply_disable_prefetch(consumer)
-    return missing
+    consumer.raftmq = Lifecycle(consumer)
+    install(CONSUMER_PATCHES, **roots)
+    apply_disable_prefetch(consumer)
 
 
 class ExtendWorker(bootsteps.StartStopStep):
@@ -147,26 +135,24 @@ class ExtendWorker(bootsteps.StartStopStep):
 
     def __init__(self, consumer: Any, **options: Any) -> None:
         super().__init__(consumer, **options)
-        app, is_raftmq = consumer.app, is_raftmq_app(consumer.app)
-        if is_raftmq or _COMMAND_LINE in sys.modules or _BACKEND in sys.modules:
+        app, self._is_raftmq = consumer.app, is_raftmq_app(consumer.app)
+        if self._is_raftmq or _COMMAND_LINE in sys.modules or _BACKEND in sys.modules:
             _share_state_with_pool(consumer.controller)
-        if not is_raftmq:
+        if not self._is_raftmq:
             return
         from kombu_transport.check.application import log_at_startup
 
         log_at_startup(app, consumer)
         note_pool(consumer.pool)
         enable_read_ahead(app, consumer.prefetch_multiplier)
-        if missing := _patch_worker(consumer):
-            logger.warning(
-                "Celery %s lacks %s. This worker will run tasks, but will not record their "
-                "history or the final state of lost or removed tasks. Upgrade RaftMQ, or use a "
-                "supported version of Celery.",
-                celery.__version__,
-                ", ".join(missing),
-            )
+        _patch_worker(consumer)
 
     def start(self, consumer: Any) -> None:
+        if self._is_raftmq:
+            from kombu_transport.worker.patches import SESSION_PATCHES
+
+            install(SESSION_PATCHES, consumer=consumer)  # a pool replaces `flush` when it starts
+            check_features(consumer)
         if not uses_raftmq(consumer):
             return
         from broker.client.tasks.revocations import Revocations
@@ -175,7 +161,8 @@ class ExtendWorker(bootsteps.StartStopStep):
 
         connection = connection_of(consumer)
         connection.is_worker = True
-        pace_heartbeats(consumer)
+        if not missing_names(HEARTBEAT_PACING):
+            pace_heartbeats(consumer)
         try:
             revocations = connection.broker.io_thread().part(Revocations)
             revocations.on_revoked = lambda keys: note_revocations(consumer, keys)

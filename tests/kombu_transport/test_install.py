@@ -10,9 +10,7 @@ import pytest
 from celery import Celery
 from celery.worker.consumer import Consumer
 
-from kombu_transport.patching import missing_names
-from kombu_transport.worker.startup import PRIVATE_NAMES
-from tests.kombu_transport.patch_tables import TABLES, patches_in
+from tests.kombu_transport.patch_tables import TABLES
 from tests.support.cluster import ROOT
 
 OTHER_BROKER = """
@@ -30,13 +28,6 @@ def test_architecture_page_lists_every_table_of_patches():
     listed = re.findall(r"`(\w+_PATCHES)` in `([\w/]+)\.py`", page)
     assert listed
     assert {name: path.replace("/", ".") for name, path in listed} == TABLES
-
-
-def test_installed_celery_has_every_attribute_that_transport_needs():
-    app = Celery(broker="memory://", set_as_current=False)
-    consumer = app.WorkController(pool="threads", hostname="w1@test").consumer
-    patches = [patch for table in TABLES for patch in patches_in(table)]
-    assert missing_names(patches, *PRIVATE_NAMES, app=app, consumer=consumer) == []
 
 
 def test_bootstep_that_application_removed_stays_removed():

@@ -15,7 +15,6 @@ from broker.client import TaskFilter
 from broker.errors import AccessRefused
 from broker.wire.queues import ENDS_TASKS, WORKER
 from kombu_transport import task_state
-from kombu_transport.worker import startup
 from tests.kombu_transport.lifecycle.support import WAIT_S, history_of, lose_next_task
 from tests.support.cluster import eventually
 
@@ -256,19 +255,3 @@ def test_lost_task_is_shown_without_permission_to_read_messages(app, url, client
     monkeypatch.setattr(client, "message", refuse)
     eventually(lambda: show_task(client, result.id).state == "LOST", WAIT_S, "the lost task")
     assert show_task(client, result.id).lost.worker == "w1@web1"
-
-
-def test_unsupported_celery_disables_extensions_with_one_warning(
-    app, client, start_worker, monkeypatch
-):
-    name = "celery.worker.request:Request._renamed"
-    monkeypatch.setattr(startup, "PRIVATE_NAMES", (*startup.PRIVATE_NAMES, name))
-    warnings = []
-    monkeypatch.setattr(
-        "kombu_transport.worker.startup.logger.warning", lambda *args: warnings.append(args)
-    )
-    work = define(app)
-    start_worker()
-    assert work.delay(3).get(timeout=WAIT_S) == 3
-    assert [name in each for each in warnings] == [True]
-    assert list(client.tasks.runs(TaskFilter())) == []

@@ -1,0 +1,397 @@
+"""Every patch and private name of Celery, Kombu, billiard and Django that RaftMQ relies on.
+
+A target has one of these forms:
+
+    module:Class.attribute      an attribute of a module or class
+    module:Class().attribute    an attribute that the code of a class or function sets on an object
+    app:attribute               an attribute of the worker's application
+    consumer:attribute          an attribute of the worker's consumer
+
+If any target of a feature is missing, none of its patches is installed, and workers report the
+feature. Add a target to the smallest feature that cannot work without it.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+
+class Feature(NamedTuple):
+    name: str
+    loss: str  #: what happens without the feature, as a sentence for the worker's log
+    patches: tuple[str, ...] = ()  #: the targets that `patching.install` replaces
+    names: tuple[str, ...] = ()  #: the targets that RaftMQ reads, overrides or assigns
+    unchecked: tuple[str, ...] = ()  #: the targets that RaftMQ adds, or finds only at run time
+    requires: Feature | None = None
+    module: str = ""  #: only a process that has imported this module uses the feature
+    since: tuple[int, int] = (0, 0)  #: the first version of Celery that needs the feature
+    before: tuple[int, int] = (99, 0)  #: the first version that no longer needs it
+
+
+_REQUEST: Final = "celery.worker.request:Request"
+_BACKEND: Final = "celery.backends.base:Backend"
+_RESULT: Final = "celery.result:AsyncResult"
+_TASK: Final = "celery.app.task:Task"
+_PREFORK: Final = "celery.concurrency.asynpool"
+_CRON_FIELDS: Final = ("minute", "hour", "day_of_month", "month_of_year", "day_of_week")
+
+TRACKING: Final = Feature(
+    "task tracking",
+    "Tasks run as on a plain broker, without history, checkpoints or a final state after a crash.",
+    patches=(
+        "app:amqp.Consumer",
+        "consumer:update_strategies",
+        "consumer:pool.apply_async",
+        "consumer:on_decode_error",
+    ),
+    names=(
+        f"{_REQUEST}._already_cancelled",
+        f"{_REQUEST}._already_revoked",
+        f"{_REQUEST}._announce_revoked",
+        f"{_REQUEST}._context",
+        f"{_REQUEST}._payload",
+        f"{_BACKEND}._call_task_errbacks",
+        f"{_TASK}.Request",
+        "celery._state:get_current_worker_task",
+        "kombu.messaging:Consumer._receive_callback",
+    ),
+)
+SAFE_DEPLOYS: Final = Feature(
+    "safe deploys",
+    "An unknown or invalid task is discarded, and neither waits for a deploy nor fails its chain.",
+    patches=("consumer:on_unknown_task", "consumer:on_invalid_task"),
+    requires=TRACKING,
+)
+OUTCOME_CLAIMS: Final = Feature(
+    "one outcome per run",
+    "After a crash or a long network interruption, a task may trigger both its errbacks and its "
+    "successors.",
+    names=(f"{_TASK}.__trace__",),
+    unchecked=("celery.app.trace:build_tracer().fun",),
+    requires=TRACKING,
+)
+LOST_TASK_RETRIES: Final = Feature(
+    "retries of lost tasks",
+    "A lost worker's task fails even if its `retry_on_worker_lost` is set.",
+    names=(f"{_REQUEST}._retry_worker_lost",),
+    requires=TRACKING,
+    since=(5, 7),
+)
+LATE_SUBSCRIPTION: Final = Feature(
+    "subscribing after worker_ready",
+    "The worker holds prefetched tasks while its `worker_ready` handlers run.",
+    names=("consumer:on_ready",),
+    requires=TRACKING,
+)
+HEARTBEAT_PACING: Final = Feature(
+    "heartbeat pacing",
+    "In a large fleet, gossip can overload the broker.",
+    names=("celery.worker.heartbeat:Heart().eventer",),
+)
+RESIZING: Final = Feature(
+    "pool resizing",
+    "`raftmq worker resize` is rejected.",
+    names=(
+        "consumer:_update_qos_eventually",
+        "celery.concurrency.base:BasePool._pool",
+        "billiard.pool:Pool()._pool",
+    ),
+)
+_QUORUM_QUEUES: Final = Feature(
+    "ETA tasks in quorum queues",
+    "Celery sends an ETA task for a quorum queue through RabbitMQ's delay queues.",
+    patches=(
+        "celery.utils.quorum_queues:detect_quorum_queues",
+        "celery.app.base:detect_quorum_queues",
+    ),
+)
+_SENDER: Final = "celery.app.amqp:AMQP.send_task_message"
+
+FEATURES: Final = (
+    # --- receiving and running tasks ------------------------------------------------------
+    Feature(
+        "the transport",
+        "Acknowledgments, worker reports and reconnection may fail.",
+        names=(
+            "kombu.connection:Connection._connection",
+            "kombu.message:Message()._decoded_cache",
+            "kombu.message:Message()._state",
+            "celery._state:get_current_worker_task",
+            "celery.local:Proxy._get_current_object",
+        ),
+    ),
+    TRACKING,
+    SAFE_DEPLOYS,
+    OUTCOME_CLAIMS,
+    LOST_TASK_RETRIES,
+    LATE_SUBSCRIPTION,
+    Feature(
+        "recovery of stored results",
+        "If a pool process crashes after it has stored a result, the task's chord may not finish.",
+        names=(f"{_REQUEST}._success_was_stored",),
+        requires=TRACKING,
+        since=(5, 7),
+    ),
+    Feature(
+        "redaction in worker logs",
+        "The worker's log and events may show secret arguments.",
+        names=(f"{_REQUEST}()._argsrepr", f"{_REQUEST}()._kwargsrepr"),
+        requires=TRACKING,
+    ),
+    Feature(
+        "argument checks with autoretry_for",
+        "A call with incompatible arguments may fail instead of waiting for a deploy.",
+        names=("celery.app.autoretry:add_autoretry_behaviour()._orig_run",),
+    ),
+    Feature(
+        "inheritance from the current task",
+        "Subtasks and errbacks may not inherit their parent, tenant or fairness key.",
+        names=("celery._state:_task_stack",),
+    ),
+    Feature(
+        "cancellation",
+        "`is_cancelled()` may not detect a revocation by Celery's `revoke`.",
+        patches=("celery.worker.control:Panel.data.revoke",),
+        unchecked=(f"{_TASK}.is_cancelled",),
+    ),
+    Feature(
+        "raftmq.is_cancelled",
+        "The function raises an error. Use `self.is_cancelled()` instead.",
+        names=("celery._state:get_current_task",),
+    ),
+    Feature(
+        "holds that fall back to a retry",
+        "A `Hold` may change the task's retry limit.",
+        names=(f"{_TASK}().override_max_retries",),
+    ),
+    # --- retries and workflows ------------------------------------------------------------
+    Feature(
+        "reliable retries",
+        "A retry may fail during an outage, and may reveal hidden arguments.",
+        patches=(f"{_TASK}.retry", f"{_TASK}.signature_from_request"),
+        names=(_SENDER,),
+    ),
+    Feature(
+        "reliable replacements",
+        "`replace` may fail during an outage.",
+        patches=(f"{_TASK}.on_replace",),
+        names=(_SENDER,),
+    ),
+    Feature(
+        "reliable successors",
+        "Callbacks and the next task of a chain may not be sent during an outage.",
+        patches=("app:amqp._retry_publish",),
+        names=(_SENDER,),
+        since=(5, 7),
+    ),
+    Feature(
+        "reliable errbacks",
+        "An errback may be called twice, or not at all.",
+        patches=(f"{_BACKEND}._call_task_errbacks",),
+        names=(_SENDER,),
+    ),
+    Feature(
+        "final states in failed chains",
+        "The later steps of a failed chain may stay pending.",
+        patches=(f"{_BACKEND}.mark_as_failure",),
+    ),
+    Feature(
+        "final states in failed chords",
+        "The tasks that follow or enclose a failed chord may stay pending.",
+        patches=(f"{_BACKEND}.chord_error_from_stack",),
+    ),
+    Feature(
+        "extended results with pickled arguments",
+        "With `result_extended`, a task fails if the result serializer rejects its arguments.",
+        patches=(f"{_BACKEND}.store_result",),
+    ),
+    # --- outages, shutdown and control ----------------------------------------------------
+    Feature(
+        "sessions that outlast an outage",
+        "After a long outage, the worker reconnects, and its tasks in flight may run twice.",
+        patches=("consumer:ensure_connected",),
+    ),
+    Feature(
+        "startup during an outage",
+        "The worker exits if an outage begins just after it has connected.",
+        patches=("celery.worker.consumer.mingle:Mingle.send_hello",),
+    ),
+    Feature(
+        "time limits during an outage",
+        "A task that has finished, but cannot reach the broker, may exceed its time limit.",
+        patches=(f"{_PREFORK}:AsynPool._on_soft_timeout", f"{_PREFORK}:AsynPool._on_hard_timeout"),
+        names=(f"{_PREFORK}:AsynPool()._tref_for_id",),
+        module=_PREFORK,
+    ),
+    Feature(
+        "warm shutdown of the prefork pool",
+        "A warm shutdown may run a task twice, and take 30 s longer.",
+        patches=("consumer:pool.flush",),
+        names=(
+            "billiard.pool:Pool()._cache",
+            "billiard.pool:ApplyResult._write_to",
+            "billiard.pool:ApplyResult()._accepted",
+            "billiard.pool:ApplyResult()._time_accepted",
+        ),
+        module=_PREFORK,
+    ),
+    Feature(
+        "results during a shutdown",
+        "A result that is half read at shutdown is lost, and delays the exit by 30 s.",
+        patches=(f"{_PREFORK}:ResultHandler._recv_message",),
+        module=_PREFORK,
+        before=(5, 7),
+    ),
+    Feature(
+        "cold shutdown of the solo pool",
+        "A cold shutdown may start a prefetched task.",
+        names=("celery.utils.log:_in_sighandler",),
+    ),
+    Feature(
+        "interruption by the shutdown command",
+        "`celery control shutdown` waits for resumable tasks instead of interrupting them.",
+        patches=("celery.worker.control:Panel.data.shutdown",),
+    ),
+    HEARTBEAT_PACING,
+    RESIZING,
+    Feature(
+        "quorum queues in workers",
+        "With a quorum queue, the worker declares RabbitMQ's delay queues and fixes its prefetch.",
+        patches=(
+            "celery.worker.consumer.delayed_delivery:detect_quorum_queues",
+            "celery.worker.consumer.tasks:detect_quorum_queues",
+        ),
+        requires=_QUORUM_QUEUES,
+        module="celery.worker.consumer.tasks",
+    ),
+    # --- sending tasks --------------------------------------------------------------------
+    _QUORUM_QUEUES,
+    Feature(
+        "publish deadlines",
+        "During an outage, `delay()` has no overall deadline, and may queue a task twice.",
+        patches=("celery.app.base:Celery.send_task",),
+    ),
+    Feature(
+        "batched groups",
+        "Sending a group waits for a commit per task.",
+        patches=("celery.canvas:group._apply_tasks",),
+    ),
+    Feature(
+        "redaction in messages",
+        "Queue listings, events and the task history may show secret arguments.",
+        patches=("celery.app.amqp:AMQP.as_task_v2",),
+        names=("celery.app.base:Celery()._tasks",),
+    ),
+    Feature(
+        "cached declarations",
+        "`delay()` is slower, and its errors may not name the queue.",
+        patches=("kombu.messaging:Producer.maybe_declare",),
+    ),
+    Feature(
+        "the outbox",
+        "An outbox block raises `ConfigError`.",
+        patches=(
+            "celery.app.base:Celery.producer_or_acquire",
+            "celery.canvas:_chord.run",
+            "kombu.messaging:Producer.publish",
+        ),
+        module="kombu_transport.outbox.capture",
+    ),
+    Feature(
+        "the outbox for delay_on_commit",
+        "Django raises `ConfigError` when it loads the outbox app.",
+        patches=(
+            "celery.contrib.django.task:DjangoTask.apply_async_on_commit",
+            "celery.contrib.django.task:DjangoTask.delay_on_commit",
+        ),
+        module="kombu_transport.outbox.apps",
+    ),
+    # --- results --------------------------------------------------------------------------
+    Feature(
+        "the result backend",
+        "Storing or reading a result may fail. Use another result backend.",
+        names=(
+            f"{_BACKEND}._ensure_not_eager",
+            f"{_BACKEND}._get_result_meta",
+            f"{_BACKEND}()._cache",
+            f"{_BACKEND}()._pending_results",
+            "celery.backends.base:BaseKeyValueStoreBackend._get_task_meta_for",
+            "celery.backends.base:BaseKeyValueStoreBackend._store_result",
+            "celery.backends.asynchronous:AsyncBackendMixin._add_pending_result",
+            "celery.backends.asynchronous:AsyncBackendMixin._wait_for_pending",
+            "celery.backends.asynchronous:BaseResultConsumer._wait_for_pending",
+            f"{_RESULT}._maybe_set_cache",
+            f"{_RESULT}()._cache",
+            "celery._state:get_current_task",
+            "celery._state:get_current_worker_task",
+        ),
+        module="kombu_transport.results.backend",
+    ),
+    Feature(
+        "polling of removed chains",
+        "A chain whose first task was removed is pending until its queue has a worker.",
+        patches=(f"{_RESULT}._get_task_meta",),
+        names=(f"{_RESULT}()._cache",),
+    ),
+    Feature(
+        "awaiting results",
+        "`raftmq.aio` raises an error.",
+        names=(
+            f"{_RESULT}._parents",
+            f"{_RESULT}()._cache",
+            "celery._state:get_current_app",
+            "celery._state:get_current_task",
+        ),
+        unchecked=("celery.result:ResultBase.__await__",),
+        module="kombu_transport.aio",
+    ),
+    # --- configuration and tools ----------------------------------------------------------
+    Feature(
+        "safe_defaults",
+        "`safe_defaults` raises an error.",
+        names=("celery.utils.collections:ConfigurationView()._keys",),
+        module="kombu_transport.app.settings",
+    ),
+    Feature(
+        "crontab schedules",
+        "RaftMQ's scheduler raises an error for a crontab.",
+        names=tuple(f"celery.schedules:crontab()._orig_{field}" for field in _CRON_FIELDS),
+        module="kombu_transport.beat",
+    ),
+    Feature(
+        "argument checks of schedules",
+        "A stored schedule accepts arguments that do not match its task.",
+        names=("celery.canvas:Signature._type",),
+        module="kombu_transport.beat",
+    ),
+    Feature(
+        "commits in Django's TestCase",
+        "In a `TestCase`, checkpoints and other actions that wait for a commit never take effect.",
+        names=("django.db.transaction:Atomic()._from_testcase",),
+        module="django.test",
+    ),
+    Feature(
+        "celery report",
+        "`celery report` fails for a URL with several nodes.",
+        patches=("celery.app.utils:maybe_sanitize_url",),
+        before=(5, 7),
+    ),
+    Feature(
+        "queues in Flower",
+        "Flower's Broker page shows no queues.",
+        patches=("flower.utils.broker:Broker.__new__",),
+        module="flower.utils.broker",
+    ),
+    Feature(
+        "the pytest plugin",
+        "The fixtures that start a worker or change an application's broker raise an error.",
+        names=(
+            "celery._state:_set_task_join_will_block",
+            "celery.app.amqp:AMQP._producer_pool",
+            "celery.app.base:Celery._pool",
+            "celery.app.base:Celery()._backend_cache",
+            "celery.contrib.testing.worker:TestWorkController()._on_started",
+        ),
+        module="broker.testing.celery_worker",
+    ),
+)
