@@ -132,7 +132,7 @@ def resolve_call(
     if task is None:
         return app_policy(app), args, kwargs
     name, calls = mapped_calls(task.name, kwargs)
-    if name and (mapped := app._tasks.get(name)) is not None:
+    if name and (mapped := getattr(app, "_tasks", {}).get(name)) is not None:
         policy = task_policy(mapped)
         if not policy.positions:
             return policy, (), kwargs

@@ -97,7 +97,7 @@ def open_transactions() -> list[Any]:
     return [
         connection
         for connection in django_connections()
-        if not all(block._from_testcase for block in connection.atomic_blocks)
+        if not all(getattr(block, "_from_testcase", False) for block in connection.atomic_blocks)
     ]
 
 

@@ -20,7 +20,9 @@ from kombu.exceptions import KombuError
 from broker.wire.queues import DEATHS, FAILED_TASKS, Reason
 from kombu_transport.channel import Channel
 from kombu_transport.envelope import DEDUPLICATION_ID, DEDUPLICATION_WINDOW
+from kombu_transport.internals import LOST_TASK_RETRIES
 from kombu_transport.message import FENCING_TOKEN, Message
+from kombu_transport.patching import missing_names
 from kombu_transport.publishing.sending import Sending
 from kombu_transport.runtime.client import borrow_producer
 from kombu_transport.worker.follow_ups import send_follow_up
@@ -42,7 +44,8 @@ def keeps_failed(app: Any) -> bool:
 
 def retries_on_worker_lost(task: Any) -> bool:
     """Return whether `retry_on_worker_lost` is in effect. Celery ignores it before 5.7."""
-    return hasattr(Task, "retry_on_worker_lost") and bool(task.retry_on_worker_lost)
+    is_set = hasattr(Task, "retry_on_worker_lost") and bool(task.retry_on_worker_lost)
+    return is_set and not missing_names(LOST_TASK_RETRIES)
 
 
 def requeues_on_timeout(task: Any) -> bool:

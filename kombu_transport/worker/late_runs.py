@@ -10,7 +10,7 @@ import inspect
 import logging
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cache, partial, wraps
+from functools import partial, wraps
 from typing import Any, Final, NoReturn
 
 from billiard.exceptions import SoftTimeLimitExceeded, WorkerLostError
@@ -26,6 +26,7 @@ from kombu_transport.publishing.celery_wrappers import RETRY_HOOK
 from kombu_transport.runtime.thread_state import as_current_task
 from kombu_transport.worker import outcome_claims as claims
 from kombu_transport.worker.broker_requests import with_broker
+from kombu_transport.worker.degradation import note_unguarded_tracer
 from kombu_transport.worker.ignored_results import is_result_ignored
 from kombu_transport.worker.retry_state import has_retries_left
 from kombu_transport.worker.trial_runs import ON_TRIAL, run_trial
@@ -49,7 +50,7 @@ def guard_tracers(app: Any) -> None:
         if task.__trace__ is None:
             continue
         if (cell := _find_cell(task.__trace__)) is None:
-            _warn_unguarded()
+            note_unguarded_tracer()
         elif not hasattr(cell.cell_contents, _MARK):
             cell.cell_contents = _guarded(task, cell.cell_contents)
 
@@ -58,14 +59,6 @@ def _find_cell(tracer: Any) -> Any:
     tracer = inspect.unwrap(tracer)  # monitoring tools wrap it
     names = tracer.__code__.co_freevars if inspect.isfunction(tracer) else ()
     return tracer.__closure__[names.index(_VARIABLE)] if _VARIABLE in names else None
-
-
-@cache
-def _warn_unguarded() -> None:
-    logger.warning(
-        "Celery's tracer has been replaced. After a long network interruption, a task may trigger "
-        "both its errbacks and its successors."
-    )
 
 
 def _guarded(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
@@ -108,7 +101,7 @@ def _run_unguarded(task: Any, run: Callable[..., Any], args: Any, kwargs: Any) -
     """
     context = task.request
     if claims.is_contestable(task, context):
-        _warn_unguarded()
+        note_unguarded_tracer()
     if ON_TRIAL not in (context.properties or ()):
         return run(*args, **kwargs)
     with as_current_task(task, context):

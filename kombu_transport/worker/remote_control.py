@@ -24,6 +24,8 @@ from broker.wire import running_tasks as wire
 from broker.wire.running_tasks import WorkerDetails, WorkerQueue, WorkerReply, WorkerRequest
 from broker.wire.status import count_text, excerpt
 from broker.wire.task_ends import sanitize_name
+from kombu_transport.internals import RESIZING
+from kombu_transport.patching import missing_names
 from kombu_transport.runtime.shutdown import is_stopping, note_stop_signal
 from kombu_transport.worker.details import resident_bytes, software_versions
 from kombu_transport.worker.report import REPORTED_CHILDREN_MAX, pool_size, worker_info
@@ -140,6 +142,8 @@ class RemoteControl:
         pool = self._consumer.pool
         if not hasattr(pool, "grow"):
             return f"the {type(pool).__module__.rpartition('.')[2]} pool cannot be resized"
+        if missing := missing_names(RESIZING, consumer=self._consumer):
+            return f"its version of Celery lacks {missing[0]}"
         if scaler := getattr(self._consumer.controller, "autoscaler", None):
             limits = f"{scaler.max_concurrency},{scaler.min_concurrency}"
             return f"the pool is sized by --autoscale={limits}"
