@@ -143,6 +143,14 @@ groups:
           advice: Find where it is stuck with `raftmq task stack ID`, then run `raftmq task terminate ID`.
           runbook: docs/operations/runbook.md#a-task-hangs
 
+      - alert: RaftMQWorkerFeatureMissing
+        expr: sum by (job, vhost, feature) (raftmq_workers_missing_feature) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Workers lack a part of Celery that RaftMQ needs for {{ $labels.feature }}.
+          advice: Read the effect in the worker's log. Upgrade RaftMQ, or go back to the previous Celery.
+          runbook: docs/operations/runbook.md#a-worker-lacks-a-feature
+
       - alert: RaftMQTaskUnregistered
         expr: max by (job, vhost, queue, task) (raftmq_set_aside_tasks{state="unregistered"}) > 0
         labels: {severity: warning}

@@ -36,10 +36,7 @@ def hung_by_name(
     scope=Scope.TASK,
 )
 def _check_hung_tasks(seen: CheckInput) -> CheckResults:
-    # A node's own status has only the reports of its own clients.
-    statuses = (*seen.measured.nodes.values(), seen.status)
-    sessions = {each.id: each for status in statuses for each in status.sessions if each.info}
-    found = [each for each in hung_by_name(sessions.values()).items() if seen.includes(*each[0])]
+    found = [each for each in hung_by_name(seen.reports).items() if seen.includes(*each[0])]
     shown = found if seen.for_webhook else found[:WARNINGS_MAX]
     for number, ((vhost, task), runs) in enumerate(shown, 1):
         run, worker = runs[0]

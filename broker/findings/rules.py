@@ -10,7 +10,7 @@ import msgspec
 
 from broker.config import is_local_host, split_address
 from broker.wire.mutes import MuteTarget
-from broker.wire.status import NodeStatus, ShardTasks, Signs
+from broker.wire.status import NodeStatus, SessionStatus, ShardTasks, Signs
 
 
 class Severity(str, Enum):
@@ -142,6 +142,12 @@ class CheckInput(NamedTuple):
         """
         every = (*self.measured.nodes.values(), self.status)
         return {number: shard for each in every for number, shard in each.tasks.items()}
+
+    @property
+    def reports(self) -> list[SessionStatus]:
+        """The sessions that have sent a report. A node's own status has only its own clients'."""
+        every = (*self.measured.nodes.values(), self.status)
+        return list({each.id: each for s in every for each in s.sessions if each.info}.values())
 
     @property
     def is_outdated(self) -> bool:

@@ -12,6 +12,7 @@ from typing import Final
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from broker.findings.hung_tasks import hung_by_name
+from broker.findings.missing_features import missing_features
 from broker.findings.task_checks import crash_loop_size, failing_share, retry_storm_size, slowdown
 from broker.structures.metrics import with_samples
 from broker.wire.plans import TOPOLOGY
@@ -70,6 +71,15 @@ def task_families(status: NodeStatus) -> Iterator[Metric]:
     yield with_samples(
         GaugeMetricFamily("raftmq_hung_tasks", text, labels=["vhost", "task"]),
         ((list(labels), len(runs)) for labels, runs in hung_by_name(status.sessions).items()),
+    )
+    text = "Workers that lack a part of Celery that a feature needs. Reported by their node."
+    yield with_samples(
+        GaugeMetricFamily("raftmq_workers_missing_feature", text, labels=["vhost", "feature"]),
+        (
+            ([vhost, feature], len(missing.workers))
+            for vhost, features in missing_features(status.sessions).items()
+            for feature, missing in features.items()
+        ),
     )
     text = "Unexpected disconnections of a worker in the last hour."
     gone = Counter(

@@ -1,8 +1,11 @@
 """Tests that RaftMQ tolerates changes to the Celery functions that it wraps or overrides."""
 
 import inspect
+import json
 import os
+import re
 import shutil
+import urllib.request
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -14,6 +17,7 @@ from kombu_transport.message import Message
 from kombu_transport.results.backend import RaftMQBackend
 from kombu_transport.worker.consumer import TaskConsumer
 from kombu_transport.worker.request import TrackedRequest
+from tests.end_to_end.operations import error_of
 from tests.kombu_transport.patch_tables import TABLES, patches_in
 from tests.support.celery_worker import Worker
 from tests.support.cluster import eventually, python_environment
@@ -88,11 +92,53 @@ def test_worker_forwards_new_arguments(single, app, tmp_path):
         eventually(lambda: "Received unregistered task" in worker.log(), 30, "Celery's handler")
 
 
+def wait_for_warning(cluster, text):
+    def is_shown():
+        with urllib.request.urlopen(f"{cluster.nodes[0].http_url}/overview") as response:
+            return any(text in each["text"] for each in json.load(response)["findings"])
+
+    eventually(is_shown, 30, f"a warning with {text!r}")
+
+
+def run_chord(app):
+    echo = app.signature("celery.accumulate", kwargs={"index": 0})
+    assert celery.chord([echo.clone([1]), echo.clone([2])], echo).delay().get(30) == [1, 2]
+
+
 @pytest.mark.slow
-def test_worker_warns_about_missing_names_and_runs_tasks(single, app, tmp_path):
-    edits = {"_task_stack": "_running", "as_task_v2": "as_task"}
+def test_worker_without_minor_names_keeps_other_features(single, app, tmp_path):
+    minor = ("_task_stack", "as_task_v2", "_update_qos_eventually", "send_hello")
+    edits = {name: f"{name}_2" for name in minor}
+    edits |= {
+        "self.eventer": "self.events",
+        " fun = task if": " f = task if",
+        "retval = fun(": "retval = f(",
+    }
     with later_worker(single, tmp_path, edits) as worker:
         worker.wait_ready()
-        echo = app.signature("celery.accumulate", kwargs={"index": 0})
-        assert celery.chord([echo.clone([1]), echo.clone([2])], echo).delay().get(30) == [1, 2]
-        assert "lacks celery.app.amqp:AMQP.as_task_v2, celery._state:_task_stack" in worker.log()
+        run_chord(app)
+        last = (app.signature("unknown") | app.signature("celery.accumulate")).delay()
+        eventually(last.failed, 30, "the rest of the chain to fail")
+        wait_for_warning(single, "build_tracer().fun, which RaftMQ needs for one outcome per run")
+        wait_for_warning(single, "Other affected features: 3.")
+        assert len(set(re.findall("which RaftMQ needs for.*", worker.log()))) == 6
+        assert "Mingle.send_hello, which RaftMQ needs for startup during an outage" in worker.log()
+        assert "lacks consumer:_update_qos" in error_of(single, "worker resize w1@test 2")
+
+
+@pytest.mark.slow
+def test_worker_without_task_tracking_runs_tasks(single, app, tmp_path):
+    with later_worker(single, tmp_path, {"_announce_revoked": "_report_revoked"}) as worker:
+        worker.wait_ready()
+        run_chord(app)
+        wait_for_warning(single, "Request._announce_revoked, which RaftMQ needs for task tracking")
+
+
+@pytest.mark.slow
+def test_worker_without_safe_deploys_fails_incompatible_call(single, app, tmp_path):
+    """If the request still rejected the call, Celery would discard it without a final state."""
+    with later_worker(single, tmp_path, {"on_invalid_task": "on_bad_task"}) as worker:
+        worker.wait_ready()
+        result = app.send_task("tests.support.celery_app.add", [1, 2, 3])
+        assert isinstance(result.get(30, propagate=False), TypeError)
+        wait_for_warning(single, "consumer:on_invalid_task, which RaftMQ needs for safe deploys")

@@ -17,6 +17,7 @@ from broker.actions.tasks import show_timeline as stories
 from broker.actions.tasks.schedule import overdue
 from broker.client.tasks import history_lookup
 from broker.client.tasks import stats as client_numbers
+from broker.findings.missing_features import FEATURES_MAX
 from broker.http import message_groups
 from broker.metadata import nodes, users
 from broker.queues import metrics
@@ -35,6 +36,7 @@ CONSTANT_LABELS |= {"resource", "owner"}
 NODE_LABELS = {"version", "node", "cluster", "peer"}
 
 LIMITS = {
+    "feature": [FEATURES_MAX],
     "/tasks": [live_tasks.ROWS_MAX],
     "/workflows": [list_workflows.LISTED_MAX],
     "/history": [tasks.RECORDS_MAX],

@@ -129,8 +129,9 @@ def _metrics() -> Iterator[str]:
     for shard in getattr(status, "tasks", {}).values():
         for worker in shard.workers:
             worker.goodbye = False  # only lost workers export a series
-    for session in status.sessions:  # only hung runs export a series
+    for session in status.sessions:  # only hung runs and missing features export a series
         session.info["hung"] = [{"task_id": "1", "task": "t", "ran_s": 60}]
+        session.info["missing"] = {"feature": ["name"]}
     counters = defined("Counters")()
     for field in dataclasses.fields(counters):
         if field.default is None:  # only some nodes report this value
