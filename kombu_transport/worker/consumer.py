@@ -36,6 +36,7 @@ from kombu_transport.worker.report import report_running
 from kombu_transport.worker.request import extend_requests, observing_runs, request_to_finalize
 from kombu_transport.worker.scoped_runs import scope_tracers
 from kombu_transport.worker.signatures import code_version
+from kombu_transport.worker.subscription import subscribe_when_ready
 
 logger = logging.getLogger(__name__)
 
@@ -87,7 +88,14 @@ class TaskConsumer(Consumer):
     def consume(self, no_ack: bool | None = None, *args: Any, **options: Any) -> None:
         if self._lifecycle is None:
             super().consume(no_ack, *args, **options)
-            return
+        elif self.on_message is None:  # a bootstep subscribes, before the worker's loop
+            self._subscribe(no_ack, *args, **options)
+        else:
+            subscribe = partial(self._subscribe, no_ack, *args, **options)
+            subscribe_when_ready(self._lifecycle.consumer, subscribe)
+
+    def _subscribe(self, no_ack: bool | None, *args: Any, **options: Any) -> None:
+        assert self._lifecycle is not None
         name = self._lifecycle.consumer.hostname
         arguments = {ENDS_TASKS: True, ENDS_REMOVED: True, WORKER: name}
         arguments[CODE_VERSION] = code_version(self._lifecycle.consumer.app)

@@ -1,4 +1,4 @@
-"""Makes a worker receive SIGTERM after it has subscribed, but before its event loop starts."""
+"""Makes a worker receive SIGTERM just before it subscribes and its event loop starts."""
 
 import signal
 
