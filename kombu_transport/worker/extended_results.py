@@ -9,6 +9,8 @@ from typing import Any
 from celery.app.task import Context
 from kombu.exceptions import EncodeError
 
+from kombu_transport.runtime.which_broker import is_raftmq_app
+
 
 def omitting_unserializable_arguments(store_result: Any, _module: Any) -> Any:
     """Wrap `Backend.store_result`, so that it tries again without the task's arguments."""
@@ -18,9 +20,8 @@ def omitting_unserializable_arguments(store_result: Any, _module: Any) -> Any:
         try:
             return store_result(backend, *args, **options)
         except EncodeError:
-            if not (
-                backend.app.conf.result_extended and isinstance(options.get("request"), Context)
-            ):
+            is_extended = backend.app.conf.result_extended and is_raftmq_app(backend.app)
+            if not (is_extended and isinstance(options.get("request"), Context)):
                 raise
         request = options["request"] = copy(options["request"])
         request.args = request.kwargs = None
