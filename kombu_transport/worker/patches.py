@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import wraps
 from typing import Any, Final
 
@@ -16,6 +17,7 @@ from kombu_transport.runtime.shutdown import (
     note_stop_signal,
 )
 from kombu_transport.runtime.task_threads import marking_task_threads
+from kombu_transport.runtime.which_broker import is_raftmq_app
 from kombu_transport.worker.extended_results import omitting_unserializable_arguments
 from kombu_transport.worker.follow_ups import (
     calling_errbacks_once,
@@ -27,6 +29,24 @@ from kombu_transport.worker.late_runs import failing_unless_claimed
 from kombu_transport.worker.report import uses_raftmq
 from kombu_transport.worker.time_limits import postponing_in_outage
 from kombu_transport.worker.workflows import failing_whole_body
+
+
+def only_with_raftmq(wrapper: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
+    """Limit the wrapper of a task's or backend's method to applications that use RaftMQ.
+
+    The classes are shared with the process's other applications.
+    """
+
+    def wrap(method: Any, root: object) -> Any:
+        wrapped = wrapper(method, root)
+
+        @wraps(method)
+        def choose(self: Any, /, *args: Any, **options: Any) -> Any:
+            return (wrapped if is_raftmq_app(self.app) else method)(self, *args, **options)
+
+        return choose
+
+    return wrap
 
 
 def reconnecting_after_outage(send_hello: Any, _module: Any) -> Any:
@@ -71,12 +91,12 @@ WORKER_PATCHES: Final = (
     ),
     Patch(
         "celery.app.task:Task.on_replace",
-        replacing_reliably,
+        only_with_raftmq(replacing_reliably),
         "A task must not fail because the broker temporarily cannot accept its next message.",
     ),
     Patch(
         "celery.app.task:Task.retry",
-        retrying_reliably,
+        only_with_raftmq(retrying_reliably),
         "A retry must survive a temporary broker outage, and a late RETRY state must not overwrite "
         "its outcome.",
     ),
@@ -87,7 +107,7 @@ WORKER_PATCHES: Final = (
     ),
     Patch(
         "celery.backends.base:Backend._call_task_errbacks",
-        calling_errbacks_once,
+        only_with_raftmq(calling_errbacks_once),
         "Celery can call errbacks twice. Before 5.7, an errback that raises also prevents the "
         "others from running.",
     ),

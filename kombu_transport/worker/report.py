@@ -17,7 +17,7 @@ import sys
 import threading
 import time
 import zlib
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -96,7 +96,8 @@ def report_worker(app: Any, *, ready_file: str | None = None, interval: float = 
 class Report(bootsteps.StartStopStep):
     """The consumer bootstep that sends status reports. It restarts with each connection."""
 
-    requires = ("celery.worker.consumer.tasks:Tasks",)
+    follows = ("celery.worker.consumer.tasks:Tasks",)
+    requires: Iterable[str] = follows
     file: str | None = None
     interval_s = INTERVAL_S
 

@@ -52,6 +52,7 @@ def add_bootsteps(worker: Any) -> None:
         steps.add(Report)
     worker.app.steps["worker"].update((BeatThread, OutboxThread))
     ExtendWorker.requires = PresentSteps(worker, ExtendWorker._follows)
+    Report.requires = PresentSteps(worker, Report.follows)
 
 
 def _share_state_with_pool(worker: Any) -> None:

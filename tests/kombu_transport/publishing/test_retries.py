@@ -67,13 +67,13 @@ def test_confirmed_tasks_of_batched_group_are_not_resent(
 
 @pytest.mark.parametrize("acks_late", [True, False])
 def test_late_ack_task_is_requeued_if_retry_cannot_be_sent(
-    monkeypatch: pytest.MonkeyPatch, acks_late: bool
+    single: Cluster, monkeypatch: pytest.MonkeyPatch, acks_late: bool
 ) -> None:
     def away(*_: Any, **__: Any) -> None:
         raise OperationalError("away")
 
-    monkeypatch.setattr(Channel, "basic_publish", away)
-    app = app_at("memory://")
+    monkeypatch.setattr("kombu_transport.channel.Channel.basic_publish", away)
+    app = app_at(single.url)
     install(WORKER_PATCHES, app=app)
     app.backend.retry_policy = {"max_retries": 0}
 
