@@ -34,6 +34,7 @@ help-all: help
 	@echo "make matrix CELLS=...  the task lifecycle in every pool, backend and version of Celery"
 	@echo "make peer-suites       the test suites of Kombu, Celery and Django; peer-slice is shorter"
 	@echo "make application-suites  the test suites of pretalx and Airflow"
+	@echo "make addon-suite CELERY=...  workers with Sentry, Datadog and other add-ons of Celery"
 	@echo
 	@echo "Fault injection:"
 	@echo "make sim SEEDS=1-500   simulate the cluster under faults"
@@ -194,7 +195,7 @@ matrix: $(DEV_TOOLS)
 		tests/kombu_transport/lifecycle/test_matrix.py
 
 # Other projects' suites run in environments of their own.
-.PHONY: peer-suites peer-slice application-suites
+.PHONY: peer-suites peer-slice application-suites addon-suite
 peer-suites peer-slice: $(DEV_TOOLS)
 	$(BIN)/python -m tests.third_party.libraries kombu celery django \
 		$(if $(filter peer-slice,$@),--slice) --work $(VENV)/peer-suites
@@ -202,6 +203,10 @@ peer-suites peer-slice: $(DEV_TOOLS)
 application-suites: $(DEV_TOOLS)
 	$(BIN)/python -m tests.third_party.applications $(or $(APPLICATIONS),pretalx airflow) \
 		--work $(VENV)/application-suites
+
+# CELERY=main tests Celery's main branch.
+addon-suite: $(TEST_TOOLS)
+	$(BIN)/python -m tests.third_party.addons $(or $(call given,CELERY),5.6 5.7) --work $(VENV)/addon-suite
 
 # --- Fault injection -----------------------------------------------------------------------------
 

@@ -17,6 +17,7 @@ def test_workflows_test_pull_requests_and_releases() -> None:
     assert {"pull_request", "workflow_call"} <= set(test[True])  # YAML reads the key `on` as true
     assert {"run": ".ci/run"} in test["jobs"]["test"]["steps"]
     assert "workflow_call" in workflows.pop("deployment.yml")[True]
+    assert "schedule" in workflows.pop("addons.yml")[True]
     assert workflows
     for name, workflow in workflows.items():
         jobs = workflow["jobs"]
