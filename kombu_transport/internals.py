@@ -164,6 +164,32 @@ FEATURES: Final = (
         "A `Hold` may change the task's retry limit.",
         names=(f"{_TASK}().override_max_retries",),
     ),
+    Feature(
+        "raftmq_scope_context in workers",
+        "A worker with this setting exits, instead of running tasks outside their scope.",
+        names=(f"{_TASK}.__trace__",),
+    ),
+    Feature(
+        "raftmq_scope_context in eager calls",
+        "`apply()` does not enter the scope context.",
+        patches=(f"{_TASK}.apply",),
+    ),
+    Feature(
+        "checkpoints in SQLAlchemy transactions",
+        "A checkpoint inside a transaction may not take effect.",
+        patches=tuple(
+            f"sqlalchemy.{owner}.{method}"
+            for owner in ("engine:Transaction", "orm:SessionTransaction")
+            for method in ("commit", "__exit__")
+        ),
+        unchecked=(
+            "sqlalchemy.engine:Connection._autobegin",
+            "sqlalchemy.engine:Connection._is_autocommit_isolation",
+            "sqlalchemy.orm.session:_sessions",
+            "sqlalchemy.orm:SessionTransaction._connection_for_bind",
+        ),
+        module="kombu_transport.runtime.sqlalchemy_transactions",
+    ),
     # --- retries and workflows ------------------------------------------------------------
     Feature(
         "reliable retries",
@@ -252,6 +278,21 @@ FEATURES: Final = (
         "`celery control shutdown` waits for resumable tasks instead of interrupting them.",
         patches=("celery.worker.control:Panel.data.shutdown",),
     ),
+    Feature(
+        "interruption by a soft shutdown",
+        "A soft shutdown kills resumable tasks instead of interrupting them.",
+        patches=("celery.worker.worker:WorkController.wait_for_soft_shutdown",),
+    ),
+    Feature(
+        "interruption by a restart",
+        "A restart waits for resumable tasks instead of interrupting them.",
+        patches=("celery.worker.worker:WorkController.stop",),
+    ),
+    Feature(
+        "threads of tasks during an outage",
+        "A task may fail in an outage if it sends another from a thread of its own.",
+        patches=("threading:Thread.start",),
+    ),
     HEARTBEAT_PACING,
     RESIZING,
     Feature(
@@ -325,6 +366,12 @@ FEATURES: Final = (
             "celery._state:get_current_task",
             "celery._state:get_current_worker_task",
         ),
+        module="kombu_transport.results.backend",
+    ),
+    Feature(
+        "asynchronous result writes with tracers",
+        "Any `task_success` or `task_postrun` receiver makes a task wait for its result's confirm.",
+        names=("celery.utils.dispatch:Signal._live_receivers",),
         module="kombu_transport.results.backend",
     ),
     Feature(

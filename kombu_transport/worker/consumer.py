@@ -18,7 +18,7 @@ from kombu import Consumer
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS, WORKER
 from broker.wire.set_aside import CODE_VERSION
 from kombu_transport.declaring import declare_for_worker
-from kombu_transport.internals import OUTCOME_CLAIMS, SAFE_DEPLOYS, SCOPE_CONTEXT
+from kombu_transport.internals import OUTCOME_CLAIMS, SAFE_DEPLOYS
 from kombu_transport.message import Message
 from kombu_transport.patching import Patch, install, missing_names
 from kombu_transport.publishing.argument_policy import task_policy
@@ -57,8 +57,7 @@ def preparing_tasks(update_strategies: Callable[..., None], consumer: Any) -> Ca
         update_strategies(*args, **options)
         if not missing_names(OUTCOME_CLAIMS):
             guard_tracers(consumer.app)
-        if not missing_names(SCOPE_CONTEXT):
-            scope_tracers(consumer.app)
+        scope_tracers(consumer.app)
 
     return prepare_and_update
 

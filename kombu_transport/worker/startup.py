@@ -16,7 +16,7 @@ import celery
 from celery import bootsteps, signals
 
 from kombu_transport.config.celery_settings import assign_setting
-from kombu_transport.internals import HEARTBEAT_PACING, OUTCOME_CLAIMS, SCOPE_CONTEXT, TRACKING
+from kombu_transport.internals import HEARTBEAT_PACING, OUTCOME_CLAIMS, TRACKING
 from kombu_transport.patching import install, missing_names
 from kombu_transport.runtime import shared_memory
 from kombu_transport.runtime.shutdown import is_stopping, note_stop_signal
@@ -89,8 +89,7 @@ def prepare_pool_process() -> None:
         note_pool_process()
         if not missing_names(OUTCOME_CLAIMS):
             guard_tracers(app)
-        if not missing_names(SCOPE_CONTEXT):
-            scope_tracers(app)
+        scope_tracers(app)
         serve_stacks(memory)
 
 

@@ -136,9 +136,12 @@ def test_missing_target_turns_off_only_its_features():
     assert whole["reported"] == {}
     assert set(whole["patched"]) >= {target for each in needed for target in each.patches}
     for target, outcome in outcomes.items():
+        assert "error" not in outcome, (target, outcome)
         off = {patch for each in FEATURES if needs(each, target) for patch in each.patches}
-        assert outcome == {
-            "reported": {each.name: [target] for each in needed if needs(each, target)},
+        # Two targets can be one inherited method, and are then both reported.
+        named = {feature: target in names for feature, names in outcome["reported"].items()}
+        assert {**outcome, "reported": named} == {
+            "reported": {each.name: True for each in needed if needs(each, target)},
             "patched": [each for each in whole["patched"] if each not in off],
             "is_tracking": not needs(TRACKING, target),
         }, target

@@ -29,7 +29,7 @@ CLASSES = {
     "consumer:pool.": "celery.concurrency.prefork:TaskPool.",
     "consumer:": "celery.worker.consumer:Consumer.",
 }
-NOT_BY_WORKER = ("COMMAND_LINE", "FLOWER", "OUTBOX", "DJANGO_OUTBOX")
+NOT_BY_WORKER = ("COMMAND_LINE", "FLOWER", "OUTBOX", "DJANGO_OUTBOX", "SQLALCHEMY")
 TARGETS = sorted({target for each in FEATURES for target in (*each.patches, *each.names)})
 
 
