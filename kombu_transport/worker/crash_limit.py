@@ -88,14 +88,17 @@ class CrashCounter:
         counter = int(message.client.results.get(_key(message), timeout=TIMEOUT_S) or 0)
         if (crashes := counter % UNREPORTED) == 0:
             return Admission.RUN
-        since_progress = message.delivery.count - _last_progress(message)
-        if min(crashes, since_progress) >= self._limit and not _has_delivery_limit(message):
+        if (
+            crashes >= self._limit
+            and message.delivery.count - _last_progress(message) >= self._limit
+            and not _has_delivery_limit(message)
+        ):
             self._counted.add(message)  # so that the counter is deleted with the message
             if counter >= UNREPORTED:
                 with _logging_errors(message):
                     _record_lost_run(message)
             return Admission.FAIL
-        if since_progress <= SUSPECT_CRASHES:
+        if message.delivery.count <= SUSPECT_CRASHES:
             return Admission.RUN
         if self._has_suspect():
             return Admission.WAIT

@@ -47,6 +47,10 @@ def check_removed(job: Finalization) -> Action:
     been redriven.
     """
     request, message = job.request, job.request.message
+    may_have_run = message.ending or message.delivery.message.count > 1
+    winner = _decide(request, None) if may_have_run and job.calls_errbacks else None
+    if winner is not None and not winner.is_lost:
+        return check_decided_run(job)
     if not message.ending:  # discarded by Celery in this worker, not by the broker
         return Action.STORE
     if stored_result(request, request.id)["status"] == states.SUCCESS and _can_keep_stored_success(
@@ -104,11 +108,22 @@ def check_lost_run(job: Finalization) -> Action:
     return claim_failure(job) if action is Action.STORE else action
 
 
+def is_decided(request: Any) -> bool:
+    """Return whether an earlier delivery has claimed an outcome, so that a task must not run."""
+    if (winner := _decide(request, None)) is None or winner.is_lost:
+        return False
+    # Only another run can provide a value that the claim could not hold.
+    return not (winner.is_success and winner.value is None)
+
+
 def check_decided_run(job: Finalization) -> Action:
     """Decide how to finalize a redelivered task whose outcome an earlier delivery has claimed."""
-    if (action := _check_earlier_outcome(job)) is not Action.STORE:
+    request = job.request
+    # A stored result does not prove that the task was counted in its chord.
+    must_count = request._context.chord and not counts_parts_once(request.task.backend)
+    if not must_count and (action := _check_earlier_outcome(job)) is not Action.STORE:
         return action
-    winner = _decide(job.request, None)
+    winner = _decide(request, None)
     # It was deleted in the meantime if the earlier run had asked to be requeued.
     return Action.REQUEUE if winner is None else _follow_claim(job, winner)
 
@@ -128,7 +143,7 @@ def claim_failure(job: Finalization) -> Action:
 
 
 def _follow_claim(job: Finalization, winner: outcome_claims.Claim) -> Action:
-    request = job.request
+    request, job.state, job.signal = job.request, states.FAILURE, Signal.FAILURE
     if not winner.is_success:
         return _prepare_failure(job, winner)
     if winner.value is not None:
@@ -158,13 +173,13 @@ def _prepare_failure(job: Finalization, claim: outcome_claims.Claim) -> Action:
             job.result = task.backend.exception_to_python(error)
     if (meta := own_result(request)) is not None and meta["status"] == states.FAILURE:
         job.result, job.traceback = meta["result"], meta.get("traceback")
-        if not counts_parts_once(task.backend):
+        if not (counts_parts_once(task.backend) or task.acks_late):
             context.update(chord=None, chain=None)
     job.claimed = outcome_of_result(task, {"status": states.FAILURE, "result": job.result})
     if isinstance(job.result, Reject) or drops_on_failure(task):
         job.discard = request._drop
     request.release_claim()
-    outcome_claims.deduplicate_errbacks(context, outcome_claims.KEEP_S)
+    outcome_claims.deduplicate_errbacks(context, claim, outcome_claims.KEEP_S)
     return Action.FAIL
 
 
@@ -179,7 +194,7 @@ def earlier_claim(request: Any, error: BaseException | None = None) -> outcome_c
     winner = _decide(request, claim)
     if winner == claim and error is not None:
         request.release_claim()
-        outcome_claims.deduplicate_errbacks(context, outcome_claims.STEP_WINDOW_S)
+        outcome_claims.deduplicate_errbacks(context, claim, outcome_claims.STEP_WINDOW_S)
     return None if winner is None or winner == claim or winner.is_lost else winner
 
 

@@ -67,8 +67,6 @@ def _guarded(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
     def run_task(*args: Any, **kwargs: Any) -> Any:
         if (context := requests.top) is None:
             return _run_unguarded(task, run, args, kwargs)
-        if (context.delivery_info or {}).get("redelivered"):
-            _abort_if_decided(task)
         try:
             if ON_TRIAL in (context.properties or ()):
                 value = run_trial(task, run, args, kwargs)
@@ -215,17 +213,7 @@ def _claim_failure(task: Any, error: Exception) -> None:
     if winner.is_lost or winner.token != claim.token:
         _abort(task)
     if not winner.is_success:  # otherwise, this run has failed after sending a retry
-        claims.deduplicate_errbacks(context, claims.STEP_WINDOW_S)
-
-
-def _abort_if_decided(task: Any) -> None:
-    """Keep a redelivered task from running if its outcome is known."""
-    if claims.is_contestable(task, context := task.request):
-        winner = with_broker(task.app, lambda client: claims.decide(client, context, None))
-        if winner is None or (winner.is_success and winner.value is None):
-            return  # only another run can provide a value that the claim could not hold
-        if _is_earlier(winner, context):
-            raise claims.AlreadyDecided
+        claims.deduplicate_errbacks(context, winner, claims.STEP_WINDOW_S)
 
 
 def _is_earlier(claim: claims.Claim, context: Any) -> bool:

@@ -154,9 +154,9 @@ def deduplicate_successors(context: Any, window_s: int) -> None:
     _name_steps(context, key, window_s)
 
 
-def deduplicate_errbacks(context: Any, window_s: int) -> None:
+def deduplicate_errbacks(context: Any, failure: Claim, window_s: int) -> None:
     """Do the same for the errbacks that a failed run sends as tasks."""
-    key = claim_key(context)
+    key = f"{claim_key(context)}/{failure.token}"  # a redriven message can fail again
 
     def with_id(number: int, errback: Any) -> Any:
         if not isinstance(errback, dict) or errback.get("subtask_type"):

@@ -52,6 +52,7 @@ from kombu_transport.worker.evidence import (
     can_read_result,
     count_in_chord,
     earlier_claim,
+    is_decided,
     is_result_of,
     own_result,
 )
@@ -189,16 +190,18 @@ class TrackedRequest(Request):
         if result is None:  # `_run_in_process` skipped it
             return
         if isinstance(result, ExceptionInfo):  # an exception escaped from Celery's tracer
-            self.on_failure(result)
+            self._on_pool_error(self.on_failure, result)
             return
         failed, _, runtime = result
         if failed is False and runtime is None:  # gevent or eventlet killed the greenlet
             if self.message.run_state.phase is Phase.RUNNING:
-                self.on_failure(exception_info(WorkerLostError("The task's greenlet was killed.")))
+                error = WorkerLostError("The task's greenlet was killed.")
+                self._on_pool_error(self.on_failure, exception_info(error))
             return
         # For a failure, Celery goes on to call `on_failure`.
         if failed or not report(self.message, Event.RETURN):
             self.on_success(result, **kwargs)
+            self._end_if_bypassed()
             return
         record_run(self, EndState.SUCCESS, ran_s=runtime)
         discard_checkpoint(self)
@@ -207,6 +210,29 @@ class TrackedRequest(Request):
             self.on_success(result, **kwargs)
         finally:
             self._finish(EndState.SUCCESS)
+
+    def _on_pool_error(self, callback: Any, exc_info: Any, *args: Any, **kwargs: Any) -> None:
+        callback(exc_info, *args, **kwargs)
+        if not isinstance(unwrap_error(exc_info), TimeLimitExceeded):  # `on_timeout` follows
+            self._end_if_bypassed()
+
+    def _on_pool_timeout(self, callback: Any, soft: bool, *args: Any, **kwargs: Any) -> None:
+        callback(soft, *args, **kwargs)
+        if not (soft or worker_state.should_terminate):
+            self._end_if_bypassed()
+
+    def _end_if_bypassed(self) -> None:
+        """Carry out the settlement that a custom class has requested without calling `super()`."""
+        state = self.message.run_state
+        if state.is_active and state.settlement is not None and report(self.message, Event.RETURN):
+            report(self.message, Event.HANDLED)
+
+    def _finalize_if_decided(self) -> None:
+        """Keep a redelivered task from running if an earlier run has claimed its outcome."""
+        with suppress(RaftMQError, BrokerUnavailable):  # the run's own claim would still lose
+            if is_decided(self):
+                worker_state.task_ready(self)
+                self._finalize(Reason.DECIDED)
 
     def release_claim(self) -> None:
         """Have the claim of this run's outcome deleted once no finalizer can need it."""
@@ -230,9 +256,9 @@ class TrackedRequest(Request):
         return True
 
     def _is_requeued_after(self, error: BaseException) -> bool:
-        if isinstance(error, _CRASHES):
+        if isinstance(error, WorkerLostError):
             return bool(self.task.acks_late and self.task.reject_on_worker_lost)
-        return requeues_on_timeout(self.task)
+        return isinstance(error, TimeLimitExceeded) and requeues_on_timeout(self.task)
 
     def on_failure(
         self,
@@ -331,6 +357,8 @@ class TrackedRequest(Request):
                 handle()
             return
         error = TimeLimitExceeded(timeout)
+        if requeues_on_timeout(self.task) and is_contestable(self.task, self._context):
+            self._context.update(errbacks=None, chord=None, chain=None)  # the next run may succeed
         if self.message.run_state.phase is Phase.REPORTING:
             # The prefork pool also called `on_failure`, and a chord part must count only once.
             self._context.update(chord=None, chain=None)
@@ -596,6 +624,12 @@ def observing_runs(apply_async: Callable[..., Any], consumer: Any) -> Callable[.
         request = getattr(options.get("callback"), "__self__", None)
         if isinstance(request, TrackedRequest) and request.lifecycle is not None:
             message, options["callback"] = request.message, request.on_pool_result
+            if on_error := options.get("error_callback"):
+                options["error_callback"] = partial(request._on_pool_error, on_error)
+            if on_timeout := options.get("timeout_callback"):
+                options["timeout_callback"] = partial(request._on_pool_timeout, on_timeout)
+            if message.delivery.message.count > 1:
+                request._finalize_if_decided()
             if not report(message, Event.DISPATCH) and message.run_state.is_taken_over:
                 raise TaskRevokedError(request.id)  # Celery then frees the pool's slot
             request._reserve_result_slot()

@@ -3,12 +3,15 @@
 import json
 import os
 import signal
+import sys
 import time
 from functools import partial
 from pathlib import Path
 
 from celery import Celery, signals
 from celery.exceptions import Reject
+from celery.worker import state as worker_state
+from celery.worker.request import Request
 
 from kombu_transport import singleton, unique
 from tests.support.celery_app import CONFIGURATION, URL, append
@@ -94,6 +97,27 @@ app.task(name="charge or drop", shared=False, acks_late=True, acks_on_failure_or
 )
 
 
+class Guarded(app.Task):
+    def before_start(self, task_id, args, kwargs):
+        if self.request.delivery_info["redelivered"]:
+            raise ValueError("already charged")
+
+
+class Requeuing(Request):
+    """Handles failures without Celery's or RaftMQ's code."""
+
+    def on_failure(self, *args, **options):
+        worker_state.task_ready(self)
+        self.reject(requeue=True)
+
+
+for name, options in {
+    "guarded charge": {"base": Guarded, "reject_on_worker_lost": True},
+    "requeuing charge": {"Request": Requeuing},
+}.items():
+    app.task(name=name, shared=False, acks_late=True, **options)(charge.run)
+
+
 @app.task(name="undo", shared=False)
 def undo(name):
     """An errback that is sent as a task, because it has only one parameter."""
@@ -119,6 +143,8 @@ def crash_at(moment):
         if order.exists() and sender == order.read_text().split()[0]:
             victim = order.read_text().split()[1]
             order.unlink()
+            if victim == "exit":
+                sys.exit(3)
             os.kill(0 if victim == "worker" else os.getpid(), signal.SIGKILL)
 
     return crash

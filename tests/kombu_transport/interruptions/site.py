@@ -53,7 +53,7 @@ class Site(ExitStack):
             self.callback(setattr, app.backend.result_consumer, "_pubsub", None)
         return app
 
-    def worker(self, name="w1", *, proxied=False, options=None, settings=None, **how):
+    def worker(self, name="w1", *, proxied=False, options=None, settings=None, path=None, **how):
         url, logs = self.url(proxied=proxied), self.folder / ("proxied" if proxied else "direct")
         logs.mkdir(exist_ok=True)
         worker = Worker(
@@ -67,7 +67,7 @@ class Site(ExitStack):
                 "result_backend_transport_options": options or {},
                 **(settings or {}),
             },
-            environment={FOLDER: str(self.folder)},
+            environment={FOLDER: str(self.folder), **({"PYTHONPATH": path} if path else {})},
             **how,
         )
         self.enter_context(worker).wait_ready()

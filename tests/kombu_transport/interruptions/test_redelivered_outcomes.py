@@ -6,13 +6,18 @@ from contextlib import suppress
 import pytest
 from billiard.exceptions import WorkerLostError
 from celery import chord
+from celery.app.task import Context
 from celery.exceptions import TimeLimitExceeded
 
 from broker.client.queues.selection import redrive
 from broker.errors import NotFound
+from kombu_transport.message import QUEUE_PROPERTY as QUEUE
+from kombu_transport.message import RUN_PROPERTY as RUN
+from kombu_transport.worker.outcome_claims import claim_key
 from tests.kombu_transport.interruptions.app import LARGE_BYTES
 from tests.kombu_transport.interruptions.site import WAIT_S, call
 from tests.kombu_transport.lifecycle.support import history_of
+from tests.kombu_transport.lifecycle.workers import python_path_for
 from tests.support.cluster import eventually
 
 pytestmark = pytest.mark.slow
@@ -25,14 +30,20 @@ def crash(site, moment, task, victim):
     (site.folder / f"crash-{moment}").write_text(f"{task} {victim}")
 
 
-def run_through_crash(site, workflow, victim):
+def older_celery():
+    return python_path_for("5.6") or pytest.skip("needs Celery 5.6, which `make venv` installs")
+
+
+def run_through_crash(site, workflow, victim, path=None):
     """Send a workflow, and return its result once a second worker has joined and all is done."""
-    first = site.worker(options=SHORT, settings=FAST, queue="first")
+    first = site.worker(options=SHORT, settings=FAST, queue="first", path=path)
     result = workflow.delay()
     site.wait_for("x")
     if victim == "worker":
         eventually(lambda: first.process.poll() is not None, WAIT_S, "the crash")
-    site.worker("w2", pool="solo", queue="celery" if victim == "process" else "first,celery")
+    site.worker(
+        "w2", pool="solo", queue="first,celery" if victim == "worker" else "celery", path=path
+    )
     wait_until_idle(site)
     return result
 
@@ -87,6 +98,52 @@ def test_failure_is_completed_instead_of_running_again(site, task, victim, momen
     assert history_of(site.client, result.parent.id, runs)[-1] == "failure"
 
 
+@pytest.mark.parametrize("obstacle", ["before_start", "purge", "exit"])
+def test_success_is_completed_although_redelivery_cannot_start(site, obstacle):
+    app = site.start().producer()
+    if obstacle == "purge":
+        crash(site, "after", "after", "worker")
+        site.worker(options=SHORT, queue="first")
+        result = order(app, "return").delay()
+        eventually(lambda: site.runs() and site.cluster.queue("first").ready, WAIT_S, "requeue")
+        site.client.purge_queue("first")
+        site.worker("w2", pool="solo", queue="first,celery")
+        wait_until_idle(site)
+    else:
+        victim, path = ("exit", older_celery()) if obstacle == "exit" else ("process", None)
+        crash(site, "after", "after", victim)
+        result = run_through_crash(site, order(app, "return", task="guarded charge"), victim, path)
+    assert site.runs() == Counter(["x", "after-x"])
+    assert result.parent.state == "SUCCESS"
+
+
+@pytest.mark.parametrize("results", ["redis"], indirect=True)
+def test_stored_success_is_counted_in_its_chord(site, results):
+    app = site.start().producer()
+    crash(site, "before", "size", "worker")
+    body = app.signature("size").on_error(call(app, "undo", "x"))
+    workflow = chord([call(app, "charge", "x", "return").set(queue="first")], body, app=app)
+    run_through_crash(site, workflow, "worker", older_celery())
+    assert site.runs() == Counter(["x", "size-1"])
+
+
+def test_requeued_time_limit_calls_no_errback(site):
+    app = site.start().producer()
+    site.worker(queue="first,celery")
+    order(app, "hang", "return", task="charge or drop", time_limit=3).delay()
+    site.wait_for("after-x")
+    wait_until_idle(site)
+    assert site.runs() == Counter(["x", "hanging", "x", "after-x"])
+
+
+def test_custom_request_can_requeue_without_calling_super(site):
+    app = site.start().producer()
+    site.worker()
+    call(app, "requeuing charge", "x", "raise", "return").delay()
+    eventually(lambda: site.runs()["x"] == 2, WAIT_S, "the second run")
+    site.wait_drained()
+
+
 @pytest.mark.parametrize("outcome", ["reject", "hang"])
 def test_failure_that_main_process_reported_is_completed(site, outcome):
     crash(site, "after", "undo", "worker")
@@ -116,16 +173,19 @@ def test_requeued_redriven_and_repeated_tasks_run_again(site):
     app = site.start().producer()
     site.client.set_policy("parking", "^first$", {"dead-letter-exchange": "none"})
     site.worker(queue="first,celery")
-    outcomes = ("requeue", "raise", "return", "raise")
+    outcomes = ("requeue", "raise", "raise", "return", "raise")
     result = order(app, *outcomes, task="charge or drop").delay()
-    site.wait_for("undo-x")
-    parked = eventually(lambda: site.client.browse("first", "parked").messages, WAIT_S, "parking")
-    redrive(site.client, "first")(parked)
+    for failures in (1, 2):
+        eventually(lambda n=failures: site.runs()["undo-x"] == n, WAIT_S, "the errback")
+        parked = eventually(lambda: site.client.browse("first", "parked").messages, WAIT_S, "it")
+        run = Context(id=result.parent.id, properties={QUEUE: "first", RUN: (0, parked[0].id)})
+        eventually(lambda r=run: site.client.results.get(claim_key(r)) is None, WAIT_S, "no claim")
+        redrive(site.client, "first")(parked)
     site.wait_for("after-x")
     wait_until_idle(site)
     order(app, *outcomes, task_id=result.parent.id).delay()
-    eventually(lambda: site.runs()["undo-x"] == 2, WAIT_S, "the second failure")
-    assert site.runs() == Counter({"x": 4, "undo-x": 2, "after-x": 1})
+    eventually(lambda: site.runs()["undo-x"] == 3, WAIT_S, "the last failure")
+    assert site.runs() == Counter({"x": 5, "undo-x": 3, "after-x": 1})
 
 
 @pytest.mark.parametrize("end", ["crash", pytest.param("time limit", marks=pytest.mark.long)])

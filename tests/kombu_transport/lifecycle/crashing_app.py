@@ -9,6 +9,7 @@ import time
 
 from celery.exceptions import Reject
 
+from kombu_transport import resumable
 from tests.support.results_app import app, append
 
 
@@ -44,6 +45,13 @@ def neighbor(folder: str, name: str, count: int) -> str:
     if name == "greedy":
         os.killpg(0, signal.SIGKILL)
     return name
+
+
+@resumable(app.task, bind=True, name="advancing neighbor")
+def advancing_neighbor(self, folder: str, name: str, count: int) -> str:
+    """Advance in every run, and survive the fifth."""
+    self.checkpoint(runs := (self.progress or 0) + 1)
+    return name if runs == 5 else neighbor.run(folder, name, count)
 
 
 @app.task(name="suspect")

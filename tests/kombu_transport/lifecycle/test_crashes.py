@@ -80,6 +80,15 @@ def test_task_that_crashes_its_worker_does_not_fail_running_tasks(app, url, clie
     assert [len(lines_of(tmp_path / name)) for name in names] == [3, 3, 3]
 
 
+@pytest.mark.long
+def test_resumable_task_that_crashes_its_worker_does_not_fail_running_task(app, url, tmp_path):
+    greedy = app.send_task("advancing neighbor", (str(tmp_path), "greedy", 2))
+    healthy = app.send_task("neighbor", (str(tmp_path), "a", 2))
+    with worker_for(url, tmp_path, "threads", concurrency=2) as worker:
+        restart_until_ready(worker, [greedy, healthy])
+    assert (greedy.result, healthy.result) == ("greedy", "a")
+
+
 def test_waiting_suspects_block_no_other_task_and_move_to_other_workers(app, url, tmp_path):
     def start(name):
         return worker_for(
