@@ -33,7 +33,11 @@ from kombu_transport.worker.finalizer import Reason, reason_for
 from kombu_transport.worker.late_runs import guard_tracers
 from kombu_transport.worker.lifecycle import Lifecycle
 from kombu_transport.worker.report import report_running
-from kombu_transport.worker.request import extend_requests, observing_runs, request_to_finalize
+from kombu_transport.worker.request_hooks import (
+    extend_requests,
+    observing_runs,
+    request_to_finalize,
+)
 from kombu_transport.worker.scoped_runs import scope_tracers
 from kombu_transport.worker.signatures import code_version
 from kombu_transport.worker.subscription import subscribe_when_ready

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
-from functools import cache, partial
+from functools import partial
 from typing import Any, Final
 
 from billiard.einfo import ExceptionInfo
@@ -24,7 +24,6 @@ from celery._state import get_current_worker_task
 from celery.exceptions import Reject, TaskRevokedError, TimeLimitExceeded, WorkerTerminate
 from celery.worker import state as worker_state
 from celery.worker.request import Request
-from kombu.utils.imports import symbol_by_name
 
 from broker.errors import RaftMQError
 from broker.wire.task_ends import CRASH_ERROR, INTERRUPTION_ERROR, EndState
@@ -37,9 +36,7 @@ from kombu_transport.worker.checkpoints import (
     Cause,
     Interrupted,
     discard_checkpoint,
-    enable_checkpoints,
     is_resumable,
-    read_checkpoint,
 )
 from kombu_transport.worker.dead_letters import (
     has_failed_permanently,
@@ -85,7 +82,6 @@ logger = logging.getLogger(__name__)
 _REVOCATIONS: Final = {"expired": Reason.EXPIRED, "terminated": Reason.TERMINATED}
 """Finalization reasons, keyed by the string that Celery passes to `_announce_revoked`."""
 _CRASHES: Final = (WorkerLostError, SystemExit, KeyboardInterrupt)
-_NO_BODY: Final[tuple[Any, ...]] = ((), {}, {})
 _returned: Final[deque[tuple[str, object]]] = deque(maxlen=10_000)
 """Task ID and run ID of the overdue unique tasks that were last returned to their queues."""
 
@@ -597,100 +593,3 @@ def _is_acknowledgment_sent(message: Any) -> bool:
 def _is_inside_task(task_id: str) -> bool:
     task = get_current_worker_task()
     return task is not None and task.request.id == task_id
-
-
-def extend_requests(app: Any) -> None:
-    """Add `TrackedRequest` to the request class of each of the application's tasks."""
-    for task in app.tasks.values():
-        task.Request = _tracked(symbol_by_name(task.Request))
-
-
-@cache
-def _tracked(base: type) -> Any:
-    if base is Request:
-        return TrackedRequest
-    return (
-        base
-        if issubclass(base, TrackedRequest)
-        else type(base.__name__, (base, TrackedRequest), {})
-    )
-
-
-def observing_runs(apply_async: Callable[..., Any], consumer: Any) -> Callable[..., Any]:
-    """Wrap a pool's `apply_async` so that a request is notified no matter how its run ends."""
-    lifecycle: Lifecycle = consumer.raftmq
-
-    def apply_observed(target: Any, *args: Any, **options: Any) -> Any:
-        request = getattr(options.get("callback"), "__self__", None)
-        if isinstance(request, TrackedRequest) and request.lifecycle is not None:
-            message, options["callback"] = request.message, request.on_pool_result
-            if on_error := options.get("error_callback"):
-                options["error_callback"] = partial(request._on_pool_error, on_error)
-            if on_timeout := options.get("timeout_callback"):
-                options["timeout_callback"] = partial(request._on_pool_timeout, on_timeout)
-            if message.delivery.message.count > 1:
-                request._finalize_if_decided()
-            if not report(message, Event.DISPATCH) and message.run_state.is_taken_over:
-                raise TaskRevokedError(request.id)  # Celery then frees the pool's slot
-            request._reserve_result_slot()
-            if is_resumable(request.task):
-                enable_checkpoints(message)
-                with suppress(RaftMQError, BrokerUnavailable):
-                    request._checkpoint_ms = read_checkpoint(message).at_ms
-            if lifecycle.runs_in_process:
-                target = partial(_run_in_process, request, target)
-        return apply_async(target, *args, **options)
-
-    return apply_observed
-
-
-def _run_in_process(
-    request: TrackedRequest, trace: Callable[..., Any], /, *args: Any, **kwargs: Any
-) -> Any:
-    if request.message.run_state.is_taken_over:
-        return None
-    try:
-        return trace(*args, **kwargs)
-    except Exception:  # noqa: BLE001  the request handles it, as it does with the prefork pool
-        return ExceptionInfo()
-
-
-def request_to_finalize(message: Any) -> Any:
-    """Build a request for a task that will not run, even if it is unregistered or undecodable."""
-    consumer, name = message.lifecycle.consumer, message.headers["task"]
-    task = consumer.app.tasks.get(name) or _placeholder_task(consumer.app, name)
-    body, message.may_decline = _body_of(message), False
-    request = _tracked(symbol_by_name(task.Request))(
-        message,
-        app=consumer.app,
-        hostname=consumer.hostname,
-        eventer=consumer.event_dispatcher,
-        task=task,
-        connection_errors=consumer.connection_errors,
-        body=body,
-        headers={**message.headers, "eta": None, "expires": None},
-        decoded=True,
-    )
-    request.is_readable = body is not _NO_BODY
-    # Clear the placeholder arguments. With `result_extended` they would be stored, and a retry
-    # would run without arguments.
-    if not request.is_readable:
-        request._context.update(args=None, kwargs=None)
-    return request
-
-
-def _body_of(message: Any) -> Any:
-    try:
-        args, kwargs, callbacks = message.decode()
-    except Exception:  # noqa: BLE001  from any serializer
-        return _NO_BODY
-    if args is None and callbacks is None:  # the broker discarded the body to save space
-        return _NO_BODY
-    return (args, kwargs, callbacks) if isinstance(callbacks or {}, dict) else _NO_BODY
-
-
-def _placeholder_task(app: Any, name: str) -> Any:
-    """Return an unregistered stand-in task that has the application's defaults and cannot run."""
-    kind: Any = type("UnknownTask", (app.Task,), {"name": name})
-    kind.bind(app)
-    return kind()

@@ -6,7 +6,7 @@ import pytest
 
 from kombu_transport.runtime import run_states
 from kombu_transport.runtime.run_states import TABLE, Effect, Event, Phase, Row
-from kombu_transport.worker import request, settlement
+from kombu_transport.worker import request_hooks, settlement
 from kombu_transport.worker.finalizer import Finalizer
 from kombu_transport.worker.request import TrackedRequest
 from tests.mutants.edit import edit
@@ -75,7 +75,9 @@ def running_task_is_withdrawn(patch: pytest.MonkeyPatch) -> None:
 @mutant(RUN_ORDERS)
 def withdrawn_task_runs(patch: pytest.MonkeyPatch) -> None:
     """A task that was requeued or revoked while it waited for a thread runs anyway."""
-    edit(patch, request, "_run_in_process", "request.message.run_state.is_taken_over", "False")
+    edit(
+        patch, request_hooks, "_run_in_process", "request.message.run_state.is_taken_over", "False"
+    )
 
 
 @mutant(RUN_ORDERS)

@@ -24,6 +24,7 @@ from broker.client import Outcome
 from broker.protocol import Content
 from kombu_transport.message import Message
 from kombu_transport.worker import request as requests
+from kombu_transport.worker import request_hooks
 from kombu_transport.worker.checkpoints import Cause, Interrupted
 from kombu_transport.worker.crash_limit import CrashCounter
 from kombu_transport.worker.finalization import exception_info
@@ -166,7 +167,7 @@ class World:
             return partial(self._later, "loop", settle)
 
         consumer = SimpleNamespace(raftmq=self.message.lifecycle)
-        self.apply_async = requests.observing_runs(self._apply_async, consumer)
+        self.apply_async = request_hooks.observing_runs(self._apply_async, consumer)
         kind = create_request_cls(
             requests.TrackedRequest, self.task, self, "worker", None, trace=self._trace, app=app
         )

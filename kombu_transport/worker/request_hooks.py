@@ -1,0 +1,124 @@
+"""Gives tasks the tracked request class, and connects their requests to the pool and finalizer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache, partial
+from typing import Any, Final
+
+from billiard.einfo import ExceptionInfo
+from celery.exceptions import TaskRevokedError
+from celery.worker.request import Request
+from kombu.utils.imports import symbol_by_name
+
+from broker.errors import RaftMQError
+from kombu_transport.errors import BrokerUnavailable
+from kombu_transport.runtime.run_states import Event
+from kombu_transport.worker.checkpoints import (
+    enable_checkpoints,
+    is_resumable,
+    read_checkpoint,
+)
+from kombu_transport.worker.lifecycle import Lifecycle
+from kombu_transport.worker.request import TrackedRequest
+from kombu_transport.worker.settlement import report
+
+_NO_BODY: Final[tuple[Any, ...]] = ((), {}, {})
+
+
+def extend_requests(app: Any) -> None:
+    """Add `TrackedRequest` to the request class of each of the application's tasks."""
+    for task in app.tasks.values():
+        task.Request = _tracked(symbol_by_name(task.Request))
+
+
+@cache
+def _tracked(base: type) -> Any:
+    if base is Request:
+        return TrackedRequest
+    return (
+        base
+        if issubclass(base, TrackedRequest)
+        else type(base.__name__, (base, TrackedRequest), {})
+    )
+
+
+def observing_runs(apply_async: Callable[..., Any], consumer: Any) -> Callable[..., Any]:
+    """Wrap a pool's `apply_async` so that a request is notified no matter how its run ends."""
+    lifecycle: Lifecycle = consumer.raftmq
+
+    def apply_observed(target: Any, *args: Any, **options: Any) -> Any:
+        request = getattr(options.get("callback"), "__self__", None)
+        if isinstance(request, TrackedRequest) and request.lifecycle is not None:
+            message, options["callback"] = request.message, request.on_pool_result
+            if on_error := options.get("error_callback"):
+                options["error_callback"] = partial(request._on_pool_error, on_error)
+            if on_timeout := options.get("timeout_callback"):
+                options["timeout_callback"] = partial(request._on_pool_timeout, on_timeout)
+            if message.delivery.message.count > 1:
+                request._finalize_if_decided()
+            if not report(message, Event.DISPATCH) and message.run_state.is_taken_over:
+                raise TaskRevokedError(request.id)  # Celery then frees the pool's slot
+            request._reserve_result_slot()
+            if is_resumable(request.task):
+                enable_checkpoints(message)
+                with suppress(RaftMQError, BrokerUnavailable):
+                    request._checkpoint_ms = read_checkpoint(message).at_ms
+            if lifecycle.runs_in_process:
+                target = partial(_run_in_process, request, target)
+        return apply_async(target, *args, **options)
+
+    return apply_observed
+
+
+def _run_in_process(
+    request: TrackedRequest, trace: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
+    if request.message.run_state.is_taken_over:
+        return None
+    try:
+        return trace(*args, **kwargs)
+    except Exception:  # noqa: BLE001  the request handles it, as it does with the prefork pool
+        return ExceptionInfo()
+
+
+def request_to_finalize(message: Any) -> Any:
+    """Build a request for a task that will not run, even if it is unregistered or undecodable."""
+    consumer, name = message.lifecycle.consumer, message.headers["task"]
+    task = consumer.app.tasks.get(name) or _placeholder_task(consumer.app, name)
+    body, message.may_decline = _body_of(message), False
+    request = _tracked(symbol_by_name(task.Request))(
+        message,
+        app=consumer.app,
+        hostname=consumer.hostname,
+        eventer=consumer.event_dispatcher,
+        task=task,
+        connection_errors=consumer.connection_errors,
+        body=body,
+        headers={**message.headers, "eta": None, "expires": None},
+        decoded=True,
+    )
+    request.is_readable = body is not _NO_BODY
+    # Clear the placeholder arguments. With `result_extended` they would be stored, and a retry
+    # would run without arguments.
+    if not request.is_readable:
+        request._context.update(args=None, kwargs=None)
+    return request
+
+
+def _body_of(message: Any) -> Any:
+    try:
+        args, kwargs, callbacks = message.decode()
+    except Exception:  # noqa: BLE001  from any serializer
+        return _NO_BODY
+    if args is None and callbacks is None:  # the broker discarded the body to save space
+        return _NO_BODY
+    return (args, kwargs, callbacks) if isinstance(callbacks or {}, dict) else _NO_BODY
+
+
+def _placeholder_task(app: Any, name: str) -> Any:
+    """Return an unregistered stand-in task that has the application's defaults and cannot run."""
+    kind: Any = type("UnknownTask", (app.Task,), {"name": name})
+    kind.bind(app)
+    return kind()
