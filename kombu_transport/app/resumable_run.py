@@ -190,6 +190,8 @@ class Run:
             return
         if isinstance(self._store, MemoryStore) and self._request.is_eager:
             self._store.pass_to_retry(signature, start_over=bool(start_over))
+        elif isinstance(self._store, CheckpointStore) and start_over:
+            self._store.discard()  # the retry may never run, and an operator may then retry it
         is_changed = self._describe(signature.args, signature.kwargs) != self._arguments
         if is_changed and start_over is None:
             self._warn(_NEW_ARGUMENTS)
@@ -219,7 +221,7 @@ class Run:
 def as_new_call(request: Any) -> Iterator[None]:
     """Make a retry name a call of its own, to which the stored checkpoint does not apply.
 
-    Deleting the checkpoint instead would not be atomic with sending the retry.
+    Only deleting the checkpoint would not be atomic with sending the retry.
     """
     if CALL not in (properties := request.properties or {}):
         yield

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import time
 import zlib
+from contextlib import suppress
 from enum import Enum
 from functools import partial
 from typing import Any, Final
@@ -125,6 +126,17 @@ class CheckpointStore:
             return None
         finally:
             self._saved_at = time.monotonic()
+
+    def discard(self) -> None:
+        """Delete the call's checkpoint, once a retry that starts over has been sent."""
+
+        def delete(client: Client) -> None:
+            stored = decode_checkpoint(client.results.get(self._key))
+            if stored is not None and stored.call == self._owner["call"]:
+                client.results.delete(self._key)
+
+        with suppress(NotQueued, ResourceExhausted):  # the retry deletes it when it starts
+            with_broker(self._task.app, delete)
 
     def _load(self, client: Client) -> Checkpoint | None:
         stored = decode_checkpoint(client.results.get(self._key))

@@ -176,6 +176,17 @@ def test_moved_retry_still_starts_over(job):
     assert job.finish() == [0, 1, 2, 0, 1, 2, 3]
 
 
+def test_retry_that_starts_over_leaves_no_position_for_an_operators_retry(job):
+    job.send({1: "wait", 2: "start over"})
+    job.wait_at(1)
+    assert job.stored() == 1
+    job.client.pause_queue(job.queue)
+    job.proceed(1)
+    soon(lambda: job.stored() is None, "the checkpoint to be deleted")
+    job.client.resume_queue(job.queue)
+    assert job.finish() == [0, 1, 2, 0, 1, 2, 3]
+
+
 def test_redriven_task_resumes(job):
     job.fail()
     job.plan({2: "retry"})  # before the redriven run has a checkpoint of its own
