@@ -67,7 +67,10 @@ OUTCOME_CLAIMS: Final = Feature(
     "After a crash or a long network interruption, a task may trigger both its errbacks and its "
     "successors.",
     names=(f"{_TASK}.__trace__",),
-    unchecked=("celery.app.trace:build_tracer().fun",),
+    unchecked=(
+        "celery.app.trace:build_tracer().fun",
+        "celery.app.trace:build_tracer().task_before_start",
+    ),
     requires=TRACKING,
 )
 LOST_TASK_RETRIES: Final = Feature(

@@ -39,7 +39,6 @@ FINISHED_LATE: Final = (
     "To run it again and continue, use `raftmq task retry --force`."
 )
 
-_VARIABLE: Final = "fun"
 _MARK: Final = "claims_outcome"
 _HAS_CLAIMED: Final = "raftmq_has_claimed"
 
@@ -49,16 +48,26 @@ def guard_tracers(app: Any) -> None:
     for task in app.tasks.values():
         if task.__trace__ is None:
             continue
-        if (cell := _find_cell(task.__trace__)) is None:
+        if (cell := _find_cell(task.__trace__, "fun")) is None:
             note_unguarded_tracer()
         elif not hasattr(cell.cell_contents, _MARK):
             cell.cell_contents = _guarded(task, cell.cell_contents)
+            if (hook := _find_cell(task.__trace__, "task_before_start")) and hook.cell_contents:
+                hook.cell_contents = partial(_call_hook, task, hook.cell_contents)
 
 
-def _find_cell(tracer: Any) -> Any:
+def _find_cell(tracer: Any, variable: str) -> Any:
     tracer = inspect.unwrap(tracer)  # monitoring tools wrap it
     names = tracer.__code__.co_freevars if inspect.isfunction(tracer) else ()
-    return tracer.__closure__[names.index(_VARIABLE)] if _VARIABLE in names else None
+    return tracer.__closure__[names.index(variable)] if variable in names else None
+
+
+def _call_hook(task: Any, hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    try:
+        return hook(*args, **kwargs)
+    except Exception as error:
+        claim_error(task, error)
+        raise
 
 
 def _guarded(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
@@ -72,16 +81,8 @@ def _guarded(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
                 value = run_trial(task, run, args, kwargs)
             else:
                 value = run(*args, **kwargs)
-        except (Ignore, Retry):
-            raise
-        except Reject as error:
-            if not (error.requeue and task.acks_late):
-                _claim_failure(task, error)
-            raise
         except Exception as error:
-            if isinstance(error, OSError):  # its own error after a retry, and not an interruption
-                vars(requests.top).pop(_HAS_CLAIMED, None)
-            _claim_failure(task, error)
+            claim_error(task, error)
             raise
         if claims.is_contestable(task, requests.top):
             _claim_success(task, value)
@@ -200,10 +201,14 @@ def _claim_success(task: Any, value: Any) -> None:
     _abort(task)
 
 
-def _claim_failure(task: Any, error: Exception) -> None:
+def claim_error(task: Any, error: Exception) -> None:
     """Claim that the current run has failed, or raise `Ignore` if another outcome came first."""
-    if not claims.is_contestable(task, context := task.request):
+    is_requeued = isinstance(error, Reject) and error.requeue and task.acks_late
+    if is_requeued or isinstance(error, Ignore | Retry) or not _must_claim(task):
         return
+    context = task.request
+    if isinstance(error, OSError):  # its own error after a retry, and not an interruption
+        vars(context).pop(_HAS_CLAIMED, None)
     claim = claims.failure_claim(task, context, error)
     winner = with_broker(task.app, lambda client: claims.decide(client, context, claim))
     if winner is None:

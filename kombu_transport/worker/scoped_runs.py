@@ -16,6 +16,7 @@ from billiard.einfo import ExceptionInfo
 from celery import states
 from celery.app import trace
 from celery.app.task import Context
+from celery.exceptions import Ignore
 
 from broker.task_model.tenants import SCOPE
 from kombu_transport.runtime.scope_context import (
@@ -25,6 +26,7 @@ from kombu_transport.runtime.scope_context import (
     scope_context,
 )
 from kombu_transport.runtime.thread_state import as_current_task, renewed_connections
+from kombu_transport.worker.late_runs import claim_error
 
 logger = logging.getLogger(__name__)
 
@@ -65,7 +67,12 @@ def _fail(task: Any, context: Any, error: Exception) -> Any:
     """Fail a task as if it had raised the error that is being handled, and return as a tracer."""
     info, raised = trace.TraceInfo(states.FAILURE, error), ExceptionInfo()
     with as_current_task(task, context):
-        info.handle_error_state(task, context)
+        try:
+            claim_error(task, error)
+        except Ignore as decided:
+            info, raised = trace.TraceInfo(states.IGNORED, decided), ExceptionInfo()
+        else:
+            info.handle_error_state(task, context)
     return trace.trace_ok_t(raised, info, None, None)
 
 

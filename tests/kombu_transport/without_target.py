@@ -1,4 +1,4 @@
-"""Builds a worker without each target of `FEATURES` in turn, and prints what became of it.
+"""Builds a worker without each target of `FEATURES` in turn, and prints what happens to it.
 
 Each worker is built in a forked process, and never connects. The output is a JSON object with an
 entry for each target, and one for "", with nothing removed.

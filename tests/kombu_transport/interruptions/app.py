@@ -5,6 +5,7 @@ import os
 import signal
 import sys
 import time
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 
@@ -100,7 +101,10 @@ app.task(name="charge or drop", shared=False, acks_late=True, acks_on_failure_or
 class Guarded(app.Task):
     def before_start(self, task_id, args, kwargs):
         if self.request.delivery_info["redelivered"]:
-            raise ValueError("already charged")
+            if args[1] == "return":
+                raise ValueError("already charged")
+        elif args[1] == "refuse":
+            raise ValueError(run(args[0]))
 
 
 class Requeuing(Request):
@@ -127,6 +131,16 @@ def undo(name):
 @app.task(name="size", shared=False)
 def size(value):
     return run(f"size-{len(value)}")
+
+
+def no_scope():
+    return None
+
+
+def refuse_first_scope(scope):
+    if not (Path(os.environ[FOLDER]) / "runs").exists():
+        raise LookupError(run("x"))
+    return nullcontext()
 
 
 def hang_once(sender, **_):

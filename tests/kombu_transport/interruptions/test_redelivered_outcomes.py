@@ -14,7 +14,7 @@ from broker.errors import NotFound
 from kombu_transport.message import QUEUE_PROPERTY as QUEUE
 from kombu_transport.message import RUN_PROPERTY as RUN
 from kombu_transport.worker.outcome_claims import claim_key
-from tests.kombu_transport.interruptions.app import LARGE_BYTES
+from tests.kombu_transport.interruptions.app import LARGE_BYTES, no_scope
 from tests.kombu_transport.interruptions.site import WAIT_S, call
 from tests.kombu_transport.lifecycle.support import history_of
 from tests.kombu_transport.lifecycle.workers import python_path_for
@@ -34,9 +34,9 @@ def older_celery():
     return python_path_for("5.6") or pytest.skip("needs Celery 5.6, which `make venv` installs")
 
 
-def run_through_crash(site, workflow, victim, path=None):
+def run_through_crash(site, workflow, victim, path=None, **settings):
     """Send a workflow, and return its result once a second worker has joined and all is done."""
-    first = site.worker(options=SHORT, settings=FAST, queue="first", path=path)
+    first = site.worker(options=SHORT, settings=FAST | settings, queue="first", path=path)
     result = workflow.delay()
     site.wait_for("x")
     if victim == "worker":
@@ -83,19 +83,33 @@ def test_success_is_completed_instead_of_running_again(site, victim, moment, res
     [
         ("charge", "process", "after", "raftmq"),
         ("charge", "worker", "before", "redis"),
+        ("guarded charge", "process", "after", "raftmq"),  # raises in `before_start`
         ("then", "process", "before", "raftmq"),  # acknowledged early
     ],
     indirect=["results"],
 )
 def test_failure_is_completed_instead_of_running_again(site, task, victim, moment, results):
     crash(site, moment, "undo", victim)
-    arguments = ("raise", "return") if task == "charge" else ("", "raise")
+    arguments = {"charge": ("raise", "return"), "then": ("", "raise")}.get(task, ("refuse", ""))
     workflow = order(site.start().producer(), *arguments, task=task)
     result = run_through_crash(site, workflow, victim)
     assert site.runs() == Counter(["x", "undo-x"])
     assert (repr(result.parent.result), result.state) == ("ValueError('x')", "FAILURE")
-    runs = 2 if (task, victim) == ("charge", "process") else 1
+    runs = 2 if task != "then" and victim == "process" else 1
     assert history_of(site.client, result.parent.id, runs)[-1] == "failure"
+
+
+def test_failure_to_enter_scope_is_completed(site):
+    crash(site, "after", "undo", "process")
+    result = run_through_crash(
+        site,
+        order(site.start().producer(), "return", "return"),
+        "process",
+        raftmq_scope=f"{no_scope.__module__}:no_scope",
+        raftmq_scope_context=f"{no_scope.__module__}:refuse_first_scope",
+    )
+    assert site.runs() == Counter(["x", "undo-x"])
+    assert repr(result.parent.result) == "LookupError('x')"
 
 
 @pytest.mark.parametrize("obstacle", ["before_start", "purge", "exit"])
