@@ -141,7 +141,8 @@ def test_metrics_used_in_alerts_dashboard_and_docs_exist(page: str) -> None:
         STATUS, shards=shards, signs=signs, queues=queues, limits={"a": 1}, tasks=tasks
     )
     hung = {"hung": [{"task_id": "1", "task": "pay", "ran_s": 60}]}
-    sessions = [msgspec.structs.replace(STATUS.sessions[0], info=hung)]
+    info = hung | {"missing": {"safe deploys": ["consumer:on_unknown_task"]}}
+    sessions = [msgspec.structs.replace(STATUS.sessions[0], info=info)]
     rebuilds = [RebuildStatus(node="n2")]
     view = View(shown=msgspec.structs.replace(shown, sessions=sessions, rebuilds=rebuilds))
     view.counters.certificate_left_s, view.counters.disk_free = 86_400.0, 0.5
