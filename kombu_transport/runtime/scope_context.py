@@ -6,13 +6,10 @@ application that has the setting.
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack
 from functools import wraps
 from typing import Any, Final
-
-logger = logging.getLogger(__name__)
 
 SCOPE_CONTEXT: Final = "raftmq_scope_context"
 _FUNCTION: Final = "_raftmq_scope_context"
@@ -37,24 +34,23 @@ def _load(app: Any) -> Any:
     return function_in_setting(app, SCOPE_CONTEXT)
 
 
-@contextmanager
-def in_scope(select: ScopeContext, scope: object) -> Iterator[None]:
-    """Enter the application's context manager. Its exit cannot change the block's outcome."""
+def manager_for(select: ScopeContext, scope: object) -> AbstractContextManager[object]:
+    """Return the application's context manager for a scope. Raises `ConfigError`."""
     from broker.errors import ConfigError
 
     manager: object = select(scope)
     if not isinstance(manager, AbstractContextManager):
         kind = type(manager).__name__
         raise ConfigError(f"{SCOPE_CONTEXT} returned {kind}; it must return a context manager")
-    entered = ExitStack()
-    entered.enter_context(manager)
-    try:
-        yield
-    finally:
-        try:
-            entered.close()
-        except Exception:
-            logger.exception("%s failed to leave scope %r", SCOPE_CONTEXT, scope)
+    return manager
+
+
+def leave_scope(entered: ExitStack, error: BaseException | None) -> None:
+    """Leave the context manager with a task's error, which it cannot suppress."""
+    if error is None:
+        entered.close()
+    else:
+        entered.__exit__(type(error), error, error.__traceback__)
 
 
 def applying_in_scope(apply: Callable[..., Any], _: object) -> Callable[..., Any]:
@@ -66,7 +62,15 @@ def applying_in_scope(apply: Callable[..., Any], _: object) -> Callable[..., Any
             return apply(task, *args, **options)
         from kombu_transport.runtime.tenants import scope_of_call
 
-        with in_scope(select, scope_of_call(task.app, options.get("headers") or {})):
-            return apply(task, *args, **options)
+        entered = ExitStack()
+        scope = scope_of_call(task.app, options.get("headers") or {})
+        entered.enter_context(manager_for(select, scope))
+        try:
+            result = apply(task, *args, **options)
+        except BaseException as error:
+            leave_scope(entered, error)
+            raise
+        leave_scope(entered, result.result if result.failed() else None)
+        return result
 
     return apply_in_scope

@@ -9,7 +9,8 @@ from __future__ import annotations
 import inspect
 import logging
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
+from contextvars import ContextVar
 from functools import partial, wraps
 from typing import Any, Final, NoReturn
 
@@ -38,6 +39,11 @@ FINISHED_LATE: Final = (
     "The task finished late, after its errbacks had run, so its workflow was not continued. "
     "To run it again and continue, use `raftmq task retry --force`."
 )
+
+AROUND_FUNCTION: Final[ContextVar[Callable[[], AbstractContextManager[None]] | None]] = ContextVar(
+    "raftmq_around_function", default=None
+)
+"""Surrounds the function of the run that is starting, and can still change its outcome."""
 
 _MARK: Final = "claims_outcome"
 _HAS_CLAIMED: Final = "raftmq_has_claimed"
@@ -76,11 +82,15 @@ def _guarded(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
     def run_task(*args: Any, **kwargs: Any) -> Any:
         if (context := requests.top) is None:
             return _run_unguarded(task, run, args, kwargs)
+        call = run
+        if ON_TRIAL in (context.properties or ()):
+            call, args, kwargs = run_trial, (task, run, args, kwargs), {}
         try:
-            if ON_TRIAL in (context.properties or ()):
-                value = run_trial(task, run, args, kwargs)
+            if (around := AROUND_FUNCTION.get()) is None:
+                value = call(*args, **kwargs)
             else:
-                value = run(*args, **kwargs)
+                with around():
+                    value = call(*args, **kwargs)
         except Exception as error:
             claim_error(task, error)
             raise

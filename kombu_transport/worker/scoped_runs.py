@@ -2,14 +2,17 @@
 
 Celery's signals cannot do this, because the task would still run after a receiver had failed to
 select its tenant.
+
+The context manager is left when the task's function ends, before the outcome is decided, because it
+may commit a transaction. It is then entered again for the handlers, errbacks and successors.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
-from contextlib import ExitStack
-from functools import wraps
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial, wraps
 from typing import Any, Final
 
 from billiard.einfo import ExceptionInfo
@@ -22,11 +25,12 @@ from broker.task_model.tenants import SCOPE
 from kombu_transport.runtime.scope_context import (
     SCOPE_CONTEXT,
     ScopeContext,
-    in_scope,
+    leave_scope,
+    manager_for,
     scope_context,
 )
 from kombu_transport.runtime.thread_state import as_current_task, renewed_connections
-from kombu_transport.worker.late_runs import claim_error
+from kombu_transport.worker.late_runs import AROUND_FUNCTION, claim_error
 
 logger = logging.getLogger(__name__)
 
@@ -48,15 +52,48 @@ def _scoped(task: Any, tracer: Callable[..., Any], select: ScopeContext) -> Call
         with ExitStack() as stack:
             # The context manager may make queries before and after Celery renews the connections.
             stack.enter_context(renewed_connections(reuse=True))
+            scope, entered = _scope_of(request or {}), _add_scope(stack)
             try:
-                stack.enter_context(in_scope(select, _scope_of(request or {})))
+                entered.enter_context(manager_for(select, scope))
             except Exception as error:  # noqa: BLE001  it becomes the task's failure
                 context = Context(request, args=args, kwargs=kwargs, called_directly=False)
                 return _fail(task, context, error)
+            around = partial(_leaving_scope, entered, select, scope)
+            stack.callback(AROUND_FUNCTION.reset, AROUND_FUNCTION.set(around))
             return tracer(id, args, kwargs, request)
 
     setattr(trace_in_scope, _MARK, True)
     return trace_in_scope
+
+
+@contextmanager
+def _leaving_scope(entered: ExitStack, select: ScopeContext, scope: object) -> Iterator[None]:
+    try:
+        yield
+    except BaseException as error:
+        leave_scope(entered, error)
+        raise
+    else:
+        leave_scope(entered, None)
+    finally:
+        try:
+            entered.enter_context(manager_for(select, scope))
+        except Exception:
+            logger.exception("%s failed, so a task is reported outside its scope", SCOPE_CONTEXT)
+
+
+def _add_scope(stack: ExitStack) -> ExitStack:
+    """Return a stack for the context manager, whose exit cannot change a decided outcome."""
+    entered = ExitStack()
+
+    def leave() -> None:
+        try:
+            entered.close()
+        except Exception:
+            logger.exception("%s failed to leave a scope", SCOPE_CONTEXT)
+
+    stack.callback(leave)
+    return entered
 
 
 def _scope_of(request: dict[str, Any]) -> object:
@@ -80,7 +117,7 @@ def enter_scope_of(request: Any, stack: ExitStack) -> None:
     """Select the tenant of a task that is being finalized, which must continue even without it."""
     try:
         if (select := scope_context(request.app)) is not None:
-            stack.enter_context(in_scope(select, _scope_of(request.request_dict)))
+            _add_scope(stack).enter_context(manager_for(select, _scope_of(request.request_dict)))
     except Exception:
         text = "%s failed, so task %s[%s] is finalized outside its scope"
         logger.exception(text, SCOPE_CONTEXT, request.name, request.id)

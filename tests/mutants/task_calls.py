@@ -36,7 +36,7 @@ def cache_increment_is_repeated(patch: pytest.MonkeyPatch) -> None:
 def scope_is_never_left(patch: pytest.MonkeyPatch) -> None:
     """The caller of an eager task continues as that task's tenant."""
     edit_everywhere(
-        patch, "in_scope", "entered.close()", "entered.pop_all()", scope_context, scoped_runs
+        patch, "leave_scope", "entered.close()", "entered.pop_all()", scope_context, scoped_runs
     )
 
 

@@ -18,8 +18,12 @@ def use_tenant(scope):
     if scope == "deleted":
         raise LookupError(scope)
     token = tenant.set(scope)
-    yield
-    tenant.reset(token)
+    try:
+        yield
+    except ValueError:  # suppressing it must have no effect
+        append(os.environ.get(RECORDS, os.devnull), f"rollback-{scope} {tenant.get()}")
+    finally:
+        tenant.reset(token)
     if scope == "sticky":
         raise OSError(scope)
 

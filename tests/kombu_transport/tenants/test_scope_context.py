@@ -29,33 +29,39 @@ def test_worker_runs_all_code_of_task_in_its_scope(single, tmp_path, pool):
         tenant.reset(token)
         return result
 
-    runs = [send("current", scope) for scope in ("north", None, "sticky", 7)]
+    runs = [send("current", scope) for scope in ("north", None, 7)]
     runs.append(send("nested", "south"))
     unselected = send("current", "deleted", label="unselected")
+    uncommitted = send("current", "sticky", label="uncommitted")
     send("fail", "east", label="failed")
     send("fail", "west", label="expired", expires=0)
     send("fail", "deleted", label="expired-unselected", expires=0)
     expected = {"unselected": "None", "failed": "east", "expired": "west"}
-    expected["expired-unselected"] = "None"
+    expected |= {"expired-unselected": "None", "uncommitted": "sticky", "rollback-east": "east"}
     if pool == "prefork":
         send("fail", "slow", WAIT_S, label="killed", time_limit=0.5)
         expected["killed"] = "slow"
     how = {"application": "tests.kombu_transport.tenants.scoped_app", "queue": queue}
     with app, Worker(single.url, tmp_path, pool=pool, environment={RECORDS: str(records)}, **how):
         *values, nested = [each.get(WAIT_S) for each in runs]
-        assert (values, nested) == (["north", None, "sticky", "7"], ["south", "other", "south"])
+        assert (values, nested) == (["north", None, "7"], ["south", "other", "south"])
         with pytest.raises(LookupError, match="deleted"):
             unselected.get(WAIT_S)
+        with pytest.raises(OSError, match="sticky"):
+            uncommitted.get(WAIT_S)
         eventually(lambda: len(lines_of(records)) >= len(expected), WAIT_S, "the errbacks")
     assert sorted(map(tuple, lines_of(records))) == sorted(expected.items())
 
 
-def test_eager_call_has_scope_of_caller_and_restores_it(caplog):
+def test_eager_call_has_scope_of_caller_and_restores_it(tmp_path, monkeypatch):
     app = make_app("memory://", task_always_eager=True)
     with use_tenant("north"):
         assert app.tasks["nested"].delay().result == ["north", "other", "north"]
-        assert app.tasks["current"].apply(headers={"raftmq_scope": "sticky"}).result == "sticky"
-        assert "failed to leave scope 'sticky'" in caplog.text
+        with pytest.raises(OSError, match="sticky"):
+            app.tasks["current"].apply(headers={"raftmq_scope": "sticky"})
+        monkeypatch.setenv(RECORDS, str(tmp_path / "records"))
+        assert app.tasks["fail"].apply(throw=False).failed()
+        assert lines_of(tmp_path / "records") == [["rollback-north", "north"]]
         with pytest.raises(ValueError, match=r"^$"):
             app.tasks["fail"].apply(headers={"raftmq_scope": "south"}, throw=True)
         assert tenant.get() == "north"
