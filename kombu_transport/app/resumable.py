@@ -195,13 +195,16 @@ def _run_until_finished(signature: Any, store: MemoryStore) -> Any:
         if result.failed() or not store.is_interrupted:
             break
         if (stop := (store.fresh_starts, store.last.value)) in stops:
-            raise AssertionError(f"the task stopped twice at the checkpoint {store.last.value}")
+            raise AssertionError(
+                f"the task stopped twice at the checkpoint {store.last.value}; it must continue "
+                "from self.progress"
+            )
         stops.add(stop)
     value = result.get(disable_sync_subtasks=False)
     if not stops:
         raise AssertionError(
-            f"the task committed fewer than {store.limit} checkpoints in a run; those inside "
-            "atomic() need a TransactionTestCase"
+            f"the task committed fewer than {store.limit} checkpoints in a run; commit after "
+            "each step, and in Django use a TransactionTestCase"
         )
     return value
 

@@ -161,8 +161,11 @@ class Run:
         self.stop_if_interrupted()
         if _CONVERTED_KEYS not in self._warned and _has_converted_key(value):
             self._warn(_CONVERTED_KEYS)
-        self._has_offered = True
         self._gate.offer(checkpoint)
+        is_stuck = self._has_offered and not self._has_saved
+        if is_stuck and isinstance(self._store, CheckpointStore) and self._store.is_overdue:
+            self._warn(_NEVER_COMMITTED)  # the time limit may kill the run before it ends
+        self._has_offered = True
 
     def _save(self, checkpoint: Checkpoint) -> None:
         # A transaction can be committed outside of the function, or during an interruption.

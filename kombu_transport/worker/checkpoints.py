@@ -127,6 +127,11 @@ class CheckpointStore:
         finally:
             self._saved_at = time.monotonic()
 
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the run has used its share of the application's time limit."""
+        return self._budget.is_spent
+
     def discard(self) -> None:
         """Delete the call's checkpoint, once a retry that starts over has been sent."""
 

@@ -369,6 +369,8 @@ def _announce(job: Finalization, reason: Reason) -> None:
     """
     request, rule = job.request, reason.value
     level = logging.ERROR if rule.outcome is EndState.LOST or job.explanation else logging.INFO
+    if job.state == states.SUCCESS:
+        level = min(level, logging.WARNING)
     logger.log(
         level, "Task %s[%s] is %s: %s", request.name, request.id, job.state, _describe_result(job)
     )

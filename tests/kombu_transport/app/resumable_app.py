@@ -96,6 +96,16 @@ def load(self, path, count):
         return connection.exec_driver_sql("select item from items").scalars().all()
 
 
+@resumable(app.task, bind=True, name="uncommitted")
+def uncommitted(self, path, *_):
+    import sqlalchemy as sql
+
+    with sql.create_engine("sqlite://").begin():
+        for item in itertools.count():
+            self.checkpoint(item)
+            time.sleep(0.01)
+
+
 @resumable(app.task, bind=True, name="until_resumed")
 def until_resumed(self, path, count):
     """Advance until an interruption, and finish in the next run."""

@@ -392,6 +392,15 @@ def test_task_that_does_not_advance_is_killed_at_time_limit(unserved, cycle):
         result.get(timeout=SOON_S)
 
 
+def test_task_that_commits_nothing_warns_before_time_limit(unserved):
+    pytest.importorskip("sqlalchemy")
+    unserved.send({}, task="uncommitted")
+    # This pool does not enforce the limit, so the warning cannot come too late.
+    with unserved.worker(pool="threads", settings={"task_time_limit": 1}) as worker:
+        soon(lambda: "stored none of its checkpoints" in worker.log(), "the warning")
+        worker.kill()
+
+
 @pytest.mark.parametrize("through", ["celery", "broker"])
 def test_revoked_task_stops_at_next_checkpoint(job, through):
     result = job.send({1: "wait"})
