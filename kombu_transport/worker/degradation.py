@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from typing import Any
+from typing import Any, Final
 
 import celery
 
@@ -12,6 +12,8 @@ from kombu_transport.patching import unavailable_features
 from kombu_transport.runtime import shared_memory
 
 logger = logging.getLogger(__name__)
+
+_TRACER: Final = OUTCOME_CLAIMS.unchecked[0]
 
 
 def check_features(consumer: Any) -> dict[str, list[str]]:
@@ -26,7 +28,7 @@ def check_features(consumer: Any) -> dict[str, list[str]]:
             _log(feature, ", ".join(names))
     missing: dict[str, list[str]] = consumer.raftmq_missing
     if shared_memory.current is not None and shared_memory.current.unguarded_flag[0]:
-        return {OUTCOME_CLAIMS.name: list(OUTCOME_CLAIMS.unchecked), **missing}
+        return {OUTCOME_CLAIMS.name: [_TRACER], **missing}
     return missing
 
 
@@ -35,7 +37,7 @@ def note_unguarded_tracer() -> None:
     memory = shared_memory.current
     if memory is not None and not memory.unguarded_flag[0]:
         memory.unguarded_flag[0] = 1
-        _log(OUTCOME_CLAIMS, f"{OUTCOME_CLAIMS.unchecked[0]} (the tracer was replaced)")
+        _log(OUTCOME_CLAIMS, f"{_TRACER} (the tracer was replaced)")
 
 
 def _log(feature: Feature, names: str) -> None:
