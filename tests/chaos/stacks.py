@@ -5,6 +5,7 @@ from __future__ import annotations
 import faulthandler
 import signal
 import sys
+import traceback
 from contextlib import suppress
 from pathlib import Path
 from threading import Thread
@@ -18,6 +19,11 @@ if TYPE_CHECKING:
     from tests.chaos.processes import AnyProcess
 
 SIGNAL = signal.SIGUSR1
+LAST_RESORT = signal.SIGUSR2
+"""Dumps the stacks without running Python code, for a main thread that hangs in C.
+
+It reads the frames of running threads without the GIL, which can crash the process.
+"""
 ANSWER_S = 5.0
 LOOK_S = 0.2
 """Polling interval. A signal delivered to another thread does not wake the main thread."""
@@ -26,22 +32,30 @@ LINES_MAX = 400
 
 
 def run_threads(threads: list[Thread], clients: list[Client]) -> None:
-    """Run the threads to completion, printing stacks and client state on each `SIGNAL`.
-
-    Dumping the stacks runs no Python code, so it works even if the main thread hangs in C.
-    """
+    """Run the threads to completion, printing stacks and client state on each `SIGNAL`."""
 
     def dump_state(*_: object) -> None:
         lines = [line for client in clients for line in _lines_of(client)]
-        print(*lines, LAST_LINE, sep="\n", file=sys.stderr, flush=True)
+        print(*_stacks(), *lines, LAST_LINE, sep="\n", file=sys.stderr, flush=True)
 
     signal.signal(SIGNAL, dump_state)
-    faulthandler.register(SIGNAL, chain=True)
+    faulthandler.register(LAST_RESORT)
     for thread in threads:
         thread.start()
     for thread in threads:
         while thread.is_alive():
             thread.join(LOOK_S)
+
+
+def _stacks() -> list[str]:
+    lines = []
+    for thread, frame in sys._current_frames().items():
+        lines.append(f"Thread {thread:#x} (most recent call first):")
+        lines += [
+            f'  File "{each.f_code.co_filename}", line {line} in {each.f_code.co_name}'
+            for each, line in traceback.walk_stack(frame)
+        ]
+    return lines
 
 
 def _lines_of(client: Client) -> list[str]:
@@ -68,10 +82,19 @@ def dump_process(process: AnyProcess, output: Path) -> list[str]:
     def read_log() -> list[str]:
         return output.read_text(errors="replace").splitlines()
 
-    with suppress(ClusterError):
-        eventually(
-            lambda: LAST_LINE in read_log() or process.poll() is not None, ANSWER_S, "stacks"
-        )
+    def has_printed(text: str) -> bool:
+        with suppress(ClusterError):
+            eventually(
+                lambda: any(text in line for line in read_log()) or process.poll() is not None,
+                ANSWER_S,
+                "stacks",
+            )
+            return True
+        return False
+
+    if not has_printed(LAST_LINE):
+        process.send_signal(LAST_RESORT)
+        has_printed("Current thread")
     return [*lines, *read_log()[-LINES_MAX:]]
 
 
