@@ -55,18 +55,18 @@ from broker.wire.base import (
 )
 from broker.wire.commands import SAID_GOODBYE, AnyCommand, command_id, index_of
 from broker.wire.effects import Confirm, Effect, MessageFetched, Misrouted, Refuse, Reply
-from broker.wire.features import NEWEST, Feature
+from broker.wire.features import NEWEST, Feature, Release
 
 MISROUTED: Final = Misrouted(0, 0)
 """The result of an operation on a queue that is not, or is no longer, in this shard."""
 
-FORMAT = 4
+FORMAT = 5
 """The newest checkpoint format version.
 
 A state machine's `save` returns a `format` field only if it needs more than version 1, so a cluster
 that uses no new features can still be downgraded.
 """
-HASH_FORMAT = 21
+HASH_FORMAT = 22
 """Version of the state layout that `state_hash` covers. Increment it whenever that changes.
 
 Hashes are compared only between equal versions. Otherwise nodes running different releases would
@@ -273,7 +273,9 @@ class ShardMachine:
         fields: dict[str, Any] = {"format": 1}
         for machine in self._machines:
             fields |= machine.save()
-        if self.features >= Feature.INTERRUPTIONS:
+        if self.features >= Release.V0_4:
+            fields["format"] = 5
+        elif self.features >= Feature.INTERRUPTIONS:
             fields["format"] = 4
         return encode_in_pieces(
             MachineState(

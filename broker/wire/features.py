@@ -16,6 +16,7 @@ class Release(IntEnum):
     V0_2_PREVIEW = 13
     V0_2 = 31
     V0_3 = 35
+    V0_4 = 36
 
 
 NEWEST: Final = max(Release)
