@@ -28,7 +28,7 @@ MessageOperation: TypeAlias = SelectionOperation | p.Browse | p.FindTasks | p.Re
 KEYS_PER_QUESTION: Final = 4
 """Maximum number of task keys in one query to a shard.
 
-The limit is low because looking up one key among a million messages takes milliseconds.
+The limit is low because nodes up to 0.3.0 scan all their messages for each key.
 """
 TASK_ID_MAX: Final = KEPT_BYTES_MAX
 """Maximum length of a task id in a search.

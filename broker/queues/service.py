@@ -318,6 +318,7 @@ class QueueService(Service):
         self.recorder.tick()
         self._transfers.tick()
         self._sorting.tick()
+        self._views.index_task_keys()
 
     def pins_session(self, session: int) -> bool:
         """Return whether the session's exclusive queues have messages in this node's memory."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from itertools import chain, repeat
 
 from broker.queues.finalize.pending import PendingFinalizations
@@ -14,6 +14,7 @@ from broker.queues.pages import browse, describe_message, in_flight_count, oldes
 from broker.queues.queue import Queue
 from broker.queues.set_aside.waits import SetAsideTasks
 from broker.queues.state import ShardQueues
+from broker.queues.task_keys import TaskKeyLog
 from broker.queues.unique.unique_queue import UniqueQueue
 from broker.queues.waiting import WORKER_ID
 from broker.wire import effects as fx
@@ -34,6 +35,9 @@ USE_RECORD_INTERVAL_MS = 60_000
 
 Counting a queue's messages restarts its idle expiry; see `QueueStateView.count`.
 """
+
+SEARCHED_QUEUES_MAX = 64
+"""With more queues in a shard, reading a message from disk is faster than looking in each queue."""
 
 
 class QueueStateView:
@@ -96,17 +100,14 @@ class QueueStateView:
 
         Each item of the result is (queue name, message id, `Ending`, detail).
         """
-        here = [
-            (name, each)
-            for (host, name), each in self.pending_finalizations.items()
-            if host == vhost
-        ]
-        ids = self._state.keys.find_any((key & ~AWAITED, key | AWAITED)) if here else []
+        if not self.pending_finalizations:
+            return []
+        ids = self._state.keys.find_any((key & ~AWAITED, key | AWAITED))
         return [
             (name, id, *ending)
             for id in ids
-            for name, pending in here
-            if (ending := pending.ending_of(id)) is not None
+            for (host, name), pending in self.pending_finalizations.items()
+            if host == vhost and (ending := pending.ending_of(id)) is not None
         ]
 
     def all_queues(self) -> Iterator[Queue]:
@@ -203,18 +204,34 @@ class QueueStateView:
         found = self._state.queues.get(queue)
         return None if found is None else describe_message(found, id)
 
-    def find(self, key: int) -> list[tuple[int, int, MessageState]]:
+    def find(
+        self, key: int, published_to: Callable[[int], Iterable[int]] | None = None
+    ) -> list[tuple[int, int, MessageState]]:
         """Find the messages with this task key, sorted by message id and then by queue.
 
-        Each item of the result is (queue id, message id, state).
+        Each item of the result is (queue id, message id, state). `published_to` returns the queues
+        to which a message was published, which saves looking in all of them if there are many.
         """
-        queues = self._state.queues
-        return [
-            (queue, id, found.state)
-            for id in self._state.keys.find_any((key & ~AWAITED, key | AWAITED))
-            for queue in sorted(queues)
-            if (found := describe_message(queues[queue], id)) is not None
-        ]
+        queues, found = self._state.queues, []
+        for id in self._state.keys.find_any((key & ~AWAITED, key | AWAITED)):
+            places: Iterable[int] = queues
+            # A queue inherits the marked tasks of a deleted queue with the same name.
+            if published_to and len(queues) > SEARCHED_QUEUES_MAX and not self._is_marked(id):
+                places = {queue for queue in published_to(id) if queue in queues}
+            found += [
+                (queue, id, seen.state)
+                for queue in sorted(places)
+                if (seen := describe_message(queues[queue], id)) is not None
+            ]
+        return found
+
+    def _is_marked(self, id: int) -> bool:
+        return any(id in each.marked for each in self.pending_finalizations.values())
+
+    @property
+    def task_keys(self) -> TaskKeyLog:
+        """The log that `find` searches. Extending its index does not change the state."""
+        return self._state.keys
 
     def pending_transfers(self, after: int, limit: int) -> list[Transfer]:
         """Return the first `limit` pending transfers with numbers above `after`."""

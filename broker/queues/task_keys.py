@@ -1,12 +1,18 @@
-"""An append-only index for finding messages by task key, which is a hash of the task id."""
+"""An append-only log for finding messages by task key, which is a hash of the task id.
+
+The log is replicated state. Each replica derives its own index from it in steps, and scans the
+entries that are not indexed yet. Publishing and restarting therefore never wait for the index, and
+results do not depend on how far it has come.
+"""
 
 from __future__ import annotations
 
 from array import array
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection, Iterator
 from itertools import chain
 
+from broker.queues.task_key_index import TaskKeyIndex
 from broker.structures.sorted_ids import (
     NUMBERS_PER_SLICE,
     pack_numbers,
@@ -16,13 +22,16 @@ from broker.structures.sorted_ids import (
 
 STEP = 4096  #: entries examined per call of `compact`
 _COMPACTION_MIN = 2 * STEP
+INDEX_STEP = 16 * STEP  #: entries indexed per call of `extend_index`
+UNINDEXED_MAX = 4 * STEP  #: only a backlog has this many entries, which are indexed in advance
+SCANNED_MAX = 256  #: a search first indexes the newest entries if there are more than this
 _SEPARATE_SEARCH_MAX = 16  #: up to this many keys, separate searches are faster than a full scan
 
 
 class TaskKeyLog:
     """A log of ascending message ids and their task keys (0 to 2^64 - 1)."""
 
-    __slots__ = ("_going", "_ids", "_is_captured", "_kept", "_keys", "_read", "_room")
+    __slots__ = ("_going", "_ids", "_index", "_is_captured", "_kept", "_keys", "_read", "_room")
 
     def __init__(self) -> None:
         self._ids = array("Q")
@@ -32,6 +41,7 @@ class TaskKeyLog:
         self._read = 0  #: first entry after the gap
         self._room = _COMPACTION_MIN  #: length at which the next compaction starts
         self._is_captured = False  #: a checkpoint may be reading the arrays, so only append to them
+        self._index: TaskKeyIndex | None = None
 
     def __len__(self) -> int:
         return len(self._ids) - (self._read - self._kept)
@@ -40,6 +50,21 @@ class TaskKeyLog:
     def needs_compaction(self) -> bool:
         """Whether the index has grown enough to need `compact`, or a compaction is unfinished."""
         return self._going or len(self._ids) >= self._room
+
+    @property
+    def unindexed(self) -> int:
+        """The number of entries that a search would have to index or scan."""
+        return sum(end - first for first, end in self._unindexed_spans())
+
+    def extend_index(self) -> None:
+        """Index up to `INDEX_STEP` more entries."""
+        if self._index is None:
+            self._index = TaskKeyIndex()
+        left = INDEX_STEP
+        for first, end in self._unindexed_spans():
+            stop = min(end, first + left)
+            self._index.extend(self._ids[first:stop], self._keys[8 * first : 8 * stop])
+            left -= stop - first
 
     def append(self, id: int, key: int) -> None:
         """Add an id with its key. The id must exceed all earlier ids."""
@@ -60,24 +85,27 @@ class TaskKeyLog:
 
         The result may include messages that no longer exist.
         """
-        sought = key.to_bytes(8, "little")
-        found = self._search(sought, 0, self._kept)
-        found += self._search(sought, self._read, len(self._ids))
-        return found
+        return self.find_any((key,))
 
     def find_any(self, keys: Collection[int]) -> list[int]:
         """Return the message ids with any of these task keys, ascending.
 
         The result may include messages that no longer exist.
         """
-        wanted = set(keys)
-        if len(wanted) <= _SEPARATE_SEARCH_MAX:
-            return sorted(id for key in wanted for id in self.find(key))
+        if self.unindexed > SCANNED_MAX:
+            self.extend_index()
+        wanted, index = set(keys), self._index
         found: list[int] = []
-        for low, high in ((0, self._kept), (self._read, len(self._ids))):
-            here = unpack_numbers(memoryview(self._keys)[8 * low : 8 * high])
-            found += [self._ids[low + at] for at, key in enumerate(here) if key in wanted]
-        return found
+        if index is not None:
+            found += [id for key in wanted for id in index.candidates(key) if self._has(id, key)]
+        for low, high in self._unindexed_spans():
+            if len(wanted) > _SEPARATE_SEARCH_MAX:
+                here = unpack_numbers(memoryview(self._keys)[8 * low : 8 * high])
+                found += [self._ids[low + at] for at, key in enumerate(here) if key in wanted]
+            elif low < high:
+                for key in wanted:
+                    found += self._search(key.to_bytes(8, "little"), low, high)
+        return sorted(found)
 
     def compact(self, ids_between: Callable[[int, int], Collection[int]]) -> None:
         """Compact the next `STEP` entries, keeping those whose messages still exist.
@@ -88,7 +116,10 @@ class TaskKeyLog:
         end = min(read + STEP, len(ids))
         if read < end:
             alive = frozenset(ids_between(ids[read], ids[end - 1]))
-            if len(alive) == end - read and kept == read:
+            is_intact = len(alive) == end - read and kept == read
+            if self._index is not None and not is_intact:
+                self._index.retain(alive, ids[read:end], keys[8 * read : 8 * end])
+            if is_intact:
                 kept = end  # nothing to remove, which is common for a growing queue
             elif alive:
                 ids, keys = self._unshare(len(ids))
@@ -105,6 +136,8 @@ class TaskKeyLog:
             del ids[kept:], keys[8 * kept :]
         self._going, self._kept, self._read = False, 0, 0
         self._room = max(_COMPACTION_MIN, 2 * kept)
+        if kept < STEP:
+            self._index = None  # its arrays keep the capacity that a backlog needed
 
     @property
     def packed_bytes(self) -> int:
@@ -134,6 +167,21 @@ class TaskKeyLog:
             self._ids, self._keys = self._ids[:count], self._keys[: 8 * count]
             self._is_captured = False
         return self._ids, self._keys
+
+    def _unindexed_spans(self) -> list[tuple[int, int]]:
+        ids, last = self._ids, -1 if self._index is None else self._index.last_id
+        return [
+            (bisect_right(ids, last, first, end), end)
+            for first, end in ((0, self._kept), (self._read, len(ids)))
+        ]
+
+    def _has(self, id: int, key: int) -> bool:
+        """Return whether the log has this entry."""
+        ids, kept = self._ids, self._kept
+        first, end = (0, kept) if kept and id <= ids[kept - 1] else (self._read, len(ids))
+        at = bisect_left(ids, id, first, end)
+        is_listed = at < end and ids[at] == id
+        return is_listed and int.from_bytes(self._keys[8 * at : 8 * at + 8], "little") == key
 
     def _search(self, sought: bytes, low: int, high: int) -> list[int]:
         found: list[int] = []

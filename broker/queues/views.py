@@ -7,8 +7,10 @@ starts after the last message scanned.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 from typing import Any, Final
 
 from broker.cluster.cluster import Cluster
@@ -17,17 +19,24 @@ from broker.protocol import Content, content_of, headers_of
 from broker.queues.dead_letters import MOVED
 from broker.queues.keys.views import keys_view
 from broker.queues.machine import QueueMachine
+from broker.queues.task_keys import INDEX_STEP, UNINDEXED_MAX
 from broker.queues.task_list.retry_index import RetryIndex
 from broker.queues.task_list.scan import TaskScan
 from broker.queues.timeline import timeline_of
 from broker.queues.waiting import WORKER_ID
-from broker.sessions.queries import WEIGHT_PER_ITERATION, QueryDispatcher, View, client_of
+from broker.sessions.queries import (
+    WEIGHT_PER_ITERATION,
+    DeferredAnswer,
+    QueryDispatcher,
+    View,
+    client_of,
+)
 from broker.shard.contract import Refusal
 from broker.task_model.dead_letters import was_finalized
 from broker.task_model.headers import string_in
 from broker.wire import queues as wire
 from broker.wire.base import convert_struct
-from broker.wire.commands import Enqueue, command_id
+from broker.wire.commands import Enqueue, command_id, decode
 from broker.wire.keys import KEY, KEYS, KeysQuestion, KeysView
 from broker.wire.live_tasks import SCAN, ScanQuestion, ScanStep
 from broker.wire.queues import DEATHS
@@ -72,7 +81,7 @@ class QueueViews:
     def register(self, questions: QueryDispatcher) -> None:
         """Register the query handlers. Expensive queries are limited to one per loop iteration."""
         questions.register(wire.BROWSE, wire.BrowseQuestion, self.browse, WEIGHT_PER_ITERATION)
-        questions.register(wire.FIND, wire.FindQuestion, self.find, WEIGHT_PER_ITERATION)
+        questions.register(wire.FIND, wire.FindQuestion, self.find, 8)
         questions.register(wire.COUNT, wire.CountQuestion, self.count)
         questions.register(KEYS, KeysQuestion, self.keys, WEIGHT_PER_ITERATION)
         questions.register(SCAN, ScanQuestion, self.scan, WEIGHT_PER_ITERATION)
@@ -104,15 +113,20 @@ class QueueViews:
         indexes = self._retries.setdefault(view.shard, {})
         return TaskScan(self._cluster, view, question, indexes).run()
 
-    def find(self, view: View, question: wire.FindQuestion) -> list[tuple[int | str, ...]]:
+    def find(
+        self, view: View, question: wire.FindQuestion
+    ) -> list[tuple[int | str, ...]] | DeferredAnswer:
         """Return (task key, queue, message id, state) for each message with a requested task key.
 
         For a removed message, the queue is 0, and the queue name, `Ending` and detail are appended.
         """
         queues, vhost = view.machine[QueueMachine].view, question.removed_in
+        if queues.task_keys.unindexed > INDEX_STEP:
+            return DeferredAnswer()  # the query is resent, while `index_task_keys` catches up
         found: list[tuple[int | str, ...]] = []
         for key in question.keys:
-            found += [(key, queue, id, state.value) for queue, id, state in queues.find(key)]
+            places = queues.find(key, partial(self._published_to, view.shard))
+            found += [(key, queue, id, state.value) for queue, id, state in places]
             if vhost is not None:
                 found += [
                     (key, 0, id, wire.ENDING, name, how, why)
@@ -120,6 +134,20 @@ class QueueViews:
                     if not self._was_dead_letter(view, vhost, name, id)
                 ]
         return found
+
+    def index_task_keys(self) -> None:
+        """Index more of a backlog in one shard, preferably in one that this node leads."""
+        for shard in sorted(self._cluster.shards.values(), key=lambda each: not each.in_service):
+            keys = shard.machine[QueueMachine].view.task_keys
+            if keys.unindexed >= UNINDEXED_MAX:
+                keys.extend_index()
+                self._cluster.need_ticks()
+                return
+
+    def _published_to(self, shard: int, id: int) -> Iterable[int]:
+        data = self._cluster.shards[shard].read_encoded_command(id)
+        command = None if data is None else decode(data)
+        return command.queues if isinstance(command, Enqueue) else ()
 
     def _was_dead_letter(self, view: View, vhost: str, name: str, id: int) -> bool:
         """Return whether a removed message is a dead letter that the leader has yet to discard."""

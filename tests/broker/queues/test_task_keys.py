@@ -1,12 +1,13 @@
 from __future__ import annotations
 
+import random
 from array import array
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.queues import task_keys
+from broker.queues import task_key_index, task_keys
 from broker.queues.task_keys import TaskKeyLog, restore_task_key_log
 
 # Few distinct byte values, so that a key often matches across the boundary of two others.
@@ -23,6 +24,9 @@ STEPS = st.lists(
 def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(task_keys, "STEP", 3)
     monkeypatch.setattr(task_keys, "_COMPACTION_MIN", 6)
+    monkeypatch.setattr(task_keys, "INDEX_STEP", 4)
+    monkeypatch.setattr(task_keys, "SCANNED_MAX", 2)
+    monkeypatch.setattr(task_key_index, "_BUCKETS", 4)
 
 
 @pytest.mark.parametrize("alive", [range(1, 11), range(2, 11, 2), range(1, 4), range(0)])
@@ -127,3 +131,53 @@ def test_key_log_size_is_at_most_about_twice_number_of_live_messages(
     assert looked_at < 2.5 * 20_000
     assert log.find(19_990 * 31) == [19_990]
     assert log.find(100 * 31) == []
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_search_result_does_not_depend_on_progress_of_index(seed: int) -> None:
+    """Revocations are applied with these results, and each replica indexes at its own pace."""
+    rng, log, alive = random.Random(seed), TaskKeyLog(), set[int]()
+    keys = [rng.getrandbits(64) & ~(rng.getrandbits(1) * 0xFF_FFFF) for _ in range(12)]
+    for id in range(400):
+        if rng.random() < 0.9:  # a message may have no task key
+            log.append(id, rng.choice(keys))
+        alive.add(id)
+        if rng.random() < 0.4:
+            alive.discard(rng.randrange(id + 1) if seed % 2 else min(alive))
+        if log.needs_compaction and rng.random() < 0.8:
+            log.compact(lambda low, high: [each for each in alive if low <= each <= high])
+        if rng.random() < 0.1:
+            log.extend_index()
+        if rng.random() < 0.2:
+            numbers, key = array("Q", b"".join(log.capture()))[3:], rng.choice(keys)
+            entries = zip(numbers[: len(log)], numbers[len(log) :], strict=True)
+            assert log.find(key) == [each for each, stored in entries if stored == key]
+        indexed = 0 if log._index is None else len(log._index)
+        assert indexed + log.unindexed == len(log)
+
+
+def test_search_of_indexed_backlog_examines_few_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.undo()
+    rng, log = random.Random(1), TaskKeyLog()
+    keys = [rng.getrandbits(64) for _ in range(100_000)]
+    for id, key in enumerate(keys):
+        log.append(id, key)
+    assert log.unindexed == 100_000  # publishing does not index
+    log.extend_index()
+    assert log.unindexed == 100_000 - task_keys.INDEX_STEP
+    log.extend_index()
+    compared, has = [], TaskKeyLog._has
+    monkeypatch.setattr(TaskKeyLog, "_has", lambda *args: compared.append(args) or has(*args))
+    monkeypatch.delattr(TaskKeyLog, "_search")
+    assert [log.find(key) for key in keys[::100]] == [[id] for id in range(0, 100_000, 100)]
+    assert len(compared) < 1200
+
+
+def test_index_is_released_once_backlog_is_gone() -> None:
+    log = TaskKeyLog()
+    for id in range(10):
+        log.append(id, id)
+    assert log.find(1) == [1] and log._index is not None
+    while log.needs_compaction:
+        log.compact(lambda low, high: [9] if high >= 9 else [])
+    assert log._index is None and log.find(9) == [9]
