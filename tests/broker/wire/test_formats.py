@@ -218,4 +218,4 @@ def test_state_hash_is_stable() -> None:
     topology.apply(2, 2000, [QueueDeclare(session.id, 1, 1, "q", 1, False, {"x-a": 1})])
     topology.apply(3, 3000, [Bind(session.id, 2, 1, "q", "amq.topic", "a.*", None)])
     hashes = [machine.state_hash().hex() for machine in (queues, topology)]
-    assert (machines.HASH_FORMAT, hashes) == (21, HASHES)
+    assert (machines.HASH_FORMAT, hashes) == (22, HASHES)
