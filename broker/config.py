@@ -323,12 +323,13 @@ class Config:
     )
     questions_max: int = setting(
         10_000,
-        "Maximum number of pending queue inspection requests on this node. Further requests are "
-        "rejected.",
+        "Maximum number of pending reads on this node, and separately of pending searches. Further "
+        "requests are rejected.",
     )
     questions_bytes_max: int = setting(
         16 << 20,
-        "Maximum total size of pending queue inspection requests. Further requests are rejected.",
+        "Maximum total size of pending reads, and separately of pending searches. Further requests "
+        "are rejected.",
     )
     unread_bytes_max: int = setting(
         256 << 20, "Maximum number of bytes buffered for a slow client before it is disconnected."

@@ -377,6 +377,11 @@ class Engine:
         return 1 if self.disk.is_writing or self.has_work() else self._schedule.idle_ticks()
 
     @property
+    def has_searched(self) -> bool:
+        """Whether the last iteration served a search, so that new input should be passed first."""
+        return self._clients.questions.has_searched
+
+    @property
     def needs_tick(self) -> bool:
         """Whether a tick that `idle_ticks` has postponed must run on time after all."""
         return self._schedule.is_interrupted

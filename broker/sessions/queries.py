@@ -9,11 +9,16 @@ By default, queries are linearizable: the leader confirms its leadership with a 
 (Raft's ReadIndex) that starts after the query arrives, and all queries in one loop iteration share
 that round. Queries of memory queues skip the round. Some other kinds of query also skip it: they
 can tolerate a stale result, because the client is notified of every later change. See `register`.
+
+A query that takes a whole iteration's budget is a *search*. Searches wait in a line of their own,
+and have their own limits, so that they cannot crowd out the reads of applications. While those or
+any writes are in progress, a search is followed by a pause, and otherwise by the next search.
+Identical searches are served together, and a query that is resent while it waits is served once.
 """
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -44,6 +49,10 @@ WEIGHT_PER_ITERATION: Final = 64
 
 Each kind of query declares its cost as the `weight` argument of `QueryDispatcher.register`.
 """
+
+PAUSE_PER_SEARCH: Final = 3
+PAUSE_MAX_MS: Final = 50
+"""The pause after a search on a busy node, as a multiple of the time it took, and its limit."""
 
 FULL: Final = "too many queries are pending (questions_max, questions_bytes_max): try again later"
 
@@ -151,12 +160,17 @@ class QueryDispatcher:
         self._count = (cluster.boot & 0x7FFF_FFFF) << 32
         self._asked: dict[int, _OwnQuery] = {}
         self._numbers: dict[tuple[int, int, int], int] = {}
-        self._asked_load = _Load()
+        self._asked_loads = _Load(), _Load()  # of reads and of searches
         self._waiting: dict[int, list[_IncomingQuery]] = {}  # by shard, for the next read round
         self._reading: dict[bytes, _ReadRound] = {}  # by read context
         self._granted: list[tuple[bytes, int]] = []  # (read context, read index)
         self._due: deque[_IncomingQuery] = deque()
-        self._waiting_load = _Load()
+        self._searches: OrderedDict[tuple[int, str, bytes], list[_IncomingQuery]] = OrderedDict()
+        self._waiting_loads = _Load(), _Load()
+        self._accepted: set[tuple[str, int]] = set()  # (node, number) of the queries in any line
+        self._was_busy = False  # writes were in progress when this iteration began
+        self._searched_ms: int | None = None  # start of the last iteration, if it served a search
+        self._pause = range(0)  # in wall-clock ms, because `now_ms` advances only with ticks
         self._rounds = 0
 
     def register(
@@ -176,6 +190,7 @@ class QueryDispatcher:
             handler: Returns plain data, a `Refusal` or a `DeferredAnswer`. It must not modify
                 state, must do bounded work, and must return at most about 100 KiB.
             weight: The handler's share of `WEIGHT_PER_ITERATION`; 1 is up to about 10 microseconds.
+                The whole of it makes the query a search.
             newest: Whether the read must be linearizable. If False, a leader in service
                 responds in the same loop iteration, even if it has unknowingly been deposed.
         """
@@ -202,13 +217,13 @@ class QueryDispatcher:
                 self._resend_if_due(asked)
                 return
             self._forget(asked)
-        if self._is_full(self._asked_load, query):
+        if self._is_full(self._asked_loads[self._is_search(query)], query):
             told(Refusal(Code.RESOURCE_EXHAUSTED, FULL))
             return
         self._count += 1
         number = self._numbers[key] = self._count
         asked = self._asked[number] = _OwnQuery(number, key, query, told, "", self._cluster.now_ms)
-        self._asked_load.add(query)
+        self._asked_loads[self._is_search(query)].add(query)
         self._send(asked)
 
     def send_node_query(self, query: Query, told: OnAnswer) -> Callable[[], None]:
@@ -276,7 +291,7 @@ class QueryDispatcher:
 
     def _forget(self, asked: _OwnQuery) -> None:
         del self._asked[asked.number], self._numbers[asked.key]
-        self._asked_load.remove(asked.query)
+        self._asked_loads[self._is_search(asked.query)].remove(asked.query)
 
     # --- serving --------------------------------------------------------------------------
 
@@ -288,10 +303,25 @@ class QueryDispatcher:
 
     def has_work(self) -> bool:
         """Return whether any queries are waiting for `start_reads` or `serve`."""
-        return bool(self._waiting or self._due)
+        if self._waiting or self._due:
+            return True
+        return bool(self._searches) and not (self._is_paused() and self._is_busy())
+
+    @property
+    def has_searched(self) -> bool:
+        """Whether the last loop iteration served a search."""
+        return self._searched_ms is not None
 
     def start_reads(self) -> None:
-        """Start one ReadIndex request per shard for the queries received since the last call."""
+        """Start one ReadIndex request per shard for the queries received since the last call.
+
+        Call this at the start of each loop iteration.
+        """
+        if self._searched_ms is not None:
+            now_ms = self._cluster.clock_ms
+            pause_ms = min(PAUSE_PER_SEARCH * (now_ms - self._searched_ms), PAUSE_MAX_MS)
+            self._pause, self._searched_ms = range(now_ms, now_ms + pause_ms), None
+        self._was_busy = self._is_paused() and self._is_busy()
         if not self._waiting:
             return
         waiting, self._waiting = self._waiting, {}
@@ -314,22 +344,49 @@ class QueryDispatcher:
         self._granted.append((context, index))
 
     def serve(self) -> None:
-        """Serve the queries that are ready, up to a total weight of `WEIGHT_PER_ITERATION`."""
+        """Serve the reads that are ready, up to `WEIGHT_PER_ITERATION`, and then one search."""
         if self._granted:
             granted, self._granted = self._granted, []
             for context, index in granted:
                 self._release(context, index)
         due, weight = self._due, 0
         while due and weight < WEIGHT_PER_ITERATION:
-            question = due.popleft()
-            self._waiting_load.remove(question)
-            kind = self._kinds.get(question.kind)
-            weight += kind.weight if kind is not None else 1
-            answer = self._run_handler(question, kind)
-            if isinstance(answer, DeferredAnswer):
-                answer.respond = partial(self._respond, question)
-            else:
-                self._respond(question, answer)
+            weight += self._answer([due.popleft()])
+        if self._searches and not (self._is_paused() and (weight or self._was_busy)):
+            self._searched_ms = self._cluster.clock_ms
+            self._answer(self._searches.popitem(last=False)[1])
+
+    def _answer(self, questions: list[_IncomingQuery]) -> int:
+        """Serve identical queries, and return the weight of doing so."""
+        self._drop(questions)
+        kind = self._kinds.get(questions[0].kind)
+        answer = self._run_handler(questions[0], kind)
+        if isinstance(answer, DeferredAnswer):
+            answer.respond = partial(self._respond, questions)
+        else:
+            self._respond(questions, answer)
+        return kind.weight if kind is not None else 1
+
+    def _is_search(self, question: _IncomingQuery | Query) -> bool:
+        kind = self._kinds.get(question.kind)
+        return kind is not None and kind.weight == WEIGHT_PER_ITERATION
+
+    def _is_paused(self) -> bool:
+        return self._cluster.clock_ms in self._pause
+
+    def _is_busy(self) -> bool:
+        """Return whether a write is in progress, whose completion will wake the loop."""
+        return self._cluster.disk_speed.is_writing or any(
+            shard.in_service and (shard.inbox.urgent or shard.applied < shard.raft.last_index)
+            for shard in self._cluster.shards.values()
+        )
+
+    def _make_due(self, question: _IncomingQuery) -> None:
+        if self._is_search(question):
+            same = question.shard, question.kind, question.data
+            self._searches.setdefault(same, []).append(question)
+        else:
+            self._due.append(question)
 
     def _release(self, context: bytes, index: int) -> None:
         round = self._reading.get(context)
@@ -343,9 +400,12 @@ class QueryDispatcher:
             self._granted.append((context, index))
         else:
             del self._reading[context]
-            self._due += round.questions
+            for question in round.questions:
+                self._make_due(question)
 
     def _accept(self, question: _IncomingQuery) -> None:
+        if (question.node, question.number) in self._accepted:
+            return
         at_once = question.shard == MEMORY_SHARD
         if not at_once:
             shard = self._cluster.shards.get(question.shard)
@@ -353,12 +413,14 @@ class QueryDispatcher:
                 return  # the sender will retry with the current leader
             kind = self._kinds.get(question.kind)
             at_once = kind is not None and not kind.newest and shard.in_service
-        if self._is_full(self._waiting_load, question):
-            self._respond(question, Refusal(Code.RESOURCE_EXHAUSTED, FULL))
+        load = self._waiting_loads[self._is_search(question)]
+        if self._is_full(load, question):
+            self._respond([question], Refusal(Code.RESOURCE_EXHAUSTED, FULL))
             return
-        self._waiting_load.add(question)
+        load.add(question)
+        self._accepted.add((question.node, question.number))
         if at_once:
-            self._due.append(question)
+            self._make_due(question)
         else:
             self._waiting.setdefault(question.shard, []).append(question)
 
@@ -388,11 +450,15 @@ class QueryDispatcher:
             return None
         return View(number, shard.machine, shard.message, lambda: shard.bytes_read)
 
-    def _respond(self, question: _IncomingQuery, answer: object) -> None:
+    def _respond(self, questions: list[_IncomingQuery], answer: object) -> None:
         if isinstance(answer, Refusal):
-            record = Answered(question.number, answer.code, answer.text.encode())
+            code, data = answer.code, answer.text.encode()
         else:
-            record = Answered(question.number, 0, msgspec.msgpack.encode(answer))
+            code, data = 0, msgspec.msgpack.encode(answer)
+        for question in questions:
+            self._send_response(question, Answered(question.number, code, data))
+
+    def _send_response(self, question: _IncomingQuery, record: Answered) -> None:
         if question.node == self._cluster.node:
             self.on_response(record)
         elif (peer := self._cluster.peers.get(question.node)) is not None:
@@ -403,7 +469,8 @@ class QueryDispatcher:
 
     def _drop(self, questions: list[_IncomingQuery]) -> None:
         for question in questions:
-            self._waiting_load.remove(question)
+            self._waiting_loads[self._is_search(question)].remove(question)
+            self._accepted.remove((question.node, question.number))
 
     def _is_full(self, load: _Load, question: _IncomingQuery | Query) -> bool:
         config = self._cluster.config

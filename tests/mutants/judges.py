@@ -70,7 +70,11 @@ TRANSFERS = Judge(
 QUESTIONS = Judge(
     "questions",
     lambda seed: _run_tests(
-        "tests/broker/sessions/test_queries.py", "tests/broker/queues/test_browsing.py"
+        "tests/broker/sessions/test_queries.py",
+        "tests/broker/sessions/test_searches.py",
+        "tests/broker/queues/test_browsing.py",
+        "tests/broker/queues/test_task_lookup.py",
+        "tests/broker/queues/test_task_keys.py",
     ),
     seeds=1,
 )

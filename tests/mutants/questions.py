@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 
 from broker.queues.message_routes import MessagePlanner
+from broker.queues.state_view import QueueStateView
+from broker.queues.task_keys import TaskKeyLog
 from broker.queues.views import QueueViews, _PageBuilder
 from broker.sessions.queries import QueryDispatcher
 from tests.mutants.edit import edit
@@ -16,7 +18,7 @@ from tests.mutants.mutant import mutant
 def question_served_without_a_round(patch: pytest.MonkeyPatch) -> None:
     """A leader answers a query without confirming that it is still the leader."""
     waiting = "self._waiting.setdefault(question.shard, []).append(question)"
-    edit(patch, QueryDispatcher, "_accept", waiting, "self._due.append(question)")
+    edit(patch, QueryDispatcher, "_accept", waiting, "self._make_due(question)")
 
 
 @mutant(QUESTIONS)
@@ -65,3 +67,45 @@ def page_reads_without_a_bound(patch: pytest.MonkeyPatch) -> None:
 def task_found_across_virtual_hosts(patch: pytest.MonkeyPatch) -> None:
     """Any client that knows a task's ID can find the task in another virtual host."""
     edit(patch, MessagePlanner, "find", "and record.vhost == caller.vhost", "")
+
+
+@mutant(QUESTIONS)
+def read_waits_behind_searches(patch: pytest.MonkeyPatch) -> None:
+    """Reads and searches share one line."""
+    edit(patch, QueryDispatcher, "_make_due", "self._is_search(question)", "False")
+
+
+@mutant(QUESTIONS)
+def search_starves(patch: pytest.MonkeyPatch) -> None:
+    """No search is served while reads keep arriving."""
+    edit(patch, QueryDispatcher, "serve", "self._is_paused() and ", "")
+
+
+@mutant(QUESTIONS)
+def search_delays_write(patch: pytest.MonkeyPatch) -> None:
+    """Searches do not pause for a write."""
+    edit(patch, QueryDispatcher, "serve", " or self._was_busy", "")
+
+
+@mutant(QUESTIONS)
+def resent_query_is_queued_again(patch: pytest.MonkeyPatch) -> None:
+    """Each resend of a waiting query adds to the line."""
+    edit(patch, QueryDispatcher, "_accept", "(question.node, question.number) in", "None in")
+
+
+@mutant(QUESTIONS)
+def fingerprint_is_trusted(patch: pytest.MonkeyPatch) -> None:
+    """A task whose key has the same fingerprint is found, and revoked, too."""
+    edit(patch, TaskKeyLog, "find_any", " if self._has(id, key)", "")
+
+
+@mutant(QUESTIONS)
+def index_keeps_finished_tasks(patch: pytest.MonkeyPatch) -> None:
+    """The index of task keys grows for as long as there is a backlog."""
+    edit(patch, TaskKeyLog, "compact", "and not is_intact", "and False")
+
+
+@mutant(QUESTIONS)
+def inherited_task_is_not_found(patch: pytest.MonkeyPatch) -> None:
+    """With many queues, a marked task is sought only in the queue that was deleted."""
+    edit(patch, QueueStateView, "find", " and not self._is_marked(id)", "")
