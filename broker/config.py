@@ -396,6 +396,11 @@ class Config:
     cache_bytes_max: int = setting(
         64 << 20, "Size of the in-memory cache of recent messages, shared by all shards."
     )
+    history_index_bytes_max: int = setting(
+        256 << 20,
+        "Maximum memory for the index of the task history. Beyond it, searches read the index of "
+        "the oldest runs from disk.",
+    )
     snapshot_bytes_per_s: int = setting(
         64 << 20, "Rate limit for transferring a snapshot to a new or lagging node."
     )

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import struct
 import zlib
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, TypeAlias
 
 import msgspec
@@ -38,8 +38,8 @@ Kind: TypeAlias = tuple[str, str, str, int, str]
 class Summary(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An index of a block's contents, stored next to its rows."""
 
-    kinds: tuple[Kind, ...]
-    prints: bytes
+    kinds: Sequence[Kind]
+    prints: bytes  #: empty only in a `SummaryCache` that has dropped them
     causes: bytes
     #: whether random IDs in the causes are masked; false in blocks from earlier releases
     masks_ids: bool = False
@@ -51,6 +51,19 @@ decode_rows: Final = msgspec.msgpack.Decoder(list[EndedTask]).decode
 _decode_raw_rows = msgspec.msgpack.Decoder(list[tuple[int, str, str, msgspec.Raw]]).decode
 decode_summary: Final = msgspec.msgpack.Decoder(Summary).decode
 decode_causes: Final = msgspec.msgpack.Decoder(list[tuple[Kind, FailureCause]]).decode
+
+
+class _Prints(msgspec.Struct, array_like=True, gc=False):
+    kinds: msgspec.Raw
+    prints: bytes
+
+
+_decode_prints = msgspec.msgpack.Decoder(_Prints).decode
+
+
+def decode_prints(summary: bytes) -> bytes:
+    """Decode only the fingerprints of a summary."""
+    return _decode_prints(summary).prints
 
 
 def fingerprint(item: bytes) -> bytes:

@@ -80,7 +80,10 @@ class ErasableSearch:
             summary is not None and not self._filter.may_match_block(summary)
         ):
             return [], 3
-        data = zlib.decompress(block_of(self._shard, id).value)
+        block = block_of(self._shard, id)
+        if not self._filter.may_match_block(summaries.add(id, block)):
+            return [], 100 + len(block.summary) // 100
+        data = zlib.decompress(block.value)
         may_match = self._phrase is None or self._phrase.may_be_in(data)
         return decode_rows(data) if may_match else [], 100 + len(data) // 100
 

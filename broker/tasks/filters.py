@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import cache, partial
 
 from broker.tasks.blocks import Kind, Summary, fingerprint, kind_of
+from broker.tasks.summaries import InternedKinds
 from broker.wire.failure_causes import mask_random_ids, plain_cause_of
 from broker.wire.search_words import searchable_text, words_of
 from broker.wire.task_ends import is_rerun
@@ -43,14 +44,16 @@ class RowFilter:
         filter.
         """
         self._prints = [fingerprint(name.encode()) for name in names if name]
+        self.needs_prints = bool(self._prints or self._text or wanted.cause)
         self._cause_print = fingerprint(wanted.cause.encode())
         self._id_print = fingerprint(self._text.encode())
         self._word_prints = [fingerprint(word) for word in self._words]
+        self._rejected_kinds: dict[object, set[int]] = {}
         self.matches_kind = cache(partial(_matches_kind, vhost, wanted))
 
     def may_match_block(self, summary: Summary) -> bool:
         """Return whether a block may contain a matching row, ignoring the time range."""
-        has = summary.prints.__contains__
+        has = summary.prints.__contains__ if summary.prints else bool  # unknown: any may occur
         if not all(map(has, self._prints)) or (self._wanted.reruns and not summary.has_reruns):
             return False
         cause = self._wanted.cause
@@ -60,6 +63,8 @@ class RowFilter:
             (self._words and all(map(has, self._word_prints))) or has(self._id_print)
         ):
             return False
+        if isinstance(summary.kinds, InternedKinds):
+            return summary.kinds.has_match(self.matches_kind, self._rejected_kinds)
         return any(map(self.matches_kind, summary.kinds))
 
     def matches_cause(self, cause: str) -> bool:

@@ -12,7 +12,8 @@ from broker.cluster.cluster import Cluster
 from broker.cluster.run_records import logged_run_record
 from broker.errors import Code
 from broker.tasks.search import NEWEST, HistoryQuestion, Step
-from broker.tasks.views import NumbersQuestion, VhostQuestion
+from broker.tasks.slice_reader import NumbersQuestion
+from broker.tasks.views import VhostQuestion
 from broker.wire import erasure, plans
 from broker.wire import tasks as wire
 from broker.wire.base import Confirmed, Replied, convert_struct
@@ -49,6 +50,7 @@ BOUNDS: Final = (
     ("limit", 1, wire.RECORDS_MAX),
     ("since_ms", 0, 1 << 53),
     ("until_ms", 0, 1 << 53),
+    ("merge_ms", 0, 1 << 53),
     ("at_ms", 0, 1 << 53),
     ("keep_ms", 0, wire.HISTORY_MS_MAX),
     ("bytes_max", wire.HISTORY_BYTES_LEAST, wire.HISTORY_BYTES_MAX),

@@ -131,6 +131,8 @@ class Search:
             at -= 1
             summary = known.get(history.ids[at]) or self._read_summary(at)
             self._units += 2 + len(summary.kinds) // 16 + len(summary.prints) // 4096
+            if not summary.prints and self._sieve.needs_prints and may_be_in(summary):
+                summary = self._read_summary(at)
             if may_be_in(summary):
                 yield history.firsts[at], at
             self._before = history.firsts[at]
@@ -139,7 +141,10 @@ class Search:
         id = self._history.ids[at]
         block = block_of(self._shard, id)
         self._units += 50 + len(block.value) // 1024
-        return self._summaries.add(id, block)
+        is_new = id not in self._summaries.known
+        summary = self._summaries.add(id, block)
+        self._units += len(summary.kinds) if is_new else 0
+        return summary
 
     def _matching_rows(self, first: int, at: int | None) -> Iterator[tuple[int, EndedTask]]:
         """Yield (row number, row) for the matching rows of a segment, newest first."""

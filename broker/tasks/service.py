@@ -14,10 +14,12 @@ from broker.tasks.erasable import ErasableSearch
 from broker.tasks.eraser import Eraser
 from broker.tasks.machine import TaskMachine
 from broker.tasks.maintenance import Sealer, trim
+from broker.tasks.rollups import ROLLUP_BYTES_MAX, Rollups
 from broker.tasks.search import HistoryQuestion, Search
 from broker.tasks.shard_status import snapshot_status
+from broker.tasks.slice_reader import NumbersQuestion, SliceReader
 from broker.tasks.summaries import SummaryCache
-from broker.tasks.views import NumbersQuestion, TaskViews, VhostQuestion
+from broker.tasks.views import TaskViews, VhostQuestion
 from broker.wire import tasks as wire
 from broker.wire.commands import Revoke, Settle, command_id, last_id
 from broker.wire.effects import Reply
@@ -28,6 +30,7 @@ from broker.wire.erasure import (
     ErasureOperation,
     RunsErase,
 )
+from broker.wire.features import Release
 from broker.wire.key_runs import CountKeyRuns
 from broker.wire.plans import TOPOLOGY, Caller, Plan
 
@@ -41,6 +44,7 @@ class _LeaderState(NamedTuple):
     sealing: Sealer
     summaries: SummaryCache
     eraser: Eraser
+    rollups: Rollups
 
 
 class TaskService(Service):
@@ -79,7 +83,7 @@ class TaskService(Service):
         )
         questions.register(routes.ERASABLE_RUNS, ErasableQuestion, self._erasable_runs, heavy)
         questions.register(routes.ERASABLE_ERRORS, ErasableQuestion, self._erasable_errors, heavy)
-        questions.register(routes.NUMBERS, NumbersQuestion, views.numbers, heavy)
+        questions.register(routes.NUMBERS, NumbersQuestion, self._numbers, heavy)
         questions.register(routes.WORKERS, VhostQuestion, views.workers, heavy // 2)
         questions.register(routes.DEPLOYS, VhostQuestion, views.deploys, heavy // 4)
         questions.register(routes.SIZE, VhostQuestion, views.size)
@@ -88,6 +92,11 @@ class TaskService(Service):
         cluster, summaries = self._cluster, self._summaries(view)
         keep_ms = cluster.shard_zero.machine[TaskMachine].limits.keep_ms
         return Search(cluster.shards[view.shard], summaries, question, cluster.unix_ms - keep_ms)
+
+    def _numbers(self, view: View, question: NumbersQuestion) -> tuple[list[bytes], int]:
+        cluster, led = self._cluster, self._led.get(view.shard)
+        rollups = None if led is None or cluster.lacks(Release.V0_4) else led.rollups
+        return SliceReader(cluster.shards[view.shard], question, cluster.unix_ms, rollups).read()
 
     def _erasable_runs(self, view: View, question: ErasableQuestion) -> ErasableStep:
         return ErasableSearch(self._cluster.shards[view.shard], question).runs(
@@ -103,8 +112,12 @@ class TaskService(Service):
 
     def lead(self, shard: Shard) -> None:
         if shard.number != TOPOLOGY:
+            summaries = SummaryCache(
+                self._cluster.config.history_index_bytes_max,
+                lambda: [led.summaries for led in self._led.values()],
+            )
             self._led[shard.number] = _LeaderState(
-                shard, Sealer(shard), SummaryCache(), Eraser(shard)
+                shard, Sealer(shard), summaries, Eraser(shard), Rollups(shard)
             )
 
     def follow(self, number: int) -> None:
@@ -126,6 +139,8 @@ class TaskService(Service):
             self._cache_summaries(led, entry)
             led.summaries.evict(command.replaces)
         elif type(command) is RunsErase:
+            if command.errors:
+                led.rollups.clear()
             led.sealing.restart()
             self._cluster.defer(self._erase)
         elif type(command) is wire.HistoryTrim:
@@ -208,6 +223,10 @@ class TaskService(Service):
             trim(self._cluster)
         for led in self._led.values():
             if led.shard.in_service and led.summaries.read_ahead(led.shard):
+                return
+        free_bytes = ROLLUP_BYTES_MAX - sum(led.rollups.size for led in self._led.values())
+        for led in self._serving():
+            if led.rollups.step(self._cluster.unix_ms, free_bytes):
                 return
 
     def run_maintenance(self) -> None:

@@ -90,6 +90,10 @@ def add_counts(into: dict[str, TaskCounts], more: Mapping[str, TaskCounts]) -> N
         own.add(counts)
 
 
+BUCKETS: Final = 252
+"""Number of histogram buckets that 64-bit durations need."""
+
+
 def bucket_of(duration: int) -> int:
     """Return the histogram bucket of a duration. Values below 8 each have their own bucket."""
     shift = duration.bit_length() - 3
@@ -124,6 +128,14 @@ def pack_page(slices: Iterable[tuple[int, bytes]]) -> bytes:
     """Compress (start time, encoded counts) pairs into a page."""
     listed = [(start_ms, msgspec.Raw(counts)) for start_ms, counts in slices]
     return zlib.compress(msgspec.msgpack.encode(listed), 1)
+
+
+_decode_raw: Final = msgspec.msgpack.Decoder(list[tuple[int, msgspec.Raw]]).decode
+
+
+def split_page(page: bytes) -> list[tuple[int, bytes]]:
+    """Return the (start time, encoded counts) pairs that a page was packed from."""
+    return [(start_ms, bytes(counts)) for start_ms, counts in _decode_raw(zlib.decompress(page))]
 
 
 class StateCounts(msgspec.Struct, array_like=True, gc=False):

@@ -243,6 +243,12 @@ class CountTasks(ClientOperation, frozen=True, tag=104):
     step_ms: int  #: one of `SPANS_MS`
     since_ms: int = 0
     after: Cursor = ()
+    merge_ms: int = 0
+    """If set, a shard may add up slices that are in the same interval of this length, and return
+    the sum as a slice of that interval. Slices before `since_ms` or from `until_ms` on are never
+    added to others. Nodes before 0.4.0 merge nothing.
+    """
+    until_ms: int = 0  #: only limits merging; 0: no limit
 
 
 class FoundSlices(msgspec.Struct, frozen=True, array_like=True):

@@ -76,7 +76,7 @@ def read_usual(tasks: Tasks, name: str) -> Usual:
     name = sanitize_name(name)
     for days in (1, 7):
         since_ms, counts = int(time.time() * 1000) - days * DAY_MS, TaskCounts()
-        pages, _ = tasks.read_slices(COARSE_MS, since_ms)
+        pages = (page for found in tasks._read_merged(COARSE_MS, since_ms) for page in found.pages)
         for start_ms, by_name in (each for page in pages for each in unpack_page(page)):
             if start_ms >= since_ms and name in by_name:
                 counts.add(by_name[name])

@@ -28,5 +28,6 @@ def task_hint(client: Client, name: str) -> str:
     """Return a hint if `name` resembles the name of a recently run task, or ""."""
     if not name or "*" in name:
         return ""
-    meant = similar_task_name(name, [each.task for each in client.tasks.numbers(None).tasks])
+    recent = client.tasks.numbers(None, step_ms=60_000)
+    meant = similar_task_name(name, [each.task for each in recent.tasks])
     return meant and f"did you mean --task {quoted(meant)}?"

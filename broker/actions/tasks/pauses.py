@@ -310,7 +310,7 @@ def _waiting_tasks(client: Client) -> list[WaitingTask]:
 
 def known_task_names(client: Client, name: str) -> set[str]:
     """Return the tasks that ran recently or are set aside, and queued ones if `name` is neither."""
-    known = {each.task for each in client.tasks.numbers(now_ms() - KNOWN_MS).tasks}
+    known = client.tasks._names_since(now_ms() - KNOWN_MS)
     known |= {each.task for each in _waiting_tasks(client) if each.count}
     return known if name in known else known | _queued_task_names(client)
 

@@ -17,6 +17,7 @@ from broker.wire.expected_errors import encode_report
 from broker.wire.failure_folding import EXACT_CAUSES_MAX, fold_causes
 from broker.wire.key_runs import CountKeyRuns, FoundKeyRuns
 from broker.wire.live_tasks import LiveFilter, ScannedTasks, ScanTasks, Stage
+from broker.wire.task_counts import unpack_states
 from broker.wire.task_ends import KeptMessage, TaskEnd
 from broker.wire.tasks import COARSE_MS, FINE_MS, SPANS_MS, TaskFilter
 
@@ -252,7 +253,8 @@ class Tasks:
         # Skip intervals that start before the oldest slice, because they would be incomplete.
         oldest_ms = now_ms - SPANS_MS[slice_ms] - slice_ms
         since_ms = max(since_ms - since_ms % step_ms, oldest_ms + -oldest_ms % step_ms)
-        pages, now_ms = self.read_slices(slice_ms, since_ms, timeout=timeout)
+        read = list(self._read_merged(slice_ms, since_ms, step_ms, until_ms, timeout))
+        pages, now_ms = [page for found in read for page in found.pages], read[-1].now_ms
         return aggregate_stats(
             pages, since_ms=since_ms, until_ms=until_ms, now_ms=now_ms, step_ms=step_ms, task=task
         )
@@ -301,6 +303,35 @@ class Tasks:
         """Perform one request of `read_slices`. `after` is the previous `next`, or empty."""
         value = self._call(_builder(wire.CountTasks, slice_ms, since_ms, tuple(after)), timeout)
         return msgspec.convert(value, wire.FoundSlices)
+
+    def _read_merged(
+        self,
+        slice_ms: int,
+        since_ms: int,
+        merge_ms: int = wire.DAY_MS,
+        until_ms: int = 0,
+        timeout: float | None = None,
+    ) -> Iterator[wire.FoundSlices]:
+        """Yield the steps of a read that allows merged slices; see `CountTasks.merge_ms`."""
+        limits = [min(max(0, each), 1 << 53) for each in (merge_ms, until_ms)]
+        after: tuple[int, ...] | None = ()
+        while after is not None:
+            build = _builder(wire.CountTasks, slice_ms, since_ms, after, *limits)
+            found = msgspec.convert(self._call(build, timeout), wire.FoundSlices)
+            yield found
+            after = found.next
+
+    def _names_since(self, since_ms: int) -> set[str]:
+        """Return the names of the tasks that have run since a time, to within 5 minutes."""
+        since_ms -= since_ms % COARSE_MS
+        return {
+            name
+            for found in self._read_merged(COARSE_MS, since_ms)
+            for page in found.pages
+            for start_ms, names in unpack_states(page)
+            if start_ms >= since_ms
+            for name in names
+        }
 
     # --- workers and deploys --------------------------------------------------------------
 

@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import time
+from array import array
+from collections import defaultdict
 from collections.abc import Iterable
+from dataclasses import dataclass, field
+from functools import cache
+from itertools import compress
+from operator import itemgetter
 from typing import Any, Final
 
 import msgspec
 
-from broker.wire.task_counts import TaskCounts, quantile, unpack_page
+from broker.wire.task_counts import BUCKETS, NO_RUNS, TaskCounts, add_states, quantile, unpack_page
 from broker.wire.task_ends import STATE_NAMES, EndState
 from broker.wire.tasks import matches_task_name
 
@@ -16,6 +23,9 @@ TASK_STEPS_MAX: Final = 200_000
 
 The task names with the most runs get their data points first.
 """
+PAUSE_UNITS: Final = 300
+"""Work after which other threads get to run. One unit corresponds to about a microsecond."""
+_SUCCESS: Final = int(EndState.SUCCESS)
 
 
 class Figures(msgspec.Struct, frozen=True, kw_only=True):
@@ -80,6 +90,75 @@ class TaskNumbers(msgspec.Struct, frozen=True, kw_only=True):
     tasks_without_steps: int = 0  #: number of task names whose `steps` were dropped for size
 
 
+class _Pacer:
+    """Releases the GIL often, because statistics are also computed in a thread of the node.
+
+    Otherwise, the event loop would wait 5 ms for the GIL after each of its system calls.
+    """
+
+    def __init__(self) -> None:
+        self._units = 0
+
+    def spend(self, units: int) -> None:
+        self._units += units
+        if self._units >= PAUSE_UNITS:
+            self._units = 0
+            time.sleep(1e-6)
+
+
+@dataclass(slots=True)
+class _Sums:
+    """The sums of one task name or interval. Unlike `TaskCounts`, they are fast to add to."""
+
+    succeeded: int = 0  #: runs in slices that have only successes
+    #: the states of the other slices, the total run time and the last failure
+    counts: TaskCounts = field(default_factory=TaskCounts)
+    ran: list[int] = field(default_factory=lambda: [0] * BUCKETS)
+    waited: list[int] = field(default_factory=lambda: [0] * BUCKETS)
+    #: for a task name, a flat list of (start of the interval, runs) for each slice
+    runs: array[int] = field(default_factory=lambda: array("q"))
+    #: likewise (start, failed, retried, other), without the slices that have only successes
+    exceptions: array[int] = field(default_factory=lambda: array("q"))
+
+    def total(self) -> TaskCounts:
+        return msgspec.structs.replace(
+            self.counts,
+            states=add_states(self.counts.states, [self.succeeded, *NO_RUNS[1:]]),
+            ran_us=min(self.counts.ran_us, 1 << 62),
+            ran=dict(compress(enumerate(self.ran), self.ran)),
+            waited=dict(compress(enumerate(self.waited), self.waited)),
+        )
+
+    def add_exceptions(self, at_ms: int, more: TaskCounts) -> None:
+        """Add the states and the last failure of a slice that has not only successes."""
+        own, states, failed = self.counts, more.states, more.failed
+        own.states = add_states(own.states, states)
+        retried, succeeded = states[EndState.RETRY], states[EndState.SUCCESS]
+        self.exceptions.extend((at_ms, failed, retried, sum(states) - failed - retried - succeeded))
+        if more.failed_ms and more.failed_ms >= own.failed_ms:
+            own.failed_ms, own.failed_id = more.failed_ms, more.failed_id
+            own.error, own.message = more.error, more.message
+
+    def steps(self) -> tuple[list[tuple[int, int, int]], list[tuple[int, int, int]]]:
+        """Return `TaskFigures.steps` and `TaskFigures.other_steps`."""
+        runs = _sum_by_time(self.runs, 2, 1)
+        failed, retried, other = (_sum_by_time(self.exceptions, 4, at) for at in (1, 2, 3))
+        return (
+            [(at_ms, runs[at_ms], failed.get(at_ms, 0)) for at_ms in sorted(runs)],
+            [(at, retried[at], other[at]) for at in sorted(other) if retried[at] or other[at]],
+        )
+
+
+def _sum_by_time(rows: array[int], width: int, column: int) -> dict[int, int]:
+    times, values = rows[::width], rows[column::width]
+    sums = dict(zip(times, values, strict=True))
+    if len(sums) < len(times):
+        sums = dict.fromkeys(sums, 0)
+        for at_ms, value in zip(times, values, strict=True):
+            sums[at_ms] += value
+    return sums
+
+
 def aggregate_stats(
     pages: Iterable[bytes], *, since_ms: int, until_ms: int, now_ms: int, step_ms: int, task: str
 ) -> TaskNumbers:
@@ -87,46 +166,40 @@ def aggregate_stats(
 
     `task` filters by task name, as in `TaskFilter`.
     """
-    names: dict[str, TaskCounts] = {}
-    steps: dict[int, TaskCounts] = {}
-    lines: dict[str, dict[int, tuple[int, int, int, int]]] = {}
+    names: defaultdict[str, _Sums] = defaultdict(_Sums)
+    steps: defaultdict[int, _Sums] = defaultdict(_Sums)
+    pacer, is_wanted = _Pacer(), cache(lambda name: matches_task_name(name, task))
     for start_ms, counted in (each for page in pages for each in unpack_page(page)):
+        pacer.spend(len(counted))
         if start_ms < since_ms or 0 < until_ms <= start_ms:
             continue
         at_ms = start_ms - start_ms % step_ms
-        for name, counts in counted.items():
-            if task and not matches_task_name(name, task):
-                continue
-            _add(names, name, counts)
-            _add(steps, at_ms, counts)
-            line = lines.setdefault(name, {})
-            runs, failed, retried, succeeded = line.get(at_ms, (0, 0, 0, 0))
-            line[at_ms] = (
-                runs + sum(counts.states),
-                failed + counts.failed,
-                retried + counts.states[EndState.RETRY],
-                succeeded + counts.states[EndState.SUCCESS],
-            )
-    total = TaskCounts()
-    for counts in names.values():
-        total.add(counts)
+        if wanted := [each for each in counted.items() if not task or is_wanted(each[0])]:
+            _add_slice(names, steps[at_ms], at_ms, wanted, pacer)
+    total, totals = TaskCounts(), []
+    for name, sums in names.items():
+        total.add(counts := sums.total())
+        totals.append((-sum(counts.states), name, counts))
+        pacer.spend(30)
     tasks, budget = [], TASK_STEPS_MAX
-    for name, counts in sorted(names.items(), key=lambda each: (-sum(each[1].states), each[0])):
-        budget -= len(lines[name])
-        points = sorted(lines[name].items()) if budget >= 0 else []
+    for _, name, counts in sorted(totals, key=itemgetter(0, 1)):
+        sums = names.pop(name)
+        points, other_points = sums.steps() if budget >= 0 else ([], [])
+        budget -= len(points)
         tasks.append(
             TaskFigures(
                 task=name,
                 last_failure=_last_failure(counts),
-                steps=[(at_ms, runs, failed) for at_ms, (runs, failed, _, _) in points],
-                other_steps=[
-                    (at_ms, retried, runs - failed - retried - succeeded)
-                    for at_ms, (runs, failed, retried, succeeded) in points
-                    if runs > failed + succeeded
-                ],
+                steps=points if budget >= 0 else [],
+                other_steps=other_points if budget >= 0 else [],
                 **_figures(counts),
             )
         )
+        pacer.spend(30 + len(sums.runs) // 8)
+    figures = []
+    for at_ms in sorted(steps):
+        figures.append(StepFigures(at_ms=at_ms, **_figures(steps.pop(at_ms).total())))
+        pacer.spend(50)
     return TaskNumbers(
         since_ms=since_ms,
         now_ms=now_ms,
@@ -134,15 +207,39 @@ def aggregate_stats(
         total=Figures(**_figures(total)),
         tasks=tasks,
         tasks_without_steps=sum(not each.steps for each in tasks),
-        steps=[StepFigures(at_ms=at_ms, **_figures(steps[at_ms])) for at_ms in sorted(steps)],
+        steps=figures,
     )
 
 
-def _add(sums: dict[Any, TaskCounts], key: object, counts: TaskCounts) -> None:
-    known = sums.get(key)
-    if known is None:
-        known = sums[key] = TaskCounts()
-    known.add(counts)
+def _add_slice(
+    names: defaultdict[str, _Sums],
+    step: _Sums,
+    at_ms: int,
+    counted: list[tuple[str, TaskCounts]],
+    pacer: _Pacer,
+) -> None:
+    """Add a slice to its interval and its task names. This runs for every name in every slice."""
+    step_ran, step_waited = step.ran, step.waited
+    for name, counts in counted:
+        own, runs = names[name], sum(counts.states)
+        own.runs.append(at_ms)
+        own.runs.append(runs)
+        if runs == counts.states[_SUCCESS]:
+            own.succeeded += runs
+            step.succeeded += runs
+        else:
+            own.add_exceptions(at_ms, counts)
+            step.counts.states = add_states(step.counts.states, counts.states)
+        own.counts.ran_us += counts.ran_us
+        step.counts.ran_us += counts.ran_us
+        ran, waited = own.ran, own.waited
+        for bucket, count in counts.ran.items():
+            ran[bucket] += count
+            step_ran[bucket] += count
+        for bucket, count in counts.waited.items():
+            waited[bucket] += count
+            step_waited[bucket] += count
+        pacer.spend(1 + len(counts.ran) // 4)
 
 
 def _figures(counts: TaskCounts) -> dict[str, Any]:

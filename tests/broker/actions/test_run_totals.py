@@ -75,6 +75,16 @@ def test_later_requests_read_only_new_slices(statistics: Statistics) -> None:
     assert statistics.totals() == (WEEK, 3 * WEEK, True)
 
 
+def test_oversized_cache_keeps_exact_sums_of_all_names(
+    statistics: Statistics, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(run_totals, "CACHED_MAX", 3000)
+    assert statistics.totals() == (WEEK, 3 * WEEK, True)
+    statistics.slices_read = 0
+    assert statistics.totals() == (WEEK, 3 * WEEK, True)
+    assert statistics.cache.size <= WEEK and statistics.slices_read < 10
+
+
 def test_totals_are_lower_bounds_until_short_requests_have_read_all(statistics: Statistics) -> None:
     for number in range(30):
         totals = statistics.totals(within_s=0.0)

@@ -30,7 +30,7 @@ SETTLED_MS: Final = 300_000
 """Time after its end from which a slice is cached. It allows for differences between clocks."""
 CACHED_MAX: Final = 2_000_000
 """Number of cached (slice, task name) pairs, of 16 bytes each, above which a request evicts the
-caches that it does not use.
+caches that it does not use. A cache that exceeds it alone keeps only the sums of all names.
 """
 
 
@@ -71,6 +71,7 @@ class SliceCache:
         self._slices: list[_Slice] = []
         self._low_ms = self._high_ms = 0  #: the period that is either cached or in a gap
         self._gaps: list[_Gap] = []  #: oldest first
+        self._has_names = True  #: false once the cache has been too large
 
     def totals(
         self,
@@ -84,13 +85,17 @@ class SliceCache:
         oldest_ms = now - SPANS_MS[step] - step
         since_ms, until_ms = max(period[0] - period[0] % step, oldest_ms), period[1] or sys.maxsize
         with self._lock:
+            if selects is not None and not self._has_names:
+                return _read_uncached(tasks, step, (since_ms, until_ms), selects, within_s)
             cut_ms = max(self._high_ms, (now - SETTLED_MS) // step * step)
             # This read comes first, because it also checks the user's permission.
             pages, _ = tasks.read_slices(step, cut_ms)
             recent = [each for page in pages for each in _decode(page, cut_ms, sys.maxsize)]
             self._cover(oldest_ms, min(since_ms, cut_ms), cut_ms)
-            is_complete = self._fill(tasks, since_ms, until_ms, time.monotonic() + within_s)
             self.size = sum(len(each.names) for each in self._slices)
+            is_complete = self._fill(tasks, since_ms, until_ms, time.monotonic() + within_s)
+            if selects is not None and not self._has_names:
+                return _read_uncached(tasks, step, (since_ms, until_ms), selects, within_s)
             slices = [s for s in (*self._slices, *recent) if since_ms <= s.start_ms < until_ms]
         return RunTotals(*_sum(slices, selects), is_complete)
 
@@ -116,7 +121,7 @@ class SliceCache:
         for gap in [g for g in self._gaps[::-1] if g.since_ms < until_ms and g.until_ms > since_ms]:
             while gap.pages or gap.after is not None:
                 if gap.pages:
-                    self._slices += _decode(gap.pages.pop(), gap.since_ms, gap.until_ms)
+                    self._add(list(_decode(gap.pages.pop(), gap.since_ms, gap.until_ms)))
                 else:
                     found = tasks.read_slices_step(self._slice_ms, gap.since_ms, gap.after or ())
                     gap.pages, gap.after = found.pages[::-1], found.next
@@ -124,6 +129,37 @@ class SliceCache:
                     return False
             self._gaps.remove(gap)
         return True
+
+    def _add(self, slices: list[_Slice]) -> None:
+        if self._has_names and self.size + sum(len(each.names) for each in slices) > CACHED_MAX:
+            slices, self._slices, self.size = [*self._slices, *slices], [], 0
+            self._has_names = False
+        if not self._has_names:
+            slices = list(map(_without_names, slices))
+        self._slices += slices
+        self.size += sum(len(each.names) for each in slices)
+
+
+def _without_names(whole: _Slice) -> _Slice:
+    failed, succeeded = array("Q", [sum(whole.failed)]), array("Q", [sum(whole.succeeded)])
+    return _Slice(whole.start_ms, ("",), failed, succeeded)
+
+
+def _read_uncached(
+    tasks: Tasks,
+    slice_ms: int,
+    period: tuple[int, int],
+    selects: Callable[[str], bool],
+    within_s: float,
+) -> RunTotals:
+    """Sum a period from the leaders' rollups, newest first and for a limited time."""
+    failed, succeeded, ends = 0, 0, time.monotonic() + within_s
+    for found in tasks._read_merged(slice_ms, period[0], until_ms=period[1]):
+        more = _sum((each for page in found.pages for each in _decode(page, *period)), selects)
+        failed, succeeded = failed + more[0], succeeded + more[1]
+        if found.next is not None and time.monotonic() >= ends:
+            return RunTotals(failed, succeeded, is_complete=False)
+    return RunTotals(failed, succeeded, is_complete=True)
 
 
 _caches: dict[Hashable, SliceCache] = {}
