@@ -33,7 +33,7 @@ from broker.wire.tasks import HistorySeal
 READ_AHEAD: Final = 25
 """Number of blocks that a new leader reads per tick until it has cached all summaries that fit."""
 EVICTED_MAX: Final = 1000
-"""Number of trimmed blocks that are evicted at once. The rest follow in the next ticks."""
+"""Number of trimmed blocks that are evicted per step. The rest follow in the next ticks."""
 CAUSES_BYTES_MAX: Final = 2048
 """Maximum size of a block's cached failure causes. Larger lists are read from disk."""
 ON_DISK: Final = b"on disk"
