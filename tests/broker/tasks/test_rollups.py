@@ -21,10 +21,11 @@ from broker.wire.task_ends import FAILED, STATE_NAMES, EndState, TaskEnd
 from broker.wire.tasks import COARSE_MS, DAY_MS, FINE_MS
 from kombu_transport.worker.hang_limits import read_usual
 from tests.broker.lock_cluster import service_of
+from tests.broker.tasks.erasing import erase
 from tests.broker.tasks.task_cluster import HOUR_MS, TaskCluster, end
-from tests.broker.tasks.test_erasure import ANN, erase, failure
 
 WEEK, DAY, HOUR = rollups.TIERS
+ANN = "ann@example.com"
 NAMES = ("shop.pay", "shop.pack", "mail.send")
 
 
@@ -167,7 +168,7 @@ def test_rollups_at_size_limit_cover_the_newest_intervals() -> None:
 def test_erased_error_is_removed_from_rollups() -> None:
     cluster = TaskCluster(hours_ago=6)
     began_ms, worker = cluster.unix_ms, cluster.worker()
-    worker.run([failure("1", f"cannot reach {ANN}")])
+    worker.run([end(state=EndState.FAILURE, id="1", error="E", message=f"cannot reach {ANN}")])
     for _ in range(40):
         cluster.advance_clock(COARSE_MS)
         worker.run([end(f"task{n}") for n in range(4)])

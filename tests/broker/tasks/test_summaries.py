@@ -14,8 +14,8 @@ from broker.wire.erasure import Source
 from broker.wire.task_ends import EndState, encode_end
 from broker.wire.tasks import HistorySeal, TaskFilter
 from tests.broker.lock_cluster import service_of
+from tests.broker.tasks.erasing import find
 from tests.broker.tasks.task_cluster import TaskCluster, end
-from tests.broker.tasks.test_erasure import find
 
 BLOCKS, ROWS = 30, 20
 
