@@ -166,6 +166,10 @@ class ReadAction(Action):
         """Return a hint to print on standard error after the result."""
         return ""
 
+    def warning(self, client: Client, answer: Any) -> str:
+        """Return why the result is incomplete, to print on standard error even after JSON."""
+        return ""
+
     def rows(self, answer: Any) -> Iterable[object] | None:
         """Return the rows to print for `-o jsonl`, or None for the default.
 

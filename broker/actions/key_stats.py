@@ -199,10 +199,14 @@ class ShowKeyStats(ReadAction, kw_only=True):
         if since_ms is None:
             since_ms = (until_ms or now_ms()) - DEFAULT_PERIOD_MS
         period = since_ms, until_ms or now_ms()
-        if not client.tasks.size().keep_ms:
+        if not (size := client.tasks.size()).keep_ms:
             note = f"Runs are not counted: {HISTORY_DISABLED}."
             return _RunCounts(*period, notes=[note], is_available=False)
         counts, started, has_dropped = _RunCounts(*period), time.monotonic(), False
+        if since_ms < (complete_ms := size.runs_since_ms or 0):
+            # Before then, only failures are left, which would distort the failure rates.
+            counts.since_ms = since_ms = complete_ms
+            counts.notes.append(f"Runs before {timestamp_text(since_ms)} have been deleted.")
         for found in client.tasks.key_runs(since_ms, until_ms, self.queue, self.key):
             for each in found.keys:
                 if (known := counts.by_key.get((each.queue, each.key))) is not None:

@@ -109,12 +109,15 @@ def show_action(action: ReadAction, url: str, as_json: bool) -> None:
         answer = read_answer(action, client, url)
         fault = f"{action.missing(client)}; {action.hint()}" if answer is None else ""
         note = "" if fault or as_json else action.note(client, answer)
+        warning = "" if fault else action.warning(client, answer)
     if fault and action.ends_if_missing:
         raise click.ClickException(fault)
     if fault and not as_json:
         echo(fault, err=True)
     else:
         print_result(answer, as_json, lambda: action.text(answer), action.rows(answer))
+    if warning:
+        echo(f"warning: {warning}", err=True)
     if note:
         echo(note, err=True)
     if fault:

@@ -94,7 +94,7 @@ function ByCause({ query, vhost }) {
       asked=${asked} filters=${filters} empty="No failed runs in this time range."
       sort=${query.get("sort") ?? "-Count"} onSort=${(sort) => setFields({ sort })}
     />
-    <${HistoryRetention} vhost=${vhost} />
+    <${HistoryRetention} vhost=${vhost} since=${filters.since} state="failed" />
     ${again && html`<${RetryFailuresDialog} filters=${again} close=${() => setAgain(null)} />`}
   `;
 }

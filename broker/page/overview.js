@@ -62,7 +62,7 @@ export function Overview() {
     <section hidden=${!hasCauses}>
       ${hasCauses && html`<h2>Failures by cause</h2>
         <${Causes} asked=${causes} filters=${filters} most=${CAUSES} empty="These failures are not in the task history." />
-        <${HistoryRetention} vhost=${vhost} />`}
+        <${HistoryRetention} vhost=${vhost} since=${since} state="failed" />`}
     </section>
     <${Messages} data=${data} vhost=${vhost} since=${since} deploys=${deploys} />
   `;

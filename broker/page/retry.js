@@ -5,7 +5,7 @@ import { LONG_MS, request, pathOf } from "./live.js";
 import { Dialog, Time, exact, plural } from "./parts.js";
 import { Confirm } from "./confirm.js";
 import { StateBadge } from "./icons.js";
-import { taskLink } from "./scope.js";
+import { HistoryGap, taskLink, useHistoryGap } from "./scope.js";
 
 const LISTED = 5; // maximum number of causes listed in the dialog
 const SKIP_REASONS = {
@@ -14,6 +14,7 @@ const SKIP_REASONS = {
   not_kept: "whose arguments were not kept (keep_arguments=False)",
   without_message: "with no stored message (too large, or the callback of a failed chord, whose failed parts can be retried instead)",
   without_queue: "whose queue no longer exists",
+  unverified: "that may have succeeded since, because later runs have been deleted from the history",
 };
 
 export const RETRY_EFFECT =
@@ -86,9 +87,10 @@ export function RetryFailuresDialog({ filters, close }) {
     dryRun(filters, end.signal).then((found) => setState({ seen: found }), (why) => end.signal.aborted || setState({ fault: why }));
     return () => end.abort();
   }, []);
+  const gap = useHistoryGap({ ...filters, state: filters.state || "failed" });
   const leftOut = html`<div>${Object.entries(SKIP_REASONS).map(([field, why]) => seen?.[field] > 0 && html`<p key=${field}>
     Skipped: ${exact(seen[field])} ${why}.
-  </p>`)}</div>`;
+  </p>`)}<${HistoryGap} gap=${gap} /></div>`;
   if (!seen?.sent)
     return html`<${Dialog} title="Retry" close=${close}>
       ${fault ? html`<p class="fault">${fault.message}</p>` : seen ? html`<p>There is nothing to retry.${filters.state === "lost" && !seen.causes.length && " A lost task can be retried once a worker on its queue has finalized it."}</p>` : html`<progress aria-label="Counting"></progress><p>Counting…</p>`}

@@ -50,11 +50,30 @@ export function TimeRangeSelector({ since, until, deploy, all }) {
   </div>`;
 }
 
-/** Show how far back the task history goes, or that it is disabled. */
-export function HistoryRetention({ vhost }) {
+/** Warn that runs of the requested period may have been deleted. gap: a `HistoryGap`, or null. */
+export function HistoryGap({ gap }) {
+  const [failures, runs] = [gap?.failures_before_ms, gap?.runs_before_ms];
+  if (!failures && !runs) return null;
+  return html`<p class="warning note">The task history is incomplete.
+    ${failures && html` Failures before <${Time} ms=${failures} /> may have been deleted.`}
+    ${runs && html` Successes and other runs before <${Time} ms=${runs} /> may have been deleted.`}
+  </p>`;
+}
+
+/**
+ * Poll for the part of a time range that the history no longer covers. A range that ends at its
+ * start contains no runs, so the search costs nothing. state: the runs of interest, or "" for all.
+ */
+export const useHistoryGap = ({ vhost, since, state }) =>
+  useLive(pathOf(["history"], { vhost, since, state, until: since || "2000-01-01" }), 30000).data?.gap;
+
+/** Show how far back the task history goes, that it lacks runs since `since`, or that it is disabled. */
+export function HistoryRetention({ vhost, since, state }) {
   const { data } = useLive(pathOf(["history", "size"], { vhost }), 30000);
+  const gap = useHistoryGap({ vhost, since, state });
   if (data?.keep_ms === 0)
     return html`<p class="warning note">The task history is disabled, so runs are counted but not stored.</p>`;
+  if (gap) return html`<${HistoryGap} gap=${gap} />`;
   return html`<p class="more kept">${data?.oldest_ms && html`The task history goes back to <${Time} ms=${data.oldest_ms} />.`}</p>`;
 }
 

@@ -120,7 +120,7 @@ function Finished({ filters, counts, choose }) {
     <${Runs} filters=${filters} empty=${empty}>
       ${FAILED.test(state) && html`<button onClick=${() => setAgain(filters)}>Retry all…</button>`}
     <//>
-    <${HistoryRetention} vhost=${vhost} />
+    <${HistoryRetention} vhost=${vhost} since=${filters.since} state=${state} />
     ${again && html`<${RetryFailuresDialog} filters=${again} close=${() => setAgain(null)} />`}
   </div>`;
 }

@@ -67,7 +67,7 @@ export function TaskName({ vhost, name, since }) {
             <${Runs} filters=${{ vhost, task: name }} rows=${10} empty="No runs of this task in the history.">
               <a href=${linkTo(["tasks"], { vhost, task: name })}>Search all runs</a>
             <//>
-            <${HistoryRetention} vhost=${vhost} />
+            <${HistoryRetention} vhost=${vhost} since=${since} />
           </section>`
         : html`<${StatsOnlyNotice} />`}
   `;

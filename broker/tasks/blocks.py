@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import struct
 import zlib
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, TypeAlias
 
 import msgspec
@@ -24,7 +24,7 @@ from broker.wire.failure_causes import failure_of, mask_random_ids, plain_cause_
 from broker.wire.failure_folding import fold_causes
 from broker.wire.search_words import words_of
 from broker.wire.task_ends import FAILED, is_rerun
-from broker.wire.tasks import EndedTask, FailureCause, HistorySeal, add_causes
+from broker.wire.tasks import EndedTask, FailureCause, HistorySeal, HistoryThin, add_causes
 
 BLOCK_ROWS: Final = 512
 BLOCK_BYTES: Final = 96 << 10
@@ -49,6 +49,7 @@ class Summary(msgspec.Struct, frozen=True, array_like=True, gc=False):
 _encode = msgspec.msgpack.Encoder().encode
 decode_rows: Final = msgspec.msgpack.Decoder(list[EndedTask]).decode
 _decode_raw_rows = msgspec.msgpack.Decoder(list[tuple[int, str, str, msgspec.Raw]]).decode
+_split_rows = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 decode_summary: Final = msgspec.msgpack.Decoder(Summary).decode
 decode_causes: Final = msgspec.msgpack.Decoder(list[tuple[Kind, FailureCause]]).decode
 
@@ -98,8 +99,61 @@ def decode_block(value: bytes) -> list[EndedTask]:
 
 def decode_encoded_rows(value: bytes) -> list[Row]:
     """Return a block's rows as they were packed, with any fields that a later version added."""
-    rows = _decode_raw_rows(zlib.decompress(value))
+    return _encoded_rows(zlib.decompress(value))
+
+
+def _encoded_rows(data: bytes) -> list[Row]:
+    rows = _decode_raw_rows(data)
     return [(at_ms, vhost, queue, bytes(end)) for at_ms, vhost, queue, end in rows]
+
+
+def row_numbers(block: HistorySeal) -> Sequence[int]:
+    """Return the numbers of a block's rows, in order."""
+    if isinstance(block, HistoryThin):
+        return [block.first + offset for offset in block.offsets]
+    return range(block.first, block.first + block.count)
+
+
+def pack_marks(offsets: Iterable[int]) -> bytes:
+    """Return the bitmap of the rows at these distinct offsets in a block."""
+    bits = sum(1 << offset for offset in offsets)
+    return bits.to_bytes((bits.bit_length() + 7) // 8, "little")
+
+
+def _select(block: HistorySeal, marks: bytes) -> tuple[list[int], bytes]:
+    offsets = [
+        8 * at + bit for at, byte in enumerate(marks) if byte for bit in range(8) if byte >> bit & 1
+    ]
+    rows = _split_rows(zlib.decompress(block.value))
+    return [block.first + each for each in offsets], _encode([rows[each] for each in offsets])
+
+
+def numbered_rows(block: HistorySeal, marks: bytes | None = None) -> list[tuple[int, EndedTask]]:
+    """Decode all rows of a block, or only those in a bitmap, and pair them with their numbers."""
+    if marks is None:
+        return list(zip(row_numbers(block), decode_block(block.value), strict=True))
+    numbers, data = _select(block, marks)
+    return list(zip(numbers, decode_rows(data), strict=True))
+
+
+def marked_encoded_rows(block: HistorySeal, marks: bytes) -> dict[int, Row]:
+    """Return the rows in a bitmap as they were packed, by number."""
+    numbers, data = _select(block, marks)
+    return dict(zip(numbers, _encoded_rows(data), strict=True))
+
+
+def thin_command(first: int, before: int, rows: Mapping[int, Row], revision: int) -> HistoryThin:
+    """Build the command that keeps only `rows` of the numbers from `first` up to `before`."""
+    kept = list(rows.values())
+    if not kept:
+        return HistoryThin(first, before - first, b"", b"", revision)
+    sealed = seal_command(first, kept)
+    return HistoryThin(
+        *(first, before - first, sealed.summary, sealed.value, revision),
+        offsets=tuple(number - first for number in rows),
+        oldest_ms=kept[0][0],
+        newest_ms=kept[-1][0],
+    )
 
 
 def seal_command(first: int, rows: list[Row], revision: int = 0) -> HistorySeal:

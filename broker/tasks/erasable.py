@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from broker.protocol import ProtocolError, decode_content, headers_of
 from broker.shard.shard import Shard
-from broker.tasks.blocks import BLOCK_ROWS, decode_open_rows, decode_rows
+from broker.tasks.blocks import BLOCK_ROWS, decode_open_rows, decode_rows, row_numbers
 from broker.tasks.erasure import recent_counts
 from broker.tasks.filters import RowFilter
 from broker.tasks.machine import TaskMachine
@@ -52,15 +52,14 @@ class ErasableSearch:
         while before > lowest and units < UNITS_MAX:
             if before > history.first:
                 first = max(history.first, before - BLOCK_ROWS)
-                rows = decode_open_rows(
-                    history.rows[first - history.first : before - history.first]
-                )
+                opened = history.rows[first - history.first : before - history.first]
+                rows = list(enumerate(decode_open_rows(opened), first))
             else:
                 at = bisect_left(history.firsts, before) - 1
                 first = history.firsts[at]
                 rows, cost = self._candidates_in_block(at, summaries)
                 units += cost
-            numbered = reversed(list(enumerate(rows[: before - first], first)))
+            numbered = (each for each in reversed(rows) if each[0] < before)
             found += [self._erasable(row, number) for number, row in numbered if self._matches(row)]
             units += 5 * len(rows)
             before = first
@@ -71,8 +70,10 @@ class ErasableSearch:
             self._question.embedded,
         )
 
-    def _candidates_in_block(self, at: int, summaries: SummaryCache) -> tuple[list[EndedTask], int]:
-        """Return a block's rows, or [] if none can match, and the units of work that this took."""
+    def _candidates_in_block(
+        self, at: int, summaries: SummaryCache
+    ) -> tuple[list[tuple[int, EndedTask]], int]:
+        """Return a block's numbered rows, or [] if none can match, and the units of work spent."""
         history = self._machine.history
         id = history.ids[at]
         summary = summaries.known.get(id)
@@ -80,9 +81,11 @@ class ErasableSearch:
             summary is not None and not self._filter.may_match_block(summary)
         ):
             return [], 3
-        data = zlib.decompress(block_of(self._shard, id).value)
+        block = block_of(self._shard, id)
+        data = zlib.decompress(block.value)
         may_match = self._phrase is None or self._phrase.may_be_in(data)
-        return decode_rows(data) if may_match else [], 100 + len(data) // 100
+        rows = zip(row_numbers(block), decode_rows(data), strict=True) if may_match else ()
+        return list(rows), 100 + len(data) // 100
 
     def last_errors(self) -> ErasableStep:
         """Return the next batch of matching last errors: those in memory, then the newest pages.

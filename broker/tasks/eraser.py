@@ -75,16 +75,22 @@ class Eraser:
             numbers.clear()
             return None
         first, id = history.firsts[at], history.ids[at]
-        offsets = [number - first for number in numbers if number >= first]
-        numbers.difference_update([first + offset for offset in offsets])
-        rows = blocks.decode_encoded_rows(block_of(self._shard, id).value)
-        offsets = [offset for offset in offsets if rows[offset][1] == vhost]
+        own = {number for number in numbers if number >= first}
+        numbers -= own
+        block = block_of(self._shard, id)
+        rows = blocks.decode_encoded_rows(block.value)
+        offsets = [
+            offset
+            for offset, number in enumerate(blocks.row_numbers(block))
+            if number in own and rows[offset][1] == vhost
+        ]
         if not offsets:
             return None
         for offset in offsets:
             rows[offset] = erased_row(rows[offset])
         erased = sum(row[1] == ERASED_VHOST for row in rows)
-        return replace(blocks.seal_command(first, rows), replaces=id, erased=erased)
+        new = blocks.seal_command(first, rows)
+        return replace(block, summary=new.summary, value=new.value, replaces=id, erased=erased)
 
     def _rewrite_page(
         self, id: int, vhost: str, failures: set[tuple[str, int]]

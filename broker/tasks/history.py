@@ -1,12 +1,13 @@
 """A shard's task history, with one row per finished run. Older rows are packed into blocks.
 
-    numbers     1 ...                                      first ...
-    rows        (deleted)   [ block ] [ block ] [ block ]  row row row row   (in memory)
-                  HistoryTrim ^                  HistorySeal ^
+    numbers     1 ...                                    checked    first ...
+    rows        (deleted)  [thin] [thin] [ block ] [ block ] [ block ]  row row row  (in memory)
+               HistoryTrim ^ HistoryThin ^      HistoryCheck ^  HistorySeal ^
 
 Blocks are stored in the log. The state holds only 40 bytes per block: its log position, first row
-number, time range and size. An erased row stays as an empty placeholder, so that row numbers never
-change.
+number, time range and size. A block with rows that must outlive the others adds a bitmap of them;
+see `retention.py`. Row numbers never change: an erased row stays as an empty placeholder, and a
+thin block lists the numbers of its rows.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ import msgspec
 
 from broker.structures.sorted_ids import SortedIds, pack_numbers, unpack_numbers
 from broker.wire.task_ends import EndState, TaskEnd, encode_end
+from broker.wire.tasks import HistoryCheck, HistoryThin
 
 Row: TypeAlias = tuple[int, str, str, bytes]
 """One finished run in the history: an `EndedTask` whose `TaskEnd` is still encoded."""
@@ -48,6 +50,11 @@ class HistoryState(msgspec.Struct, frozen=True, array_like=True):
     is_off: bool = False
     limits_index: int = 0
     erased: dict[int, int] = {}
+    checked: int = 0
+    marks: dict[int, bytes] = {}
+    thin: dict[int, int] = {}
+    thinned_ms: int = 0
+    deleted_ms: int = 0
 
 
 def _column() -> array[int]:
@@ -72,6 +79,13 @@ class ShardHistory:
     limits_index: int = 0
     #: number of erased rows in the blocks that have any, keyed by the block's first row number
     erased: dict[int, int] = field(default_factory=dict)
+    checked: int = 0  #: `marks` is complete for the blocks with lower row numbers
+    #: bitmap of the rows to retain in the complete blocks that have any, keyed like `erased`
+    marks: dict[int, bytes] = field(default_factory=dict)
+    #: number of rows in each thin block, keyed like `erased`; they precede all complete blocks
+    thin: dict[int, int] = field(default_factory=dict)
+    thinned_ms: int = 0  #: no later row has been left out of a thin block
+    deleted_ms: int = 0  #: no later row has been deleted or rejected regardless of its marks
     #: `ids` in log order, which differs from history order once a block has been replaced
     sorted_ids: SortedIds = field(init=False)
 
@@ -81,7 +95,30 @@ class ShardHistory:
     @property
     def run_count(self) -> int:
         """The number of retained rows that have not been erased."""
-        return self.next - self.lowest - sum(self.erased.values()) - _count_erased(self.rows)
+        count = sum(self.thin.values()) + self.next - self.complete_from
+        return count - sum(self.erased.values()) - _count_erased(self.rows)
+
+    @property
+    def complete_from(self) -> int:
+        """The number of the oldest row that follows the thin blocks."""
+        return self.first_of(len(self.thin))
+
+    @property
+    def complete_bytes(self) -> int:
+        """The total size of the blocks that are not thin."""
+        return self._bytes_up_to(len(self.ids)) - self._bytes_up_to(len(self.thin))
+
+    def first_of(self, at: int) -> int:
+        """Return the first row number of a block, or of the in-memory rows after the last block."""
+        return self.firsts[at] if at < len(self.firsts) else self.first
+
+    def _bytes_up_to(self, at: int) -> int:
+        return self.ends[at - 1] if at else self.bytes_before
+
+    def marks_of(self, at: int) -> bytes | None:
+        """Return the bitmap of a block's rows to retain, or None if it is thin or unchecked."""
+        first = self.firsts[at]
+        return self.marks.get(first, b"") if at >= len(self.thin) and first < self.checked else None
 
     @property
     def next(self) -> int:
@@ -120,10 +157,13 @@ class ShardHistory:
         """Return the index of the block that contains a row, or None if no block does."""
         return bisect_right(self.firsts, number) - 1 if self.lowest <= number < self.first else None
 
-    def add(self, row: Row) -> None:
-        if not self.is_off and self.open_bytes < OPEN_BYTES_MAX:
-            self.rows.append(row)
-            self.open_bytes += len(row[3]) + ROW_BYTES
+    def add(self, row: Row) -> bool:
+        """Append a row. Return False if it was rejected."""
+        if self.is_off or self.open_bytes >= OPEN_BYTES_MAX:
+            return False
+        self.rows.append(row)
+        self.open_bytes += len(row[3]) + ROW_BYTES
+        return True
 
     def seal(self, id: int, first: int, count: int, size: int) -> None:
         """Replace the oldest in-memory rows with the block that was packed from them.
@@ -161,23 +201,80 @@ class ShardHistory:
         if at is None or self.ids[at] != old_id:
             return 0
         old_size = self.ends[at] - (self.ends[at - 1] if at else self.bytes_before)
-        self.ends[at:] = array("Q", map((size - old_size).__add__, self.ends[at:]))
+        self._resize(at, size - old_size)
         self.ids[at], self.erased[first] = id, erased
         self.sorted_ids.discard(old_id)
         self.sorted_ids.add(id)
         return old_size
 
+    def _resize(self, at: int, growth: int) -> None:
+        self.ends[at:] = array("Q", map(growth.__add__, self.ends[at:]))
+
+    def mark(self, command: HistoryCheck) -> None:
+        """Store the result of checking the oldest unchecked blocks."""
+        start = max(self.checked, self.lowest)
+        if command.first <= start < command.before <= self.first:
+            self.marks |= {first: rows for first, rows in command.marks.items() if first >= start}
+            self.checked = command.before
+            self.deleted_ms = max(self.deleted_ms, command.deleted_ms)
+
+    def thin_out(self, id: int, command: HistoryThin, size: int) -> tuple[array[int], int]:
+        """Replace the oldest complete blocks with a thin one. Return their IDs and total size.
+
+        Do nothing unless the command starts at the oldest complete block.
+        """
+        at, before = len(self.thin), command.first + command.count
+        if command.first != self.complete_from or not command.first < before <= self.checked:
+            return _column(), 0
+        end = bisect_left(self.firsts, before)
+        ids, old_size = self.ids[at:end], self._bytes_up_to(end) - self._bytes_up_to(at)
+        if len(command.offsets) < command.count:
+            self.thinned_ms = self.newest_ms[end - 1]
+        total = self.ends[end - 1]
+        self._delete_blocks(at, end)
+        if command.offsets:
+            values = id, command.first, command.oldest_ms, command.newest_ms, total
+            for column, value in zip(self._columns(), values, strict=True):
+                column.insert(at, value)
+            self.sorted_ids.add(id)
+            self.thin[command.first] = len(command.offsets)
+        freed = old_size - (size if command.offsets else 0)
+        if freed < 0:
+            self._resize(at, -freed)
+        else:  # there are usually far fewer thin blocks than complete ones
+            self.bytes_before += freed
+            self.ends[:at] = array("Q", map(freed.__add__, self.ends[:at]))
+        return ids, old_size
+
+    def _delete_blocks(self, at: int, end: int) -> None:
+        if end - at == len(self.ids):
+            self.sorted_ids, self.erased, self.marks, self.thin = SortedIds(), {}, {}, {}
+        else:
+            for id, first in zip(self.ids[at:end], self.firsts[at:end], strict=True):
+                self.sorted_ids.discard(id)
+                for by_block in (self.erased, self.marks, self.thin):
+                    by_block.pop(first, None)
+        for column in self._columns():
+            del column[at:end]
+
+    def _blocks_below(self, before: int) -> int:
+        if before >= self.first:
+            return len(self.ids)
+        return max(0, bisect_right(self.firsts, before) - 1)
+
+    def newest_ms_below(self, before: int) -> int:
+        """Return the time of the newest row that `trim(before)` would delete, or 0."""
+        if count := len(self.rows) and max(0, min(before, self.next) - self.first):
+            return self.rows[count - 1][0]
+        gone = self._blocks_below(before)
+        return self.newest_ms[gone - 1] if gone else 0
+
     def trim(self, before: int) -> int:
         """Delete the rows numbered below `before`, in whole blocks. Return the bytes freed."""
-        gone = len(self.ids) if before >= self.first else bisect_right(self.firsts, before) - 1
         freed = 0
-        if gone > 0:
+        if gone := self._blocks_below(before):
             freed, self.bytes_before = self.ends[gone - 1] - self.bytes_before, self.ends[gone - 1]
-            for id, first in zip(self.ids[:gone], self.firsts[:gone], strict=True):
-                self.sorted_ids.discard(id)
-                self.erased.pop(first, None)
-            for column in self._columns():
-                del column[:gone]
+            self._delete_blocks(0, gone)
         if before > self.first:
             self._drop_rows(min(before - self.first, len(self.rows)))
         return freed
@@ -197,7 +294,8 @@ class ShardHistory:
         columns = [pack_numbers([column]) for column in self._columns()] if self.ids else []
         return HistoryState(
             *(self.first, self.rows, columns, self.bytes_before),
-            *(self.is_off, self.limits_index, self.erased),
+            *(self.is_off, self.limits_index, self.erased, self.checked, self.marks, self.thin),
+            *(self.thinned_ms, self.deleted_ms),
         )
 
     def check(self) -> None:
@@ -206,6 +304,8 @@ class ShardHistory:
         for column in self._columns()[1:]:
             assert len(column) == len(self.ids) and list(column) == sorted(column)
         assert not self.firsts or self.firsts[-1] < self.first
+        assert list(self.thin) == list(self.firsts[: len(self.thin)]) and self.checked <= self.first
+        assert self.marks.keys() <= set(self.firsts[len(self.thin) :])
 
 
 def erased_row(row: Row) -> Row:
@@ -228,4 +328,5 @@ def history_from(state: HistoryState) -> ShardHistory:
     return ShardHistory(
         *(state.first, state.rows, size_of(state.rows), ids, firsts, oldest_ms, newest_ms, ends),
         *(state.bytes_before, state.is_off, state.limits_index, state.erased),
+        *(state.checked, state.marks, state.thin, state.thinned_ms, state.deleted_ms),
     )

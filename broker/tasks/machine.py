@@ -34,7 +34,7 @@ from broker.tasks.workers import ShardWorkers, WorkersState
 from broker.wire import tasks as wire
 from broker.wire.base import Command
 from broker.wire.erasure import ErasureFinish, RunsErase
-from broker.wire.features import Feature
+from broker.wire.features import Feature, Release
 from broker.wire.pressure import HISTORY
 from broker.wire.task_ends import (
     FAILED,
@@ -111,6 +111,8 @@ class TaskMachine(Machine, TaskLedger):
     def commands(self) -> dict[type[Command], Apply]:
         return {
             wire.HistorySeal: self._seal_history,
+            wire.HistoryCheck: self._mark_rows,
+            wire.HistoryThin: self._thin,
             wire.HistoryTrim: self._trim,
             wire.NumbersSeal: self._seal_numbers,
             wire.HistoryKeep: self._keep,
@@ -141,7 +143,12 @@ class TaskMachine(Machine, TaskLedger):
             self._count_unsuccessful(vhost, message, record, now_ms)
         elif record.parent_id and is_rerun(record):
             self.recent_failures.count_rerun(vhost, record)
-        self.history.add((now_ms, vhost, queue, end))
+        if not self.history.add((now_ms, vhost, queue, end)):
+            self._record_deletion(now_ms)
+
+    def _record_deletion(self, newest_ms: int) -> None:
+        if self._context.features >= Release.V0_4:
+            self.history.deleted_ms = max(self.history.deleted_ms, newest_ms)
 
     def interrupted_ms(self, message: int) -> int:
         return self._interruptions.get(message, 0)
@@ -193,6 +200,18 @@ class TaskMachine(Machine, TaskLedger):
         elif command.revision == self.erasures.revision:
             self.history.seal(context.id, command.first, command.count, size)
 
+    def _mark_rows(self, command: wire.HistoryCheck) -> None:
+        self.history.mark(command)
+
+    def _thin(self, command: wire.HistoryThin) -> None:
+        context, size = self._context, len(command.summary) + len(command.value)
+        if command.replaces:
+            self._seal_history(command)
+        elif command.revision == self.erasures.revision and not self.erasures.pending:
+            ids, freed = self.history.thin_out(context.id, command, size)
+            context.freed_bytes += freed
+            context.release(ids)
+
     def _seal_numbers(self, command: wire.NumbersSeal) -> None:
         slices = self.numbers.of_step(command.step_ms)
         if command.replaces:
@@ -223,7 +242,9 @@ class TaskMachine(Machine, TaskLedger):
         if command.limits_index < history.limits_index:
             return
         history.is_off, history.limits_index = command.is_off, command.limits_index
-        context.freed_bytes += history.trim(history.next if command.is_off else command.before)
+        before = history.next if command.is_off else command.before
+        self._record_deletion(history.newest_ms_below(before))
+        context.freed_bytes += history.trim(before)
         for slices in (self.numbers.fine, self.numbers.coarse):
             slices.discard_expired(context.now_ms)
 

@@ -2,8 +2,8 @@
 
 When enough history rows or time slices of statistics have accumulated in memory, the leader packs
 them and proposes a `HistorySeal` or `NumbersSeal`, one per loop iteration. When the history is too
-old, or too large on this node, the leader proposes a `HistoryTrim`. The oldest blocks across all
-shards are deleted first.
+old, or too large on this node even after thinning (see `retention.py`), the leader proposes a
+`HistoryTrim`. The oldest blocks across all shards are deleted first.
 
 Only the leader compresses, so the replicated state does not depend on a node's zlib version.
 """
@@ -20,6 +20,7 @@ from broker.shard.shard import Shard
 from broker.tasks import blocks
 from broker.tasks.machine import TaskMachine
 from broker.tasks.statistics import Closed, Slices
+from broker.wire.features import Release
 from broker.wire.plans import TOPOLOGY
 from broker.wire.task_counts import pack_page
 from broker.wire.tasks import HistoryTrim, NumbersSeal
@@ -31,6 +32,10 @@ LATE_MS: Final = 3_600_000
 
 Without it, each run of an infrequent task would need its own log entry to delete it.
 """
+THIN_SHARE: Final = 0.5
+"""Share of the history's size limit that thin blocks may use."""
+TRIM_BLOCKS_MAX: Final = 10_000
+"""Maximum number of blocks that a node's trims delete at a time, to keep loop iterations short."""
 
 
 class Sealer:
@@ -94,12 +99,13 @@ def page_for(vhost: str, closed: list[Closed]) -> bytes:
     return pack_page((start_ms, counts[vhost]) for start_ms, counts in closed if vhost in counts)
 
 
-def trim(cluster: Cluster, *, share: float = 0) -> None:
+def trim(cluster: Cluster, *, share: float = 0, is_overdue: bool = False) -> None:
     """Propose trimming the history to its limits in each shard that this node leads.
 
     Args:
         share: Fraction of the history to delete even if it is within the limits. This is used
             when a node is low on space.
+        is_overdue: Whether to enforce the size limit without waiting for blocks to be thinned.
     """
     limits, now_ms = cluster.shard_zero.machine[TaskMachine].limits, cluster.unix_ms
     shards = [shard for shard in cluster.shards.values() if shard.number != TOPOLOGY]
@@ -109,18 +115,27 @@ def trim(cluster: Cluster, *, share: float = 0) -> None:
         size = sum(each.bytes_since(0) for each in histories)
         bytes_max = min(bytes_max, int((1 - share) * size))
 
+    only_thin = not (share or is_overdue or cluster.lacks(Release.V0_4))
+
     def fits(at_ms: int) -> bool:
+        if only_thin:
+            thin = (max(0, each.bytes_since(at_ms) - each.complete_bytes) for each in histories)
+            return sum(thin) <= THIN_SHARE * bytes_max
         return sum(each.bytes_since(at_ms) for each in histories) <= bytes_max
 
     too_old_ms = keep_from_ms = max(0, now_ms - limits.keep_ms)
     if not fits(keep_from_ms):
         keep_from_ms = bisect_left(range(1 << 62), True, keep_from_ms, key=fits)
+    allowed = TRIM_BLOCKS_MAX
     for shard, history in zip(shards, histories, strict=True):
         if not shard.in_service or cluster.shard_zero.applied < history.limits_index:
             continue  # this node has not applied the latest limits yet
         before = history.first_since(keep_from_ms)
         if history.rows and history.rows[0][0] < too_old_ms - LATE_MS:
             before = history.first + bisect_left(history.rows, too_old_ms, key=lambda row: row[0])
+        if allowed < len(history.firsts):
+            before = min(before, history.firsts[allowed])
+        allowed -= bisect_left(history.firsts, before)
         numbers = shard.machine[TaskMachine].numbers
         has_old_pages = any(
             slices.pages and slices.pages[0].last_ms < slices.oldest_kept_ms(now_ms) - LATE_MS

@@ -319,4 +319,10 @@ def _joined_sizes(answers: dict[int, wire.HistorySize]) -> wire.HistorySize:
         bytes=sum(each.bytes for each in sizes),
         erasures_pending=sum(each.erasures_pending for each in sizes),
         oldest_ms=min((each.oldest_ms for each in sizes if each.oldest_ms), default=None),
+        runs_since_ms=_latest([each.runs_since_ms for each in sizes]),
+        failures_since_ms=_latest([each.failures_since_ms for each in sizes]),
     )
+
+
+def _latest(times: list[int | None]) -> int | None:
+    return None if None in times else max(filter(None, times), default=0)

@@ -17,9 +17,9 @@ from broker.shard.shard import Shard
 from broker.tasks.blocks import (
     BLOCK_ROWS,
     Summary,
-    decode_block,
     decode_causes,
     decode_open_rows,
+    numbered_rows,
 )
 from broker.tasks.filters import RowFilter
 from broker.tasks.machine import TaskMachine
@@ -67,6 +67,8 @@ class Search:
         self._history = history = shard.machine[TaskMachine].history
         self._sieve = sieve = RowFilter(question.vhost, question.filter, oldest_ms)
         self._units = 0
+        states = set(question.filter.states)
+        self._only_marked = question.filter.repeats or (bool(states) and states <= set(FAILED))
         self._lowest = history.first_since(sieve.since_ms)
         newer = bisect_left(history.oldest_ms, sieve.until_ms)
         end = history.firsts[newer] if newer < len(history.firsts) else history.next
@@ -129,6 +131,10 @@ class Search:
         at = bisect_left(history.firsts, self._before)
         while self._before > self._lowest and self._units < UNITS_MAX:
             at -= 1
+            if self._only_marked and history.marks_of(at) == b"":
+                self._units += 1
+                self._before = history.firsts[at]
+                continue
             summary = known.get(history.ids[at]) or self._read_summary(at)
             self._units += 2 + len(summary.kinds) // 16 + len(summary.prints) // 4096
             if may_be_in(summary):
@@ -145,15 +151,15 @@ class Search:
         """Yield (row number, row) for the matching rows of a segment, newest first."""
         history, takes = self._history, self._sieve.matches
         if at is None:
-            rows = decode_open_rows(
-                history.rows[first - history.first : self._before - history.first]
-            )
+            opened = history.rows[first - history.first : self._before - history.first]
+            rows = list(enumerate(decode_open_rows(opened), first))
         else:
-            rows = decode_block(block_of(self._shard, history.ids[at]).value)
+            marks = history.marks_of(at) if self._only_marked else None
+            rows = numbered_rows(block_of(self._shard, history.ids[at]), marks)
         self._units += 500 + 2 * len(rows)
-        for offset in reversed(range(min(len(rows), self._before - first))):
-            if takes(rows[offset]):
-                yield first + offset, rows[offset]
+        for number, row in reversed(rows):
+            if number < self._before and takes(row):
+                yield number, row
 
     def _failures(self, first: int, at: int | None) -> list[FailureCause]:
         sieve, history, wanted = self._sieve, self._history, self._question.filter

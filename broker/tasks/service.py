@@ -12,8 +12,10 @@ from broker.shard.shard import Shard
 from broker.tasks import routes
 from broker.tasks.erasable import ErasableSearch
 from broker.tasks.eraser import Eraser
+from broker.tasks.failed_ids import FAILED_IDS, FailedIds, FailedIdsQuestion, read_failed_ids
 from broker.tasks.machine import TaskMachine
 from broker.tasks.maintenance import Sealer, trim
+from broker.tasks.retention import SizeLimit, Thinner
 from broker.tasks.search import HistoryQuestion, Search
 from broker.tasks.shard_status import snapshot_status
 from broker.tasks.summaries import SummaryCache
@@ -41,6 +43,7 @@ class _LeaderState(NamedTuple):
     sealing: Sealer
     summaries: SummaryCache
     eraser: Eraser
+    thinner: Thinner
 
 
 class TaskService(Service):
@@ -50,7 +53,7 @@ class TaskService(Service):
     operations = get_args(wire.TaskOperation | ErasureOperation | CountKeyRuns)
     commands = (
         *(Settle, Revoke, wire.RunRecord, wire.HistorySeal, wire.NumbersSeal, wire.HistoryTrim),
-        *(RunsErase, ErasureFinish),
+        *(RunsErase, ErasureFinish, wire.HistoryCheck, wire.HistoryThin),
     )
 
     def __init__(self, host: Host) -> None:
@@ -59,6 +62,8 @@ class TaskService(Service):
         self._relay = host.relay
         self._led: dict[int, _LeaderState] = {}
         self._limits_index = 0
+        self._failed_ids = FailedIds(cluster, lambda: cluster.defer(self._thin))
+        self._size_limit = SizeLimit(cluster)
 
     def route(self, caller: Caller, operation: Any, fresh: bool) -> Plan:
         if type(operation) is CountKeyRuns:
@@ -79,6 +84,8 @@ class TaskService(Service):
         )
         questions.register(routes.ERASABLE_RUNS, ErasableQuestion, self._erasable_runs, heavy)
         questions.register(routes.ERASABLE_ERRORS, ErasableQuestion, self._erasable_errors, heavy)
+        questions.register(FAILED_IDS, FailedIdsQuestion, self._read_failed_ids, heavy)
+        self._failed_ids.send_query = questions.send_node_query
         questions.register(routes.NUMBERS, NumbersQuestion, views.numbers, heavy)
         questions.register(routes.WORKERS, VhostQuestion, views.workers, heavy // 2)
         questions.register(routes.DEPLOYS, VhostQuestion, views.deploys, heavy // 4)
@@ -97,14 +104,18 @@ class TaskService(Service):
     def _erasable_errors(self, view: View, question: ErasableQuestion) -> ErasableStep:
         return ErasableSearch(self._cluster.shards[view.shard], question).last_errors()
 
+    def _read_failed_ids(self, view: View, question: FailedIdsQuestion) -> object:
+        return read_failed_ids(self._cluster.shards[view.shard], question)
+
     def _summaries(self, view: View) -> SummaryCache:
         led = self._led.get(view.shard)
         return SummaryCache() if led is None else led.summaries
 
     def lead(self, shard: Shard) -> None:
         if shard.number != TOPOLOGY:
+            thinner = Thinner(self._cluster, shard, self._failed_ids)
             self._led[shard.number] = _LeaderState(
-                shard, Sealer(shard), SummaryCache(), Eraser(shard)
+                shard, Sealer(shard), SummaryCache(), Eraser(shard), thinner
             )
 
     def follow(self, number: int) -> None:
@@ -122,7 +133,13 @@ class TaskService(Service):
                 self._cluster.defer(self._seal)
         elif type(command) is Revoke:
             self._notify_workers(led.shard, entry, command)
-        elif type(command) is wire.HistorySeal:
+        elif type(command) is wire.HistoryCheck:
+            self._continue_thinning(led)
+        elif type(command) is wire.HistoryThin and not command.replaces:
+            self._cache_summaries(led, entry)
+            led.summaries.evict_trimmed(led.shard)
+            self._continue_thinning(led)
+        elif isinstance(command, wire.HistorySeal):
             self._cache_summaries(led, entry)
             led.summaries.evict(command.replaces)
         elif type(command) is RunsErase:
@@ -177,6 +194,20 @@ class TaskService(Service):
             due[0].step()
             self._cluster.defer(self._erase)
 
+    def _continue_thinning(self, led: _LeaderState) -> None:
+        led.thinner.on_applied()
+        self._cluster.defer(self._thin)
+
+    def _thin(self) -> None:
+        """Check or thin one block, and look for more in the next loop iteration.
+
+        Like erasures, this waits while a disk is nearly full.
+        """
+        due = [led.thinner for led in self._serving() if led.thinner.has_work]
+        if due and not self._cluster.is_disk_critical():
+            due[0].step()
+            self._cluster.defer(self._thin)
+
     def _serving(self) -> list[_LeaderState]:
         return [led for led in self._led.values() if led.shard.in_service]
 
@@ -215,4 +246,7 @@ class TaskService(Service):
             led.sealing.seal_slices()
         self._seal()
         self._erase()
-        trim(self._cluster)
+        thinners = [led.thinner for led in self._serving()]
+        self._failed_ids.refresh([each.shard for each in thinners if each.has_unchecked_blocks])
+        trim(self._cluster, is_overdue=self._size_limit.enforce(thinners))
+        self._thin()

@@ -13,6 +13,7 @@ from broker.tasks.maintenance import page_for
 from broker.tasks.search import NEWEST
 from broker.tasks.statistics import encode_counts_by_vhost
 from broker.wire import tasks as wire
+from broker.wire.features import Release
 from broker.wire.task_counts import decode_pages
 
 PAGES_MAX: Final = 24
@@ -95,7 +96,14 @@ class TaskViews:
         """
         machine = view.machine[TaskMachine]
         history, limits = machine.history, machine.limits
+        # After an upgrade, the first `HistoryCheck` records what was deleted before it.
+        is_known = view.machine.features >= Release.V0_4 and bool(
+            history.checked or history.deleted_ms or not (history.bytes_before and history.ids)
+        )
+        deleted_ms, thinned_ms = history.deleted_ms, max(history.deleted_ms, history.thinned_ms)
         return wire.HistorySize(
+            runs_since_ms=(thinned_ms and thinned_ms + 1) if is_known else None,
+            failures_since_ms=(deleted_ms and deleted_ms + 1) if is_known else None,
             keep_ms=limits.keep_ms,
             bytes_max=limits.bytes_max,
             tasks=history.run_count,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from broker.wire.tasks import FailureCause
+from broker.wire.tasks import FailureCause, HistoryGap
 
 
 class RetryCounts(msgspec.Struct, frozen=True, kw_only=True):
@@ -26,3 +26,4 @@ class CauseOutcome(FailureCause, kw_only=True):
     tasks: RetryCounts | None = None
     """Like `retries`, but a run and all of its retries count once, by their latest outcome."""
     chord_bodies: int = 0  #: runs in `not_retried` that need their chord's failed parts retried
+    gap: HistoryGap | None = None  #: set if the history no longer covers the requested period

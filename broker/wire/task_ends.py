@@ -50,6 +50,8 @@ FAILED: Final = (EndState.FAILURE, EndState.REJECTED, EndState.LOST)
 """The states of a permanently failed task."""
 RETRIABLE: Final = (*FAILED, EndState.EXPECTED)
 """The states of a run whose traceback and message are kept, so that it can be retried."""
+FINAL_STATES: Final = (EndState.SUCCESS, EndState.REVOKED, EndState.IGNORED, *RETRIABLE)
+"""The final states of a task."""
 EXPECTED: Final = STATE_NAMES[EndState.EXPECTED]
 
 _Name = Annotated[str, Meta(max_length=NAME_MAX)]

@@ -28,6 +28,8 @@ HISTORY_BYTES: Final = 1 << 30
 HISTORY_MS_MAX: Final = 3660 * DAY_MS
 HISTORY_BYTES_LEAST: Final = 1 << 20
 HISTORY_BYTES_MAX: Final = 16 << 30
+THIN_ABOVE: Final = 15 / 16
+"""Share of the size limit above which the oldest runs are deleted, except for failures."""
 RECORDS_MAX: Final = 1000
 """Maximum number of tasks on a page."""
 
@@ -66,6 +68,8 @@ class TaskFilter(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     parent_id: str = ""  #: tasks sent by this task
     leads_to: str = ""  #: tasks that this id depends on, as their group or in `TaskEnd.followers`
     reruns: bool = False  #: skip most tasks that `raftmq task retry` did not send; only a hint
+    repeats: bool = False
+    """Skip most runs that are not a failure, a later run of its ID or its retry; only a hint."""
 
 
 def matches_task_name(name: str, wanted: str) -> bool:
@@ -165,6 +169,30 @@ class HistorySeal(Command, frozen=True, tag=130):
     erased: int = 0  #: number of erased rows in a replacement
 
 
+class HistoryCheck(Command, frozen=True, tag=160):
+    """Record which rows of some history blocks must outlive the others.
+
+    The command is ignored if an earlier block is still unchecked.
+    """
+
+    first: int
+    before: int  #: the blocks contain the rows from `first` up to this number, exclusive
+    marks: dict[int, bytes]  #: little-endian bitmaps of those rows, by each block's first row
+    deleted_ms: int = 0  #: estimated time of the newest run that an earlier release deleted
+
+
+class HistoryThin(HistorySeal, frozen=True, tag=161):
+    """Replace the oldest complete history blocks with one that has only their marked rows.
+
+    The blocks contain `count` rows from `first`. The command is ignored if they have been trimmed,
+    or if an erasure is pending or has been applied since they were read.
+    """
+
+    offsets: tuple[int, ...] = ()  #: the number of each row in `value`, minus `first`
+    oldest_ms: int = 0
+    newest_ms: int = 0
+
+
 class HistoryTrim(Command, frozen=True, tag=131):
     """Delete the history rows numbered below `before`, and the statistics that have expired."""
 
@@ -204,6 +232,21 @@ class HistorySize(msgspec.Struct, frozen=True, kw_only=True):
     bytes: int = 0
     oldest_ms: int | None = None  #: when the oldest recorded task finished
     erasures_pending: int = 0  #: unfinished batches of `raftmq task erase` in this virtual host
+    runs_since_ms: int | None = None
+    """No run that finished since then has been deleted, except by erasure. It is 0 if none has,
+    and null until the cluster has been upgraded to 0.4.0.
+    """
+    failures_since_ms: int | None = None  #: the same for failed runs, which are kept longer
+
+
+class HistoryGap(msgspec.Struct, frozen=True, kw_only=True):
+    """The part of a requested period that the task history no longer covers.
+
+    A time is Unix time in ms, or null if none of the requested runs of that kind are missing.
+    """
+
+    runs_before_ms: int | None = None  #: earlier runs that did not fail may be missing
+    failures_before_ms: int | None = None  #: earlier failed, rejected and lost runs may be missing
 
 
 class AnnounceAgain(ClientOperation, frozen=True, tag=108):
@@ -379,6 +422,5 @@ _HistoryOperation: TypeAlias = (
 TaskOperation: TypeAlias = (
     _HistoryOperation | CountTasks | ListGoneWorkers | MarkDeploy | ListDeploys
 )
-TaskCommand: TypeAlias = (
-    HistorySeal | HistoryTrim | HistoryKeep | NumbersSeal | DeployMark | RunRecord
-)
+_HistoryCommand: TypeAlias = HistorySeal | HistoryCheck | HistoryThin | HistoryTrim | HistoryKeep
+TaskCommand: TypeAlias = _HistoryCommand | NumbersSeal | DeployMark | RunRecord

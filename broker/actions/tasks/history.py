@@ -28,8 +28,8 @@ from broker.errors import ConfigError
 from broker.wire import tasks as wire
 from broker.wire.access import Role
 from broker.wire.retry_outcomes import CauseOutcome
-from broker.wire.status import excerpt, printable
-from broker.wire.task_ends import CHORD_ERROR
+from broker.wire.status import excerpt, printable, timestamp_text
+from broker.wire.task_ends import CHORD_ERROR, FAILED, EndState
 from broker.wire.tasks import HistorySize, TaskFilter
 
 if TYPE_CHECKING:
@@ -56,6 +56,11 @@ class RunSearch(RunFilters, ReadAction, kw_only=True):
         check_not_split("until", self.until, self.words)
         self.containing, self.words = " ".join((self.containing, *self.words)).strip(), ()
 
+    def _gap_warning(self, client: Client, gap: wire.HistoryGap | None) -> str:
+        if gap is not None and not client.tasks.size().keep_ms:
+            return as_text.HISTORY_DISABLED
+        return as_text.gap_text(gap)
+
     def _empty_result_hint(self, client: Client) -> str:
         """Return a hint that explains why a search may have found nothing."""
         if self.worker and "@" not in self.worker:
@@ -66,7 +71,9 @@ class RunSearch(RunFilters, ReadAction, kw_only=True):
         if hint := queue_hint(client, self.queue) or task_hint(client, self.task.strip()):
             return hint
         vhost = printable(client.address.vhost)
-        extent = f"searched virtual host '{vhost}'; {as_text.extent_text(client.tasks.size())}"
+        extent = f"searched virtual host '{vhost}'"
+        if (size := client.tasks.size()).keep_ms:  # otherwise there is a warning
+            extent += f"; {as_text.extent_text(size)}"
         if len(self.containing.split()) > 1:
             return f"a run must contain every search word, so try fewer words; {extent}"
         return extent
@@ -130,6 +137,9 @@ class ListRuns(RunSearch, kw_only=True):
     def note(self, client: Client, answer: RunPage) -> str:
         return "" if answer.runs else self._empty_result_hint(client)
 
+    def warning(self, client: Client, answer: RunPage) -> str:
+        return self._gap_warning(client, answer.gap)
+
     def rows(self, answer: RunPage) -> Iterable[object]:
         return answer.runs
 
@@ -169,7 +179,16 @@ class ListFailures(RunSearch, kw_only=True):
         found = client.tasks.failures(wanted, progress=report_search_progress)
         causes = [cause for cause in found if self.selects_task(cause.task)]
         report_progress("checking retries")
-        return add_retry_outcomes(client, wanted, causes, check_all=self.check_all)
+        outcomes = add_retry_outcomes(client, wanted, causes, check_all=self.check_all)
+        gap = self._gap(client) if outcomes else None
+        return [replace(each, gap=gap) for each in outcomes]
+
+    def _gap(self, client: Client) -> wire.HistoryGap | None:
+        wanted = self.task_filter(client)
+        return client.tasks.gap(replace(wanted, states=wanted.states or FAILED))
+
+    def warning(self, client: Client, answer: list[CauseOutcome]) -> str:
+        return self._gap_warning(client, answer[0].gap if answer else self._gap(client))
 
     def act_for_cli(self, client: Client) -> list[CauseOutcome]:
         # Replace `deploy` with the marker's name. The suggested commands are typically run after a
@@ -267,6 +286,18 @@ class ShowTaskStats(ReadAction, kw_only=True):
     def text(self, answer: TaskNumbers) -> str:
         return as_text.stats_text(answer, until=self.until.strip(), task=self.task)
 
+    def warning(self, client: Client, answer: TaskNumbers) -> str:
+        since_ms, _ = parse_period(client, self.since, self.until)
+        warnings = []
+        if since_ms is not None and since_ms < answer.since_ms - wire.COARSE_MS:
+            start = timestamp_text(answer.since_ms)
+            warnings.append(f"the statistics go back at most a week, and start at {start}")
+        retries = TaskFilter(since_ms=answer.since_ms, states=(EndState.RETRY,))
+        if "retry" in answer.total.states and (gap := client.tasks.gap(retries)):
+            start = timestamp_text(gap.runs_before_ms or 0)
+            warnings.append(f"crashes before {start} may be counted as retries")
+        return "; ".join(warnings)
+
     def rows(self, answer: TaskNumbers) -> Iterable[object]:
         return answer.tasks
 
@@ -289,9 +320,9 @@ class ShowHistorySize(ReadAction):
 class SetHistoryLimits(Action):
     """Set the retention period and maximum size of the task history.
 
-    Runs that exceed the limits are deleted within seconds, oldest first. The command asks for
-    confirmation if the new limits would delete runs immediately. Task statistics are not affected
-    by these limits.
+    Runs that exceed the limits are deleted within seconds, oldest first, except that failures may
+    use half of the size. The command asks for confirmation if the new limits would delete runs
+    immediately. Task statistics are not affected by these limits.
     """
 
     command = "task history-limits"
@@ -337,7 +368,7 @@ class SetHistoryLimits(Action):
             text = f"disable the task history, which deletes its {now.tasks:,} runs"
             return Plan(text, shown, is_harmless=not now.tasks)
         is_old = now.oldest_ms is not None and now.oldest_ms < now_ms() - then.keep_ms
-        deletes = is_old or now.bytes > then.bytes_max
+        deletes = is_old or now.bytes > wire.THIN_ABOVE * then.bytes_max
         text = f"keep the history {as_text.limits_text(then)}"
         loss = ", which deletes its oldest runs" if deletes else ""
         return Plan(text + loss, shown, is_harmless=not deletes)

@@ -13,7 +13,7 @@ from broker.wire.pressure import bytes_text
 from broker.wire.retry_outcomes import CauseOutcome
 from broker.wire.status import count_text, duration_text, period_text, printable, timestamp_text
 from broker.wire.task_ends import CRASH_ERROR, EXPECTED
-from broker.wire.tasks import DAY_MS, HistorySize
+from broker.wire.tasks import DAY_MS, HistoryGap, HistorySize
 
 if TYPE_CHECKING:
     from broker.actions.tasks.task_list.views import ListedTask
@@ -195,11 +195,28 @@ def size_text(size: HistorySize) -> str:
         [
             ("runs", f"{size.tasks:,}"),
             ("oldest", None if size.oldest_ms is None else timestamp_text(size.oldest_ms)),
+            ("all runs since", _deletion_text(size, size.runs_since_ms)),
+            ("all failures since", _deletion_text(size, size.failures_since_ms)),
             ("size", bytes_text(size.bytes)),
             ("retention", limits_text(size)),
         ]
     )
     return "\n".join(lines)
+
+
+def _deletion_text(size: HistorySize, since_ms: int | None) -> str | None:
+    return timestamp_text(since_ms) if since_ms and since_ms > now_ms() - size.keep_ms else None
+
+
+def gap_text(gap: HistoryGap | None) -> str:
+    """Describe the runs that a search may have missed, or return "" if there are none."""
+    if gap is None:
+        return ""
+    kinds = {"failures": gap.failures_before_ms, "successes and other runs": gap.runs_before_ms}
+    if gap.failures_before_ms == gap.runs_before_ms:
+        kinds = {"runs": gap.runs_before_ms}
+    missing = (f"{kind} before {timestamp_text(ms)}" for kind, ms in kinds.items() if ms)
+    return f"the history is incomplete: {', and '.join(missing)} may have been deleted"
 
 
 def extent_text(size: HistorySize) -> str:
@@ -211,4 +228,6 @@ def extent_text(size: HistorySize) -> str:
             "runs are recorded when tasks finish, provided that the workers use this version of "
             "RaftMQ"
         )
+    if runs := _deletion_text(size, size.runs_since_ms):
+        return f"the history covers all tasks that finished since {runs}"
     return f"the history covers tasks that finished since {timestamp_text(size.oldest_ms)}"

@@ -165,7 +165,7 @@ class ListTasks(RunSearch, kw_only=True):
     def _finished_page(self, page: RunPage) -> TaskListPage:
         tasks = [_listed_run(run) for run in page.runs if self.selects_task(run.task)]
         is_partial = page.next is not None and len(tasks) < self.limit
-        return TaskListPage(tasks=tasks, next=page.next, partial=is_partial)
+        return TaskListPage(tasks=tasks, next=page.next, partial=is_partial, gap=page.gap)
 
     def _count(self, live: LiveTasks, counter: TaskCounter) -> TaskListCounts:
         if not (self.error or self.cause):  # an unfinished task has no error
@@ -213,6 +213,9 @@ class ListTasks(RunSearch, kw_only=True):
                 listing = self.as_command("task list", state=state, since="", until="")
                 return f"{hint}\nrun `{listing}` to list the {state} tasks"
         return hint
+
+    def warning(self, client: Client, answer: TaskListPage) -> str:
+        return self._gap_warning(client, answer.gap)
 
     def rows(self, answer: TaskListPage) -> Iterable[object]:
         return answer.tasks

@@ -112,6 +112,11 @@ def _outcome(client: Client, run: FailedRun, verdict: Verdict, queue: str) -> Re
         raise PreconditionFailed(f"task '{run.task_id}' has succeeded since it failed; {FORCE}")
     if verdict is Verdict.WITHOUT_QUEUE:
         raise NotFound(f"there is no queue '{queue}': specify another queue for the task")
+    if verdict is Verdict.UNVERIFIED:
+        raise PreconditionFailed(
+            f"task '{run.task_id}' may have succeeded since it failed, because later runs have "
+            f"been deleted from the history; {FORCE}"
+        )
     note = again.read_retry_note(client, run.new_id)
     if note is None:
         raise PreconditionFailed(

@@ -12,11 +12,13 @@ from broker.actions.action import Plan, Report
 from broker.actions.fields import ONLY_HTTP
 from broker.actions.progress import report_progress
 from broker.actions.shell_words import command_line
+from broker.actions.tasks.history_as_text import gap_text
 from broker.actions.tasks.run_filters import RunFilters
 from broker.actions.times import DEPLOY
 from broker.errors import ConfigError
 from broker.wire.access import Role
 from broker.wire.status import count_text, printable
+from broker.wire.tasks import HistoryGap
 
 if TYPE_CHECKING:
     from broker.client import Client
@@ -36,8 +38,8 @@ class RerunTask(msgspec.Struct, frozen=True):
 class RerunView(msgspec.Struct, frozen=True, kw_only=True):
     """The outcome of a bulk retry.
 
-    Each matching run is counted in exactly one of `sent`, `already`, `succeeded`, `without_message`
-    and `without_queue`.
+    Each matching run is counted in exactly one of `sent`, `already`, `succeeded`,
+    `without_message`, `without_queue` and `unverified`.
     """
 
     sent: int  #: retried; with `dry_run`, would be retried
@@ -46,6 +48,7 @@ class RerunView(msgspec.Struct, frozen=True, kw_only=True):
     without_message: int  #: skipped: the message was too large, not kept, or never sent
     not_kept: int = 0  #: the part of `without_message` that is due to `keep_arguments=False`
     without_queue: int  #: skipped: the queue no longer exists
+    unverified: int = 0  #: skipped: later runs have been deleted, so it may have succeeded since
     lost: int  #: retried tasks that were lost with a worker and may have partly run
     names: dict[str, int]  #: number of retried tasks, by task name
     tasks: list[RerunTask]  #: the first 100 retried tasks
@@ -53,6 +56,7 @@ class RerunView(msgspec.Struct, frozen=True, kw_only=True):
     until_ms: int
     """Pass these as `since` and `until` after a dry run to retry no additional tasks."""
     dry_run: bool
+    gap: HistoryGap | None = None  #: set if matching runs may have been deleted from the history
 
 
 class RunAgain(RunFilters, kw_only=True):
@@ -119,6 +123,8 @@ class RunAgain(RunFilters, kw_only=True):
                 )
             if hint := self._expected_errors_hint(client):
                 text += f"; {hint}"
+            if seen.gap:
+                text += f"; {gap_text(seen.gap)}"
             return Plan(text, shown, is_noop=True)
         # Pin the period, so that tasks that fail during the confirmation prompt are not included.
         self.since, self.until = str(seen.since_ms), str(seen.until_ms)
@@ -128,6 +134,8 @@ class RunAgain(RunFilters, kw_only=True):
             notes.append(f"{seen.lost:,} lost with a worker, possibly after running partway")
         if others:
             notes.append(f"skipped: {others}")
+        if seen.gap:
+            notes.append(gap_text(seen.gap))
         return Plan(f"retry {count_text(seen.sent, 'task')} ({'; '.join(notes)})", shown)
 
     def act(self, client: Client) -> RerunView:
@@ -142,6 +150,7 @@ class RunAgain(RunFilters, kw_only=True):
         others = _skipped_text(answer)
         text = f"retried {count_text(answer.sent, 'task')}"
         text += f"; skipped: {others}" if others else ""
+        text += f"\n{gap_text(answer.gap)}" if answer.gap else ""
         if answer.sent:
             name = next(iter(answer.names)) if len(answer.names) == 1 else ""
             text += f"\nrun `{command_line('task list', exact_task=name)}` to see their outcomes"
@@ -161,6 +170,7 @@ def _view(chosen: Selection, *, dry_run: bool) -> RerunView:
         since_ms=chosen.wanted.since_ms,
         until_ms=chosen.wanted.until_ms,
         dry_run=dry_run,
+        gap=chosen.gap,
     )
 
 
@@ -174,6 +184,11 @@ def _skipped_text(seen: RerunView) -> str:
             "without a message in the history (too large, or a chord's body)",
         ),
         (seen.without_queue, "whose queue no longer exists"),
+        (
+            seen.unverified,
+            "that may have succeeded since, because later runs have been deleted from the history "
+            "(retry them by ID with --force)",
+        ),
     )
     return ", ".join(f"{count:,} {why}" for count, why in reasons if count)
 

@@ -11,7 +11,7 @@ import msgspec
 from broker.actions.progress import report_search_progress
 from broker.client import Client, TaskRun
 from broker.client.tasks.lookup import TaskLookup
-from broker.errors import AccessRefused
+from broker.errors import AccessRefused, Refused
 from broker.task_model.headers import build_run_record
 from broker.task_model.in_flight import Report
 from broker.task_model.progress import Progress
@@ -21,6 +21,7 @@ from broker.wire.plain_values import map_strings
 from broker.wire.redaction import redact
 from broker.wire.secret_arguments import is_redacted
 from broker.wire.task_ends import CHORD_ERROR, RESULT_KEY, EndState
+from broker.wire.tasks import HistoryGap, TaskFilter
 
 RAISED: Final = ("FAILURE", "RETRY", "REVOKED")
 """The states in which Celery stores an exception as the result."""
@@ -92,6 +93,7 @@ class TaskView(msgspec.Struct, frozen=True, kw_only=True):
     held_text: str = ""  #: what a held task is waiting for
     revoked_in_flight: bool = False  #: revoked after delivery; only a started task continues
     progress: Progress | None = None  #: null unless a resumable task has a checkpoint
+    gap: HistoryGap | None = None  #: set if runs of the task may have been deleted from the history
 
 
 def lookup_task(
@@ -109,7 +111,13 @@ def lookup_task(
 
 
 def show_task(client: Client, task_id: str) -> TaskView:
-    return view_of(lookup_task(client, task_id).read_history(report_search_progress))
+    view = view_of(lookup_task(client, task_id).read_history(report_search_progress))
+    # Unless the task's first attempt was found, it can have run at any time.
+    first = next((run for run in reversed(view.runs) if not run.retries), None)
+    with suppress(Refused):
+        gap = client.tasks.gap(TaskFilter(since_ms=first.ended_ms if first else 0))
+        view = msgspec.structs.replace(view, gap=gap)
+    return view
 
 
 def view_of(found: TaskLookup) -> TaskView:

@@ -163,6 +163,7 @@ def show(id: str, timeline: bool | None, limit: int | None, url: str, as_json: b
     Exits with 1 if the ID has no message, run or result of its own, which includes groups and tasks
     that have not been sent yet.
     """
+    from broker.actions.tasks.history_as_text import gap_text
     from broker.actions.tasks.show import show_task
 
     wants_timeline = not as_json if timeline is None else timeline
@@ -188,6 +189,8 @@ def show(id: str, timeline: bool | None, limit: int | None, url: str, as_json: b
                 note = f"the timeline is not available: {error}"
     value = {**msgspec.structs.asdict(seen), "timeline": story} if wants_timeline else seen
     print_result(value, as_json, lambda: _task_with_timeline(seen, story))
+    if seen.gap and story is None:  # a timeline lists its own gaps
+        echo(f"warning: {gap_text(seen.gap)}", err=True)
     if note:
         echo(note, err=True)
     if seen.state == "UNKNOWN":

@@ -31,6 +31,7 @@ from msgspec.structs import asdict, replace
 from broker.client.queues.messages import Found
 from broker.client.queues.selection import messages_by_id
 from broker.client.session.checks import KEY_BYTES_MAX, chunked, decode_or_none
+from broker.client.tasks.gaps import complete_since
 from broker.client.tasks.retry_message import build_retry_message, decode_kept_message, retry_id
 from broker.client.tasks.runs import TaskRun
 from broker.client.tasks.surroundings import Surroundings
@@ -39,8 +40,8 @@ from broker.protocol import Content, task_key
 from broker.task_model.dead_letters import is_dead_letter
 from broker.task_model.task_json import UNREADABLE, decode_task_json
 from broker.wire.secret_arguments import NOT_KEPT
-from broker.wire.task_ends import FAILED, RESULT_KEY, RETRIABLE, STATE_NAMES, EndState
-from broker.wire.tasks import DAY_MS, AnnounceAgain, TaskFilter
+from broker.wire.task_ends import FAILED, FINAL_STATES, RESULT_KEY, RETRIABLE, STATE_NAMES
+from broker.wire.tasks import DAY_MS, AnnounceAgain, HistoryGap, TaskFilter
 from broker.wire.unique import CALLED_AT, UNIQUE
 
 if TYPE_CHECKING:
@@ -53,6 +54,10 @@ SEARCH_US: Final = 4000
 PASS_US: Final = 0.007
 READ_US: Final = 15
 """Approximate times, in microseconds, to start a history search, skip a run and read a run."""
+READ_REPEAT_US: Final = 300
+"""The same to read a run for `TaskFilter.repeats`, which is often the only one in its block."""
+UNCHECKED_RUNS: Final = 4096
+"""Typical number of runs that are too recent for `TaskFilter.repeats` to skip them."""
 CLAIM_KEY: Final = "raftmq-again-queue-"
 SENT_KEY: Final = "raftmq-again-sent-"
 """Prefixes of the result store keys for a retry's target queue and for its `Note`.
@@ -60,8 +65,7 @@ SENT_KEY: Final = "raftmq-again-sent-"
 Each prefix is followed by the id of the new task.
 """
 
-FINAL_STATES: Final = (EndState.SUCCESS, EndState.REVOKED, EndState.IGNORED, *RETRIABLE)
-"""The final states of a task."""
+_FAILED_NAMES: Final = tuple(STATE_NAMES[state] for state in FAILED)
 
 ProgressReporter = Callable[[str], object]
 
@@ -74,6 +78,7 @@ class Verdict(Enum):
     SUCCEEDED = "succeeded"  #: a task with the same id has succeeded
     WITHOUT_MESSAGE = "without_message"
     WITHOUT_QUEUE = "without_queue"
+    UNVERIFIED = "unverified"  #: later runs have been deleted, so it may have succeeded since
 
 
 class FailedRun(NamedTuple):
@@ -88,6 +93,7 @@ class FailedRun(NamedTuple):
     has_message: bool
     long_id: str = ""  #: the full task id, if the history truncated it to `task_id`
     keeps_arguments: bool = True  #: false if `keep_arguments=False` applied to the run
+    is_retained: bool = False  #: the history keeps its later runs for longer than other runs
 
     @classmethod
     def from_run(
@@ -98,7 +104,8 @@ class FailedRun(NamedTuple):
         long_id = id if isinstance(id, str) and id != run.task_id else ""
         new_id, is_lost = retry_id(run), run.state == "lost"
         known = run.task_id, run.task, run.queue, run.ended_ms
-        return cls(*known, new_id, is_lost, has_message, long_id, run.arguments != NOT_KEPT)
+        kept = run.arguments != NOT_KEPT, run.state in _FAILED_NAMES
+        return cls(*known, new_id, is_lost, has_message, long_id, *kept)
 
     @property
     def full_id(self) -> str:
@@ -113,6 +120,7 @@ class Selection:
     wanted: TaskFilter  #: bounded so that it excludes later failures
     verdicts: dict[FailedRun, Verdict] = field(default_factory=dict)  #: newest first
     letters: dict[str, list[Found]] = field(default_factory=dict)  #: dead letters, by task id
+    gap: HistoryGap | None = None  #: set if matching runs may have been deleted
 
     def runs(self, verdict: Verdict) -> list[FailedRun]:
         return [run for run, its in self.verdicts.items() if its is verdict]
@@ -152,8 +160,9 @@ def run_again(client: Client, wanted: TaskFilter, *, dry_run: bool = False) -> d
         dry_run: Count the runs without sending anything.
 
     Returns:
-        The number of runs for each outcome: `sent`, `already`, `succeeded`, `without_message`
-        and `without_queue`.
+        The number of runs for each outcome: `sent`, `already`, `succeeded`, `without_message`,
+        `without_queue` and `unverified`. Runs that have been deleted from the history are not
+        counted; see `Tasks.gap`.
     """
     chosen = select_retries(client, wanted)
     if not dry_run:
@@ -188,7 +197,8 @@ def select_retries(
             f"more than {RUNS_MAX:,} failed runs match: narrow the range with since and until"
         )
     until_ms = max((run.ended_ms + 1 for run in runs), default=wanted.until_ms or began_ms)
-    return assign_verdicts(client, Selection(replace(wanted, until_ms=until_ms)), runs, say)
+    chosen = Selection(replace(wanted, until_ms=until_ms), gap=client.tasks.gap(wanted))
+    return assign_verdicts(client, chosen, runs, say)
 
 
 def assign_verdicts(
@@ -220,6 +230,8 @@ def assign_verdicts(
                 chosen.letters[run.task_id] = own
     left = chosen.runs(Verdict.SENT)
     last, succeeded = latest_final_runs(client, left, say)
+    # Read this after the search, so that it covers the deletions that the search has missed.
+    runs_ms, failures_ms = complete_since(client.tasks.size()) if left else (0, 0)
     missing = {name for name in {queue or run.queue for run in left} if not has_queue(client, name)}
     for run in left:
         if succeeded.get(run.task_id, -1) >= run.ended_ms:
@@ -230,6 +242,8 @@ def assign_verdicts(
             verdicts[run] = Verdict.WITHOUT_MESSAGE
         elif (queue or run.queue) in missing:
             verdicts[run] = Verdict.WITHOUT_QUEUE
+        elif run.ended_ms < (failures_ms if run.is_retained else runs_ms):
+            verdicts[run] = Verdict.UNVERIFIED
     return chosen
 
 
@@ -299,13 +313,35 @@ def latest_final_runs(
     last: dict[str, int] = {}
     succeeded: dict[str, int] = {}
     ids = {id for run in runs for id in (run.task_id, run.new_id)}
-    for wanted in _history_filters(client, runs, say):
-        for found in client.tasks.runs(wanted):
-            if found.task_id in ids:
-                last.setdefault(found.task_id, found.ended_ms)
-                if found.state == "success":
-                    succeeded.setdefault(found.task_id, found.ended_ms)
+    for found in _later_runs(client, runs, say):
+        if found.task_id in ids:
+            last.setdefault(found.task_id, found.ended_ms)
+            if found.state == "success":
+                succeeded.setdefault(found.task_id, found.ended_ms)
     return last, succeeded
+
+
+def _later_runs(
+    client: Client, runs: Sequence[FailedRun], say: ProgressReporter
+) -> Iterator[TaskRun]:
+    """Yield runs that include the later final runs of these tasks, each task's newest first.
+
+    One search for `repeats` skips the successes of all other tasks. It is abandoned if separate
+    searches are cheaper, because there are many other failures or the nodes ignore the hint.
+    """
+    if len(runs) > 1 and all(run.is_retained for run in runs):
+        say("searching for later runs")
+        since_ms = min(run.ended_ms for run in runs)
+        wanted = TaskFilter(since_ms=since_ms, states=FINAL_STATES, repeats=True)
+        later = client.tasks.history(wanted, limit=1, within=0).left
+        separate_us = min(len(runs) * (SEARCH_US + later * PASS_US), later * READ_US)
+        most = UNCHECKED_RUNS + 2 * len(runs) + int(separate_us / READ_REPEAT_US)
+        found = client.tasks.runs(wanted)
+        yield from islice(found, most)
+        if next(found, None) is None:
+            return
+    for wanted in _history_filters(client, runs, say):
+        yield from client.tasks.runs(wanted)
 
 
 def _history_filters(
@@ -322,7 +358,10 @@ def _history_filters(
     done = 0
     for name, named in by_name.items():
         whole = TaskFilter(
-            since_ms=min(run.ended_ms for run in named), states=FINAL_STATES, task=name
+            since_ms=min(run.ended_ms for run in named),
+            states=FINAL_STATES,
+            task=name,
+            repeats=all(run.is_retained for run in named),
         )
         later = client.tasks.history(whole, limit=1, within=0).left
         if len(named) * (SEARCH_US + later * PASS_US) > later * READ_US:

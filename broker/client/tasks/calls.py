@@ -9,6 +9,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 
 from broker.client.session.sender import Build
+from broker.client.tasks.gaps import find_gap
 from broker.client.tasks.runs import RunPage, TaskRun, to_task_run
 from broker.client.tasks.stats import TaskNumbers, aggregate_stats
 from broker.errors import InvalidArgument
@@ -69,7 +70,18 @@ class Tasks:
             runs += map(to_task_run, found.rows)
             after = found.next
             if after is None or len(runs) >= limit or (ends and time.monotonic() >= ends):
-                return RunPage(runs=runs, next=found.next, left=found.left)
+                gap = self.gap(wanted, timeout=timeout) if after is None else None
+                return RunPage(runs=runs, next=found.next, left=found.left, gap=gap)
+
+    def gap(
+        self, wanted: TaskFilter = ALL, *, timeout: float | None = None
+    ) -> wire.HistoryGap | None:
+        """Return the part of a filter's period that the history no longer covers, or None.
+
+        Call it after `runs`, `kept`, `failures` or `run_again`, whose results are otherwise
+        complete. A filter without `since_ms` asks for the whole retention period.
+        """
+        return find_gap(self.size(timeout=timeout), wanted)
 
     def runs(
         self,

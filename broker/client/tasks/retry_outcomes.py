@@ -15,19 +15,13 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import asdict, replace
 
 from broker.client.session.checks import chunked
-from broker.client.tasks.again import (
-    BATCH,
-    FINAL_STATES,
-    RUNS_MAX,
-    read_retry_notes,
-    succeeded_ids,
-)
+from broker.client.tasks.again import BATCH, RUNS_MAX, read_retry_notes, succeeded_ids
 from broker.client.tasks.history_lookup import has_failed
 from broker.client.tasks.retry_message import retry_id
 from broker.client.tasks.runs import TaskRun
 from broker.wire.failure_causes import cause_from
 from broker.wire.retry_outcomes import CauseOutcome, RetryCounts
-from broker.wire.task_ends import EXPECTED, FAILED, RETRIABLE, is_failed_body
+from broker.wire.task_ends import EXPECTED, FAILED, FINAL_STATES, RETRIABLE, is_failed_body
 from broker.wire.tasks import FailureCause, TaskFilter
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from broker.wire.task_ends import outcome_of
-from broker.wire.tasks import EndedTask
+from broker.wire.tasks import EndedTask, HistoryGap
 
 
 class TaskRun(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,6 +44,7 @@ class RunPage(msgspec.Struct, frozen=True, kw_only=True):
     runs: list[TaskRun]
     next: tuple[int, ...] | None  #: pass as `after` to get the next page; null on the last page
     left: int = 0  #: number of runs not yet scanned
+    gap: HistoryGap | None = None  #: on the last page, set if older runs have been deleted
 
 
 def to_task_run(row: EndedTask) -> TaskRun:

@@ -48,7 +48,7 @@ def test_messages_with_values_are_subject_to_backpressure(words) -> None:
     }
     carrying = {word for word in get_args(words) if getattr(word, "carries", False)}
     taken = {cache.ReturnCached, cache.CacheReturn, tasks.HistorySeal, tasks.NumbersSeal}
-    taken |= {results.ResultsSeal, results.ResultRecall}
+    taken |= {tasks.HistoryThin, results.ResultsSeal, results.ResultRecall}
     assert bringing - carrying == taken & {*get_args(words)}
     assert carrying <= bringing
 

@@ -109,7 +109,7 @@ class TaskCounter:
             page = self._client.tasks.history(wanted, after=after, limit=RUNS_MAX, within=within_s)
             self._counts[state] += sum(exact_task in ("", run.task) for run in page.runs)
             after, within_s = page.next, ends - time.monotonic()
-            if after is not None and (size > EXACT_MAX or within_s <= 0):
+            if page.gap or (after is not None and (size > EXACT_MAX or within_s <= 0)):
                 self._at_least.add(state)
                 return
 

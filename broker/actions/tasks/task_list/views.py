@@ -6,6 +6,8 @@ from typing import Final
 
 import msgspec
 
+from broker.wire.tasks import HistoryGap
+
 RUNNING: Final = "running"
 QUEUED: Final = "queued"
 SCHEDULED: Final = "scheduled"
@@ -80,3 +82,4 @@ class TaskListPage(msgspec.Struct, frozen=True, kw_only=True):
     unlisted: bool = False  #: workers have more tasks than can be listed, so the newest are missing
     now_ms: int = 0  #: by the cluster's clock; 0 for finished runs
     counts: TaskListCounts | None = None
+    gap: HistoryGap | None = None  #: on the last page, set if older runs have been deleted

@@ -73,6 +73,8 @@ class TimelineBuilder:
         """Return the timeline, or raise `NotFound` if the ID is unknown."""
         runs = self._runs()
         leads = self._past.runs(TaskFilter(leads_to=self._id), LEADS_MAX).traces
+        times = (each.line.sent_ms or each.line.ended_ms for each in runs)
+        self._past.note_deleted_runs(min(filter(None, times), default=0))
         if was_sent(runs):
             return self._for_task(runs, leads)
         stored = runs[-1:] or self._past.results([self._id])

@@ -8,9 +8,11 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from broker.actions.tasks.history_as_text import gap_text
 from broker.actions.tasks.timeline.traces import Trace, trace_of_result, trace_of_row
 from broker.client import Client
 from broker.client.session.checks import KEY_BYTES_MAX, chunked
+from broker.client.tasks.gaps import find_gap
 from broker.wire.task_ends import RESULT_KEY
 from broker.wire.tasks import FoundTasks, GoneWorker, SearchHistory, TaskFilter
 
@@ -57,8 +59,15 @@ class HistoryReader:
         self._client, self._limits = client, limits
         size = client.tasks.size()
         self.is_kept, self.oldest_ms = size.keep_ms > 0, size.oldest_ms
+        self._size = size
         if not self.is_kept:
             limits.note_gap("Finished runs are not shown because the task history is disabled.")
+
+    def note_deleted_runs(self, since_ms: int) -> None:
+        """Note a gap if runs since a time, or since any time for 0, may have been deleted."""
+        gap = find_gap(self._size, TaskFilter(since_ms=since_ms)) if self.is_kept else None
+        if text := gap_text(gap):
+            self._limits.note_gap(f"{text[0].upper()}{text[1:]}.")
 
     def runs(self, wanted: TaskFilter, most: int, *, tracebacks: bool = False) -> FoundRuns:
         """Return up to `most` runs that match a filter, newest first."""
