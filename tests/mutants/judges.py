@@ -140,6 +140,11 @@ RUN_ORDERS = Judge(
 COUNTS = Judge("counts", lambda seed: _run_tests("tests/broker/tasks/test_machine.py"), seeds=1)
 """Tests of one shard's task history and statistics, including checkpoints."""
 
+RETENTION = Judge(
+    "retention", lambda seed: _run_tests("tests/broker/tasks/test_retention.py"), seeds=1
+)
+"""Three-engine tests of a full task history, in which failures outlive successes."""
+
 LEASE_TESTS = ("test_leases", "test_news", "test_lease_storm")
 
 LEASES = Judge(

@@ -184,11 +184,7 @@ def _skipped_text(seen: RerunView) -> str:
             "without a message in the history (too large, or a chord's body)",
         ),
         (seen.without_queue, "whose queue no longer exists"),
-        (
-            seen.unverified,
-            "that may have succeeded since, because later runs have been deleted from the history "
-            "(retry them by ID with --force)",
-        ),
+        (seen.unverified, "that may have succeeded in a deleted run (retry by ID with --force)"),
     )
     return ", ".join(f"{count:,} {why}" for count, why in reasons if count)
 

@@ -11,7 +11,7 @@ import msgspec
 from broker.actions.progress import report_search_progress
 from broker.client import Client, TaskRun
 from broker.client.tasks.lookup import TaskLookup
-from broker.errors import AccessRefused, Refused
+from broker.errors import AccessRefused
 from broker.task_model.headers import build_run_record
 from broker.task_model.in_flight import Report
 from broker.task_model.progress import Progress
@@ -21,7 +21,7 @@ from broker.wire.plain_values import map_strings
 from broker.wire.redaction import redact
 from broker.wire.secret_arguments import is_redacted
 from broker.wire.task_ends import CHORD_ERROR, RESULT_KEY, EndState
-from broker.wire.tasks import HistoryGap, TaskFilter
+from broker.wire.tasks import HistoryGap
 
 RAISED: Final = ("FAILURE", "RETRY", "REVOKED")
 """The states in which Celery stores an exception as the result."""
@@ -111,13 +111,7 @@ def lookup_task(
 
 
 def show_task(client: Client, task_id: str) -> TaskView:
-    view = view_of(lookup_task(client, task_id).read_history(report_search_progress))
-    # Unless the task's first attempt was found, it can have run at any time.
-    first = next((run for run in reversed(view.runs) if not run.retries), None)
-    with suppress(Refused):
-        gap = client.tasks.gap(TaskFilter(since_ms=first.ended_ms if first else 0))
-        view = msgspec.structs.replace(view, gap=gap)
-    return view
+    return view_of(lookup_task(client, task_id).read_history(report_search_progress))
 
 
 def view_of(found: TaskLookup) -> TaskView:
@@ -158,6 +152,7 @@ def view_of(found: TaskLookup) -> TaskView:
         held_text=message.held_text if message is not None and message.held else "",
         revoked_in_flight=is_on_worker and message is not None and message.revoked_in_flight,
         progress=found.read_progress(),
+        gap=found.past.gap,
     )
 
 

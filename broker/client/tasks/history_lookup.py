@@ -11,7 +11,7 @@ from broker.client.tasks.retry_message import retry_id
 from broker.client.tasks.runs import TaskRun
 from broker.errors import Refused
 from broker.wire.task_ends import REQUEUE_ERRORS, RETRIABLE, STATE_NAMES
-from broker.wire.tasks import GoneWorker, TaskFilter
+from broker.wire.tasks import GoneWorker, HistoryGap, TaskFilter
 
 if TYPE_CHECKING:
     from broker.client.client import Client
@@ -27,6 +27,7 @@ class TaskHistory(NamedTuple):
 
     runs: Sequence[TaskRun] = ()  #: newest first
     again_id: str = ""  #: id of the task that was sent to retry the last run
+    gap: HistoryGap | None = None  #: set if the task's first attempt may have been deleted
 
     @property
     def end(self) -> TaskRun | None:
@@ -54,7 +55,7 @@ def read_task_history(
     The result is empty if the user lacks permission or the cluster has no history. `progress` is
     called with the number of runs still to be scanned.
     """
-    wanted, after = TaskFilter(task_id=task_id), None
+    wanted, after, gap = TaskFilter(task_id=task_id), None, None
     runs: list[TaskRun] = []
     with suppress(Refused):
         while task_id:
@@ -64,13 +65,14 @@ def read_task_history(
             runs += page.runs
             after = page.next
             is_whole = any(not run.retries and run.state != "merged" for run in page.runs)
+            gap = None if is_whole else page.gap
             if after is None or is_whole or len(runs) >= RUNS_MAX:
                 break
             progress(page.left)
         end = TaskHistory(runs).end
         if end is not None and has_failed(end) and (note := read_retry_note(client, retry_id(end))):
-            return TaskHistory(runs, note.task_id)
-    return TaskHistory(runs)
+            return TaskHistory(runs, note.task_id, gap)
+    return TaskHistory(runs, gap=gap)
 
 
 def find_lost_worker(

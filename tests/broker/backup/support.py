@@ -77,11 +77,11 @@ def take_backup(old: TaskCluster, file: Path) -> None:
     create_backup(source, file, lambda text: None)
 
 
-def restore_cluster(file: Path) -> TaskCluster:
+def restore_cluster(file: Path, **settings: int) -> TaskCluster:
     def disk(config: Config) -> MemoryStore:
         store = MemoryStore(voters(config), f"new disk of {config.node_id}".encode())
         with Backup(file) as backup:
             write_shards(store, config, backup, rebuild_cluster(backup), lambda text: None)
         return store
 
-    return TaskCluster(hours_ago=0, disks=disk)
+    return TaskCluster(hours_ago=0, disks=disk, **settings)
