@@ -104,6 +104,19 @@ def test_failures_outlive_successes_within_the_size_limit(monkeypatch) -> None:
     assert_replicas_agree(site.cluster)
 
 
+@pytest.mark.slow
+def test_failure_is_kept_for_the_retention_period_at_a_steady_rate(monkeypatch) -> None:
+    site = Site(monkeypatch)
+    for day in range(9):
+        site.run(site.end(f"day {day}", EndState.FAILURE))
+        for _ in range(2):
+            site.flood(100)
+            site.cluster.advance_clock(11 * HOUR_MS)
+    assert ids(site.worker, states=FAILED) == [f"day {day}" for day in range(8, 1, -1)]
+    assert site.worker.tasks.gap(TaskFilter(states=FAILED)) is None
+    assert site.worker.tasks.gap().runs_before_ms > site.cluster.unix_ms - 2 * DAY_MS
+
+
 @pytest.mark.parametrize("shard", [1, 2])
 @pytest.mark.parametrize("successes_between", [0, 400])
 def test_later_final_runs_of_a_failure_are_retained(monkeypatch, shard, successes_between) -> None:
