@@ -65,7 +65,7 @@ export function HistoryGap({ gap }) {
  * start contains no runs, so the search costs nothing. state: the runs of interest, or "" for all.
  */
 export const useHistoryGap = ({ vhost, since, state }) =>
-  useLive(pathOf(["history"], { vhost, since, state, until: since || "2000-01-01" }), 30000).data?.gap;
+  useLive(pathOf(["history"], { until: since || "2000-01-01", since, state, vhost }), 30000).data?.gap;
 
 /** Show how far back the task history goes, that it lacks runs since `since`, or that it is disabled. */
 export function HistoryRetention({ vhost, since, state }) {

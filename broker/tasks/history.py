@@ -294,8 +294,12 @@ class ShardHistory:
         columns = [pack_numbers([column]) for column in self._columns()] if self.ids else []
         return HistoryState(
             *(self.first, self.rows, columns, self.bytes_before),
-            *(self.is_off, self.limits_index, self.erased, self.checked, self.marks, self.thin),
-            *(self.thinned_ms, self.deleted_ms),
+            *(self.is_off, self.limits_index, self.erased),
+            checked=self.checked,
+            marks=self.marks,
+            thin=self.thin,
+            thinned_ms=self.thinned_ms,
+            deleted_ms=self.deleted_ms,
         )
 
     def check(self) -> None:
@@ -328,5 +332,9 @@ def history_from(state: HistoryState) -> ShardHistory:
     return ShardHistory(
         *(state.first, state.rows, size_of(state.rows), ids, firsts, oldest_ms, newest_ms, ends),
         *(state.bytes_before, state.is_off, state.limits_index, state.erased),
-        *(state.checked, state.marks, state.thin, state.thinned_ms, state.deleted_ms),
+        checked=state.checked,
+        marks=state.marks,
+        thin=state.thin,
+        thinned_ms=state.thinned_ms,
+        deleted_ms=state.deleted_ms,
     )

@@ -152,7 +152,7 @@ def test_search_continues_after_empty_pages_and_can_be_stopped(open_page: Open, 
     """Only a history of millions of runs has empty pages, so the first responses are faked."""
     page = open_page("#/queues")
     held: list[Any] = []
-    page.route(re.compile(r":\d+/history\?"), lambda route: held.append(route))
+    page.route(re.compile(r":\d+/history\?(?!until)"), lambda route: held.append(route))
 
     def asked(after: str) -> Any:
         eventually(lambda: page.wait_for_timeout(20) or held, 10.0, "the next search request")
