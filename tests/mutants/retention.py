@@ -33,7 +33,7 @@ def trim_is_not_recorded(patch: pytest.MonkeyPatch) -> None:
 @mutant(RETENTION)
 def thinning_ignores_pending_erasures(patch: pytest.MonkeyPatch) -> None:
     """A thin block copies a run that is being erased."""
-    edit(patch, TaskMachine, "_thin", " and not self.erasures.pending", "")
+    edit(patch, TaskMachine, "_thin", "not self.erasures.pending", "True")
 
 
 @mutant(RETENTION)

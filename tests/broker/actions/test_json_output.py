@@ -125,8 +125,9 @@ KEYS = {
     "task revoke t --dry-run": {"removed", "marked", "dry_run"},
     "task forget t --yes": {"task_id", "dry_run"},
     "task forget t --dry-run": {"task_id", "dry_run"},
-    "task history": {"runs", "next", "left"},
+    "task history": {"runs", "next", "left", "gap"},
     "task failures": {
+        "gap",
         "retries",
         "resolved",
         "tasks",
@@ -145,6 +146,8 @@ KEYS = {
         *("since_ms", "now_ms", "step_ms", "total", "tasks", "steps", "tasks_without_steps"),
     },
     "task history-size": {
+        "runs_since_ms",
+        "failures_since_ms",
         "keep_ms",
         "bytes_max",
         "tasks",
@@ -155,7 +158,7 @@ KEYS = {
     "task history-limits --keep 1d": {"keep_ms", "bytes_max", "dry_run"},
     "task again --since 1h --dry-run": {
         *("sent", "already", "succeeded", "without_message", "without_queue", "lost", "names"),
-        *("not_kept", "tasks", "since_ms", "until_ms", "dry_run"),
+        *("not_kept", "tasks", "since_ms", "until_ms", "dry_run", "unverified", "gap"),
     },
     "deploy mark v1": {"name", "at_ms"},
     "deploy list": {"name", "at_ms", "vhost", "note"},
@@ -278,6 +281,7 @@ class Cluster:
         failures=lambda wanted, **how: [failure_of(FAILURE)],
         numbers=lambda since_ms, **how: aggregate_stats([], since_ms=0, now_ms=0, **how),
         size=HistorySize,
+        gap=lambda wanted: None,
         keep=lambda **limits: None,
         mark_deploy=lambda name, **how: 1,
         deploys=lambda: [Deploy(name="v1", at_ms=1, vhost="/")],

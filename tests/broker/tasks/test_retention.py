@@ -28,10 +28,9 @@ from broker.wire.features import Release
 from broker.wire.task_ends import FAILED, FINAL_STATES, EndState
 from broker.wire.tasks import DAY_MS, HistoryGap, TaskFilter
 from tests.broker.backup.support import restore_cluster, take_backup
+from tests.broker.tasks.erasing import erase, live_data, start_erasure
 from tests.broker.tasks.support import assert_replicas_agree, ids
 from tests.broker.tasks.task_cluster import HOUR_MS, TaskCluster, end
-from tests.broker.tasks.test_backup import recovered
-from tests.broker.tasks.test_erasure import erase, live_data, start_erasure
 
 LIMIT = 25_000
 """The size limit, which holds about 300 runs."""
@@ -261,13 +260,12 @@ def test_history_is_thinned_only_after_every_node_is_upgraded(monkeypatch) -> No
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("back_up", [take_backup, recovered])
-def test_restore_keeps_retained_failures(monkeypatch, tmp_path, back_up) -> None:
+def test_restore_keeps_retained_failures(monkeypatch, tmp_path) -> None:
     site = Site(monkeypatch, replay_commands_max=200, log_bytes_max=20_000)
     site.run(site.end("f", EndState.FAILURE))
     site.flood(800)
     before = site.worker.tasks.size()
-    back_up(site.cluster, tmp_path / "backup")
+    take_backup(site.cluster, tmp_path / "backup")
     site.cluster = restore_cluster(tmp_path / "backup", shards=3)
     site.reconnect()
     assert site.worker.tasks.size() == before

@@ -160,7 +160,7 @@ def test_text_search_reads_only_blocks_containing_word(monkeypatch) -> None:
     cluster.run(100)
     read = []
     monkeypatch.setattr(
-        search, "decode_block", lambda value: read.append(1) or blocks.decode_block(value)
+        search, "numbered_rows", lambda *block: read.append(1) or blocks.numbered_rows(*block)
     )
     tasks = cluster.worker(queues=()).tasks
     assert [run.task_id for run in tasks.runs(TaskFilter(text="1007"))] == ["id-1-7"]
