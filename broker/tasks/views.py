@@ -10,6 +10,7 @@ from broker.cluster.cluster import Cluster
 from broker.sessions.queries import View
 from broker.tasks.machine import TaskMachine
 from broker.wire import tasks as wire
+from broker.wire.features import Release
 
 TASKS_SHOWN_MAX: Final = 2000
 """Maximum number of tasks in a shard's list of lost workers. Recent workers take precedence."""
@@ -50,7 +51,14 @@ class TaskViews:
         """
         machine = view.machine[TaskMachine]
         history, limits = machine.history, machine.limits
+        # After an upgrade, the first `HistoryCheck` records what was deleted before it.
+        is_known = view.machine.features >= Release.V0_4 and bool(
+            history.checked or history.deleted_ms or not (history.bytes_before and history.ids)
+        )
+        deleted_ms, thinned_ms = history.deleted_ms, max(history.deleted_ms, history.thinned_ms)
         return wire.HistorySize(
+            runs_since_ms=(thinned_ms and thinned_ms + 1) if is_known else None,
+            failures_since_ms=(deleted_ms and deleted_ms + 1) if is_known else None,
             keep_ms=limits.keep_ms,
             bytes_max=limits.bytes_max,
             tasks=history.run_count,

@@ -21,6 +21,7 @@ from broker.wire.plain_values import map_strings
 from broker.wire.redaction import redact
 from broker.wire.secret_arguments import is_redacted
 from broker.wire.task_ends import CHORD_ERROR, RESULT_KEY, EndState
+from broker.wire.tasks import HistoryGap
 
 RAISED: Final = ("FAILURE", "RETRY", "REVOKED")
 """The states in which Celery stores an exception as the result."""
@@ -92,6 +93,7 @@ class TaskView(msgspec.Struct, frozen=True, kw_only=True):
     held_text: str = ""  #: what a held task is waiting for
     revoked_in_flight: bool = False  #: revoked after delivery; only a started task continues
     progress: Progress | None = None  #: null unless a resumable task has a checkpoint
+    gap: HistoryGap | None = None  #: set if runs of the task may have been deleted from the history
 
 
 def lookup_task(
@@ -150,6 +152,7 @@ def view_of(found: TaskLookup) -> TaskView:
         held_text=message.held_text if message is not None and message.held else "",
         revoked_in_flight=is_on_worker and message is not None and message.revoked_in_flight,
         progress=found.read_progress(),
+        gap=found.past.gap,
     )
 
 

@@ -1,10 +1,13 @@
-"""Helpers that erase task data through the operations of a `Worker`."""
+"""Erases runs in an in-process cluster, and reads the data that is left."""
 
 from __future__ import annotations
+
+import zlib
 
 import msgspec
 
 from broker import protocol as p
+from broker.wire import commands as c
 from broker.wire.erasure import FoundErasable, Source
 from broker.wire.task_ends import FAILED
 from broker.wire.tasks import TaskFilter
@@ -34,3 +37,18 @@ def start_erasure(worker, **wanted):
 def erase(cluster, worker, **wanted):
     start_erasure(worker, **wanted)
     cluster.run_until(lambda: not worker.tasks.size().erasures_pending)
+
+
+def live_data(cluster) -> bytes:
+    """Return the state, blocks and pages of every replica, decompressed."""
+    cluster.run(3)
+    parts = []
+    for shard in (engine.shards[1] for engine in cluster.engines.values()):
+        parts.append(shard.machine.snapshot())
+        for id in shard.machine.ids_between(0, c.last_id(shard.applied)):
+            seal = shard.read_value_command(id)
+            if isinstance(seal, c.HistorySeal):
+                parts += [seal.summary, zlib.decompress(seal.value)]
+            else:
+                parts += map(zlib.decompress, msgspec.msgpack.decode(seal.value).values())
+    return b" ".join(parts)

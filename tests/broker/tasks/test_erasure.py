@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import random
-import zlib
 
-import msgspec
 import pytest
 
 from broker import protocol as p
@@ -19,7 +17,7 @@ from broker.wire.features import Release
 from broker.wire.task_ends import EndState, KeptMessage
 from broker.wire.tasks import COARSE_MS, DAY_MS, FINE_MS
 from tests.broker.backup.support import restore_cluster, take_backup
-from tests.broker.tasks.erasing import erase, find, start_erasure
+from tests.broker.tasks.erasing import erase, find, live_data, start_erasure
 from tests.broker.tasks.support import assert_replicas_agree, ids
 from tests.broker.tasks.task_cluster import TaskCluster, end
 
@@ -34,21 +32,6 @@ def small_blocks_and_pages(monkeypatch):
 
 def failure(id, message, task="shop.pay", **more):
     return end(task, EndState.FAILURE, id, error="ValueError", message=message, **more)
-
-
-def live_data(cluster) -> bytes:
-    """Return the state, blocks and pages of every replica, decompressed."""
-    cluster.run(3)
-    parts = []
-    for shard in (engine.shards[1] for engine in cluster.engines.values()):
-        parts.append(shard.machine.snapshot())
-        for id in shard.machine.ids_between(0, c.last_id(shard.applied)):
-            seal = shard.read_value_command(id)
-            if isinstance(seal, c.HistorySeal):
-                parts += [seal.summary, zlib.decompress(seal.value)]
-            else:
-                parts += map(zlib.decompress, msgspec.msgpack.decode(seal.value).values())
-    return b" ".join(parts)
 
 
 def fill(cluster, worker, rounds=6):
