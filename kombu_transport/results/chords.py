@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import partial
+from operator import methodcaller
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from celery import maybe_signature, states
@@ -26,6 +27,8 @@ from celery.exceptions import BackendStoreError, ChordError
 from celery.result import GroupResult, allow_join_result, result_from_tuple
 from kombu.utils.encoding import str_to_bytes
 
+from broker.client.result_watches import KEYS_PER_OPERATION
+from broker.client.session.checks import chunked
 from broker.client.tasks.retry_message import REPAIRS_PART
 from broker.errors import ContentTooLarge, ResourceExhausted, StorageFull
 from broker.task_model.chord_keys import KEY_FIELD
@@ -33,6 +36,8 @@ from broker.task_model.workflows import tasks_in
 from broker.wire.queues import DEATHS
 from kombu_transport.config.options import BEYOND_GRACE_S
 from kombu_transport.results.chord_repair import KEEP_S, ChordRepair
+from kombu_transport.results.consumer import leaf_results
+from kombu_transport.results.states import StoredState
 from kombu_transport.results.unconfirmed import UnconfirmedWrites
 from kombu_transport.runtime.retry_policy import SpaceWait
 from kombu_transport.runtime.thread_state import as_current_task
@@ -75,6 +80,7 @@ class ChordMixin:
         chord_error_from_stack: Callable[..., Any]
         _save_group: Callable[[Any, Any], Any]
         get_key_for_group: Callable[[Any], str]
+        get_key_for_task: Callable[[Any], str]
         prepare_expires: Callable[..., float | None]
         settle: Callable[[], None]
         goes_ahead: Callable[[Any, str], bool]
@@ -317,11 +323,25 @@ class ChordMixin:
                 parts = self._prepare_repair(group_id, body, parts, gaps)
             return [self._unpacked(part) for part in parts]
         header = result_from_tuple(self.decode(saved)["result"], self.app)
+        self._read_members(header)
         with allow_join_result():
             joined: list[Any] = header.join_native(
                 timeout=self.app.conf.result_chord_join_timeout, propagate=True
             )
             return joined
+
+    def _read_members(self, header: Any) -> None:
+        """Read and cache the stored results of a header's tasks.
+
+        The join then only waits for missing results. Otherwise its fixed timeout would have to
+        cover reading all of them, and each member of a nested group would take a round trip.
+        """
+        for members in chunked(leaf_results(header), KEYS_PER_OPERATION):
+            keys = [self.get_key_for_task(member.id) for member in members]
+            values = self.ensured(methodcaller("get_many", keys))
+            for member, value in zip(members, values, strict=True):
+                if value is not None:
+                    member._maybe_set_cache(StoredState(member.id, value).decode_with(self))
 
     def _prepare_repair(
         self, group_id: Any, body: Any, parts: list[bytes], gaps: list[str]

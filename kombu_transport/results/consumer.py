@@ -20,6 +20,8 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager, suppress
+from itertools import cycle
+from math import ceil
 from typing import Any, Protocol
 from weakref import WeakValueDictionary
 
@@ -162,6 +164,9 @@ class PendingResults:
 
 INTERVAL_S = 1.0
 """Seconds between calls to `on_interval`."""
+
+PARENTS_PER_INTERVAL = 2000
+"""Average number of a task's parents that may be polled per interval while a caller waits."""
 
 
 class _Sleeper:
@@ -569,6 +574,7 @@ class ResultConsumer(BaseResultConsumer):
         members, began = list(leaf_results(result)), time.monotonic()
         if on_interval is not None:
             on_interval = _ignore_unavailable(on_interval)
+        on_tick = _throttle_parent_checks(result, on_interval)
         missing = [member for member in members if member._cache is None]
         if timeout == 0:  # no result can be pushed in time
             missing = [member for member in missing if not member.ready()]
@@ -584,7 +590,7 @@ class ResultConsumer(BaseResultConsumer):
             if listener is not None:
                 listener.report_cached_states()
             check_removed = vars(result).setdefault("_removed_check", RemovedTaskCheck())
-            for _ in self.drain_events_until(_AllReady(members), timeout, on_interval):
+            for _ in self.drain_events_until(_AllReady(members), timeout, on_tick):
                 if self._rejection is not None and self._rejection[0] > began:
                     raise to_store_error(self._rejection[1])
                 check_removed(self.backend, result)
@@ -731,6 +737,26 @@ def _ignore_unavailable(on_interval: Callable[[], Any]) -> Callable[[], None]:
             on_interval()
 
     return call
+
+
+def _throttle_parent_checks(
+    result: Any, on_interval: Callable[[], Any] | None
+) -> Callable[[], Any] | None:
+    """Wrap a task's `on_interval` so that it is called less often the more parents the task has.
+
+    Celery's callback polls every part of a chord, and a chord's duration also grows with its size,
+    so a fixed interval would make the wait quadratic. The first call is never skipped, because
+    Celery calls the application's own callback only then.
+    """
+    if on_interval is None or not hasattr(result, "_cache"):
+        return on_interval
+    parents, parent = 0, result.parent
+    while parent is not None:
+        parents, parent = parents + sum(1 for _ in leaf_results(parent)), parent.parent
+    if parents <= PARENTS_PER_INTERVAL:
+        return on_interval
+    ticks = cycle(range(ceil(parents / PARENTS_PER_INTERVAL)))
+    return lambda: None if next(ticks) else on_interval()
 
 
 def has_failed(result: Any) -> bool:

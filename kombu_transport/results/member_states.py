@@ -1,13 +1,13 @@
-"""Prefetches the states of a group's tasks, so that polling a group takes one request.
+"""Prefetches the states of a group's tasks, so that polling a group takes few requests.
 
-Celery polls the tasks of a chord header one by one, before it waits for the body and once per
-second while it waits.
+Celery polls the tasks of a group one by one, in the order in which it registered them. It also
+polls a chord's header, before it waits for the body and periodically while it waits.
 """
 
 from __future__ import annotations
 
 import time
-from itertools import islice
+from collections.abc import Container
 from math import inf
 from typing import Any
 
@@ -15,6 +15,13 @@ from celery import states
 
 PREFETCH_STATES_MAX = 2000
 """Maximum number of group member states that are prefetched in one request."""
+
+CREDIT_PER_POLL = 2
+"""Number of states that may be prefetched for each state that is polled.
+
+Prefetching spends this credit, so the work stays linear even if most prefetched states expire
+unused, as they do if the caller is slow, skips around, or stops at the first unfinished task.
+"""
 
 PREFETCH_TTL_S = 1.0
 """Seconds for which the prefetched states of a group's tasks can be used.
@@ -37,10 +44,14 @@ class MemberStates:
         #: The time of the read and the state, which is None once used, by task ID.
         self._states: dict[Any, tuple[float, Any]] = {}
         self._last_id: Any = None
+        self._credit = PREFETCH_STATES_MAX
+        #: A snapshot of the pending task IDs in order of registration, and the position of each.
+        self._order: tuple[list[Any], dict[Any, int]] = [], {}
 
     def take(self, task_id: Any) -> Any:
         """Return a member's state, or None if the caller must read it from the cluster."""
         consumer = self._backend.result_consumer
+        self._credit = min(self._credit + CREDIT_PER_POLL, PREFETCH_STATES_MAX)
         since = max(time.monotonic() - PREFETCH_TTL_S, consumer.failed_at)
         read_at, meta = self._states.pop(task_id, (-inf, None))
         previous, self._last_id = self._last_id, task_id
@@ -63,10 +74,10 @@ class MemberStates:
 
     def _prefetch(self, task_id: Any, since: float) -> tuple[float, Any]:
         backend, now = self._backend, time.monotonic()
-        # Iterate over copies, because other threads modify the dictionaries.
+        # Iterate over a copy, because other threads modify the dictionary.
         fresh = {id: one for id, one in list(self._states.items()) if one[0] >= since}
-        others = (id for id in list(backend._pending_results.weak) if id not in fresh)
-        ids = list(dict.fromkeys((task_id, *islice(others, PREFETCH_STATES_MAX))))
+        ids = [task_id, *self._neighbors(task_id, fresh)]
+        self._credit = max(0, self._credit - len(ids))
         values = backend.mget([backend.get_key_for_task(id) for id in ids])
         pending = {"status": states.PENDING, "result": None}
         for id, value in zip(ids, values, strict=True):
@@ -74,3 +85,19 @@ class MemberStates:
         wanted = fresh.pop(task_id)
         self._states = fresh
         return wanted
+
+    def _neighbors(self, task_id: Any, fresh: Container[Any]) -> list[Any]:
+        """Return the unread pending tasks that follow a task, or else those that precede it."""
+        pending, count = self._backend._pending_results.weak, self._credit
+        ids, positions = self._order
+        if task_id not in positions:
+            ids = list(pending)
+            positions = dict(zip(ids, range(len(ids)), strict=True))
+            self._order = ids, positions
+        if (at := positions.get(task_id)) is None:  # another thread has received its result
+            return []
+
+        def unread(start: int, end: int) -> list[Any]:
+            return [id for id in ids[start:end] if id in pending and id not in fresh]
+
+        return unread(at + 1, at + 1 + count) or unread(max(0, at - count), at)

@@ -20,6 +20,7 @@ from celery.result import AsyncResult, GroupResult
 
 from broker.errors import ConfigError, InvalidArgument
 from kombu_transport.results.backend import RaftMQBackend
+from kombu_transport.results.member_states import MemberStates
 from tests.kombu_transport.results.support import Request, app_on_cluster, worker_of
 from tests.support import results_app as tasks
 from tests.support.celery_worker import Worker, lines_of
@@ -508,6 +509,7 @@ def test_group_states_are_read_in_one_request(app: Celery, monkeypatch: pytest.M
         "kombu_transport.results.member_states.PREFETCH_TTL_S", 60.0
     )  # a slow read is not repeated
     backend, asked = app.backend, []
+    monkeypatch.setattr(backend, "_member_states", MemberStates(backend))  # with its full credit
     gc.collect()  # other tests' results
     results = [app.AsyncResult(uuid.uuid4().hex) for _ in range(30)]
     for result in results:

@@ -1,0 +1,138 @@
+"""Tests that the work of reading a group's results is proportional to its size."""
+
+from __future__ import annotations
+
+import random
+import uuid
+from collections import Counter
+from collections.abc import Iterator
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from celery import Celery, states
+from celery.result import GroupResult
+
+from broker.client.results import Results
+from kombu_transport.results import consumer, member_states
+from tests.kombu_transport.results.support import app_on_cluster
+from tests.support.cluster import Cluster
+
+pytestmark = pytest.mark.slow
+
+BATCH = 20
+SIZE = 20 * BATCH
+
+
+@pytest.fixture(scope="module")
+def app(single: Cluster) -> Iterator[Celery]:
+    with app_on_cluster(single.url) as app:
+        yield app
+
+
+@pytest.fixture
+def clock(app: Celery, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """Shrink the prefetched batches, and let the test decide when they expire."""
+    clock = SimpleNamespace(now=1e9)
+    monkeypatch.setattr(member_states, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(member_states, "PREFETCH_STATES_MAX", BATCH)
+    monkeypatch.setattr(app.backend, "_member_states", member_states.MemberStates(app.backend))
+    return clock
+
+
+@pytest.fixture
+def reads(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
+    """Count the read requests that this process sends, and their keys."""
+    counts, get_many = Counter[str](), Results.get_many
+
+    def counting(self: Results, keys: Any, **options: Any) -> Any:
+        counts.update(requests=1, keys=len(keys))
+        return get_many(self, keys, **options)
+
+    monkeypatch.setattr(Results, "get_many", counting)
+    return counts
+
+
+def new_group(app: Celery, size: int = SIZE, finished: slice = slice(0)) -> GroupResult:
+    members = [app.AsyncResult(uuid.uuid4().hex) for _ in range(size)]
+    with app.backend._writer:
+        for member in members[finished]:
+            app.backend.store_result(member.id, member.id, states.SUCCESS)
+    return app.GroupResult(uuid.uuid4().hex, members)
+
+
+@pytest.mark.parametrize("finished", [slice(0), slice(0, SIZE, 2), slice(SIZE)], ids=str)
+@pytest.mark.parametrize("step", [1, -1])
+def test_pass_over_group_reads_members_in_batches(clock, app, reads, finished, step):
+    earlier, group = new_group(app), new_group(app, finished=finished)
+    succeeded = []
+    for member in group.results[::step]:
+        clock.now += member_states.PREFETCH_TTL_S / (3 * BATCH)  # the pass outlasts its first batch
+        succeeded += [member] if member.successful() else []
+    assert succeeded[::step] == group.results[finished]
+    assert reads["keys"] <= SIZE + 2 * BATCH
+    assert reads["requests"] <= SIZE // BATCH + 2
+    assert len(earlier) == SIZE
+
+
+@pytest.mark.parametrize("is_shuffled", [False, True])
+def test_slow_pass_over_group_limits_unused_prefetches(clock, app, reads, is_shuffled):
+    members = list(new_group(app, SIZE // 2))
+    if is_shuffled:
+        random.Random(1).shuffle(members)
+    for member in members:
+        clock.now += 2 * member_states.PREFETCH_TTL_S
+        assert not member.ready()
+    assert reads["keys"] <= 3 * len(members) + BATCH
+
+
+def test_batches_grow_again_after_polling_with_ready(clock, app, reads):
+    group = new_group(app)
+    for _ in range(20):
+        clock.now += 2 * member_states.PREFETCH_TTL_S
+        assert not group.ready()
+    assert reads["keys"] <= 3 * 20 + BATCH
+    reads.clear()
+    clock.now += 2 * member_states.PREFETCH_TTL_S
+    assert group.completed_count() == 0
+    assert reads["requests"] <= SIZE // BATCH + 5
+
+
+@pytest.mark.parametrize(("parts", "checks"), [(BATCH, 12), (4 * BATCH, 3)])
+def test_wait_for_chord_polls_parts_at_constant_rate(app, monkeypatch, parts, checks):
+    monkeypatch.setattr(consumer, "PARENTS_PER_INTERVAL", BATCH)
+    body, calls = app.AsyncResult(uuid.uuid4().hex, parent=new_group(app, parts)), []
+
+    def twelve_intervals(_: Any, timeout: Any, on_interval: Any) -> Iterator[None]:
+        for tick in range(12):
+            yield
+            calls.append(tick)
+            on_interval()
+
+    checked_at: list[int] = []
+    waiter = app.backend.result_consumer
+    monkeypatch.setattr(waiter, "drain_events_until", twelve_intervals)
+    list(waiter._wait_for_pending(body, on_interval=lambda: checked_at.append(calls[-1])))
+    assert checked_at == list(range(0, 12, 12 // checks))
+
+
+def test_wait_for_large_chord_raises_error_of_part(app, monkeypatch):
+    monkeypatch.setattr(consumer, "PARENTS_PER_INTERVAL", BATCH)
+    header = new_group(app, 2 * BATCH)
+    body = app.AsyncResult(uuid.uuid4().hex, parent=header)
+
+    def fail_last_part() -> None:
+        app.backend.store_result(header[-1].id, KeyError("part"), states.FAILURE)
+
+    with pytest.raises(KeyError, match="part"):
+        body.get(timeout=30, on_interval=lambda *_: fail_last_part())
+
+
+def test_stored_results_of_nested_header_are_read_before_the_join(app, reads, monkeypatch):
+    """With a join timeout this short, the join fails if it has anything left to receive."""
+    inner, outer = (new_group(app, finished=slice(SIZE)) for _ in range(2))
+    app.backend.apply_chord((outer.id, [*outer, inner]), {})
+    monkeypatch.setitem(app.conf, "result_chord_join_timeout", 1e-9)
+    values = app.backend._header_values(outer.id, "", None, [])
+    assert values == [*(each.id for each in outer), [each.id for each in inner]]
+    assert reads["requests"] == 2  # the header and its results
