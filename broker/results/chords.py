@@ -15,6 +15,8 @@ the next caller that reports a part, even a duplicate.
 
 from __future__ import annotations
 
+import struct
+from bisect import insort
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import chain, islice
@@ -28,6 +30,7 @@ PART_BYTES = 15
 _INDEX_BYTES = 7
 INDEX_MAX = (1 << 8 * _INDEX_BYTES) - 2
 _NO_INDEX = INDEX_MAX + 1
+_COMMAND_ID = struct.Struct(f">{_INDEX_BYTES}xQ")
 DECODED_MAX = 256
 SMALL_WEIGHT = 128
 """Number of parts above which a chord is kept decoded in memory.
@@ -50,6 +53,10 @@ class Chord:
     """
     grown: dict[bytes, None] = field(default_factory=dict)
     """Digests of the part names that were added beyond the initial size."""
+    _sorted: list[bytes] = field(init=False)  #: the values of `parts`, in header order
+
+    def __post_init__(self) -> None:
+        self._sorted = sorted(self.parts.values())
 
     @property
     def total(self) -> int:
@@ -61,11 +68,22 @@ class Chord:
         """Number of items that the chord adds to the store's size, excluding the chord itself."""
         return len(self.parts) + len(self.grown)
 
-    def ids(self) -> list[int]:
-        """Return the ids of the commands that stored the parts, sorted by index, then arrival."""
-        return [
-            int.from_bytes(place[_INDEX_BYTES:], "big") for place in sorted(self.parts.values())
-        ]
+    def add_part(self, name: bytes, index: int, id: int) -> None:
+        """Add a new part, which the command `id` has stored."""
+        place = self.parts[name] = part_sort_key(index, id)
+        insort(self._sorted, place)
+
+    def ids(self, start: int = 0, end: int | None = None) -> list[int]:
+        """Return a slice of the command ids of the parts, sorted by index, then arrival."""
+        return _command_ids(self._sorted[start:end])
+
+    def ascending_ids(self) -> list[int]:
+        """Return the command ids of all parts, in order of arrival."""
+        return _command_ids(self.parts.values())
+
+
+def _command_ids(places: Iterable[bytes]) -> list[int]:
+    return [id for (id,) in _COMMAND_ID.iter_unpack(b"".join(places))]
 
 
 class ChordState(msgspec.Struct, frozen=True, array_like=True):
@@ -96,10 +114,13 @@ class ChordTable:
 
     def __init__(self, encoded: Iterable[msgspec.Raw] = ()) -> None:
         self._encoded = PagedDict()  #: stale for chords that are currently decoded
-        for each in encoded:
-            self._encoded[_state.decode(each).group] = bytes(each)
         self._decoded: dict[bytes, Chord] = {}
         self._large: dict[bytes, Chord] = {}  #: chords that stay decoded
+        for each in encoded:
+            state = _state.decode(each)
+            self._encoded[state.group] = bytes(each)
+            if len(state.parts) > SMALL_WEIGHT * PART_BYTES:  # too slow to decode while serving
+                self._large[state.group] = chord_from(state)
 
     def __len__(self) -> int:
         return len(self._encoded)

@@ -32,7 +32,7 @@ from broker.errors import Code
 from broker.results.archive.blocks import Block, Blocks
 from broker.results.archive.index import TABLE_BYTES
 from broker.results.checkpoint import decode_state, encode_state
-from broker.results.chords import Chord, ChordTable, part_sort_key
+from broker.results.chords import Chord, ChordTable
 from broker.results.records import (
     COUNTER,
     ENDED,
@@ -164,10 +164,10 @@ class ResultMachine(Machine):
     def oldest_records(self, count: int) -> list[tuple[bytes, bytes]]:
         return list(islice(self._records.items(), count))
 
-    def part_ids(self, group: bytes) -> list[int]:
-        """Return the command ids of a chord's parts, ordered by index and then by arrival."""
+    def part_ids(self, group: bytes, start: int = 0, end: int | None = None) -> list[int]:
+        """Return a slice of the command ids of a chord's parts, ordered by index, then arrival."""
         chord = self._chord(group)
-        return chord.ids() if chord is not None else []
+        return chord.ids(start, end) if chord is not None else []
 
     def first_parts(self, start: int) -> Iterator[tuple[bytes, int | None]]:
         """See `ChordTable.first_parts`. Chords that have only just expired are included."""
@@ -315,7 +315,7 @@ class ResultMachine(Machine):
         if not isinstance(chord, Chord):
             return chord
         if command.part not in chord.parts:
-            chord.parts[command.part] = part_sort_key(command.index, self._context.id)
+            chord.add_part(command.part, command.index, self._context.id)
             self._parts += 1
             self._pinned_ids.add(self._context.id)
         return self._progress(group, chord, command.session, command.part)
@@ -394,8 +394,7 @@ class ResultMachine(Machine):
             del claims[group]
             if not claims:
                 del self._claims[chord.claimed]
-        for id in chord.ids():
-            self._pinned_ids.discard(id)
+        self._pinned_ids.discard_ascending(chord.ascending_ids())
         self._parts -= chord.weight
         return 1 + chord.weight
 

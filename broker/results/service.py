@@ -266,13 +266,15 @@ class ResultService(Service):
             if archived is not None and archived.record.flags & ENDED:
                 progress = archived.record.place, archived.record.place, False, True
             return [], None, progress
-        ids = shard.machine[ResultMachine].part_ids(question.group)
+        start = question.start  # one more id than a page shows whether another page follows
+        ids = shard.machine[ResultMachine].part_ids(
+            question.group, start, start + KEYS_PER_QUESTION + 1
+        )
         values: list[bytes] = []
-        for id in ids[question.start : question.start + KEYS_PER_QUESTION]:
+        for id in ids[:KEYS_PER_QUESTION]:
             command = shard.read_value_command(id)
             if values and len(command.value) > left:
                 break
             left -= len(command.value)
             values.append(command.value)
-        end = question.start + len(values)
-        return values, end if end < len(ids) else None
+        return values, start + len(values) if len(values) < len(ids) else None

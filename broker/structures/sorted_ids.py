@@ -18,6 +18,7 @@ import sys
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
+from itertools import filterfalse
 from typing import Any, Generic, TypeVar
 
 CHUNK = 1024  #: maximum entries per chunk; a chunk less than a quarter full may be merged
@@ -195,6 +196,22 @@ class SortedIds(SortedKeys[int]):
             self._chunks.append(chunk := ids[at : at + CHUNK])
             self._lasts.append(chunk[-1])
         self._length += len(ids) - above
+
+    def discard_ascending(self, ids: list[int]) -> None:
+        """Remove those of the ascending `ids` that are present, a chunk at a time."""
+        start = 0
+        while start < len(ids) and (at := bisect_left(self._lasts, ids[start])) < len(self._lasts):
+            chunk, end = self._chunks[at], bisect_right(ids, self._lasts[at], start)
+            low, high = bisect_left(chunk, ids[start]), bisect_right(chunk, ids[end - 1])
+            if end - start < (high - low) // 16:  # cheaper than filtering the range
+                for id in ids[start:end]:
+                    self.discard(id)
+            else:
+                kept = array("Q", filterfalse(set(ids[start:end]).__contains__, chunk[low:high]))
+                chunk[low:high] = kept
+                self._length -= high - low - len(kept)
+                self._rebalance_chunk(at)
+            start = end
 
     def between(self, low: int, high: int) -> array[int]:
         """Return a copy of the ids in [low, high], ascending."""

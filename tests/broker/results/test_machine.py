@@ -23,6 +23,7 @@ from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.commands import command_id
 from tests.support.long_variants import long_variant
+from tests.support.traced import events_of
 
 LIMITS = Limits(results_per_shard_max=12, parts_per_chord_max=3)
 NAMES = st.sampled_from("abc")
@@ -329,6 +330,39 @@ def test_results_expiring_together_are_removed_in_bounded_batches() -> None:
         assert twin.snapshot() == many.snapshot()
     assert lost == [EXPIRED_MAX, EXPIRED_MAX, 5]
     assert many.count_between(0, FAR) == 0
+
+
+def machine_with_chord(size: int) -> ShardMachine:
+    """Return a machine with the complete chord "g", whose parts arrived in reverse order."""
+    made = ShardMachine(MACHINES, shard=1, shards=2, limits=Limits(), place=lambda vhost, name: 1)
+    group = group_digest("/", "g")
+    for start in range(0, size, 1000):
+        parts = [
+            c.ChordPart(9, n + 1, start + 1, group, part_digest(str(n)), size - n, size, 0, b"")
+            for n in range(start, start + 1000)
+        ]
+        made.apply(made.applied + 1, 1000, list(parts))
+    return made
+
+
+def test_ending_chord_makes_no_calls_per_part() -> None:
+    made = machine_with_chord(3000)
+    end = c.ChordEnd(9, 3001, 3001, group_digest("/", "g"))
+    assert events_of(lambda: made.apply(made.applied + 1, 1000, [end]))["call"] < 300
+    assert made.count_between(0, FAR) == 0
+    made[ResultMachine].check()
+
+
+def test_page_of_chord_costs_the_same_at_any_size_and_after_restore() -> None:
+    def lines_of_page(size: int) -> int:
+        restored, page = machine_with_chord(0), []
+        restored.restore(machine_with_chord(size).snapshot())
+        store, group = restored[ResultMachine], group_digest("/", "g")
+        events = events_of(lambda: page.extend(store.part_ids(group, size - 20, size - 10)))
+        assert page == [command_id(1, n) for n in range(19, 9, -1)]
+        return events["line"]
+
+    assert lines_of_page(1000) == lines_of_page(3000)
 
 
 def test_expired_result_is_unreadable_before_it_is_removed() -> None:

@@ -61,6 +61,18 @@ def test_sorted_ids_behave_like_set(steps: list[tuple[str, int]], one: int, othe
     assert afresh.packed() == ids.packed() == SortedIds(ids.packed()).packed()
 
 
+@pytest.mark.parametrize("count", [0, 1, 30, 2000, 5900, 6000])
+def test_discard_ascending_removes_only_given_ids(count: int) -> None:
+    chance, ids = random.Random(count), SortedIds()
+    present = set(chance.sample(range(10, 5990), 4000))
+    unwanted = set(chance.sample(range(6000), count))
+    for id in present:
+        ids.add(id)
+    ids.discard_ascending(sorted(unwanted))
+    ids.check()
+    assert list(ids) == sorted(present - unwanted)
+
+
 PAIR = st.tuples(NUMBERS, st.integers(0, 6))
 PAIRS_STEPS = st.lists(
     st.tuples(st.sampled_from(["add", "add", "add", "discard", "pop", "restore"]), PAIR),
