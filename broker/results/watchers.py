@@ -12,7 +12,9 @@ shard and receives the current values.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import NamedTuple
+from functools import partial
+from itertools import islice
+from typing import Final, NamedTuple
 
 from broker.cluster.cluster import Cluster
 from broker.errors import Code
@@ -23,6 +25,9 @@ from broker.protocol import (
 from broker.sessions.sessions import LocalSessions
 from broker.shard.contract import Refusal
 from broker.wire.commands import index_of
+
+DROPPED_PER_STEP: Final = 4000
+"""Maximum number of an ended session's watches that are dropped in one step."""
 
 
 class WatchingSession(NamedTuple):
@@ -122,10 +127,14 @@ class Watchers:
         self._terms.pop(shard, None)
 
     def drop_session(self, session: int) -> None:
-        """Drop all watches of a session that has ended."""
-        for shard, digest in list(self._by_session.get(session, ())):
+        """Drop all watches of a session that has ended, in several steps if there are many."""
+        mine = self._by_session.get(session, {})
+        for shard, digest in list(islice(mine, DROPPED_PER_STEP)):
             self._remove_watch(shard, digest, session)
-        self._by_session.pop(session, None)
+        if mine:
+            self._cluster.defer(partial(self.drop_session, session))
+        else:
+            self._by_session.pop(session, None)
 
     def drop_ended_sessions(self) -> None:
         """Drop the watches of ended sessions after the metadata shard was restored."""

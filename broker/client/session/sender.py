@@ -17,7 +17,16 @@ from typing import Any, TypeAlias
 
 from broker.client.session.calls import Call, PublishGroup
 from broker.errors import RaftMQError
-from broker.protocol import AddChordPart, AnyOperation, Publish, PutCached, PutResult, ReturnCached
+from broker.protocol import (
+    AddChordPart,
+    AnyOperation,
+    Publish,
+    PutCached,
+    PutResult,
+    ReturnCached,
+    UnwatchResults,
+    WatchResults,
+)
 
 REPEAT_MS = 2_000
 LARGE_BYTES_PER_MS = 2 << 10
@@ -33,6 +42,11 @@ The limit leaves time for one resend within the default timeout.
 FRAME_OPERATIONS_MAX = 4_096
 FRAME_BYTES_MAX = 1 << 20
 """Maximum total payload size of a frame. A larger payload is sent in a frame of its own."""
+WATCHED_KEY_BYTES = 512
+"""Payload size that each key of a watch counts as, so that a frame has about 2,000 keys at most.
+
+A node routes all keys of a frame in one loop iteration.
+"""
 
 Build: TypeAlias = Callable[[int], AnyOperation]
 """Function that builds an operation from its sequence number (`seq`)."""
@@ -283,4 +297,6 @@ def _payload_size(op: AnyOperation) -> int:
     if kind is PutCached or kind is ReturnCached:
         value: bytes | int = op.value  # type: ignore[union-attr]
         return len(value) if isinstance(value, bytes) else 0
+    if kind is WatchResults or kind is UnwatchResults:
+        return len(op.keys) * WATCHED_KEY_BYTES  # type: ignore[union-attr]
     return 0

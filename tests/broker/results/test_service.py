@@ -14,7 +14,7 @@ from broker.errors import RaftMQError, ResourceExhausted
 from broker.results.machine import ResultMachine
 from broker.results.routes import group_digest, key_digest, result_shard
 from broker.results.service import ANSWER_BYTES, ResultService
-from broker.results.watchers import Watchers, WatchingSession
+from broker.results.watchers import DROPPED_PER_STEP, Watchers, WatchingSession
 from broker.server.engine import Engine
 from broker.wire import commands as c
 from broker.wire.peers import Relay, decode_peer_frame
@@ -271,6 +271,27 @@ def test_watches_are_removed_with_their_session(three_nodes: ThreeNodes, client:
     three_nodes.send(p.Goodbye())
     three_nodes.run(5)
     assert not any(len(watchers_of(engine)) for engine in three_nodes.engines.values())
+
+
+def test_many_watches_of_ended_session_are_dropped_in_steps(
+    three_nodes: ThreeNodes, client: Client
+) -> None:
+    watchers = watchers_of(three_nodes.engines["n2"])
+    me = WatchingSession(client.core.session, 1, "n1", 1)
+    keys = [(str(n), b"%d" % n) for n in range(2 * DROPPED_PER_STEP + 1)]
+    assert watchers.watch(1, 4, me, keys) is None
+    watchers.drop_session(me.session)
+    assert len(watchers) == DROPPED_PER_STEP + 1
+    three_nodes.run_until(lambda: not len(watchers))
+
+
+def test_many_watches_are_split_across_frames(client: Client) -> None:
+    keys = [str(n) for n in range(7000)]
+    for change in (client.core.watches.add, client.core.watches.discard):
+        change(client.mail, keys)
+        client.core.finish_turn()
+        frames = iter(lambda: client.core.take(client.three_nodes.now_ms), [])
+        assert [sum(len(op.keys) for op in frame) for frame in frames] == [2000, 2000, 2000, 1000]
 
 
 def test_watch_over_query_limit_is_retried() -> None:
