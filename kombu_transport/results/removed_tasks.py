@@ -21,6 +21,7 @@ from celery.exceptions import BackendStoreError, TaskRevokedError
 
 from broker.client import Client
 from broker.client.queues.messages import Found, Removed
+from broker.client.session.checks import chunked
 from broker.errors import NotFound, RaftMQError
 from broker.task_model import status
 from broker.task_model.dead_letters import QueueUse
@@ -110,15 +111,23 @@ def _find_stranded(client: Client, ids: list[str]) -> dict[str, str]:
     }
 
 
+def _members_without_state(backend: Any, polled: set[str]) -> Iterator[str]:
+    """Yield the group members that have no stored state, starting at the first polled one."""
+    members = list(backend._pending_results.weak)
+    start = next((at for at, id in enumerate(members) if id in polled), 0)
+    for ids in chunked((members[start:] + members[:start])[:POLLED_MAX], CHECKED_MAX):
+        values = backend.mget([backend.get_key_for_task(id) for id in ids])
+        yield from (id for id, value in zip(ids, values, strict=True) if value is None)
+
+
 def _revoke_removed(backend: Any, chains: dict[str, list[str]]) -> bool:
     ids = list({each for id, earlier in chains.items() for each in (id, *earlier)})
     if not (suspects := _find_stranded(backend.client, ids)):
         return False
     # Celery stops polling a group at its first unfinished task, so check the others too.
-    members = list(backend._pending_results.weak)[:POLLED_MAX]
-    values = backend.mget(map(backend.get_key_for_task, members))
-    if pending := [id for id, value in zip(members, values, strict=True) if value is None]:
-        suspects |= find_removed_tasks(backend.client, pending[:CHECKED_MAX])
+    polled = {id for id, earlier in chains.items() if suspects.keys() & {id, *earlier}}
+    if pending := list(islice(_members_without_state(backend, polled), CHECKED_MAX)):
+        suspects |= find_removed_tasks(backend.client, pending)
     time.sleep(RECHECK_S)
     removed = _find_stranded(backend.client, list(suspects))
     for id, earlier in chains.items():

@@ -14,9 +14,11 @@ from celery import Celery, states
 from celery.result import GroupResult
 
 from broker.client.results import Results
-from kombu_transport.results import consumer, member_states
+from kombu_transport.results import consumer, member_states, removed_tasks
 from tests.kombu_transport.results.support import app_on_cluster
+from tests.support import results_app as tasks
 from tests.support.cluster import Cluster
+from tests.support.entry_points import entry_points_installed
 
 pytestmark = pytest.mark.slow
 
@@ -25,8 +27,11 @@ SIZE = 20 * BATCH
 
 
 @pytest.fixture(scope="module")
-def app(single: Cluster) -> Iterator[Celery]:
-    with app_on_cluster(single.url) as app:
+def app(single: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Celery]:
+    with (
+        entry_points_installed(tmp_path_factory.mktemp("installed")),
+        app_on_cluster(single.url) as app,
+    ):
         yield app
 
 
@@ -136,3 +141,17 @@ def test_stored_results_of_nested_header_are_read_before_the_join(app, reads, mo
     values = app.backend._header_values(outer.id, "", None, [])
     assert values == [*(each.id for each in outer), [each.id for each in inner]]
     assert reads["requests"] == 2  # the header and its results
+
+
+def test_poll_of_revoked_group_checks_its_own_members(app, reads, monkeypatch):
+    monkeypatch.setattr(removed_tasks, "CHECKED_MAX", BATCH)
+    monkeypatch.setattr(removed_tasks, "TIMEOUT_S", 30.0)
+    earlier = new_group(app)
+    revoked = tasks.group(tasks.add.s(n, 0) for n in range(2 * BATCH))()
+    app.backend.client.revoke_tasks(each.id for each in revoked)
+    reads.clear()
+    assert removed_tasks.PolledTasks().check(app.backend, [revoked[0].id])
+    assert reads["keys"] == BATCH
+    stored = app.backend.mget(app.backend.get_key_for_task(each.id) for each in revoked)
+    assert [each is not None for each in stored] == [True] * BATCH + [False] * BATCH
+    assert len(earlier) == SIZE
