@@ -236,7 +236,7 @@ evidence: $(DEV_TOOLS)
 
 # --- Benchmarks ----------------------------------------------------------------------------------
 
-BENCHMARKS := backlog backup busy-worker cache capacity catch-up churn crowd deep-queue depth \
+BENCHMARKS := backlog backup busy-worker cache capacity catch-up chords churn crowd deep-queue depth \
 	failover fleet free-pages full-disks history keys locks low-priority memory memory-limit \
 	outbox overload paused-tasks price production-load rebuild report results scale schedule \
 	slow-disk store stored-schedules task-list versions wakeups workers write-thread
