@@ -22,10 +22,10 @@ its deleted predecessor.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import chain, islice, zip_longest
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
@@ -33,6 +33,7 @@ from broker.queues.deduplication import FirstCall
 from broker.queues.message_attributes import ParkedMessage
 from broker.queues.ready_ids import ReadyIds, restore_ready_ids
 from broker.queues.task_keys import TaskKeyLog
+from broker.structures.sorted_ids import SortedIds
 from broker.wire.queues import DEAD_LETTER, Ending
 
 UNSORTED_MAX: Final = 5_000_000
@@ -73,6 +74,8 @@ PRUNED_PER_ENTRY_MAX: Final = 16
 HOUR_MS: Final = 3_600_000
 BACKOFF_MS: Final = (250, 500, 1000, 2000, 4000, 8000)
 """Successive delays before a worker checks again for the result of a merged call."""
+
+_V = TypeVar("_V")
 
 
 class RemovalCause(NamedTuple):
@@ -161,6 +164,28 @@ class IdsByCause:
         return list(islice(filter(None, chain.from_iterable(zip_longest(*columns))), size))
 
 
+class IndexedById(dict[int, _V]):
+    """A dictionary whose message ids are also kept sorted, for range queries.
+
+    Modify it only by assignment and `pop`.
+    """
+
+    __slots__ = ("ids",)
+
+    def __init__(self, items: Iterable[tuple[int, _V]] = ()) -> None:
+        super().__init__(items)
+        self.ids = SortedIds()
+        self.ids.extend(array("Q", sorted(self)), 0)
+
+    def __setitem__(self, id: int, value: _V) -> None:
+        super().__setitem__(id, value)
+        self.ids.add(id)
+
+    def pop(self, id: int, *default: Any) -> Any:
+        self.ids.discard(id)
+        return super().pop(id, *default)
+
+
 @dataclass(slots=True)
 class PendingFinalizations:
     """The tasks of one queue that are pending finalization."""
@@ -168,9 +193,9 @@ class PendingFinalizations:
     unsorted: IdsByCause = field(default_factory=IdsByCause)
     waiting: IdsByCause = field(default_factory=IdsByCause)
     #: message id of a merged call -> earliest time to check for its result
-    following: dict[int, int] = field(default_factory=dict)
+    following: IndexedById[int] = field(default_factory=IndexedById)
     out: dict[int, InFlightRemoval] = field(default_factory=dict)
-    marked: dict[int, MarkedMessage] = field(default_factory=dict)  #: in delivery order
+    marked: IndexedById[MarkedMessage] = field(default_factory=IndexedById)  #: in delivery order
     merged: dict[int, FirstCall] = field(default_factory=dict)  #: merged calls in any state
     #: nonzero delivery counts of removed tasks
     counts: dict[int, int] = field(default_factory=dict)
@@ -250,7 +275,8 @@ class PendingFinalizations:
         for id in [id for id in (*self.merged, *self.counts) if any(id in ids for ids in old)]:
             self.forget(id)
         if not has_queue:
-            self.marked = {id: each for id, each in self.marked.items() if each.at_ms > before_ms}
+            kept = (item for item in self.marked.items() if item[1].at_ms > before_ms)
+            self.marked = IndexedById(kept)
 
     def oldest_ms(self, *, has_queue: bool) -> int | None:
         """Return the earliest `before_ms` for which `discard_before` would discard a task.
@@ -278,24 +304,21 @@ class PendingFinalizations:
 
     def between(self, low: int, high: int, found: list[array[int]]) -> None:
         """Append the ids in [low, high] to `found`, as sorted arrays."""
-        groups = (*self.unsorted.groups, *self.waiting.groups)
-        parts = [ids.between(low, high) for _, ids in groups]
-        parts.append(array("Q", sorted(self._single_between(low, high))))
-        found.extend(part for part in parts if part)
+        found.extend(part for ids in self._id_sets() if (part := ids.between(low, high)))
 
     def count_between(self, low: int, high: int) -> int:
-        groups = (*self.unsorted.groups, *self.waiting.groups)
-        grouped = sum(ids.count_between(low, high) for _, ids in groups)
-        return grouped + len(self._single_between(low, high))
+        return sum(ids.count_between(low, high) for ids in self._id_sets())
 
-    def _single_between(self, low: int, high: int) -> list[int]:
-        return [id for ids in (self.following, self.marked) for id in ids if low <= id <= high]
+    def _id_sets(self) -> list[ReadyIds | SortedIds]:
+        groups = (*self.unsorted.groups, *self.waiting.groups)
+        return [*(ids for _, ids in groups), self.following.ids, self.marked.ids]
 
     def check(self) -> None:
         """Assert the invariants that hold between two entries."""
         ids = [*self.messages(), *self.out]
         assert len(ids) == len(set(ids))
         assert all(each for _, each in (*self.unsorted.groups, *self.waiting.groups))
+        assert all(list(each.ids) == sorted(each) for each in (self.following, self.marked))
         assert self.following.keys() <= self.merged.keys()
         assert set(ids) >= {*self.merged, *self.counts}
 
@@ -400,9 +423,12 @@ def restore_finalizations(saved: msgspec.Raw, keys: TaskKeyLog) -> ShardFinaliza
 
 
 def _copied_fields(pending: PendingFinalizations | PendingFinalizationsState) -> dict[str, Any]:
-    """Return the fields that are copied unchanged to and from a checkpoint."""
+    """Return the fields that are copied to and from a checkpoint."""
     names = ("following", "out", "marked", "merged", "counts", "overtaking", "renewed_ms")
-    return {name: getattr(pending, name) for name in names}
+    fields = {name: getattr(pending, name) for name in names}
+    if isinstance(pending, PendingFinalizationsState):
+        fields |= {name: IndexedById(fields[name].items()) for name in ("following", "marked")}
+    return fields
 
 
 def _packed(groups: IdsByCause) -> list[tuple[RemovalCause, bytes]]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import uuid
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 
 from broker import protocol as p
@@ -18,6 +19,7 @@ from broker.wire.commands import Outcome
 from broker.wire.queues import ENDS_TASKS, Ending, QueueTally
 from tests.broker.queues.clusters import ALONE, NEW, SAME, RemovalCluster, message_id
 from tests.broker.queues.machines import machine as new_machine
+from tests.support.traced import events_of
 
 DEAD = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
 WHO = "guest@web1"
@@ -310,3 +312,24 @@ def test_task_classified_by_two_leaders_is_recorded_once() -> None:
     sort = c.EndsSort("/", "q", ids, (b"1", b"2"), ids[:1])
     shard.apply(3, 3, [sort, sort])
     assert counted == list(ids)
+
+
+def test_counting_marked_and_following_tasks_does_not_scan_them() -> None:
+    def lines_of_queries(count: int) -> int:
+        ends = unended.ShardFinalizations()
+        pending = ends.get_or_create("/", "q")
+        for id in range(count, 0, -2):
+            pending.marked[id] = unended.MarkedMessage(Ending.WITHDRAWN, 0, 0, 0)
+            pending.following[id - 1] = 0
+        pending.marked.pop(4)
+        pending.wake(5, 0)
+        saved = msgspec.Raw(msgspec.msgpack.encode(unended.finalizations_state(ends)))
+        restored = unended.restore_finalizations(saved, ends.keys).by_name["/", "q"]
+        assert list(restored.marked) == list(pending.marked)
+        for each in (pending, restored):
+            each.between(2, 7, found := [])
+            assert sorted(id for part in found for id in part) == [2, 3, 5, 6, 7]
+            assert each.count_between(2, 7) == 5
+        return events_of(lambda: pending.count_between(2, 7))["line"]
+
+    assert lines_of_queries(20) == lines_of_queries(2000)
