@@ -13,11 +13,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import chain
 from typing import Any, Final
 
 from celery import states
 from kombu.utils.encoding import str_to_bytes
 
+from broker.client.session.checks import chunked
 from broker.errors import PreconditionFailed
 from broker.task_model.chord_keys import BODY, KEY_FIELD, OFFER, REPAIR
 
@@ -26,6 +28,8 @@ KEEP_S: Final = 86_400.0
 
 If results do expire, their TTL is used instead.
 """
+WRITES_PER_BATCH: Final = 256
+"""Maximum number of unconfirmed writes, which a node may have to handle in one loop iteration."""
 
 
 class ChordRepair:
@@ -66,17 +70,18 @@ class ChordRepair:
             results.chord_start(self.key, len(parts), ttl)
             named = {**body, KEY_FIELD: self._body_key}
             results.put(self._body_key, self._encoded(named), ttl=ttl)
-            writes = [
+            part_writes = (
                 results.chord_part_nowait(self.key, str(position), part, index=position)
                 for position, part in enumerate(parts)
                 if position not in missing
-            ]
-            writes += [
+            )
+            gap_writes = (
                 results.put_nowait(f"{self.key}-gap-{id}", self._encoded(positions), ttl=ttl)
                 for id, positions in gaps.items()
-            ]
-            for write in writes:
-                write.wait()
+            )
+            for writes in chunked(chain(part_writes, gap_writes), WRITES_PER_BATCH):
+                for write in writes:
+                    write.wait()
 
         self._backend.ensured(store)
 

@@ -80,7 +80,7 @@ class ChordMixin:
         chord_error_from_stack: Callable[..., Any]
         _save_group: Callable[[Any, Any], Any]
         get_key_for_group: Callable[[Any], str]
-        get_key_for_task: Callable[[Any], str]
+        get_key_for_task: Callable[..., str]
         prepare_expires: Callable[..., float | None]
         settle: Callable[[], None]
         goes_ahead: Callable[[Any, str], bool]

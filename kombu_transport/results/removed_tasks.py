@@ -34,6 +34,8 @@ logger = logging.getLogger(__name__)
 CHECK_S: Final = 3.0
 CHECKED_MAX: Final = 256
 """Maximum number of tasks per check. Larger groups are checked round-robin."""
+BROWSED_MAX: Final = 64
+"""Maximum number of messages per request, because a node decodes them in one loop iteration."""
 TIMEOUT_S: Final = 1.0
 
 
@@ -208,7 +210,8 @@ def find_removed_tasks(client: Client, task_ids: list[str]) -> dict[str, str]:
     evidence: dict[str, list[Evidence]] = {id: [] for id in traced}
     reasons: dict[str, str] = {}
     shown: set[tuple[str, int]] = set()  # a page of large messages may be truncated
-    for queue, ids in waiting.items():
+    pages = ((queue, ids) for queue in waiting for ids in chunked(waiting[queue], BROWSED_MAX))
+    for queue, ids in pages:
         page = client.browse(queue, ids=ids, limit=len(ids), preview=0, timeout=TIMEOUT_S)
         for message in page.messages:
             if message.task_id in evidence:

@@ -13,8 +13,9 @@ import pytest
 from celery import Celery, states
 from celery.result import GroupResult
 
-from broker.client.results import Results
-from kombu_transport.results import consumer, member_states, removed_tasks
+from broker.client import Client
+from broker.client.results import Asked, Results
+from kombu_transport.results import chord_repair, consumer, member_states, removed_tasks
 from tests.kombu_transport.results.support import app_on_cluster
 from tests.support import results_app as tasks
 from tests.support.cluster import Cluster
@@ -155,3 +156,42 @@ def test_poll_of_revoked_group_checks_its_own_members(app, reads, monkeypatch):
     stored = app.backend.mget(app.backend.get_key_for_task(each.id) for each in revoked)
     assert [each is not None for each in stored] == [True] * BATCH + [False] * BATCH
     assert len(earlier) == SIZE
+
+
+def test_repair_of_large_chord_is_written_in_batches(app, monkeypatch):
+    monkeypatch.setattr(chord_repair, "WRITES_PER_BATCH", BATCH)
+    unconfirmed, submit, wait = [0], Results._submit, Asked.wait
+
+    def counting_submit(*args: Any) -> Any:
+        unconfirmed.append(unconfirmed[-1] + 1)
+        return submit(*args)
+
+    def counting_wait(*args: Any) -> Any:
+        unconfirmed.append(unconfirmed[-1] - 1)
+        return wait(*args)
+
+    monkeypatch.setattr(Results, "_submit", counting_submit)
+    monkeypatch.setattr(Asked, "wait", counting_wait)
+    outcomes = [states.SUCCESS, states.REVOKED] * (2 * BATCH + 1)
+    parts = [app.backend.encode([{}, str(n), each, n]).encode() for n, each in enumerate(outcomes)]
+    repair = chord_repair.ChordRepair(app.backend, uuid.uuid4().hex)
+    repair.prepare({}, parts, 60.0)
+    assert (max(unconfirmed), unconfirmed[-1]) == (BATCH, 0)
+    assert app.backend.client.results.chord_values(repair.key) == parts[::2]
+    assert repair.gap_of(str(len(parts) - 1)) == [len(parts) - 1]
+
+
+def test_removed_tasks_are_browsed_in_small_pages(app, monkeypatch):
+    monkeypatch.setattr(removed_tasks, "TIMEOUT_S", 30.0)
+    count, client, sizes = removed_tasks.BROWSED_MAX + 1, app.backend.client, []
+    ids = [each.id for each in tasks.group(tasks.add.s(n, 0) for n in range(count))()]
+    client.revoke_tasks(ids)
+    browse = Client.browse
+
+    def counting(*args: Any, ids: Any, **options: Any) -> Any:
+        sizes.append(len(ids))
+        return browse(*args, ids=ids, **options)
+
+    monkeypatch.setattr(Client, "browse", counting)
+    assert removed_tasks.find_removed_tasks(client, ids).keys() == set(ids)
+    assert sizes == [removed_tasks.BROWSED_MAX, 1]
