@@ -21,6 +21,7 @@ from celery.exceptions import BackendStoreError, TaskRevokedError
 
 from broker.client import Client
 from broker.client.queues.messages import Found, Removed
+from broker.client.session.checks import chunked
 from broker.errors import NotFound, RaftMQError
 from broker.task_model import status
 from broker.task_model.dead_letters import QueueUse
@@ -33,6 +34,8 @@ logger = logging.getLogger(__name__)
 CHECK_S: Final = 3.0
 CHECKED_MAX: Final = 256
 """Maximum number of tasks per check. Larger groups are checked round-robin."""
+BROWSED_MAX: Final = 64
+"""Maximum number of messages per request, because a node decodes them in one loop iteration."""
 TIMEOUT_S: Final = 1.0
 
 
@@ -110,15 +113,23 @@ def _find_stranded(client: Client, ids: list[str]) -> dict[str, str]:
     }
 
 
+def _members_without_state(backend: Any, polled: set[str]) -> Iterator[str]:
+    """Yield the group members that have no stored state, starting at the first polled one."""
+    members = list(backend._pending_results.weak)
+    start = next((at for at, id in enumerate(members) if id in polled), 0)
+    for ids in chunked((members[start:] + members[:start])[:POLLED_MAX], CHECKED_MAX):
+        values = backend.mget([backend.get_key_for_task(id) for id in ids])
+        yield from (id for id, value in zip(ids, values, strict=True) if value is None)
+
+
 def _revoke_removed(backend: Any, chains: dict[str, list[str]]) -> bool:
     ids = list({each for id, earlier in chains.items() for each in (id, *earlier)})
     if not (suspects := _find_stranded(backend.client, ids)):
         return False
     # Celery stops polling a group at its first unfinished task, so check the others too.
-    members = list(backend._pending_results.weak)[:POLLED_MAX]
-    values = backend.mget(map(backend.get_key_for_task, members))
-    if pending := [id for id, value in zip(members, values, strict=True) if value is None]:
-        suspects |= find_removed_tasks(backend.client, pending[:CHECKED_MAX])
+    polled = {id for id, earlier in chains.items() if suspects.keys() & {id, *earlier}}
+    if pending := list(islice(_members_without_state(backend, polled), CHECKED_MAX)):
+        suspects |= find_removed_tasks(backend.client, pending)
     time.sleep(RECHECK_S)
     removed = _find_stranded(backend.client, list(suspects))
     for id, earlier in chains.items():
@@ -199,7 +210,8 @@ def find_removed_tasks(client: Client, task_ids: list[str]) -> dict[str, str]:
     evidence: dict[str, list[Evidence]] = {id: [] for id in traced}
     reasons: dict[str, str] = {}
     shown: set[tuple[str, int]] = set()  # a page of large messages may be truncated
-    for queue, ids in waiting.items():
+    pages = ((queue, ids) for queue in waiting for ids in chunked(waiting[queue], BROWSED_MAX))
+    for queue, ids in pages:
         page = client.browse(queue, ids=ids, limit=len(ids), preview=0, timeout=TIMEOUT_S)
         for message in page.messages:
             if message.task_id in evidence:
