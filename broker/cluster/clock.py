@@ -14,6 +14,9 @@ Time in a state machine advances only through log entries. If a timer is due and
 the shard's leader proposes a `Tick`, at most one at a time. The leader checks on every node tick,
 and once in between if a timer expires before the next one; otherwise a rate limit of 10 per second
 would lose 5% of its throughput.
+
+If a wrong time reaches the log nevertheless, the shard's time stops until the clock catches up, and
+only rate limits and holds continue; see `broker.shard.rate_clock`.
 """
 
 from __future__ import annotations
@@ -22,10 +25,17 @@ from dataclasses import dataclass
 from typing import Final
 
 from broker.cluster.cluster import Cluster
-from broker.shard.machine import ShardMachine
+from broker.shard.memory import MemoryShard
 from broker.shard.shard import Shard
 from broker.structures.due_times import NEVER
 from broker.wire.commands import Tick
+from broker.wire.status import StoppedTime
+
+UNLOGGED_MS_MAX: Final = 10_000
+"""Longest interval between entries while a shard's time is stopped.
+
+The next leader cannot measure the time before it took over, so rates would lose this much.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,13 +60,22 @@ class TickProposer:
         for number, shard in self._cluster.shards.items():
             if not shard.in_service:
                 self._proposed.pop(number, None)
-            elif self._is_due(shard.machine) and not self._is_tick_pending(shard):
+            elif self._is_due(shard) and not self._is_tick_pending(shard):
                 self._proposed[number] = _PendingTick(shard.raft.term, shard.raft.last_index)
                 shard.submit(Tick())
-        if self._is_due(self._cluster.memory.machine):
+        if self._is_due(self._cluster.memory):
             self._cluster.memory.submit(Tick())
 
-    def _is_due(self, machine: ShardMachine) -> bool:
+    def _is_due(self, shard: Shard | MemoryShard) -> bool:
+        cluster, machine = self._cluster, shard.machine
+        if (elapsed := shard.rate_clock.measure(cluster.unix_ms, cluster.steady_ms)) is not None:
+            if not elapsed.is_stopped or elapsed.ms >= UNLOGGED_MS_MAX:
+                return True
+            if (rate_due := machine.rate_due_ms()) is not None:
+                cluster.need_ticks()  # the tick schedule knows only wall-clock times
+                if (left_ms := rate_due - machine.rate_ms - elapsed.ms) <= 0:
+                    return True
+                self.next_ms = min(self.next_ms, cluster.unix_ms + left_ms)
         # Also compare with the state machine's time, because an earlier leader's clock may have
         # been ahead.
         due = machine.due_ms()
@@ -71,6 +90,25 @@ class TickProposer:
         if proposed is None or proposed.term != shard.raft.term:
             return False
         return shard.applied <= proposed.index
+
+
+REPORTED_MS_MIN: Final = 5000
+"""How far a shard's time must be ahead of its leader's clock to be reported as stopped."""
+
+
+def stopped_time(cluster: Cluster) -> StoppedTime | None:
+    """Return the shards that this node leads and whose time has stopped, or None."""
+    latest = cluster.unix_ms + REPORTED_MS_MIN
+    led = [shard for _, shard in sorted(cluster.shards.items()) if shard.in_service]
+    if not (stopped := [shard for shard in led if shard.machine.now_ms > latest]):
+        return None
+    until_ms = max(shard.machine.now_ms for shard in stopped)
+    return StoppedTime(
+        shards=[shard.number for shard in stopped],
+        until_ms=until_ms,
+        left_ms=until_ms - cluster.unix_ms,
+        stops_rates=not all(shard.rate_clock.is_available for shard in stopped),
+    )
 
 
 AHEAD_MAX_MS = 60_000
@@ -110,9 +148,13 @@ class Clock:
         self._cluster = cluster
         self._is_doubted = False
 
-    def update(self, unix_ms: int) -> int:
-        """Record a reading of this node's clock and return the time to use."""
+    def update(self, unix_ms: int, steady_ms: int = 0) -> int:
+        """Record a reading of this node's clock and return the time to use.
+
+        `steady_ms` is the monotonic time of the reading, if that is later than `Cluster.now_ms`.
+        """
         cluster = self._cluster
+        cluster.steady_ms = max(cluster.steady_ms, cluster.now_ms, steady_ms)
         cluster.clock_ms, cluster.unix_ms = unix_ms, self.validate(unix_ms)
         if cluster.clock_reports:
             for peer in cluster.clock_reports:

@@ -120,6 +120,7 @@ class Cluster:
         #: shards that have received new log entries from their leaders; see `FollowerFastPath`
         self.appended: dict[int, Shard] = {}
         self.unix_ms = 0  #: validated wall-clock time of this loop iteration; see `Clock`
+        self.steady_ms = 0  #: monotonic time of this loop iteration; `now_ms` can be a tick old
         self.clock_ms = 0  #: raw wall-clock time of this node
         self.clock_reports: list[RemoteNode] = []
         """Peers that have reported their time since this node last read its clock."""
@@ -254,6 +255,13 @@ class Cluster:
     def forks_seen(self) -> dict[str, str]:
         """Return the nodes whose data contradicts that of others, with the evidence."""
         return {self.node: self.head.fork} if self.head.fork else self.forks.current(self.now_ms)
+
+    def rate_ms(self, number: int) -> int:
+        """Return the current time of a local shard's rate limits and holds; see `RateClock`."""
+        shard = self.shards.get(number)
+        if shard is not None and not shard.in_service:
+            return shard.machine.rate_ms + max(0, self.unix_ms - shard.machine.now_ms)
+        return (shard or self.memory).rate_clock.read(self.unix_ms, self.steady_ms)
 
     def need_ticks(self) -> None:
         """Keep the next ticks from being postponed, because some work advances only on ticks."""

@@ -41,6 +41,7 @@ class ShardLeadership:
         """Start serving a shard once this leader has applied its own no-op entry."""
         cluster, number, term = self._cluster, shard.number, shard.raft.term
         shard.serving_term = term
+        shard.rate_clock.take_over(cluster.steady_ms)
         shard.raft.align_heartbeats(cluster.ticks % cluster.config.heartbeat_ticks)
         cluster.counters.elections += 1
         cluster.counters.handovers += shard.raft.handed_over

@@ -108,6 +108,7 @@ def restore_queue(
     context: Context,
     transfers: PendingTransfers,
     due_queues: QueueTimers,
+    rate_timers: QueueTimers,
     ends: ShardFinalizations,
 ) -> tuple[Queue, list[Subscription]]:
     """Restore a queue from a checkpoint, and return it with its former consumers.
@@ -119,6 +120,7 @@ def restore_queue(
         context=context,
         transfers=transfers,
         due_queues=due_queues,
+        rate_timers=rate_timers,
         ends=ends,
         attributes=restore_attributes(state.attributes),
         aside=None if state.aside is None else restore_set_aside(state.aside),
@@ -138,5 +140,5 @@ def restore_queue(
     for key in state.rotation:
         queue.rotation.join(queue.consumers[key])
     queue.update_code_versions()
-    due_queues.schedule(queue.id, queue.next_due())
+    queue.schedule_timers()
     return queue, former_consumers

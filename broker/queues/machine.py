@@ -106,8 +106,9 @@ class QueueMachine(Machine):
     # --- time -----------------------------------------------------------------------------
 
     def process_timers(self) -> None:
-        if self._state.due_queues.next <= self._context.now_ms:
-            self._state.process_due(DUE_MAX)
+        state, context = self._state, self._context
+        if state.due_queues.next <= context.now_ms or state.rate_timers.next <= context.rate_ms:
+            state.process_due(DUE_MAX)
 
     def end_entry(self, ids_between: Callable[[int, int], array[int]]) -> None:
         """Run incremental cleanup of finalization state, fairness keys and task keys."""
@@ -119,7 +120,14 @@ class QueueMachine(Machine):
             self._state.keys.compact(ids_between)
 
     def due_ms(self) -> int | None:
-        return self._state.due_queues.earliest(self._state.next_due_of)
+        due = self._state.due_queues.earliest(self._state.next_due_of)
+        if (rate_due := self.rate_due_ms()) is None:
+            return due
+        rate_due = max(0, rate_due - self._context.rate_offset_ms)
+        return rate_due if due is None else min(due, rate_due)
+
+    def rate_due_ms(self) -> int | None:
+        return self._state.rate_timers.earliest(self._state.next_rate_due_of)
 
     def take_expired(self) -> int:
         """Return how many messages have expired since the last call."""
@@ -258,6 +266,7 @@ class QueueMachine(Machine):
             context=self._context,
             transfers=state.transfers,
             due_queues=state.due_queues,
+            rate_timers=state.rate_timers,
             ends=state.ends,
         )
         queue.touch()
@@ -452,7 +461,7 @@ class QueueMachine(Machine):
         if not (options.key_name and can_track_key(queue, options.key_name)):
             return queue
         keyed = self._state.as_keyed_queue(queue)
-        keyed.scheduler.assign_key(self._context.id, options.key_name, self._context.now_ms)
+        keyed.scheduler.assign_key(self._context.id, options.key_name, self._context.rate_ms)
         return keyed
 
     def _deduplication_error(self, queue: Queue) -> str:

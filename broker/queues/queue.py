@@ -191,6 +191,7 @@ class Queue(QueueBase):
         if (aside := self.aside) is not None:
             release.finish_resumes(self, aside)
             self.due_queues.schedule(self.id, release.next_release_ms(self, aside))
+            self.rate_timers.schedule(self.id, release.next_resume_ms(self, aside))
             self.aside = aside or None
 
     def _deliver_with_finalizations(self, pending: PendingFinalizations) -> None:
@@ -382,7 +383,7 @@ class Queue(QueueBase):
         if self.settings.tasks or self.aside is not None:
             context = self.context
             self.ensure_aside().apply_rules(
-                self.settings.tasks, context.index, context.id, context.now_ms
+                self.settings.tasks, context.index, context.id, context.rate_ms
             )
 
     def enqueue_paused(
@@ -420,6 +421,7 @@ class Queue(QueueBase):
     def _forget_release(self, id: int) -> None:
         if self.aside is not None and self.aside.released.pop(id, None) is not None:
             self.due_queues.schedule(self.id, 0)  # another message may now be released
+            self.rate_timers.schedule(self.id, 0)
 
     def withdraw(self, id: int) -> WithdrawnMessage | None:
         """Remove a waiting message. One that was set aside is reported as due now."""
@@ -715,7 +717,7 @@ class Queue(QueueBase):
     # --- time and limits ------------------------------------------------------------------
 
     def next_due(self) -> int | None:
-        """Return when the queue next needs `process_due`, or None if it has no timers.
+        """Return when the queue next needs `process_due`, apart from `next_rate_due`, or None.
 
         The time is in the past if work is left over from an earlier step.
         """
@@ -725,6 +727,22 @@ class Queue(QueueBase):
         expires = None if self.told else self.expires_at()
         released = None if self.aside is None else release.next_release_ms(self, self.aside)
         return min((time for time in (due, expires, released) if time is not None), default=None)
+
+    def next_rate_due(self) -> int | None:
+        """Return the `Context.rate_ms` at which a rate or hold next needs `process_due`, if any."""
+        return None if self.aside is None else release.next_resume_ms(self, self.aside)
+
+    def next_timer(self) -> int | None:
+        """Return the earlier of `next_due` and `next_rate_due`, in the shard's time."""
+        due, rate_due = self.next_due(), self.next_rate_due()
+        if rate_due is None:
+            return due
+        rate_due -= self.context.rate_offset_ms
+        return rate_due if due is None else min(due, rate_due)
+
+    def schedule_timers(self) -> None:
+        self.due_queues.schedule(self.id, self.next_due())
+        self.rate_timers.schedule(self.id, self.next_rate_due())
 
     def process_due(self, limit: int) -> int:
         """Process up to `limit` messages that are due or expired, and return the count."""
@@ -781,6 +799,7 @@ class Queue(QueueBase):
             context=self.context,
             transfers=self.transfers,
             due_queues=self.due_queues,
+            rate_timers=self.rate_timers,
             ends=self.ends,
             retired=True,
             ends_tasks=self.ends_tasks,
@@ -799,7 +818,7 @@ class Queue(QueueBase):
         if settings.bytes_max is None and self.attributes is not None:
             self.attributes.forget_sizes()
         self.told = False
-        self.due_queues.schedule(self.id, self.next_due())
+        self.schedule_timers()
 
     def drop_beyond_limits(self) -> int:
         """Drop a bounded number of overflowing messages, and return the count.
@@ -888,6 +907,7 @@ class Queue(QueueBase):
         for former_consumer in former_consumers:
             assert not former_consumer.waiting and former_consumer.window == 0
         assert self.due_queues.covers(self.id, self.next_due())
+        assert self.rate_timers.covers(self.id, self.next_rate_due())
         release.check_set_aside(self, self.aside or SetAsideTasks())
         assert self.aside is None or self.aside.in_flight.keys() <= self.checked_out.keys()
         if (attributes := self.attributes) is not None:

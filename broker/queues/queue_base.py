@@ -39,9 +39,10 @@ class QueueBase(WaitingMessages):
     flags: int
     arguments: Arguments | None
     settings: QueueSettings
-    context: Context  #: this and the next three fields are shared with the state machine
+    context: Context  #: this and the next four fields are shared with the state machine
     transfers: PendingTransfers
     due_queues: QueueTimers
+    rate_timers: QueueTimers  #: like `due_queues`, but by `Context.rate_ms`
     ends: ShardFinalizations
     consumers: dict[tuple[int, int], Subscription] = field(default_factory=dict)
     """Keyed by (session, consumer id). An exclusive consumer is always the only entry."""

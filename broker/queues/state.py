@@ -60,6 +60,7 @@ class ShardQueues:
     context: Context
     transfers: PendingTransfers = field(default_factory=PendingTransfers)
     due_queues: QueueTimers = field(default_factory=QueueTimers)
+    rate_timers: QueueTimers = field(default_factory=QueueTimers)
     keys: TaskKeyLog = field(default_factory=TaskKeyLog)
     ends: ShardFinalizations = field(init=False)
     queues: dict[int, Queue] = field(default_factory=dict)
@@ -115,11 +116,11 @@ class ShardQueues:
 
     def process_due(self, limit: int) -> None:
         """Process about `limit` messages that are due or expired, leaving the rest for later."""
-        due_queues, now = self.due_queues, self.context.now_ms
+        now = self.context.now_ms
         due: list[tuple[int, int]] = []
-        for uid in due_queues.take(now):
+        for uid in {*self.due_queues.take(now), *self.rate_timers.take(self.context.rate_ms)}:
             queue = self.queues.get(uid)
-            if queue is not None and (at := queue.next_due()) is not None:
+            if queue is not None and (at := queue.next_timer()) is not None:
                 due.append((at, uid))
         # `take` returns every queue that is due, but may add others from outdated timers, which
         # differ between replicas. For determinism, sort by the actual due times.
@@ -127,12 +128,16 @@ class ShardQueues:
             queue = self.queues[uid]
             if at <= now and limit > 0:
                 limit -= queue.process_due(limit)
-            due_queues.schedule(uid, queue.next_due())
+            queue.schedule_timers()
 
     def next_due_of(self, uid: int) -> int | None:
         """Return a queue's next due time, or None if nothing is due or the queue is gone."""
         queue = self.queues.get(uid)
         return None if queue is None else queue.next_due()
+
+    def next_rate_due_of(self, uid: int) -> int | None:
+        queue = self.queues.get(uid)
+        return None if queue is None else queue.next_rate_due()
 
     # --- checkpoints ----------------------------------------------------------------------
 
@@ -158,6 +163,7 @@ class ShardQueues:
         """Replace the state in place with the contents of a checkpoint."""
         self.transfers.load(saved.next_transfer, saved.transfers)
         self.due_queues.clear()
+        self.rate_timers.clear()
         self.keys = restore_task_key_log(saved.keys) if saved.keys else TaskKeyLog()
         self.ends = restore_finalizations(saved.ends, self.keys)
         self.queues.clear()
@@ -165,7 +171,7 @@ class ShardQueues:
         former_consumers: dict[tuple[int, int, int], Subscription] = {}
         for state in _decoder.decode(saved.queues):
             queue, kept = restore_queue(
-                state, self.context, self.transfers, self.due_queues, self.ends
+                state, self.context, self.transfers, self.due_queues, self.rate_timers, self.ends
             )
             if state.scheduler is not None:
                 scheduler = restore_scheduler(state.scheduler, queue.settings.limits or NO_LIMITS)
@@ -174,7 +180,7 @@ class ShardQueues:
                 else:
                     calls = restore_unique_calls(state.unique)
                     queue = UniqueQueue(queue, self.keyed, scheduler, calls)
-                self.due_queues.schedule(queue.id, queue.next_due())
+                queue.schedule_timers()
             self.queues[state.id] = queue
             former_consumers.update(
                 {

@@ -171,8 +171,8 @@ class QueueViews:
         scheduler = view.machine[QueueMachine].view.scheduler_of(question.queue)
         if scheduler is None:
             return KeysView()
-        now_ms = max(self._cluster.unix_ms, view.machine.now_ms)
-        return keys_view(scheduler, question, now_ms, view.machine.waiting_since)
+        now_ms, rate_ms = self._cluster.unix_ms, self._cluster.rate_ms(view.shard)
+        return keys_view(scheduler, question, now_ms, rate_ms, view.machine.waiting_since)
 
     def _browse_by_id(self, view: View, question: wire.BrowseQuestion) -> wire.PageView:
         page = _PageBuilder(view, len(question.ids))

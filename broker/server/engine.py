@@ -353,10 +353,10 @@ class Engine:
         left_ms = self._upkeep.timekeeper.next_ms - self._cluster.unix_ms
         return left_ms if left_ms < self._config.tick_ms else None
 
-    def pass_time(self, unix_ms: int) -> None:
+    def pass_time(self, unix_ms: int, steady_ms: int = 0) -> None:
         """Make the next loop iteration fire the shard timers that expired since the last tick."""
         self._cluster.idle = False
-        self._clock.update(unix_ms)
+        self._clock.update(unix_ms, steady_ms)
         self._upkeep.timekeeper.tick()
 
     def _pass_ticks(self, ticks: int) -> bool:

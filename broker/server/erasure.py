@@ -50,6 +50,7 @@ _BOOKKEEPING: Final = (
     c.SessionClose,
     c.SessionDown,
     c.Tick,
+    c.TimeElapsed,
     c.Audit,
 )
 """Commands that are never part of an erasure. Even an idle cluster's log often ends with them."""

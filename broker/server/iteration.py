@@ -81,10 +81,10 @@ class IterationRunner:
         cluster.idle = True
         return False
 
-    def begin(self, unix_ms: int) -> list[GroupWrite]:
+    def begin(self, unix_ms: int, steady_ms: int = 0) -> list[GroupWrite]:
         """Start an iteration: propose the pending commands and return the data to write.
 
-        `unix_ms` is the wall-clock time for the new entries.
+        `unix_ms` is the wall-clock time for the new entries; see `Clock.update` for `steady_ms`.
         """
         if self.maintenance_deferred or self._cluster.after_write:
             self._run_after_write()
@@ -94,7 +94,7 @@ class IterationRunner:
             return [
                 write for shard, ready in readies if (write := self._append_write(shard, ready))
             ]
-        unix_ms = self._prepare(unix_ms)
+        unix_ms = self._prepare(unix_ms, steady_ms)
         housekeeping, writes, lazy = self._maintenance, [], []
         due = housekeeping.due
         for number, shard in self._shards.items():
@@ -130,9 +130,9 @@ class IterationRunner:
             self._counters.turns += 1
         return writes + lazy if writes else writes
 
-    def _prepare(self, unix_ms: int) -> int:
+    def _prepare(self, unix_ms: int, steady_ms: int) -> int:
         """Run the work that precedes proposing, and return the timestamp for new entries."""
-        unix_ms, memory = self._clock.update(unix_ms), self._cluster.memory
+        unix_ms, memory = self._clock.update(unix_ms, steady_ms), self._cluster.memory
         self._questions.start_reads()
         if memory.waiting:
             self._apply_in_memory()
@@ -195,7 +195,7 @@ class IterationRunner:
             self._grant_reads(ready)
             ready.read_states.clear()
 
-    def run_during_write(self, unix_ms: int) -> bool:
+    def run_during_write(self, unix_ms: int, steady_ms: int = 0) -> bool:
         """Run an iteration during a background write. Return whether more work is pending.
 
         This does only work that does not depend on the write being on disk. Leaders propose and
@@ -206,7 +206,7 @@ class IterationRunner:
             return False  # only entries have arrived, and they must wait for the next write
         cluster.appended.clear()
         self._short_turns.flush()
-        unix_ms, applied = self._prepare(unix_ms), False
+        unix_ms, applied = self._prepare(unix_ms, steady_ms), False
         for shard in self._shards.values():
             raft = shard.raft
             if not (shard.in_service and _is_far_ahead(raft)):
@@ -350,7 +350,7 @@ class IterationRunner:
             ):
                 shard.full = True
             else:
-                shard.propose(unix_ms, topology, cluster.is_open)
+                shard.propose(unix_ms, cluster.steady_ms, topology, cluster.is_open)
         elif shard.serving_term:
             shard.leave_service()
             for follow in self._services.follow:
@@ -377,6 +377,7 @@ class IterationRunner:
     def _apply_in_memory(self) -> None:
         """Apply the pending commands of the in-memory queues and execute their effects."""
         cluster, memory = self._cluster, self._cluster.memory
+        memory.record_time(cluster.unix_ms, cluster.steady_ms)
         while memory.waiting:
             self._clients.effects.execute(memory.apply_next(cluster.unix_ms, cluster.boot))
         self._check_timers(memory.machine)

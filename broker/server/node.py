@@ -495,7 +495,7 @@ class Node:
     def _pass_time(self) -> None:
         if self._exit is not None and not self._exit.done():
             with self._guard:
-                self.engine.pass_time(_unix_ms())
+                self.engine.pass_time(_unix_ms(), _boot_ms())
             self._wake()
 
     def _maintain_store(self, ticks: int) -> bool:
@@ -687,7 +687,7 @@ class Node:
         finishes.
         """
         engine = self.engine
-        writes = engine.begin(_unix_ms())
+        writes = engine.begin(_unix_ms(), _boot_ms())
         self._send_to_peers()
         if engine.apply_durable():
             self._send_to_peers()
@@ -723,7 +723,7 @@ class Node:
         self._thread.hand_over(write)
 
     def _run_during_write(self) -> bool:
-        has_work = self.engine.run_during_write(_unix_ms())
+        has_work = self.engine.run_during_write(_unix_ms(), _boot_ms())
         self._send_to_peers()
         self._send_to_clients()
         return has_work

@@ -146,6 +146,7 @@ class Context:
     limits: Limits  #: in effect until a log entry changes them
     index: int = 0  #: index of the entry being applied
     now_ms: int = 0  #: timestamp of the entry; never decreases
+    rate_offset_ms: int = 0  #: how far `rate_ms` is ahead of `now_ms`
     id: int = 0  #: ID of the command being applied
     effects: list[Effect] = field(default_factory=list)  #: the entry's effects, in order
     sessions: dict[int, AppliedOperations] = field(default_factory=dict)
@@ -169,6 +170,11 @@ class Context:
 
     Tracked only while the node is low on disk space. Not replicated.
     """
+
+    @property
+    def rate_ms(self) -> int:
+        """The time of rate limits and holds, which never stops; see `rate_clock.py`."""
+        return self.now_ms + self.rate_offset_ms
 
     def release(self, ids: Iterable[int]) -> None:
         if self.released is not None and len(self.released) < RELEASED_MAX:
@@ -211,6 +217,8 @@ class MachineState(msgspec.Struct, frozen=True, array_like=True):
     webhooks: msgspec.Raw = _NOTHING
     ended_sessions: EndedState = []
     mutes: msgspec.Raw = _NOTHING
+    rate_offset_ms: int = 0
+    is_time_stopped: bool = False
 
 
 class Machine(Protocol):
@@ -254,6 +262,10 @@ class Machine(Protocol):
 
     def due_ms(self) -> int | None:
         """Return the Unix time in milliseconds of the next timer, or None if there is none."""
+        return None
+
+    def rate_due_ms(self) -> int | None:
+        """Return the `Context.rate_ms` of the next timer that uses it, or None if there is none."""
         return None
 
     def expiry_ms(self) -> int | None:

@@ -51,6 +51,7 @@ from broker.wire.base import (
     SessionDown,
     SetLimits,
     Tick,
+    TimeElapsed,
     UpgradeFinalize,
 )
 from broker.wire.commands import SAID_GOODBYE, AnyCommand, command_id, index_of
@@ -101,6 +102,7 @@ class ShardMachine:
         self.shard = shard
         self.applied = 0  #: index of the last applied entry
         self.now_ms = 0  #: timestamp of the last entry; never decreases
+        self.is_time_stopped = False  #: only `TimeElapsed` advances `rate_ms`
         self.topology_index = 0
         """Metadata shard index that a leader must apply before it proposes to this shard."""
         self.limits_index = 0  #: metadata shard entry that set the limits; 0 if none has
@@ -119,6 +121,7 @@ class ShardMachine:
             SessionDown: self._end_session,
             SetLimits: self._set_limits,
             Tick: lambda command: None,  # `process_timers` has already run for this entry
+            TimeElapsed: lambda command: None,  # applied before the timers
             Audit: self._audit,
             FeaturesReach: self._enable_features,
             UpgradeFinalize: self._enable_features,
@@ -131,6 +134,7 @@ class ShardMachine:
         self._ended = self._overriding(Machine.end_entry)
         self._queuing = self._overriding(Machine.has_ready)
         self._due_times = [each.due_ms for each in self._overriding(Machine.due_ms)]
+        self._rate_times = [each.rate_due_ms for each in self._overriding(Machine.rate_due_ms)]
         expiry_times = [each.expiry_ms for each in self._overriding(Machine.expiry_ms)]
         self._wake_times = self._due_times + expiry_times
 
@@ -154,7 +158,13 @@ class ShardMachine:
         assert index > self.applied, f"entry {index} after entry {self.applied}"
         context, operations = self._context, self._operations
         self.applied = context.index = index
+        before_ms = self.now_ms
         now_ms = self.now_ms = context.now_ms = max(self.now_ms, now_ms)
+        if commands and type(first := commands[0]) is TimeElapsed:
+            context.rate_offset_ms += first.ms - (now_ms - before_ms)
+            self.is_time_stopped = first.is_stopped
+        elif self.is_time_stopped:
+            context.rate_offset_ms -= now_ms - before_ms
         self._entry_times.record(index, now_ms)
         effects: list[Effect] = []
         context.effects = effects
@@ -186,6 +196,11 @@ class ShardMachine:
         return self._context.limits
 
     @property
+    def rate_ms(self) -> int:
+        """See `Context.rate_ms`."""
+        return self._context.rate_ms
+
+    @property
     def freed_bytes(self) -> int:
         """See `Context.freed_bytes`."""
         return self._context.freed_bytes
@@ -194,6 +209,10 @@ class ShardMachine:
     def sessions(self) -> KeysView[int]:
         """The IDs of the sessions that have state in this shard."""
         return self._sessions.keys()
+
+    def remembered_counts(self) -> Iterator[tuple[int, int]]:
+        """Yield (number of cached responses, session) for each session."""
+        return ((len(each.done), id) for id, each in self._sessions.items())
 
     def sizes(self) -> dict[str, Any]:
         """Return the item counts of all services, keyed by `ShardStatus` field name."""
@@ -217,6 +236,10 @@ class ShardMachine:
         The time is in the past if more timers expired than one entry could process.
         """
         return _earliest(self._due_times)
+
+    def rate_due_ms(self) -> int | None:
+        """Return the `rate_ms` at which a rate limit or a hold next needs an entry, or None."""
+        return _earliest(self._rate_times)
 
     def wake_ms(self) -> int | None:
         """Return the Unix time in milliseconds at which the leader next needs a tick, or None."""
@@ -292,6 +315,8 @@ class ShardMachine:
                 entry_times=self._entry_times.packed(),
                 features=self.features,
                 ended_sessions=self._context.ended.state(),
+                rate_offset_ms=self._context.rate_offset_ms,
+                is_time_stopped=self.is_time_stopped,
                 **fields,
             )
         )
@@ -324,6 +349,7 @@ class ShardMachine:
         context = self._context
         self.applied = context.index = state.applied
         self.now_ms = context.now_ms = state.now_ms
+        context.rate_offset_ms, self.is_time_stopped = state.rate_offset_ms, state.is_time_stopped
         self.topology_index, self.features = state.topology_index, state.features
         context.limits, self.limits_index = state.limits or self._initial_limits, state.limits_index
         self._entry_times = EntryTimes(state.entry_times)

@@ -16,6 +16,7 @@ import msgspec
 
 from broker.shard.applied_entry import AppliedEntry
 from broker.shard.machine import ShardMachine
+from broker.shard.rate_clock import RateClock
 from broker.wire import commands as c
 from broker.wire.base import MEMORY_SHARD
 from broker.wire.commands import command_id
@@ -50,6 +51,16 @@ class MemoryShard:
     """The queues that may still hold each body. A queue is removed once it no longer does."""
     _sweep_at: int = _SWEEP_BODIES
     _changed: bool = False  #: whether commands were applied since the last sweep
+    rate_clock: RateClock = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.rate_clock = RateClock(self.machine, is_replicated=False)
+
+    def record_time(self, now_ms: int, steady_ms: int) -> None:
+        """Put `TimeElapsed` ahead of the waiting commands if the shard's time is stopped."""
+        if (elapsed := self.rate_clock.measure(now_ms, steady_ms)) is not None:
+            self.waiting.appendleft(elapsed)
+        self.rate_clock.record_entry(elapsed, steady_ms)
 
     def submit(self, command: c.AnyCommand) -> None:
         """Queue a command to be applied by `apply_next`."""

@@ -24,6 +24,7 @@ from broker.errors import FormatTooNew
 from broker.shard.applied_entry import AppliedEntry
 from broker.shard.machine import ShardMachine
 from broker.shard.proposals import Inbox
+from broker.shard.rate_clock import RateClock
 from broker.wire import commands as c
 from broker.wire.commands import decode, encode, encode_batch, index_of, offset_of
 from broker.wire.effects import Effect
@@ -101,6 +102,7 @@ class Shard:
         self.machine = machine
         self.storage = storage
         self.inbox = Inbox()
+        self.rate_clock = RateClock(machine)
         self.applied = raft.applied
         self.serving_term = 0  #: term in which this node is the active leader, or 0
         self.full = False  #: Raft dropped a proposal; retry after the next applied entry
@@ -144,16 +146,25 @@ class Shard:
         """Queue an internal broker command ahead of all client commands."""
         self.inbox.add_first(encode(command))
 
-    def propose(self, now_ms: int, topology: int, is_open: Callable[[int], bool]) -> None:
-        """Batch pending commands into entries and propose them until Raft accepts no more."""
+    def propose(
+        self, now_ms: int, steady_ms: int, topology: int, is_open: Callable[[int], bool]
+    ) -> None:
+        """Batch pending commands into entries and propose them until Raft accepts no more.
+
+        `now_ms` is the entries' timestamp, and `steady_ms` the same moment on a monotonic clock.
+        """
         inbox, bytes_max, commands_max = self.inbox, self._entry_bytes_max, self._entry_commands_max
         while inbox.size and (taken := inbox.take(topology, is_open, bytes_max, commands_max)):
+            commands = [item.command for item in taken]
+            if (elapsed := self.rate_clock.measure(now_ms, steady_ms)) is not None:
+                commands.insert(0, encode(elapsed))
             try:
-                self.raft.propose(encode_batch(now_ms, [item.command for item in taken]))
+                self.raft.propose(encode_batch(now_ms, commands))
             except ProposalDropped:
                 inbox.put_back(taken)
                 self.full = True
                 return
+            self.rate_clock.record_entry(elapsed, steady_ms)
 
     def flush(self) -> None:
         """Release the shard's low-priority work for the next loop iteration.

@@ -181,6 +181,16 @@ class Tick(Command, frozen=True, tag=32):
     """Advance the shard's clock without any other change."""
 
 
+class TimeElapsed(Command, frozen=True, tag=165):
+    """Advance rate limits and holds by a measured time, because the shard's time is stopped.
+
+    It is always the first command of its entry; see `broker.shard.rate_clock`.
+    """
+
+    ms: int  #: time since the previous entry, or less
+    is_stopped: bool  #: false: from the next entry on, rates follow the shard's time again
+
+
 class Audit(Command, frozen=True, tag=33):
     """Make the replicas exchange hashes of their state after this entry. The state is unchanged."""
 
@@ -211,7 +221,9 @@ class UpgradeFinalize(FeaturesReach, frozen=True, tag=151):
     """
 
 
-UpkeepCommand: TypeAlias = SessionDown | Tick | Audit | SetLimits | FeaturesReach | UpgradeFinalize
+UpkeepCommand: TypeAlias = (
+    SessionDown | Tick | TimeElapsed | Audit | SetLimits | FeaturesReach | UpgradeFinalize
+)
 
 
 # --- Comparison of application-supplied arguments and headers, following AMQP ---

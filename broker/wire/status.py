@@ -15,6 +15,7 @@ import msgspec
 
 from broker.wire.cache import DirectoryView
 from broker.wire.keys import KeyCount
+from broker.wire.limit_usage import LimitUsage
 from broker.wire.mutes import Mute
 from broker.wire.pressure import Gauge, Usage
 from broker.wire.set_aside import PausedTask, SetAsideCount
@@ -119,6 +120,11 @@ class QueueStatus(msgspec.Struct, frozen=True, kw_only=True):
     set_aside: list[SetAsideCount] = []  #: paused and declined tasks, which count as scheduled
     had_workers: bool | None = None  #: a Celery worker has ever consumed from it; None: unknown
     scheduled_for_later: int = 0  #: the part of `scheduled` that is not set aside
+    near_limits: list[LimitUsage] = []  #: the queue's limits that are at least 80% used
+    failed_growth: int = 0
+    """Ready messages from the last day, if this is `celery.failed` with at least 100 ready
+    messages and without a TTL or length limit. Otherwise 0.
+    """
 
     def __post_init__(self) -> None:
         # Derived here, because nodes of 0.2.0 do not report it.
@@ -255,6 +261,15 @@ class LostWorker(msgspec.Struct, frozen=True, kw_only=True):
     lost: int | None = None  #: number of running tasks that failed as a result
 
 
+class StoppedTime(msgspec.Struct, frozen=True, kw_only=True):
+    """The shards whose time has stopped because it is ahead of their leader's clock."""
+
+    shards: list[int]
+    until_ms: int  #: Unix time at which the last of them continues
+    left_ms: int
+    stops_rates: bool  #: rate limits and holds have stopped too, because an upgrade is unfinished
+
+
 class Signs(msgspec.Struct, frozen=True, kw_only=True):
     """A node's health indicators; see `broker.findings`."""
 
@@ -297,6 +312,8 @@ class Signs(msgspec.Struct, frozen=True, kw_only=True):
     failed_jobs: list[str] = []  #: background jobs with an unexpected error since the node started
     open_to_everybody: str = ""  #: see `NodeStatus`
     ignores_require_security: bool = False  #: it stays open because an earlier version was
+    limits: list[LimitUsage] = []  #: the highest usage of each limit, on it and the shards it leads
+    stopped_time: StoppedTime | None = None  #: for the shards that it leads
 
 
 class Hour(msgspec.Struct, frozen=True, array_like=True):

@@ -90,7 +90,7 @@ def hold_holds_nothing(patch: pytest.MonkeyPatch) -> None:
 @mutant(KEYS)
 def nobody_wakes_a_queue_at_its_rate(patch: pytest.MonkeyPatch) -> None:
     """No entry is proposed when a rate window ends, so the shard's time never advances."""
-    patch.setattr(KeyedQueue, "next_due", Queue.next_due)
+    patch.setattr(KeyedQueue, "next_rate_due", Queue.next_rate_due)
 
 
 @mutant(KEYS)

@@ -24,8 +24,8 @@ def promises_before_the_write(patch: pytest.MonkeyPatch) -> None:
     """A node sends its votes and acknowledgements before writing them to disk."""
     begin = IterationRunner.begin
 
-    def hasty(self: IterationRunner, unix_ms: int) -> list[GroupWrite]:
-        writes = begin(self, unix_ms)
+    def hasty(self: IterationRunner, *times: int) -> list[GroupWrite]:
+        writes = begin(self, *times)
         for shard, ready in self._readies:
             for message in ready.messages_after:
                 self._queue_message(shard.number, message.target, encode_message(message))

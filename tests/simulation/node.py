@@ -305,7 +305,7 @@ class SimNode:
                 return
             self._flush_soon(engine)
             if self._writing:
-                has_work = engine.run_during_write(self._unix_ms())
+                has_work = engine.run_during_write(self._unix_ms(), int(self.clock.now))
                 self.on_turn(self, list(engine.shards.values()))
                 self._send(engine)
                 if has_work or self._inbox:
@@ -317,7 +317,7 @@ class SimNode:
                 if self._has_ticked:
                     self._has_ticked, self._idle_ticks = False, engine.idle_ticks()
                 return
-            writes = engine.begin(self._unix_ms())
+            writes = engine.begin(self._unix_ms(), int(self.clock.now))
             # An iteration changes only the shards that produced a Ready.
             self._touched = [shard for shard, _ in engine._turns._readies]
             self._send(engine)

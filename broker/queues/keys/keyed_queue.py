@@ -61,7 +61,7 @@ class KeyedQueue(Queue):
 
     def _assign_default_key(self) -> None:
         """Assign the queue's existing messages to the default key ""."""
-        scheduler, now = self.scheduler, self.context.now_ms
+        scheduler, now = self.scheduler, self.context.rate_ms
         if self.filled:
             ready = [(p, ids.packed()) for p, ids in enumerate(self.by_priority) if ids]
             scheduler.import_ready(ready, now)
@@ -79,7 +79,7 @@ class KeyedQueue(Queue):
         Messages that have left the queue are detached from their fairness keys. The result is a
         plain `Queue` if keys and limits are no longer needed.
         """
-        scheduler, now = self.scheduler, self.context.now_ms
+        scheduler, now = self.scheduler, self.context.rate_ms
         for id in self._left:
             if not self._is_retained(id):
                 scheduler.release_message(id, now)
@@ -88,7 +88,7 @@ class KeyedQueue(Queue):
             scheduler.reindex(
                 unnamed, now
             )  # it may have been created for an already expired message
-        self.due_queues.schedule(self.id, self.next_due())
+        self.schedule_timers()
         if scheduler.by_name or self.filled or self.checked_out or self.settings.limits is not None:
             return self
         return Queue(**{name: getattr(self, name) for name in _FIELDS})
@@ -132,20 +132,20 @@ class KeyedQueue(Queue):
         if not self.rotation.first or self.has_deliverable():
             return False
         key = self._key(id)
-        if key.filled or not self.scheduler.may_run(key, self.context.now_ms):
+        if key.filled or not self.scheduler.may_run(key, self.context.rate_ms):
             return False
         self.scheduler.start_waiting(key)
         return True
 
     def has_deliverable(self) -> bool:
-        return self.scheduler.next_key(self.context.now_ms) is not None
+        return self.scheduler.next_key(self.context.rate_ms) is not None
 
     def add_ready(self, id: int, priority: int, deliveries: int, expires: int | None) -> None:
         super().add_ready(id, priority, deliveries, expires)
-        self.scheduler.add(self._key(id), id, priority, self.context.now_ms)
+        self.scheduler.add(self._key(id), id, priority, self.context.rate_ms)
 
     def take(self) -> tuple[int, int] | None:
-        key = self.scheduler.next_key(self.context.now_ms)
+        key = self.scheduler.next_key(self.context.rate_ms)
         if key is None:
             return None
         id, priority = self.scheduler.take(key)
@@ -158,7 +158,7 @@ class KeyedQueue(Queue):
     def _dead_letter_if_expired(self, id: int, priority: int) -> bool:
         is_dead = super()._dead_letter_if_expired(id, priority)
         if is_dead:
-            self.scheduler.reindex(self.scheduler.key_for(id), self.context.now_ms)
+            self.scheduler.reindex(self.scheduler.key_for(id), self.context.rate_ms)
         return is_dead
 
     def withdraw(self, id: int) -> WithdrawnMessage | None:
@@ -166,7 +166,7 @@ class KeyedQueue(Queue):
         if gone is not None:
             self.record_possible_departure(id)
             if gone.due_ms is None and gone.parked is None:
-                self.scheduler.remove(id, gone.priority, self.context.now_ms)
+                self.scheduler.remove(id, gone.priority, self.context.rate_ms)
         return gone
 
     def _schedule_finalization(self, id: int, ending: Ending, by: str = "") -> None:
@@ -199,7 +199,7 @@ class KeyedQueue(Queue):
 
     def clear(self, out: Collection[int]) -> int:
         count = super().clear(out)
-        self.scheduler.keep_only(self._retained_ids(), self.context.now_ms)
+        self.scheduler.keep_only(self._retained_ids(), self.context.rate_ms)
         self._changed[self.id] = None
         return count
 
@@ -211,12 +211,12 @@ class KeyedQueue(Queue):
 
     def _check_out(self, id: int, priority: int, count: int) -> None:
         super()._check_out(id, priority, count)
-        self.scheduler.record_delivery(self._key(id), id, self.context.now_ms)
+        self.scheduler.record_delivery(self._key(id), id, self.context.rate_ms)
 
     def fetch(self, former_consumer: Subscription) -> tuple[int, int] | None:
         found = super().fetch(former_consumer)
         if found is not None:
-            self.scheduler.record_delivery(self._key(found[0]), found[0], self.context.now_ms)
+            self.scheduler.record_delivery(self._key(found[0]), found[0], self.context.rate_ms)
         return found
 
     def mark_started(self, worker: Subscription, ids: Iterable[int]) -> None:
@@ -228,11 +228,11 @@ class KeyedQueue(Queue):
     def start(self, id: int) -> None:
         """Record that a message's task has started. Call `deliver` afterward."""
         if id in self.scheduler.running:
-            self.scheduler.start(id, self.context.now_ms)
+            self.scheduler.start(id, self.context.rate_ms)
 
     def hold(self, id: int, hold_ms: int) -> None:
         """Put a message's fairness key on hold, unless it already has a longer hold."""
-        now, running = self.context.now_ms, self.scheduler.running.get(id)
+        now, running = self.context.rate_ms, self.scheduler.running.get(id)
         if running is not None and running.key.number != EXEMPT_KEY_NUMBER:
             self.scheduler.start(id, now)
             self.scheduler.hold(running.key, max(running.key.held_ms, now + hold_ms), now)
@@ -256,7 +256,7 @@ class KeyedQueue(Queue):
         if (
             id in self.scheduler.running
         ):  # deliveries from `finalize/delivery.py` bypass the scheduler
-            how(id, self.context.now_ms)
+            how(id, self.context.rate_ms)
         self.record_possible_departure(id)
 
     def _in_flight_to(self, session: int, ids: Iterable[int]) -> list[int]:
@@ -271,37 +271,37 @@ class KeyedQueue(Queue):
 
         An argument that is None leaves the current value unchanged.
         """
-        scheduler, now = self.scheduler, self.context.now_ms
+        scheduler, now = self.scheduler, self.context.rate_ms
         if settings is not None:
             scheduler.set_key_settings(scheduler.get_or_create_key(name), settings, now)
         if hold_ms is not None:
             scheduler.hold(scheduler.get_or_create_key(name), now + hold_ms, now)
 
     def configure(self, settings: QueueSettings, index: int) -> None:
-        self.scheduler.configure(settings.limits or NO_LIMITS, self.context.now_ms)
+        self.scheduler.configure(settings.limits or NO_LIMITS, self.context.rate_ms)
         super().configure(settings, index)
         self.plain = False
 
-    def next_due(self) -> int | None:
-        scheduler, other = self.scheduler, super().next_due()
+    def next_rate_due(self) -> int | None:
+        scheduler, other = self.scheduler, super().next_rate_due()
         due = scheduler.next_due()
         if len(scheduler.round) and self.rotation.first:
             due = min(due, scheduler.free_at())
         return other if due == NEVER or (other is not None and other < due) else due
 
     def _is_behind(self) -> bool:
-        due = self.next_due()
+        due = self.next_timer()
         return super()._is_behind() or (due is not None and 0 < due <= self.context.now_ms)
 
     def process_due(self, limit: int) -> int:
         self._changed[self.id] = None
-        done = self.scheduler.process_timers(self.context.now_ms, limit)
+        done = self.scheduler.process_timers(self.context.rate_ms, limit)
         return done + super().process_due(limit - done)
 
     def check(self) -> None:
         super().check()
         scheduler = self.scheduler
-        scheduler.check(self.context.now_ms)
+        scheduler.check(self.context.rate_ms)
         assert not self._left and not self.plain
         assert scheduler.limits == (self.settings.limits or NO_LIMITS)
         assert scheduler.running.keys() <= self.checked_out.keys()

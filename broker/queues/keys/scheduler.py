@@ -87,7 +87,7 @@ class InFlightTask:
 
 @dataclass(slots=True, eq=False)
 class FairScheduler:
-    """The fair scheduler of one queue. `now` arguments are the log entry's time, in Unix ms."""
+    """The fair scheduler of one queue. All times, such as `now`, are `Context.rate_ms` values."""
 
     limits: KeyLimits = NO_LIMITS
     clock: int = 0  #: logical clock, incremented for each new key and each change of a key's `turn`

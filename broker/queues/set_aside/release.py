@@ -77,12 +77,12 @@ def release_in_bulk(queue: ReleasingQueue, aside: SetAsideTasks, most: int) -> i
 
 def release_for_free_consumers(queue: ReleasingQueue, aside: SetAsideTasks) -> int:
     """Release as many messages as the free consumers can take, and return the count."""
-    groups, now_ms, done = aside.groups, queue.context.now_ms, 0
+    groups, now_ms, rate_ms, done = aside.groups, queue.context.now_ms, queue.context.rate_ms, 0
     # This runs for every acknowledgement, so skip the resumes whose rate allows nothing now.
     waits = [
         wait
         for wait in groups.restricted
-        if wait.cause != WaitCause.PAUSED or aside.pauses[wait.task].free_us <= now_ms * 1000
+        if wait.cause != WaitCause.PAUSED or aside.pauses[wait.task].free_us <= rate_ms * 1000
     ]
     for wait in groups.orphaned:
         if wait.until_ms > now_ms:
@@ -104,7 +104,7 @@ def release_for_free_consumers(queue: ReleasingQueue, aside: SetAsideTasks) -> i
             continue
         count = min(slots - done, RELEASED_MAX - len(aside.released), aside.lists[wait].count)
         if count > 0 and wait.cause == WaitCause.PAUSED:
-            count = aside.pauses[wait.task].take(count, now_ms)
+            count = aside.pauses[wait.task].take(count, rate_ms)
         if count > 0:
             aside.released.update(dict.fromkeys(_release(queue, aside, wait, count), wait))
             done += count
@@ -139,19 +139,25 @@ def finish_resumes(queue: ReleasingQueue, aside: SetAsideTasks) -> None:
 
 
 def next_release_ms(queue: ReleasingQueue, aside: SetAsideTasks) -> int | None:
-    """Return when a message can next be released, or None if that depends on a consumer."""
+    """Return when a message can next be released without a rate, or None if that is unknown."""
     groups = aside.groups
     if groups.unrestricted:
         return 0
-    if not queue.rotation.first or len(aside.released) >= RELEASED_MAX:
-        return None
-    times = [wait.until_ms for wait in groups.orphaned[:1]]
-    times += [
+    return groups.orphaned[0].until_ms if groups.orphaned and _can_release(queue, aside) else None
+
+
+def next_resume_ms(queue: ReleasingQueue, aside: SetAsideTasks) -> int | None:
+    """Return the `Context.rate_ms` at which a gradual resume can next release a message, if any."""
+    times = [
         -(-aside.pauses[task].free_us // 1000)
-        for task in groups.resuming
+        for task in aside.groups.resuming
         if Wait(task) in aside.lists
     ]
-    return min(times, default=None)
+    return min(times) if times and _can_release(queue, aside) else None
+
+
+def _can_release(queue: ReleasingQueue, aside: SetAsideTasks) -> bool:
+    return bool(queue.rotation.first) and len(aside.released) < RELEASED_MAX
 
 
 def check_set_aside(queue: WaitingMessages, aside: SetAsideTasks) -> None:

@@ -62,7 +62,7 @@ class Pause:
     since: int  #: index of the entry that paused it
     rate: Rate | None = None  #: None: still paused
     before_id: int = 0  #: while resuming, only the messages below this ID are subject to the rate
-    free_us: int = 0  #: when the rate allows the next release
+    free_us: int = 0  #: when the rate allows the next release, by `Context.rate_ms`
 
     def take(self, wanted: int, now_ms: int) -> int:
         """Use the rate for up to `wanted` releases, and return how many it allows."""

@@ -261,7 +261,7 @@ class TaskScan:
         if queue.settings.paused:
             return PAUSED
         scheduler = self._machine.scheduler_of(queue.id)
-        now_ms = max(self._cluster.unix_ms, self._view.machine.now_ms)
+        now_ms = self._cluster.rate_ms(self._view.shard)
         return "" if scheduler is None else _limit_on(scheduler, seen.id, now_ms)
 
 

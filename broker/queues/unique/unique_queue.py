@@ -319,14 +319,14 @@ class UniqueQueue(KeyedQueue):
             return id
         newest, task_id = calls.popitem()
         if newest != id:
-            self.scheduler.copy_key(id, newest, self.context.now_ms)
+            self.scheduler.copy_key(id, newest, self.context.rate_ms)
             if self.attributes is not None:
                 self.attributes.transfer(id, newest)
         if len(self.scheduler.key_of):
             self._left.append(id)  # the caller may still need the anchor's fairness key
             for other in calls:
                 if other != id:
-                    self.scheduler.release_message(other, self.context.now_ms)
+                    self.scheduler.release_message(other, self.context.rate_ms)
         self._merge(calls, FirstCall(newest, task_id))
         return newest
 

@@ -206,7 +206,7 @@ def test_append_does_not_replace_the_heartbeat_of_a_read() -> None:
     shard = three_nodes.leader_replica(0)
     shard.raft.read_index(b"read")
     shard.submit(Tick())
-    shard.propose(three_nodes.now_ms, shard.applied, lambda session: True)
+    shard.propose(three_nodes.now_ms, three_nodes.now_ms, shard.applied, lambda session: True)
     three_nodes._run_until_idle()
     assert not shard.raft.status().pending_reads
 

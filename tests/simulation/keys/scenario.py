@@ -2,8 +2,9 @@
 
 At the end, the runs of all clients are checked in simulation time, as an external API would observe
 them: neither concurrency nor the starts in any window may exceed the limit. The cluster cannot
-control a worker after its session ends, so a run counts only until then. Node clocks are
-synchronized, as strict rate limits require.
+control a worker after its session ends, so a run counts only until then. No node's clock is
+ahead, as strict rate limits require. In every third seed, clocks are set back by hours and
+corrected again, which stops and restarts the shards' time.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from tests.simulation.checks import Checker
 from tests.simulation.keys.client import LIMITS, KeyClient, Run
 from tests.simulation.keys.shard_model import KeyShardModel
 from tests.simulation.node import EPOCH_MS
-from tests.simulation.scenario import CHAOS_MS, Outcome, Scenario
+from tests.simulation.scenario import CHAOS_MS, WARM_UP_MS, Outcome, Scenario
 from tests.simulation.schedule import Fault
 from tests.simulation.setting import draw_setting
 from tests.simulation.violation import Violation
@@ -43,6 +44,12 @@ def run(
 def draw(seed: int, chaos_ms: float) -> list[Fault]:
     """Return the fault schedule for a seed."""
     return KeyScenario(seed, chaos_ms).faults
+
+
+def _set_back(jump: Fault) -> Fault:
+    """Turn a clock error into one of hours, so that the clock never reaches the shards' time."""
+    skew_ms = jump.arguments["skew_ms"]
+    return jump._replace(arguments={**jump.arguments, "skew_ms": skew_ms and skew_ms - 7_200_000})
 
 
 class KeyChecker(Checker):
@@ -69,7 +76,11 @@ class KeyScenario(Scenario):
         return KeyChecker(self.nodes, self.history)
 
     def _draw(self, seed: int) -> list[Fault]:
-        return [fault for fault in super()._draw(seed) if fault.kind != "clock_jump"]
+        faults = super()._draw(seed)
+        if seed % 3:
+            return [fault for fault in faults if fault.kind != "clock_jump"]
+        first = [Fault(WARM_UP_MS, "clock_jump", {"node": n, "skew_ms": -1}) for n in self.nodes]
+        return [_set_back(each) if each.kind == "clock_jump" else each for each in first + faults]
 
     @property
     def _workers(self) -> list[KeyClient]:
@@ -126,5 +137,8 @@ class KeyScenario(Scenario):
         seen = {
             "holds": sum(client.holds for client in self._workers),
             "deliveries while a key waited": sum(book.passed_over for book in self._books.values()),
+            "shards whose time stopped": sum(
+                book.machine.rate_ms != book.machine.now_ms for book in self._books.values()
+            ),
         }
         return replace(outcome, seen={**outcome.seen, **self.full, **seen})

@@ -22,7 +22,7 @@ from tests.simulation.violation import Violation
 
 @dataclass
 class KeyShardModel(ShardModel):
-    #: session -> entry time at which it ended
+    #: session -> rate time at which it ended
     down_ms: dict[int, int] = field(default_factory=dict)
     passed_over: int = 0  #: deliveries made while another key was waiting
     _keys: dict[int, str] = field(default_factory=dict)
@@ -59,7 +59,7 @@ class KeyShardModel(ShardModel):
         self._last[lane] = id
 
     def _after_entry(self, commands: Sequence[AnyCommand], effects: Sequence[Effect]) -> None:
-        now_ms = self.machine.now_ms
+        now_ms = self.machine.rate_ms
         served = [  # deduplicated, because an `Attach` may repeat a delivery
             (each.queue, self._keys[each.id])
             for each in dict.fromkeys(one for one in effects if type(one) is Deliver)

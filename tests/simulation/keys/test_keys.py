@@ -24,3 +24,4 @@ def test_fair_scheduling_and_limits_hold_under_faults() -> None:
         seen.update(run(seed, CHAOS_MS).seen)
     assert seen["holds"] and seen["deliveries while a key waited"]
     assert seen["full rate windows"] and seen["starts at a concurrency limit"]
+    assert seen["shards whose time stopped"]
