@@ -342,6 +342,15 @@ groups:
           advice: Find out why the messages were dead-lettered, then requeue or delete them.
           runbook: docs/operations/runbook.md#messages-are-parked
 
+      - alert: RaftMQFailedTasksGrow
+        expr: max by (job, vhost, queue) (raftmq_queue_failed_growth) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Failed tasks are accumulating in queue {{ $labels.queue }}, which has no limit.
+          advice: Redrive or purge the tasks, or let them expire with a `message-ttl` policy.
+          runbook: docs/reference/task-features.md#kept-failed-tasks
+
       - alert: RaftMQTasksUnroutable
         expr: max by (job, vhost, queue) (raftmq_queue_messages{state="ready", queue="celery.unroutable"}) > 0
         labels: {severity: warning}
@@ -392,15 +401,6 @@ groups:
           advice: Check the log of the receiving node, and the network between the nodes.
           runbook: docs/operations/runbook.md#a-node-does-not-catch-up
 
-      - alert: RaftMQLimitNear
-        expr: (max by (job) (raftmq_results) / on (job) group_right max by (job, limit) (raftmq_limit{limit="results_per_shard_max"}) or max by (job) (raftmq_locks) / on (job) group_right max by (job, limit) (raftmq_limit{limit="locks_per_shard_max"}) or max by (job) (raftmq_cache_keys) / on (job) group_right max by (job, limit) (raftmq_limit{limit="cache_keys_per_shard_max"}) or max by (job) (raftmq_queues) / on (job) group_right max by (job, limit) (raftmq_limit{limit="queues_max"}) or sum by (job) (raftmq_sessions) / on (job) group_right max by (job, limit) (raftmq_limit{limit="sessions_max"})) >= 0.9
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.job }} has nearly reached the limit {{ $labels.limit }}."
-          advice: Use shorter TTLs, or raise the limit with `raftmq cluster limits`.
-          runbook: docs/operations/capacity.md#cluster-limits
-
       - alert: RaftMQLocksWait
         expr: sum by (job) (raftmq_lock_waiters) - sum by (job) (raftmq_lock_waiters offset 5m) >= 20
         labels: {severity: warning}
@@ -417,6 +417,24 @@ groups:
           advice: Check for applications that hang or exit without closing their client.
           runbook: docs/operations/runbook.md#cache-writes-are-slow
 
+      - alert: RaftMQLimitNear
+        expr: (max by (job) (raftmq_results) / on (job) group_right max by (job, limit) (raftmq_limit{limit="results_per_shard_max"}) or max by (job) (raftmq_locks) / on (job) group_right max by (job, limit) (raftmq_limit{limit="locks_per_shard_max"}) or max by (job) (raftmq_cache_keys) / on (job) group_right max by (job, limit) (raftmq_limit{limit="cache_keys_per_shard_max"}) or max by (job) (raftmq_queues) / on (job) group_right max by (job, limit) (raftmq_limit{limit="queues_max"}) or sum by (job) (raftmq_sessions) / on (job) group_right max by (job, limit) (raftmq_limit{limit="sessions_max"}) or max by (job, limit) (raftmq_limit_usage_ratio)) >= 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has nearly reached the limit {{ $labels.limit }}."
+          advice: Reduce the usage, or check `raftmq cluster limits` for a setting to raise.
+          runbook: docs/operations/capacity.md#cluster-limits
+
+      - alert: RaftMQQueueLimitNear
+        expr: max by (job, vhost, queue, limit) (raftmq_queue_limit_usage_ratio) >= 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The queue {{ $labels.queue }} has nearly reached the limit {{ $labels.limit }}.
+          advice: Reduce the usage, or raise the limit if it is a setting.
+          runbook: docs/operations/capacity.md#cluster-limits
+
       - alert: RaftMQVersionsDiffer
         expr: count by (job) (count by (job, version) (raftmq_build_info)) > 1
         for: 1d
@@ -425,3 +443,12 @@ groups:
           summary: Nodes of {{ $labels.job }} have been running different versions for a day.
           advice: Upgrade all nodes to the same version.
           runbook: docs/operations/upgrades.md#upgrades
+
+      - alert: RaftMQTimeStopped
+        expr: raftmq_time_stopped_seconds > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The clock of {{ $labels.instance }} is behind its shards' time, which has stopped.
+          advice: Check the node's clock. If it is correct, the time continues once it has caught up.
+          runbook: docs/operations/runbook.md#a-clock-is-wrong

@@ -9,6 +9,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
+from broker.wire.limit_usage import LimitUsage
+
 Counts = TypeVar("Counts")
 
 
@@ -62,6 +64,16 @@ class Counters:
         if counts is None:
             counts = self.services[kind] = kind()
         return counts
+
+
+@dataclass(slots=True)
+class NodeLimits:
+    """The usage of the limits on what a node keeps outside its shards; see `Counters.of`."""
+
+    usage: dict[str, LimitUsage] = field(default_factory=dict)
+
+    def record(self, limit: str, used: int, maximum: int, holder: str) -> None:
+        self.usage[limit] = LimitUsage(limit, used, maximum, holder)
 
 
 LINES_PER_MINUTE = 5

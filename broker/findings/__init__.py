@@ -20,6 +20,7 @@ from broker.findings import (
     availability,
     cluster,
     hung_tasks,
+    limits,
     missing_features,
     nodes,
     queues,
@@ -30,6 +31,7 @@ from broker.findings import (
     usage,
     webhooks,
 )
+from broker.findings.limits import limit_usage
 from broker.findings.mutes import MuteReport, find_targets, mute_name, select_input
 from broker.findings.rules import (
     CRITICAL,
@@ -41,7 +43,6 @@ from broker.findings.rules import (
     NodePair,
     Severity,
 )
-from broker.findings.usage import limit_usage
 from broker.wire.base import convert_struct
 from broker.wire.mutes import Mute
 from broker.wire.status import NodeStatus, Signs
@@ -72,6 +73,7 @@ ALERTS: Final = [
         nodes,
         queues,
         usage,
+        limits,
         cluster,
         webhooks,
     )

@@ -13,6 +13,8 @@ from broker.findings.rules import (
     Scope,
     rule,
 )
+from broker.findings.text import list_text
+from broker.wire.status import age_text, timestamp_text
 
 
 @rule(
@@ -70,6 +72,32 @@ def _check_replication_factor(seen: CheckInput) -> CheckResults:
                 f"cluster's is {status.replication_factor}."
             )
             yield WARNING, text, "/cluster/members"
+
+
+@rule(
+    "operations/runbook.md#a-clock-is-wrong",
+    "Check the node's clock. If it is correct, the time continues once it has caught up.",
+    "RaftMQTimeStopped",
+    "raftmq_time_stopped_seconds",
+    "> 0",
+    "The clock of {{ $labels.instance }} is behind its shards' time, which has stopped.",
+    lasts="1m",
+    scope=Scope.NODE,
+)
+def _check_stopped_time(seen: CheckInput) -> CheckResults:
+    for node, signs in seen.signs.items():
+        if (stopped := signs.stopped_time) is None:
+            continue
+        shards = list_text("shard", [str(number) for number in stopped.shards])
+        text = (
+            f"Time is stopped in {shards} until {timestamp_text(stopped.until_ms)} "
+            f"({age_text(stopped.left_ms / 1000)}), because a clock was ahead or that of node "
+            f"{node} is behind. Until then, ETAs and retries that are due earlier wait in "
+            "workers instead of queues, and expiry, deduplication windows, debouncing and lock "
+            "delays are suspended"
+        )
+        text += ", as are rate limits and holds." if stopped.stops_rates else "."
+        yield WARNING, text, "/cluster/members"
 
 
 # --- Checks that only `raftmq doctor` runs ------------------------------------------------

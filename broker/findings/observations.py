@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from functools import partial
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from broker.findings import ALERTS
+from broker.findings.limits import OTHER_LIMITS
 from broker.findings.mutes import select_input
 from broker.findings.rules import (
     CRITICAL,
@@ -108,6 +110,10 @@ def _find_warnings(
     return warnings
 
 
+def _is_named(wanted: str, vhost: str, name: str) -> bool:
+    return name == wanted
+
+
 def _split_input(
     rule: AlertRule, seen: CheckInput, overdue: OverdueSchedules
 ) -> Iterator[tuple[str, str, CheckInput]]:
@@ -122,8 +128,8 @@ def _split_input(
             for queue in status.queues if any(rule.check(seen)) else ():
                 yield queue.name, queue.vhost, seen._replace(status=replace(status, queues=[queue]))
         case Scope.LIMIT:
-            for name, limit in status.limits.items():
-                yield name, "", seen._replace(status=replace(status, limits={name: limit}))
+            for name in OTHER_LIMITS if any(rule.check(seen)) else ():
+                yield name, "", seen._replace(includes=partial(_is_named, name))
         case Scope.SCHEDULE:
             for (application, vhost), text in overdue.items():
                 measured = DoctorMeasurements(overdue_schedules=[text], vhost=vhost)

@@ -18,7 +18,7 @@ from broker.findings.rules import (
     rule,
 )
 from broker.findings.text import is_or_are, queue_link, queue_names
-from broker.wire.queues import OPERATOR_QUEUES, UNROUTABLE_TASKS
+from broker.wire.queues import FAILED_TASKS, OPERATOR_QUEUES, UNROUTABLE_TASKS
 from broker.wire.status import age_text, count_text, percent_text
 
 _FOR_WORKERS = ", ".join(f'queue!="{name}"' for name in sorted(OPERATOR_QUEUES))
@@ -172,6 +172,28 @@ def _check_dead_letters(seen: CheckInput) -> CheckResults:
     if queues:
         count = count_text(sum(queue.parked for queue in queues), "dead letter")
         yield WARNING, f"There {is_or_are(count)} {count} in {queue_names(queues)}.", "/dead"
+
+
+@rule(
+    "reference/task-features.md#kept-failed-tasks",
+    "Redrive or purge the tasks, or let them expire with a `message-ttl` policy.",
+    "RaftMQFailedTasksGrow",
+    f"{OF_QUEUE} (raftmq_queue_failed_growth)",
+    "> 0",
+    "Failed tasks are accumulating in queue {{ $labels.queue }}, which has no limit.",
+    lasts="15m",
+    scope=Scope.QUEUE,
+)
+def _check_failed_growth(seen: CheckInput) -> CheckResults:
+    queues = [queue for queue in seen.status.queues if queue.failed_growth]
+    if queues:
+        count = count_text(sum(queue.ready for queue in queues), "failed task")
+        new = sum(queue.failed_growth for queue in queues)
+        text = (
+            f"There are {count} in {queue_names(queues)}, including {new:,} from the last day. "
+            f"Without a TTL or a length limit, {FAILED_TASKS} grows until the disk is full."
+        )
+        yield WARNING, text, queue_link(queues)
 
 
 @rule(

@@ -75,8 +75,6 @@ THROTTLED: Final = 0.1
 FULL_SOON_S: Final = 12 * 3600
 FILES: Final = 0.8
 """Fraction of the file descriptor limit above which a warning is reported."""
-LIMIT_WARNING_RATIO: Final = 0.9
-"""Fraction of a cluster limit at which a warning is reported."""
 UNCONSUMED_S: Final = 30.0
 """Seconds that messages may wait without a consumer before a warning is reported.
 
@@ -127,7 +125,7 @@ class CheckInput(NamedTuple):
     for_webhook: bool = False
     """Whether to report every task and peer separately, and to omit possible personal data."""
     includes: Callable[[str, str], bool] = lambda vhost, name: True
-    """Whether to report on a task name, or for "" on a virtual host; see `mutes.select_input`."""
+    """Whether to report on a task or limit, or for "" on a virtual host; see `select_input`."""
 
     def is_muted(self, check: str, vhost: str, name: str) -> bool:
         """Return whether another check is muted for a task or queue, and so cannot replace one."""

@@ -1,15 +1,12 @@
-"""Health checks for sessions, security, snapshots, limits, locks and caches."""
+"""Health checks for sessions, security, snapshots, locks and caches."""
 
 from __future__ import annotations
-
-from typing import Final
 
 from broker.findings.rules import (
     CERTIFICATE_DAYS,
     CRITICAL,
     DISCONNECTED_RATIO,
     LAPSES,
-    LIMIT_WARNING_RATIO,
     SNAPSHOTS,
     WAITERS,
     WARNING,
@@ -19,7 +16,7 @@ from broker.findings.rules import (
     rule,
 )
 from broker.findings.text import list_text
-from broker.wire.status import NodeStatus, SessionStatus, age_text, count_text
+from broker.wire.status import SessionStatus, age_text, count_text
 
 
 @rule(
@@ -102,57 +99,6 @@ def _check_snapshots(seen: CheckInput) -> CheckResults:
         if signs.snapshots_failed >= SNAPSHOTS:
             count = count_text(signs.snapshots_failed, "snapshot transfer")
             yield WARNING, f"{count} from node {node} failed in the last hour.", "/status"
-
-
-_LIMITED: Final = {
-    "results_per_shard_max": ("results", "max by (job) (raftmq_results)"),
-    "locks_per_shard_max": ("locks", "max by (job) (raftmq_locks)"),
-    "cache_keys_per_shard_max": ("cached keys", "max by (job) (raftmq_cache_keys)"),
-    "queues_max": ("queues", "max by (job) (raftmq_queues)"),
-    "sessions_max": ("sessions", "sum by (job) (raftmq_sessions)"),
-}
-"""For each limit, the display name of what it counts and the PromQL for current usage."""
-
-
-def limit_usage(status: NodeStatus) -> dict[str, int]:
-    """Return the current usage of each limit, using the fullest shard for per-shard limits."""
-    return {
-        "results_per_shard_max": max((shard.results for shard in status.shards), default=0),
-        "locks_per_shard_max": max((shard.locks for shard in status.shards), default=0),
-        "cache_keys_per_shard_max": max((shard.cached for shard in status.shards), default=0),
-        "queues_max": len(status.queues),
-        "sessions_max": len(status.sessions),
-    }
-
-
-def _limit_usage_expression() -> str:
-    """Return the PromQL expression for how much of each cluster limit is used, as a fraction."""
-    return " or ".join(
-        f'{count} / on (job) group_right max by (job, limit) (raftmq_limit{{limit="{name}"}})'
-        for name, (_, count) in _LIMITED.items()
-    )
-
-
-@rule(
-    "operations/capacity.md#cluster-limits",
-    "Use shorter TTLs, or raise the limit with `raftmq cluster limits`.",
-    "RaftMQLimitNear",
-    f"({_limit_usage_expression()})",
-    f">= {LIMIT_WARNING_RATIO:g}",
-    "{{ $labels.job }} has nearly reached the limit {{ $labels.limit }}.",
-    lasts="5m",
-    scope=Scope.LIMIT,
-)
-def _check_limits(seen: CheckInput) -> CheckResults:
-    status, used = seen.status, limit_usage(seen.status)
-    for name, (what, _) in _LIMITED.items():
-        limit, most = status.limits.get(name, 0), used[name]
-        if limit and most >= LIMIT_WARNING_RATIO * limit:
-            where = " in one shard" if "shard" in name else ""
-            text = f"There are {most:,} {what}{where}; the limit ({name}) is {limit:,}."
-            if what == "results" and any(shard.results_evicted for shard in status.shards):
-                text += " The oldest results were evicted before they expired."
-            yield WARNING, text, "/cluster/limits"
 
 
 @rule(

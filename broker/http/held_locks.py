@@ -86,9 +86,11 @@ class _HoldKey(NamedTuple):
 class LockHandlers:
     """Tracks the locks that HTTP clients hold through this node. Use only on the event loop."""
 
-    def __init__(self, node: Callable[[], str]) -> None:
+    def __init__(
+        self, node: Callable[[], str], record_usage: Callable[[str, int, int], None]
+    ) -> None:
         """Start with no locks held. `node` returns this node's name."""
-        self._node = node
+        self._node, self._record_usage = node, record_usage
         self._holds: dict[_HoldKey, _HeldLock] = {}
         self._owners = count(1)
 
@@ -119,6 +121,7 @@ class LockHandlers:
         place = _HoldKey(client.address.vhost, body.domain, name, held.token)
         hold = self._holds[place] = _HeldLock(client, held, body.ttl, client.asker.user)
         client.holding += 1
+        self._record_usage("http_locks", len(self._holds), HOLDS_MAX)
         return self._restart_expiry(place, hold)
 
     async def renew(self, client: UserClient, name: str, body: LockToken) -> HeldView:
@@ -177,6 +180,7 @@ class LockHandlers:
         hold = self._holds.pop(place, None)
         if hold is not None:
             hold.client.holding -= 1
+            self._record_usage("http_locks", len(self._holds), HOLDS_MAX)
             if hold.timer is not None:
                 hold.timer.cancel()
         return hold

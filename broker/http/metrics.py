@@ -215,6 +215,12 @@ def _node_families(status: NodeStatus) -> Iterator[Metric]:
     yield _gauge("open_to_everybody", text, bool(status.open_to_everybody))
     text = "Configured cluster-wide limits."
     yield _gauges("limit", text, "limit", sorted(status.limits.items()))
+    text = "Highest usage of each limit, 0 to 1, on this node and in the shards that it leads."
+    ratios = [(each.limit, each.ratio) for each in signs.limits]
+    yield _gauges("limit_usage_ratio", text, "limit", ratios)
+    text = "Seconds until this node's clock reaches the time of the shards that it leads, or 0."
+    stopped = signs.stopped_time
+    yield _gauge("time_stopped_seconds", text, 0 if stopped is None else stopped.left_ms / 1000)
     own = [session.connected for session in status.sessions if session.node == status.node]
     states = [("connected", own.count(True)), ("lost", own.count(False))]
     text = "Client sessions on this node."

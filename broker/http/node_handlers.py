@@ -17,7 +17,7 @@ from aiohttp import web
 
 from broker.actions.nodes import LeaderChange, NodeChange, ReplicaChange
 from broker.cluster.backup import BackupPull, BackupTicket
-from broker.cluster.counters import Counters
+from broker.cluster.counters import Counters, NodeLimits
 from broker.cluster.members.changes import OK, MembershipChanges
 from broker.config import split_address
 from broker.errors import Code, Refused
@@ -139,6 +139,10 @@ class NodeHandlers:
     def name(self) -> str:
         """Return the name of this node."""
         return self._view.node
+
+    def record_usage(self, limit: str, used: int, maximum: int) -> None:
+        """Record the usage of one of the HTTP API's limits, for health checks."""
+        self._view.counters.of(NodeLimits).record(limit, used, maximum, f"node {self._view.node}")
 
     async def document(self, request: web.Request) -> bytes:
         """Return the OpenAPI document for this API."""

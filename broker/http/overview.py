@@ -239,7 +239,7 @@ class ClusterHandlers:
         return NodesView(
             leaders,
             signs,
-            limit_usage(status),
+            limit_usage(status, signs),
             status.failures_tolerated,
             all_rebuilds(status, signs),
             status.forks,

@@ -241,7 +241,8 @@ def _user_routes(cluster: ClusterHandlers) -> tuple[Endpoint, ...]:
 def _queue_routes(
     node: node_handlers.NodeHandlers, cluster: ClusterHandlers
 ) -> tuple[Endpoint, ...]:
-    after, every, calls = cluster.invalidating, QueueGroups(cluster), MessageHandlers(node.name)
+    after, every = cluster.invalidating, QueueGroups(cluster)
+    calls = MessageHandlers(node.name, node.record_usage)
     change = {
         verb: after(partial(messages.change_messages, verb=verb))
         for verb in messages.MESSAGE_CHANGES
@@ -320,7 +321,7 @@ def _task_routes(cluster: ClusterHandlers) -> tuple[Endpoint, ...]:
 def _lock_routes(
     node: node_handlers.NodeHandlers, cluster: ClusterHandlers
 ) -> tuple[Endpoint, ...]:
-    calls = LockHandlers(node.name)
+    calls = LockHandlers(node.name, node.record_usage)
     return (
         Endpoint("GET", "/locks", "listLocks", MONITOR, locks.locks, LOCKS),
         Endpoint(

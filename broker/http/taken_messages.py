@@ -176,9 +176,11 @@ class MessageHandlers:
     Use only on the event loop.
     """
 
-    def __init__(self, node: Callable[[], str]) -> None:
+    def __init__(
+        self, node: Callable[[], str], record_usage: Callable[[str, int, int], None]
+    ) -> None:
         """Start with no messages in flight. `node` returns this node's name."""
-        self._node = node
+        self._node, self._record_usage = node, record_usage
         self._taken: dict[str, _InFlightMessage] = {}
         self._bytes = 0
 
@@ -246,9 +248,14 @@ class MessageHandlers:
         receipt = f"{self._node()}.{secrets.token_urlsafe(16)}"
         taken = self._taken[receipt] = _InFlightMessage(client, delivery)
         client.holding += 1
-        self._bytes += len(delivery.payload)
+        self._add_bytes(len(delivery.payload))
         self._restart_timer(receipt, taken, keep_s)
         return _message_view(receipt, delivery)
+
+    def _add_bytes(self, size: int) -> None:
+        self._bytes += size
+        self._record_usage("http_messages", len(self._taken), UNSETTLED_MAX)
+        self._record_usage("http_message_bytes", self._bytes, UNSETTLED_BYTES_MAX)
 
     def _restart_timer(self, receipt: str, taken: _InFlightMessage, keep_s: float) -> None:
         if taken.timer is not None:
@@ -266,7 +273,7 @@ class MessageHandlers:
         taken = self._taken.pop(receipt, None)
         if taken is not None:
             taken.client.holding -= 1
-            self._bytes -= len(taken.delivery.payload)
+            self._add_bytes(-len(taken.delivery.payload))
             if taken.timer is not None:
                 taken.timer.cancel()
         return taken

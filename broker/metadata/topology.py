@@ -67,6 +67,15 @@ class Topology:
         """Return all queues, oldest first."""
         return iter(self._queues.values())
 
+    def limited_counts(self) -> dict[str, int]:
+        """Return the numbers of exchanges, bindings and policies, by the name of their limit."""
+        vhosts = self._vhosts.values()
+        return {
+            "exchanges_max": sum(each.declared for each in vhosts),
+            "bindings_max": self._binding_count,
+            "policies_max": sum(len(each.policies) for each in vhosts),
+        }
+
     def owned_by(self, session: int) -> tuple[QueueRecord, ...]:
         """Return the exclusive queues of a session."""
         return tuple(self._queues[queue] for queue in self._owned.get(session, ()))

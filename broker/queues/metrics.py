@@ -154,6 +154,7 @@ def queue_families(counts: QueueCounts, queues: list[QueueStatus]) -> Iterator[M
             of_keys.add_metric([*labels, key.key, "running"], key.running)
     yield from (messages, consumers, oldest, rates, paused, unfinalized, keys, of_keys)
     yield _set_aside_family(permanent)
+    yield from _accumulation_families(permanent)
     yield GaugeMetricFamily("raftmq_queues", "Number of queues.", value=len(queues))
     yield GaugeMetricFamily(
         "raftmq_queues_without_series",
@@ -184,6 +185,25 @@ def _set_aside_family(queues: list[QueueStatus]) -> Metric:
     for queue, each in nlargest(SET_ASIDE_MAX, counts, key=lambda pair: pair[1].count):
         family.add_metric([queue.vhost, queue.name, each.task, each.state], each.count)
     return family
+
+
+def _accumulation_families(queues: list[QueueStatus]) -> Iterator[Metric]:
+    ratios = GaugeMetricFamily(
+        "raftmq_queue_limit_usage_ratio",
+        "Usage of a queue's limit, where 1 is the limit; omitted below 0.8.",
+        labels=["vhost", "queue", "limit"],
+    )
+    near = ((queue, each) for queue in queues for each in queue.near_limits)
+    for queue, each in nlargest(QUEUES_MAX, near, key=lambda pair: pair[1].ratio):
+        ratios.add_metric([queue.vhost, queue.name, each.limit], each.ratio)
+    growth = GaugeMetricFamily(
+        "raftmq_queue_failed_growth",
+        "Tasks from the last day in a `celery.failed` that is long and has no limit; omitted if 0.",
+        labels=["vhost", "queue"],
+    )
+    for queue in _deepest_queues([queue for queue in queues if queue.failed_growth]):
+        growth.add_metric([queue.vhost, queue.name], queue.failed_growth)
+    yield from (ratios, growth)
 
 
 def _is_temporary(queue: QueueStatus) -> bool:

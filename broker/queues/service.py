@@ -13,6 +13,7 @@ from broker.queues.history.recorder import SAMPLES, HistoryRecorder
 from broker.queues.history.routes import HistoryRoutes
 from broker.queues.keys.routes import KeyPlanner
 from broker.queues.keys.views import largest_keys
+from broker.queues.limit_usage import failed_growth, near_limits
 from broker.queues.machine import QueueMachine
 from broker.queues.metrics import QueueCounts
 from broker.queues.pacing import DeliveryPacer
@@ -373,11 +374,15 @@ class QueueService(Service):
         if tally.oldest_id:
             age_s = max(0, self._cluster.unix_ms - machine.waiting_since(tally.oldest_id)) / 1000
         scheduler = view.scheduler_of(record.id)
+        rate_ms = 0 if scheduler is None else self._cluster.rate_ms(record.shard)
         aside = view.set_aside_in(record.id)
-        joined: dict[int, int] = {}
-        if aside is not None and aside.lists:
-            queues = view.all_queues()
-            joined = joined_calls_set_aside(next(each for each in queues if each.id == record.id))
+        queue, now_ms = view.queue(record.id), max(self._cluster.unix_ms, machine.now_ms)
+        if queue is None:
+            return Counts(demand=0, had_workers=False)
+        joined: dict[int, int] = (
+            joined_calls_set_aside(queue) if aside is not None and aside.lists else {}
+        )
+        volatile_max = self._cluster.memory.messages_max if in_memory else None
         return convert_struct(
             Counts,
             tally,
@@ -388,13 +393,13 @@ class QueueService(Service):
             deliver_rate=rate.delivered,
             ack_rate=rate.acked,
             keys=None if scheduler is None else len(scheduler.by_name),
-            largest_keys=[]
-            if scheduler is None
-            else largest_keys(scheduler, self._cluster.unix_ms),
-            demand=view.demand(record.id, self._cluster.unix_ms),
+            largest_keys=[] if scheduler is None else largest_keys(scheduler, rate_ms),
+            demand=view.demand(record.id, rate_ms),
             unfinalized=tally.unended,
             set_aside=[] if aside is None else aside.summaries(joined),
             had_workers=view.has_workers(record.id),
+            near_limits=near_limits(queue, now_ms, volatile_max),
+            failed_growth=failed_growth(queue, machine, now_ms),
         )
 
 

@@ -110,6 +110,14 @@ class QueueStateView:
             if host == vhost and (ending := pending.ending_of(id)) is not None
         ]
 
+    def queue(self, queue: int) -> Queue | None:
+        """Return a queue for reading, or None if it is unknown."""
+        return self._state.queues.get(queue)
+
+    def consumer_counts(self) -> Iterator[tuple[int, int]]:
+        """Yield (number of consumers, session) for the sessions that have used a queue."""
+        return ((len(each.consumers), id) for id, each in self._state.sessions.items())
+
     def all_queues(self) -> Iterator[Queue]:
         """Return the shard's queues for reading."""
         return iter(self._state.queues.values())

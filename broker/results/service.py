@@ -134,6 +134,9 @@ class ResultService(Service):
         self._index()
         self._seal()
 
+    def run_maintenance(self) -> None:
+        self.watchers.record_usage()
+
     def _index(self) -> None:
         """Index a batch of blocks for one shard, preferring shards that this node leads."""
         behind = [

@@ -15,6 +15,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from broker.cluster.cluster import Cluster
+from broker.cluster.counters import NodeLimits
 from broker.errors import Code
 from broker.protocol import (
     Stored,
@@ -59,6 +60,15 @@ class Watchers:
 
     def __len__(self) -> int:
         return self._count
+
+    def record_usage(self) -> None:
+        """Record how many results are awaited, for health checks."""
+        cluster, node = self._cluster, f"node {self._cluster.node}"
+        limits, config = cluster.counters.of(NodeLimits), cluster.config
+        limits.record("watched_max", self._count, config.watched_max, node)
+        used, id = max(((len(own), id) for id, own in self._by_session.items()), default=(0, 0))
+        holder = f"session {id} on {node}"
+        limits.record("watched_per_session_max", used, config.watched_per_session_max, holder)
 
     def watch(
         self, shard: int, term: int, watcher: WatchingSession, keys: Iterable[tuple[str, bytes]]

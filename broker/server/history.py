@@ -14,11 +14,13 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from broker.cache.metrics import CacheCounts
+from broker.cluster.clock import stopped_time
 from broker.cluster.cluster import Cluster
 from broker.cluster.members import rebuilds
 from broker.queues.machine import QueueMachine
 from broker.queues.metrics import QueueCounts
 from broker.results.machine import ResultMachine
+from broker.server.limit_usage import LimitMeter
 from broker.sessions.lost_clients_log import LostWorkers
 from broker.sessions.service import Host, Service
 from broker.shard.limits import limits_as_dict
@@ -112,8 +114,10 @@ class HistoryService(Service):
         self._cluster = host.cluster
         self._history = History()
         self._files = (0, 0)
+        self._limits = LimitMeter(host.cluster)
 
     def run_maintenance(self) -> None:
+        self._limits.measure()
         if self._history.is_due(self._cluster.unix_ms):
             self._history.complete_row(self._cluster.unix_ms, _totals(self._cluster))
             self._files = open_file_usage()
@@ -178,6 +182,8 @@ class HistoryService(Service):
             waiting_rebuild=rebuild if rebuild and rebuild.waiting else None,
             # The total drops when a replica is removed.
             results_evicted=max(0, history.recent_sum("results_evicted", ROWS)),
+            limits=self._limits.highest(),
+            stopped_time=stopped_time(self._cluster),
         )
 
     def _follower_lag(self, led: Status) -> dict[str, int]:

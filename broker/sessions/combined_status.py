@@ -18,6 +18,7 @@ from broker.wire.base import displayable_table
 from broker.wire.cache import DirectoryView
 from broker.wire.commands import QueueFlag
 from broker.wire.keys import KeyCount
+from broker.wire.limit_usage import LimitUsage
 from broker.wire.queue_history import ClusterTotals, ShardSample
 from broker.wire.set_aside import SetAsideCount
 from broker.wire.settings import settings_as_arguments
@@ -55,6 +56,8 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
     unfinalized: int = 0
     set_aside: list[SetAsideCount] = []
     had_workers: bool | None = None
+    near_limits: list[LimitUsage] = []
+    failed_growth: int = 0
 
 
 class NodeReport(msgspec.Struct, array_like=True):

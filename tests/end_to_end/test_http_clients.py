@@ -59,6 +59,25 @@ def test_message_is_taken_and_acknowledged_by_receipt(calm_cluster: Cluster, que
     assert again["token"] > second["token"]
 
 
+def test_taken_messages_and_locks_count_toward_limits(cluster: Cluster) -> None:
+    node, queue, lock = cluster.nodes[0], "/queues/%2F/orders", "/locks/%2F/order"
+
+    def used() -> dict[str, int]:
+        limits = done(node, "GET", "/status")["signs"]["limits"]
+        return {each["limit"]: each["used"] for each in limits if each["limit"].startswith("http")}
+
+    done(node, "PUT", queue, {})
+    done(node, "POST", f"{queue}/publish", {"body": "tea"})
+    (taken,) = done(node, "POST", f"{queue}/take", {})["messages"]
+    held = done(node, "POST", f"{lock}/acquire", {"ttl": 600})
+    found = used()
+    assert found.pop("http_message_bytes") > len("tea")
+    assert found == {"http_messages": 1, "http_locks": 1}
+    done(node, "POST", f"{queue}/ack", {"receipt": taken["receipt"]})
+    done(node, "POST", f"{lock}/release", {"token": held["token"]})
+    assert not used()
+
+
 def test_several_messages_are_acknowledged_in_one_request(
     calm_cluster: Cluster, queue: str
 ) -> None:

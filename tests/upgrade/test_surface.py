@@ -30,6 +30,10 @@ CORRECTIONS = {
     # These alerts fired for queues that must have no consumers.
     r"(alarm RaftMQQueueWaits .*_age_seconds)(?=\))": rf"\1{{{WORKER_QUEUES}}}",
     r'(alarm RaftMQQueueWithoutConsumers .*state="ready")(?=})': rf"\1, {WORKER_QUEUES}",
+    # This alert was silent about most limits, and late about the others.
+    r"(alarm RaftMQLimitNear .*)\) >= 0\.9": (
+        r"\1 or max by (job, limit) (raftmq_limit_usage_ratio)) >= 0.8"
+    ),
 }
 """Released lines that gave a wrong result. The corrected line is required instead."""
 

@@ -116,7 +116,7 @@ def with_peers(**silent_ms: int) -> NodeStatus:
         ),
         (
             replace(HEALTHY, shards=[replace(SHARD, results=950)]),
-            "There are 950 results in one shard",
+            "There are 950 results in shard 1",
         ),
         (replace(HEALTHY, open_to_everybody="set a password"), "Security is off on node n1"),
         (replace(HEALTHY, signs=Signs(commit_ms=31.2)), "took 31 ms on average"),

@@ -22,6 +22,7 @@ from broker.queues.metrics import QueueCounts
 from broker.sessions.combined_status import GatheredStatus, NodeReport
 from broker.wire.access import Role
 from broker.wire.keys import KeyCount
+from broker.wire.limit_usage import LimitUsage
 from broker.wire.pressure import Gauge
 from broker.wire.queues import Reason
 from broker.wire.set_aside import SetAsideCount
@@ -130,8 +131,10 @@ def test_metrics_used_in_alerts_dashboard_and_docs_exist(page: str) -> None:
     wanted = set(re.findall(r"\braftmq_\w+", " ".join(places)))
     shards = [msgspec.structs.replace(shard, in_service=True) for shard in STATUS.shards]
     memory = Gauge(resource="memory", capacity=8, free=4, reserve=2)
-    signs = Signs(files_open=5, files_max=10, resources=[memory], full_in_s=1.0)
+    near = [LimitUsage("a", 1, 1)]
+    signs = Signs(files_open=5, files_max=10, resources=[memory], full_in_s=1.0, limits=near)
     keys = {"keys": 1, "largest_keys": [KeyCount("acme", 1, 0)]}
+    keys |= {"near_limits": near, "failed_growth": 1}
     pauses = {"settings": {"paused": True}, "set_aside": [SetAsideCount("pay", "paused", 1)]}
     queues = [msgspec.structs.replace(STATUS.queues[0], **pauses, **keys)]
     gone = GoneWorker(worker="w1", host="web1", pid="7", vhost="/", session=1, since_ms=0)

@@ -1,0 +1,202 @@
+"""Tests the warnings about limits on things that accumulate, from measurement to text."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import count
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from broker import protocol as p
+from broker.findings import Finding, run_health_checks
+from broker.findings.observations import observe
+from broker.queues import limit_usage
+from broker.server import limit_usage as shard_usage
+from broker.sessions.combined_status import Counts, NodeReport
+from broker.wire.limit_usage import LimitUsage
+from broker.wire.mutes import Mute
+from broker.wire.status import Signs
+from broker.wire.tasks import DAY_MS
+from tests.broker.findings.samples import HEALTHY, QUEUE
+from tests.broker.three_nodes import ThreeNodes, hello
+
+
+class Node(ThreeNodes):
+    """A single node with one client and the queue "q"."""
+
+    def __init__(self, arguments: dict | None = None, **settings: int) -> None:
+        super().__init__(nodes=["n1"], **settings)
+        self.seqs = count(1)
+        self.send(hello())
+        self.do(p.DeclareQueue, "q", arguments=arguments)
+
+    def do(self, operation, *arguments, **named) -> None:
+        told = self.send(operation(next(self.seqs), *arguments, **named))
+        assert not [each for each in told if isinstance(each, p.RefusedAnswer)]
+
+    def limit(self, **limits: int) -> None:
+        assert not self.engines["n1"].change_limits(limits)
+        self.run(25)
+
+    def publish(self, queue: str = "q", headers: dict | None = None, **options: object) -> None:
+        content = p.encode_content(p.Content({}, headers or {}, b"x" * 100))
+        self.do(p.Publish, "", queue, True, 0, options or None, content)
+
+    def warnings(self, check: str = "LimitNear") -> list[Finding]:
+        self.run(25)
+        found = run_health_checks(self.engines["n1"].status())
+        return [each for each in found if each.name.endswith(check)]
+
+    def warning_at_eight(self, add: Callable[[int], None], first: int = 0) -> str:
+        """Fill a limit of 10 with `add`, and return the warning that only the eighth causes."""
+        for number in range(first, 7):
+            add(number)
+        assert not self.warnings()
+        add(7)
+        (warning,) = self.warnings()
+        return warning.text
+
+
+def test_fairness_keys_warn_until_they_are_gone(monkeypatch) -> None:
+    monkeypatch.setattr(limit_usage, "KEYS_PER_QUEUE_MAX", 10)
+    node = Node()
+    assert node.warning_at_eight(lambda n: node.publish(headers={"x-key": str(n)})) == (
+        "There are 8 fairness keys in queue 'q'; the limit is 10. At the limit, tasks with a new "
+        "key are rejected. Use fewer keys or more queues."
+    )
+    node.do(p.PurgeQueue, "q")
+    assert not node.warnings()
+
+
+def test_deduplication_ids_warn_until_they_expire() -> None:
+    node = Node()
+    node.limit(dedup_ids_per_queue_max=10)
+    text = node.warning_at_eight(lambda n: node.publish(dedup_id=str(n), dedup_ms=60_000))
+    assert "8 deduplication IDs in queue 'q'; the limit (dedup_ids_per_queue_max) is 10." in text
+    node.clocks["n1"] = 60_000
+    assert not node.warnings()
+
+
+def test_scheduled_messages_count_toward_queue_limit() -> None:
+    node = Node()
+    node.limit(ready_per_queue_max=10)
+    text = node.warning_at_eight(lambda n: node.publish(not_before_ms=n * DAY_MS))
+    assert "(ready_per_queue_max) is 10." in text
+
+
+@pytest.mark.parametrize(("limit", "value"), [("max-length", 10), ("max-length-bytes", 1050)])
+def test_length_limit_warns_until_purge(limit: str, value: int) -> None:
+    node = Node({f"x-{limit}": value})
+    assert f"({limit}) is {value:,}." in node.warning_at_eight(lambda _: node.publish())
+    node.do(p.PurgeQueue, "q")
+    assert not node.warnings()
+
+
+def test_exclusive_queue_warns_before_it_drops_messages() -> None:
+    node = Node(volatile_messages_max=10)
+    node.do(p.DeclareQueue, "own", durable=False, exclusive=True)
+    text = node.warning_at_eight(lambda _: node.publish("own"))
+    assert "queue 'own'; the limit (volatile_messages_max)" in text
+
+
+@pytest.mark.parametrize(
+    ("limit", "add", "text"),
+    [
+        ("queues_max", lambda node, n: node.do(p.DeclareQueue, "q" + "x" * n), "8 queues;"),
+        (
+            "exchanges_max",
+            lambda node, n: node.do(p.DeclareExchange, f"e{n}", "direct"),
+            "8 exchanges;",
+        ),
+        (
+            "bindings_max",
+            lambda node, n: node.do(p.BindQueue, "q", "amq.direct", str(n)),
+            "8 bindings;",
+        ),
+        (
+            "consumers_per_session_max",
+            lambda node, n: node.do(p.Consume, n, "q", 1),
+            "8 consumers in session ",
+        ),
+    ],
+)
+def test_cluster_limit_warns_until_it_is_raised(limit: str, add, text: str) -> None:
+    node = Node()
+    node.limit(**{limit: 10})
+    warning = node.warning_at_eight(lambda n: add(node, n))
+    assert text in warning and f"({limit}) is 10." in warning
+    node.limit(**{limit: 11})
+    assert not node.warnings()
+
+
+def test_paused_task_names_warn_until_one_is_resumed(monkeypatch) -> None:
+    monkeypatch.setattr(shard_usage, "PAUSES_PER_VHOST_MAX", 10)
+    node = Node()
+    text = node.warning_at_eight(lambda n: node.do(p.PauseTask, str(n)))
+    assert "8 paused task names in virtual host '/'; the limit is 10." in text
+    node.do(p.PauseTask, "0", False, "1/s")
+    assert not node.warnings()
+
+
+def test_awaited_results_warn_until_session_ends() -> None:
+    node = Node(watched_per_session_max=10)
+    text = node.warning_at_eight(lambda n: node.do(p.WatchResults, (str(n),)))
+    assert "on node n1; the limit (watched_per_session_max) is 10." in text
+    node.send(p.Goodbye())
+    assert not node.warnings()
+
+
+def test_busy_shards_are_measured_in_turn(monkeypatch) -> None:
+    monkeypatch.setattr(shard_usage, "SESSIONS_PER_STEP", 1)
+    node = Node(consumers_per_session_max=1)
+    node.do(p.Consume, 1, "q", 1)
+    meter, measured = shard_usage.LimitMeter(node.engines["n1"]._cluster), []
+    for _ in range(2):
+        meter.measure()
+        measured.append("consumers_per_session_max" in {each.limit for each in meter.highest()})
+    assert measured == [False, True]
+
+
+def test_failed_queue_warns_only_while_it_grows_without_limit() -> None:
+    node, check = Node(), "FailedTasksGrow"
+    node.do(p.DeclareQueue, "celery.failed")
+    for _ in range(99):
+        node.publish("celery.failed")
+    assert not node.warnings(check)
+    node.publish("celery.failed")
+    assert "100 failed tasks in queue 'celery.failed'" in node.warnings(check)[0].text
+    node.clocks["n1"] = DAY_MS
+    assert not node.warnings(check)
+    node.publish("celery.failed")
+    assert "including 1 from the last day" in node.warnings(check)[0].text
+    node.do(p.SetPolicy, "failed", "^celery", "queues", 0, {"message-ttl": DAY_MS})
+    assert not node.warnings(check)
+
+
+def test_queues_share_a_warning_and_are_muted_singly() -> None:
+    queues = [
+        replace(QUEUE, name=f"q{used}", near_limits=[LimitUsage("max-length", used, 100)])
+        for used in range(80, 90)
+    ]
+    mute = Mute(check="RaftMQQueueLimitNear", vhost="/", queue="q89", until_ms=1)
+    (warning,) = run_health_checks(replace(HEALTHY, queues=queues, mutes=[mute]))
+    assert warning.text.startswith("There are 88 ready messages in queue 'q88';")
+    assert warning.text.endswith("queues 'q87', 'q86', 'q85' and 5 more.")
+
+
+def test_webhook_reports_each_limit_of_any_node() -> None:
+    near = [LimitUsage("users", 800, 1000), LimitUsage("nodes", 3, 64)]
+    signs = {"n1": Signs(limits=near), "n2": Signs(limits=[LimitUsage("http_locks", 9, 10)])}
+    found = observe(HEALTHY, signs, 1, {}).warnings
+    limits = {key.subject for key in found if key.check == "RaftMQLimitNear"}
+    assert limits == {"users", "http_locks"}
+
+
+def test_report_of_earlier_release_causes_no_warning() -> None:
+    fields = Counts.__struct_fields__.index("near_limits")
+    counts = msgspec.structs.astuple(Counts(ready=5))[:fields]
+    (known,) = msgspec.convert([{1: counts}], NodeReport).counts.values()
+    assert (known.ready, known.near_limits, known.failed_growth) == (5, [], 0)
+    assert not run_health_checks(HEALTHY, {"n2": msgspec.convert({"version": "1.0"}, Signs)})
