@@ -12,8 +12,8 @@ class TimedCluster(Cluster):
         words = super().arguments(node)
         return ["tests.bench.timed_node" if word == "broker.cli" else word for word in words]
 
-    def long_turns(self, since: float) -> list[float]:
+    def long_turns(self, since: float, name: str = "turns") -> list[float]:
         """Return the CPU times in ms of all slow loop iterations after `since`, longest first."""
-        files = [node.directory / "turns" for node in self.nodes]
+        files = [node.directory / name for node in self.nodes]
         lines = [line for file in files if file.exists() for line in file.read_text().splitlines()]
         return sorted((float(b) for a, b in map(str.split, lines) if float(a) >= since))[::-1]

@@ -1,0 +1,1 @@
+"""Measures how the cost of each operation depends on the amount of stored data."""
