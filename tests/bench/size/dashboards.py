@@ -73,7 +73,7 @@ def _repeat(call: Callable[[], object], pause_s: Callable[[float], float], secon
     while (began := time.monotonic()) < end:
         try:
             call()
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001 - every error is reported
             calls.errors[repr(error)[:200]] += 1
         now = time.monotonic()
         calls.latencies.seconds.append(now - began)
@@ -126,7 +126,7 @@ def _report(system: System, title: str, seconds: float) -> dict[str, Calls]:
 
 
 def compare(system: System, seconds: float) -> bool:
-    """Print the application's latency without and with dashboards. Return whether no call failed."""
+    """Print the application's latency in both cases, and return whether no call failed."""
     since_ms = json.loads(system.get(_NUMBERS))["since_ms"]
     polls = [
         (system.node.http_url + path.format(since_ms=since_ms), every_s)

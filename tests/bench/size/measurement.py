@@ -50,7 +50,7 @@ def measure(system: System, operation: Operation) -> Cost:
                 longest.append(system.longest_ms(since))
             if operation.is_cached and costs[-1] > CACHED_FROM_S:
                 time.sleep(CACHED_FOR_S)
-    except Exception as fault:
+    except Exception as fault:  # noqa: BLE001 - every error is reported
         error = repr(fault)[:300]
     loop_ms, stall_ms = map(max, zip(*longest, strict=True))
     return Cost(1000 * statistics.median(costs or [0.0]), loop_ms, stall_ms, error)

@@ -14,12 +14,14 @@ from functools import partial
 from typing import Any
 
 from broker.client import TaskFilter, erase_runs
+from kombu_transport.results.removed_tasks import POLL_CHECK_S
 from tests.bench.size import contents
 from tests.bench.size.app import ECHO, NAME
 from tests.bench.size.contents import BACKLOG, TENANTS, WAIT_S, task_id
 from tests.bench.size.system import WORKER, System
 from tests.support.cluster import eventually
 
+POLLED = 50
 RETRIED = 1000
 """Number of failures that each `task retry` sends again."""
 SAMPLE = "sample"
@@ -117,6 +119,12 @@ def poll(system: System) -> None:
     assert state == "PENDING", state
 
 
+@contextmanager
+def _poll_many(system: System) -> Iterator[Callable[[], object]]:
+    time.sleep(POLL_CHECK_S)  # one poll in this time looks up all the tasks that were polled
+    yield lambda: [poll(system) for _ in range(POLLED)]
+
+
 def read_result(system: System) -> None:
     """Read a stored result."""
     id = task_id(contents.RESULT, random.randrange(system.size.results))
@@ -163,7 +171,7 @@ def _plain(name: str, call: Callable[[System], object]) -> Operation:
 
 CALLS = (
     _plain("look up", _look_up),
-    _plain("poll", poll),
+    Operation(f"poll {POLLED} tasks", _poll_many),
     _plain("read a result", read_result),
     Operation("revoke", _revoke),
     _plain("task failures", _list_failures),
