@@ -38,7 +38,9 @@ class Removed(msgspec.Struct, frozen=True):
 def queue_status(client: Client, name: str) -> QueueStatus:
     """Return the status of a queue in the client's virtual host."""
     vhost = client.address.vhost
-    for seen in msgspec.convert(client.inspect("queues"), list[QueueStatus]):
+    for seen in msgspec.convert(
+        client.inspect("queues", vhost=vhost, name=name), list[QueueStatus]
+    ):
         if (seen.vhost, seen.name) == (vhost, name):
             return seen
     raise NotFound(f"there is no queue '{name}' in virtual host '{vhost}'")

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final, Generic, TypeVar
 
 Seen = TypeVar("Seen")
@@ -37,11 +37,11 @@ PAUSE_FACTOR = 4
 class CachedResponse(Generic[Seen]):
     """A response body that is recomputed on demand once the cached copy is stale."""
 
-    def __init__(self, look: Callable[[], Seen], make: Callable[[Seen], bytes]) -> None:
+    def __init__(self, look: Callable[[], Awaitable[Seen]], make: Callable[[Seen], bytes]) -> None:
         """Set up the two stages that compute the response.
 
         Args:
-            look: Takes a snapshot. It runs on the event loop, so the snapshot is consistent.
+            look: Takes a snapshot. It runs on the event loop, which owns the node's state.
             make: Renders the snapshot. It runs in a thread.
         """
         self._take_snapshot, self._make = look, make
@@ -69,7 +69,7 @@ class CachedResponse(Generic[Seen]):
             self._now, self._next = self._next, None
             start = time.thread_time()
             self._snapshot_at = time.monotonic()
-            seen = self._take_snapshot()
+            seen = await self._take_snapshot()
             looked_s = time.thread_time() - start
             page, made_s = await asyncio.to_thread(self._render_timed, seen)
             self._rests_until = time.monotonic() + PAUSE_FACTOR * (looked_s + made_s)

@@ -23,7 +23,7 @@ from broker.config import split_address
 from broker.errors import Code, Refused
 from broker.http.access import ACCESS
 from broker.http.cached_response import CachedResponse
-from broker.http.metrics import CONTENT_TYPE, measure, render_metrics
+from broker.http.metrics import CONTENT_TYPE, Measurement, measure, render_metrics
 from broker.http.responses import BadRequest, error, response
 from broker.sessions.combined_status import GatheredStatus
 from broker.sessions.queries import BackupQueries
@@ -92,8 +92,8 @@ class EngineView(Protocol):
         """Query all nodes and call `then` with the combined responses."""
         ...
 
-    def capture_status(self) -> Callable[[], NodeStatus]:
-        """Capture the node's state and return a thread-safe function that builds its status."""
+    def capture_status(self, then: Callable[[Callable[[], NodeStatus]], None]) -> None:
+        """Capture the node's state, and pass `then` a thread-safe builder of its status."""
         ...
 
     def readiness(self) -> tuple[bool, str]:
@@ -128,13 +128,19 @@ class NodeHandlers:
 
     def __init__(self, view: EngineView) -> None:
         self._view = view
-        self._status = CachedResponse(view.capture_status, _encode_node_status)
+        self._status = CachedResponse(self._capture_status, _encode_node_status)
         rest = partial(time.sleep, METRICS_PAUSE_S)
-        self._metrics = CachedResponse(
-            lambda: measure(view.counters, view.capture_status()),
-            partial(render_metrics, rest=rest),
-        )
+        self._metrics = CachedResponse(self._measure, partial(render_metrics, rest=rest))
         self._tickets: deque[str] = deque(maxlen=BACKUPS_MAX)
+
+    async def _capture_status(self) -> Callable[[], NodeStatus]:
+        captured: asyncio.Future[Callable[[], NodeStatus]] = asyncio.Future()
+        self._view.capture_status(partial(resolve, captured))
+        return await captured
+
+    async def _measure(self) -> Measurement:
+        status = await self._capture_status()
+        return measure(self._view.counters, status)
 
     def name(self) -> str:
         """Return the name of this node."""

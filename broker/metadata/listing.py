@@ -23,11 +23,11 @@ FILTERS = {
 """The available listings and the fields by which each can be filtered."""
 
 
-def filter_fault(what: str, arguments: c.Arguments | None) -> str:
+def filter_fault(valid: tuple[str, ...], arguments: c.Arguments | None) -> str:
     """Return an error for an invalid listing filter, or "" if it is valid."""
     for name, value in (arguments or {}).items():
-        if name not in FILTERS[what]:
-            return f"unknown argument '{name}'; valid arguments are {', '.join(FILTERS[what])}"
+        if name not in valid:
+            return f"unknown argument '{name}'; valid arguments are {', '.join(valid)}"
         if type(value) is not str:
             return f"argument '{name}' must be a string, not {describe_type(value)}"
     return ""

@@ -138,6 +138,9 @@ class QueueMachine(Machine):
     def bodiless_count(self) -> int:
         return sum(queue.dedup_id_count for queue in self._state.queues.values())
 
+    def queue_count(self) -> int:
+        return len(self._state.queues)
+
     def has_ready(self, queue: int) -> bool:
         """Return whether the queue has messages to deliver as soon as a consumer has capacity."""
         found = self._state.queues.get(queue)

@@ -20,18 +20,25 @@ to exist.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from typing import Final
+
 from broker.cluster.cluster import Cluster
 from broker.metadata.records import QueueRecord
 from broker.protocol import MEMORY_SHARD
 from broker.queues.machine import QueueMachine
 from broker.queues.places import QueueLocator
 from broker.sessions.sessions import LocalSessions
+from broker.sessions.steps import StepRunner
 from broker.shard.memory import MemoryShard
 from broker.shard.shard import Shard
 from broker.wire import commands as c
 from broker.wire.base import convert_struct
 from broker.wire.commands import encode, index_of
 from broker.wire.plans import TOPOLOGY
+
+QUEUES_PER_STEP: Final = 500
+"""Number of queues after which the periodic check continues with the next shard in a later step."""
 
 
 class QueueReconciler:
@@ -41,6 +48,7 @@ class QueueReconciler:
         self._sessions = sessions
         self._cluster, self._topology, self._places = cluster, cluster.topology, places
         self._unused: set[int] = set()  #: queues to remove unless they are used again
+        self._checks = StepRunner(cluster)
 
     def create(self, record: QueueRecord) -> None:
         """Create a queue on its shard, ahead of any command that uses it.
@@ -110,8 +118,23 @@ class QueueReconciler:
 
     def reconcile_all(self) -> None:
         """Reconcile all shards that this node leads, and advance the removal of unused queues."""
+        for _ in self._check():
+            pass
+
+    def check_periodically(self) -> None:
+        """Do the work of `reconcile_all` in steps, unless the previous check is unfinished."""
+        if not self._checks:
+            self._checks.start(self._check())
+
+    def _check(self) -> Iterator[None]:
+        checked = 0
         for shard in self._cluster.served_shards():
-            self.reconcile(shard)
+            if checked >= QUEUES_PER_STEP:
+                checked = 0
+                yield
+            if shard in self._cluster.served_shards():
+                self.reconcile(shard)
+                checked += shard.machine.queue_count
         for queue in sorted(self._unused):
             self._remove(queue)
 

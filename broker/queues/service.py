@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, get_args
 
 from broker import protocol as p
@@ -16,7 +16,6 @@ from broker.queues.keys.views import largest_keys
 from broker.queues.machine import QueueMachine
 from broker.queues.metrics import QueueCounts
 from broker.queues.pacing import DeliveryPacer
-from broker.queues.pages import joined_calls_set_aside
 from broker.queues.places import QueueLocator
 from broker.queues.publishing import PublishPlanner
 from broker.queues.rates import Rates
@@ -28,7 +27,7 @@ from broker.queues.state_view import QueueStateView
 from broker.queues.transfers import MemoryTransfers, TransferRoutes, TransferSender
 from broker.queues.unresponsive import UnresponsiveConsumers
 from broker.queues.views import QueueViews
-from broker.sessions.combined_status import Counts, queue_status
+from broker.sessions.combined_status import CountedQueue, Counts
 from broker.sessions.queries import WEIGHT_PER_ITERATION, QueryDispatcher
 from broker.sessions.service import Host, Service
 from broker.shard.applied_entry import AppliedEntry
@@ -335,31 +334,29 @@ class QueueService(Service):
         ]
 
     def run_maintenance(self) -> None:
-        self.queues.reconcile_all()
+        self.queues.check_periodically()
         self._unresponsive.suspend()
         self.recorder.collect()
 
     # --- message counts by state ----------------------------------------------------------
 
+    def count_queues(self, records: list[QueueRecord], *, led_only: bool) -> Iterator[CountedQueue]:
+        for listed in records:
+            topology = self._cluster.topology
+            record = topology.queue_by_id(listed.id)
+            if record is not None and (not led_only or self._places.led_shard_of(record)):
+                yield CountedQueue(
+                    record, topology.effective_settings(record), self._counts(record)
+                )
+
     def capture_status(self) -> Callable[[], dict[str, Any]]:
-        topology = self._cluster.topology
-        queues = [
-            (record, topology.effective_settings(record), self._counts(record))
-            for record in topology.queues()
-        ]
-        paused = list(topology.task_pauses)
-        return lambda: {"queues": [queue_status(*each) for each in queues], "paused_tasks": paused}
+        paused = list(self._cluster.topology.task_pauses)
+        return lambda: {"paused_tasks": paused}
 
     def build_report(self, what: str) -> dict[str, Any]:
-        """Return the counts of the queues that this node leads or hosts in memory."""
         if what == SAMPLES:
             return {"samples": dict(self.recorder.samples)}
-        if what not in ("queues", "status"):
-            return {}
-        records, decided = self._cluster.topology.queues(), self._places.led_shard_of
-        counts = {each.id: self._counts(each) for each in records if decided(each)}
-        totals = self.recorder.history.cluster_totals() if what == "status" else {}
-        return {"counts": counts, "totals": totals}
+        return {"totals": self.recorder.history.cluster_totals()} if what == "status" else {}
 
     def _counts(self, record: QueueRecord) -> Counts:
         shard = self._cluster.shards.get(record.shard)
@@ -374,13 +371,14 @@ class QueueService(Service):
             age_s = max(0, self._cluster.unix_ms - machine.waiting_since(tally.oldest_id)) / 1000
         scheduler = view.scheduler_of(record.id)
         aside = view.set_aside_in(record.id)
-        joined: dict[int, int] = {}
-        if aside is not None and aside.lists:
-            queues = view.all_queues()
-            joined = joined_calls_set_aside(next(each for each in queues if each.id == record.id))
-        return convert_struct(
-            Counts,
-            tally,
+        joined = view.joined_calls_set_aside(record.id) if aside is not None and aside.lists else {}
+        return Counts(
+            ready=tally.ready,
+            checked_out=tally.checked_out,
+            consumers=tally.consumers,
+            parked=tally.parked,
+            departing=tally.departing,
+            ready_bytes=tally.ready_bytes,
             # Clients subtract the calls that are set aside, so this must include all of them.
             scheduled=tally.scheduled + sum(joined.values()),
             oldest_age_s=age_s,

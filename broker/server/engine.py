@@ -595,14 +595,19 @@ class Engine:
         return self._clients.status.cluster()
 
     def status(self) -> NodeStatus:
-        """Return this node's full status."""
-        return self.capture_status()()
+        """Return this node's full status, in one step however many queues there are."""
+        return self._clients.status.status()
 
     def gather(self, what: str, then: Callable[[GatheredStatus], None]) -> None:
         """Query all nodes and call `then` with the combined responses within about a second."""
         self._clients.inspector.gather(what, then)
         self._wake()
 
-    def capture_status(self) -> Callable[[], NodeStatus]:
-        """Capture the node's state and return a thread-safe function that builds its `status`."""
-        return self._clients.status.capture_status()
+    def capture_status(self, then: Callable[[Callable[[], NodeStatus]], None]) -> None:
+        """Capture the node's state in short steps, and pass `then` a function that builds `status`.
+
+        That function is thread-safe.
+        """
+        self._clients.inspector.capture_status(then)
+        if self._cluster.deferred:
+            self._wake()

@@ -208,9 +208,7 @@ def _totals(cluster: Cluster) -> dict[str, int]:
             for shard in cluster.shards.values()
         ),
         "ready": sum(
-            machine[QueueMachine].view.counts(queue)[0]
-            for machine in led
-            for queue in machine[QueueMachine].view.queues()
+            queue.ready for machine in led for queue in machine[QueueMachine].view.all_queues()
         ),
         "lock_waiters": sum(machine.sizes().get("lock_waiters", 0) for machine in led),
     }

@@ -218,8 +218,8 @@ class PeerDispatcher:
                         shard.raft.on_liveness_signal(peer.raft_id, leads_in=terms.get(number, 0))
             case wire.Lost():
                 self._resync_with(peer)
-            case wire.PeerRequest(number=number, what=what):
-                peer.records.append(wire.PeerResponse(number, self._inspector.build_reply(what)))
+            case wire.PeerRequest():
+                self._inspector.reply(peer.node, record)
             case wire.Changed():
                 self.changes.handle_response(record)
             case wire.Dismissed():

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -60,7 +60,7 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
 class NodeReport(msgspec.Struct, array_like=True):
     """One node's part of the cluster-wide status: the data for which it is authoritative."""
 
-    counts: dict[int, Counts] = {}  #: by queue, for the queues that the node leads or hosts
+    counts: dict[int, Counts] = {}  #: by queue, for the queues that a peer leads or hosts
     infos: dict[int, dict[str, Any]] = {}
     """The information that each of the node's clients has reported about itself, by session ID."""
     caches: dict[str, DirectoryView] = {}  #: cache statistics, by node name
@@ -85,6 +85,23 @@ class NodeReport(msgspec.Struct, array_like=True):
     guarded: dict[str, bool] = {}  #: by node name: see `ClientAuth.guards_remote`
 
 
+class CountedQueue(NamedTuple):
+    """A queue with its effective settings and this node's statistics. It is immutable."""
+
+    record: QueueRecord
+    governed: EffectiveSettings
+    counts: Counts
+
+
+def queue_statuses(queues: Iterable[CountedQueue], known: NodeReport) -> list[QueueStatus]:
+    """Build the statuses of queues, preferring the statistics that other nodes have reported."""
+    statuses = [
+        queue_status(record, governed, known.counts.get(record.id, counts))
+        for record, governed, counts in queues
+    ]
+    return with_pauses(statuses, known.pauses.values())
+
+
 def queue_status(record: QueueRecord, governed: EffectiveSettings, counts: Counts) -> QueueStatus:
     """Build a `QueueStatus` from a queue's record, effective settings and statistics."""
     return QueueStatus(
@@ -104,21 +121,13 @@ def queue_status(record: QueueRecord, governed: EffectiveSettings, counts: Count
 class GatheredStatus(NamedTuple):
     """The local status and the peers' replies, ready to be merged in any thread."""
 
-    build_local_status: Callable[[], NodeStatus]  #: builds the requesting node's own status
+    build_local_status: Callable[[], NodeStatus]
+    """Builds the requesting node's status, whose queues already have the peers' statistics."""
     known: NodeReport
-    ids: dict[tuple[str, str], int]  #: (vhost, queue name) -> queue ID
 
     def status(self) -> NodeStatus:
         """Return the local status updated with the authoritative statistics from all nodes."""
         status, known = self.build_local_status(), self.known
-        queues = []
-        for queue in status.queues:
-            counts = known.counts.get(self.ids.get((queue.vhost, queue.name), 0))
-            if counts is not None:
-                # Unlike `replace` in some versions of msgspec, this updates the derived fields.
-                queue = QueueStatus(**asdict(queue) | asdict(counts))
-            queues.append(queue)
-        queues = with_pauses(queues, known.pauses.values())
         sessions = [
             msgspec.structs.replace(
                 session,
@@ -130,7 +139,7 @@ class GatheredStatus(NamedTuple):
             for session in status.sessions
         ]
         tasks = status.tasks | known.tasks
-        return msgspec.structs.replace(status, queues=queues, sessions=sessions, tasks=tasks)
+        return msgspec.structs.replace(status, sessions=sessions, tasks=tasks)
 
 
 @dataclass(slots=True)
@@ -170,5 +179,4 @@ def report(what: str, known: NodeReport, status: NodeStatus) -> Any:
         return {"sessions": cut_off, "nodes": lacks, "required_by": guarded}
     if what == "caches":
         return msgspec.to_builtins([view for _, view in sorted(known.caches.items())])
-    plain = msgspec.to_builtins(status)
-    return plain if what == "status" else plain[what]
+    return msgspec.to_builtins(status if what == "status" else getattr(status, what))

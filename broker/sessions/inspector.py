@@ -2,19 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
 
 import msgspec
 
 from broker.cluster.cluster import Cluster
 from broker.errors import Code
-from broker.metadata.listing import FILTERS
+from broker.metadata.listing import FILTERS, filter_fault
 from broker.protocol import Inspect, RefusedAnswer, Replied
-from broker.sessions.combined_status import GatheredStatus, Inspection, NodeReport, report
+from broker.sessions.combined_status import (
+    CountedQueue,
+    GatheredStatus,
+    Inspection,
+    NodeReport,
+    queue_statuses,
+    report,
+)
 from broker.sessions.node_status import StatusReporter
+from broker.sessions.queue_counter import OnCounted, QueueCounter, in_steps
 from broker.sessions.roles import ADMIN_INSPECT_KINDS, AccessRules
 from broker.sessions.sessions import LocalSession, LocalSessions
-from broker.wire.peers import PeerRequest
+from broker.sessions.steps import StepRunner
+from broker.wire.peers import PeerRequest, PeerResponse
 from broker.wire.status import (
     NodeStatus,
 )
@@ -23,6 +34,12 @@ KINDS = ("queues", "sessions", "caches", "status")
 
 INSPECTION_MS = 1000
 """Timeout after which a response is built from the replies received so far."""
+
+WITH_QUEUES = ("queues", "status")
+"""The kinds that count the queues, which takes many steps in a large cluster."""
+QUEUE_FILTERS = ("vhost", "name")
+LISTINGS_MAX = 1000
+"""Maximum number of clients' requests for all queues that are in progress. Others are rejected."""
 
 
 class Inspector:
@@ -34,33 +51,77 @@ class Inspector:
         self._cluster, self._sessions, self._status = cluster, sessions, status
         self._access = access
         self._inspections: dict[int, Inspection] = {}
-        self._count = 0
+        self._count = self._listings = 0
+        self._counters = {
+            led_only: QueueCounter(cluster, partial(status.count_queues, led_only=led_only))
+            for led_only in (False, True)
+        }
+        self._responses = StepRunner(cluster)
 
     def inspect(self, local: LocalSession, operation: Inspect) -> None:
         """Start handling a client's `Inspect` request."""
-        if operation.what not in (*KINDS, *ADMIN_INSPECT_KINDS):
+        session, what, wanted = local.caller.session, operation.what, operation.arguments or {}
+        if what not in (*KINDS, *ADMIN_INSPECT_KINDS):
             names = ", ".join((*KINDS, *FILTERS, *ADMIN_INSPECT_KINDS))
-            text = f"cannot inspect '{operation.what}'; choose one of {names}"
-            self._cluster.counters.refused += 1
-            local.respond(RefusedAnswer(operation.seq, Code.INVALID_ARGUMENT, text))
-            return
-        session, seq, what = local.caller.session, operation.seq, operation.what
-        self.gather(what, lambda gathered: self._respond(session, seq, what, gathered))
+            text = f"cannot inspect '{what}'; choose one of {names}"
+            self._refuse(local, operation, Code.INVALID_ARGUMENT, text)
+        elif what == "queues" and (fault := filter_fault(QUEUE_FILTERS, wanted)):
+            self._refuse(local, operation, Code.INVALID_ARGUMENT, fault)
+        elif what not in WITH_QUEUES:
+            self.query_nodes(what, lambda known: self._respond(session, operation, known, []))
+        elif what == "queues" and len(wanted) == len(QUEUE_FILTERS):
+            self._show_queue(session, operation, (str(wanted["vhost"]), str(wanted["name"])))
+        elif self._listings >= LISTINGS_MAX:
+            text = f"this node is already listing the queues for {LISTINGS_MAX:,} requests"
+            self._refuse(local, operation, Code.RESOURCE_EXHAUSTED, text)
+        else:
+            self._listings += 1
+            self._collect(
+                what,
+                lambda *found: self._responses.start(self._list_queues(session, operation, *found)),
+            )
 
     def gather(self, what: str, then: Callable[[GatheredStatus], None]) -> None:
         """Query all nodes, and call `then` once with their replies and the local status.
 
-        The callback runs within about a second, or immediately if no peer is reachable.
+        Peers get about a second to reply. The status has queues only if `what` is in `WITH_QUEUES`.
         """
 
-        def on_report(known: NodeReport) -> None:
-            ids = {(r.vhost, r.name): r.id for r in self._cluster.topology.queues()}
-            then(GatheredStatus(self._status.capture_status(), known, ids))
+        def complete(known: NodeReport, queues: list[CountedQueue]) -> None:
+            status = self._status.capture_status(partial(queue_statuses, queues, known))
+            then(GatheredStatus(status, known))
 
-        self.query_nodes(what, on_report)
+        self._collect(what, complete)
 
-    def query_nodes(self, what: str, then: Callable[[NodeReport], None]) -> None:
-        """Query all nodes, and call `then` with the `NodeReport` merged from their replies."""
+    def capture_status(self, then: Callable[[Callable[[], NodeStatus]], None]) -> None:
+        """Call `then` with a thread-safe function that builds this node's own status."""
+
+        def complete(queues: list[CountedQueue]) -> None:
+            then(self._status.capture_status(partial(queue_statuses, queues, NodeReport())))
+
+        self._counters[False].request(complete)
+
+    def _collect(self, what: str, then: Callable[[NodeReport, list[CountedQueue]], None]) -> None:
+        """Query all nodes, and then count the queues if `what` needs them."""
+        self.query_nodes(what, lambda known: self._count_queues(what, None, partial(then, known)))
+
+    def _count_queues(
+        self, what: str, only: tuple[str, str] | None, then: OnCounted, *, led_only: bool = False
+    ) -> None:
+        if what not in WITH_QUEUES:
+            then([])
+        elif only is not None:
+            then(list(self._status.count_queues(only, led_only=led_only)))
+        else:
+            self._counters[led_only].request(then)
+
+    def query_nodes(
+        self, what: str, then: Callable[[NodeReport], None], only: tuple[str, str] | None = None
+    ) -> None:
+        """Query all nodes, and call `then` with the `NodeReport` merged from their replies.
+
+        `only` is the (vhost, name) of the one queue that the peers need to count.
+        """
         self._count += 1
         number = self._count
         peers = self._cluster.peers.values()
@@ -72,13 +133,20 @@ class Inspector:
             then,
         )
         for peer in heard:
-            peer.records.append(PeerRequest(number, what))
+            peer.records.append(PeerRequest(number, what, only))
         if not heard:
             self._complete(number)
 
-    def build_reply(self, what: str) -> object:
-        """Return the reply to a peer's inspection request. It is empty if `what` is unknown."""
-        return self._status.build_report(what)
+    def reply(self, node: str, request: PeerRequest) -> None:
+        """Reply to a peer's inspection request. The reply is empty if its kind is unknown."""
+
+        def send(queues: list[CountedQueue]) -> None:
+            known = self._status.build_report(request.what)
+            known.counts = {queue.record.id: queue.counts for queue in queues}
+            if (peer := self._cluster.peers.get(node)) is not None:
+                peer.records.append(PeerResponse(request.number, known))
+
+        self._count_queues(request.what, request.queue, send, led_only=True)
 
     def on_reply(self, number: int, node: str, value: object) -> None:
         """Handle a peer's reply to an inspection."""
@@ -96,14 +164,61 @@ class Inspector:
         inspection = self._inspections.pop(number)
         inspection.then(inspection.known)
 
-    def _respond(self, session: int, seq: int, what: str, gathered: GatheredStatus) -> None:
-        local = self._sessions.by_session.get(session)
+    # --- responses to clients -------------------------------------------------------------
+
+    def _refuse(self, local: LocalSession, operation: Inspect, code: Code, text: str) -> None:
+        self._cluster.counters.refused += 1
+        local.respond(RefusedAnswer(operation.seq, code, text))
+
+    def _show_queue(self, session: int, operation: Inspect, place: tuple[str, str]) -> None:
+        def respond(known: NodeReport) -> None:
+            queues = list(self._status.count_queues(place))
+            self._respond(session, operation, known, self._rows(session, operation, known, queues))
+
+        self.query_nodes(operation.what, respond, place)
+
+    def _list_queues(
+        self, session: int, operation: Inspect, known: NodeReport, queues: list[CountedQueue]
+    ) -> Iterator[None]:
+        rows: list[msgspec.Raw] = []
+        for part, is_last in in_steps(queues):
+            rows += self._rows(session, operation, known, part)
+            if is_last or session not in self._sessions.by_session:
+                break
+            yield
+        self._listings -= 1
+        self._respond(session, operation, known, rows)
+
+    def _rows(
+        self, session: int, operation: Inspect, known: NodeReport, queues: list[CountedQueue]
+    ) -> list[msgspec.Raw]:
+        """Encode the statuses of the queues that the client has requested and may see."""
+        if session not in self._sessions.by_session:
+            return []
+        wanted = (operation.arguments or {}) if operation.what == "queues" else {}
+        for name, value in wanted.items():
+            queues = [each for each in queues if getattr(each.record, name) == value]
+        if self._access.is_restricted(session):
+            queues = [each for each in queues if self._access.can_view(session, each.record.vhost)]
+        plain = msgspec.to_builtins(queue_statuses(queues, known))
+        return [msgspec.Raw(msgspec.msgpack.encode(row)) for row in plain]
+
+    def _respond(
+        self, session: int, operation: Inspect, known: NodeReport, queues: list[msgspec.Raw]
+    ) -> None:
+        local, what = self._sessions.by_session.get(session), operation.what
         if local is None:
             return
-        plain = report(what, gathered.known, self._filter_visible(session, gathered.status()))
-        if what == "security":
+        plain: Any = queues
+        if what != "queues":
+            own = self._status.capture_status(with_services=what == "status")
+            status = self._filter_visible(session, GatheredStatus(own, known).status())
+            plain = report(what, known, status)
+        if what == "status":
+            plain["queues"] = queues
+        elif what == "security":
             plain["on"] = self._cluster.access.on
-        local.respond(Replied(seq, plain))
+        local.respond(Replied(operation.seq, plain))
 
     def _filter_visible(self, session: int, status: NodeStatus) -> NodeStatus:
         """Return `status` without the virtual hosts that the session's user cannot access."""
@@ -112,7 +227,6 @@ class Inspector:
         sees = self._access.can_view
         return msgspec.structs.replace(
             status,
-            queues=[each for each in status.queues if sees(session, each.vhost)],
             sessions=[each for each in status.sessions if sees(session, each.vhost)],
             paused_tasks=[each for each in status.paused_tasks if sees(session, each.vhost)],
         )

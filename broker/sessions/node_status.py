@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from functools import partial
 
 import msgspec
 
@@ -14,7 +15,7 @@ from broker.cluster.snapshots.copy_size import copied_bytes
 from broker.config import join_address
 from broker.metadata.nodes import NodeRecord, NodeState
 from broker.sessions.audit_log import RECORDS
-from broker.sessions.combined_status import NodeReport
+from broker.sessions.combined_status import CountedQueue, NodeReport, queue_statuses
 from broker.sessions.handshake import Handshakes
 from broker.sessions.pauses import latest_pause_changes
 from broker.sessions.service import Services
@@ -28,6 +29,7 @@ from broker.wire.status import (
     MemberStatus,
     NodeStatus,
     PeerStatus,
+    QueueStatus,
     SessionStatus,
     ShardMove,
     ShardStatus,
@@ -51,6 +53,7 @@ class StatusReporter:
     ) -> None:
         self._cluster, self._sessions, self._handshake = cluster, sessions, handshake
         self._status_hooks, self._report_hooks = services.capture_status, services.build_report
+        self._count_hooks = services.count_queues
 
     def readiness(self) -> tuple[bool, str]:
         """Return whether the node is ready, and the reason if it is not."""
@@ -78,16 +81,30 @@ class StatusReporter:
         return True, ""
 
     def status(self) -> NodeStatus:
-        """Return the full status as seen from this node."""
-        return self.capture_status()()
+        """Return the full status as seen from this node, counting all queues in one step."""
+        return self.capture_status(
+            partial(queue_statuses, list(self.count_queues()), NodeReport())
+        )()
 
-    def capture_status(self) -> Callable[[], NodeStatus]:
+    def count_queues(
+        self, only: tuple[str, str] | None = None, *, led_only: bool = False
+    ) -> Iterator[CountedQueue]:
+        """Count all queues lazily, or the one with a (vhost, name); see `Service.count_queues`."""
+        topology = self._cluster.topology
+        records = list(filter(None, [topology.queue_named(*only)] if only else topology.queues()))
+        for count in self._count_hooks:
+            yield from count(records, led_only=led_only)
+
+    def capture_status(
+        self, queues: Callable[[], list[QueueStatus]] = list, *, with_services: bool = True
+    ) -> Callable[[], NodeStatus]:
         """Capture this node's status and return a function that builds the `NodeStatus`.
 
-        The returned function can be called from any thread.
+        The returned function calls `queues`, and can be called from any thread.
         """
         cluster = self._cluster
-        looks, sessions = [look() for look in self._status_hooks], self._session_statuses()
+        looks = [look() for look in self._status_hooks] if with_services else []
+        sessions = self._session_statuses()
         ready, reason = self.readiness()
         status = NodeStatus(
             version=__version__,
@@ -116,7 +133,7 @@ class StatusReporter:
 
         def make() -> NodeStatus:
             fields = {name: value for each in looks for name, value in each().items()}
-            return msgspec.structs.replace(status, sessions=sessions(), **fields)
+            return msgspec.structs.replace(status, sessions=sessions(), queues=queues(), **fields)
 
         return make
 
@@ -186,7 +203,7 @@ class StatusReporter:
         """Return this node's contribution to a cluster-wide report.
 
         `what` selects the report: "queues", "sessions", "status" (both of those), "caches",
-        "security", "sizes" or "audit".
+        "security", "sizes" or "audit". The queues' counts are added by `Inspector.reply`.
         """
         known = NodeReport()
         if what == RECORDS:

@@ -19,7 +19,7 @@ from broker import protocol as p
 from broker.cluster.cluster import Cluster
 from broker.errors import Code
 from broker.findings.mutes import parse_target
-from broker.metadata.listing import filter_fault, listed
+from broker.metadata.listing import FILTERS, filter_fault, listed
 from broker.sessions.checks import check_fields
 from broker.sessions.roles import AccessRules
 from broker.sessions.service import Route, Services
@@ -125,7 +125,9 @@ class Router:
     def _plan_listing(self, caller: Caller, operation: p.Inspect, fresh: bool) -> Plan:
         """Plan a listing. It waits for the latest topology, so a client sees its own changes."""
         seq, what, arguments = operation.seq, operation.what, operation.arguments
-        if what not in (USERS, WEBHOOKS, MUTES) and (wrong := filter_fault(what, arguments)):
+        if what not in (USERS, WEBHOOKS, MUTES) and (
+            wrong := filter_fault(FILTERS[what], arguments)
+        ):
             return p.RefusedAnswer(seq, Code.INVALID_ARGUMENT, wrong)
         if not fresh:
             return STALE

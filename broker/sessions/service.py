@@ -15,12 +15,14 @@ does not override.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, ClassVar, Concatenate, ParamSpec, TypeAlias, TypeVar
 
 from broker.cluster.clock import AwakeClock
 from broker.cluster.cluster import Cluster
+from broker.metadata.records import QueueRecord
+from broker.sessions.combined_status import CountedQueue
 from broker.sessions.notices import SessionNotifier
 from broker.sessions.queries import QueryDispatcher
 from broker.sessions.sessions import LocalSessions
@@ -128,6 +130,13 @@ class Service:
         """
         return []
 
+    def count_queues(self, records: list[QueueRecord], *, led_only: bool) -> Iterator[CountedQueue]:
+        """Count each queue when the iterator reaches it, skipping those that no longer exist.
+
+        `led_only` selects the queues that this node leads or hosts in memory.
+        """
+        return iter(())
+
     def capture_status(self) -> Callable[[], dict[str, Any]]:
         """Capture the service's status and return a function that builds `NodeStatus` fields.
 
@@ -182,6 +191,7 @@ class Services:
         self.pins_session = self._overrides_of(Service.pins_session)
         self.in_flight_counts = self._overrides_of(Service.in_flight_counts)
         self.run_maintenance = self._overrides_of(Service.run_maintenance)
+        self.count_queues = self._overrides_of(Service.count_queues)
         self.capture_status = self._overrides_of(Service.capture_status)
         self.build_report = self._overrides_of(Service.build_report)
 

@@ -291,6 +291,10 @@ class Machine(Protocol):
         """Return whether a queue has ready messages that are waiting for consumer capacity."""
         return False
 
+    def queue_count(self) -> int:
+        """Return the number of queues, each of which `count_between` and `owners` visit."""
+        return 0
+
     def sizes(self) -> Mapping[str, int]:
         """Return the state machine's item counts, keyed by `ShardStatus` field name."""
         return {}

@@ -199,6 +199,10 @@ class ShardMachine:
         """Return the item counts of all services, keyed by `ShardStatus` field name."""
         return {name: size for each in self._machines for name, size in each.sizes().items()}
 
+    @property
+    def queue_count(self) -> int:
+        return sum(machine.queue_count() for machine in self._queuing)
+
     def has_ready(self, queue: int) -> bool:
         """Return whether a queue has ready messages that are waiting for consumer capacity."""
         return any(machine.has_ready(queue) for machine in self._queuing)

@@ -26,6 +26,9 @@ CHECK_INTERVAL_MS = 1000
 
 URGENT_CHECK_INTERVAL_MS = 200
 
+QUEUES_PER_TICK = 500
+"""Number of queues after which the remaining shards are checked for garbage in later ticks."""
+
 CHECKPOINT_PIN_MS = 10_000
 """Time for which a checkpoint is kept after a peer last fetched part of it."""
 
@@ -67,6 +70,7 @@ class Maintenance:
         self._now_ms = 0
         self._by_shard: dict[int, _ShardMaintenance] = {}
         self._compared_ms = 0
+        self._unchecked: list[int] = []  #: shards whose periodic check is due
         self._writer: _ShardMaintenance | None = None
         """The shard that is being checkpointed. Only one is checkpointed at a time."""
         self._sweeping: _ShardMaintenance | None = None  #: the shard to sweep in the next write
@@ -93,7 +97,7 @@ class Maintenance:
 
     def can_wait(self, now_ms: int) -> bool:
         """Return whether `tick` can be skipped, assuming no writes since the last tick."""
-        is_busy = self._writer is not None or self._sweeping is not None
+        is_busy = self._writer is not None or self._sweeping is not None or bool(self._unchecked)
         return not is_busy and now_ms - self._compared_ms < CHECK_INTERVAL_MS
 
     def tick(self, now_ms: int) -> None:
@@ -111,9 +115,9 @@ class Maintenance:
             for each in kept:
                 each.sweeper.is_urgent = is_urgent
                 each.sweeper.is_critical = self._urgency >= Urgency.CRITICAL
-                each.sweeper.check_garbage_threshold()
-                each.checkpointer.estimate_size()
+            self._unchecked = self._unchecked or [each.shard.number for each in kept]
             due.update(each.shard.number for each in kept if _compactable(each.shard))
+        self._check_shards()
         writer = self._writer = self._next_writer(kept)
         if writer is not None:
             due.add(writer.shard.number)
@@ -151,6 +155,15 @@ class Maintenance:
         self._forget(shard.number)
 
     # --- scheduling -----------------------------------------------------------------------
+
+    def _check_shards(self) -> None:
+        budget = QUEUES_PER_TICK
+        while self._unchecked and budget > 0:
+            each = self._by_shard.get(self._unchecked.pop(0))
+            if each is not None and not each.shard.receiving:
+                each.sweeper.check_garbage_threshold()
+                each.checkpointer.estimate_size()
+                budget -= each.shard.machine.queue_count
 
     def _refresh_shards(self) -> list[_ShardMaintenance]:
         shards, kept = self._shards, self._by_shard

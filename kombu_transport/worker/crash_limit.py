@@ -202,7 +202,9 @@ def _has_delivery_limit(message: Message) -> bool:
     client = message.client
     return any(
         "delivery-limit" in queue["settings"] or "x-delivery-limit" in queue["arguments"]
-        for queue in client.inspect("queues")
+        for queue in client.inspect(
+            "queues", vhost=client.address.vhost, name=message.delivery.queue
+        )
         if (queue["vhost"], queue["name"]) == (client.address.vhost, message.delivery.queue)
     )
 

@@ -142,8 +142,8 @@ def _measure(cluster: LargeCluster, seconds: int, *, profile: bool) -> None:
     looks_s = repeat(engine.client_frames, number=1, repeat=LOOKS)
     print(f"  scan for responses, twice per iteration: {median(looks_s) * 1e6:,.0f} µs")
     began = time.thread_time()
-    engine.capture_status()
-    print(f"  collecting /status and /metrics: {(time.thread_time() - began) * 1000:,.0f} ms")
+    engine.capture_status(lambda _: None)
+    print(f"  first step of collecting /status: {(time.thread_time() - began) * 1000:,.0f} ms")
     for what, look in (
         ("/status", lambda: encode_status(engine.status())),
         ("/cluster/members", lambda: encode_cluster(engine.members())),

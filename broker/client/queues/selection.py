@@ -177,7 +177,7 @@ def count_in_state(client: Messages, chosen: Selection) -> int | None:
     """
     if chosen.ids:
         return None
-    for queue in client.inspect("queues"):
+    for queue in client.inspect("queues", vhost=client.address.vhost, name=chosen.queue):
         if (queue["vhost"], queue["name"]) == (client.address.vhost, chosen.queue):
             return int(queue.get(chosen.state, 0))
     return None

@@ -214,7 +214,8 @@ class Session:
         Args:
             what: "queues", "sessions", "status", "caches", "exchanges", "bindings" or "policies".
             **arguments: Filters. The last three kinds accept `vhost`, and "bindings" also accepts
-                the source `exchange` and the destination `queue`.
+                the source `exchange` and the destination `queue`. From 0.4.0, nodes also filter
+                "queues" by `vhost` and `name`.
         """
         return self.call(lambda seq: Inspect(seq, what, arguments or None), timeout)
 

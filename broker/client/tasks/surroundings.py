@@ -29,12 +29,15 @@ if TYPE_CHECKING:
 
 READ_S: Final = 1.0
 """Time after which no more in-flight tasks are read, which only very large messages take."""
+SINGLE_READS_MAX: Final = 8
+"""Number of queues that are read one by one, before all of them are read together."""
 
 
-def own_queues(client: Client) -> list[QueueStatus]:
-    """Return the queues of the client's virtual host."""
-    queues = msgspec.convert(client.inspect("queues"), list[QueueStatus])
-    return [queue for queue in queues if queue.vhost == client.address.vhost]
+def own_queues(client: Client, **filters: str) -> list[QueueStatus]:
+    """Return the queues of the client's virtual host. Nodes before 0.4.0 ignore `filters`."""
+    vhost = client.address.vhost
+    queues = msgspec.convert(client.inspect("queues", vhost=vhost, **filters), list[QueueStatus])
+    return [queue for queue in queues if queue.vhost == vhost]
 
 
 def scan_in_flight(client: Client, wanted: LiveFilter) -> ScannedTasks:
@@ -54,12 +57,22 @@ class Surroundings:
         """`report_of` returns a session's report. By default, it is fetched from the cluster."""
         self._client = client
         self.report_of = report_of or (lambda session: self._reports.get(session, {}))
+        self._single: dict[str, QueueStatus | None] = {}
         self._running: dict[int, Running] = {}
         self._scans: dict[int, ScannedTasks] = {}
 
     @cached_property
     def queues(self) -> dict[str, QueueStatus]:
         return {queue.name: queue for queue in own_queues(self._client)}
+
+    def queue(self, name: str) -> QueueStatus | None:
+        """Return a queue's status, or None if it does not exist."""
+        if name not in self._single:
+            if "queues" in vars(self) or len(self._single) >= SINGLE_READS_MAX:
+                return self.queues.get(name)
+            found = {each.name: each for each in own_queues(self._client, name=name)}
+            self._single |= {name: None, **found}
+        return self._single[name]
 
     @cached_property
     def _reports(self) -> dict[int, Report]:
@@ -69,7 +82,7 @@ class Surroundings:
 
     def use_of(self, queue: str) -> QueueUse:
         with suppress(Refused):
-            return queue_use(self.queues.get(queue))
+            return queue_use(self.queue(queue))
         return queue_use(None)
 
     def worker_of(self, message: MessageView) -> str:

@@ -121,7 +121,7 @@ class View:
         return self.shown.node
 
     def gather(self, what: str, then: Callable[[GatheredStatus], None]) -> None:
-        then(GatheredStatus(self.capture_status(), NodeReport(), {}))
+        then(GatheredStatus(lambda: self.shown, NodeReport()))
 
     def members(self) -> ClusterStatus:
         return CLUSTER
@@ -137,8 +137,8 @@ class View:
             self.in_force = self.in_force | dict(changes)
         return ""
 
-    def capture_status(self) -> Callable[[], NodeStatus]:
-        return lambda: self.shown
+    def capture_status(self, then: Callable[[Callable[[], NodeStatus]], None]) -> None:
+        then(lambda: self.shown)
 
     def readiness(self) -> tuple[bool, str]:
         return self.state

@@ -219,7 +219,7 @@ def test_rebalance_plan_includes_sizes_reported_by_leaders(
     monkeypatch.setattr(
         View,
         "gather",
-        lambda self, what, then: then(GatheredStatus(self.capture_status(), known, {})),
+        lambda self, what, then: then(GatheredStatus(lambda: self.shown, known)),
     )
     told = json.loads(ask(View(), "/cluster/rebalance")[2])
     assert [(move["shard"], move["bytes"]) for move in told] == [(2, 700), (5, None)]

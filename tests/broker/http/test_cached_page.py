@@ -24,7 +24,7 @@ def test_concurrent_requests_share_one_fresh_page(monkeypatch) -> None:
     state, looks = 0, 0
     begun, go_on = threading.Event(), threading.Event()
 
-    def compute() -> int:
+    async def compute() -> int:
         nonlocal looks
         looks += 1
         return state
@@ -55,7 +55,7 @@ def test_expensive_page_rendering_is_throttled(monkeypatch) -> None:
     monkeypatch.setattr(cached_response, "RESPONSE_CACHE_THRESHOLD_S", math.inf)
 
     async def main() -> None:
-        page = CachedResponse(lambda: None, lambda _: b"")
+        page = CachedResponse(lambda: asyncio.sleep(0), lambda _: b"")
         await page.get()
         page._rests_until += 0.2
         ends = page._rests_until
@@ -71,7 +71,7 @@ def test_expensive_page_is_cached_temporarily(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(cached_response, "CACHE_TIME_MAX_S", 60.0)
     looks = 0
 
-    def compute() -> int:
+    async def compute() -> int:
         nonlocal looks
         looks += 1
         return looks
@@ -88,7 +88,7 @@ def test_expensive_page_is_cached_temporarily(monkeypatch: pytest.MonkeyPatch) -
 def test_metrics_rendering_uses_snapshot_and_pauses_for_large_output() -> None:
     view, rests = View(), 0
     view.counters.of(QueueCounts).published = 5
-    measurement = measure(view.counters, view.capture_status())
+    measurement = measure(view.counters, lambda: view.shown)
     view.counters.of(QueueCounts).published = 6
     view.counters.of(CacheCounts).add_client_counts({"hits": 3})
 
@@ -101,5 +101,5 @@ def test_metrics_rendering_uses_snapshot_and_pauses_for_large_output() -> None:
     assert "\nraftmq_cache_hits_total 0.0\n" in text
     assert rests == 0  # too few samples to need a pause
     view.shown = msgspec.structs.replace(view.shown, queues=view.shown.queues * 100)
-    render_metrics(measure(view.counters, view.capture_status()), rest)
+    render_metrics(measure(view.counters, lambda: view.shown), rest)
     assert rests > 0

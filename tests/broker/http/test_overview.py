@@ -47,7 +47,7 @@ class Nodes:
             assert self.go_on.wait(10)
             return replace(HEALTHY, queues=[queue(f"q{n}", ready=0) for n in range(looks)])
 
-        then(GatheredStatus(read_status, NodeReport(), {}))
+        then(GatheredStatus(read_status, NodeReport()))
 
 
 def count(pages: ClusterHandlers) -> int:
@@ -124,7 +124,7 @@ def test_overview_shows_only_permitted_vhosts() -> None:
     class Told(Nodes):
         def gather(self, what: str, then: Any) -> None:
             signs = {"n1": Signs(disk_free=0.01)}
-            then(GatheredStatus(lambda: status, NodeReport(signs=signs), {}))
+            then(GatheredStatus(lambda: status, NodeReport(signs=signs)))
 
     async def main() -> None:
         pages = ClusterHandlers(Told())

@@ -77,9 +77,13 @@ class QueueReader:
         """The queues that can contain tasks, by name."""
         return {name: each for name, each in self._around.queues.items() if not each.exclusive}
 
+    def _queue(self, name: str) -> QueueStatus | None:
+        queue = self._around.queue(name)
+        return None if queue is None or queue.exclusive else queue
+
     def trace(self, message: MessageView) -> Trace:
         """Return the trace of the task in a message."""
-        queue, trace = self.queues.get(message.queue), trace_of_message(message, self._around)
+        queue, trace = self._queue(message.queue), trace_of_message(message, self._around)
         has_keys = queue is not None and queue.keys is not None
         if trace.line.state == WAITING and has_keys and not message.held:
             return trace._replace(line=replace(trace.line, note=self._key_waits.explain(message)))
@@ -178,7 +182,7 @@ class QueueReader:
 
     def stall_reason(self, name: str) -> str:
         """Return why a queue is not delivering, such as "has no consumer", or "" if it is."""
-        queue = self.queues.get(name)
+        queue = self._queue(name)
         if queue is not None and queue.is_paused:
             return f"is paused{queue.pause_text}"
         return NO_CONSUMER if queue is not None and not queue.consumers else ""

@@ -1,0 +1,37 @@
+"""Runs work that grows with the size of the cluster in short steps between other work."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+
+from broker.cluster.cluster import Cluster
+
+
+class StepRunner:
+    """Runs jobs one after another. A job is a generator that yields between its steps.
+
+    Entries may be applied between two steps, so a job must not keep an iterator over live state.
+    """
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._jobs: deque[Iterator[None]] = deque()
+
+    def __len__(self) -> int:
+        """Return the number of unfinished jobs."""
+        return len(self._jobs)
+
+    def start(self, job: Iterator[None]) -> None:
+        """Queue a job. If it is the only one, its first step runs before this returns."""
+        self._jobs.append(job)
+        if len(self._jobs) == 1:
+            self._step()
+
+    def _step(self) -> None:
+        try:
+            next(self._jobs[0])
+        except StopIteration:
+            self._jobs.popleft()
+        if self._jobs:
+            self._cluster.defer(self._step)
