@@ -9,15 +9,18 @@ from typing import Any, Final
 import msgspec
 
 from broker.client.queues.selection import Selection, messages_in
+from broker.client.session.checks import check_name
 from broker.client.tasks.scheduled import by_due_time, is_scheduled, newest_calls
 from broker.client.tasks.surroundings import Surroundings
 from broker.http.client_pool import UserClient
 from broker.http.overview import ClusterHandlers
 from broker.task_model.dead_letters import death_queue, death_reason, is_dead_letter
-from broker.wire.queues import LIMIT_MAX, OPERATOR_QUEUES, STATES, MessageView
+from broker.wire.queues import OPERATOR_QUEUES, STATES, Browse, MessageView, PageView
 from broker.wire.status import BindingStatus, QueueStatus
 
 SCANNED_MAX: Final = 10_000
+PAGE: Final = 125
+"""Number of messages per query while counting, which keeps each step of the node to about 2 ms."""
 PAGE_COST_MIN: Final = 100
 """Minimum number of messages charged against `SCANNED_MAX` for each page that is read."""
 QUEUES_MAX: Final = 200
@@ -202,7 +205,7 @@ def _count_groups(
         while True:
             if spent >= SCANNED_MAX:
                 return _view(client, fields, counts, _encode_cursor(place, at), looked)
-            page = client.browse(*place, at, LIMIT_MAX, preview=0)
+            page = _brief_page(client, *place, at)
             for message in page.messages:
                 if dead and not is_dead_letter(message, use_of):
                     continue
@@ -216,6 +219,12 @@ def _count_groups(
             if at is None:
                 break
     return _view(client, fields, counts, None, looked)
+
+
+def _brief_page(client: UserClient, queue: str, state: str, at: tuple[int, ...] | None) -> PageView:
+    check_name("queue", queue)
+    page = client.call(lambda seq: Browse(seq, queue, state, at, PAGE, preview=0, brief=True), None)
+    return msgspec.convert(page, PageView)
 
 
 def _view(

@@ -16,6 +16,7 @@ from broker.queues.keys.views import largest_keys
 from broker.queues.machine import QueueMachine
 from broker.queues.metrics import QueueCounts
 from broker.queues.pacing import DeliveryPacer
+from broker.queues.pages import joined_calls_set_aside
 from broker.queues.places import QueueLocator
 from broker.queues.publishing import PublishPlanner
 from broker.queues.rates import Rates
@@ -371,14 +372,13 @@ class QueueService(Service):
             age_s = max(0, self._cluster.unix_ms - machine.waiting_since(tally.oldest_id)) / 1000
         scheduler = view.scheduler_of(record.id)
         aside = view.set_aside_in(record.id)
-        joined = view.joined_calls_set_aside(record.id) if aside is not None and aside.lists else {}
-        return Counts(
-            ready=tally.ready,
-            checked_out=tally.checked_out,
-            consumers=tally.consumers,
-            parked=tally.parked,
-            departing=tally.departing,
-            ready_bytes=tally.ready_bytes,
+        joined: dict[int, int] = {}
+        if aside is not None and aside.lists:
+            queues = view.all_queues()
+            joined = joined_calls_set_aside(next(each for each in queues if each.id == record.id))
+        return convert_struct(
+            Counts,
+            tally,
             # Clients subtract the calls that are set aside, so this must include all of them.
             scheduled=tally.scheduled + sum(joined.values()),
             oldest_age_s=age_s,

@@ -10,14 +10,7 @@ from broker.queues.keys.demand import demand_of
 from broker.queues.keys.keyed_queue import KeyedQueue
 from broker.queues.keys.purge import preview_step
 from broker.queues.keys.scheduler import FairScheduler
-from broker.queues.pages import (
-    browse,
-    describe_message,
-    in_flight_count,
-    joined_calls_set_aside,
-    oldest_ready_id,
-    tally,
-)
+from broker.queues.pages import browse, describe_message, in_flight_count, oldest_ready_id, tally
 from broker.queues.queue import Queue
 from broker.queues.set_aside.waits import SetAsideTasks
 from broker.queues.state import ShardQueues
@@ -182,10 +175,6 @@ class QueueStateView:
         """Return a queue's paused and declined tasks for reading, or None if it has none."""
         found = self._state.queues.get(queue)
         return None if found is None else found.aside
-
-    def joined_calls_set_aside(self, queue: int) -> dict[int, int]:
-        """Count the calls that have joined an existing queue's set-aside tasks, by due time."""
-        return joined_calls_set_aside(self._state.queues[queue])
 
     def ready_after(self, queue: int, after: Mapping[int, int], most: int) -> list[tuple[int, int]]:
         """Return up to `most` (priority, ID) pairs of ready messages, highest priority first.

@@ -193,11 +193,31 @@ class QueueViews:
             return None
         command = view.message(seen.id)
         content = content_of(command.payload)
-        task, task_id = (_text(content.headers.get(key)) for key in ("task", "id"))
+        task, task_id = _text(content.headers.get("task")), _text(content.headers.get("id"))
         key = string_in(content.headers, KEY)
         filters = ((question.task, task), (question.task_id, task_id), (question.key, key))
-        if any(wanted not in ("", value) for wanted, value in filters):
-            return None
+        for wanted, value in filters:
+            if wanted and wanted != value:
+                return None
+        if (
+            question.brief
+            and DEATHS not in content.headers
+            and DEATHS not in (command.options or ())
+        ):
+            return wire.MessageView(
+                queue=question.name,
+                id=seen.id,
+                state=seen.state.value,
+                priority=seen.priority,
+                deliveries=seen.count,
+                published_ms=published_ms,
+                age_ms=max(0, self._cluster.unix_ms - published_ms),
+                exchange=command.exchange,
+                routing_key=command.routing_key,
+                bytes=len(command.payload),
+                reason="" if seen.reason is None else seen.reason.value,
+                task=task,
+            )
         room = _CharacterBudget(HEADER_BUDGET_BY_ID if question.ids else HEADER_BUDGET)
         deaths = _deaths(content, command, room)
         shown = convert_struct(
@@ -294,10 +314,12 @@ class _CharacterBudget:
         """Return a JSON-compatible copy of a value, truncated to the remaining budget."""
         self.left -= 8
         match value:
-            case None | bool() | int() | float():
+            case None:
                 return value
             case str():
                 return self.truncate(value)
+            case int() | float():
+                return value
             case bytes():
                 cut = value[: max(0, self.left) + 1]
                 return self.truncate(cut.decode(errors="backslashreplace"))
@@ -318,9 +340,8 @@ class _CharacterBudget:
 
     def truncate(self, text: str) -> str:
         """Return a string truncated to the remaining budget."""
-        room = max(0, self.left)
-        self.left -= len(text)
-        return text if len(text) <= room else text[:room] + ELLIPSIS
+        self.left = left = self.left - len(text)
+        return text if left >= 0 or not text else text[: max(0, left + len(text))] + ELLIPSIS
 
 
 def _key(key: object) -> str:

@@ -446,6 +446,11 @@ class Browse(ClientOperation, frozen=True, tag=26):
     ids: Ids = ()  #: only these messages, regardless of their state
     preview: int = 200  #: number of body characters to include
     key: str = ""  #: only messages with this fairness key; earlier nodes ignore it
+    brief: bool = False
+    """Leave out the fields that counting does not need, unless the message was dead-lettered.
+
+    Nodes before 0.4.0 ignore it.
+    """
 
 
 class FindTasks(ClientOperation, frozen=True, tag=27):
@@ -809,6 +814,7 @@ class BrowseQuestion(msgspec.Struct, frozen=True, array_like=True):
     ids: tuple[int, ...]
     preview: int
     key: str = ""
+    brief: bool = False
 
 
 class CountQuestion(msgspec.Struct, frozen=True, array_like=True):

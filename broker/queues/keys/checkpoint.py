@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from array import array
-from itertools import chain
+from collections.abc import Iterator
 
 import msgspec
 
 from broker.queues.keys.rate_slots import RateSlots
 from broker.queues.keys.scheduler import EXEMPT_KEY_NUMBER, FairnessKey, FairScheduler, InFlightTask
+from broker.shard.pieces import PIECE_BYTES, defer_binary
 from broker.structures.sorted_ids import SortedPairs, pack_numbers, unpack_numbers
 from broker.wire.key_limits import KeyLimits
 from broker.wire.keys import KeySettings
@@ -39,31 +40,24 @@ class FairSchedulerState(msgspec.Struct, frozen=True, array_like=True):
 
 def scheduler_state(scheduler: FairScheduler) -> FairSchedulerState:
     """Return a scheduler's checkpoint state. The limits are saved with the queue's settings."""
-    keys = [scheduler.endings, *scheduler.by_number.values()]
-    numbers = chain.from_iterable(
-        (
-            k.number,
-            k.turn,
-            k.messages,
-            k.ready,
-            k.filled,
-            k.running,
-            k.held_ms,
-            k.due_ms,
-            k.rank > 0,
-        )
-        for k in keys
-    )
-    usual = scheduler.endings.settings
-    starts = [
-        (EXEMPT_KEY_NUMBER, scheduler.starts),
-        *((key.number, key.starts) for key in keys if key.starts),
-    ]
+    # This blocks the node, so it makes one pass over the keys, and packs their numbers later.
+    names: list[str] = []
+    numbers: list[int] = []
+    settings: list[tuple[int, KeySettings]] = []
+    starts, usual = [(EXEMPT_KEY_NUMBER, scheduler.starts)], scheduler.endings.settings
+    for k in (scheduler.endings, *scheduler.by_number.values()):
+        names.append(k.name)
+        numbers += k.number, k.turn, k.messages, k.ready, k.filled, k.running, k.held_ms, k.due_ms
+        numbers.append(k.rank > 0)
+        if k.settings is not usual:
+            settings.append((k.number, k.settings))
+        if k.starts:
+            starts.append((k.number, k.starts))
     return FairSchedulerState(
         clock=scheduler.clock,
-        names=[key.name for key in keys],
-        numbers=pack_numbers([array("Q", numbers)]),
-        settings=[(key.number, key.settings) for key in keys if key.settings is not usual],
+        names=names,
+        numbers=defer_binary(_pack_in_pieces(numbers), 8 * len(numbers)),
+        settings=settings,
         starts=[(number, each.open, pack_numbers([each.times])) for number, each in starts],
         key_of=scheduler.key_of.packed(),
         lanes=scheduler.lanes.packed(),
@@ -72,6 +66,12 @@ def scheduler_state(scheduler: FairScheduler) -> FairSchedulerState:
             for id, each in sorted(scheduler.running.items())
         ],
     )
+
+
+def _pack_in_pieces(numbers: list[int]) -> Iterator[bytes]:
+    count = PIECE_BYTES // 8
+    for at in range(0, len(numbers), count):
+        yield pack_numbers([array("Q", numbers[at : at + count])])
 
 
 def restore_scheduler(state: FairSchedulerState, limits: KeyLimits) -> FairScheduler:

@@ -30,16 +30,17 @@ _FRAME = {"/cluster/members": 10}
 _QUEUE = f"/queues/%2F/{BACKLOG}"
 _DEPLOYS, _PAUSED = {"/deploys?vhost=%2F": 10}, {"/paused?vhost=%2F": 2}
 _RETENTION = {"/history/size?vhost=%2F": 30}
+_SPARKLINE = {f"{_QUEUE}/history?since=1h&step=1m": 60}
 _NUMBERS = "/history/numbers?vhost=%2F&since=1h&step=1m"
 PAGES: dict[str, dict[str, float]] = {
-    "overview": {
+    "": {
         "/overview": 2,
         _NUMBERS: 4,
         "/schedule/overdue?vhost=%2F": 30,
         "/task-counts?vhost=%2F&since=1h": 2,
         "/history/failures?vhost=%2F&since={since_ms}": 5,
         "/history/queues?vhost=%2F&since=1h&step=10s": 5,
-        **_FRAME | _DEPLOYS | _PAUSED | _RETENTION,
+        **_FRAME | _DEPLOYS | _PAUSED | _RETENTION | _SPARKLINE,
     },
     "tasks?state=queued": {
         "/tasks?vhost=%2F&state=queued&limit=50&counts=true": 2,
@@ -49,12 +50,13 @@ PAGES: dict[str, dict[str, float]] = {
         "/history/failures?vhost=%2F&since=24h": 20,
         **_FRAME | _DEPLOYS | _PAUSED | _RETENTION,
     },
-    "queues": {"/queues": 2, **_FRAME},
+    "queues": {"/queues": 2, **_FRAME | _SPARKLINE},
     _QUEUE[1:]: {
         _QUEUE: 2,
         f"{_QUEUE}/groups?state=ready&by=task": 10,
-        f"{_QUEUE}/messages?state=ready&limit=100": 2,
-        **_FRAME,
+        f"{_QUEUE}/messages?state=ready&limit=100&preview=200": 2,
+        f"{_QUEUE}/history?since=1h&step=10s": 5,
+        **_FRAME | _DEPLOYS | _PAUSED,
     },
 }
 """The paths that each page polls, with their intervals in seconds, by the page's URL fragment."""

@@ -1,0 +1,157 @@
+"""Tests that work on all queues is done in short steps, and only when the answer needs it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from broker import protocol as p
+from broker.errors import Code
+from broker.queues.queue import Queue
+from broker.queues.reconciler import QueueReconciler
+from broker.queues.service import QueueService
+from broker.sessions import inspector, queue_counter
+from broker.shard import maintenance
+from broker.wire.status import NodeStatus
+from tests.broker.three_nodes import CLIENT, ThreeNodes, hello
+
+QUEUES = 120
+STEP = 10
+NAMES = [f"q{number}" for number in range(QUEUES)]
+
+
+class ManyQueues(ThreeNodes):
+    """A cluster with one message in each queue, which counts calls by node and loop iteration."""
+
+    def __init__(self, **settings: int) -> None:
+        self.calls: list[int] = [0]
+        super().__init__(shards=5, **settings)
+        self.seq = 2 * QUEUES
+        self.send(hello())
+        self.send(*(p.DeclareQueue(seq, name) for seq, name in enumerate(NAMES, 1)))
+        seqs = enumerate(NAMES, QUEUES + 1)
+        self.send(*(p.Publish(seq, "", name, True, 0, None, b"task") for seq, name in seqs))
+
+    def _do(self, name, act):
+        self.calls.append(0)
+        return super()._do(name, act)
+
+    def count(self, monkeypatch, kind: type, method: str) -> None:
+        original = getattr(kind, method)
+
+        def counting(*args):
+            self.calls[-1] += 1
+            return original(*args)
+
+        monkeypatch.setattr(kind, method, counting)
+
+    def request(self, what: str, **arguments) -> p.Inspect:
+        self.seq += 1
+        return p.Inspect(self.seq, what, arguments or None)
+
+    def inspect(self, what: str, **arguments):
+        (answer,) = self.send(self.request(what, **arguments))
+        return answer.value
+
+
+@pytest.fixture
+def cluster(monkeypatch) -> ManyQueues:
+    monkeypatch.setattr(queue_counter, "STEP_WEIGHT", STEP)
+    cluster = ManyQueues()
+    cluster.count(monkeypatch, QueueService, "_counts")
+    return cluster
+
+
+def _ready(rows) -> dict[str, int]:
+    return {row["name"]: row["ready"] for row in rows}
+
+
+@pytest.mark.parametrize("what", ["queues", "status"])
+def test_listing_counts_queues_in_steps(cluster, what) -> None:
+    value = cluster.inspect(what)
+    assert _ready(value["queues"] if what == "status" else value) == dict.fromkeys(NAMES, 1)
+    assert max(cluster.calls) <= 3 * STEP
+    assert sum(cluster.calls) < 2 * QUEUES  # once here, and once on another leader
+
+
+@pytest.mark.parametrize("is_gathered", [False, True])
+def test_status_for_http_counts_queues_in_steps(cluster, is_gathered) -> None:
+    engine, builders = cluster.engines["n2"], list[Callable[[], NodeStatus]]()
+    if is_gathered:
+        engine.gather("status", lambda gathered: builders.append(gathered.status))
+    else:
+        engine.capture_status(builders.append)
+    cluster.run_until(lambda: bool(builders))
+    assert [each.name for each in builders[0]().queues] == NAMES
+    assert max(cluster.calls) <= 3 * STEP
+
+
+def test_listing_has_counts_of_shards_without_local_replica(monkeypatch) -> None:
+    monkeypatch.setattr(queue_counter, "STEP_WEIGHT", STEP)
+    cluster = ManyQueues(replication_factor=1)
+    assert len(cluster.engines["n1"].shards) < 5
+    assert _ready(cluster.inspect("queues")) == dict.fromkeys(NAMES, 1)
+    for name in NAMES[:10]:
+        assert _ready(cluster.inspect("queues", vhost="/", name=name)) == {name: 1}
+
+
+@pytest.mark.parametrize("what", ["sessions", "caches", "security"])
+def test_other_inspections_count_no_queue(cluster, what) -> None:
+    cluster.inspect(what)
+    assert sum(cluster.calls) == 0
+
+
+def test_status_of_one_queue_counts_only_that_queue(cluster) -> None:
+    assert _ready(cluster.inspect("queues", vhost="/", name="q7")) == {"q7": 1}
+    assert sum(cluster.calls) <= 2
+    assert cluster.inspect("queues", vhost="/", name="missing") == []
+
+
+def test_each_queue_filter_applies_or_is_rejected(cluster) -> None:
+    assert _ready(cluster.inspect("queues", name="q7")) == {"q7": 1}
+    assert len(cluster.inspect("queues", vhost="/")) == QUEUES
+    assert cluster.inspect("queues", vhost="other") == []
+    for arguments in ({"exchange": "x"}, {"vhost": "/", "name": 7}):
+        (answer,) = cluster.send(cluster.request("queues", **arguments))
+        assert answer.code == Code.INVALID_ARGUMENT
+
+
+def test_concurrent_listings_share_passes(cluster) -> None:
+    answers = cluster.send(*(cluster.request("queues") for _ in range(20)))
+    assert [len(answer.value) for answer in answers] == [QUEUES] * 20
+    assert sum(cluster.calls) < 4 * QUEUES
+
+
+def test_listings_beyond_limit_are_rejected_until_others_finish(cluster, monkeypatch) -> None:
+    monkeypatch.setattr(inspector, "LISTINGS_MAX", 3)
+    for _ in range(2):
+        refused, *answers = cluster.send(*(cluster.request("queues") for _ in range(4)))
+        assert refused.code == Code.RESOURCE_EXHAUSTED
+        assert [len(answer.value) for answer in answers] == [QUEUES] * 3
+
+
+def test_queue_deleted_during_listing_is_omitted(cluster, monkeypatch) -> None:
+    monkeypatch.setattr(queue_counter, "STEP_WEIGHT", 1)
+    builders: list[Callable[[], NodeStatus]] = []
+    cluster.engines["n1"].capture_status(builders.append)
+    cluster.send_as("n1", CLIENT, p.DeleteQueue(cluster.seq + 1, NAMES[-1]))
+    cluster.run_until(lambda: bool(builders))
+    assert [each.name for each in builders[0]().queues] == NAMES[:-1]
+
+
+def test_garbage_check_visits_one_large_shard_per_tick(monkeypatch) -> None:
+    monkeypatch.setattr(maintenance, "QUEUES_PER_TICK", STEP)
+    cluster = ManyQueues(nodes=("n1",))
+    cluster.count(monkeypatch, Queue, "count_between")
+    cluster.run(30)
+    largest = max(shard.machine.queue_count for shard in cluster.engines["n1"].shards.values())
+    assert max(cluster.calls) == largest < QUEUES <= sum(cluster.calls)
+
+
+def test_reconciliation_spreads_large_shards_over_iterations(monkeypatch) -> None:
+    monkeypatch.setattr("broker.queues.reconciler.QUEUES_PER_STEP", STEP)
+    cluster = ManyQueues(nodes=("n1",))
+    cluster.count(monkeypatch, QueueReconciler, "reconcile")
+    cluster.run(20)
+    assert sum(cluster.calls) == 6 and max(cluster.calls) <= 2  # five shards and the memory queues
