@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import NamedTuple
@@ -115,6 +116,7 @@ class Cluster:
         #: shards whose latest entries have been sent only to their fastest followers
         self.partly_sent: dict[int, Shard] = {}
         self.deferred: dict[Callable[[], None], None] = {}  #: work queued by `defer`, in order
+        self.steps: deque[Callable[[], None]] = deque()  #: long work, one step per loop iteration
         self.idle = False
         """Whether the node had no work and has received only new log entries since then."""
         #: shards that have received new log entries from their leaders; see `FollowerFastPath`

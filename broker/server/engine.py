@@ -382,6 +382,11 @@ class Engine:
         return self._clients.questions.has_searched
 
     @property
+    def has_steps(self) -> bool:
+        """Whether long work is in progress, whose next step should wait for new input."""
+        return bool(self._cluster.steps)
+
+    @property
     def needs_tick(self) -> bool:
         """Whether a tick that `idle_ticks` has postponed must run on time after all."""
         return self._schedule.is_interrupted
@@ -609,5 +614,5 @@ class Engine:
         That function is thread-safe.
         """
         self._clients.inspector.capture_status(then)
-        if self._cluster.deferred:
+        if self.has_steps:
             self._wake()

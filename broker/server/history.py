@@ -23,6 +23,7 @@ from broker.sessions.lost_clients_log import LostWorkers
 from broker.sessions.service import Host, Service
 from broker.shard.limits import limits_as_dict
 from broker.version import __version__
+from broker.wire.features import Release
 from broker.wire.status import Hour, Signs
 from broker.wire.tasks import DAY_MS
 from raftlog.ready import Status
@@ -192,6 +193,7 @@ class HistoryService(Service):
 def _totals(cluster: Cluster) -> dict[str, int]:
     counters, queues = cluster.counters, cluster.counters.of(QueueCounts)
     led = [shard.machine for shard in cluster.shards.values() if shard.in_service]
+    shown = led if cluster.lacks(Release.V0_3) else []  # see `SHOWN`; this visits every queue
     return {
         "published": queues.published - queues.published_in_memory,
         "delivered": queues.delivered - queues.delivered_in_memory,
@@ -208,7 +210,7 @@ def _totals(cluster: Cluster) -> dict[str, int]:
             for shard in cluster.shards.values()
         ),
         "ready": sum(
-            queue.ready for machine in led for queue in machine[QueueMachine].view.all_queues()
+            queue.ready for machine in shown for queue in machine[QueueMachine].view.all_queues()
         ),
         "lock_waiters": sum(machine.sizes().get("lock_waiters", 0) for machine in led),
     }

@@ -69,7 +69,7 @@ class IterationRunner:
         cluster = self._cluster
         if cluster.deferred or cluster.memory.waiting or cluster.leaders.resynced:
             return True
-        if self.maintenance_deferred or cluster.after_write:
+        if self.maintenance_deferred or cluster.after_write or cluster.steps:
             return True
         topology = cluster.shard_zero.applied
         for shard in self._shards.values():
@@ -227,7 +227,7 @@ class IterationRunner:
 
     def _has_work_during_write(self) -> bool:
         cluster = self._cluster
-        if cluster.deferred or cluster.memory.waiting or cluster.leaders.resynced:
+        if cluster.deferred or cluster.steps or cluster.memory.waiting or cluster.leaders.resynced:
             return True
         topology = cluster.shard_zero.applied
         return self._questions.has_work() or any(
@@ -304,6 +304,8 @@ class IterationRunner:
         if cluster.memory.waiting:
             self._apply_in_memory()
         self._questions.serve()
+        if cluster.steps:
+            cluster.steps.popleft()()
         if cluster.deferred:
             cluster.run_deferred()
         if self._clients.reads:

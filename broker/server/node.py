@@ -580,7 +580,8 @@ class Node:
                 has_work = (
                     self._run_during_write() if self.engine.disk.is_writing else self._run_round()
                 )
-                if not has_work or self.engine.has_searched or time.monotonic() > end:
+                yields = self.engine.has_searched or self.engine.has_steps
+                if not has_work or yields or time.monotonic() > end:
                     break
             if self._leave_by is not None and (
                 self.engine.has_left() or self._loop.time() > self._leave_by

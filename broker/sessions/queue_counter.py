@@ -12,8 +12,8 @@ from broker.cluster.cluster import Cluster
 from broker.sessions.combined_status import CountedQueue
 from broker.sessions.steps import StepRunner
 
-STEP_WEIGHT: Final = 200
-"""Work per step, where a queue and each of its listed fairness keys weigh 1: about 3 ms."""
+STEP_WEIGHT: Final = 100
+"""Work per step, where a queue and each of its listed fairness keys weigh 1: about 2 ms."""
 
 OnCounted = Callable[[list[CountedQueue]], None]
 

@@ -1,4 +1,4 @@
-"""Runs work that grows with the size of the cluster in short steps between other work."""
+"""Runs work that grows with the size of the cluster in short steps, one per loop iteration."""
 
 from __future__ import annotations
 
@@ -34,4 +34,5 @@ class StepRunner:
         except StopIteration:
             self._jobs.popleft()
         if self._jobs:
-            self._cluster.defer(self._step)
+            self._cluster.steps.append(self._step)
+            self._cluster.idle = False

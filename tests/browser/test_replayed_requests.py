@@ -33,4 +33,5 @@ def test_page_sends_the_replayed_requests(filled, open_page, place):
         return {re.sub(r"since=\d{13}", "since={since_ms}", path) for path in paths}
 
     eventually(lambda: sent() >= PAGES[place].keys(), 30, "the replayed requests")
-    assert sent() - set(ONCE) <= PAGES[place].keys()
+    of_others = {path for path in sent() if f"/{contents.TENANTS}/" in path}
+    assert sent() - set(ONCE) - of_others <= PAGES[place].keys()

@@ -71,7 +71,7 @@ def _ready(rows) -> dict[str, int]:
 def test_listing_counts_queues_in_steps(cluster, what) -> None:
     value = cluster.inspect(what)
     assert _ready(value["queues"] if what == "status" else value) == dict.fromkeys(NAMES, 1)
-    assert max(cluster.calls) <= 3 * STEP
+    assert max(cluster.calls) == STEP
     assert sum(cluster.calls) < 2 * QUEUES  # once here, and once on another leader
 
 
@@ -84,7 +84,7 @@ def test_status_for_http_counts_queues_in_steps(cluster, is_gathered) -> None:
         engine.capture_status(builders.append)
     cluster.run_until(lambda: bool(builders))
     assert [each.name for each in builders[0]().queues] == NAMES
-    assert max(cluster.calls) <= 3 * STEP
+    assert max(cluster.calls) == STEP
 
 
 def test_listing_has_counts_of_shards_without_local_replica(monkeypatch) -> None:
