@@ -290,7 +290,7 @@ class Cluster:
     def cache(self, name: str, **how: Any) -> Any:
         return SimpleNamespace(delete=lambda key: True, get=lambda key: None)
 
-    def inspect(self, what: str) -> Any:
+    def inspect(self, what: str, **filters: str) -> Any:
         return msgspec.to_builtins([SEEN[what]])
 
     def find_tasks(self, ids: Iterable[str]) -> dict[str, list[Found]]:

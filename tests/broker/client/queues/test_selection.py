@@ -72,7 +72,7 @@ class FakeQueue:
         self.moved.append((exchange, key, list(ids)))
         return self.remove_messages(queue, ids)
 
-    def inspect(self, what: str) -> list[dict[str, object]]:
+    def inspect(self, what: str, **filters: str) -> list[dict[str, object]]:
         assert what == "queues"
         flags = dict.fromkeys(("durable", "exclusive", "auto_delete"), False)
         counts = {"ready": len(self.messages), "checked_out": 0, "consumers": 0}
