@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -33,9 +33,10 @@ SINGLE_READS_MAX: Final = 8
 """Number of queues that are read one by one, before all of them are read together."""
 
 
-def own_queues(client: Client, **filters: str) -> list[QueueStatus]:
-    """Return the queues of the client's virtual host. Nodes before 0.4.0 ignore `filters`."""
+def own_queues(client: Client, name: str | None = None) -> list[QueueStatus]:
+    """Return the queues of the client's virtual host. Nodes before 0.4.0 ignore `name`."""
     vhost = client.address.vhost
+    filters: dict[str, Any] = {} if name is None else {"name": name}
     queues = msgspec.convert(client.inspect("queues", vhost=vhost, **filters), list[QueueStatus])
     return [queue for queue in queues if queue.vhost == vhost]
 
