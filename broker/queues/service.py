@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, get_args
 
 from broker import protocol as p
@@ -29,7 +29,7 @@ from broker.queues.state_view import QueueStateView
 from broker.queues.transfers import MemoryTransfers, TransferRoutes, TransferSender
 from broker.queues.unresponsive import UnresponsiveConsumers
 from broker.queues.views import QueueViews
-from broker.sessions.combined_status import Counts, queue_status
+from broker.sessions.combined_status import CountedQueue, Counts
 from broker.sessions.queries import WEIGHT_PER_ITERATION, QueryDispatcher
 from broker.sessions.service import Host, Service
 from broker.shard.applied_entry import AppliedEntry
@@ -336,31 +336,29 @@ class QueueService(Service):
         ]
 
     def run_maintenance(self) -> None:
-        self.queues.reconcile_all()
+        self.queues.check_periodically()
         self._unresponsive.suspend()
         self.recorder.collect()
 
     # --- message counts by state ----------------------------------------------------------
 
+    def count_queues(self, records: list[QueueRecord], *, led_only: bool) -> Iterator[CountedQueue]:
+        for listed in records:
+            topology = self._cluster.topology
+            record = topology.queue_by_id(listed.id)
+            if record is not None and (not led_only or self._places.led_shard_of(record)):
+                yield CountedQueue(
+                    record, topology.effective_settings(record), self._counts(record)
+                )
+
     def capture_status(self) -> Callable[[], dict[str, Any]]:
-        topology = self._cluster.topology
-        queues = [
-            (record, topology.effective_settings(record), self._counts(record))
-            for record in topology.queues()
-        ]
-        paused = list(topology.task_pauses)
-        return lambda: {"queues": [queue_status(*each) for each in queues], "paused_tasks": paused}
+        paused = list(self._cluster.topology.task_pauses)
+        return lambda: {"paused_tasks": paused}
 
     def build_report(self, what: str) -> dict[str, Any]:
-        """Return the counts of the queues that this node leads or hosts in memory."""
         if what == SAMPLES:
             return {"samples": dict(self.recorder.samples)}
-        if what not in ("queues", "status"):
-            return {}
-        records, decided = self._cluster.topology.queues(), self._places.led_shard_of
-        counts = {each.id: self._counts(each) for each in records if decided(each)}
-        totals = self.recorder.history.cluster_totals() if what == "status" else {}
-        return {"counts": counts, "totals": totals}
+        return {"totals": self.recorder.history.cluster_totals()} if what == "status" else {}
 
     def _counts(self, record: QueueRecord) -> Counts:
         shard = self._cluster.shards.get(record.shard)
