@@ -28,11 +28,13 @@ def find_gap(size: HistorySize, wanted: TaskFilter) -> HistoryGap | None:
     """
     expired_ms = int(time.time() * 1000) - size.keep_ms
     since_ms = wanted.since_ms or expired_ms
+    # The cluster's clock may be ahead, so runs that are about to expire may already be gone.
+    needed_ms = max(since_ms, expired_ms + min(SLACK_MS, size.keep_ms // 100))
 
     def missing_before(complete_ms: int) -> int | None:
         if since_ms < expired_ms - SLACK_MS or not size.keep_ms:
             return max(complete_ms, expired_ms)
-        return complete_ms if complete_ms > max(since_ms, expired_ms) else None
+        return complete_ms if complete_ms > needed_ms else None
 
     runs_ms, failures_ms = map(missing_before, complete_since(size))
     states = set(wanted.states)

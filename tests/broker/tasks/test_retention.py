@@ -176,6 +176,17 @@ def test_other_limits_apply_to_retained_failures(monkeypatch, cause: str) -> Non
     assert_replicas_agree(cluster)
 
 
+def test_expired_runs_are_no_gap_for_a_client_whose_clock_is_slow(monkeypatch) -> None:
+    site = Site(monkeypatch)
+    cluster, tasks = site.cluster, site.worker.tasks
+    site.run(*(site.end() for _ in range(blocks.BLOCK_ROWS)))
+    cluster.advance_clock(7 * DAY_MS)
+    cluster.run_until(lambda: tasks.size().runs_since_ms)
+    monkeypatch.setattr("time.time", lambda: cluster.unix_ms / 1000 - 30)
+    assert tasks.gap() is None
+    assert tasks.gap(TaskFilter(since_ms=cluster.unix_ms - 8 * DAY_MS)) is not None
+
+
 def test_rejected_run_makes_earlier_failures_unverifiable(monkeypatch) -> None:
     site = Site(monkeypatch)
     monkeypatch.setattr(history, "OPEN_BYTES_MAX", 1)
