@@ -40,7 +40,7 @@ from raftlog.memory_store import FIRST_INCARNATION, MemoryGroup
 from raftlog.messages import Entry
 from tests.broker.three_nodes import CLIENT, ThreeNodes, hello
 
-HASHES = ["cd5939c0522916f01829633ce70b2753", "4466f4646c970d18715c98be9564c7a5"]
+HASHES = ["1b720d4ed6babc4be8d018ad317776a9", "ea253b9c1db4f3e7c867c402f3dbd7ea"]
 
 
 class AnotherGroup(MemoryGroup):
