@@ -102,10 +102,10 @@ def fingerprint_is_trusted(patch: pytest.MonkeyPatch) -> None:
 @mutant(QUESTIONS)
 def index_keeps_finished_tasks(patch: pytest.MonkeyPatch) -> None:
     """The index of task keys grows for as long as there is a backlog."""
-    edit(patch, TaskKeyLog, "compact", "and not is_intact", "and False")
+    edit(patch, TaskKeyLog, "compact", "not is_intact", "False")
 
 
 @mutant(QUESTIONS)
 def inherited_task_is_not_found(patch: pytest.MonkeyPatch) -> None:
     """With many queues, a marked task is sought only in the queue that was deleted."""
-    edit(patch, QueueStateView, "find", " and not self._is_marked(id)", "")
+    edit(patch, QueueStateView, "find", "self._is_marked(id)", "False")

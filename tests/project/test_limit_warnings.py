@@ -56,7 +56,8 @@ PER_REQUEST = {
 }
 BACKPRESSURE = {
     *("unconfirmed_bytes_max", "session_bytes_max", "questions_max", "questions_bytes_max"),
-    *("unread_bytes_max", "proposed_bytes_max", "REQUESTED_RUNS_MAX"),
+    *("unread_bytes_max", "proposed_bytes_max", "REQUESTED_RUNS_MAX", "LISTINGS_MAX"),
+    "Clients' listings of all queues in progress, per node",
     "Dead letters in transit per shard",
     "Waiting manual runs per schedule entry",
     "Webhook messages",
@@ -66,7 +67,7 @@ FULL_BY_DESIGN = {
     *("cached_per_session_max", "cached_max", "cache_bytes_max", "mapped_bytes_max"),
     *("entry_bytes_max", "entry_commands_max", "replay_commands_max", "log_bytes_max"),
     *("sweep_entries_max", "grace_pause_ms_max", "move_client_uses_max"),
-    *("EVICTED_MAX", "KEPT_MAX"),
+    *("history_index_bytes_max", "EVICTED_MAX", "KEPT_MAX"),
     "cache_rights_per_session_max",  # the client returns its least recently used keys
     "Earlier data directories remembered per node",
     "Fork detection through a snapshot",

@@ -12,6 +12,7 @@ from tests.bench.size import contents
 from tests.bench.size.contents import WAIT_S, Size
 from tests.bench.size.operations import Operation
 from tests.bench.size.system import System
+from tests.bench.size.watched_node import PERIOD_S
 
 CALLS_MIN, CALLS_MAX = 3, 200
 BUDGET_S = 0.5
@@ -44,6 +45,7 @@ def measure(system: System, operation: Operation) -> Cost:
     try:
         while len(costs) < CALLS_MIN or (len(costs) < CALLS_MAX and time.monotonic() < end):
             with operation.prepare(system) as call:
+                time.sleep(2 * PERIOD_S)  # the preparation's last loop iteration must not count
                 since, before = time.time(), system.cpu_s()
                 call()
                 costs.append(system.cpu_s() - before - system.idle_cores * (time.time() - since))
