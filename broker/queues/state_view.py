@@ -223,18 +223,17 @@ class QueueStateView:
         queues, found = self._state.queues, []
         for id in self._state.keys.find_any((key & ~AWAITED, key | AWAITED)):
             places: Iterable[int] = queues
-            # A queue inherits the marked tasks of a deleted queue with the same name.
-            if published_to and len(queues) > SEARCHED_QUEUES_MAX and not self._is_marked(id):
-                places = {queue for queue in published_to(id) if queue in queues}
+            if published_to and len(queues) > SEARCHED_QUEUES_MAX:
+                own = set(published_to(id))
+                # A queue inherits the marked tasks of a deleted queue with the same name.
+                if all(queue in queues and not queues[queue].retired for queue in own):
+                    places = own
             found += [
                 (queue, id, seen.state)
                 for queue in sorted(places)
                 if (seen := describe_message(queues[queue], id)) is not None
             ]
         return found
-
-    def _is_marked(self, id: int) -> bool:
-        return any(id in each.marked for each in self.pending_finalizations.values())
 
     @property
     def task_keys(self) -> TaskKeyLog:

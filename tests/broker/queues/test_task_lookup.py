@@ -73,8 +73,9 @@ def test_lookup_among_many_queues_examines_only_those_of_message(
     assert len(examined) <= 4
 
 
+@pytest.mark.parametrize("state", ["ready", "checked_out"])
 def test_lookup_among_many_queues_finds_revoked_member_of_deleted_queue(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, state: str
 ) -> None:
     shop = RemovalCluster()
     shop.leave(shop.consumer())
@@ -82,7 +83,9 @@ def test_lookup_among_many_queues_finds_revoked_member_of_deleted_queue(
     shop.ask(p.RevokeTasks, (p.task_key("a"),))
     shop.ask(p.DeleteQueue, "q")
     shop.ask(p.DeclareQueue, "q")
+    if state == "checked_out":
+        assert shop.got(shop.consumer(), outcome=None)
     expected = shop.ask(p.FindTasks, ("a",))
-    assert [row[:2] for row in expected] == [["a", "q"]]
+    assert [(task, queue, seen) for task, queue, _, seen in expected] == [("a", "q", state)]
     monkeypatch.setattr(state_view, "SEARCHED_QUEUES_MAX", 0)
     assert shop.ask(p.FindTasks, ("a",)) == expected
