@@ -72,6 +72,9 @@ class CachedResponse(Generic[Seen]):
             seen = await self._take_snapshot()
             looked_s = time.thread_time() - start
             page, made_s = await asyncio.to_thread(self._render_timed, seen)
+            # The node also serves clients while it takes a snapshot in steps. The snapshot's own
+            # share of that time is unknown, so assume that it costs no more than rendering it.
+            looked_s = min(looked_s, made_s)
             self._rests_until = time.monotonic() + PAUSE_FACTOR * (looked_s + made_s)
             self._kept_s = cache_time_s(looked_s + made_s, RESPONSE_CACHE_THRESHOLD_S)
             return page

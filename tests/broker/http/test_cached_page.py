@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import threading
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -63,6 +64,26 @@ def test_expensive_page_rendering_is_throttled(monkeypatch) -> None:
         assert web_shared.time.monotonic() >= ends
 
     asyncio.run(main())
+
+
+def test_other_work_during_snapshot_does_not_delay_next_page(monkeypatch) -> None:
+    cpu_s = 0.0
+    clocks = SimpleNamespace(thread_time=lambda: cpu_s, monotonic=lambda: 0.0)
+    monkeypatch.setattr(cached_response, "time", clocks)
+
+    async def look_on_busy_node() -> None:
+        nonlocal cpu_s
+        await asyncio.sleep(0)
+        cpu_s += 3  # clients are served between the steps
+
+    def make(_: None) -> bytes:
+        nonlocal cpu_s
+        cpu_s += 0.25
+        return b""
+
+    page = CachedResponse(look_on_busy_node, make)
+    asyncio.run(page.get())
+    assert page._rests_until == 2
 
 
 def test_expensive_page_is_cached_temporarily(monkeypatch: pytest.MonkeyPatch) -> None:
