@@ -108,4 +108,4 @@ def index_keeps_finished_tasks(patch: pytest.MonkeyPatch) -> None:
 @mutant(QUESTIONS)
 def inherited_task_is_not_found(patch: pytest.MonkeyPatch) -> None:
     """With many queues, a marked task is sought only in the queue that was deleted."""
-    edit(patch, QueueStateView, "find", "self._is_marked(id)", "False")
+    edit(patch, QueueStateView, "find", "set(published_to(id))", "{*published_to(id)} & {*queues}")
