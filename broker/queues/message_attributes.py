@@ -31,6 +31,7 @@ from broker.queues.deduplication import (
 )
 from broker.queues.delays import ScheduledMessages
 from broker.structures.due_times import NEVER, DueTimes, restore_due_times
+from broker.structures.indexed_by_id import IndexedById
 from broker.structures.sorted_ids import SortedPairs
 from broker.wire.queues import Ending, Reason
 
@@ -53,7 +54,7 @@ class MessageAttributes(ScheduledMessages):
     out: dict[int, int] = field(default_factory=dict)
     sizes: SortedPairs = field(default_factory=SortedPairs)
     ready_bytes: int = 0  #: total size of the ready messages whose size is known
-    parked: dict[int, ParkedMessage] = field(default_factory=dict)
+    parked: IndexedById[ParkedMessage] = field(default_factory=IndexedById)
     revoked: dict[int, None] = field(default_factory=dict)
     voided: dict[int, int] = field(default_factory=dict)
     seen: DeduplicationIndex = field(default_factory=DeduplicationIndex)
@@ -127,13 +128,13 @@ class MessageAttributes(ScheduledMessages):
         """Append the scheduled and parked ids in [low, high] to `found`, as sorted arrays."""
         parts = [each.between(low, high) for each in self.scheduled if each is not None]
         if self.parked:
-            parts.append(array("Q", sorted(id for id in self.parked if low <= id <= high)))
+            parts.append(self.parked.ids.between(low, high))
         found.extend(part for part in parts if part)
 
     def count_between(self, low: int, high: int) -> int:
         """Return the number of scheduled and parked messages with ids in [low, high]."""
         scheduled = (each.count_between(low, high) for each in self.scheduled if each is not None)
-        return sum(scheduled) + sum(low <= id <= high for id in self.parked)
+        return sum(scheduled) + self.parked.ids.count_between(low, high)
 
     def check(self) -> None:
         """Assert the invariants that hold between two commands."""
@@ -202,10 +203,10 @@ def restore_attributes(state: AttributesState | None) -> MessageAttributes | Non
         out=dict(zip(state.out[::2], state.out[1::2], strict=True)),
         sizes=SortedPairs(*state.sizes),
         ready_bytes=state.ready_bytes,
-        parked={
-            id: ParkedMessage(priority, deliveries, reason)
+        parked=IndexedById(
+            (id, ParkedMessage(priority, deliveries, reason))
             for id, priority, deliveries, reason in state.parked
-        },
+        ),
         revoked=dict.fromkeys(state.revoked),
         voided=dict(
             zip(state.voided, state.endings or len(state.voided) * [_REVOKED], strict=True)

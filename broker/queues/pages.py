@@ -54,7 +54,7 @@ def browse(
             out = removed_in_flight(queue)
             ids = _lowest((id for id in queue.checked_out if id not in out), after, limit)
         case MessageState.PARKED:
-            ids = _lowest({} if queue.attributes is None else queue.attributes.parked, after, limit)
+            ids = _parked(queue, after, limit)
         case MessageState.DEPARTING:
             page = queue.transfers.page(queue.id, after[0] if after else -1, limit)
             ids = [each.id for each in page]
@@ -201,6 +201,12 @@ def _scheduled(queue: Queue, after: Cursor, limit: int) -> list[int]:
     columns = () if queue.attributes is None else queue.attributes.scheduled
     found = [item for each in columns if each is not None for item in each.page(place, limit)]
     return [id for _, id in sorted(found)[:limit]]
+
+
+def _parked(queue: Queue, after: Cursor, limit: int) -> list[int]:
+    if queue.attributes is None:
+        return []
+    return list(islice(queue.attributes.parked.ids.at_least(after[0] + 1 if after else 0), limit))
 
 
 def _lowest(ids: Iterable[int], after: Cursor, limit: int) -> list[int]:

@@ -45,12 +45,13 @@ from broker.wire.unique import HELD_MS
 BATCH: Final = 50
 """Number of messages requested from the state machine at a time when building a page.
 
-This applies to ready, scheduled and departing messages, which are stored in sorted order.
+This applies to ready, scheduled, parked and departing messages, which are stored in sorted order.
 """
 
 _ORDERED: Final = (
     wire.MessageState.READY,
     wire.MessageState.SCHEDULED,
+    wire.MessageState.PARKED,
     wire.MessageState.DEPARTING,
 )
 
@@ -93,7 +94,7 @@ class QueueViews:
         state, cursor = wire.MessageState(question.state), question.after
         page = _PageBuilder(view, question.limit)
         while True:
-            # Any batch of in-flight or parked messages needs a full scan, so use one large batch.
+            # Any batch of in-flight messages needs a full scan, so use one large batch.
             batch_max = BATCH if state in _ORDERED else wire.SCANNED_MAX
             count = min(batch_max, wire.SCANNED_MAX - page.looked)
             batch, following = view.machine[QueueMachine].view.browse(

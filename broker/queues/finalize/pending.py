@@ -22,10 +22,10 @@ its deleted predecessor.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import chain, islice, zip_longest
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -33,6 +33,7 @@ from broker.queues.deduplication import FirstCall
 from broker.queues.message_attributes import ParkedMessage
 from broker.queues.ready_ids import ReadyIds, restore_ready_ids
 from broker.queues.task_keys import TaskKeyLog
+from broker.structures.indexed_by_id import IndexedById
 from broker.structures.sorted_ids import SortedIds
 from broker.wire.queues import DEAD_LETTER, Ending
 
@@ -74,8 +75,6 @@ PRUNED_PER_ENTRY_MAX: Final = 16
 HOUR_MS: Final = 3_600_000
 BACKOFF_MS: Final = (250, 500, 1000, 2000, 4000, 8000)
 """Successive delays before a worker checks again for the result of a merged call."""
-
-_V = TypeVar("_V")
 
 
 class RemovalCause(NamedTuple):
@@ -162,28 +161,6 @@ class IdsByCause:
         groups = [oldest] if oldest is smallest else [oldest, smallest]
         columns = [[(id, cause) for id in ids.after(-1, size)] for cause, ids in groups]
         return list(islice(filter(None, chain.from_iterable(zip_longest(*columns))), size))
-
-
-class IndexedById(dict[int, _V]):
-    """A dictionary whose message ids are also kept sorted, for range queries.
-
-    Modify it only by assignment and `pop`.
-    """
-
-    __slots__ = ("ids",)
-
-    def __init__(self, items: Iterable[tuple[int, _V]] = ()) -> None:
-        super().__init__(items)
-        self.ids = SortedIds()
-        self.ids.extend(array("Q", sorted(self)), 0)
-
-    def __setitem__(self, id: int, value: _V) -> None:
-        super().__setitem__(id, value)
-        self.ids.add(id)
-
-    def pop(self, id: int, *default: Any) -> Any:
-        self.ids.discard(id)
-        return super().pop(id, *default)
 
 
 @dataclass(slots=True)
