@@ -209,8 +209,10 @@ def _from_result(
             )
         raise Refused(f"{error}; {why}", error.code) from error
     letters: set[Found] = set()
-    if past.end is not None and past.end.state == "revoked":  # includes expired and dropped tasks
-        run = FailedRun.from_run(past.end, has_message=False)._replace(long_id=id)
+    # A dead letter may outlive the history. "revoked" includes expired and dropped tasks.
+    if past.end is None or past.end.state == "revoked":
+        queue = task.queue if past.end is None else past.end.queue
+        run = FailedRun(id, "", queue, ended_ms=0, new_id="", is_lost=False, has_message=False)
         letters = again.find_dead_letters(client, [run], client.find_tasks([id]))
     if not how.force:
         _check_no_steps_lost(client, id, letters)

@@ -10,6 +10,7 @@ from broker.errors import PreconditionFailed
 from broker.wire.live_tasks import LiveFilter, Stage
 from broker.wire.queues import FAILED_TASKS
 from broker.wire.task_ends import KEPT_BYTES_MAX
+from broker.wire.tasks import HISTORY_MS
 from kombu_transport import safe_defaults
 from tests.kombu_transport.lifecycle.support import WAIT_S, history_of
 from tests.support.cluster import eventually
@@ -96,6 +97,29 @@ def test_rebuilt_retry_keeps_fairness_key(client, pay, fail):
     pay.keep_arguments = False
     fail(pay.s(1).set(task_id="first", headers=TENANT))
     assert retry(client).key == "tenant"
+
+
+def delete_history(client):
+    client.tasks.keep(keep_ms=0)
+    try:
+        eventually(lambda: client.tasks.size().oldest_ms is None, WAIT_S, "an empty history")
+    finally:
+        client.tasks.keep(keep_ms=HISTORY_MS)
+
+
+def test_retry_of_task_deleted_from_history_removes_dead_letter(client, pay, fail):
+    fail(pay.s(1).set(task_id="first"))
+    delete_history(client)
+    retry(client)
+    assert not client.browse(FAILED_TASKS).messages
+
+
+def test_retry_of_task_deleted_from_history_needs_force_to_discard_chain(client, pay, fail):
+    fail(pay.s(1).set(task_id="first") | pay.s())
+    delete_history(client)
+    with pytest.raises(PreconditionFailed, match=f"queue redrive {FAILED_TASKS}"):
+        retry(client)
+    retry(client, force=True)
 
 
 def test_retry_of_expired_task_keeps_fairness_key_and_removes_dead_letter(client, expire):
