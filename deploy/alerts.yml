@@ -348,7 +348,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Failed tasks are accumulating in queue {{ $labels.queue }}, which has no limit.
-          advice: Redrive or purge the tasks, or let them expire with a `message-ttl` policy.
+          advice: Run `raftmq task retry`, which unlike a redrive skips tasks that have since succeeded. Purge the rest, or let them expire with a `message-ttl` policy.
           runbook: docs/reference/task-features.md#kept-failed-tasks
 
       - alert: RaftMQTasksUnroutable

@@ -40,7 +40,9 @@ QUEUE_LIMITS: Final = {
     "max-length-bytes": Limited("bytes of ready messages", _ADD_WORKERS, _OVERFLOWS),
     "volatile_messages_max": Limited("messages", "Check its consumer", "further ones are dropped"),
     "dedup_ids_per_queue_max": Limited(
-        "deduplication IDs", "Shorten the deduplication window", "tasks with a new ID are rejected"
+        "deduplication IDs",
+        "Shorten the deduplication window (existing IDs keep theirs)",
+        "tasks with a new ID are rejected",
     ),
     "keys_per_queue": _fixed(
         "fairness keys", "Use fewer keys or more queues", "tasks with a new key are rejected"

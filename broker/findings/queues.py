@@ -176,7 +176,8 @@ def _check_dead_letters(seen: CheckInput) -> CheckResults:
 
 @rule(
     "reference/task-features.md#kept-failed-tasks",
-    "Redrive or purge the tasks, or let them expire with a `message-ttl` policy.",
+    "Run `raftmq task retry`, which unlike a redrive skips tasks that have since succeeded. Purge "
+    "the rest, or let them expire with a `message-ttl` policy.",
     "RaftMQFailedTasksGrow",
     f"{OF_QUEUE} (raftmq_queue_failed_growth)",
     "> 0",

@@ -210,13 +210,15 @@ def _deletion_text(size: HistorySize, since_ms: int | None) -> str | None:
 
 def gap_text(gap: HistoryGap | None) -> str:
     """Describe the runs that a search may have missed, or return "" if there are none."""
-    if gap is None:
-        return ""
+    return "" if gap is None else f"the history is incomplete: {missing_runs_text(gap)}"
+
+
+def missing_runs_text(gap: HistoryGap) -> str:
     kinds = {"failures": gap.failures_before_ms, "successes and other runs": gap.runs_before_ms}
     if gap.failures_before_ms == gap.runs_before_ms:
         kinds = {"runs": gap.runs_before_ms}
     missing = (f"{kind} before {timestamp_text(ms)}" for kind, ms in kinds.items() if ms)
-    return f"the history is incomplete: {', and '.join(missing)} may have been deleted"
+    return f"{', and '.join(missing)} may have been deleted"
 
 
 def extent_text(size: HistorySize) -> str:

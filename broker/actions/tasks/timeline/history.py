@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from broker.actions.tasks.history_as_text import gap_text
+from broker.actions.tasks.history_as_text import missing_runs_text
 from broker.actions.tasks.timeline.traces import Trace, trace_of_result, trace_of_row
 from broker.client import Client
 from broker.client.session.checks import KEY_BYTES_MAX, chunked
@@ -66,8 +66,9 @@ class HistoryReader:
     def note_deleted_runs(self, since_ms: int) -> None:
         """Note a gap if runs since a time, or since any time for 0, may have been deleted."""
         gap = find_gap(self._size, TaskFilter(since_ms=since_ms)) if self.is_kept else None
-        if text := gap_text(gap):
-            self._limits.note_gap(f"{text[0].upper()}{text[1:]}.")
+        if gap is not None:
+            text = missing_runs_text(gap)
+            self._limits.note_gap(f"{text[0].upper()}{text[1:]} from the history.")
 
     def runs(self, wanted: TaskFilter, most: int, *, tracebacks: bool = False) -> FoundRuns:
         """Return up to `most` runs that match a filter, newest first."""
