@@ -11,7 +11,7 @@ that round. Queries of memory queues skip the round. Some other kinds of query a
 can tolerate a stale result, because the client is notified of every later change. See `register`.
 
 A query that takes a whole iteration's budget is a *search*. Searches wait in a line of their own,
-and have their own limits, so that they cannot crowd out the reads of applications. While those or
+and have their own limits, so that they cannot displace the reads of applications. While those or
 any writes are in progress, a search is followed by a pause, and otherwise by the next search.
 Identical searches are served together, and a query that is resent while it waits is served once.
 """
