@@ -40,7 +40,7 @@ from raftlog.memory_store import FIRST_INCARNATION, MemoryGroup
 from raftlog.messages import Entry
 from tests.broker.three_nodes import CLIENT, ThreeNodes, hello
 
-HASHES = ["1b720d4ed6babc4be8d018ad317776a9", "ea253b9c1db4f3e7c867c402f3dbd7ea"]
+HASHES = ["e06660f68e84b87e293bcee8ad8be25f", "a7b1a2c196a1516f58787c1263a5d7ca"]
 
 
 class AnotherGroup(MemoryGroup):
