@@ -28,8 +28,8 @@ def test_failures_can_be_retried_after_successes_have_filled_the_history(shop: S
     assert shop.http("GET", "/history/failures")[0]["gap"] is None
     for command in ("history forgotten", "list forgotten", f"show {old}"):
         said = shop.cli_output("task", *command.split()).lower()
-        assert f"{INCOMPLETE}: successes and other runs before" in said
-    assert INCOMPLETE in shop.cli_output("task", "show", "forgotten", code=1)
+        assert "incomplete: successes and other runs before" in said
+    assert "may have been deleted" in shop.cli_output("task", "show", "forgotten", code=1)
     for path in ("/history?text=forgotten", "/tasks?text=forgotten", "/tasks/forgotten"):
         gap = shop.http("GET", path)["gap"]
         assert gap["runs_before_ms"] and gap["failures_before_ms"] is None

@@ -19,6 +19,7 @@ from broker.cli import cli
 from broker.errors import NotFound
 from broker.structures.entry_times import RESOLUTION_MS
 from broker.wire.queues import Outcome
+from broker.wire.tasks import TaskFilter
 from tests.kombu_transport.shop import Shop
 from tests.support.cluster import Cluster, eventually
 from tests.support.entry_points import entry_points_installed
@@ -291,3 +292,18 @@ def test_search_reports_that_it_skipped_compressed_messages(shop, slow):
     last = (shop.part(slow).set(compression="gzip") | shop.part()).delay()
     with pytest.raises(NotFound, match="Compressed messages were not searched"):
         ShowTimeline(last.id).act(shop.client)
+
+
+def test_timeline_mentions_deleted_runs_only_if_its_tasks_are_as_old(shop: Shop, slow: str) -> None:
+    tasks, waits = shop.client.tasks, "1 is waiting in queue"
+    old = shop.chord([shop.part(), shop.part(slow)])
+    eventually(lambda: list(tasks.runs(TaskFilter(task_id=old.parent[0].id))), 60, "a run")
+    tasks.keep(keep_ms=0)
+    try:
+        eventually(lambda: not tasks.size().tasks, 60, "an empty history")
+    finally:
+        tasks.keep(keep_ms=3_600_000)
+    # The publish time of a message is accurate to about a second.
+    eventually(lambda: tasks.size().runs_since_ms < 1000 * time.time() - 2000, 60, "a later time")
+    assert shop.story(shop.chord([shop.part(slow)]).id, waits).gaps == []
+    assert "may have been deleted" in shop.story(old.id, waits).gaps[-1]

@@ -73,8 +73,6 @@ class TimelineBuilder:
         """Return the timeline, or raise `NotFound` if the ID is unknown."""
         runs = self._runs()
         leads = self._past.runs(TaskFilter(leads_to=self._id), LEADS_MAX).traces
-        times = (each.line.sent_ms or each.line.ended_ms for each in runs)
-        self._past.note_deleted_runs(min(filter(None, times), default=0))
         if was_sent(runs):
             return self._for_task(runs, leads)
         stored = runs[-1:] or self._past.results([self._id])
@@ -91,11 +89,13 @@ class TimelineBuilder:
         if before := self._predecessors(leads):
             sentence = unsent_sentence("The group", before[0], self._now.stall_reason, self._now_ms)
             return self._timeline(sentence, before=before)
+        self._past.note_deleted_runs(0)
         raise NotFound(self._not_found_message())
 
     def _timeline(self, sentence: str, **parts: object) -> Story:
-        story = Story(id=self._id, sentence=sentence, now_ms=self._now_ms, gaps=self._limits.gaps)
-        return replace(story, **parts)
+        story = replace(Story(id=self._id, sentence=sentence, now_ms=self._now_ms), **parts)
+        self._past.note_deleted_runs(_start_of(story))
+        return replace(story, gaps=self._limits.gaps)
 
     def _not_found_message(self) -> str:
         vhost, oldest_ms = self._client.address.vhost, self._past.oldest_ms
@@ -314,6 +314,15 @@ class TimelineBuilder:
             and not (each.state == views.IGNORED and each.task_id in replaced)
         ]
         return sorted(unfinished, key=attention_key) or [newest.line]
+
+
+def _start_of(story: Story) -> int:
+    """Return when the earliest task of a timeline was sent, or 0 if an earlier one is missing."""
+    groups = [each for each in (story.header, story.group) if each is not None]
+    if any(each.unseen for each in groups) or (story.runs and story.runs[0].retries):
+        return 0
+    lines = [*story.runs, *story.before, *(line for each in groups for line in each.parts.tasks)]
+    return min(filter(None, (line.sent_ms or line.ended_ms for line in lines)), default=0)
 
 
 def _follower(leads: list[Trace], id: str) -> Follower | None:
