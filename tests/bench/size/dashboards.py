@@ -40,6 +40,7 @@ PAGES: dict[str, dict[str, float]] = {
         "/task-counts?vhost=%2F&since=1h": 2,
         "/history/failures?vhost=%2F&since={since_ms}": 5,
         "/history/queues?vhost=%2F&since=1h&step=10s": 5,
+        "/history?until=1h&since=1h&state=failed&vhost=%2F": 30,
         **_FRAME | _DEPLOYS | _PAUSED | _RETENTION | _SPARKLINE,
     },
     "tasks?state=queued": {
@@ -48,6 +49,7 @@ PAGES: dict[str, dict[str, float]] = {
     },
     "failures": {
         "/history/failures?vhost=%2F&since=24h": 20,
+        "/history?until=24h&since=24h&state=failed&vhost=%2F": 30,
         **_FRAME | _DEPLOYS | _PAUSED | _RETENTION,
     },
     "queues": {"/queues": 2, **_FRAME | _SPARKLINE},
