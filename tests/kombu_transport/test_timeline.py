@@ -15,6 +15,7 @@ from click.testing import CliRunner
 
 from broker.actions.tasks.show_timeline import ShowTimeline
 from broker.actions.tasks.timeline import groups, key_waits, queues
+from broker.actions.tasks.timeline.builder import SLACK_MS
 from broker.cli import cli
 from broker.errors import NotFound
 from broker.structures.entry_times import RESOLUTION_MS
@@ -303,7 +304,7 @@ def test_timeline_mentions_deleted_runs_only_if_its_tasks_are_as_old(shop: Shop,
         eventually(lambda: not tasks.size().tasks, 60, "an empty history")
     finally:
         tasks.keep(keep_ms=3_600_000)
-    # The publish time of a message is accurate to about a second.
-    eventually(lambda: tasks.size().runs_since_ms < 1000 * time.time() - 2000, 60, "a later time")
+    safe_ms = tasks.size().runs_since_ms + SLACK_MS + 2 * RESOLUTION_MS
+    eventually(lambda: 1000 * time.time() > safe_ms, 60, "a time that is clearly later")
     assert shop.story(shop.chord([shop.part(slow)]).id, waits).gaps == []
     assert "may have been deleted" in shop.story(old.id, waits).gaps[-1]

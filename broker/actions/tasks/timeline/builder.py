@@ -317,12 +317,13 @@ class TimelineBuilder:
 
 
 def _start_of(story: Story) -> int:
-    """Return when the earliest task of a timeline was sent, or 0 if an earlier one is missing."""
+    """Return a time before the tasks of a timeline were sent, or 0 if one of them is missing."""
     groups = [each for each in (story.header, story.group) if each is not None]
     if any(each.unseen for each in groups) or (story.runs and story.runs[0].retries):
         return 0
     lines = [*story.runs, *story.before, *(line for each in groups for line in each.parts.tasks)]
-    return min(filter(None, (line.sent_ms or line.ended_ms for line in lines)), default=0)
+    times = filter(None, (line.sent_ms or line.ended_ms for line in lines))
+    return max(0, min(times, default=0) - SLACK_MS)
 
 
 def _follower(leads: list[Trace], id: str) -> Follower | None:
