@@ -80,13 +80,6 @@ class TaskKeyLog:
                 return True
         return False
 
-    def find(self, key: int) -> list[int]:
-        """Return the message ids with this task key, ascending.
-
-        The result may include messages that no longer exist.
-        """
-        return self.find_any((key,))
-
     def find_any(self, keys: Collection[int]) -> list[int]:
         """Return the message ids with any of these task keys, ascending.
 

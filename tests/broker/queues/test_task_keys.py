@@ -69,7 +69,7 @@ def test_every_live_message_is_found_by_its_task_key(
             log = restore_task_key_log(packed)
             assert b"".join(log.capture()) == packed
         for sought in {key, *list(alive.values())[:3]}:
-            found = log.find(sought)
+            found = log.find_any([sought])
             assert found == sorted(set(found))
             assert {id for id in found if id in alive} == {i for i in alive if alive[i] == sought}
             assert all(dead[id] == sought for id in found if id not in alive)
@@ -77,7 +77,7 @@ def test_every_live_message_is_found_by_its_task_key(
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(task_keys, "_SEPARATE_SEARCH_MAX", few * 1000)
         found = log.find_any(keys)
-    assert found == sorted(id for key in keys for id in log.find(key))
+    assert found == sorted(id for key in keys for id in log.find_any([key]))
     assert [id for id in found if id in alive] == sorted(alive)
 
 
@@ -129,8 +129,8 @@ def test_key_log_size_is_at_most_about_twice_number_of_live_messages(
         assert len(log) <= 2 * waiting + 300
         assert len(log._ids) <= 2 * waiting + 600  # including the gap
     assert looked_at < 2.5 * 20_000
-    assert log.find(19_990 * 31) == [19_990]
-    assert log.find(100 * 31) == []
+    assert log.find_any([19_990 * 31]) == [19_990]
+    assert log.find_any([100 * 31]) == []
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -151,7 +151,7 @@ def test_search_result_does_not_depend_on_progress_of_index(seed: int) -> None:
         if rng.random() < 0.2:
             numbers, key = array("Q", b"".join(log.capture()))[3:], rng.choice(keys)
             entries = zip(numbers[: len(log)], numbers[len(log) :], strict=True)
-            assert log.find(key) == [each for each, stored in entries if stored == key]
+            assert log.find_any([key]) == [each for each, stored in entries if stored == key]
         indexed = 0 if log._index is None else len(log._index)
         assert indexed + log.unindexed == len(log)
 
@@ -169,7 +169,7 @@ def test_search_of_indexed_backlog_examines_few_entries(monkeypatch: pytest.Monk
     compared, has = [], TaskKeyLog._has
     monkeypatch.setattr(TaskKeyLog, "_has", lambda *args: compared.append(args) or has(*args))
     monkeypatch.delattr(TaskKeyLog, "_search")
-    assert [log.find(key) for key in keys[::100]] == [[id] for id in range(0, 100_000, 100)]
+    assert [log.find_any([key]) for key in keys[::100]] == [[id] for id in range(0, 100_000, 100)]
     assert len(compared) < 1200
 
 
@@ -177,7 +177,7 @@ def test_index_is_released_once_backlog_is_gone() -> None:
     log = TaskKeyLog()
     for id in range(10):
         log.append(id, id)
-    assert log.find(1) == [1] and log._index is not None
+    assert log.find_any([1]) == [1] and log._index is not None
     while log.needs_compaction:
         log.compact(lambda low, high: [9] if high >= 9 else [])
-    assert log._index is None and log.find(9) == [9]
+    assert log._index is None and log.find_any([9]) == [9]
