@@ -15,11 +15,12 @@ from billiard.exceptions import Terminated, WorkerLostError
 from celery.app.task import Task
 from celery.exceptions import Ignore, Reject, Retry, TimeLimitExceeded
 from kombu import Queue
-from kombu.exceptions import KombuError
+from kombu.exceptions import KombuError, OperationalError
 
 from broker.wire.queues import DEATHS, FAILED_TASKS, Reason
 from kombu_transport.channel import Channel
 from kombu_transport.envelope import DEDUPLICATION_ID, DEDUPLICATION_WINDOW
+from kombu_transport.errors import LimitReached
 from kombu_transport.internals import LOST_TASK_RETRIES
 from kombu_transport.message import FENCING_TOKEN, Message
 from kombu_transport.patching import missing_names
@@ -84,6 +85,18 @@ def keep(app: Any, message: Any) -> None:
 
 
 def publish_dead_letter(app: Any, message: Any, reason: Reason = Reason.REJECTED) -> None:
+    headers = dead_letter_headers(message, reason)
+    try:
+        _publish(app, message, headers)
+    except OperationalError as error:
+        if not isinstance(error.__cause__, LimitReached):
+            raise
+        # The queue may be unable to track another ID, and a duplicate is better than a loss.
+        del headers[DEDUPLICATION_ID]
+        _publish(app, message, headers)
+
+
+def _publish(app: Any, message: Any, headers: dict[str, Any]) -> None:
     properties = message.properties
     with borrow_producer(app) as producer, Sending(app, {}):
         send_follow_up(
@@ -92,7 +105,7 @@ def publish_dead_letter(app: Any, message: Any, reason: Reason = Reason.REJECTED
             message.body,
             routing_key=FAILED_TASKS,
             declare=[Queue(FAILED_TASKS, routing_key=FAILED_TASKS)],
-            headers=dead_letter_headers(message, reason),
+            headers=headers,
             content_type=message.content_type,
             content_encoding=message.content_encoding,
             priority=properties.get("priority"),
