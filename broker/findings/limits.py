@@ -89,6 +89,11 @@ OTHER_LIMITS: Final = {
     "lock_waiters_per_shard_max": Limited("lock waiters", "Release locks sooner"),
     "cache_keys_per_shard_max": Limited("cached keys", "Use shorter TTLs"),
     "cache_sessions_per_shard_max": Limited("caching sessions", "Use one client per process"),
+    "cache_value_bytes_max": Limited(
+        "bytes of stored schedule entries",
+        "Delete entries, shorten their arguments",
+        "some new entries are rejected",
+    ),
     "erasures_per_shard": _fixed("unfinished erasures", "Wait before you erase more"),
     "consumers_per_session_max": Limited("consumers", "Spread the queues over more workers"),
     "remembered_per_session_max": Limited(

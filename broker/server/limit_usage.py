@@ -5,11 +5,12 @@ Each shard's leader measures that shard. Queues measure their own; see `broker.q
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from broker.cache.machine import CacheMachine
+from broker.cache.schedule_usage import ScheduleMeter
 from broker.cluster.cluster import Cluster
 from broker.cluster.counters import NodeLimits
 from broker.locks.machine import LockMachine
@@ -35,6 +36,7 @@ class LimitMeter:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._by_shard: dict[int, list[LimitUsage]] = {}
+        self._schedules: dict[int, ScheduleMeter] = defaultdict(ScheduleMeter)
         self._order = deque(range(cluster.config.shards))
 
     def measure(self) -> None:
@@ -47,9 +49,14 @@ class LimitMeter:
             shard = cluster.shards.get(number := self._order[-1])
             if shard is None or not shard.in_service:
                 self._by_shard.pop(number, None)
+                self._schedules.pop(number, None)
                 continue
             sessions += len(shard.machine.sessions)
             found = self._by_shard[number] = list(_of_shard(shard.machine))
+            size, vhost = self._schedules[number].step(shard)
+            most = cluster.config.cache_value_bytes_max
+            holder = f"one cached value of virtual host '{vhost}'"
+            found.append(LimitUsage("cache_value_bytes_max", size, most, holder))
             if number == TOPOLOGY:
                 found += _of_cluster(cluster)
 

@@ -38,7 +38,7 @@ FIXED = {
 
 PER_REQUEST = {
     *("body_bytes_max", "header_bytes_max", "name_bytes_max", "key_bytes_max", "frame_bytes_max"),
-    *("cache_value_bytes_max", "lock_name_bytes_max", "lock_note_bytes_max", "window_max"),
+    *("lock_name_bytes_max", "lock_note_bytes_max", "window_max"),
     *("grace_ms_max", "hello_ms_max", "lease_ttl_ms_max", "lock_delay_ms_max"),
     *("cache_lease_ms_max", "parts_per_chord_max"),
     *("ENTRY_NAME_BYTES_MAX", "KEY_MAX", "PRIORITY_MAX", "SEQ_MAX"),

@@ -3,23 +3,32 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from itertools import count
+from functools import partial
+from itertools import count, product
 
 import msgspec
 import pytest
 from msgspec.structs import replace
 
 from broker import protocol as p
+from broker.cache import schedule_usage
+from broker.errors import Refused
 from broker.findings import Finding, run_health_checks
 from broker.findings.observations import observe
 from broker.queues import limit_usage
+from broker.queues.unique import unique_queue
 from broker.server import limit_usage as shard_usage
 from broker.sessions.combined_status import Counts, NodeReport
+from broker.tasks.eraser import Eraser
+from broker.wire.cache import ENTRIES_CACHE
 from broker.wire.limit_usage import LimitUsage
+from broker.wire.locks import Mode
 from broker.wire.mutes import Mute
 from broker.wire.status import Signs
 from broker.wire.tasks import DAY_MS
+from broker.wire.unique import UNIQUE
 from tests.broker.findings.samples import HEALTHY, QUEUE
+from tests.broker.tasks.task_cluster import TaskCluster
 from tests.broker.three_nodes import ThreeNodes, hello
 
 
@@ -34,7 +43,9 @@ class Node(ThreeNodes):
 
     def do(self, operation, *arguments, **named) -> None:
         told = self.send(operation(next(self.seqs), *arguments, **named))
-        assert not [each for each in told if isinstance(each, p.RefusedAnswer)]
+        for each in told:
+            if isinstance(each, p.RefusedAnswer):
+                raise Refused(each.text, each.code)
 
     def limit(self, **limits: int) -> None:
         assert not self.engines["n1"].change_limits(limits)
@@ -57,6 +68,16 @@ class Node(ThreeNodes):
         add(7)
         (warning,) = self.warnings()
         return warning.text
+
+    def fill(self, add: Callable[[int], None], first: int = 0) -> str:
+        """Like `warning_at_eight`, but continue until the eleventh is rejected."""
+        text = self.warning_at_eight(add, first)
+        add(8)
+        add(9)
+        with pytest.raises(Refused, match=r"limit|_max"):
+            add(10)
+        assert self.warnings()
+        return text
 
 
 def test_fairness_keys_warn_until_they_are_gone(monkeypatch) -> None:
@@ -146,6 +167,131 @@ def test_awaited_results_warn_until_session_ends() -> None:
     assert "on node n1; the limit (watched_per_session_max) is 10." in text
     node.send(p.Goodbye())
     assert not node.warnings()
+
+
+def test_locks_warn_until_they_are_released() -> None:
+    node = Node()
+    node.limit(locks_per_shard_max=10)
+    node.do(p.OpenLease, "", 1, 60_000)
+    text = node.fill(lambda n: node.do(p.AcquireLock, "", 1, str(n), Mode.EXCLUSIVE, 0, 1, -1))
+    assert "8 locks in shard 1; the limit (locks_per_shard_max)" in text
+    node.do(p.CloseLease, "", 1)
+    assert not node.warnings()
+
+
+@pytest.mark.parametrize(
+    ("limit", "first"), [("lock_waiters_per_shard_max", 0), ("locks_per_shard_max", 1)]
+)
+def test_lock_waiters_warn_until_they_leave(limit: str, first: int) -> None:
+    node = Node()
+    node.limit(**{limit: 10})
+    node.do(p.OpenLease, "", 1, 60_000)
+
+    def acquire(number: int) -> None:
+        node.do(p.AcquireLock, "", 1, "l", Mode.EXCLUSIVE, 0, 1 + number, -1)
+
+    acquire(99)
+    assert f"({limit}) is 10." in node.fill(acquire, first)
+    node.do(p.CloseLease, "", 1)
+    assert not node.warnings()
+
+
+def test_leases_warn_only_while_they_hold_locks() -> None:
+    node = Node()
+    node.limit(leases_per_session_max=10)
+
+    def acquire(number: int) -> None:
+        node.do(p.OpenLease, "", 1 + number, 60_000)
+        node.do(p.AcquireLock, "", 1 + number, str(number), Mode.EXCLUSIVE, 0, 1, -1)
+
+    assert "8 lock leases in session " in node.fill(acquire)
+    for name in "012":
+        node.do(p.ReleaseLock, "", name, 1, 0)
+    assert not node.warnings()
+
+
+def test_cached_keys_warn_until_they_expire() -> None:
+    node = Node()
+    node.limit(cache_keys_per_shard_max=10)
+    text = node.fill(lambda n: node.do(p.PutCached, "c", str(n), b"x", 60_000))
+    assert "8 cached keys in shard 1; the limit (cache_keys_per_shard_max)" in text
+    node.clocks["n1"] = 60_000
+    node.run(25)
+    assert not node.warnings()
+
+
+def test_caching_sessions_warn_before_one_is_rejected() -> None:
+    cluster = TaskCluster(nodes=["n1"])
+    engine = cluster.engines["n1"]
+    engine.change_limits({"cache_sessions_per_shard_max": 5})
+    for joined in range(1, 6):
+        cluster.worker(queues=()).call(lambda seq: p.JoinCache(seq, 1, 10_000))
+        cluster.run(25)
+        texts = " ".join(each.text for each in run_health_checks(engine.status()))
+        assert (f"{joined} caching sessions in shard 1" in texts) == (joined >= 4)
+    with pytest.raises(Refused, match="cache_sessions_per_shard_max"):
+        cluster.worker(queues=()).call(lambda seq: p.JoinCache(seq, 1, 10_000))
+
+
+def test_erasures_warn_until_they_finish(monkeypatch) -> None:
+    node = Node()
+
+    def erase_ten(_: int) -> None:
+        for _ in range(10):
+            node.do(p.EraseRuns, ((1, 1),), ((1, "pay", 1),))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Eraser, "has_work", False)
+        assert "80 unfinished erasures in shard 1; the limit is 100." in node.fill(erase_ten)
+    node.run(100)
+    assert not node.warnings()
+
+
+@pytest.mark.parametrize(
+    ("constant", "ids", "text"),
+    [("CALLS_PER_COPY_MAX", "", "8 waiting calls of one"), ("JOINED_MAX", "ab", "8 joined calls")],
+)
+def test_unique_calls_warn_until_purge(monkeypatch, constant: str, ids: str, text: str) -> None:
+    for module in (limit_usage, unique_queue):
+        monkeypatch.setattr(module, constant, 10)
+    node = Node()
+
+    def call(number: int) -> None:
+        id = ids[number % 2] if ids else "a"
+        node.publish(headers={"task": "t", "id": str(number), UNIQUE: id}, key=2 * number)
+
+    for number in range(len(ids)):  # the first call with each ID joins no other
+        call(100 + number)
+    assert text in node.warning_at_eight(call)
+    for number in range(8, 12):
+        call(number)
+    assert node.warnings()[0].text.startswith("There are 10 ")
+    node.do(p.PurgeQueue, "q")
+    assert not node.warnings()
+
+
+def test_stored_schedule_warns_until_it_shrinks() -> None:
+    node = Node(cache_value_bytes_max=10_000)
+    for cache, number in product("az", range(100)):
+        node.do(p.PutCached, cache, str(number), b"x" * 9000)
+    node.do(p.PutCached, ENTRIES_CACHE, "app/0", 5)
+    text = node.fill(lambda n: node.do(p.PutCached, ENTRIES_CACHE, "app/1", b"x" * 1000 * (n + 1)))
+    assert "8,000 bytes of stored schedule entries in one cached value of virtual host '/'" in text
+    node.do(p.PutCached, ENTRIES_CACHE, "app/1", b"{}")
+    assert not node.warnings()
+
+
+def test_schedule_values_are_read_once_and_in_steps(monkeypatch) -> None:
+    monkeypatch.setattr(schedule_usage, "BYTES_PER_STEP", 1)
+    cluster = TaskCluster(nodes=["n1"])
+    for size, vhost in enumerate(("a", "ab", "b"), start=1):
+        worker = cluster.worker(queues=(), vhost=vhost)
+        for cache in ("a", ENTRIES_CACHE, "z"):
+            worker.call(partial(p.PutCached, cache=cache, key="app/0", value=b"x" * size))
+    meter, shard = schedule_usage.ScheduleMeter(), cluster.leader_replica(1)
+    assert [meter.step(shard) for _ in range(4)] == [(1, "a"), (2, "ab"), (3, "b"), (3, "b")]
+    worker.call(partial(p.PutCached, cache=ENTRIES_CACHE, key="app/0", value=b"x" * 9))
+    assert meter.step(shard) == (9, "b")
 
 
 def test_busy_shards_are_measured_in_turn(monkeypatch) -> None:
