@@ -16,6 +16,7 @@ that writes the note first counts the run as sent.
 
 from __future__ import annotations
 
+import math
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -68,6 +69,10 @@ Each prefix is followed by the id of the new task.
 _FAILED_NAMES: Final = tuple(STATE_NAMES[state] for state in FAILED)
 
 ProgressReporter = Callable[[str], object]
+
+
+class OverBudget(Exception):
+    """A search for later runs would take longer than its caller allows."""
 
 
 class Verdict(Enum):
@@ -236,7 +241,7 @@ def assign_verdicts(
     for run in left:
         if succeeded.get(run.task_id, -1) >= run.ended_ms:
             verdicts[run] = Verdict.SUCCEEDED
-        elif last.get(run.task_id, 0) > run.ended_ms or run.new_id in last:
+        elif later_run(run, last) or run.new_id in last:
             verdicts[run] = Verdict.ALREADY
         elif not run.has_message:
             verdicts[run] = Verdict.WITHOUT_MESSAGE
@@ -304,25 +309,37 @@ def has_queue(client: Client, queue: str) -> bool:
 
 
 def latest_final_runs(
-    client: Client, runs: Sequence[FailedRun], say: ProgressReporter = _ignore_progress
-) -> tuple[dict[str, int], dict[str, int]]:
+    client: Client,
+    runs: Sequence[FailedRun],
+    say: ProgressReporter = _ignore_progress,
+    budget_us: float = math.inf,
+) -> tuple[dict[str, TaskRun], dict[str, int]]:
     """Look up when the given failed tasks and their retries last finished and last succeeded.
 
-    Return two dicts that map task ids to timestamps, one for any final state and one for success.
+    Return the last final run and the time of the last success, each by task id.
+
+    Raises:
+        OverBudget: Every way to search is estimated to take longer than `budget_us`.
     """
-    last: dict[str, int] = {}
+    last: dict[str, TaskRun] = {}
     succeeded: dict[str, int] = {}
     ids = {id for run in runs for id in (run.task_id, run.new_id)}
-    for found in _later_runs(client, runs, say):
+    for found in _later_runs(client, runs, say, budget_us):
         if found.task_id in ids:
-            last.setdefault(found.task_id, found.ended_ms)
+            last.setdefault(found.task_id, found)
             if found.state == "success":
                 succeeded.setdefault(found.task_id, found.ended_ms)
     return last, succeeded
 
 
+def later_run(run: FailedRun, last: Mapping[str, TaskRun]) -> TaskRun | None:
+    """Return the task's entry in the first result of `latest_final_runs`, if it follows `run`."""
+    found = last.get(run.task_id)
+    return found if found is not None and found.ended_ms > run.ended_ms else None
+
+
 def _later_runs(
-    client: Client, runs: Sequence[FailedRun], say: ProgressReporter
+    client: Client, runs: Sequence[FailedRun], say: ProgressReporter, budget_us: float
 ) -> Iterator[TaskRun]:
     """Yield runs that include the later final runs of these tasks, each task's newest first.
 
@@ -337,15 +354,15 @@ def _later_runs(
         separate_us = min(len(runs) * (SEARCH_US + later * PASS_US), later * READ_US)
         most = UNCHECKED_RUNS + 2 * len(runs) + int(separate_us / READ_REPEAT_US)
         found = client.tasks.runs(wanted)
-        yield from islice(found, most)
+        yield from islice(found, int(min(most, budget_us / READ_US)))
         if next(found, None) is None:
             return
-    for wanted in _history_filters(client, runs, say):
+    for wanted in _history_filters(client, runs, say, budget_us):
         yield from client.tasks.runs(wanted)
 
 
 def _history_filters(
-    client: Client, runs: Sequence[FailedRun], say: ProgressReporter
+    client: Client, runs: Sequence[FailedRun], say: ProgressReporter, budget_us: float
 ) -> Iterator[TaskFilter]:
     """Yield history filters that find later runs of these tasks that reached a final state.
 
@@ -364,7 +381,11 @@ def _history_filters(
             repeats=all(run.is_retained for run in named),
         )
         later = client.tasks.history(whole, limit=1, within=0).left
-        if len(named) * (SEARCH_US + later * PASS_US) > later * READ_US:
+        separate_us, whole_us = len(named) * (SEARCH_US + later * PASS_US), later * READ_US
+        budget_us -= min(separate_us, whole_us)
+        if budget_us < 0:
+            raise OverBudget
+        if separate_us > whole_us:
             say(f"searching {later:,} history entries for later runs of {name}")
             yield whole
             done += len(named)

@@ -6,6 +6,7 @@ found in the history or, while it is pending, in the queues.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from enum import Enum
@@ -15,7 +16,16 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import asdict, replace
 
 from broker.client.session.checks import chunked
-from broker.client.tasks.again import BATCH, RUNS_MAX, read_retry_notes, succeeded_ids
+from broker.client.tasks.again import (
+    BATCH,
+    RUNS_MAX,
+    FailedRun,
+    OverBudget,
+    later_run,
+    latest_final_runs,
+    read_retry_notes,
+    succeeded_ids,
+)
 from broker.client.tasks.history_lookup import has_failed
 from broker.client.tasks.retry_message import retry_id
 from broker.client.tasks.runs import TaskRun
@@ -32,6 +42,8 @@ NOT_RETRIED_MAX: Final = 1000
 """By default, the check ends after this many failed runs that were not retried, or `CHECKED_MAX`
 runs in total, because dashboards repeat it every few seconds.
 """
+LATER_RUNS_US: Final = 500_000
+"""Default budget for finding the tasks that ran again under their own IDs."""
 LOOKUPS_MAX: Final = 20
 """Maximum number of retries that are searched for individually, as forced retries must be."""
 
@@ -73,20 +85,25 @@ def add_retry_outcomes(
     fixed: Counter[tuple[str, str]] = Counter()
     bodies: Counter[tuple[str, str]] = Counter()
     latest: dict[tuple[str, str], dict[str, Outcome]] = {key: {} for key in listed}
-    not_retried = 0
+    checked: list[TaskRun] = []
+    not_retried: list[TaskRun] = []
     for runs in chunked(islice(client.tasks.runs(wanted), most), BATCH):
-        for run, outcome in zip(runs, finder.outcomes_of(runs), strict=True):
-            key = run.task, cause_from(run.error or run.state, run.message)
-            not_retried += outcome is Outcome.NOT_RETRIED
-            if key in listed and run.ended_ms <= listed[key].last_ms:
-                counts[key][outcome] += 1
-                last_id, last_outcome = finder.latest_outcome(run)
-                latest[key][last_id] = last_outcome
-                fixed[key] += last_outcome is Outcome.SUCCEEDED
-                if outcome is Outcome.NOT_RETRIED:
-                    bodies[key] += is_failed_body(run.sent_ms, run.error)
-        if not_retried >= NOT_RETRIED_MAX and not check_all:
+        checked += runs
+        not_retried += finder.find_retries(runs)
+        if len(not_retried) >= NOT_RETRIED_MAX and not check_all:
             break
+    finder.find_later_runs(not_retried, math.inf if check_all else LATER_RUNS_US)
+    for run in checked:
+        key = run.task, cause_from(run.error or run.state, run.message)
+        if key in listed and run.ended_ms <= listed[key].last_ms:
+            id = retry_id(run)
+            outcome = finder.outcome(id)
+            counts[key][outcome] += 1
+            last_id, last_outcome = finder.latest_outcome(id)
+            latest[key][last_id] = last_outcome
+            fixed[key] += last_outcome is Outcome.SUCCEEDED
+            if outcome is Outcome.NOT_RETRIED:
+                bodies[key] += is_failed_body(run.sent_ms, run.error)
 
     def with_outcomes(cause: FailureCause) -> CauseOutcome:
         key = cause.task, cause.cause
@@ -128,28 +145,43 @@ class _OutcomeFinder:
         if runs:
             self._reruns = replace(self._reruns, since_ms=runs[0].ended_ms)
 
-    def outcomes_of(self, runs: Sequence[TaskRun]) -> list[Outcome]:
+    def find_retries(self, runs: Sequence[TaskRun]) -> list[TaskRun]:
+        """Look up the retries of these runs, and return the runs that have none."""
         new_ids = [retry_id(run) for run in runs]
         others = {id: run for id, run in zip(new_ids, runs, strict=True) if id not in self._ends}
         self._known |= self._unfinished(others) if others else {}
-        return [self._outcome(id) for id in new_ids]
+        return [run for id, run in others.items() if self.outcome(id) is Outcome.NOT_RETRIED]
 
-    def _outcome(self, id: str) -> Outcome:
+    def find_later_runs(self, runs: Sequence[TaskRun], budget_us: float) -> None:
+        """Count a later run with the same task ID as a retry, as `assign_verdicts` does."""
+        failed = [FailedRun.from_run(run, has_message=run.can_run_again) for run in runs]
+        try:
+            last, succeeded = latest_final_runs(self._client, failed, budget_us=budget_us)
+        except OverBudget:
+            self._known |= {run.new_id: Outcome.UNCHECKED for run in failed}
+            return
+        for run in failed:
+            if succeeded.get(run.task_id, -1) >= run.ended_ms:
+                self._known[run.new_id] = Outcome.SUCCEEDED
+            elif (later := later_run(run, last)) is not None:
+                self._ends[run.new_id] = later
+
+    def outcome(self, id: str) -> Outcome:
+        """Return the outcome of the run with this `retry_id`."""
         return (
             _outcome_of(self._ends[id])
             if id in self._ends
             else self._known.get(id, Outcome.UNCHECKED)
         )
 
-    def latest_outcome(self, run: TaskRun) -> tuple[str, Outcome]:
+    def latest_outcome(self, id: str) -> tuple[str, Outcome]:
         """Follow a run's retry, the retry of that retry, and so on, to the last failed run.
 
         Return that run's `retry_id`, which identifies the whole series, and the series' outcome.
-        Call `outcomes_of` for this run and all newer ones first.
+        Call `find_retries` for this run and all newer ones first.
         """
         seen: set[str] = set()  # any client can write a retry's record, so they may form a cycle
-        id = retry_id(run)
-        while (outcome := self._outcome(id)) is Outcome.FAILED_AGAIN and id not in seen:
+        while (outcome := self.outcome(id)) is Outcome.FAILED_AGAIN and id not in seen:
             seen.add(id)
             id = retry_id(self._ends[id])
         if seen and outcome in (Outcome.NOT_RETRIED, Outcome.UNCHECKED):

@@ -13,6 +13,7 @@ from broker.client.tasks.again import SENT_KEY, Note
 from broker.client.tasks.retry_message import retry_id
 from broker.wire.retry_outcomes import RetryCounts
 from broker.wire.task_ends import EndState, TaskEnd
+from broker.wire.tasks import FINE_MS
 from tests.support.cluster import eventually
 
 pytestmark = pytest.mark.slow
@@ -99,3 +100,35 @@ def test_retry_record_that_names_failed_run_itself_ends_the_check(client):
     (run,) = client.tasks.runs(TaskFilter())
     client.results.put(SENT_KEY + retry_id(run), msgspec.json.encode(Note("a", "q")))
     assert not wait_for(client, "KeyError", RetryCounts(failed_again=1)).resolved
+
+
+def record_runs(client, id, *states):
+    """Record runs of one task, each in a later millisecond, without storing a result."""
+    for state in states:
+        error = "KeyError" if state is EndState.FAILURE else ""
+        client.tasks.record("q", TaskEnd("pay", id, state, error=error))
+        last_ms = next(client.tasks.runs()).ended_ms
+        eventually(lambda ms=last_ms: client.tasks.read_slices(FINE_MS, ms)[1] > ms, 20, "a tick")
+
+
+def test_later_runs_with_same_id_count_as_in_bulk_retry(client):
+    record_runs(client, "fixed", EndState.FAILURE, EndState.SUCCESS)
+    (cause,) = ListFailures().act(client)
+    assert (cause.retries, cause.resolved) == (RetryCounts(succeeded=1), True)
+
+    record_runs(client, "broke", EndState.SUCCESS, EndState.FAILURE)
+    record_runs(client, "twice", EndState.FAILURE, EndState.FAILURE)
+    record_runs(client, "revoked", EndState.FAILURE, EndState.REVOKED)
+    (cause,) = ListFailures().act(client)
+    assert cause.retries == RetryCounts(succeeded=1, failed_again=1, dropped=1, not_retried=2)
+    assert cause.tasks == RetryCounts(succeeded=1, failed_again=1, dropped=1, not_retried=1)
+    counts = run_again(client, TaskFilter(), dry_run=True)
+    assert (counts["succeeded"], counts["already"], counts["without_message"]) == (1, 2, 2)
+
+
+def test_runs_are_unchecked_if_later_runs_cost_too_much(client, monkeypatch):
+    monkeypatch.setattr(retry_outcomes, "LATER_RUNS_US", 20)
+    for id in "ab":
+        record_runs(client, id, EndState.FAILURE, EndState.SUCCESS)
+    assert ListFailures().act(client)[0].retries == RetryCounts(unchecked=2)
+    assert ListFailures(check_all=True).act(client)[0].resolved
