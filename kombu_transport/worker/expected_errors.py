@@ -40,10 +40,11 @@ def is_expected_chord_error(app: Any, client: Client, error: BaseException, time
         if places
         else None
     )
+    wanted = TaskFilter(task_id=part[1])
     runs = (
         []
         if message
-        else client.tasks.history(TaskFilter(task_id=part[1]), limit=1, timeout=timeout).runs
+        else client.tasks.history(wanted, limit=1, check_gap=False, timeout=timeout).runs
     )
     if runs and runs[0].state in (EXPECTED, "failure"):
         return runs[0].state == EXPECTED

@@ -76,7 +76,7 @@ def _predates_redrive(meta: dict[str, Any], message: Any) -> bool:
 def _last_outcome(client: Client, task_id: str) -> str:
     """Return how a task's last run ended, following it if its retry was merged into another."""
     for _ in range(MERGES_MAX):
-        runs = client.tasks.history(TaskFilter(task_id=task_id), limit=1).runs
+        runs = client.tasks.history(TaskFilter(task_id=task_id), limit=1, check_gap=False).runs
         if not runs or runs[0].state != "merged":
             return runs[0].state if runs else ""
         task_id = runs[0].message.removeprefix(removal_reason(Ending.MERGED, ""))

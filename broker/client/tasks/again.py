@@ -350,7 +350,7 @@ def _later_runs(
         say("searching for later runs")
         since_ms = min(run.ended_ms for run in runs)
         wanted = TaskFilter(since_ms=since_ms, states=FINAL_STATES, repeats=True)
-        later = client.tasks.history(wanted, limit=1, within=0).left
+        later = client.tasks.history(wanted, limit=1, within=0, check_gap=False).left
         separate_us = min(len(runs) * (SEARCH_US + later * PASS_US), later * READ_US)
         most = UNCHECKED_RUNS + 2 * len(runs) + int(separate_us / READ_REPEAT_US)
         found = client.tasks.runs(wanted)
@@ -380,7 +380,7 @@ def _history_filters(
             task=name,
             repeats=all(run.is_retained for run in named),
         )
-        later = client.tasks.history(whole, limit=1, within=0).left
+        later = client.tasks.history(whole, limit=1, within=0, check_gap=False).left
         separate_us, whole_us = len(named) * (SEARCH_US + later * PASS_US), later * READ_US
         budget_us -= min(separate_us, whole_us)
         if budget_us < 0:

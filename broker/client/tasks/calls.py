@@ -52,6 +52,7 @@ class Tasks:
         limit: int = 50,
         tracebacks: bool = False,
         within: float | None = PAGE_S,
+        check_gap: bool = True,
         timeout: float | None = None,
     ) -> RunPage:
         """Return a page of the runs that match a filter, newest first.
@@ -63,6 +64,7 @@ class Tasks:
             tracebacks: Include the tracebacks of failed runs.
             within: Seconds after which to return a partial page. None searches until the page is
                 full or the history is exhausted.
+            check_gap: Set `gap` on the last page, which takes another request.
         """
         ends = None if within is None else time.monotonic() + within
         runs: list[TaskRun] = []
@@ -71,7 +73,7 @@ class Tasks:
             runs += map(to_task_run, found.rows)
             after = found.next
             if after is None or len(runs) >= limit or (ends and time.monotonic() >= ends):
-                gap = self.gap(wanted, timeout=timeout) if after is None else None
+                gap = self.gap(wanted, timeout=timeout) if check_gap and after is None else None
                 return RunPage(runs=runs, next=found.next, left=found.left, gap=gap)
 
     def gap(

@@ -222,3 +222,11 @@ def test_long_positional_arguments_leave_space_for_keyword_arguments() -> None:
         {"argsrepr": "a" * 1024, "kwargsrepr": "{'order': 4711}"}, EndState.SUCCESS, 1
     )
     assert len(record.arguments) == ARGUMENTS_MAX and record.arguments.endswith("… {'order': 4711}")
+
+
+def test_page_without_gap_check_takes_one_request() -> None:
+    worker = TaskCluster().worker()
+    worker.run([end(id="a")])
+    before = worker.seq
+    page = worker.tasks.history(check_gap=False)
+    assert (len(page.runs), page.next, worker.seq - before) == (1, None, 1)
