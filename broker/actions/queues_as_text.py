@@ -46,12 +46,24 @@ def queue_text(seen: QueueStatus) -> str:
     return "\n\n".join(["\n".join(fields(words.items())), *_hints(seen)])
 
 
+def partial_text(queues: list[QueueStatus]) -> str:
+    """Return a warning if the leader of any of the queues did not report, or ""."""
+    if not (count := sum(each.is_partial for each in queues)):
+        return ""
+    return (
+        f"Incomplete: the counts of {count_text(count, 'queue')} may be outdated or missing, "
+        "because a leader did not report. Run `raftmq doctor` to check the nodes."
+    )
+
+
 def _hints(seen: QueueStatus) -> list[str]:
     """Return hints that explain why messages are waiting and which command to run next."""
 
     def command(verb: str, **options: str) -> str:
         return f"`{command_line(f'queue {verb}', seen.name, **options)}`"
 
+    if seen.is_partial:
+        return [partial_text([seen])]
     hints = []
     is_awaiting_worker = bool(seen.demand) and not (seen.ready or seen.consumers)
     if seen.checked_out:

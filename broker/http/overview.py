@@ -81,6 +81,7 @@ class OverviewView(msgspec.Struct, frozen=True, kw_only=True):
     hour: LastHour | None  #: null unless the user can see all virtual hosts
     vhosts: list[str] = []  #: virtual hosts with queues or clients; those with workers first
     mutes: list[MuteReport] = []
+    missing_nodes: list[str] = []  #: nodes whose report is missing, so that totals may be too low
 
 
 class NodesView(msgspec.Struct, frozen=True):
@@ -216,6 +217,8 @@ class ClusterHandlers:
         This is the metric to use for autoscaling.
         """
         queue = self.queue(client, name)
+        if queue.is_uncounted:  # zero would make an autoscaler stop the workers
+            raise Unavailable(f"the leader of queue '{name}' did not report its load")
         waiting = queue.demand or 0
         return QueueLoad(waiting, queue.checked_out, waiting + queue.checked_out)
 
@@ -291,6 +294,7 @@ def _overview(look: ClusterSnapshot, sees: frozenset[str]) -> OverviewView:
         oldest=waiting[:OLDEST],
         hour=last_hour(known.totals, int(time.time() * 1000)) if whole else None,
         vhosts=_vhosts(status.queues, status.sessions),
+        missing_nodes=status.missing_nodes,
     )
 
 

@@ -67,6 +67,10 @@ class Topology:
         """Return all queues, oldest first."""
         return iter(self._queues.values())
 
+    @property
+    def queue_count(self) -> int:
+        return len(self._queues)
+
     def limited_counts(self) -> dict[str, int]:
         """Return the numbers of exchanges, bindings and policies, by the name of their limit."""
         vhosts = self._vhosts.values()

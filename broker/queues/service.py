@@ -346,10 +346,12 @@ class QueueService(Service):
         for listed in records:
             topology = self._cluster.topology
             record = topology.queue_by_id(listed.id)
-            if record is not None and (not led_only or self._places.led_shard_of(record)):
-                yield CountedQueue(
-                    record, topology.effective_settings(record), self._counts(record)
-                )
+            if record is None:
+                continue
+            is_led = self._places.led_shard_of(record) is not None
+            if is_led or not led_only:
+                governed = topology.effective_settings(record)
+                yield CountedQueue(record, governed, self._counts(record), is_led)
 
     def capture_status(self) -> Callable[[], dict[str, Any]]:
         paused = list(self._cluster.topology.task_pauses)

@@ -12,6 +12,7 @@ from msgspec.structs import asdict
 
 from broker.metadata.records import QueueRecord
 from broker.metadata.routing import EffectiveSettings
+from broker.protocol import MEMORY_SHARD
 from broker.sessions.pauses import PauseDecision, with_pauses
 from broker.wire.access import AuditRecord
 from broker.wire.base import displayable_table
@@ -86,6 +87,8 @@ class NodeReport(msgspec.Struct, array_like=True):
     totals: dict[int, ClusterTotals] = {}
     """The node's copy of the last hour, by start time. Merging the copies fills their gaps."""
     guarded: dict[str, bool] = {}  #: by node name: see `ClientAuth.guards_remote`
+    led: dict[int, bool] = {}  #: the shards that a peer led while it counted; always true
+    missing: dict[str, bool] = {}  #: the nodes that did not reply; set by the requesting node
 
 
 class CountedQueue(NamedTuple):
@@ -94,18 +97,38 @@ class CountedQueue(NamedTuple):
     record: QueueRecord
     governed: EffectiveSettings
     counts: Counts
+    is_led: bool  #: this node leads the queue's shard or has the queue in memory
 
 
-def queue_statuses(queues: Iterable[CountedQueue], known: NodeReport) -> list[QueueStatus]:
-    """Build the statuses of queues, preferring the statistics that other nodes have reported."""
+def queue_statuses(queues: Iterable[CountedQueue], known: NodeReport | None) -> list[QueueStatus]:
+    """Build the statuses of queues, preferring the statistics that other nodes have reported.
+
+    `known` is None for a node's own status, for which no other node is queried.
+    """
+    if known is None:
+        return [queue_status(each.record, each.governed, each.counts) for each in queues]
     statuses = [
-        queue_status(record, governed, known.counts.get(record.id, counts))
-        for record, governed, counts in queues
+        queue_status(
+            record,
+            governed,
+            known.counts.get(record.id, counts),
+            is_partial=not (is_led or _is_reported(record, known)),
+        )
+        for record, governed, counts, is_led in queues
     ]
     return with_pauses(statuses, known.pauses.values())
 
 
-def queue_status(record: QueueRecord, governed: EffectiveSettings, counts: Counts) -> QueueStatus:
+def _is_reported(record: QueueRecord, known: NodeReport) -> bool:
+    if record.id in known.counts:
+        return True
+    # A queue that was declared after its leader had started counting is not missing.
+    return not known.missing if record.shard == MEMORY_SHARD else record.shard in known.led
+
+
+def queue_status(
+    record: QueueRecord, governed: EffectiveSettings, counts: Counts, *, is_partial: bool = False
+) -> QueueStatus:
     """Build a `QueueStatus` from a queue's record, effective settings and statistics."""
     return QueueStatus(
         vhost=record.vhost,
@@ -118,6 +141,7 @@ def queue_status(record: QueueRecord, governed: EffectiveSettings, counts: Count
         arguments=displayable_table(record.arguments),
         policy=governed.policy,
         settings=settings_as_arguments(governed.settings),
+        is_partial=is_partial,
     )
 
 
@@ -142,14 +166,16 @@ class GatheredStatus(NamedTuple):
             for session in status.sessions
         ]
         tasks = status.tasks | known.tasks
-        return msgspec.structs.replace(status, sessions=sessions, tasks=tasks)
+        return msgspec.structs.replace(
+            status, sessions=sessions, tasks=tasks, missing_nodes=sorted(known.missing)
+        )
 
 
 @dataclass(slots=True)
 class Inspection:
     """A request to all nodes that is waiting for their replies."""
 
-    asked_ms: int
+    deadline_ms: int
     missing: set[str]
     known: NodeReport
     then: Callable[[NodeReport], None]
@@ -161,6 +187,7 @@ class Inspection:
             told = msgspec.convert(value, NodeReport)
             for name in NodeReport.__struct_fields__:
                 getattr(self.known, name).update(getattr(told, name))
+            self.known.missing.pop(node, None)
         return not self.missing
 
 

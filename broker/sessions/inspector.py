@@ -34,6 +34,10 @@ KINDS = ("queues", "sessions", "caches", "status")
 
 INSPECTION_MS = 1000
 """Timeout after which a response is built from the replies received so far."""
+MS_PER_QUEUE = 0.5
+"""Additional time for a peer to count each queue, which it does between serving its clients."""
+COUNTING_MS_MAX = 3000
+"""Limit on that additional time, so that a partial response precedes the client's timeout."""
 
 WITH_QUEUES = ("queues", "status")
 """The kinds that count the queues, which takes many steps in a large cluster."""
@@ -84,7 +88,7 @@ class Inspector:
     def gather(self, what: str, then: Callable[[GatheredStatus], None]) -> None:
         """Query all nodes, and call `then` once with their replies and the local status.
 
-        Peers get about a second to reply. The status has queues only if `what` is in `WITH_QUEUES`.
+        The status has queues only if `what` is in `WITH_QUEUES`.
         """
 
         def complete(known: NodeReport, queues: list[CountedQueue]) -> None:
@@ -97,7 +101,7 @@ class Inspector:
         """Call `then` with a thread-safe function that builds this node's own status."""
 
         def complete(queues: list[CountedQueue]) -> None:
-            then(self._status.capture_status(partial(queue_statuses, queues, NodeReport())))
+            then(self._status.capture_status(partial(queue_statuses, queues, None)))
 
         self._counters[False].request(complete)
 
@@ -126,11 +130,14 @@ class Inspector:
         number = self._count
         peers = self._cluster.peers.values()
         heard = [peer for peer in peers if self._cluster.is_reachable(peer) and not peer.unlisted]
+        known = self._status.build_report(what)
+        known.missing = {peer.node: True for peer in peers if not peer.unlisted}
+        deadline_ms = self._cluster.now_ms + INSPECTION_MS
+        if what in WITH_QUEUES and only is None:
+            queues = self._cluster.topology.queue_count
+            deadline_ms += min(COUNTING_MS_MAX, int(MS_PER_QUEUE * queues))
         self._inspections[number] = Inspection(
-            self._cluster.now_ms,
-            {peer.node for peer in heard},
-            self._status.build_report(what),
-            then,
+            deadline_ms, {peer.node for peer in heard}, known, then
         )
         for peer in heard:
             peer.records.append(PeerRequest(number, what, only))
@@ -139,10 +146,12 @@ class Inspector:
 
     def reply(self, node: str, request: PeerRequest) -> None:
         """Reply to a peer's inspection request. The reply is empty if its kind is unknown."""
+        led = [shard for shard in self._cluster.shards.values() if shard.in_service]
 
         def send(queues: list[CountedQueue]) -> None:
             known = self._status.build_report(request.what)
             known.counts = {queue.record.id: queue.counts for queue in queues}
+            known.led = {shard.number: True for shard in led if shard.in_service}
             if (peer := self._cluster.peers.get(node)) is not None:
                 peer.records.append(PeerResponse(request.number, known))
 
@@ -157,7 +166,7 @@ class Inspector:
     def expire(self) -> None:
         """Complete timed-out inspections with the replies received so far."""
         for number, inspection in list(self._inspections.items()):
-            if self._cluster.now_ms - inspection.asked_ms > INSPECTION_MS:
+            if self._cluster.now_ms > inspection.deadline_ms:
                 self._complete(number)
 
     def _complete(self, number: int) -> None:

@@ -82,9 +82,7 @@ class StatusReporter:
 
     def status(self) -> NodeStatus:
         """Return the full status as seen from this node, counting all queues in one step."""
-        return self.capture_status(
-            partial(queue_statuses, list(self.count_queues()), NodeReport())
-        )()
+        return self.capture_status(partial(queue_statuses, list(self.count_queues()), None))()
 
     def count_queues(
         self, only: tuple[str, str] | None = None, *, led_only: bool = False

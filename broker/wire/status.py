@@ -125,11 +125,20 @@ class QueueStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Ready messages from the last day, if this is `celery.failed` with at least 100 ready
     messages and without a TTL or length limit. Otherwise 0.
     """
+    is_partial: bool = False
+    """The queue's leader was queried but did not report. The counts are then those of a replica,
+    which may lag, or zeros if the responding node has none.
+    """
 
     def __post_init__(self) -> None:
         # Derived here, because nodes of 0.2.0 do not report it.
         later = max(0, self.scheduled - self.set_aside_count)
         msgspec.structs.force_setattr(self, "scheduled_for_later", later)
+
+    @property
+    def is_uncounted(self) -> bool:
+        """Whether the counts are unknown, because no replica of the queue's shard has reported."""
+        return self.is_partial and self.demand is None
 
     @property
     def set_aside_count(self) -> int:
@@ -422,6 +431,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     #: this node's `--replication-factor` if the cluster has never had that factor, otherwise 0
     ignored_replication_factor: int = 0
     mutes: list[Mute] = []  #: the mutes of health warnings that are in effect
+    missing_nodes: list[str] = []  #: in a cluster-wide status, the nodes whose report is missing
 
     @property
     def is_rebuilding(self) -> bool:

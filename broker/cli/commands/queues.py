@@ -17,6 +17,7 @@ from click.core import ParameterSource
 from broker.actions.key_purge import PurgeKey
 from broker.actions.messages_as_text import MESSAGES, PEEKED
 from broker.actions.queues import queue_status
+from broker.actions.queues_as_text import partial_text
 from broker.actions.shell_words import command_line, quoted
 from broker.cli.action_commands import add_actions, run_action
 from broker.cli.commands.completion import queue_names
@@ -110,6 +111,8 @@ def list_queues(all_of_them: bool, url: str, as_json: bool) -> None:
         seen = [q for q in seen if q.vhost == vhost and not q.exclusive]
         if hidden:
             echo(hidden, err=True)
+    if warning := partial_text(seen):
+        echo(warning, err=True)
     columns = dict(QUEUES)
     if not any(q.set_aside for q in seen):
         del columns["SET ASIDE"]

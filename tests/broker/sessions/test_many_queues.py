@@ -13,8 +13,9 @@ from broker.queues.reconciler import QueueReconciler
 from broker.queues.service import QueueService
 from broker.sessions import inspector, queue_counter
 from broker.shard import maintenance
+from broker.wire.peers import PeerResponse
 from broker.wire.status import NodeStatus
-from tests.broker.three_nodes import CLIENT, ThreeNodes, hello
+from tests.broker.three_nodes import CLIENT, ThreeNodes, drop_records, hello
 
 QUEUES = 120
 STEP = 10
@@ -155,3 +156,55 @@ def test_reconciliation_spreads_large_shards_over_iterations(monkeypatch) -> Non
     cluster.count(monkeypatch, QueueReconciler, "reconcile")
     cluster.run(20)
     assert sum(cluster.calls) == 6 and max(cluster.calls) <= 2  # five shards and the memory queues
+
+
+def _withhold_replies(cluster: ManyQueues, node: str) -> list[PeerResponse]:
+    withheld: list[PeerResponse] = []
+
+    def withhold(record) -> bool:
+        if isinstance(record, PeerResponse):
+            withheld.append(record)
+        return isinstance(record, PeerResponse)
+
+    cluster.on_frame = lambda source, target, frame: (
+        drop_records(frame, withhold) if (source, target) == (node, "n1") else frame
+    )
+    return withheld
+
+
+def _await_answer(cluster: ManyQueues):
+    def answers() -> list[p.Replied]:
+        return [each for each in cluster.told if isinstance(each, p.Replied)]
+
+    cluster.run_until(lambda: bool(answers()))
+    return answers()[0].value
+
+
+def _led_by(cluster: ManyQueues, node: str) -> set[str]:
+    led = {number for number, shard in cluster.engines[node].shards.items() if shard.in_service}
+    return {row["name"] for row in cluster.inspect("queues") if row["shard"] in led}
+
+
+def test_listing_waits_for_peer_that_counts_many_queues(monkeypatch) -> None:
+    monkeypatch.setattr(inspector, "MS_PER_QUEUE", 5000 / QUEUES)
+    cluster = ManyQueues(replication_factor=1)
+    withheld = _withhold_replies(cluster, "n2")
+    cluster.send(cluster.request("queues"))
+    cluster.run(2500 // cluster.configs["n1"].tick_ms)
+    cluster.on_frame = lambda source, target, frame: frame
+    cluster.engines["n2"]._cluster.peers["n1"].records.extend(withheld)
+    rows = _await_answer(cluster)
+    assert _ready(rows) == dict.fromkeys(NAMES, 1)
+    assert not any(row["is_partial"] for row in rows)
+
+
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_status_without_reply_of_peer_is_marked_partial(replicas) -> None:
+    cluster = ManyQueues(replication_factor=replicas)
+    assert cluster.inspect("status")["missing_nodes"] == []
+    affected = _led_by(cluster, "n2")
+    _withhold_replies(cluster, "n2")
+    cluster.send(cluster.request("status"))
+    status = _await_answer(cluster)
+    assert status["missing_nodes"] == ["n2"]
+    assert {row["name"] for row in status["queues"] if row["is_partial"]} == affected != set()
