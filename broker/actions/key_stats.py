@@ -15,6 +15,7 @@ from broker.actions.action import ReadAction
 from broker.actions.fields import InCommand
 from broker.actions.keys import blocked_by_text
 from broker.actions.progress import report_search_progress
+from broker.actions.queues_as_text import partial_text
 from broker.actions.shared_searches import SharedSearches
 from broker.actions.tasks.history_as_text import HISTORY_DISABLED, seconds_text
 from broker.actions.tasks.run_filters import Since, Until, parse_period
@@ -141,7 +142,7 @@ class ShowKeyStats(ReadAction, kw_only=True):
         since_ms, notes = counts.since_ms, list(counts.notes)
         if counts.is_available:
             since_ms = max(since_ms, client.tasks.size().oldest_ms or 0)
-        queues = self._keyed_queues(client)
+        queues = self._keyed_queues(client, notes)
         if len(queues) > QUEUES_MAX:
             notes.append(
                 f"Only the backlogs of the {QUEUES_MAX} longest queues were searched for keys."
@@ -176,15 +177,15 @@ class ShowKeyStats(ReadAction, kw_only=True):
             notes=notes,
         )
 
-    def _keyed_queues(self, client: Client) -> list[str]:
-        """Return the selected queues that have fairness keys, longest first."""
-        from broker.client.tasks.surroundings import own_queues
+    def _keyed_queues(self, client: Client, notes: list[str]) -> list[str]:
+        """Return the selected queues that have fairness keys, longest first, and note any gap."""
+        from broker.client.queues.statuses import own_queues
 
-        queues = own_queues(client)
-        if self.queue:
-            queues = [each for each in queues if each.name == self.queue]
-            if not queues:
-                client.queue_keys(self.queue, 1)  # raises the usual error for a missing queue
+        queues = own_queues(client, self.queue) if self.queue else own_queues(client, having="keys")
+        if self.queue and not queues:
+            client.queue_keys(self.queue, 1)  # raises the usual error for a missing queue
+        if warning := partial_text(queues):
+            notes.append(warning)
         queues.sort(key=lambda each: -each.ready)
         return [each.name for each in queues if each.keys is not None]
 

@@ -91,7 +91,7 @@ class MuteWarning(Action):
         return full_task_name(self.task, known) or self._accept_unknown("task", self.task, known)
 
     def _find_queue(self, client: Client) -> str:
-        from broker.client.tasks.surroundings import own_queues
+        from broker.client.queues.statuses import own_queues
 
         if not self.queue:
             return ""

@@ -37,12 +37,11 @@ class Removed(msgspec.Struct, frozen=True):
 
 def queue_status(client: Client, name: str) -> QueueStatus:
     """Return the status of a queue in the client's virtual host."""
+    from broker.client.queues.statuses import own_queues  # late, to keep startup fast
+
+    if found := own_queues(client, name):
+        return found[0]
     vhost = client.address.vhost
-    for seen in msgspec.convert(
-        client.inspect("queues", vhost=vhost, name=name), list[QueueStatus]
-    ):
-        if (seen.vhost, seen.name) == (vhost, name):
-            return seen
     raise NotFound(f"there is no queue '{name}' in virtual host '{vhost}'")
 
 

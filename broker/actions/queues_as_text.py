@@ -51,7 +51,7 @@ def partial_text(queues: list[QueueStatus]) -> str:
     if not (count := sum(each.is_partial for each in queues)):
         return ""
     return (
-        f"Incomplete: the counts of {count_text(count, 'queue')} may be outdated or missing, "
+        f"The counts of {count_text(count, 'queue')} may be outdated or missing, "
         "because a leader did not report. Run `raftmq doctor` to check the nodes."
     )
 

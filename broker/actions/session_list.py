@@ -71,10 +71,10 @@ def _messages(client: Client) -> Counter[int]:
     """Count the in-flight messages in the virtual host, by session."""
     # Imported late to keep startup fast.
     from broker.client.queues.selection import Selection, pages
-    from broker.client.tasks.surroundings import own_queues
+    from broker.client.queues.statuses import own_queues
 
     held: Counter[int] = Counter()
-    for queue in own_queues(client):
+    for queue in own_queues(client, having="checked_out"):
         if queue.exclusive or not queue.checked_out:
             continue
         for page in islice(pages(client, Selection(queue.name, "checked_out")), PAGES_MAX):

@@ -3,7 +3,7 @@
 The handlers run in threads and respond from a snapshot of the cluster's status. If the snapshot is
 stale, all nodes are queried once on behalf of all waiting requests.
 
-A snapshot costs each node about 40 µs of CPU time per queue. While snapshots are cheap, every
+The cost of a snapshot grows with the number of queues in it. While snapshots are cheap, every
 request gets a fresh one. Expensive snapshots are cached for up to one second.
 """
 
@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from concurrent.futures import TimeoutError as LateError
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
@@ -32,6 +32,8 @@ from broker.wire.access import ALL_VHOSTS
 from broker.wire.status import QueueStatus, RebuildStatus, SessionStatus, Signs, all_rebuilds
 
 ANSWER_S: Final = 10.0
+QUEUE_COST_S: Final = 20e-6
+"""Approximate CPU time that the event loop spends on each queue of a snapshot."""
 OLDEST: Final = 5
 """Number of queues in the overview's oldest-messages list."""
 
@@ -128,14 +130,38 @@ class StatusGatherer(Protocol):
         ...
 
 
+class _SnapshotCache:
+    """The latest snapshot of one kind, which concurrent requests share."""
+
+    def __init__(self, gather: Callable[[], GatheredStatus]) -> None:
+        self._gather = gather
+        self._asking = threading.Lock()
+        self._snapshot: ClusterSnapshot | None = None
+        self._kept_s = 0.0
+
+    def get(self, changed: float) -> ClusterSnapshot:
+        """Return a snapshot that is fresh, or at most a second old and newer than `changed`."""
+        wanted = time.monotonic()
+        with self._asking:
+            last = self._snapshot
+            if last is None or last.asked < max(wanted - self._kept_s, changed):
+                asked, gathered = time.monotonic(), self._gather()
+                began = time.thread_time()
+                last = self._snapshot = ClusterSnapshot(asked, gathered)
+                cost_s = 2 * (time.thread_time() - began)  # the event loop spent about as long
+                cost_s += QUEUE_COST_S * len(last.status.queues)
+                self._kept_s = cache_time_s(cost_s, SNAPSHOT_CACHE_THRESHOLD_S)
+            return last
+
+
 class ClusterHandlers:
     """Handlers for cluster-wide routes. Methods that take a client run in threads."""
 
     def __init__(self, nodes: StatusGatherer) -> None:
         self._nodes = nodes
-        self._asking = threading.Lock()
-        self._snapshot: ClusterSnapshot | None = None
-        self._kept_s = 0.0
+        self._snapshots = {
+            what: _SnapshotCache(partial(self._gather, what)) for what in ("status", "sessions")
+        }
         self._changed = 0.0  #: time of the last write; older snapshots are stale
         self._loop: asyncio.AbstractEventLoop | None = None
 
@@ -143,18 +169,9 @@ class ClusterHandlers:
         """Capture the node's event loop. Must be called before the first request."""
         self._loop = asyncio.get_running_loop()
 
-    def snapshot(self) -> ClusterSnapshot:
-        """Return a cluster snapshot, either fresh or cached for at most one second."""
-        wanted = time.monotonic()
-        with self._asking:
-            last = self._snapshot
-            if last is None or last.asked < max(wanted - self._kept_s, self._changed):
-                asked, gathered = time.monotonic(), self._gather_status()
-                began = time.thread_time()
-                last = self._snapshot = ClusterSnapshot(asked, gathered)
-                cost_s = 2 * (time.thread_time() - began)  # the event loop spent about as long
-                self._kept_s = cache_time_s(cost_s, SNAPSHOT_CACHE_THRESHOLD_S)
-            return last
+    def snapshot(self, what: str = "status") -> ClusterSnapshot:
+        """Return a snapshot of the whole "status", or of the "sessions" without the queues."""
+        return self._snapshots[what].get(self._changed)
 
     def invalidating(self, change: Callable[..., T]) -> Callable[..., T]:
         """Wrap a write handler so that it invalidates the cached snapshot."""
@@ -168,10 +185,10 @@ class ClusterHandlers:
 
         return changing
 
-    def _gather_status(self) -> GatheredStatus:
+    def _gather(self, what: str) -> GatheredStatus:
         assert self._loop is not None, "bind_loop() must be called first"
         answer: Future[GatheredStatus] = Future()
-        self._loop.call_soon_threadsafe(self._nodes.gather, "status", answer.set_result)
+        self._loop.call_soon_threadsafe(self._nodes.gather, what, answer.set_result)
         try:
             return answer.result(ANSWER_S)
         except LateError:
@@ -185,7 +202,8 @@ class ClusterHandlers:
     def session_info(self, session: int) -> dict[str, Any]:
         """Return the status that a session's client, such as a Celery worker, has reported."""
         return next(
-            (each.info for each in self.snapshot().status.sessions if each.id == session), {}
+            (each.info for each in self.snapshot("sessions").status.sessions if each.id == session),
+            {},
         )
 
     # --- Handlers -------------------------------------------------------------------------
@@ -224,7 +242,7 @@ class ClusterHandlers:
 
     def sessions(self, client: UserClient) -> bytes:
         """List the sessions in all virtual hosts visible to the user."""
-        look, sees = self.snapshot(), client.asker.visible_vhosts
+        look, sees = self.snapshot("sessions"), client.asker.visible_vhosts
         return look.derive(
             ("sessions", sees),
             lambda: msgspec.json.encode(

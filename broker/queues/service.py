@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from typing import Any, get_args
 
 from broker import protocol as p
@@ -11,6 +11,7 @@ from broker.protocol import MEMORY_SHARD
 from broker.queues.finalize.leader import FinalizationProposer
 from broker.queues.history.recorder import SAMPLES, HistoryRecorder
 from broker.queues.history.routes import HistoryRoutes
+from broker.queues.keys.keyed_queue import KeyedQueue
 from broker.queues.keys.routes import KeyPlanner
 from broker.queues.keys.views import largest_keys
 from broker.queues.limit_usage import failed_growth, near_limits
@@ -20,6 +21,7 @@ from broker.queues.pacing import DeliveryPacer
 from broker.queues.pages import joined_calls_set_aside
 from broker.queues.places import QueueLocator
 from broker.queues.publishing import PublishPlanner
+from broker.queues.queue import Queue
 from broker.queues.rates import Rates
 from broker.queues.reconciler import QueueReconciler
 from broker.queues.routes import QueueRoutes
@@ -42,11 +44,20 @@ from broker.wire.keys import PURGE_PREVIEW, KeyOperation, PurgeQuestion
 from broker.wire.plans import Caller, Place, Plan
 from broker.wire.queues import QueueOperation
 from broker.wire.set_aside import SetAsideOperation
+from broker.wire.status import QueueContent
 from broker.wire.unique import UNIQUE_LOGGED
 
 _ENDED = int(c.Outcome.ENDED)
 _DONE = (int(c.Outcome.ACK), _ENDED)
 _NOT_URGENT = (*_DONE, int(c.Outcome.BEGUN))
+_MAY_HAVE: dict[QueueContent, Callable[[Queue], object]] = {
+    "messages": lambda queue: queue.ready or queue.checked_out or queue.scheduled or queue.parked,
+    "checked_out": lambda queue: queue.checked_out,
+    "scheduled": lambda queue: queue.scheduled,
+    "set_aside": lambda queue: queue.aside is not None and queue.aside.lists,
+    "keys": lambda queue: isinstance(queue, KeyedQueue),
+}
+"""Tests that rule out a queue for about a hundredth of the cost of counting it."""
 
 
 class QueueService(Service):
@@ -341,6 +352,12 @@ class QueueService(Service):
         self.recorder.collect()
 
     # --- message counts by state ----------------------------------------------------------
+
+    def find_queues(self, having: QueueContent, skipped: Container[int]) -> Iterator[int]:
+        stored = [each.machine for n, each in self._cluster.shards.items() if n not in skipped]
+        for machine in (*stored, self._cluster.memory.machine):
+            for queue in filter(_MAY_HAVE[having], machine[QueueMachine].view.all_queues()):
+                yield queue.id
 
     def count_queues(self, records: list[QueueRecord], *, led_only: bool) -> Iterator[CountedQueue]:
         for listed in records:

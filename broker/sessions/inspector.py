@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import Any
+from typing import Any, get_args
 
 import msgspec
 
@@ -21,13 +21,15 @@ from broker.sessions.combined_status import (
     report,
 )
 from broker.sessions.node_status import StatusReporter
-from broker.sessions.queue_counter import OnCounted, QueueCounter, in_steps
+from broker.sessions.queue_counter import QueueCounter, in_steps
 from broker.sessions.roles import ADMIN_INSPECT_KINDS, AccessRules
 from broker.sessions.sessions import LocalSession, LocalSessions
 from broker.sessions.steps import StepRunner
 from broker.wire.peers import PeerRequest, PeerResponse
 from broker.wire.status import (
     NodeStatus,
+    QueueContent,
+    QueueStatus,
 )
 
 KINDS = ("queues", "sessions", "caches", "status")
@@ -41,7 +43,8 @@ COUNTING_MS_MAX = 3000
 
 WITH_QUEUES = ("queues", "status")
 """The kinds that count the queues, which takes many steps in a large cluster."""
-QUEUE_FILTERS = ("vhost", "name")
+QUEUE_FILTERS = ("vhost", "name", "having")
+CONTENTS = get_args(QueueContent)
 LISTINGS_MAX = 1000
 """Maximum number of clients' requests for all queues that are in progress. Others are rejected."""
 
@@ -56,11 +59,14 @@ class Inspector:
         self._access = access
         self._inspections: dict[int, Inspection] = {}
         self._count = self._listings = 0
-        self._counters = {
-            led_only: QueueCounter(cluster, partial(status.count_queues, led_only=led_only))
-            for led_only in (False, True)
+        self._all_queues = QueueCounter(cluster, status.count_queues)
+        self._led_queues = QueueCounter(cluster, partial(status.count_queues, led_only=True))
+        self._led_queues_having = {
+            each: QueueCounter(cluster, partial(status.count_selected, each)) for each in CONTENTS
         }
-        self._responses = StepRunner(cluster)
+        # These are separate, so that a short answer does not wait for a list of all queues.
+        self._responses, self._selections = StepRunner(cluster), StepRunner(cluster)
+        self._statuses = StepRunner(cluster)
 
     def inspect(self, local: LocalSession, operation: Inspect) -> None:
         """Start handling a client's `Inspect` request."""
@@ -69,33 +75,49 @@ class Inspector:
             names = ", ".join((*KINDS, *FILTERS, *ADMIN_INSPECT_KINDS))
             text = f"cannot inspect '{what}'; choose one of {names}"
             self._refuse(local, operation, Code.INVALID_ARGUMENT, text)
-        elif what == "queues" and (fault := filter_fault(QUEUE_FILTERS, wanted)):
+        elif what == "queues" and (fault := _queue_filter_fault(wanted)):
             self._refuse(local, operation, Code.INVALID_ARGUMENT, fault)
         elif what not in WITH_QUEUES:
             self.query_nodes(what, lambda known: self._respond(session, operation, known, []))
-        elif what == "queues" and len(wanted) == len(QUEUE_FILTERS):
+        elif what == "queues" and "vhost" in wanted and "name" in wanted:
             self._show_queue(session, operation, (str(wanted["vhost"]), str(wanted["name"])))
         elif self._listings >= LISTINGS_MAX:
             text = f"this node is already listing the queues for {LISTINGS_MAX:,} requests"
             self._refuse(local, operation, Code.RESOURCE_EXHAUSTED, text)
         else:
             self._listings += 1
-            self._collect(
-                what,
-                lambda *found: self._responses.start(self._list_queues(session, operation, *found)),
-            )
+            self._start_listing(session, operation)
 
-    def gather(self, what: str, then: Callable[[GatheredStatus], None]) -> None:
+    def gather(
+        self, what: str, then: Callable[[GatheredStatus], None], only: tuple[str, str] | None = None
+    ) -> None:
         """Query all nodes, and call `then` once with their replies and the local status.
 
-        The status has queues only if `what` is in `WITH_QUEUES`.
+        The status has queues only if `what` is in `WITH_QUEUES`, and `only` selects one of them.
         """
 
-        def complete(known: NodeReport, queues: list[CountedQueue]) -> None:
-            status = self._status.capture_status(partial(queue_statuses, queues, known))
+        # Building the rows in a thread would make the loop wait for the GIL after each system call.
+        def build(known: NodeReport, queues: Iterable[CountedQueue]) -> Iterator[None]:
+            rows: list[QueueStatus] = []
+            for part, is_last in in_steps(queues):
+                rows += queue_statuses(part, known)
+                if not is_last:
+                    yield
+            complete(known, rows)
+
+        def complete(known: NodeReport, rows: list[QueueStatus]) -> None:
+            status = self._status.capture_status(lambda: rows, with_services=what == "status")
             then(GatheredStatus(status, known))
 
-        self._collect(what, complete)
+        def count(known: NodeReport) -> None:
+            if what not in WITH_QUEUES:
+                complete(known, [])
+            elif only is not None:
+                complete(known, queue_statuses(self._status.count_queues(only), known))
+            else:
+                self._statuses.start(build(known, self._status.count_queues()))
+
+        self.query_nodes(what, count, only)
 
     def capture_status(self, then: Callable[[Callable[[], NodeStatus]], None]) -> None:
         """Call `then` with a thread-safe function that builds this node's own status."""
@@ -103,28 +125,18 @@ class Inspector:
         def complete(queues: list[CountedQueue]) -> None:
             then(self._status.capture_status(partial(queue_statuses, queues, None)))
 
-        self._counters[False].request(complete)
-
-    def _collect(self, what: str, then: Callable[[NodeReport, list[CountedQueue]], None]) -> None:
-        """Query all nodes, and then count the queues if `what` needs them."""
-        self.query_nodes(what, lambda known: self._count_queues(what, None, partial(then, known)))
-
-    def _count_queues(
-        self, what: str, only: tuple[str, str] | None, then: OnCounted, *, led_only: bool = False
-    ) -> None:
-        if what not in WITH_QUEUES:
-            then([])
-        elif only is not None:
-            then(list(self._status.count_queues(only, led_only=led_only)))
-        else:
-            self._counters[led_only].request(then)
+        self._all_queues.request(complete)
 
     def query_nodes(
-        self, what: str, then: Callable[[NodeReport], None], only: tuple[str, str] | None = None
+        self,
+        what: str,
+        then: Callable[[NodeReport], None],
+        only: tuple[str, str] | None = None,
+        having: str = "",
     ) -> None:
         """Query all nodes, and call `then` with the `NodeReport` merged from their replies.
 
-        `only` is the (vhost, name) of the one queue that the peers need to count.
+        `only`, a (vhost, name), or `having` selects the queues that the peers need to count.
         """
         self._count += 1
         number = self._count
@@ -140,7 +152,7 @@ class Inspector:
             deadline_ms, {peer.node for peer in heard}, known, then
         )
         for peer in heard:
-            peer.records.append(PeerRequest(number, what, only))
+            peer.records.append(PeerRequest(number, what, only, having))
         if not heard:
             self._complete(number)
 
@@ -155,7 +167,12 @@ class Inspector:
             if (peer := self._cluster.peers.get(node)) is not None:
                 peer.records.append(PeerResponse(request.number, known))
 
-        self._count_queues(request.what, request.queue, send, led_only=True)
+        if request.what not in WITH_QUEUES:
+            send([])
+        elif request.queue is not None:
+            send(list(self._status.count_queues(request.queue, led_only=True)))
+        else:
+            self._led_queues_having.get(request.having, self._led_queues).request(send)
 
     def on_reply(self, number: int, node: str, value: object) -> None:
         """Handle a peer's reply to an inspection."""
@@ -186,8 +203,20 @@ class Inspector:
 
         self.query_nodes(operation.what, respond, place)
 
+    def _start_listing(self, session: int, operation: Inspect) -> None:
+        having = _queue_filters(operation).get("having", "")
+
+        def count(known: NodeReport) -> None:
+            listing = partial(self._list_queues, session, operation, known)
+            if having:
+                self._selections.start(listing(self._status.count_selected(having, known)))
+            else:
+                self._all_queues.request(lambda queues: self._responses.start(listing(queues)))
+
+        self.query_nodes(operation.what, count, having=having)
+
     def _list_queues(
-        self, session: int, operation: Inspect, known: NodeReport, queues: list[CountedQueue]
+        self, session: int, operation: Inspect, known: NodeReport, queues: Iterable[CountedQueue]
     ) -> Iterator[None]:
         rows: list[msgspec.Raw] = []
         for part, is_last in in_steps(queues):
@@ -204,12 +233,15 @@ class Inspector:
         """Encode the statuses of the queues that the client has requested and may see."""
         if session not in self._sessions.by_session:
             return []
-        wanted = (operation.arguments or {}) if operation.what == "queues" else {}
+        wanted = _queue_filters(operation)
+        having = wanted.pop("having", None)
         for name, value in wanted.items():
             queues = [each for each in queues if getattr(each.record, name) == value]
         if self._access.is_restricted(session):
             queues = [each for each in queues if self._access.can_view(session, each.record.vhost)]
-        plain = msgspec.to_builtins(queue_statuses(queues, known))
+        plain = msgspec.to_builtins(
+            [each for each in queue_statuses(queues, known) if each.may_have(having)]
+        )
         return [msgspec.Raw(msgspec.msgpack.encode(row)) for row in plain]
 
     def _respond(
@@ -239,3 +271,13 @@ class Inspector:
             sessions=[each for each in status.sessions if sees(session, each.vhost)],
             paused_tasks=[each for each in status.paused_tasks if sees(session, each.vhost)],
         )
+
+
+def _queue_filters(operation: Inspect) -> dict[str, Any]:
+    return dict(operation.arguments or {}) if operation.what == "queues" else {}
+
+
+def _queue_filter_fault(wanted: dict[str, Any]) -> str:
+    if "having" in wanted and wanted["having"] not in CONTENTS:
+        return f"argument 'having' must be one of {', '.join(CONTENTS)}"
+    return filter_fault(QUEUE_FILTERS, wanted)

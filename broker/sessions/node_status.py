@@ -29,6 +29,7 @@ from broker.wire.status import (
     MemberStatus,
     NodeStatus,
     PeerStatus,
+    QueueContent,
     QueueStatus,
     SessionStatus,
     ShardMove,
@@ -53,7 +54,7 @@ class StatusReporter:
     ) -> None:
         self._cluster, self._sessions, self._handshake = cluster, sessions, handshake
         self._status_hooks, self._report_hooks = services.capture_status, services.build_report
-        self._count_hooks = services.count_queues
+        self._find_hooks, self._count_hooks = services.find_queues, services.count_queues
 
     def readiness(self) -> tuple[bool, str]:
         """Return whether the node is ready, and the reason if it is not."""
@@ -92,6 +93,23 @@ class StatusReporter:
         records = list(filter(None, [topology.queue_named(*only)] if only else topology.queues()))
         for count in self._count_hooks:
             yield from count(records, led_only=led_only)
+
+    def count_selected(
+        self, having: QueueContent, known: NodeReport | None = None
+    ) -> Iterator[CountedQueue]:
+        """Count lazily the queues that may have a content.
+
+        These are the queues that this node leads or, given the peers' reports, those of all nodes.
+        """
+        cluster, topology = self._cluster, self._cluster.topology
+        ids = {id for find in self._find_hooks for id in find(having, known.led if known else ())}
+        if known is not None:
+            ids.update(known.counts)
+            if unknown := set(range(cluster.config.shards)).difference(known.led, cluster.shards):
+                ids.update(each.id for each in topology.queues() if each.shard in unknown)
+        records = list(filter(None, map(topology.queue_by_id, sorted(ids))))
+        for count in self._count_hooks:
+            yield from count(records, led_only=known is None)
 
     def capture_status(
         self, queues: Callable[[], list[QueueStatus]] = list, *, with_services: bool = True

@@ -15,7 +15,7 @@ does not override.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, ClassVar, Concatenate, ParamSpec, TypeAlias, TypeVar
 
@@ -32,6 +32,7 @@ from broker.shard.contract import Machine
 from broker.shard.shard import Shard
 from broker.wire.base import Command
 from broker.wire.plans import Caller, Place, Plan
+from broker.wire.status import QueueContent
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,6 +131,10 @@ class Service:
         """
         return []
 
+    def find_queues(self, having: QueueContent, skipped: Container[int]) -> Iterator[int]:
+        """Yield the IDs of the local queues that may have a content, except in `skipped` shards."""
+        return iter(())
+
     def count_queues(self, records: list[QueueRecord], *, led_only: bool) -> Iterator[CountedQueue]:
         """Count each queue when the iterator reaches it, skipping those that no longer exist.
 
@@ -191,6 +196,7 @@ class Services:
         self.pins_session = self._overrides_of(Service.pins_session)
         self.in_flight_counts = self._overrides_of(Service.in_flight_counts)
         self.run_maintenance = self._overrides_of(Service.run_maintenance)
+        self.find_queues = self._overrides_of(Service.find_queues)
         self.count_queues = self._overrides_of(Service.count_queues)
         self.capture_status = self._overrides_of(Service.capture_status)
         self.build_report = self._overrides_of(Service.build_report)

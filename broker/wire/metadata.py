@@ -164,8 +164,8 @@ class Inspect(ClientOperation, frozen=True, tag=17):
     `what` is "queues", "sessions", "status", "exchanges", "bindings", "policies", "arguments" or
     "paused_tasks".
     The last four are read from the latest topology. `arguments` can filter them by `vhost`, and can
-    filter bindings by `exchange` or `queue`. From 0.4.0, it can filter queues by `vhost`
-    and `name`.
+    filter bindings by `exchange` or `queue`. From 0.4.0, it can filter queues by `vhost`,
+    `name` and `having` (a `QueueContent`).
     """
 
     what: str

@@ -138,6 +138,7 @@ class PeerRequest(Record, frozen=True, tag=10):
     number: int
     what: str
     queue: tuple[str, str] | None = None  #: (vhost, name) of the only queue to count; None: all
+    having: str = ""  #: a `QueueContent`; queues without it need not be counted
 
 
 class PeerResponse(Record, frozen=True, tag=11):

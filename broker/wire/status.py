@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from datetime import datetime, timezone
-from typing import Any, Final
+from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
 
@@ -82,6 +82,10 @@ class SessionStatus(msgspec.Struct, frozen=True, kw_only=True):
     unresponsive: bool = False  #: disconnected without closing its connection, so it may return
 
 
+QueueContent: TypeAlias = Literal["messages", "checked_out", "scheduled", "set_aside", "keys"]
+"""The contents by which a listing can select queues without counting the others."""
+
+
 class QueueStatus(msgspec.Struct, frozen=True, kw_only=True):
     """A queue and its number of messages in each state."""
 
@@ -134,6 +138,14 @@ class QueueStatus(msgspec.Struct, frozen=True, kw_only=True):
         # Derived here, because nodes of 0.2.0 do not report it.
         later = max(0, self.scheduled - self.set_aside_count)
         msgspec.structs.force_setattr(self, "scheduled_for_later", later)
+
+    def may_have(self, content: QueueContent | None) -> bool:
+        """Return whether the queue has this content or is uncounted. None matches any queue."""
+        if content is None or self.is_uncounted:
+            return True
+        if content == "messages":
+            return bool(self.ready or self.checked_out or self.scheduled or self.parked)
+        return self.keys is not None if content == "keys" else bool(getattr(self, content))
 
     @property
     def is_uncounted(self) -> bool:

@@ -24,6 +24,7 @@ from enum import Enum, auto
 from typing import Final
 from weakref import WeakSet, ref
 
+from broker.client.queues.statuses import own_queues
 from broker.errors import PreconditionFailed, RaftMQError
 from broker.task_model.headers import build_run_record
 from broker.wire.task_ends import CRASH_ERROR, EndState
@@ -199,13 +200,9 @@ def _last_progress(message: Message) -> int:
 
 def _has_delivery_limit(message: Message) -> bool:
     """Return whether the queue sets a delivery limit (even -1), which overrides `crash_limit`."""
-    client = message.client
     return any(
-        "delivery-limit" in queue["settings"] or "x-delivery-limit" in queue["arguments"]
-        for queue in client.inspect(
-            "queues", vhost=client.address.vhost, name=message.delivery.queue
-        )
-        if (queue["vhost"], queue["name"]) == (client.address.vhost, message.delivery.queue)
+        "delivery-limit" in queue.settings or "x-delivery-limit" in queue.arguments
+        for queue in own_queues(message.client, message.delivery.queue)
     )
 
 

@@ -13,12 +13,11 @@ if TYPE_CHECKING:
 
 def queue_hint(client: Client, name: str) -> str:
     """Return a hint if the queue does not exist, or ""."""
-    if not name:
+    from broker.client.queues.statuses import own_queues  # late, to keep startup fast
+
+    if not name or own_queues(client, name):
         return ""
-    vhost = client.address.vhost
-    names = [each["name"] for each in client.inspect("queues") if each["vhost"] == vhost]
-    if name in names:
-        return ""
+    names = [each.name for each in own_queues(client)]
     meant = similar_task_name(name, names)
     suggestion = f"; did you mean --queue {quoted(meant)}?" if meant else ""
     return f"queue {quoted(name)} does not exist{suggestion}"

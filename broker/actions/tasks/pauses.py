@@ -14,7 +14,7 @@ from broker.actions.action import Action, Plan, ReadAction, Report
 from broker.actions.fields import ONLY_HTTP, InCommand
 from broker.actions.shell_words import command_line
 from broker.actions.times import now_ms
-from broker.errors import ConfigError, InvalidArgument, NotFound
+from broker.errors import ConfigError, InvalidArgument, NotFound, Unavailable
 from broker.findings.set_aside import WaitingTask, waiting_tasks
 from broker.tables import Columns, format_item_table
 from broker.task_model.headers import listed_task_name
@@ -263,7 +263,7 @@ class ListPausedTasks(ReadAction):
     is_summary = True
 
     def act(self, client: Client) -> list[WaitingTask]:
-        return _waiting_tasks(client)
+        return _waiting_tasks(client, needs_all=True)
 
     def text(self, answer: list[WaitingTask]) -> str:
         if not answer:
@@ -301,10 +301,13 @@ def task_pauses(client: Client) -> list[PausedTask]:
         return []
 
 
-def _waiting_tasks(client: Client) -> list[WaitingTask]:
-    from broker.client.tasks.surroundings import own_queues
+def _waiting_tasks(client: Client, *, needs_all: bool = False) -> list[WaitingTask]:
+    from broker.client.queues.statuses import own_queues
 
-    every = waiting_tasks(own_queues(client), task_pauses(client))
+    queues = own_queues(client, having="set_aside")
+    if needs_all and (count := sum(each.is_uncounted for each in queues)):
+        raise Unavailable(f"no leader has reported the tasks in {count_text(count, 'queue')}")
+    every = waiting_tasks(queues, task_pauses(client))
     return [each for each in every if each.vhost == client.address.vhost]
 
 
@@ -317,11 +320,11 @@ def known_task_names(client: Client, name: str) -> set[str]:
 
 def _queued_task_names(client: Client) -> set[str]:
     """Return the task names at the front of the longest queues, which may never have run."""
-    from broker.client.tasks.surroundings import own_queues
+    from broker.client.queues.statuses import own_queues
 
     sizes = [
         (getattr(queue, state), queue.name, state)
-        for queue in own_queues(client)
+        for queue in own_queues(client, having="messages")
         for state in ("ready", "scheduled", "checked_out")
         if getattr(queue, state) and not queue.exclusive
     ]

@@ -215,7 +215,8 @@ class Session:
             what: "queues", "sessions", "status", "caches", "exchanges", "bindings" or "policies".
             **arguments: Filters. The last three kinds accept `vhost`, and "bindings" also accepts
                 the source `exchange` and the destination `queue`. From 0.4.0, nodes also filter
-                "queues" by `vhost` and `name`.
+                "queues" by `vhost`, `name` and `having`, which is "messages", "checked_out",
+                "scheduled", "set_aside" or "keys".
         """
         return self.call(lambda seq: Inspect(seq, what, arguments or None), timeout)
 

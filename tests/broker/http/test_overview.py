@@ -7,11 +7,14 @@ import json
 import math
 import threading
 import time
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
 from msgspec.structs import replace
 
+from broker.actions.queues_as_text import queue_text
+from broker.errors import Unavailable
 from broker.http import cached_response, overview
 from broker.http.client_pool import ANONYMOUS_ADMIN, RequestUser, UserClient
 from broker.http.message_groups import dead_letter_queues
@@ -76,7 +79,7 @@ def test_concurrent_requests_share_one_fresh_status(monkeypatch) -> None:
         nodes = Nodes()
         nodes.go_on.clear()
         pages = ClusterHandlers(nodes)
-        pages._asking = lock = ObservedLock()
+        pages._snapshots["status"]._asking = lock = ObservedLock()
         await pages.bind_loop()
         first = asyncio.create_task(asyncio.to_thread(count, pages))
         assert await asyncio.to_thread(nodes.begun.wait, 10)
@@ -174,3 +177,39 @@ def test_dead_letter_queues_are_found_through_bindings() -> None:
         bound("x", "no"),
     ]
     assert dead_letter_queues(queues, bindings) == {"dead", "one", "two"}
+
+
+class RecordingNodes:
+    """A fake engine that records its requests, and has no report of its queue's leader."""
+
+    def __init__(self) -> None:
+        self.requests: list[tuple[object, ...]] = []
+
+    def gather(self, what: str, then: Any, only: tuple[str, str] | None = None) -> None:
+        self.requests.append((what, only))
+        uncounted = replace(QUEUE, vhost="/", name="q", is_partial=True, demand=None)
+        status = replace(HEALTHY, queues=[uncounted])
+        then(GatheredStatus(lambda: status, NodeReport(missing={"n2": True})))
+
+    def call(self, handler: Any, *arguments: str) -> Any:
+        async def main() -> Any:
+            pages, client = ClusterHandlers(self), FakeClient()
+            client.address = SimpleNamespace(vhost="/")
+            await pages.bind_loop()
+            return await asyncio.to_thread(handler, pages, client, *arguments)
+
+        return asyncio.run(main())
+
+
+def test_session_list_gathers_no_queues() -> None:
+    nodes = RecordingNodes()
+    nodes.call(ClusterHandlers.sessions)
+    assert nodes.requests == [("sessions", None)]
+
+
+def test_missing_report_is_not_shown_as_empty_queue() -> None:
+    nodes = RecordingNodes()
+    assert json.loads(nodes.call(ClusterHandlers.overview))["missing_nodes"] == ["n2"]
+    assert "did not report" in queue_text(nodes.call(ClusterHandlers.queue, "q"))
+    with pytest.raises(Unavailable, match="did not report"):
+        nodes.call(ClusterHandlers.load, "q")

@@ -7,13 +7,15 @@ from collections.abc import Callable
 import pytest
 
 from broker import protocol as p
+from broker.actions.tasks.timeline.history import SearchBudget
+from broker.actions.tasks.timeline.queues import PartialScan, note_partial_scans
 from broker.errors import Code
 from broker.queues.queue import Queue
 from broker.queues.reconciler import QueueReconciler
 from broker.queues.service import QueueService
-from broker.sessions import inspector, queue_counter
+from broker.sessions import combined_status, inspector, queue_counter
 from broker.shard import maintenance
-from broker.wire.peers import PeerResponse
+from broker.wire.peers import PeerRequest, PeerResponse
 from broker.wire.status import NodeStatus
 from tests.broker.three_nodes import CLIENT, ThreeNodes, drop_records, hello
 
@@ -38,7 +40,7 @@ class ManyQueues(ThreeNodes):
         self.calls.append(0)
         return super()._do(name, act)
 
-    def count(self, monkeypatch, kind: type, method: str) -> None:
+    def count(self, monkeypatch, kind: object, method: str) -> None:
         original = getattr(kind, method)
 
         def counting(*args):
@@ -113,7 +115,12 @@ def test_each_queue_filter_applies_or_is_rejected(cluster) -> None:
     assert _ready(cluster.inspect("queues", name="q7")) == {"q7": 1}
     assert len(cluster.inspect("queues", vhost="/")) == QUEUES
     assert cluster.inspect("queues", vhost="other") == []
-    for arguments in ({"exchange": "x"}, {"vhost": "/", "name": 7}):
+    for arguments in (
+        {"exchange": "x"},
+        {"vhost": "/", "name": 7},
+        {"having": "x"},
+        {"having": []},
+    ):
         (answer,) = cluster.send(cluster.request("queues", **arguments))
         assert answer.code == Code.INVALID_ARGUMENT
 
@@ -208,3 +215,69 @@ def test_status_without_reply_of_peer_is_marked_partial(replicas) -> None:
     status = _await_answer(cluster)
     assert status["missing_nodes"] == ["n2"]
     assert {row["name"] for row in status["queues"] if row["is_partial"]} == affected != set()
+
+
+def _schedule_in(cluster: ManyQueues, names: list[str]) -> None:
+    for name in names:
+        cluster.seq += 1
+        cluster.send(p.Publish(cluster.seq, "", name, True, 0, {"not_before_ms": 10**9}, b"task"))
+
+
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_listing_by_content_counts_only_matching_queues(monkeypatch, replicas) -> None:
+    cluster = ManyQueues(replication_factor=replicas)
+    _schedule_in(cluster, NAMES[:10])
+    cluster.count(monkeypatch, QueueService, "_counts")
+    for having in ("set_aside", "keys", "checked_out"):
+        assert cluster.inspect("queues", having=having) == []
+    assert sum(cluster.calls) == 0
+    rows = cluster.inspect("queues", vhost="/", having="scheduled")
+    assert sum(cluster.calls) <= 20
+    assert rows == cluster.inspect("queues")[:10]
+    assert cluster.inspect("queues", having="messages") == cluster.inspect("queues")
+
+
+def test_listing_by_content_is_complete_with_older_peers(monkeypatch) -> None:
+    reply, on_reply = inspector.Inspector.reply, inspector.Inspector.on_reply
+    known_fields = inspector.NodeReport.__struct_fields__.index("led")
+    monkeypatch.setattr(
+        inspector.Inspector,
+        "reply",
+        lambda self, node, request: reply(self, node, PeerRequest(request.number, request.what)),
+    )
+    monkeypatch.setattr(
+        inspector.Inspector,
+        "on_reply",
+        lambda self, number, node, value: on_reply(self, number, node, value[:known_fields]),
+    )
+    cluster = ManyQueues(replication_factor=1)
+    _schedule_in(cluster, NAMES[:10])
+    rows = cluster.inspect("queues", having="scheduled")
+    assert {row["name"]: row["is_partial"] for row in rows} == dict.fromkeys(NAMES[:10], False)
+
+
+def test_listing_by_content_includes_uncounted_queues() -> None:
+    cluster = ManyQueues(replication_factor=1)
+    affected = _led_by(cluster, "n2")
+    _withhold_replies(cluster, "n2")
+    cluster.send(cluster.request("queues", having="set_aside"))
+    rows = _await_answer(cluster)
+    assert {row["name"]: row["is_partial"] for row in rows} == dict.fromkeys(affected, True)
+
+
+def test_gathered_status_builds_its_rows_in_steps(monkeypatch) -> None:
+    monkeypatch.setattr(queue_counter, "STEP_WEIGHT", STEP)
+    cluster, gathered = ManyQueues(), list[inspector.GatheredStatus]()
+    cluster.count(monkeypatch, combined_status, "settings_as_arguments")
+    cluster.engines["n1"].gather("status", gathered.append)
+    cluster.run_until(lambda: bool(gathered))
+    assert len(gathered[0].status().queues) == QUEUES
+    assert max(cluster.calls) == STEP
+
+
+def test_search_summarizes_many_skipped_queues() -> None:
+    limits = SearchBudget()
+    skipped = [PartialScan(name, "ready", 2, 0) for name in NAMES]
+    note_partial_scans(limits, [*skipped, longest := PartialScan("long", "ready", 900, 100)])
+    assert limits.gaps[0] == longest.text
+    assert limits.gaps[10:] == ["The search skipped 222 more messages in 111 queues."]

@@ -187,7 +187,9 @@ class ScheduleReader:
         return replace(line, traceback="", note=note)
 
     def _scheduled(self, limit: int) -> list[TaskLine]:
-        queues = sorted(self._now.queues.values(), key=lambda queue: -queue.scheduled_for_later)
+        queues = sorted(
+            self._now.queues("scheduled").values(), key=lambda queue: -queue.scheduled_for_later
+        )
         names = [queue.name for queue in queues if queue.scheduled_for_later]
         if len(names) > QUEUES_MAX:
             self._limits.note_gap(
@@ -199,7 +201,7 @@ class ScheduleReader:
 
     def _scheduled_count(self) -> int:
         """Count the scheduled messages, except those that are held and so have no due time."""
-        queues = self._now.queues.values()
+        queues = self._now.queues("scheduled").values()
         busy = [queue.name for queue in queues if queue.scheduled_for_later and queue.checked_out]
         total = sum(queue.scheduled_for_later for queue in queues)
         for name in busy[:QUEUES_MAX]:

@@ -20,7 +20,13 @@ from msgspec.structs import replace
 from broker.actions.tasks.timeline import views
 from broker.actions.tasks.timeline.groups import GROUP, UNLOCK, GroupCollector
 from broker.actions.tasks.timeline.history import HistoryReader, SearchBudget
-from broker.actions.tasks.timeline.queues import PREVIEW, PartialScan, QueueReader, Window
+from broker.actions.tasks.timeline.queues import (
+    PREVIEW,
+    PartialScan,
+    QueueReader,
+    Window,
+    note_partial_scans,
+)
 from broker.actions.tasks.timeline.remainder import RemainderReader
 from broker.actions.tasks.timeline.summaries import (
     events_of,
@@ -206,8 +212,7 @@ class TimelineBuilder:
             self._limits.note_gap(
                 f"Only the latest {CHILDREN_MAX:,} runs of child tasks were read."
             )
-        for each in unread:
-            self._limits.note_gap(each.text)
+        note_partial_scans(self._limits, unread)
         children = current_traces(traces + ended)
         retried = [id for id, each in children.items() if each.line.state in views.RETRYING]
         children |= current_traces(self._now.find(retried))
@@ -241,8 +246,7 @@ class TimelineBuilder:
             is_some_cut |= len(whole.body.encode()) < whole.body_bytes
             if message.task != UNLOCK and (lead := self._lead(self._now.trace(whole), whole.body)):
                 return [lead]
-        for each in unread:
-            self._limits.note_gap(each.text)
+        note_partial_scans(self._limits, unread)
         if is_some_cut:
             self._limits.note_gap("Some large messages were only partly searched.")
         return []

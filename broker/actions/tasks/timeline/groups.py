@@ -18,7 +18,13 @@ from msgspec.structs import replace
 
 from broker.actions.tasks.timeline import views
 from broker.actions.tasks.timeline.history import HistoryReader, SearchBudget, is_valid_result_key
-from broker.actions.tasks.timeline.queues import PREVIEW, PartialScan, QueueReader, Window
+from broker.actions.tasks.timeline.queues import (
+    PREVIEW,
+    PartialScan,
+    QueueReader,
+    Window,
+    note_partial_scans,
+)
 from broker.actions.tasks.timeline.summaries import (
     GroupProgress,
     group_sentence,
@@ -115,8 +121,7 @@ class GroupCollector:
             return None
         tally = self._tally(parts, progress)
         if tally.unseen or not tally.is_size_exact:
-            for each in self._unread:
-                self._limits.note_gap(each.text)
+            note_partial_scans(self._limits, self._unread)
         self.is_chord_open = progress is not None and not progress.ended
         self.is_ended_exact = tally.is_ended_exact
         is_recorded = tally.ended == sum(each.state in views.FINAL_STATES for each in parts)

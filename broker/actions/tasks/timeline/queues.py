@@ -10,11 +10,11 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from functools import cached_property
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from broker.actions.queues_as_text import partial_text
 from broker.actions.tasks.timeline.history import SearchBudget
 from broker.actions.tasks.timeline.key_waits import KeyWaits
 from broker.actions.tasks.timeline.summaries import NO_CONSUMER
@@ -22,10 +22,11 @@ from broker.actions.tasks.timeline.traces import Trace, trace_of_message
 from broker.actions.tasks.timeline.views import WAITING
 from broker.client import Client
 from broker.client.queues.selection import messages_by_id
+from broker.client.queues.statuses import own_queues
 from broker.client.tasks.surroundings import Surroundings
 from broker.errors import NotFound
 from broker.wire.queues import PREVIEW_MAX, MessageView
-from broker.wire.status import QueueStatus
+from broker.wire.status import QueueContent, QueueStatus, count_text
 
 SCANNED_MAX: Final = {"scheduled": 2000, "ready": 5000, "checked_out": 2000, "parked": 1000}
 """Maximum number of messages in each state that one search scans, across all queues.
@@ -38,6 +39,8 @@ PREVIEW: Final = 4096
 """Number of characters read from each message body during a search."""
 FOUND_MAX: Final = 256
 """Maximum number of tasks whose messages are looked up by ID."""
+NAMED_GAPS_MAX: Final = 10
+"""Maximum number of incomplete scans that are reported one by one."""
 STATE_WORDS: Final = {"checked_out": "in-flight", "parked": "dead"}
 _ID_MAX: Final = (1 << 63) - 1
 
@@ -64,6 +67,17 @@ class PartialScan(NamedTuple):
         return f"{has}, of which only {self.scanned:,} were searched."
 
 
+def note_partial_scans(limits: SearchBudget, unread: Sequence[PartialScan]) -> None:
+    """Report the scans that skipped the most messages, and the total of the others."""
+    ordered = sorted(unread, key=lambda each: each.scanned - each.messages)
+    for each in ordered[:NAMED_GAPS_MAX]:
+        limits.note_gap(each.text)
+    if rest := ordered[NAMED_GAPS_MAX:]:
+        messages = count_text(sum(each.messages - each.scanned for each in rest), "more message")
+        queues = count_text(len({each.queue for each in rest}), "queue")
+        limits.note_gap(f"The search skipped {messages} in {queues}.")
+
+
 class QueueReader:
     """Reads task messages from the queues of the client's virtual host."""
 
@@ -71,14 +85,20 @@ class QueueReader:
         self._client, self._limits = client, limits
         self._key_waits = KeyWaits(client)
         self._around = Surroundings(client)
+        self._having: dict[QueueContent, dict[str, QueueStatus]] = {}
 
-    @cached_property
-    def queues(self) -> dict[str, QueueStatus]:
-        """The queues that can contain tasks, by name."""
-        return {name: each for name, each in self._around.queues.items() if not each.exclusive}
+    def queues(self, having: QueueContent) -> dict[str, QueueStatus]:
+        """Return the queues that have a content and can contain tasks, by name."""
+        if having not in self._having:
+            found = [each for each in own_queues(self._client, having=having) if not each.exclusive]
+            if warning := partial_text(found):
+                self._limits.note_gap(warning)
+            self._having[having] = {each.name: each for each in found}
+        return self._having[having]
 
     def _queue(self, name: str) -> QueueStatus | None:
-        queue = self._around.queue(name)
+        listed = (each[name] for each in self._having.values() if name in each)
+        queue = next(listed, None) or self._around.queue(name)
         return None if queue is None or queue.exclusive else queue
 
     def trace(self, message: MessageView) -> Trace:
@@ -120,9 +140,10 @@ class QueueReader:
         self, window: Window, preview: int, unread: list[PartialScan]
     ) -> Iterator[MessageView]:
         """Yield task messages from all queues, and append incomplete scans to `unread`."""
+        queues = self.queues("messages")
         for state, left in SCANNED_MAX.items():
             ends = self._limits.search_deadline()
-            counts = {name: _count(queue, state) for name, queue in self.queues.items()}
+            counts = {name: _count(queue, state) for name, queue in queues.items()}
             names = sorted((name for name in counts if counts[name]), key=counts.__getitem__)
             for place, name in enumerate(names):
                 share, looked, is_whole = max(1, left // (len(names) - place)), 0, False
@@ -132,7 +153,7 @@ class QueueReader:
                     looked += len(messages)
                     yield from (each for each in messages if each.task_id)
                 left -= looked
-                if not is_whole and (count := getattr(self.queues[name], state)) > looked:
+                if not is_whole and (count := getattr(queues[name], state)) > looked:
                     unread.append(PartialScan(name, state, count, looked))
 
     def _pages(

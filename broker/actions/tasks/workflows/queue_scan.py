@@ -7,7 +7,13 @@ from typing import Final, NamedTuple
 
 from broker.actions.tasks.timeline.groups import UNLOCK
 from broker.actions.tasks.timeline.history import SearchBudget
-from broker.actions.tasks.timeline.queues import PREVIEW, PartialScan, QueueReader, Window
+from broker.actions.tasks.timeline.queues import (
+    PREVIEW,
+    PartialScan,
+    QueueReader,
+    Window,
+    note_partial_scans,
+)
 from broker.actions.tasks.timeline.traces import body_of
 from broker.client import Client
 from broker.task_model.followers import followers_in
@@ -37,8 +43,7 @@ class QueueScan(QueueReader):
         self._large = 0
         for message in super().search(Window(), PREVIEW, self._unread):
             self._add(message)
-        for each in self._unread:
-            limits.note_gap(each.text)
+        note_partial_scans(limits, self._unread)
 
     def search(
         self, window: Window, preview: int, unread: list[PartialScan]

@@ -1,0 +1,31 @@
+"""Reads the statuses of the queues in a client's virtual host."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from broker.wire.status import QueueContent, QueueStatus
+
+if TYPE_CHECKING:
+    from broker.client.session.session import Session
+
+
+def own_queues(
+    client: Session, name: str | None = None, *, having: QueueContent | None = None
+) -> list[QueueStatus]:
+    """Return the queues of the client's virtual host. The nodes count only the selected ones.
+
+    Args:
+        name: Selects the queue with this name.
+        having: Selects the queues with this content; see `QueueStatus.may_have`.
+    """
+    vhost = client.address.vhost
+    given = {"vhost": vhost, "name": name, "having": having}
+    filters: dict[str, Any] = {key: value for key, value in given.items() if value is not None}
+    return [  # nodes before 0.4.0 ignore the filters
+        queue
+        for queue in msgspec.convert(client.inspect("queues", **filters), list[QueueStatus])
+        if queue.vhost == vhost and name in (None, queue.name) and queue.may_have(having)
+    ]
