@@ -9,6 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from broker.client.queues.selection import Selection, messages_in
+from broker.client.queues.statuses import own_queues
 from broker.client.session.checks import check_name
 from broker.client.tasks.scheduled import by_due_time, is_scheduled, newest_calls
 from broker.client.tasks.surroundings import Surroundings
@@ -72,7 +73,7 @@ class ScheduledView(msgspec.Struct, frozen=True):
 
     messages: list[MessageView]
     next: str | None
-    left_out: int = 0  #: number of queues omitted because there are too many to scan
+    left_out: int = 0  #: number of queues omitted because they are too many or unavailable
 
 
 def groups(
@@ -110,13 +111,9 @@ class QueueGroups:
         self, client: UserClient, limit: int = SCHEDULED, after: str = ""
     ) -> ScheduledView:
         """List scheduled messages of all queues, earliest first, unless set aside or expired."""
-        vhost = client.address.vhost
-        queues = [
-            q
-            for q in self._cluster.visible_queues(client)
-            if q.vhost == vhost and q.scheduled_for_later
-        ]
-        queues.sort(key=lambda queue: queue.scheduled_for_later, reverse=True)
+        listed = own_queues(client, having="scheduled")
+        queues = [queue for queue in listed if queue.scheduled_for_later]
+        queues.sort(key=lambda queue: (-queue.scheduled_for_later, queue.name))
         names = [queue.name for queue in queues[:QUEUES_MAX]]
         ordered = by_due_time(client, names, limit, after=_cursor(after) if after else None)
         found = list(islice(ordered, limit))
@@ -125,7 +122,7 @@ class QueueGroups:
         return ScheduledView(
             list(map(_without_content, found)) if client.asker.reader else found,
             None if last is None else f"{last.due_ms},{last.id}",
-            max(0, len(queues) - QUEUES_MAX),
+            max(0, len(queues) - QUEUES_MAX) + sum(queue.is_uncounted for queue in listed),
         )
 
 
