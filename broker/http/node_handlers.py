@@ -88,7 +88,9 @@ class EngineView(Protocol):
     @property
     def counters(self) -> Counters: ...
 
-    def gather(self, what: str, then: Callable[[GatheredStatus], None]) -> None:
+    def gather(
+        self, what: str, then: Callable[[GatheredStatus], None], only: tuple[str, str] | None = None
+    ) -> None:
         """Query all nodes and call `then` with the combined responses."""
         ...
 

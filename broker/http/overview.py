@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from concurrent.futures import Future
 from concurrent.futures import TimeoutError as LateError
 from functools import partial, wraps
@@ -122,10 +122,12 @@ class ClusterSnapshot:
 class StatusGatherer(Protocol):
     """The engine interface for querying all nodes."""
 
-    def gather(self, what: str, then: Callable[[GatheredStatus], None]) -> None:
+    def gather(
+        self, what: str, then: Callable[[GatheredStatus], None], only: tuple[str, str] | None = None
+    ) -> None:
         """Query all nodes and call `then` with the combined responses.
 
-        Must be called on the event loop.
+        Must be called on the event loop. `only` is the (vhost, name) of the one queue to count.
         """
         ...
 
@@ -185,10 +187,10 @@ class ClusterHandlers:
 
         return changing
 
-    def _gather(self, what: str) -> GatheredStatus:
+    def _gather(self, what: str, only: tuple[str, str] | None = None) -> GatheredStatus:
         assert self._loop is not None, "bind_loop() must be called first"
         answer: Future[GatheredStatus] = Future()
-        self._loop.call_soon_threadsafe(self._nodes.gather, what, answer.set_result)
+        self._loop.call_soon_threadsafe(self._nodes.gather, what, answer.set_result, only)
         try:
             return answer.result(ANSWER_S)
         except LateError:
@@ -220,14 +222,10 @@ class ClusterHandlers:
 
     def queue(self, client: UserClient, name: str) -> QueueStatus:
         """Return the status of a queue."""
-        look, place = self.snapshot(), (client.address.vhost, name)
-        by_place: Mapping[tuple[str, str], QueueStatus] = look.derive(
-            "by place", lambda: {(queue.vhost, queue.name): queue for queue in look.status.queues}
-        )
-        if place not in by_place:
-            text = f"there is no queue '{name}' in virtual host '{place[0]}'"
-            raise Refused(text, Code.NOT_FOUND)
-        return by_place[place]
+        vhost = client.address.vhost
+        for queue in self._gather("queues", (vhost, name)).status().queues:
+            return queue
+        raise Refused(f"there is no queue '{name}' in virtual host '{vhost}'", Code.NOT_FOUND)
 
     def load(self, client: UserClient, name: str) -> QueueLoad:
         """Return the number of worker slots that a queue can keep busy.

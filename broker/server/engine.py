@@ -603,9 +603,11 @@ class Engine:
         """Return this node's full status, in one step however many queues there are."""
         return self._clients.status.status()
 
-    def gather(self, what: str, then: Callable[[GatheredStatus], None]) -> None:
-        """Query all nodes and call `then` with the combined responses within about a second."""
-        self._clients.inspector.gather(what, then)
+    def gather(
+        self, what: str, then: Callable[[GatheredStatus], None], only: tuple[str, str] | None = None
+    ) -> None:
+        """Query all nodes and call `then` with the combined responses; see `Inspector.gather`."""
+        self._clients.inspector.gather(what, then, only)
         self._wake()
 
     def capture_status(self, then: Callable[[Callable[[], NodeStatus]], None]) -> None:

@@ -216,7 +216,7 @@ def test_former_module_is_an_attribute_of_the_package_without_its_own_import():
     [
         ("broker.actions.tasks.running.REPLY_S", "broker.actions.tasks.worker_inbox"),
         ("broker.actions.tasks.schedule.stored.read_description", "broker.client.schedules"),
-        ("broker.client.tasks.erase_messages.own_queues", "broker.client.tasks.surroundings"),
+        ("broker.client.tasks.erase_messages.own_queues", "broker.client.queues.statuses"),
         ("broker.client.tasks.lookup.started_tasks", "broker.task_model.in_flight"),
         ("broker.wire.followers.followers_in", "broker.task_model.followers"),
         ("kombu_transport.options.parse", "kombu_transport.config.options"),

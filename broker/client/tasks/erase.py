@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import asdict
 
 from broker.client.queues.messages import Found
+from broker.client.queues.statuses import own_queues
 from broker.client.schedule_store import ScheduleStore, applications
 from broker.client.schedules import Entry, encode_entry
 from broker.client.session.checks import KEY_BYTES_MAX, chunked
@@ -29,7 +30,6 @@ from broker.client.tasks.again import (
     stored_states,
 )
 from broker.client.tasks.erase_messages import search_queue
-from broker.client.tasks.surroundings import own_queues
 from broker.errors import DeadlineExceeded, InvalidArgument, PreconditionFailed
 from broker.task_model.chord_keys import BODY
 from broker.wire import erasure as wire

@@ -6,10 +6,9 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
-import msgspec
-
+from broker.client.queues.statuses import own_queues
 from broker.errors import Refused
 from broker.task_model.dead_letters import QueueUse, queue_use
 from broker.task_model.headers import retries_in
@@ -31,14 +30,6 @@ READ_S: Final = 1.0
 """Time after which no more in-flight tasks are read, which only very large messages take."""
 SINGLE_READS_MAX: Final = 8
 """Number of queues that are read one by one, before all of them are read together."""
-
-
-def own_queues(client: Client, name: str | None = None) -> list[QueueStatus]:
-    """Return the queues of the client's virtual host. Nodes before 0.4.0 ignore `name`."""
-    vhost = client.address.vhost
-    filters: dict[str, Any] = {} if name is None else {"name": name}
-    queues = msgspec.convert(client.inspect("queues", vhost=vhost, **filters), list[QueueStatus])
-    return [queue for queue in queues if queue.vhost == vhost]
 
 
 def scan_in_flight(client: Client, wanted: LiveFilter) -> ScannedTasks:

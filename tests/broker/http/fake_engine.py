@@ -120,7 +120,9 @@ class View:
     def node(self) -> str:
         return self.shown.node
 
-    def gather(self, what: str, then: Callable[[GatheredStatus], None]) -> None:
+    def gather(
+        self, what: str, then: Callable[[GatheredStatus], None], only: tuple[str, str] | None = None
+    ) -> None:
         then(GatheredStatus(lambda: self.shown, NodeReport()))
 
     def members(self) -> ClusterStatus:

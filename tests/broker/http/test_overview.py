@@ -41,7 +41,7 @@ class Nodes:
         self.begun, self.go_on = threading.Event(), threading.Event()
         self.go_on.set()
 
-    def gather(self, what: str, then: Any) -> None:
+    def gather(self, what: str, then: Any, only: object = None) -> None:
         self.looks += 1
         looks = self.looks
         self.begun.set()
@@ -125,7 +125,7 @@ def test_overview_shows_only_permitted_vhosts() -> None:
     )
 
     class Told(Nodes):
-        def gather(self, what: str, then: Any) -> None:
+        def gather(self, what: str, then: Any, only: object = None) -> None:
             signs = {"n1": Signs(disk_free=0.01)}
             then(GatheredStatus(lambda: status, NodeReport(signs=signs)))
 
@@ -205,6 +205,12 @@ def test_session_list_gathers_no_queues() -> None:
     nodes = RecordingNodes()
     nodes.call(ClusterHandlers.sessions)
     assert nodes.requests == [("sessions", None)]
+
+
+def test_route_of_one_queue_gathers_only_that_queue() -> None:
+    nodes = RecordingNodes()
+    nodes.call(ClusterHandlers.queue, "q")
+    assert nodes.requests == [("queues", ("/", "q"))]
 
 
 def test_missing_report_is_not_shown_as_empty_queue() -> None:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import msgspec
 import pytest
 
 from broker import protocol as p
 from broker.actions.tasks.timeline.history import SearchBudget
 from broker.actions.tasks.timeline.queues import PartialScan, note_partial_scans
 from broker.errors import Code
+from broker.findings import run_health_checks
 from broker.queues.queue import Queue
 from broker.queues.reconciler import QueueReconciler
 from broker.queues.service import QueueService
@@ -109,6 +111,14 @@ def test_status_of_one_queue_counts_only_that_queue(cluster) -> None:
     assert _ready(cluster.inspect("queues", vhost="/", name="q7")) == {"q7": 1}
     assert sum(cluster.calls) <= 2
     assert cluster.inspect("queues", vhost="/", name="missing") == []
+
+
+def test_gathered_status_of_one_queue_counts_only_that_queue(cluster) -> None:
+    gathered: list[inspector.GatheredStatus] = []
+    cluster.engines["n1"].gather("queues", gathered.append, ("/", "q7"))
+    cluster.run_until(lambda: bool(gathered))
+    assert [(each.name, each.ready) for each in gathered[0].status().queues] == [("q7", 1)]
+    assert sum(cluster.calls) <= 2
 
 
 def test_each_queue_filter_applies_or_is_rejected(cluster) -> None:
@@ -214,6 +224,8 @@ def test_status_without_reply_of_peer_is_marked_partial(replicas) -> None:
     cluster.send(cluster.request("status"))
     status = _await_answer(cluster)
     assert status["missing_nodes"] == ["n2"]
+    warnings = run_health_checks(msgspec.convert(status, NodeStatus))
+    assert any("node n2 did not report" in each.text for each in warnings)
     assert {row["name"] for row in status["queues"] if row["is_partial"]} == affected != set()
 
 
