@@ -170,7 +170,7 @@ class QueryDispatcher:
         self._accepted: set[tuple[str, int]] = set()  # (node, number) of the queries in any line
         self._was_busy = False  # writes were in progress when this iteration began
         self._searched_ms: int | None = None  # start of the last iteration, if it served a search
-        self._pause = range(0)  # in wall-clock ms, because `now_ms` advances only with ticks
+        self._paused_until_ms = 0  # by `steady_ms`, because `now_ms` advances only with ticks
         self._rounds = 0
 
     def register(
@@ -318,9 +318,9 @@ class QueryDispatcher:
         Call this at the start of each loop iteration.
         """
         if self._searched_ms is not None:
-            now_ms = self._cluster.clock_ms
+            now_ms = self._cluster.steady_ms
             pause_ms = min(PAUSE_PER_SEARCH * (now_ms - self._searched_ms), PAUSE_MAX_MS)
-            self._pause, self._searched_ms = range(now_ms, now_ms + pause_ms), None
+            self._paused_until_ms, self._searched_ms = now_ms + pause_ms, None
         self._was_busy = self._is_paused() and self._is_busy()
         if not self._waiting:
             return
@@ -353,7 +353,7 @@ class QueryDispatcher:
         while due and weight < WEIGHT_PER_ITERATION:
             weight += self._answer([due.popleft()])
         if self._searches and not (self._is_paused() and (weight or self._was_busy)):
-            self._searched_ms = self._cluster.clock_ms
+            self._searched_ms = self._cluster.steady_ms
             self._answer(self._searches.popitem(last=False)[1])
 
     def _answer(self, questions: list[_IncomingQuery]) -> int:
@@ -372,7 +372,7 @@ class QueryDispatcher:
         return kind is not None and kind.weight == WEIGHT_PER_ITERATION
 
     def _is_paused(self) -> bool:
-        return self._cluster.clock_ms in self._pause
+        return self._cluster.steady_ms < self._paused_until_ms
 
     def _is_busy(self) -> bool:
         """Return whether a write is in progress, whose completion will wake the loop."""

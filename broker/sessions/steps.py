@@ -1,4 +1,8 @@
-"""Runs work that grows with the size of the cluster in short steps, one per loop iteration."""
+"""Runs work that grows with the size of the cluster in short steps, one per loop iteration.
+
+Unlike a search, a step is not followed by a pause on a busy node: it is shorter, and a peer may be
+waiting for the whole job with a timeout.
+"""
 
 from __future__ import annotations
 

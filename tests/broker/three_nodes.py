@@ -185,7 +185,7 @@ class ThreeNodes:
     def _step_during_write(self, name: str) -> bool:
         engine, (began_ms, writes) = self.engines[name], self.writing[name]
         if self.now_ms - began_ms < self.write_ms.get(name, 0):
-            has_work = engine.run_during_write(self._unix_ms(name))
+            has_work = engine.run_during_write(self._unix_ms(name), self.now_ms)
             return self._send(name) or has_work
         del self.writing[name]
         self._end_round(name, engine, writes)
@@ -201,7 +201,7 @@ class ThreeNodes:
 
     def _round(self, name: str) -> Callable[[Engine], None]:
         def act(engine: Engine) -> None:
-            writes = engine.begin(self._unix_ms(name))
+            writes = engine.begin(self._unix_ms(name), self.now_ms)
             self._send(name)
             if name in self.engines and engine.apply_durable():
                 self._send(name)

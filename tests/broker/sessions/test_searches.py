@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import msgspec
+import pytest
 
 from broker import protocol as p
 from broker.errors import Code
@@ -29,7 +30,7 @@ class OneNode(ThreeNodes):
             return text
 
         def search(view: View, text: str) -> str:
-            self.clocks["n1"] = self.clocks.get("n1", 0) + self.search_ms
+            self.now_ms += self.search_ms
             return read(view, text)
 
         engine = super().start(name)
@@ -75,12 +76,14 @@ def test_searches_follow_each_other_on_idle_node() -> None:
     assert len(node.served) == 20
 
 
-def test_searches_get_quarter_of_time_beside_constant_reads() -> None:
+@pytest.mark.parametrize("clock_jump_ms", [0, -1000, 1000])
+def test_searches_get_quarter_of_time_beside_constant_reads(clock_jump_ms: int) -> None:
     node = OneNode(search_ms=5)
     node.start_searches(100)
     for _ in range(150):
         node.ask("read", "result")
-        node.clocks["n1"] += 1
+        node.now_ms += 1
+        node.clocks["n1"] = node.clocks.get("n1", 0) + clock_jump_ms
         node.iterate()
     assert 8 <= sum(text != "result" for text in node.served) <= 11
 
@@ -94,16 +97,6 @@ def test_write_is_confirmed_without_waiting_for_next_search() -> None:
     assert len(node.served) == 1
     node.run(1)
     assert len(node.served) == 100
-
-
-def test_clock_that_is_set_back_does_not_prolong_pause() -> None:
-    node = OneNode(search_ms=5)
-    node.start_searches(100)
-    for step_ms in (0, -1000, 0):
-        node.clocks["n1"] += step_ms
-        node.ask("read", "result")
-        node.iterate()
-    assert "search 1" in node.served
 
 
 def test_identical_searches_are_served_once() -> None:
