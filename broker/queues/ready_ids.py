@@ -11,8 +11,8 @@ The split between `ids` and `returned` is an implementation detail: `packed` ret
 for the same ids. Removing an id from the middle of a long `ids` first moves all of `ids` into
 `returned`, where removal is cheap.
 
-A checkpoint reads `ids` in pieces while the queue stays in use, so the ids in a captured array
-never change: removing ids replaces the array.
+A checkpoint reads `ids` in pieces while the queue stays in use, so the captured part of the
+array never changes. The newest ids are copied instead, so that they can still be removed in place.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from itertools import chain
 
 from broker.structures.sorted_ids import SortedIds, pack_numbers, slice_numbers, unpack_numbers
 
@@ -40,7 +41,7 @@ class ReadyIds:
     """Ascending ids. A new message is appended, because its id exceeds all earlier ids."""
     head: int = 0
     returned: SortedIds | None = None  #: None when empty
-    _is_captured: bool = field(default=False, compare=False)  #: a checkpoint may be reading `ids`
+    _captured: int = field(default=0, compare=False)  #: a checkpoint may read `ids[:_captured]`
 
     def __len__(self) -> int:
         new = len(self.ids) - self.head
@@ -95,7 +96,7 @@ class ReadyIds:
         head += 1
         if head == len(ids) or (head >= _COMPACT_MIN and head * 2 >= len(ids)):
             self.ids = ids[head:]  # amortized O(1): copies no more ids than were consumed
-            head = 0
+            head = self._captured = 0
         self.head = head
         return id
 
@@ -108,12 +109,10 @@ class ReadyIds:
                 at += 1
                 if at == len(ids) or (at >= _COMPACT_MIN and at * 2 >= len(ids)):
                     self.ids = ids[at:]
-                    at = 0
+                    at = self._captured = 0
                 self.head = at
                 return True
-            if len(ids) - at <= _MOVED_MAX:
-                if self._is_captured:
-                    self.ids, self._is_captured = ids[:], False
+            if len(ids) - at <= _MOVED_MAX and at >= self._captured:
                 del self.ids[at]
                 return True
             self._move_to_returned()
@@ -155,9 +154,10 @@ class ReadyIds:
 
     def capture(self) -> Iterator[bytes]:
         """Return the pieces of `packed`, which are built lazily and ignore later changes."""
-        self._is_captured = True
-        returned = unpack_numbers(b"" if self.returned is None else self.returned.packed())
-        return _merge_slices(slice_numbers(self.ids, self.head, len(self.ids)), returned)
+        ids, end = self.ids, max(self.head, len(self.ids) - _MOVED_MAX)
+        self._captured = max(self._captured, end)
+        slices = chain(slice_numbers(ids, self.head, end), [ids[end:]])
+        return _merge_slices(slices, iter(()) if self.returned is None else self.returned.capture())
 
     def _move_to_returned(self) -> None:
         """Move all of `ids` into `returned`.
@@ -166,7 +166,7 @@ class ReadyIds:
         individually. If there are fewer returned ids than that, those are inserted instead.
         """
         ids, head, before = self.ids, self.head, self.returned
-        self.ids, self.head = _empty_ids(), 0
+        self.ids, self.head, self._captured = _empty_ids(), 0, 0
         if before is not None and bisect_right(ids, before.last, head) - head <= len(before):
             before.extend(ids, head)
             return
@@ -183,15 +183,19 @@ def _merged(one: array[int], other: array[int]) -> array[int]:
     return other + one if other[-1] < one[0] else array("Q", sorted((*one, *other)))
 
 
-def _merge_slices(slices: Iterator[array[int]], others: array[int]) -> Iterator[bytes]:
-    """Merge ascending slices of ids with a sorted array, and yield the result packed."""
-    start = 0
-    for ids in slices:
-        first, end = bisect_left(others, ids[0], start), bisect_left(others, ids[-1], start)
-        yield from (pack_numbers([each]) for each in slice_numbers(others, start, first))
-        yield pack_numbers([_merged(others[first:end], ids)])
-        start = end
-    yield from (pack_numbers([each]) for each in slice_numbers(others, start, len(others)))
+def _merge_slices(ones: Iterator[array[int]], others: Iterator[array[int]]) -> Iterator[bytes]:
+    """Merge two series of ascending slices of ids, and yield the result packed."""
+    other = next(others, None)
+    for one in ones:
+        start = 0
+        while other and start < len(one):
+            last = min(one[-1], other[-1])
+            end, count = bisect_right(one, last), bisect_right(other, last)
+            yield pack_numbers([_merged(one[start:end], other[:count])])
+            start, other = end, other[count:] or next(others, None)
+        yield pack_numbers([one[start:]])
+    if other:
+        yield from (pack_numbers([each]) for each in chain([other], others))
 
 
 def restore_ready_ids(packed: bytes) -> ReadyIds:

@@ -11,6 +11,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection, Iterator
 from itertools import chain
+from weakref import WeakSet
 
 from broker.queues.task_key_index import TaskKeyIndex
 from broker.structures.sorted_ids import (
@@ -31,7 +32,7 @@ _SEPARATE_SEARCH_MAX = 16  #: up to this many keys, separate searches are faster
 class TaskKeyLog:
     """A log of ascending message ids and their task keys (0 to 2^64 - 1)."""
 
-    __slots__ = ("_going", "_ids", "_index", "_is_captured", "_kept", "_keys", "_read", "_room")
+    __slots__ = ("_captures", "_going", "_ids", "_index", "_kept", "_keys", "_read", "_room")
 
     def __init__(self) -> None:
         self._ids = array("Q")
@@ -40,7 +41,8 @@ class TaskKeyLog:
         self._kept = 0  #: number of entries before the gap
         self._read = 0  #: first entry after the gap
         self._room = _COMPACTION_MIN  #: length at which the next compaction starts
-        self._is_captured = False  #: a checkpoint may be reading the arrays, so only append to them
+        self._captures: WeakSet[Iterator[bytes]] = WeakSet()
+        """The captures that may still read the arrays. While there are any, only append."""
         self._index: TaskKeyIndex | None = None
 
     def __len__(self) -> int:
@@ -141,10 +143,9 @@ class TaskKeyLog:
 
         The pieces are built lazily and ignore later changes.
         """
-        self._is_captured = True
         ids, keys, step = self._ids, self._keys, NUMBERS_PER_SLICE
         spans = (0, self._kept), (self._read, len(ids))
-        return chain(
+        pieces = chain(
             [pack_numbers([array("Q", (int(self._going), self._kept, self._room))])],
             (pack_numbers([each]) for span in spans for each in slice_numbers(ids, *span)),
             (
@@ -153,12 +154,15 @@ class TaskKeyLog:
                 for at in range(start, end, step)
             ),
         )
+        capture = (piece for piece in pieces)  # a `chain` cannot be referenced weakly
+        self._captures.add(capture)
+        return capture
 
     def _unshare(self, count: int) -> tuple[array[int], bytearray]:
         """Return the arrays for modification. If captured, copy their first `count` entries."""
-        if self._is_captured:
+        if self._captures:
             self._ids, self._keys = self._ids[:count], self._keys[: 8 * count]
-            self._is_captured = False
+            self._captures.clear()
         return self._ids, self._keys
 
     def _unindexed_spans(self) -> list[tuple[int, int]]:

@@ -14,6 +14,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Callable, Iterator
 from heapq import heappop, heappush
+from itertools import chain
 
 from broker.structures.sorted_ids import SortedPairs
 
@@ -110,6 +111,10 @@ class DueTimes:
         The columns are the sorted ids, their due times, the sorted due times and their ids.
         """
         return b"".join((*self._by_id.packed(), *self._by_due.packed()))
+
+    def capture(self) -> Iterator[bytes]:
+        """Return the pieces of `packed`, which are built lazily and ignore later changes."""
+        return chain(*self._by_id.capture(), *self._by_due.capture())
 
     def check(self) -> None:
         """Assert the invariants that hold between two operations. This scans all entries."""

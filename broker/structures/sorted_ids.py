@@ -10,6 +10,9 @@ kilobytes. If values are only appended, as message ids are, the chunks fill up c
 
 The chunk layout is an implementation detail: `packed` returns the same bytes for the same entries,
 regardless of insertion order.
+
+A checkpoint reads the chunks while the set stays in use, so a captured chunk is copied before its
+first change.
 """
 
 from __future__ import annotations
@@ -60,7 +63,7 @@ Key = TypeVar("Key", bound="tuple[str, ...] | str | int")
 class SortedKeys(Generic[Key]):
     """A sorted set of keys that can be paginated while keys are added and removed."""
 
-    __slots__ = ("_chunks", "_lasts", "_length")
+    __slots__ = ("_captured", "_chunks", "_lasts", "_length")
 
     def __init__(self, keys: Iterable[Key] = ()) -> None:
         self._fill(sorted(keys))
@@ -68,6 +71,7 @@ class SortedKeys(Generic[Key]):
     def _fill(self, keys: Any) -> None:
         """Split a sorted list or array into chunks of the same type."""
         self._length = len(keys)
+        self._captured: set[int] | None = None  #: the `id` of each chunk that must not change
         self._chunks = [keys[at : at + CHUNK] for at in range(0, len(keys), CHUNK)]
         self._lasts = keys[:0]
         self._lasts.extend(chunk[-1] for chunk in self._chunks)
@@ -99,6 +103,8 @@ class SortedKeys(Generic[Key]):
         at = bisect_left(lasts, key)
         if at == len(lasts):
             if chunks and len(chunks[-1]) < CHUNK:
+                if self._captured:
+                    self._unshare(-1)
                 chunks[-1].append(key)
                 lasts[-1] = key
             else:
@@ -106,7 +112,7 @@ class SortedKeys(Generic[Key]):
                 chunks[-1].append(key)
                 lasts.append(key)
         else:
-            chunk = chunks[at]
+            chunk = self._unshare(at) if self._captured else chunks[at]
             place = bisect_left(chunk, key)
             if chunk[place] == key:
                 return False
@@ -124,7 +130,7 @@ class SortedKeys(Generic[Key]):
         at = bisect_left(self._lasts, key)
         if at == len(self._lasts):
             return False
-        chunk = self._chunks[at]
+        chunk = self._unshare(at) if self._captured else self._chunks[at]
         place = bisect_left(chunk, key)
         if chunk[place] != key:
             return False
@@ -150,6 +156,14 @@ class SortedKeys(Generic[Key]):
         assert all(0 < len(chunk) <= CHUNK for chunk in self._chunks)
         assert list(self._lasts) == [chunk[-1] for chunk in self._chunks]
 
+    def _unshare(self, at: int) -> Any:
+        """Return chunk `at` for modification."""
+        chunk = self._chunks[at]
+        if self._captured and id(chunk) in self._captured:
+            self._captured.remove(id(chunk))
+            chunk = self._chunks[at] = chunk[:]
+        return chunk
+
     def _rebalance_chunk(self, at: int) -> None:
         """Update chunk `at` after a removal: delete it if empty, or merge it if sparse."""
         chunks, lasts = self._chunks, self._lasts
@@ -163,7 +177,7 @@ class SortedKeys(Generic[Key]):
                 if 0 <= left < len(chunks) - 1 and (
                     len(chunks[left]) + len(chunks[left + 1]) <= _JOINT_MAX
                 ):
-                    chunks[left] += chunks.pop(left + 1)
+                    chunks[left] = chunks[left] + chunks.pop(left + 1)
                     del lasts[left]
                     return
 
@@ -180,6 +194,11 @@ class SortedIds(SortedKeys[int]):
     def packed(self) -> bytes:
         """Return the ids in order, 8 bytes each, little-endian."""
         return pack_numbers(self._chunks)
+
+    def capture(self) -> Iterator[array[int]]:
+        """Return the ids in ascending chunks that ignore later changes."""
+        self._captured = set(map(id, self._chunks)) or None
+        return iter(self._chunks[:])
 
     @property
     def last(self) -> int:
@@ -208,7 +227,7 @@ class SortedIds(SortedKeys[int]):
                     self.discard(id)
             else:
                 kept = array("Q", filterfalse(set(ids[start:end]).__contains__, chunk[low:high]))
-                chunk[low:high] = kept
+                self._unshare(at)[low:high] = kept
                 self._length -= high - low - len(kept)
                 self._rebalance_chunk(at)
             start = end
@@ -235,7 +254,7 @@ class SortedIds(SortedKeys[int]):
 
     def pop_first(self) -> int:
         """Remove and return the lowest id. The set must not be empty."""
-        chunk = self._chunks[0]
+        chunk = self._unshare(0) if self._captured else self._chunks[0]
         id: int = chunk.pop(0)
         self._length -= 1
         if not chunk:
@@ -258,13 +277,14 @@ def _bisect_pair(columns: Columns, first: int, second: int) -> int:
 class SortedPairs:
     """A set of pairs of unsigned 64-bit integers, in lexicographic order."""
 
-    __slots__ = ("_chunks", "_lasts", "_length")
+    __slots__ = ("_captured", "_chunks", "_lasts", "_length")
 
     def __init__(self, firsts: bytes | memoryview = b"", seconds: bytes | memoryview = b"") -> None:
         """Restore a set from the two values that `packed()` returns, or start empty."""
         ones, others = unpack_numbers(firsts), unpack_numbers(seconds)
         assert len(ones) == len(others)
         self._length = len(ones)
+        self._captured: set[int] | None = None  #: the `id` of each chunk that must not change
         self._chunks: list[Columns] = [
             (ones[at : at + CHUNK], others[at : at + CHUNK]) for at in range(0, len(ones), CHUNK)
         ]
@@ -278,6 +298,15 @@ class SortedPairs:
         return (
             pack_numbers([one for one, _ in self._chunks]),
             pack_numbers([other for _, other in self._chunks]),
+        )
+
+    def capture(self) -> tuple[Iterator[bytes], Iterator[bytes]]:
+        """Return the pieces of `packed`, which are built lazily and ignore later changes."""
+        chunks = self._chunks[:]
+        self._captured = set(map(id, chunks)) or None
+        return (
+            (pack_numbers([one]) for one, _ in chunks),
+            (pack_numbers([other]) for _, other in chunks),
         )
 
     def columns(self) -> Iterator[Columns]:
@@ -318,15 +347,16 @@ class SortedPairs:
         at = _bisect_pair(lasts, first, second)
         if at == len(chunks):
             if chunks and len(chunks[-1][0]) < CHUNK:
-                chunks[-1][0].append(first)
-                chunks[-1][1].append(second)
+                firsts, seconds = self._unshare(-1) if self._captured else chunks[-1]
+                firsts.append(first)
+                seconds.append(second)
                 lasts[0][-1], lasts[1][-1] = first, second
             else:
                 chunks.append((array("Q", (first,)), array("Q", (second,))))
                 lasts[0].append(first)
                 lasts[1].append(second)
         else:
-            columns = firsts, seconds = chunks[at]
+            columns = firsts, seconds = self._unshare(at) if self._captured else chunks[at]
             place = _bisect_pair(columns, first, second)
             if firsts[place] == first and seconds[place] == second:
                 return False
@@ -346,7 +376,7 @@ class SortedPairs:
         at = _bisect_pair(self._lasts, first, second)
         if at == len(self._chunks):
             return False
-        columns = firsts, seconds = self._chunks[at]
+        columns = firsts, seconds = self._unshare(at) if self._captured else self._chunks[at]
         place = _bisect_pair(columns, first, second)
         if firsts[place] != first or seconds[place] != second:
             return False
@@ -374,7 +404,8 @@ class SortedPairs:
             if count < len(firsts):
                 ones += firsts[:count]
                 others += seconds[:count]
-                del firsts[:count], seconds[:count]
+                for column in self._unshare(whole):
+                    del column[:count]
                 break
             ones += firsts
             others += seconds
@@ -437,6 +468,14 @@ class SortedPairs:
         whole = sum(len(firsts) for firsts, _ in self._chunks[:at])
         return whole + bisect_left(self._chunks[at][0], bound)
 
+    def _unshare(self, at: int) -> Columns:
+        """Return chunk `at` for modification."""
+        chunk = self._chunks[at]
+        if self._captured and id(chunk) in self._captured:
+            self._captured.remove(id(chunk))
+            chunk = self._chunks[at] = chunk[0][:], chunk[1][:]
+        return chunk
+
     def _rebalance_chunk(self, at: int) -> None:
         """Update chunk `at` after a removal: delete it if empty, or merge it if sparse."""
         chunks, lasts = self._chunks, self._lasts
@@ -451,7 +490,6 @@ class SortedPairs:
                     len(chunks[left][0]) + len(chunks[left + 1][0]) <= _JOINT_MAX
                 ):
                     ones, others = chunks.pop(left + 1)
-                    chunks[left][0].extend(ones)
-                    chunks[left][1].extend(others)
+                    chunks[left] = chunks[left][0] + ones, chunks[left][1] + others
                     del lasts[0][left], lasts[1][left]
                     return

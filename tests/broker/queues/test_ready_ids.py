@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from broker.queues.ready_ids import ReadyIds, restore_ready_ids
 from broker.structures.sorted_ids import SortedIds
+from tests.support.allocations import peak_bytes
 
 STEPS = ["new", "take", "take", "return", "discard", "restore"]
 
@@ -111,3 +112,18 @@ def test_discarding_from_middle_inserts_few_ids_individually(
     assert ready_ids.returned is not None
     ready_ids.returned.check()
     assert ready_ids.packed() == array("Q", sorted(inside)).tobytes()
+
+
+def test_discarding_recent_id_during_capture_does_not_copy_queue() -> None:
+    ready_ids = ReadyIds(array("Q", range(100_000)))
+    before, pieces = ready_ids.ids.tobytes(), ready_ids.capture()
+    assert peak_bytes(lambda: ready_ids.discard(99_990)) < 1000
+    for id in range(99_999, 90_000, -1):  # reaches the part that the capture has not copied
+        ready_ids.discard(id)
+    assert b"".join(pieces) == before and len(ready_ids) == 90_001
+
+
+def test_capture_after_discarding_old_id_does_not_copy_queue() -> None:
+    ready_ids = ReadyIds(array("Q", range(100_000)))
+    ready_ids.discard(7)
+    assert peak_bytes(ready_ids.capture) < 50_000

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from broker.queues import task_key_index, task_keys
 from broker.queues.task_keys import TaskKeyLog, restore_task_key_log
+from tests.support.allocations import peak_bytes
 
 # Few distinct byte values, so that a key often matches across the boundary of two others.
 KEYS = st.lists(st.sampled_from([0, 1, 255]), min_size=8, max_size=8).map(
@@ -181,3 +182,11 @@ def test_index_is_released_once_backlog_is_gone() -> None:
     while log.needs_compaction:
         log.compact(lambda low, high: [9] if high >= 9 else [])
     assert log._index is None and log.find_any([9]) == [9]
+
+
+def test_compaction_after_finished_capture_does_not_copy_log() -> None:
+    log = TaskKeyLog()
+    for id in range(10_000):
+        log.append(id, id)
+    b"".join(log.capture())
+    assert peak_bytes(lambda: log.compact(lambda low, high: [high])) < 10_000

@@ -154,3 +154,24 @@ def test_chunks_split_on_insert_and_merge_on_removal(order: Callable[[int], list
     assert len(pairs._chunks) <= chunks_max
     low = sorted(kept)[bisect_left(sorted(kept), numbers[5])]
     assert ids.between(low, low + 300).tolist() == [n for n in sorted(kept) if 0 <= n - low <= 300]
+
+
+def test_captures_ignore_later_changes() -> None:
+    chance, ids, pairs, captures = random.Random(1), SortedIds(), SortedPairs(), []
+    for _ in range(3000):
+        if chance.random() < 0.3:
+            captures.append(((ids.capture(), *pairs.capture()), (ids.packed(), *pairs.packed())))
+        number, step = chance.randrange(40), chance.randrange(12)
+        if step < 6:
+            ids.add(number)
+            pairs.add(number, 7)
+        elif step < 10:
+            ids.discard(number)
+            pairs.discard(number, 7)
+        elif step == 10:
+            ids.discard_ascending([number, number + 2])
+            pairs.pop_below(number, 5)
+        elif ids:
+            ids.pop_first()
+    for columns, expected in captures:
+        assert tuple(map(b"".join, columns)) == expected
