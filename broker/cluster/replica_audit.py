@@ -34,7 +34,7 @@ MS_PER_MIB = 5_000
 Capturing the state blocks the shard, so large shards are audited less often.
 """
 
-HASHED_BYTES_MAX = 2 << 20
+HASHED_BYTES_MAX = 1 << 20
 """Maximum amount of state hashed per tick."""
 
 

@@ -21,12 +21,12 @@ from broker.queues.keys.keyed_queue import KeyedQueue
 from broker.queues.message_attributes import AttributesState, attributes_state, restore_attributes
 from broker.queues.pending_transfers import PendingTransfers
 from broker.queues.queue import Queue
-from broker.queues.ready_ids import restore_ready_ids
+from broker.queues.ready_ids import ReadyIds, restore_ready_ids
 from broker.queues.set_aside.waits import SetAsideState, restore_set_aside, set_aside_state
 from broker.queues.unique.calls import UniqueCallsState, unique_calls_state
 from broker.queues.unique.unique_queue import UniqueQueue
 from broker.shard.contract import Context
-from broker.shard.pieces import defer_binary
+from broker.shard.pieces import defer_binary, defer_sorted
 from broker.structures.due_times import QueueTimers
 from broker.wire.base import convert_struct
 from broker.wire.commands import Arguments
@@ -76,7 +76,6 @@ _COPIED_FIELDS: Final = (
 
 def queue_state(queue: Queue) -> QueueState:
     """Return a queue's checkpoint state. Equivalent queues always produce the same state."""
-    counts = sorted(queue.counts.items())
     active = queue.rotation.active
     return convert_struct(
         QueueState,
@@ -85,7 +84,7 @@ def queue_state(queue: Queue) -> QueueState:
             ReadyIdsState(
                 priority,
                 defer_binary(ready_ids.capture(), 8 * len(ready_ids)),
-                [item for item in counts if item[0] in ready_ids],
+                defer_sorted(_delivery_counts(queue, ready_ids)),
             )
             for priority, ready_ids in enumerate(queue.by_priority)
             if ready_ids
@@ -101,6 +100,12 @@ def queue_state(queue: Queue) -> QueueState:
         unique=unique_calls_state(queue.calls) if isinstance(queue, UniqueQueue) else None,
         aside=set_aside_state(queue.aside),
     )
+
+
+def _delivery_counts(queue: Queue, ready_ids: ReadyIds) -> dict[int, int]:
+    if queue.filled.bit_count() == 1:  # all ready messages have this priority
+        return queue.counts
+    return {id: count for id, count in queue.counts.items() if id in ready_ids}
 
 
 def restore_queue(

@@ -8,6 +8,7 @@ from typing import NamedTuple
 import msgspec
 
 from broker.queues.task_ids import TaskIds
+from broker.shard.pieces import defer_pairs, defer_sorted, defer_times
 from broker.structures.due_times import NEVER, DueTimes, restore_due_times
 from broker.structures.sorted_ids import SortedPairs
 
@@ -124,8 +125,8 @@ def first_calls_state(firsts: FirstCalls) -> FirstCallsState | None:
     if not len(firsts.messages) and not len(firsts.merged):
         return None
     ids = firsts.task_ids
-    pairs = [each.packed() for each in (firsts.messages, ids.highs, ids.lows)]
-    return FirstCallsState(pairs, sorted(ids.others.items()), firsts.merged.packed())
+    pairs = [defer_pairs(each) for each in (firsts.messages, ids.highs, ids.lows)]
+    return FirstCallsState(pairs, defer_sorted(ids.others), defer_times(firsts.merged))
 
 
 def restore_first_calls(state: FirstCallsState | None) -> FirstCalls:

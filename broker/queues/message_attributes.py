@@ -30,6 +30,7 @@ from broker.queues.deduplication import (
     restore_first_calls,
 )
 from broker.queues.delays import ScheduledMessages
+from broker.shard.pieces import defer_list, defer_pairs, defer_times
 from broker.structures.due_times import NEVER, DueTimes, restore_due_times
 from broker.structures.indexed_by_id import IndexedById
 from broker.structures.sorted_ids import SortedPairs
@@ -173,22 +174,27 @@ def attributes_state(attributes: MessageAttributes | None) -> AttributesState | 
     endings = [attributes.voided[id] for id in voided]
     state = AttributesState(
         scheduled=[
-            (priority, times.packed())
+            (priority, defer_times(times))
             for priority, times in enumerate(attributes.scheduled)
             if times is not None and len(times)
         ],
-        expiries=attributes.expiries.packed(),
+        expiries=defer_times(attributes.expiries),
         out=[number for item in sorted(attributes.out.items()) for number in item],
-        sizes=attributes.sizes.packed(),
+        sizes=defer_pairs(attributes.sizes),
         ready_bytes=attributes.ready_bytes,
-        parked=[(id, *parked) for id, parked in sorted(attributes.parked.items())],
+        parked=defer_list(_capture_parked(attributes.parked), len(attributes.parked)),
         revoked=sorted(attributes.revoked),
-        seen=attributes.seen.times.packed(),
+        seen=defer_times(attributes.seen.times),
         voided=voided,
         endings=endings if any(each != _REVOKED for each in endings) else [],
         firsts=first_calls_state(attributes.seen.firsts),
     )
     return None if state == _EMPTY_STATE else state
+
+
+def _capture_parked(parked: IndexedById[ParkedMessage]) -> Iterator[tuple[int, int, int, Reason]]:
+    copy = parked.copy()
+    return ((id, *copy[id]) for ids in parked.ids.capture() for id in ids)
 
 
 _EMPTY_STATE = AttributesState([], b"", [], (b"", b""), 0, [], [], b"")

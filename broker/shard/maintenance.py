@@ -219,6 +219,8 @@ class Maintenance:
         checkpointer = keeping.checkpointer
         if not checkpointer.writing:
             checkpointer.begin()
+            if not checkpointer.is_at_last_chunk:
+                return write  # `step` would encode a second chunk in this iteration
         elif checkpointer.is_at_last_chunk and self._is_being_fetched(keeping.shard):
             return write  # a peer fetching the old checkpoint would have to start over
         piece = checkpointer.step()

@@ -5,11 +5,14 @@ The output is identical to what msgspec would produce in a single call.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
 from typing import Any, Final
 
 import msgspec
+
+from broker.structures.due_times import DueTimes
+from broker.structures.sorted_ids import SortedPairs
 
 PIECE_BYTES: Final = 256 << 10
 ITEMS_PER_PIECE: Final = 2048
@@ -18,7 +21,7 @@ ITEMS_PER_PIECE: Final = 2048
 class Deferred:
     """A lazily encoded value. It must not reference state that later entries can modify.
 
-    It may be nested in lists and array-like structs.
+    It may be nested in lists, tuples and array-like structs.
     """
 
     __slots__ = ("pieces",)
@@ -36,6 +39,51 @@ def defer_binary(pieces: Iterable[bytes], size: int) -> Any:
     if size <= PIECE_BYTES:
         return b"".join(pieces)
     return Deferred(chain([_binary_header(size)], pieces))
+
+
+def defer_pairs(pairs: SortedPairs) -> tuple[Any, Any]:
+    """Return `pairs.packed()` for `encode_in_pieces`."""
+    size = 8 * len(pairs)
+    if size <= PIECE_BYTES:
+        return pairs.packed()
+    firsts, seconds = pairs.capture()
+    return defer_binary(firsts, size), defer_binary(seconds, size)
+
+
+def defer_times(times: DueTimes) -> Any:
+    """Return `times.packed()` for `encode_in_pieces`."""
+    size = 32 * len(times)
+    return times.packed() if size <= PIECE_BYTES else defer_binary(times.capture(), size)
+
+
+def defer_list(items: Iterable[object], count: int) -> Any:
+    """Return a list of `count` items for `encode_in_pieces`: `Deferred` if it is long."""
+    if count <= ITEMS_PER_PIECE:
+        return list(items)
+    return Deferred(chain([array_header(count)], _encode_batches(iter(items))))
+
+
+def defer_call(build: Callable[[], object], count: int) -> Any:
+    """Return `build()` for `encode_in_pieces`: `Deferred` if it must read many (`count`) items."""
+
+    def encode() -> Iterator[bytes]:
+        _, *parts = _encode_items([build()])
+        yield from chain(*parts)
+
+    return build() if count <= ITEMS_PER_PIECE else Deferred(encode())
+
+
+def defer_sorted(values: Mapping[int, object]) -> Any:
+    """Return `sorted(values.items())` for `encode_in_pieces`. The values must be immutable."""
+    if len(values) <= ITEMS_PER_PIECE:
+        return sorted(values.items())
+    copy, count = dict(values), len(values)
+    return defer_call(lambda: defer_list(((key, copy[key]) for key in sorted(copy)), count), count)
+
+
+def _encode_batches(items: Iterator[object]) -> Iterator[bytes]:
+    while batch := list(islice(items, ITEMS_PER_PIECE)):
+        yield msgspec.msgpack.encode(batch)[len(array_header(len(batch))) :]
 
 
 def array_header(length: int) -> bytes:
@@ -80,7 +128,8 @@ def _encode_items(items: Sequence[Any]) -> list[Iterable[bytes]]:
         try:
             parts.append([msgspec.msgpack.encode(item, enc_hook=_signal_deferred)])
         except _ContainsDeferred:
-            parts += _encode_items(item if type(item) is list else msgspec.structs.astuple(item))
+            is_struct = isinstance(item, msgspec.Struct)
+            parts += _encode_items(msgspec.structs.astuple(item) if is_struct else item)
     return parts
 
 

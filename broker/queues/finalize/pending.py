@@ -33,6 +33,7 @@ from broker.queues.deduplication import FirstCall
 from broker.queues.message_attributes import ParkedMessage
 from broker.queues.ready_ids import ReadyIds, restore_ready_ids
 from broker.queues.task_keys import TaskKeyLog
+from broker.shard.pieces import defer_binary
 from broker.structures.indexed_by_id import IndexedById
 from broker.structures.sorted_ids import SortedIds
 from broker.wire.queues import DEAD_LETTER, Ending
@@ -409,7 +410,7 @@ def _copied_fields(pending: PendingFinalizations | PendingFinalizationsState) ->
 
 
 def _packed(groups: IdsByCause) -> list[tuple[RemovalCause, bytes]]:
-    return [(cause, ids.packed()) for cause, ids in groups.groups]
+    return [(cause, defer_binary(ids.capture(), 8 * len(ids))) for cause, ids in groups.groups]
 
 
 def _unpacked(groups: list[tuple[RemovalCause, bytes]]) -> IdsByCause:

@@ -3,16 +3,25 @@
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from functools import partial
+from itertools import chain, islice
+from operator import attrgetter
 
 import msgspec
 
 from broker.queues.keys.rate_slots import RateSlots
-from broker.queues.keys.scheduler import EXEMPT_KEY_NUMBER, FairnessKey, FairScheduler, InFlightTask
-from broker.shard.pieces import PIECE_BYTES, defer_binary
+from broker.queues.keys.scheduler import (
+    EXEMPT_KEY_NUMBER,
+    CapturedKeys,
+    FairnessKey,
+    FairScheduler,
+    InFlightTask,
+)
+from broker.shard.pieces import ITEMS_PER_PIECE, defer_binary, defer_call, defer_list, defer_pairs
 from broker.structures.sorted_ids import SortedPairs, pack_numbers, unpack_numbers
 from broker.wire.key_limits import KeyLimits
-from broker.wire.keys import KeySettings
+from broker.wire.keys import DEFAULT_KEY_SETTINGS, KeySettings
 
 _NUMBERS = 9
 
@@ -40,27 +49,27 @@ class FairSchedulerState(msgspec.Struct, frozen=True, array_like=True):
 
 def scheduler_state(scheduler: FairScheduler) -> FairSchedulerState:
     """Return a scheduler's checkpoint state. The limits are saved with the queue's settings."""
-    # This blocks the node, so it makes one pass over the keys, and packs their numbers later.
-    names: list[str] = []
-    numbers: list[int] = []
-    settings: list[tuple[int, KeySettings]] = []
-    starts, usual = [(EXEMPT_KEY_NUMBER, scheduler.starts)], scheduler.endings.settings
-    for k in (scheduler.endings, *scheduler.by_number.values()):
-        names.append(k.name)
-        numbers += k.number, k.turn, k.messages, k.ready, k.filled, k.running, k.held_ms, k.due_ms
-        numbers.append(k.rank > 0)
-        if k.settings is not usual:
-            settings.append((k.number, k.settings))
-        if k.starts:
-            starts.append((k.number, k.starts))
+    keys = scheduler.capture_keys()
+    own = _slots_state(EXEMPT_KEY_NUMBER, scheduler.starts)
+
+    def settings() -> object:
+        count = keys.count(_with_settings)
+        items = ((key.number, key.settings) for key in _with_settings(keys))
+        return defer_list(items, count) if count else []
+
+    def starts() -> object:
+        count = keys.count(partial(filter, attrgetter("starts")))
+        items = (_slots_state(key.number, key.starts) for key in keys if key.starts)
+        return defer_list(chain([own], items), 1 + count) if count else [own]
+
     return FairSchedulerState(
         clock=scheduler.clock,
-        names=names,
-        numbers=defer_binary(_pack_in_pieces(numbers), 8 * len(numbers)),
-        settings=settings,
-        starts=[(number, each.open, pack_numbers([each.times])) for number, each in starts],
-        key_of=scheduler.key_of.packed(),
-        lanes=scheduler.lanes.packed(),
+        names=defer_list((key.name for key in keys), len(keys)),
+        numbers=defer_binary(_pack_in_pieces(keys), 8 * _NUMBERS * len(keys)),
+        settings=defer_call(settings, len(keys)),
+        starts=defer_call(starts, len(keys)),
+        key_of=defer_pairs(scheduler.key_of),
+        lanes=defer_pairs(scheduler.lanes),
         running=[
             (id, each.key.number, each.turn, each.for_key, each.for_queue)
             for id, each in sorted(scheduler.running.items())
@@ -68,10 +77,22 @@ def scheduler_state(scheduler: FairScheduler) -> FairSchedulerState:
     )
 
 
-def _pack_in_pieces(numbers: list[int]) -> Iterator[bytes]:
-    count = PIECE_BYTES // 8
-    for at in range(0, len(numbers), count):
-        yield pack_numbers([array("Q", numbers[at : at + count])])
+def _with_settings(keys: Iterable[FairnessKey]) -> Iterator[FairnessKey]:
+    return (key for key in keys if key.settings is not DEFAULT_KEY_SETTINGS)
+
+
+def _slots_state(number: int, slots: RateSlots) -> tuple[int, int, bytes]:
+    return number, slots.open, pack_numbers([slots.times])
+
+
+def _pack_in_pieces(keys: CapturedKeys) -> Iterator[bytes]:
+    left = iter(keys)
+    for _ in range(0, len(keys), ITEMS_PER_PIECE):
+        numbers: list[int] = []
+        for k in islice(left, ITEMS_PER_PIECE):
+            numbers += k.number, k.turn, k.messages, k.ready, k.filled, k.running
+            numbers += k.held_ms, k.due_ms, k.rank > 0
+        yield pack_numbers([array("Q", numbers)])
 
 
 def restore_scheduler(state: FairSchedulerState, limits: KeyLimits) -> FairScheduler:

@@ -25,10 +25,13 @@ all limits. So are Celery's built-in maintenance tasks; see `limited_tasks.py`.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
+from weakref import ref
+
+import msgspec
 
 from broker.queues.keys.rate_slots import OPEN, UNCOUNTED, RateSlots
 from broker.structures.due_times import NEVER
@@ -52,9 +55,12 @@ These are Celery's maintenance tasks and messages that are delivered only for fi
 """
 
 
-@dataclass(slots=True, eq=False)
-class FairnessKey:
-    """The scheduling state of one fairness key."""
+class FairnessKey(msgspec.Struct, eq=False, gc=False):
+    """The scheduling state of one fairness key.
+
+    It is a struct so that garbage collections skip it. Call `FairScheduler._preserve` before
+    changing it or its `starts`.
+    """
 
     name: str
     number: int
@@ -68,6 +74,35 @@ class FairnessKey:
     rank: int = 0  #: the key's sort value in `FairScheduler.round`; 0: not eligible
     settings: KeySettings = DEFAULT_KEY_SETTINGS
     starts: RateSlots | None = None  #: created on first use
+
+
+class CapturedKeys:
+    """A scheduler's keys as of one moment. A key is copied only before its first change."""
+
+    def __init__(self, keys: list[FairnessKey], clock: int) -> None:
+        self._keys, self._clock = keys, clock
+        self._copies: dict[FairnessKey, FairnessKey] = {}
+
+    def __len__(self) -> int:
+        return len(self._keys)
+
+    def __iter__(self) -> Iterator[FairnessKey]:
+        """Yield the keys. Each must be read before the next entry is applied."""
+        # A generator keeps `self` alive, without which no further key would be preserved.
+        yield from map(self._copies.get, self._keys, self._keys)
+
+    def count(self, select: Callable[[Iterable[FairnessKey]], Iterable[FairnessKey]]) -> int:
+        """Return how many keys the filter `select` yields, faster than by iterating."""
+        now, changed, before = (
+            len(list(select(keys))) for keys in (self._keys, self._copies, self._copies.values())
+        )
+        return now - changed + before
+
+    def preserve(self, key: FairnessKey) -> None:
+        """Copy a key that is about to change."""
+        if key.number <= self._clock and key not in self._copies:
+            starts = key.starts and RateSlots(key.starts.open, key.starts.times[:])
+            self._copies[key] = msgspec.structs.replace(key, starts=starts)
 
 
 @dataclass(slots=True)
@@ -101,6 +136,19 @@ class FairScheduler:
     round: SortedKeys[int] = field(default_factory=SortedKeys)
     timers: SortedKeys[int] = field(default_factory=SortedKeys)
     sizes: SortedKeys[int] = field(default_factory=SortedKeys)
+    _captures: list[ref[CapturedKeys]] = field(default_factory=list)
+
+    def capture_keys(self) -> CapturedKeys:
+        """Return all keys for a checkpoint, starting with the pseudo-key."""
+        keys = CapturedKeys([self.endings, *self.by_number.values()], self.clock)
+        self._captures.append(ref(keys, self._captures.remove))
+        return keys
+
+    def _preserve(self, key: FairnessKey) -> None:
+        if self._captures:
+            for capture in self._captures[:]:
+                if (keys := capture()) is not None:
+                    keys.preserve(key)
 
     # --- key lifecycle --------------------------------------------------------------------
 
@@ -123,6 +171,7 @@ class FairScheduler:
     def assign_key(self, id: int, name: str, now: int) -> None:
         """Assign a new message to the fairness key `name`."""
         key = self.get_or_create_key(name)
+        self._preserve(key)
         key.messages += 1
         self.key_of.add(id, key.number)
         if key.due_ms and not key.filled:
@@ -130,6 +179,7 @@ class FairScheduler:
 
     def exempt(self, id: int) -> None:
         """Exempt a new message from all limits and holds."""
+        self._preserve(self.endings)
         self.endings.messages += 1
         self.key_of.add(id, EXEMPT_KEY_NUMBER)
 
@@ -147,6 +197,7 @@ class FairScheduler:
         if number is not None:
             self.key_of.discard(id, number)
             key = self._key_by_number(number)
+            self._preserve(key)
             key.messages -= 1
             if not key.messages:
                 self.reindex(key, now)
@@ -155,7 +206,9 @@ class FairScheduler:
         """Assign a message's fairness key to the message that replaces it."""
         self.release_message(successor, now)
         if (number := self.key_of.second_of(id)) is not None:
-            self._key_by_number(number).messages += 1
+            key = self._key_by_number(number)
+            self._preserve(key)
+            key.messages += 1
             self.key_of.add(successor, number)
 
     def _drop(self, key: FairnessKey) -> None:
@@ -171,10 +224,12 @@ class FairScheduler:
         no running tasks.
         """
         if not key.filled and not key.running:
+            self._preserve(key)
             key.turn = self._next_turn()
 
     def add(self, key: FairnessKey, id: int, priority: int, now: int) -> None:
         """Add a ready message."""
+        self._preserve(key)
         self.lanes.add(key.number << _LANE_BITS | priority, id)
         self.start_waiting(key)
         self._resize(key, 1)
@@ -189,6 +244,7 @@ class FairScheduler:
         """
         assert not len(self.lanes)
         key, lanes, ids = self.get_or_create_key(""), [], []
+        self._preserve(key)
         for priority, packed in sorted(ready):
             lane = key.number << _LANE_BITS | priority
             lanes.append(lane.to_bytes(8, "little") * (len(packed) // 8))
@@ -212,6 +268,7 @@ class FairScheduler:
         lane = key.number << _LANE_BITS | priority
         if not self.lanes.discard(lane, id):
             return False
+        self._preserve(key)
         if key.ready == 1 or self.lanes.second_of(lane) is None:
             key.filled ^= 1 << priority
         self._resize(key, -1)
@@ -250,6 +307,7 @@ class FairScheduler:
         self.key_of.clear()
         self.lanes.clear()
         for key in (self.endings, *self.by_number.values()):
+            self._preserve(key)
             key.messages = key.ready = key.filled = 0
         for id, number in numbers:
             if number is not None:
@@ -346,6 +404,7 @@ class FairScheduler:
     def track_in_flight(self, key: FairnessKey, id: int) -> InFlightTask:
         """Record an in-flight message without using a rate slot. Call `reindex` afterward."""
         running = self.running[id] = InFlightTask(key, key.turn)
+        self._preserve(key)
         key.running += 1
         return running
 
@@ -359,6 +418,7 @@ class FairScheduler:
             key = running.key
             assert key.starts is not None
             running.for_key = now + limits.margin_ms(self.rate(key))
+            self._preserve(key)
             key.starts.start_window(running.for_key, now, self.rate(key))
             self.reindex(key, now)
 
@@ -368,6 +428,7 @@ class FairScheduler:
         If its task never reported a start, the rate limits count it as having started now.
         """
         running = self.running.pop(id)
+        self._preserve(running.key)
         running.key.turn = self._next_turn()
         self._stop(running, now)
 
@@ -378,6 +439,7 @@ class FairScheduler:
         """
         running = self.running.pop(id)
         key = running.key
+        self._preserve(key)
         key.turn = min(key.turn, running.turn)
         if running.for_queue == OPEN:
             self.starts.open -= 1
@@ -400,11 +462,13 @@ class FairScheduler:
 
     def hold(self, key: FairnessKey, until_ms: int, now: int) -> None:
         """Put a key on hold until `until_ms`."""
+        self._preserve(key)
         key.held_ms = until_ms
         self.reindex(key, now)
 
     def set_key_settings(self, key: FairnessKey, settings: KeySettings, now: int) -> None:
         """Replace a key's own weight and limits."""
+        self._preserve(key)
         if key.starts is not None:
             key.starts.trim(now, self.rate(key))
         key.settings = DEFAULT_KEY_SETTINGS if settings == DEFAULT_KEY_SETTINGS else settings
@@ -422,6 +486,7 @@ class FairScheduler:
             return
         for key in self.by_number.values():
             if key.starts is not None:
+                self._preserve(key)
                 key.starts.trim(now, self.rate(key))
         self.limits = limits
         self._reindex_all(now)
@@ -444,6 +509,7 @@ class FairScheduler:
         """Update `round` and `timers` after a key has changed, or discard the key if unused."""
         if key.number == EXEMPT_KEY_NUMBER:
             return
+        self._preserve(key)
         rank, due_ms = self._position_of(key, now)
         if rank != key.rank:
             if key.rank:
@@ -476,6 +542,7 @@ class FairScheduler:
 
     def _reindex_all(self, now: int) -> None:
         for key in list(self.by_number.values()):
+            self._preserve(key)
             key.rank, key.due_ms = self._position_of(key, now)
             if not key.due_ms and _is_unused(key):
                 del self.by_name[key.name], self.by_number[key.number]

@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from broker.queues.consumers import Subscription
+from broker.shard.pieces import defer_sorted
 from broker.wire import set_aside as wire
 from broker.wire.key_limits import Rate
 from broker.wire.set_aside import CODE_VERSION, TaskRule, WaitCause
@@ -261,7 +262,7 @@ def set_aside_state(tasks: SetAsideTasks | None) -> SetAsideState | None:
     return SetAsideState(
         [(wait, each.due_ms, each.count) for wait, each in tasks.lists.items()],
         [(task, p.since, p.rate, p.before_id, p.free_us) for task, p in tasks.pauses.items()],
-        sorted(tasks.deliveries.items()),
+        defer_sorted(tasks.deliveries),
         sorted(tasks.released.items()),
         sorted(tasks.in_flight.items()),
     )

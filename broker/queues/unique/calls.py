@@ -17,6 +17,7 @@ from typing import TypeAlias
 import msgspec
 
 from broker.queues.task_ids import TaskIds
+from broker.shard.pieces import defer_pairs, defer_sorted
 from broker.structures.sorted_ids import SortedPairs
 
 Calls: TypeAlias = dict[int, str]
@@ -214,7 +215,7 @@ def unique_calls_state(calls: UniqueCalls) -> UniqueCallsState:
         times = [calls.times, calls.deferred, calls.deferred_limits]
     return UniqueCallsState(
         [
-            each.packed()
+            defer_pairs(each)
             for each in (
                 calls.hashes,
                 calls.anchors,
@@ -224,7 +225,7 @@ def unique_calls_state(calls: UniqueCalls) -> UniqueCallsState:
                 *times,
             )
         ],
-        sorted(ids.others.items()),
+        defer_sorted(ids.others),
         {hash: dict(each) for hash, each in calls.copies.items()},
         sorted(calls.running.items()),
     )

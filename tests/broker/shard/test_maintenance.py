@@ -229,6 +229,8 @@ def test_checkpoint_is_written_in_chunks_and_restored_after_compaction(
     state = group.shard.machine.snapshot()
     assert len(state) > 200
     chunks = -(-len(state) // 50)
+    now_ms = drive(group, housekeeping, now_ms)  # captures the state and encodes the first chunk
+    assert group.storage.chunks_of(last) == 0
     now_ms = drive(group, housekeeping, now_ms)
     assert group.storage.chunks_of(last) == 1 and group.storage.checkpoint is None
     group.entry(group.enqueue())  # The shard keeps applying entries meanwhile.

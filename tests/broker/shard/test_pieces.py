@@ -12,6 +12,8 @@ from broker.server.services import MACHINES
 from broker.shard.opening import new_machine
 from broker.shard.pieces import encode_array_pieces, encode_binary_pieces
 from broker.wire import commands as c
+from broker.wire.queues import Reason
+from tests.support.allocations import peak_bytes
 
 
 @pytest.mark.parametrize("count", [0, 15, 16, 255, 256, 65_535, 65_536])
@@ -75,3 +77,23 @@ def test_capturing_deep_queue_copies_no_messages():
     restored.restore(state)
     assert restored.snapshot() == state
     assert restored[QueueMachine].view.counts(7) == (50_000, 0, 0)
+
+
+@pytest.mark.parametrize(
+    ("add", "bytes_each"),
+    [
+        (lambda queue, n: queue.ensure_attributes().expiries.add(n, 9), 4),
+        (lambda queue, n: queue.ensure_attributes().seen.remember(n, 1, 9), 4),
+        (lambda queue, n: queue.park(n, 0, 1, Reason.DELIVERY_LIMIT), 40),
+    ],
+    ids=["expiries", "deduplication", "parked"],
+)
+def test_message_attributes_are_encoded_after_capture(add, bytes_each):
+    machine, _ = deep_queue(0)
+    queue = machine[QueueMachine]._state.queues[7]
+    for id in range(1, 10_000):
+        add(queue, id)
+    before, pieces = machine.snapshot(), machine.snapshot_pieces()
+    assert peak_bytes(machine.snapshot_pieces) < bytes_each * 10_000
+    add(queue, 0)
+    assert b"".join(pieces) == before == msgspec.msgpack.encode(msgspec.msgpack.decode(before))

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from itertools import count
 from typing import Any
 
+import pytest
+
 from broker.queues.keys.scheduler import FairScheduler
 from broker.queues.machine import QueueMachine
+from broker.shard import pieces
+from broker.shard.machine import ShardMachine
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.commands import Outcome, command_id
@@ -17,6 +22,14 @@ from tests.broker.queues.machines import machine
 
 QUEUE, PUBLISHER, WORKER = 1, 7, 8
 ABLE = {ENDS_TASKS_LOGGED: True, ENDS_REMOVED: True}
+
+
+def capture_lazily(shard: ShardMachine) -> Iterator[memoryview]:
+    """Capture a small state in the way that a large one is captured."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(pieces, "PIECE_BYTES", 0)
+        patch.setattr(pieces, "ITEMS_PER_PIECE", 0)
+        return shard.snapshot_pieces()
 
 
 class OneQueue:
@@ -33,7 +46,9 @@ class OneQueue:
         return session, seq, seq
 
     def apply(self, *commands: Any) -> list[Any]:
+        before, captured = self.shard.snapshot(), capture_lazily(self.shard)
         effects = self.shard.apply(self.shard.applied + 1, self.now_ms, list(commands))
+        assert b"".join(captured) == before, "the entry changed a checkpoint in progress"
         self.shard.check()
         self.shard.restore(self.shard.snapshot())
         self.out += [each for each in effects if isinstance(each, e.Deliver)]
