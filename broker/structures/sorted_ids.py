@@ -172,7 +172,7 @@ class SortedKeys(Generic[Key]):
             del chunks[at], lasts[at]
             return
         lasts[at] = chunk[-1]
-        if len(chunk) < _SPARSE:
+        if len(chunk) < _SPARSE and len(chunks) > 1:
             for left in (at - 1, at):
                 if 0 <= left < len(chunks) - 1 and (
                     len(chunks[left]) + len(chunks[left + 1]) <= _JOINT_MAX
