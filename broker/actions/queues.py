@@ -126,7 +126,9 @@ class DeleteQueue(Action):
     ] = False
 
     def plan(self, client: Client) -> Plan:
-        seen = queue_status(client, self.name)
+        from broker.client.queues.statuses import require_counts  # late, to keep startup fast
+
+        seen = require_counts(queue_status(client, self.name))
         inside = seen.ready + seen.scheduled + seen.checked_out + seen.parked
         with_what = f"{count_text(inside, 'message')} and {seen.consumers:,} consumers"
         return Plan(f"delete queue '{self.name}' with {with_what}", {"messages": inside})

@@ -223,7 +223,7 @@ class ClusterHandlers:
     def queue(self, client: UserClient, name: str) -> QueueStatus:
         """Return the status of a queue."""
         vhost = client.address.vhost
-        for queue in self._gather("queues", (vhost, name)).status().queues:
+        for queue in self._gather("queues", (vhost, name)).queues:
             return queue
         raise Refused(f"there is no queue '{name}' in virtual host '{vhost}'", Code.NOT_FOUND)
 
@@ -233,9 +233,9 @@ class ClusterHandlers:
         This is the metric to use for autoscaling.
         """
         queue = self.queue(client, name)
-        if queue.is_uncounted:  # zero would make an autoscaler stop the workers
-            raise Unavailable(f"the leader of queue '{name}' did not report its load")
         waiting = queue.demand or 0
+        if queue.is_partial and not waiting + queue.checked_out:  # an autoscaler would act on it
+            raise Unavailable(f"the leader of queue '{name}' did not report its load")
         return QueueLoad(waiting, queue.checked_out, waiting + queue.checked_out)
 
     def sessions(self, client: UserClient) -> bytes:

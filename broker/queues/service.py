@@ -395,7 +395,8 @@ class QueueService(Service):
         aside = view.set_aside_in(record.id)
         queue, now_ms = view.queue(record.id), max(self._cluster.unix_ms, machine.now_ms)
         if queue is None:
-            return Counts(demand=0, had_workers=False)
+            is_behind = shard is not None and bool(shard.receiving or not shard.applied)
+            return Counts() if is_behind else Counts(demand=0, had_workers=False)
         joined: dict[int, int] = (
             joined_calls_set_aside(queue) if aside is not None and aside.lists else {}
         )

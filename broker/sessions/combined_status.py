@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -151,6 +151,7 @@ class GatheredStatus(NamedTuple):
     build_local_status: Callable[[], NodeStatus]
     """Builds the requesting node's status, whose queues already have the peers' statistics."""
     known: NodeReport
+    queues: Sequence[QueueStatus] = ()  #: those of `status`, without the cost of building the rest
 
     def status(self) -> NodeStatus:
         """Return the local status updated with the authoritative statistics from all nodes."""

@@ -107,7 +107,7 @@ class Inspector:
 
         def complete(known: NodeReport, rows: list[QueueStatus]) -> None:
             status = self._status.capture_status(lambda: rows, with_services=what == "status")
-            then(GatheredStatus(status, known))
+            then(GatheredStatus(status, known, rows))
 
         def count(known: NodeReport) -> None:
             if what not in WITH_QUEUES:

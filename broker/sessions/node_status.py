@@ -105,7 +105,8 @@ class StatusReporter:
         ids = {id for find in self._find_hooks for id in find(having, known.led if known else ())}
         if known is not None:
             ids.update(known.counts)
-            if unknown := set(range(cluster.config.shards)).difference(known.led, cluster.shards):
+            led = (number for number, shard in cluster.shards.items() if shard.in_service)
+            if unknown := set(range(cluster.config.shards)).difference(known.led, led):
                 ids.update(each.id for each in topology.queues() if each.shard in unknown)
         records = list(filter(None, map(topology.queue_by_id, sorted(ids))))
         for count in self._count_hooks:

@@ -28,7 +28,7 @@ UseOf: TypeAlias = Callable[[str], QueueUse]
 
 def queue_use(queue: QueueStatus | None) -> QueueUse:
     """Return how a queue is used. The messages of an unknown queue are assumed to be live."""
-    if queue is None:
+    if queue is None or queue.is_uncounted:
         return QueueUse(has_consumers=True)
     forwards = "dead-letter-exchange" in queue.settings
     return QueueUse(queue.consumers > 0, bool(queue.had_workers), forwards)

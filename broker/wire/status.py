@@ -140,8 +140,8 @@ class QueueStatus(msgspec.Struct, frozen=True, kw_only=True):
         msgspec.structs.force_setattr(self, "scheduled_for_later", later)
 
     def may_have(self, content: QueueContent | None) -> bool:
-        """Return whether the queue has this content or is uncounted. None matches any queue."""
-        if content is None or self.is_uncounted:
+        """Return whether the queue has this content or is partial. None matches any queue."""
+        if content is None or self.is_partial:
             return True
         if content == "messages":
             return bool(self.ready or self.checked_out or self.scheduled or self.parked)

@@ -326,6 +326,8 @@ def _fetch_status(name: str, url: str) -> QueueStatus:
 
 def _ready_text(seen: QueueStatus) -> str:
     """Describe what an unfiltered purge would remove, based on the queue's message counts."""
+    if seen.is_uncounted:
+        return f"an unknown number of ready messages in queue '{seen.name}'"
     messages = "1 ready message" if seen.ready == 1 else f"{seen.ready:,} ready messages"
     kept = "scheduled or set aside" if seen.set_aside else "scheduled for later"
     rest = f" ({seen.scheduled:,} {kept} will be kept)" if seen.scheduled else ""

@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any, NamedTuple, TypeAlias
 
 from broker.client.queues.messages import Messages, Page
-from broker.client.queues.statuses import own_queues
+from broker.client.queues.statuses import own_queues, require_counts
 from broker.client.session.checks import chunked
 from broker.errors import NotFound
 from broker.wire.queues import LIMIT_MAX, UNROUTABLE_TASKS, MessageView
@@ -179,7 +179,7 @@ def count_in_state(client: Messages, chosen: Selection) -> int | None:
     if chosen.ids:
         return None
     found = own_queues(client, chosen.queue)
-    return int(getattr(found[0], chosen.state, 0)) if found else None
+    return int(getattr(require_counts(found[0]), chosen.state, 0)) if found else None
 
 
 def cursor_after(message: MessageView) -> tuple[int, ...]:

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from broker.errors import Unavailable
 from broker.wire.status import QueueContent, QueueStatus
 
 if TYPE_CHECKING:
@@ -29,3 +30,10 @@ def own_queues(
         for queue in msgspec.convert(client.inspect("queues", **filters), list[QueueStatus])
         if queue.vhost == vhost and name in (None, queue.name) and queue.may_have(having)
     ]
+
+
+def require_counts(queue: QueueStatus) -> QueueStatus:
+    """Return a status on which a deletion may be based. Raise `Unavailable` if it has no counts."""
+    if queue.is_uncounted:
+        raise Unavailable(f"the leader of queue '{queue.name}' did not report in time: try again")
+    return queue

@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import asdict
 
 from broker.client.queues.messages import Found
-from broker.client.queues.statuses import own_queues
+from broker.client.queues.statuses import own_queues, require_counts
 from broker.client.schedule_store import ScheduleStore, applications
 from broker.client.schedules import Entry, encode_entry
 from broker.client.session.checks import KEY_BYTES_MAX, chunked
@@ -110,7 +110,7 @@ def erase_runs(
         erasure.report_running({wanted.task_id})
     erasure.flush()
     remaining.messages = dict(Counter(sorted(each.queue for each in erasure.live_messages)))
-    remaining.unfinalized_tasks = sum(queue.unfinalized for queue in own_queues(client))
+    remaining.unfinalized_tasks = sum(require_counts(q).unfinalized for q in own_queues(client))
     remaining.task_ids = _first_ids(erasure.live_messages.values())
     remaining.embedded = len(erasure.embedded)
     remaining.embedded_task_ids = _first_ids(erasure.embedded.values())
@@ -223,7 +223,7 @@ class _Erasure:
     def add_queues(self, phrase: Phrase, wider: Phrase, progress: ProgressReporter) -> None:
         """Delete the dead letters that contain the phrase, and count the other such messages."""
         remaining = self.erased.remaining
-        for queue in own_queues(self._client):
+        for queue in map(require_counts, own_queues(self._client)):
             is_complete = True
             for page in search_queue(self._client, queue, phrase, wider, progress):
                 self._delete_dead_letters(page.dead_letters)

@@ -123,7 +123,7 @@ class View:
     def gather(
         self, what: str, then: Callable[[GatheredStatus], None], only: tuple[str, str] | None = None
     ) -> None:
-        then(GatheredStatus(lambda: self.shown, NodeReport()))
+        then(GatheredStatus(lambda: self.shown, NodeReport(), self.shown.queues))
 
     def members(self) -> ClusterStatus:
         return CLUSTER

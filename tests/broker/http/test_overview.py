@@ -189,7 +189,7 @@ class RecordingNodes:
         self.requests.append((what, only))
         uncounted = replace(QUEUE, vhost="/", name="q", is_partial=True, demand=None)
         status = replace(HEALTHY, queues=[uncounted])
-        then(GatheredStatus(lambda: status, NodeReport(missing={"n2": True})))
+        then(GatheredStatus(lambda: status, NodeReport(missing={"n2": True}), status.queues))
 
     def call(self, handler: Any, *arguments: str) -> Any:
         async def main() -> Any:

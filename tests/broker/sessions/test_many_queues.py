@@ -3,22 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from types import SimpleNamespace
 
 import msgspec
 import pytest
 
 from broker import protocol as p
+from broker.actions.queues import DeleteQueue
 from broker.actions.tasks.timeline.history import SearchBudget
 from broker.actions.tasks.timeline.queues import PartialScan, note_partial_scans
-from broker.errors import Code
+from broker.client.queues.selection import Selection, count_in_state
+from broker.errors import Code, Unavailable
 from broker.findings import run_health_checks
 from broker.queues.queue import Queue
 from broker.queues.reconciler import QueueReconciler
 from broker.queues.service import QueueService
 from broker.sessions import combined_status, inspector, queue_counter
 from broker.shard import maintenance
+from broker.task_model.dead_letters import queue_use
 from broker.wire.peers import PeerRequest, PeerResponse
-from broker.wire.status import NodeStatus
+from broker.wire.status import NodeStatus, QueueStatus
 from tests.broker.three_nodes import CLIENT, ThreeNodes, drop_records, hello
 
 QUEUES = 120
@@ -268,8 +272,9 @@ def test_listing_by_content_is_complete_with_older_peers(monkeypatch) -> None:
     assert {row["name"]: row["is_partial"] for row in rows} == dict.fromkeys(NAMES[:10], False)
 
 
-def test_listing_by_content_includes_uncounted_queues() -> None:
-    cluster = ManyQueues(replication_factor=1)
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_listing_by_content_includes_unreported_queues(replicas) -> None:
+    cluster = ManyQueues(replication_factor=replicas)
     affected = _led_by(cluster, "n2")
     _withhold_replies(cluster, "n2")
     cluster.send(cluster.request("queues", having="set_aside"))
@@ -293,3 +298,17 @@ def test_search_summarizes_many_skipped_queues() -> None:
     note_partial_scans(limits, [*skipped, longest := PartialScan("long", "ready", 900, 100)])
     assert limits.gaps[0] == longest.text
     assert limits.gaps[10:] == ["The search skipped 222 more messages in 111 queues."]
+
+
+def test_uncounted_queue_is_not_taken_for_empty_or_unused() -> None:
+    cluster = ManyQueues(replication_factor=1)
+    _withhold_replies(cluster, "n2")
+    cluster.send(cluster.request("queues"))
+    rows = _await_answer(cluster)
+    queue = next(each for each in msgspec.convert(rows, list[QueueStatus]) if each.is_uncounted)
+    client = SimpleNamespace(address=SimpleNamespace(vhost="/"), inspect=lambda *_, **__: rows)
+    assert queue_use(queue).has_consumers
+    with pytest.raises(Unavailable):
+        DeleteQueue(name=queue.name).plan(client)
+    with pytest.raises(Unavailable):
+        count_in_state(client, Selection(queue=queue.name))
