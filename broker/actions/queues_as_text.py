@@ -6,7 +6,7 @@ import msgspec
 
 from broker.actions.shell_words import command_line
 from broker.tables import fields, kind_text
-from broker.wire.queues import OPERATOR_QUEUES
+from broker.wire.queues import FAILED_TASKS, OPERATOR_QUEUES
 from broker.wire.set_aside import WAIT_TEXTS
 from broker.wire.status import QueueStatus, age_text, count_text, printable
 
@@ -100,6 +100,10 @@ def _hints(seen: QueueStatus) -> list[str]:
         hints.append(f"To resume delivery, run {command('resume')}.")
     if seen.ready and seen.name in OPERATOR_QUEUES:
         hints.append(f"To run these tasks once the cause is fixed, run {command('redrive')}.")
+        if seen.name == FAILED_TASKS:
+            hints.append(
+                "Unlike `raftmq task retry`, that repeats tasks that have since succeeded."
+            )
     elif (seen.ready and not seen.consumers) or (is_awaiting_worker and seen.set_aside):
         hints.append("This queue has no consumers: start a worker for it.")
     elif is_awaiting_worker:

@@ -36,6 +36,10 @@ KNOWN_MS: Final = 7 * 86_400_000
 NAMES_MAX: Final = 5
 SAMPLED_MAX: Final = 20
 """Maximum number of pages of queued messages that are searched for a task name."""
+_READY_CALLS_KEPT: Final = (
+    "Any calls that no worker has reached yet stay queued; to remove them, run `raftmq queue purge "
+    "QUEUE --task NAME`"
+)
 DISCARDED_MAX: Final = 100_000
 """Number of calls after which a discard stops, so that its request does not time out."""
 
@@ -216,7 +220,8 @@ class DiscardTask(Action):
         found, _ = self._resolve(client)
         shown, calls = msgspec.structs.asdict(found), _calls_text(found)
         if not found.calls:
-            return Plan(f"nothing to discard: there are {calls}", shown, is_noop=True)
+            text = f"nothing to discard: there are {calls}. {_READY_CALLS_KEPT}"
+            return Plan(text, shown, is_noop=True)
         return Plan(f"discard {calls}", shown)
 
     def act(self, client: Client) -> TaskDiscarded:
@@ -236,7 +241,8 @@ class DiscardTask(Action):
 
     def report(self, client: Client, answer: TaskDiscarded) -> Report:
         rest = f"; repeat the command for {answer.remaining:,} more" if answer.remaining else ""
-        return Report(f"discarded {_calls_text(answer)}{rest}", msgspec.structs.asdict(answer))
+        text = f"discarded {_calls_text(answer)}{rest}. {_READY_CALLS_KEPT}"
+        return Report(text, msgspec.structs.asdict(answer))
 
     def _resolve(self, client: Client) -> tuple[TaskDiscarded, list[str]]:
         """Return the result of a dry run, and the queues that have such calls."""

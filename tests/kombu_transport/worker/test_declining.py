@@ -245,7 +245,8 @@ def test_pause_and_discard_cover_chunks_and_maps(site):
     site.start("new")
     eventually(lambda: site.set_aside() == {"paused": 6}, TIMEOUT_S, "the paused calls")
     for name in ("celery.starmap", "added"):
-        assert "discarded 3 " in run(site.cluster, f"task discard {name} --yes")
+        output = run(site.cluster, f"task discard {name} --yes")
+        assert "discarded 3 " in output and "stay queued" in output
         run(site.cluster, f"task resume {name}")
 
 

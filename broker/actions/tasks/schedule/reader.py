@@ -193,7 +193,8 @@ class ScheduleReader:
         names = [queue.name for queue in queues if queue.scheduled_for_later]
         if len(names) > QUEUES_MAX:
             self._limits.note_gap(
-                f"Scheduled tasks of {len(names) - QUEUES_MAX:,} queues are omitted."
+                f"Scheduled tasks of {len(names) - QUEUES_MAX:,} queues are omitted. To see all, "
+                "run `raftmq task list --state scheduled`."
             )
         timed = by_due_time(self._client, names[:QUEUES_MAX], limit)
         first = newest_calls(self._client, list(islice(timed, limit)))
