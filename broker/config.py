@@ -171,6 +171,11 @@ class Config:
         "Turn off automatic repair, such as rebuilding a node that has lost its data. It is off "
         "in the whole cluster if any node has this setting.",
     )
+    no_new_cluster: bool = setting(
+        False,
+        "Never create a cluster: with an empty data directory, wait for the data or the other "
+        "nodes. Set it after the first start, in case a volume is mounted late.",
+    )
     absent_ms: int = setting(
         900_000, "Time after which the replicas of an absent node are recreated on spare nodes."
     )

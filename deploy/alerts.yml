@@ -20,7 +20,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The rebuild of {{ $labels.peer }} cannot start; run `raftmq status` for the reason.
-          advice: The node keeps trying, so restarting it will not help.
+          advice: The node continues by itself once that is fixed.
           runbook: docs/operations/runbook.md#a-rebuild-cannot-start
 
       - alert: RaftMQNodeRebuilding
@@ -31,6 +31,22 @@ groups:
           summary: "{{ $labels.peer }} is still being rebuilt, so the cluster tolerates fewer failures."
           advice: Keep the other nodes running until it has finished.
           runbook: docs/operations/runbook.md#a-node-does-not-catch-up
+
+      - alert: RaftMQNodeRebuilt
+        expr: raftmq_recently_rebuilt == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} was rebuilt in the last day; check its disk and its mounts."
+          advice: Check its disk, and that its volume is mounted.
+          runbook: docs/operations/runbook.md#a-volume-was-mounted-late
+
+      - alert: RaftMQDataHidden
+        expr: raftmq_data_hidden == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} would restart with other data; run `raftmq status` for the fix."
+          advice: A restart makes the node use what is in its data directory.
+          runbook: docs/operations/runbook.md#a-volume-was-mounted-late
 
       - alert: RaftMQClusterSilent
         expr: group by (job) (up == 0 and on (job, instance) max_over_time(raftmq_ready[7d])) unless on (job) raftmq_ready or on () absent(raftmq_ready)

@@ -11,7 +11,8 @@ from typing import NamedTuple
 from broker.cluster.counters import Counters, MalformedFrames
 from broker.cluster.disk_speed import DiskSpeed
 from broker.cluster.leaders import Leaders
-from broker.cluster.notices import Notices
+from broker.cluster.members.data_state import DataVerdict
+from broker.cluster.notices import Notices, Wait
 from broker.cluster.peers import FrameHeader, RemoteNode
 from broker.cluster.pressure import NodePressure, Pressure, Stance
 from broker.cluster.replica_moves import Target, majority
@@ -150,11 +151,10 @@ class Cluster:
         self.claimed_ms = dict.fromkeys(range(config.shards), now_ms)
         #: while this node stands aside, the shards whose leaders have all that it has committed
         self.unforked: set[int] = set()
-        self.waiting_rebuilds = Notices()  #: why nodes cannot be rebuilt yet
+        self.waiting_rebuilds = Notices[Wait]()  #: why nodes cannot be rebuilt yet
         self.wanted_rebuilds: set[Cause] = set()  #: why this node is to be rebuilt when it can
         self.plans_rebuild = False  #: see `PlannedRebuild`
-        self.is_outdated = False  #: this node was dismissed because it has lost writes
-        self.forks = Notices(confirm_ms=FORK_MS)  #: peers whose data contradicts this node's
+        self.forks = Notices[str](confirm_ms=FORK_MS)  #: peers whose data contradicts this node's
         self.leaving = False  #: this node is shutting down and transferring its leadership
         self.isolated = False
         """Whether this node has lost contact with the leader of shard 0.
@@ -174,8 +174,7 @@ class Cluster:
         """
         self.open_to_everybody: Callable[[], str] = str  #: see `NodeStatus`
         self.ignores_require_security: Callable[[], bool] = bool  #: see `Signs`
-        self.dismissed: tuple[int, str] | None = None
-        """(exit code, reason) if this node must stop."""
+        self.verdict: DataVerdict | None = None  #: why this node must stop using its data
         self.shard_zero = shards[TOPOLOGY]
         self.is_replaying = self.shard_zero.applied < self.shard_zero.raft.commit
         """Whether the stored node list is still being replayed. No frames pass until it is."""
@@ -573,6 +572,10 @@ class Cluster:
         That is the case once it has had a leader, and immediately for a single-node cluster.
         """
         return self.shard_zero.raft.last_index > 0 or self.is_only_voter()
+
+    def is_blank(self) -> bool:
+        """Return whether this node has never had a log entry."""
+        return not any(shard.raft.last_index for shard in self.shards.values())
 
     def is_only_voter(self) -> bool:
         """Return whether this node is the only voter."""

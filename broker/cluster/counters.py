@@ -101,3 +101,11 @@ class MalformedFrames:
             self._log(text[:CHARACTERS_MAX])
         else:
             self._left_out += 1
+
+
+@dataclass(slots=True)
+class DataReport:
+    """What the process has found in its data directory; see `Signs`."""
+
+    hidden: str = ""
+    rebuilt: str = ""

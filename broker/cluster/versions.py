@@ -17,18 +17,14 @@ ready for them:
 
 from __future__ import annotations
 
-from typing import Final
-
 from broker.cluster.cluster import Cluster
+from broker.cluster.members.data_state import DataState, DataVerdict
 from broker.cluster.replica_moves import majority
 from broker.errors import ConfigError
 from broker.shard.shard import Shard
 from broker.wire.base import FeaturesReach, SetLimits, UpgradeFinalize
 from broker.wire.features import NEWEST, OLDEST_PEER, Release
 from broker.wire.peers import PeerFrame
-
-UNSUPPORTED_CODE: Final = 2
-"""Exit code of a node that cannot take part in its cluster until an operator acts."""
 
 
 def raise_level(cluster: Cluster, shard: Shard) -> None:
@@ -78,7 +74,7 @@ class VersionCheck:
         is_registered = cluster.node in listed and bool(listed[cluster.node].disk)
         is_held = frame.holds_upgrade and frame.features == OLDEST_PEER
         if is_held and (self._has_older_data or is_registered):
-            cluster.dismissed = UNSUPPORTED_CODE, _held_message(name)
+            cluster.verdict = DataVerdict(DataState.UNSUPPORTED, _held_message(name))
         if self._first_heard_ms is None:
             self._first_heard_ms = cluster.now_ms
         is_early = cluster.now_ms - self._first_heard_ms < cluster.config.link_lost_ms
@@ -86,14 +82,16 @@ class VersionCheck:
             self._stop_beside_older_peer(len(listed))
         elif self._has_older_data:
             return False
-        return frame.features >= OLDEST_PEER and not cluster.dismissed
+        return frame.features >= OLDEST_PEER and cluster.verdict is None
 
     def _stop_beside_older_peer(self, nodes: int) -> None:
         """Stop unless older peers can be left behind. A 0.2.0 leader would replicate to them."""
         older = [name for name, level in self._heard.items() if level < OLDEST_PEER]
         is_minority = len(self._heard) - len(older) < majority(nodes)
         if older and (is_minority or OLDEST_PEER in self._heard.values()):
-            self._cluster.dismissed = UNSUPPORTED_CODE, _older_peer_message(older[0])
+            self._cluster.verdict = DataVerdict(
+                DataState.UNSUPPORTED, _older_peer_message(older[0])
+            )
 
 
 def _logged_level(zero: Shard) -> int | None:

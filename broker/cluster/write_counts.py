@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from broker.cluster.cluster import Cluster
-from broker.cluster.members.own_membership import REBUILD_CODE
+from broker.cluster.members.data_state import DataState, DataVerdict
 from broker.cluster.peers import RemoteNode
 from broker.wire.features import Release
 from broker.wire.peers import Cause, PeerFrame
@@ -66,7 +66,7 @@ class WriteCounts:
                     return False
             elif peer.known_disk and cluster.shard_zero.machine.features >= Release.V0_3:
                 peer.writes = frame.writes  # not earlier, because a rollback resets the count
-        return not cluster.is_outdated
+        return cluster.verdict is None
 
     def _handle_lost_writes(self, frame: PeerFrame) -> None:
         cluster, count = self._cluster, self._store.write_count
@@ -83,8 +83,7 @@ class WriteCounts:
 
 def dismiss_as_outdated(cluster: Cluster, witness: str) -> None:
     """Stop this node because it lacks data that it has acknowledged to `witness`."""
-    cluster.is_outdated = True
-    cluster.dismissed = REBUILD_CODE, _outdated_message(cluster, witness)
+    cluster.verdict = DataVerdict(DataState.OUTDATED, _outdated_message(cluster, witness))
 
 
 def _outdated_message(cluster: Cluster, witness: str) -> str:

@@ -1,4 +1,4 @@
-"""Health checks for nodes that are being rebuilt, and for forks."""
+"""Health checks for rebuilds, forks and hidden data directories."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def _check_forks(seen: CheckInput) -> CheckResults:
 
 @rule(
     "operations/runbook.md#a-rebuild-cannot-start",
-    "The node keeps trying, so restarting it will not help.",
+    "The node continues by itself once that is fixed.",
     "RaftMQRebuildBlocked",
     "max by (job, peer) (raftmq_rebuild_waiting)",
     "== 1",
@@ -68,3 +68,37 @@ def _check_running_rebuilds(seen: CheckInput) -> CheckResults:
         progress = f", with {count_text(left[node], 'shard')} left to copy" if left[node] else ""
         text = f"Node {node} is being rebuilt{progress}."
         yield WARNING, text, "/cluster/members", {"node": node}
+
+
+@rule(
+    "operations/runbook.md#a-volume-was-mounted-late",
+    "Check its disk, and that its volume is mounted.",
+    "RaftMQNodeRebuilt",
+    "raftmq_recently_rebuilt",
+    "== 1",
+    "{{ $labels.instance }} was rebuilt in the last day; check its disk and its mounts.",
+    scope=Scope.NODE,
+)
+def _check_recent_rebuilds(seen: CheckInput) -> CheckResults:
+    running = {each.node for each in seen.status.rebuilds}
+    for node, signs in seen.signs.items():
+        if signs.rebuilt and node not in running:
+            why = f"its data directory was {signs.rebuilt}"
+            yield WARNING, f"Node {node} was rebuilt in the last day, because {why}.", "/status"
+
+
+@rule(
+    "operations/runbook.md#a-volume-was-mounted-late",
+    "A restart makes the node use what is in its data directory.",
+    "RaftMQDataHidden",
+    "raftmq_data_hidden",
+    "== 1",
+    "{{ $labels.instance }} would restart with other data; run `raftmq status` for the fix.",
+    severity=CRITICAL,
+    scope=Scope.NODE,
+)
+def _check_hidden_data(seen: CheckInput) -> CheckResults:
+    for node, signs in seen.signs.items():
+        if signs.hidden_data:
+            text = f"Node {node} is using a data file that is {signs.hidden_data}."
+            yield CRITICAL, text, "/status"

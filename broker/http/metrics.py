@@ -207,6 +207,10 @@ def _node_families(status: NodeStatus) -> Iterator[Metric]:
     yield _gauge("disk_stalled_seconds", text, signs.stalled_s)
     text = "Background jobs that have had an unexpected error since this node started."
     yield _gauge("failed_background_jobs", text, len(signs.failed_jobs))
+    text = "1 while the data directory does not contain the data file that this node is using."
+    yield _gauge("data_hidden", text, bool(signs.hidden_data))
+    text = "1 for a day after this node was rebuilt without an operator's request."
+    yield _gauge("recently_rebuilt", text, bool(signs.rebuilt))
     text = "Open file descriptors, including connections."
     yield _gauge("open_files", text, signs.files_open or None)
     text = "Maximum number of open file descriptors. Absent if there is no limit."

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Collection
 from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
@@ -33,9 +32,7 @@ from broker.server.exposure import check_exposure
 from broker.server.joining import (
     SILENT_MAX,
     connect_to_peer,
-    join,
     proofs_of,
-    startup_context,
     through_peers,
 )
 from broker.server.net.certificates import Certificates, log_incoming_tls_failure
@@ -60,34 +57,30 @@ ANSWERS_MAX = 100
 log = logging.getLogger("raftmq.node")
 
 
-async def bootstrap_cluster(
-    config: Config, given: Collection[str] = ()
-) -> tuple[Config, ClusterIdentity] | None:
+async def bootstrap_cluster(config: Config) -> tuple[Config, ClusterIdentity] | None:
     """Agree on a new cluster with the other founders and return the settings and cluster identity.
 
-    If the cluster already exists, join it instead. Return None if the process was signaled to stop.
-    Raise `ConfigError` if this node's settings differ from those of the other founders.
+    Return None if the cluster already exists, so that the node must join it. Raise `ConfigError` if
+    this node's settings differ from those of the other founders.
     """
     charter = founding_identity(config)
     others = [peer for peer in config.cluster_nodes if peer.id != config.node_id]
     if not others:
         return config, charter
-    with startup_context() as (watch, stopped):
+    with closing(SocketWatcher(asyncio.get_running_loop())) as watch:
         limits = limits_as_dict(initial_limits(config))
         first_nodes = FounderAgreement(config.node_id, charter, limits)
         meeting = _FounderExchange(
             watch, config, first_nodes, JoinAsk(config.node_id, charter, limits)
         )
         try:
-            step = await meeting.negotiate(stopped)
+            step = await meeting.negotiate()
         finally:
             meeting.close()
             await asyncio.sleep(0)  # let the canceled tasks finish
-    if stopped.is_set():
-        return None
     if step is NextStep.JOIN:
         log.info("the other nodes in --cluster-nodes have already created a cluster")
-        return await join(through_peers(config), given)
+        return None
     check_exposure(config)  # only now is it known that the cluster may have no users
     config = replace(config, replication_factor=first_nodes.founding_factor())
     return config, founding_identity(config)
@@ -157,19 +150,16 @@ class _FounderExchange:
         if self._port is not None:
             self._port.listen(watch, self._came.set)
 
-    async def negotiate(self, stopped: asyncio.Event) -> NextStep:
-        """Poll the other founders until the next step is decided, and return that step.
-
-        Return `NextStep.WAIT` if the process was signaled to stop first.
-        """
+    async def negotiate(self) -> NextStep:
+        """Poll the other founders until the next step is decided, and return that step."""
         began, said = time.monotonic(), ""
-        while not stopped.is_set():
+        while True:
             self._proofs.reload_if_changed()
             for link in self._links:
                 link.heartbeat(SILENT_MAX)
                 link.send(self._ask)
             ask_at = time.monotonic() + REQUEST_INTERVAL_S
-            while (left_s := ask_at - time.monotonic()) > 0 and not stopped.is_set():
+            while (left_s := ask_at - time.monotonic()) > 0:
                 is_late = self._port is None or time.monotonic() - began > ABSENT_S
                 step = self._first_nodes.next_step(is_late=is_late)
                 if (text := self._first_nodes.differences()) and text != said:
@@ -181,7 +171,6 @@ class _FounderExchange:
                     await asyncio.wait_for(self._came.wait(), left_s)
                 self._came.clear()
                 self._serve()
-        return NextStep.WAIT
 
     def close(self) -> None:
         """Close the links and release the peer port for the node."""

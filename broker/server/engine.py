@@ -33,13 +33,13 @@ from broker.cluster.leadership import ShardLeadership
 from broker.cluster.limits import LimitPropagator
 from broker.cluster.members import rebuilds
 from broker.cluster.members.changes import MembershipChanges
+from broker.cluster.members.data_state import Contents, DataState, DataVerdict
 from broker.cluster.members.identity import (
     ClusterIdentity,
     JoinAnswer,
     decode_join_request,
     encode_join,
 )
-from broker.cluster.members.own_membership import REBUILD_CODE
 from broker.config import Config, Peer
 from broker.metadata.users import UserRecord
 from broker.protocol import MEMORY_SHARD
@@ -496,9 +496,9 @@ class Engine:
     # --- cluster membership ---------------------------------------------------------------
 
     @property
-    def dismissed(self) -> tuple[int, str] | None:
-        """The exit code and reason if the cluster has told this node to stop, otherwise None."""
-        return self._cluster.dismissed
+    def verdict(self) -> DataVerdict | None:
+        """Why this node must immediately stop using its data, or None."""
+        return self._cluster.verdict
 
     @property
     def changes(self) -> MembershipChanges:
@@ -519,14 +519,23 @@ class Engine:
         """Whether this node is still taking over from its previous data directory."""
         return rebuilds.is_rebuilding(self._cluster)
 
-    @property
-    def rebuild_cause(self) -> Cause | None:
-        """Why this dismissed node can ask to be rebuilt, or None if it must exit."""
-        code, _ = self._cluster.dismissed or (None, "")
-        if code == REBUILD_CODE:
-            return Cause.OUTDATED if self._cluster.is_outdated else Cause.REPLACED
-        is_empty = not any(shard.raft.last_index for shard in self.shards.values())
-        return Cause.EMPTY if is_empty and self._peers.roster.own.has_wrong_directory else None
+    def has_replaced(self, disk: bytes) -> bool:
+        """Return whether a disk ID is that of an earlier data directory of this node."""
+        own = self._cluster.members.get(self.node)
+        return own is not None and disk in own.former
+
+    def report_other_data(self, found: Contents | None) -> None:
+        """Report what the data path leads to, or None if that is this node's store.
+
+        The node switches to data that has appeared if that cannot lose anything.
+        """
+        self.cancel_rebuild(Cause.REPLACED)
+        if found is None or not found.has_store:
+            return
+        if self._cluster.is_blank():
+            self._cluster.verdict = DataVerdict(DataState.EMPTY)
+        elif self.has_replaced(found.disk):
+            self.plan_rebuild(Cause.REPLACED)
 
     def plan_rebuild(self, cause: Cause) -> None:
         """Have this node rebuilt once the cluster can do without it; see `due_rebuild`."""

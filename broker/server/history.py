@@ -16,6 +16,7 @@ from typing import Any, Final
 from broker.cache.metrics import CacheCounts
 from broker.cluster.clock import stopped_time
 from broker.cluster.cluster import Cluster
+from broker.cluster.counters import DataReport
 from broker.cluster.members import rebuilds
 from broker.queues.machine import QueueMachine
 from broker.queues.metrics import QueueCounts
@@ -153,6 +154,8 @@ class HistoryService(Service):
             lock_waiters_more=history.growth("lock_waiters"),
             damaged_records=counters.damaged_records,
             failed_jobs=counters.failed_jobs,
+            hidden_data=counters.of(DataReport).hidden,
+            rebuilt=counters.of(DataReport).rebuilt,
             audits_different=counters.audits_different,
             certificate_left_s=counters.certificate_left_s,
             disk_free=counters.disk_free,

@@ -31,7 +31,10 @@ class Marker(str, Enum):
         if not self.is_in(directory):
             return ""
         path = directory / self.value
-        return path.read_text("utf-8", "replace").strip() or f"{path} exists"
+        reason = ""
+        with suppress(OSError):  # an unreadable marker counts too
+            reason = path.read_text("utf-8", "replace").strip()
+        return reason or f"{path} exists"
 
     def write(self, directory: Path, reason: str) -> None:
         """Create the marker durably. Raise `OSError` on failure."""

@@ -20,7 +20,7 @@ import random
 import signal
 import socket
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable
 from itertools import islice
 from pathlib import Path
 from types import ModuleType, TracebackType
@@ -30,21 +30,22 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.cluster.disk_speed import STALLED_MS_MIN
+from broker.cluster.members.data_state import DataState, DataVerdict
 from broker.cluster.members.identity import (
     JOIN_BYTE,
     ClusterIdentity,
+    decode_identity,
     encode_identity,
     wrong_factor_message,
 )
 from broker.cluster.members.membership import NAME
-from broker.cluster.members.own_membership import WIPED_CODE
+from broker.cluster.members.own_membership import REMOVED_CODE, WIPED_CODE
 from broker.config import WILDCARDS, Config, join_address
 from broker.errors import FormatTooNew, StateDiffered, StateDiffers
-from broker.http.aiohttp_version import aiohttp_warning
 from broker.security.credentials import Secret
 from broker.server.audit_writer import AuditWriter
-from broker.server.bootstrap import with_callers
 from broker.server.client_auth import client_auth
+from broker.server.data_directory import DataChanged, OpenFile
 from broker.server.engine import Engine
 from broker.server.exposure import Exposure
 from broker.server.joining import stored_owner
@@ -54,7 +55,6 @@ from broker.server.net.certificates import LOOK_S, Certificates
 from broker.server.net.http_port import HttpPort
 from broker.server.net.peer_auth import PeerAuthenticator
 from broker.server.net.transport import Transport
-from broker.server.network_disk import remote_file_system
 from broker.server.offline_replay import (
     has_users_without_security,
     save_commit_indexes,
@@ -63,17 +63,14 @@ from broker.server.offline_replay import (
 from broker.server.other_cluster import find_other_cluster
 from broker.server.password_checks import PasswordChecks
 from broker.server.queue_history_files import QueueHistoryFiles, delete_queue_history
-from broker.server.rebuilding import finish_rebuild, wait_for_rebuild
+from broker.server.rebuilding import DataWatcher
 from broker.server.resident_memory import ResidentMemory
 from broker.server.resources import ResourceMonitor, balance_ballast, map_bytes
-from broker.server.sighup import TERMINAL, install_startup_handler
-from broker.server.signals import STOP_SIGNALS, exit_on_sigterm, handling
+from broker.server.sighup import TERMINAL
+from broker.server.signals import STOP_SIGNALS, handling
 from broker.server.startup import (
-    RESTARTABLE,
     Restart,
-    pause_before_reopening,
-    prepare_start,
-    restart_after,
+    verdict_after,
 )
 from broker.server.web_users import WebUsers
 from broker.server.write_thread import WriteThread
@@ -91,7 +88,6 @@ from raftlog.store_errors import StoreError
 
 if TYPE_CHECKING:
     from aiohttp.web import AppRunner
-from broker.server.file_limit import file_limit_warning, raise_limit
 
 FRAMES_PER_TURN = 2000
 CLIENTS_PER_TURN_S = 0.01
@@ -141,6 +137,8 @@ class Node:
         self._is_new = stored_owner(Path(config.data_dir)) is None
         self._store = _open_store(config, charter)
         opened.callback(self._store.close)
+        self._file = OpenFile(Path(config.data_dir))
+        _reject_other_store(self._store, charter)
         _reject_diverged_state(self._store)
         self._exposure = Exposure(
             config,
@@ -222,7 +220,9 @@ class Node:
         self._exit: asyncio.Future[int] | None = None
         self._http_port: HttpPort | None = None
         self._guard = _Guard(self._stop_on_error)
-        self._restart: Restart | None = None
+        self._data = DataWatcher(self.engine, self._file, charter)
+        self._verdict: DataVerdict | None = None  #: set if the node stops in order to start again
+        self._is_signaled = False
 
     async def run(self) -> int:
         """Serve until stopped. Return 0 on SIGTERM or SIGINT, or 1 on a disk or internal error."""
@@ -231,12 +231,20 @@ class Node:
             handling([signal.SIGHUP], self._handle_sighup),
         ):
             code = await self._serve()
-        if received:
-            self._restart = None
-        elif self._restart is not None and self.engine.has_reset_admin:
-            config = dataclasses.replace(self._restart.config, reset_admin=False)
-            self._restart = self._restart._replace(config=config)
+        self._is_signaled |= bool(received)
         return code
+
+    def next_start(self) -> Restart | None:
+        """After `run`, return how the node starts again, or None if the process should exit."""
+        if self._verdict is None or self._is_signaled:
+            return None
+        config = dataclasses.replace(
+            self.config,
+            reset_admin=self.config.reset_admin and not self.engine.has_reset_admin,
+            no_new_cluster=True,
+        )
+        verdict = self._verdict._replace(stamp=self._file.stamp())
+        return Restart(config, verdict, self.engine.endpoints())
 
     async def _serve(self) -> int:
         self._loop = loop = asyncio.get_running_loop()
@@ -276,7 +284,7 @@ class Node:
             if not self._thread.close(LAST_WRITE_S):
                 self._exit_during_write()
             if self.engine.fork:  # it may have been found while the node was stopping
-                Marker.KEEP.try_write(Path(self.config.data_dir), self.engine.fork)
+                self._data.mark(Marker.KEEP, self.engine.fork)
             self._save_commit_indexes()
             self._store.close()
             self._audit.close()
@@ -292,19 +300,16 @@ class Node:
             "raftmq-cluster-check": self._detect_other_cluster(),
             "raftmq-factor-check": self._check_factor(),
             "raftmq-webhook": self._monitor_health(),
-            "raftmq-rebuild-finish": finish_rebuild(
-                self.engine, Path(self.config.data_dir), self._charter, is_new=self._is_new
-            ),
+            "raftmq-rebuild-finish": self._data.finish_rebuild(is_new=self._is_new),
             "raftmq-rebuild-start": self._stop_for_rebuild(),
         }
         return [start_task(self._loop, work, name) for name, work in jobs.items()]
 
     async def _stop_for_rebuild(self) -> None:
-        cause = await wait_for_rebuild(self.engine, Path(self.config.data_dir))
+        verdict = await self._data.wait_for_verdict()
         if self._leave_by is None and self._exit is not None and not self._exit.done():
-            log.warning("node %s will be rebuilt (%s)", self.config.node_id, cause.value)
+            self._verdict = verdict
             self._start_shutdown()
-            self._restart = Restart(self.config, cause, self.engine.endpoints(), may_resume=True)
 
     def _has_spare_disk_space(self) -> bool:
         gauges = self.engine.pressure.report.gauges
@@ -336,7 +341,7 @@ class Node:
         if other is None:
             return
         if other.has_this_node and self.engine.is_only_voter():
-            self._stop_dismissed(WIPED_CODE, other.text)
+            self._stop_with(DataVerdict(DataState.UNKNOWN, other.text))
         else:
             log.warning("%s", other.text)
 
@@ -350,7 +355,7 @@ class Node:
         if given := status.ignored_replication_factor:
             text = wrong_factor_message(given, status.replication_factor)
             if self.engine.is_only_voter():
-                self._stop_dismissed(WIPED_CODE, text)
+                self._stop_with(DataVerdict(DataState.UNSUPPORTED, text))
             else:
                 log.warning("%s", text)
 
@@ -413,6 +418,7 @@ class Node:
 
     def _handle_sighup(self) -> None:
         if TERMINAL.has_closed():
+            self._is_signaled = True
             if self._leave_by is None:  # the shell may send a second SIGHUP
                 self._start_shutdown()
         elif self._certificates is None:
@@ -436,7 +442,6 @@ class Node:
 
     def _start_shutdown(self) -> None:
         """Transfer leadership of all shards and stop. On a second signal, stop immediately."""
-        self._restart = None
         if self._leave_by is not None or (self._exit is not None and self._exit.done()):
             self._stop(0)
             return
@@ -611,11 +616,10 @@ class Node:
         self._run_iteration()
 
     def _stop_on_error(self, error: Exception) -> None:
-        if self._leave_by is None or self._restart is not None:  # not after SIGTERM
-            self._restart = restart_after(error, self.config, self._endpoints)
+        self._verdict = verdict_after(error, self.config, has_peers=bool(self._endpoints))
         if isinstance(error, StateDiffers):
             self._announce_failure(error)
-            Marker.KEEP.try_write(Path(self.config.data_dir), str(error))
+            self._data.mark(Marker.KEEP, str(error))
             with contextlib.suppress(StoreError):
                 self._thread.close()
                 self._store.write_meta(DIFFERED, str(error).encode())
@@ -638,23 +642,18 @@ class Node:
             self._transport.send_peer(node, frame)
         self._stop(1)
 
-    def _stop_dismissed(self, code: int, why: str) -> None:
-        """Stop this node because it is not, or is no longer, a member of the cluster."""
-        if (cause := self.engine.rebuild_cause) is not None:
-            log.warning("%s", "the data directory is empty" if cause is Cause.EMPTY else why)
-            if cause is Cause.OUTDATED:
-                Marker.OUTDATED.try_write(Path(self.config.data_dir), why)
-            if self._leave_by is None or self._restart is not None:
-                self._restart = Restart(self.config, cause, self.engine.endpoints())
+    def _stop_with(self, verdict: DataVerdict) -> None:
+        """Stop this node because it cannot take part in the cluster with its data."""
+        if verdict.state.cause is not None:
+            if verdict.state is DataState.OUTDATED:
+                self._data.mark(Marker.OUTDATED, verdict.text)
+            self._verdict = verdict
             self._stop(1)
             return
-        log.log(
-            logging.ERROR if code else logging.WARNING,
-            "node %s is stopping: %s",
-            self.config.node_id,
-            why,
-        )
-        self._stop(code)
+        self._verdict, is_removed = None, verdict.state is DataState.REMOVED
+        level = logging.WARNING if is_removed else logging.ERROR
+        log.log(level, "node %s is stopping: %s", self.config.node_id, verdict.text)
+        self._stop(REMOVED_CODE if is_removed else WIPED_CODE)
 
     def _receive(self) -> None:
         engine, transport = self.engine, self._transport
@@ -665,8 +664,8 @@ class Node:
             else:
                 self._prepare_for_frame(frame)
                 engine.peer_frame(frame)
-        if engine.dismissed is not None:
-            self._stop_dismissed(*engine.dismissed)
+        if engine.verdict is not None:
+            self._stop_with(engine.verdict)
             return
         if transport.clients:
             end = time.monotonic() + CLIENTS_PER_TURN_S
@@ -793,6 +792,13 @@ def _open_store(config: Config, charter: ClusterIdentity) -> LmdbStore:
     return store
 
 
+def _reject_other_store(store: LmdbStore, charter: ClusterIdentity) -> None:
+    """Raise `DataChanged` if a volume was mounted just before or while the store was opened."""
+    stored = decode_identity(store.read_meta(NAME) or b"")
+    if stored.disk != charter.disk or not store.is_at_path():
+        raise DataChanged
+
+
 def _reject_diverged_state(store: LmdbStore) -> None:
     """Raise `StateDiffered` if a consistency audit has found that this node's state diverged.
 
@@ -858,61 +864,3 @@ def _tune_garbage_collector() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(50_000, 20, 100)
-
-
-def run_node(config: Config, given: Collection[str] = ()) -> int:
-    """Run a node in this process until it stops, and return its exit code.
-
-    `given` names the settings that the operator set explicitly. Raise `ConfigError` or `StoreError`
-    if the node cannot start.
-    """
-    import uvloop
-
-    install_startup_handler()
-    exit_on_sigterm()
-    for fault in _environment_warnings(config):
-        log.warning("%s", fault)
-    outcome = uvloop.run(_run(config, given, None))
-    while isinstance(outcome, Restart):
-        gc.unfreeze()
-        gc.collect()  # the previous state must not stay in memory beside the new one
-        outcome = uvloop.run(_run(outcome.config, given, outcome))
-    return outcome
-
-
-def _environment_warnings(config: Config) -> Iterator[str]:
-    """Raise the open file limit and yield warnings about the environment."""
-    if warning := aiohttp_warning():
-        yield warning
-    too_few = file_limit_warning(raise_limit(), config.sessions_max)
-    if too_few:
-        yield too_few
-    kind = remote_file_system(Path(config.data_dir))
-    if kind:
-        yield (
-            f"--data-dir {config.data_dir} is on a network file system ({kind}), which can "
-            "corrupt LMDB files: use a local disk. In a cluster, the other nodes hold replicas "
-            "of the data"
-        )
-
-
-async def _run(config: Config, given: Collection[str], restart: Restart | None) -> int | Restart:
-    told = await prepare_start(config, given, restart)
-    if told is None:
-        return 0
-    peers = restart.peers if restart is not None else {}
-    while True:  # keeps `told`, because asking again would use up another rebuild
-        try:
-            node = Node(*told)
-            break
-        except RESTARTABLE as error:
-            config = told[0] if peers else await with_callers(told[0])
-            if (restart := restart_after(error, config, peers)) is None:
-                raise
-            log.error("%s", error)
-        if restart.cause is not None:
-            return restart
-        if not await pause_before_reopening(config):
-            return 0
-    code = await node.run()
-    return node._restart or code

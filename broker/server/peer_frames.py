@@ -250,7 +250,7 @@ class PeerDispatcher:
         terms: tuple[wire.TermStart, ...],
     ) -> None:
         cluster = self._cluster
-        if cluster.head.fork or cluster.is_outdated:
+        if cluster.head.fork or cluster.verdict is not None:
             return  # detected earlier in this frame
         if cluster.is_out:
             return  # Don't respond, because leaders retain their logs for every follower that does.

@@ -1,110 +1,161 @@
-"""Decides how a node starts: from its directory, as a founder, by joining or by being rebuilt."""
+"""Decides how a node starts: from its directory, as a founder, by joining or by being rebuilt.
+
+Whatever the node waits for, it starts over when its data directory changes.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection, Mapping
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
+from broker.cluster.members.data_state import Contents, DataState, DataVerdict, decide
 from broker.cluster.members.identity import ClusterIdentity, founding_identity
 from broker.config import Config, join_address
 from broker.errors import ConfigError, StateDiffered
 from broker.server.bootstrap import bootstrap_cluster, with_callers
+from broker.server.data_directory import DataChanged, examine, has_changed, wait_until_quiet
 from broker.server.exposure import check_exposure
-from broker.server.joining import NotRebuilt, join, startup_context, stored_owner, through_peers
+from broker.server.joining import join, stored_owner, through_peers
 from broker.server.markers import Marker
+from broker.server.replaced_data import set_aside
+from broker.server.signals import STOP_SIGNALS, handling
 from broker.wire.peers import Cause
-from raftlog.store.peek import is_new
 from raftlog.store_errors import DiskFull, StoreCorrupt
 
 GRANT_S = 15.0
 """How long a node that could still serve waits for its rebuild to be granted."""
 REOPEN_S = 5.0
 """Pause between a write that failed on a full disk and the next attempt to open the store."""
+WATCH_S = 0.25
+"""Interval at which a waiting node checks its data directory."""
 RESTARTABLE = (StoreCorrupt, StateDiffered, DiskFull)
 """The errors of a data directory that a restart or a rebuild can fix."""
+T = TypeVar("T")
 log = logging.getLogger("raftmq.node")
 
 
+class Stopped(Exception):
+    """The process was signaled to stop while the node was waiting to start."""
+
+
 class Restart(NamedTuple):
-    """Why a node has stopped in order to start again in the same process."""
+    """What a node carries over when it starts again in the same process."""
 
     config: Config  #: including what the node has received by joining
-    cause: Cause | None  #: of the rebuild, or None if the disk was full and the data is kept
+    verdict: DataVerdict | None = None  #: a usable store is reopened after a pause
     peers: Mapping[str, tuple[str, int]] = {}  #: the (host, port) of the other nodes, if known
-    may_resume: bool = False  #: the directory is used again unless the rebuild is granted soon
 
 
-def restart_after(
-    error: Exception, config: Config, peers: Mapping[str, tuple[str, int]]
-) -> Restart | None:
-    """Return the restart that would fix an error of the data directory, or None."""
+def verdict_after(error: Exception, config: Config, *, has_peers: bool) -> DataVerdict | None:
+    """Return the verdict on a store that has failed, or None if the process must exit."""
     path = Path(config.data_dir)
-    if not isinstance(error, RESTARTABLE) or not (peers or through_peers(config).join):
+    if not isinstance(error, RESTARTABLE) or not (has_peers or through_peers(config).join):
         return None
     if Marker.REQUESTED.is_in(path):
-        return Restart(config, Cause.REQUESTED, peers, may_resume=isinstance(error, DiskFull))
+        return DataVerdict(DataState.REQUESTED, may_resume=isinstance(error, DiskFull))
     if isinstance(error, DiskFull):
-        return Restart(config, None, peers) if config.spare_bytes else None
+        return DataVerdict(DataState.USABLE) if config.spare_bytes else None
     if isinstance(error, StateDiffered) or config.no_auto_repair or Marker.KEEP.is_in(path):
         return None
-    return Restart(config, Cause.DAMAGED, peers)
+    return DataVerdict(DataState.DAMAGED)
 
 
-async def pause_before_reopening(config: Config) -> bool:
-    """Wait after a full disk has made a write fail. Return False if signaled to stop.
+async def pause_before_reopening(config: Config) -> None:
+    """Wait after a full disk has made a write fail. Raise `Stopped` or `DataChanged`.
 
     The write is never retried. The node opens its store again, which to Raft is a crash.
     """
-    with startup_context() as (_, stopped), suppress(asyncio.TimeoutError):
-        log.warning("node %s will start again in %.0f s", config.node_id, REOPEN_S)
-        await asyncio.wait_for(stopped.wait(), REOPEN_S)
-    return not stopped.is_set()
+    path = Path(config.data_dir)
+    found = examine(path)
+    log.warning("node %s will start again in %.0f s", config.node_id, REOPEN_S)
+    await _watching(asyncio.sleep(REOPEN_S), lambda: has_changed(path, found))
+
+
+async def pause_after_change(config: Config) -> None:
+    """Wait until a changed data directory can be examined again. Raise `Stopped`."""
+    log.warning("%s has changed, so node %s is starting again", config.data_dir, config.node_id)
+    await _watching(wait_until_quiet(Path(config.data_dir)))
 
 
 async def prepare_start(
-    config: Config, given: Collection[str], restart: Restart | None
-) -> tuple[Config, ClusterIdentity] | None:
-    """Return the settings and cluster identity to start with, or None if signaled to stop.
+    restart: Restart, given: Collection[str], reload: Callable[[str], Config] | None
+) -> tuple[Config, ClusterIdentity]:
+    """Return the settings and cluster identity to start with.
 
-    Raise `ConfigError` or a `StoreError` if the node cannot start.
+    Raise `Stopped`, `DataChanged`, or `ConfigError` or a `StoreError` if the node cannot start.
     """
+    config, earlier, peers = restart
     path = Path(config.data_dir)
-    is_empty = is_new(path)
-    if is_empty or Marker.OUTDATED.is_in(path):
-        config = await with_callers(config)
-    check_exposure(through_peers(config))
-    if restart is not None and restart.cause is None:
-        if not await pause_before_reopening(config):
-            return None
-        restart = None
-    if restart is None and Marker.OUTDATED.is_in(path):
-        log.warning("%s", Marker.OUTDATED.read(path))
-        restart = Restart(config, Cause.OUTDATED)
-    if restart is not None and restart.cause is not None:
-        places = ",".join(join_address(*place) for place in restart.peers.values())
-        asking = through_peers(replace(config, join=places or config.join))
-        if not asking.join:
-            raise ConfigError(
-                f"node {config.node_id} must be rebuilt: list the other nodes in --cluster-nodes"
-            )
-        timeout_s = GRANT_S if restart.may_resume else None
-        if restart.cause is not Cause.EMPTY:
-            given = set(given) - {"replication_factor"}  # a node with data only warns about it
+    if earlier is not None and earlier.state is DataState.USABLE:
+        await pause_before_reopening(config)
+    found, owner = examine(path), stored_owner(path)
+    if reload and owner and (earlier is None or earlier.stamp != found.stamp):
+        config = replace(reload(config.data_dir), reset_admin=config.reset_admin)
+    verdict = decide(found, earlier)
+    if (cause := verdict.state.cause) is not None:
+        if verdict.text:
+            log.warning("%s", verdict.text)
+        places = ",".join(join_address(*place) for place in peers.values())
+        asking = _await_admission(replace(config, join=places or config.join), given, found, cause)
+        limited = asyncio.wait_for(asking, GRANT_S if verdict.may_resume else None)
         try:
-            return await join(asking, given, restart.cause, timeout_s)
-        except NotRebuilt:
+            config, charter = await _watching(limited, lambda: has_changed(path, found))
+        except asyncio.TimeoutError:
             # If the grant was only late, the peers report that the directory was replaced.
             log.warning("node %s continues with its data for now", config.node_id)
-        return await prepare_start(config, given, None)
-    if is_empty:
-        return await (join if config.join else bootstrap_cluster)(config, given)
-    owner = stored_owner(path)
+        else:
+            if charter.incarnation:
+                log.warning("node %s is being rebuilt from the other nodes", config.node_id)
+                set_aside(path, found, config.spare_bytes)
+            return config, charter
+    check_exposure(through_peers(config))
     kept = owner.charter if owner is not None else None
     if kept is not None and kept.name == config.cluster_name:
         return config, kept
     return config, founding_identity(config)  # opening the store reports any mismatch or damage
+
+
+async def _await_admission(
+    config: Config, given: Collection[str], found: Contents, cause: Cause
+) -> tuple[Config, ClusterIdentity]:
+    """Obtain the identity for a new store, by founding a cluster or from the existing one."""
+    config = await with_callers(config)
+    if not through_peers(config).join and (found.has_store or found.outdated):
+        raise ConfigError(
+            f"node {config.node_id} must be rebuilt: list the other nodes in --cluster-nodes"
+        )
+    if not through_peers(config).join and config.no_new_cluster:
+        log.warning(
+            "node %s is waiting for its data to appear in %s. Mount its volume, or restore a "
+            "backup there. To create a new cluster instead, start it without --no-new-cluster",
+            config.node_id,
+            config.data_dir,
+        )
+        while not (config := await with_callers(config)).join:  # noqa: ASYNC110 - it polls a port
+            await asyncio.sleep(WATCH_S)
+    check_exposure(through_peers(config))
+    may_found = not (found.has_store or found.outdated or config.join or config.no_new_cluster)
+    if may_found and (founded := await bootstrap_cluster(config)) is not None:
+        return founded
+    if found.has_store and cause is not Cause.EMPTY:
+        given = set(given) - {"replication_factor"}  # a node with data only warns about it
+    return await join(through_peers(config), given, found, cause)
+
+
+async def _watching(work: Awaitable[T], is_changed: Callable[[], bool] = bool) -> T:
+    """Await `work`, unless a signal raises `Stopped` or `is_changed` raises `DataChanged`."""
+    task = asyncio.ensure_future(work)
+    with handling(STOP_SIGNALS, lambda: None) as received:
+        while not task.done():
+            await asyncio.wait([task], timeout=WATCH_S)
+            if received or is_changed():
+                task.cancel()  # this also discards the error of a finished task
+    if received:
+        raise Stopped
+    if task.cancelled() or is_changed():
+        raise DataChanged
+    return task.result()

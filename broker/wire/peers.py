@@ -295,6 +295,7 @@ class Changed(Record, frozen=True, tag=18):
     number: int
     code: int
     text: str
+    is_routine: bool = False  #: the rejected rebuild will be granted without an operator
 
 
 class Dismissed(Record, frozen=True, tag=19):

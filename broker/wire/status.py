@@ -335,6 +335,8 @@ class Signs(msgspec.Struct, frozen=True, kw_only=True):
     ignores_require_security: bool = False  #: it stays open because an earlier version was
     limits: list[LimitUsage] = []  #: the highest usage of each limit, on it and the shards it leads
     stopped_time: StoppedTime | None = None  #: for the shards that it leads
+    hidden_data: str = ""  #: why its data path does not lead to its open file, and what to do
+    rebuilt: str = ""  #: the cause of an automatic rebuild in the last day, such as "empty"
 
 
 class Hour(msgspec.Struct, frozen=True, array_like=True):

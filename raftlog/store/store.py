@@ -39,6 +39,7 @@ from raftlog.store.capacity import FileUsage, FreeSpace, file_usage, measure_fre
 from raftlog.store.disk_sync import sync_directory
 from raftlog.store.environment import (
     DATA_FILE,
+    LOCK_FILE,
     check_file_meta_pages,
     clear_failed_commit,
     commit,
@@ -213,6 +214,14 @@ class LmdbStore:
             os.close(lock)
             raise
         return store
+
+    def is_at_path(self) -> bool:
+        """Return whether `path` still leads to the directory that was locked before opening."""
+        assert self._lock is not None
+        try:
+            return os.path.samestat(os.fstat(self._lock), (self.path / LOCK_FILE).stat())
+        except OSError:
+            return False
 
     def close(self) -> None:
         """Close the store and release its lock. Calling this again has no effect.

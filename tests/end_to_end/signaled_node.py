@@ -7,13 +7,13 @@ import os
 import signal
 
 from broker.cli import main
-from broker.server.joining import _JoinRequest
+from broker.cluster.members.own_request import JoinRequest
 from raftlog.store.store import LmdbStore
 
 STEPS = {
     "closing": (LmdbStore, "close", lambda store: True),
     "collecting": (gc, "unfreeze", lambda: True),
-    "granted": (_JoinRequest, "_with_own_addresses", lambda request, charter: charter.disk),
+    "granted": (JoinRequest, "_with_own_addresses", lambda request, charter: charter.disk),
 }
 
 if __name__ == "__main__":

@@ -174,8 +174,8 @@ class SimNode:
 
     def _leave(self, engine: Engine) -> None:
         """Stop the node after the cluster has dismissed it."""
-        assert engine.dismissed is not None
-        self._world.note(f"{self.name} ends with code {engine.dismissed[0]}")
+        assert engine.verdict is not None
+        self._world.note(f"{self.name} ends as {engine.verdict.state.value}")
         self.gone = True
         self.crash()
 
@@ -300,7 +300,7 @@ class SimNode:
                 engine.set_time(int(self.clock.now), self._unix_ms())
             for act in inbox:
                 act(engine)
-            if engine.dismissed is not None:
+            if engine.verdict is not None:
                 self._leave(engine)
                 return
             self._flush_soon(engine)

@@ -44,7 +44,7 @@ READY_S = 60.0
 """Startup timeout. A node starts in 1 s, or 20 s if ten others share the same two cores."""
 QUICK_ELECTION = {"RAFTMQ_ELECTION_TICKS": "5"}
 """Saves about a second at each start of a test's single node, which has no peers to wait for."""
-NODES = Starter("broker.cli", "broker.server.node", "broker.http.app", "uvloop")
+NODES = Starter("broker.cli", "broker.server.process", "broker.http.app", "uvloop")
 _T = TypeVar("_T")
 
 # Ignore any proxy in the environment, because tests only contact this machine.

@@ -221,6 +221,8 @@ def _first_start(config: Config) -> str:
     plan = f"the node will create cluster {config.cluster_name!r}"
     if config.join:
         plan = f"the node will ask {config.join} to join the cluster"
+    elif config.no_new_cluster:
+        return "the node will wait for its data or the other nodes, because of --no-new-cluster"
     elif len(config.cluster_nodes) > 1:
         plan += ", or join it if the other nodes are running it"
     else:

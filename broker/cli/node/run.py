@@ -13,7 +13,7 @@ the data directory belongs to another node. With exit code 2, nothing has been c
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
@@ -96,26 +96,29 @@ def node(log_level: str, log_format: str, only_check: bool, **settings: Any) -> 
     from broker.server.log_format import configure_logging
 
     configure_logging(config.node_id, log_level, as_json=log_format == "json")
-    sys.exit(run(config, given))
+    sys.exit(run(config, given, lambda path: make_config({**given, "data_dir": path})))
 
 
-def run(config: Config, given: Collection[str] = ()) -> int:
+def run(
+    config: Config, given: Collection[str] = (), reload: Callable[[str], Config] | None = None
+) -> int:
     """Run the node and return the exit code.
 
     Args:
         given: The names of the settings that were set explicitly.
+        reload: Builds the settings again after the data directory has changed.
 
     Raises:
         ConfigError: If a setting is invalid. The node has not changed anything at that point.
     """
-    from broker.server.node import run_node
+    from broker.server.process import run_node
 
     # Check the HTTP port before touching the data, because the node opens this port last.
     fault = port_fault(config.http_host, config.http_port, "--http-port")
     if fault:
         raise ConfigError(fault)
     try:
-        return run_node(config, given)
+        return run_node(config, given, reload)
     except UNUSABLE_STORE_ERRORS as error:
         raise ConfigError(str(error)) from error
     except (StoreError, StateDiffered) as error:

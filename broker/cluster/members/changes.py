@@ -58,6 +58,7 @@ class Verdict:
 
     code: int
     text: str
+    is_routine: bool = False  #: see `Wait`
 
 
 def _rejection(text: str) -> Verdict:
@@ -130,7 +131,7 @@ class MembershipChanges:
     def handle_response(self, record: Changed) -> None:
         """Record the leader's response to a request."""
         if record.number in self._pending:
-            self._verdicts[record.number] = Verdict(record.code, record.text)
+            self._verdicts[record.number] = Verdict(record.code, record.text, record.is_routine)
 
     # --- on the leader of shard 0 ---------------------------------------------------------
 
@@ -140,7 +141,9 @@ class MembershipChanges:
             return
         verdict = self._evaluate(record)
         if verdict is not None:
-            peer.records.append(Changed(record.number, verdict.code, verdict.text))
+            peer.records.append(
+                Changed(record.number, verdict.code, verdict.text, verdict.is_routine)
+            )
 
     def _evaluate(self, change: Change) -> Verdict | None:
         """Evaluate a request. Return the response, or None while the change is being proposed."""
@@ -181,7 +184,7 @@ class MembershipChanges:
         if node.has_had(request.disk):
             return Verdict(OK, "")
         if why := rebuilds.why_not_granted(cluster, node, request):
-            return _rejection(why)
+            return Verdict(Code.PRECONDITION_FAILED, why.text, why.is_routine)
         at_ms = cluster.unix_ms if rebuilds.is_limited(node, request.cause) else 0
         command = NodeReplace(cluster.members.version, name, request.disk, at_ms)
         cluster.submit(TOPOLOGY, encode(command))

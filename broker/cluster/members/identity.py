@@ -40,6 +40,7 @@ class ClusterIdentity(msgspec.Struct, frozen=True, array_like=True):
     cause: str = ""  #: why it was needed; see `Cause`
     #: the factors set by `raftmq cluster replicas` until then, ending with the current one
     later_factors: tuple[int, ...] = ()
+    repaired_ms: int = 0  #: when the incarnation was granted, unless an operator asked for it
 
     def peers(self) -> tuple[Peer, ...]:
         """Return the nodes in the form that `Config` uses."""

@@ -11,9 +11,10 @@ from broker.cluster.members.changes import MembershipChanges
 from broker.cluster.members.identity import ClusterIdentity, JoinAnswer, JoinAsk
 from broker.cluster.members.own_membership import removed_message, wrong_directory_message
 from broker.cluster.members.rebuilds import NO_MAJORITY, UNANSWERED, why_not_rebuilt
+from broker.cluster.notices import Wait
 from broker.metadata.nodes import NodeRecord, NodeState
 from broker.wire.features import Release
-from broker.wire.peers import RebuildRequest
+from broker.wire.peers import Cause, RebuildRequest
 
 
 @dataclass(slots=True)
@@ -23,7 +24,7 @@ class _Waiting:
     request: RebuildRequest
     since_ms: int
     number: int = 0  #: of the change that awaits the leader's response, if any
-    why: str = UNANSWERED
+    why: Wait = UNANSWERED
 
 
 class JoinRequests:
@@ -37,7 +38,12 @@ class JoinRequests:
         """Return the response to a request. `charter` is this node's cluster identity."""
         cluster = self._cluster
         charter = replace(
-            charter, incarnation=0, disk=b"", cause="", later_factors=cluster.members.factors
+            charter,
+            incarnation=0,
+            disk=b"",
+            cause="",
+            repaired_ms=0,
+            later_factors=cluster.members.factors,
         )
         nodes = tuple((node.name, node.host, node.port) for node in cluster.listed_nodes())
         current = replace(charter, nodes=nodes)
@@ -76,9 +82,14 @@ class JoinRequests:
         cluster, name = self._cluster, node.name
         if request.disk and request.disk == node.disk:
             self._forget(name)
+            is_repair = node.state is NodeState.MEMBER and request.cause is not Cause.REQUESTED
             return JoinAnswer(
                 charter=replace(
-                    charter, incarnation=node.incarnation, disk=node.disk, cause=request.cause.value
+                    charter,
+                    incarnation=node.incarnation,
+                    disk=node.disk,
+                    cause=request.cause.value,
+                    repaired_ms=cluster.unix_ms if is_repair else 0,
                 )
             )
         waiting = self._waiting.get(name)
@@ -99,13 +110,13 @@ class JoinRequests:
         if cluster.is_out:
             return JoinAnswer("")  # its view is outdated, so the other nodes give the reason
         if not cluster.serving():
-            waiting.why = f"node {cluster.node} cannot reach a majority: {NO_MAJORITY}"
+            waiting.why = Wait(f"node {cluster.node} cannot reach a majority: {NO_MAJORITY}")
         elif cluster.lacks(Release.V0_3):  # the leader may not understand the request
-            waiting.why = why_not_rebuilt(cluster, node, request)
+            waiting.why = why_not_rebuilt(cluster, node, request) or UNANSWERED
         else:
             self._ask_leader(name, waiting)
         cluster.waiting_rebuilds.record(name, waiting.why, cluster.now_ms)
-        return JoinAnswer(waiting.why)
+        return JoinAnswer(waiting.why.text)
 
     def _ask_leader(self, name: str, waiting: _Waiting) -> None:
         changes = self._changes
@@ -114,7 +125,8 @@ class JoinRequests:
             waiting.number = changes.begin("rebuild", name, "", 0, rebuild=waiting.request)
         if (verdict := changes.poll(waiting.number)) is not None:
             changes.end(waiting.number)
-            waiting.why = verdict.text or waiting.why
+            if verdict.text:
+                waiting.why = Wait(verdict.text, verdict.is_routine)
 
     def _forget(self, name: str) -> None:
         self._cluster.waiting_rebuilds.discard(name)

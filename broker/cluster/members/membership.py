@@ -26,6 +26,7 @@ side has the other's disk IDs, so their frames are dropped, and reported as a fo
 from __future__ import annotations
 
 from broker.cluster.cluster import Cluster
+from broker.cluster.members.data_state import DataState, DataVerdict
 from broker.cluster.members.own_membership import (
     REBUILD_CODE,
     REMOVED_CODE,
@@ -140,9 +141,9 @@ class NodeList:
         if own.incarnation < cluster.head.incarnation:
             return  # a rebuilt node is still replaying the time before it existed
         if cluster.head.disk in own.former:
-            cluster.dismissed = (REBUILD_CODE, replaced_message(own.name))
+            cluster.verdict = DataVerdict(DataState.REPLACED, replaced_message(own.name))
         elif (own.disk or own.incarnation) and cluster.head.disk != own.disk:
-            cluster.dismissed = (WIPED_CODE, wrong_directory_message(own.name))
+            cluster.verdict = DataVerdict(DataState.UNKNOWN, wrong_directory_message(own.name))
 
     def expire(self) -> None:
         """Forget unlisted peers that have stopped sending frames."""
@@ -233,7 +234,7 @@ class NodeList:
             cluster.forks.record(name, frame.fork[:FORK_CHARACTERS_MAX], cluster.now_ms)
             return None
         if not self._counts.accepts(peer, frame):
-            if not cluster.is_outdated:
+            if cluster.verdict is None:
                 self._log_rejection(name, "it has an old copy of its data directory")
             return None
         level = self._versions.level

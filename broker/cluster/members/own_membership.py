@@ -19,6 +19,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from broker.cluster.cluster import Cluster
+from broker.cluster.members.data_state import DataState, DataVerdict
 from broker.cluster.replica_moves import majority
 from broker.wire.peers import Dismissed, PeerFrame
 
@@ -51,7 +52,6 @@ class OwnMembership:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self.has_wrong_directory = False  #: this is why the peers have dismissed the node
         self._reports: dict[str, _MembershipReport] = {}
         self._disputes: dict[str, int] = {}
         """Peers that expect this node to have a different disk ID, each mapped to its boot ID."""
@@ -161,8 +161,13 @@ class OwnMembership:
             now_ms - voice.since_ms >= CONFIRM_DISMISSAL_MS and not cluster.shard_zero.raft.leader
         )
         if len(same) >= majority(len(others)) or is_sure:
-            cluster.dismissed = (code, text)
-            self.has_wrong_directory = code == WIPED_CODE
+            cluster.verdict = self._verdict(code, text)
+
+    def _verdict(self, code: int, text: str) -> DataVerdict:
+        if code == WIPED_CODE and self._cluster.is_blank():
+            return DataVerdict(DataState.EMPTY, "the data directory is empty")
+        states = {REMOVED_CODE: DataState.REMOVED, REBUILD_CODE: DataState.REPLACED}
+        return DataVerdict(states.get(code, DataState.UNKNOWN), text)
 
     def _others(self) -> set[str]:
         """Return the names of the other nodes in the local node list."""

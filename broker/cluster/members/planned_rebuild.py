@@ -10,6 +10,7 @@ from typing import Final
 
 from broker.cluster.cluster import Cluster
 from broker.cluster.members import rebuilds
+from broker.cluster.notices import Wait
 from broker.wire.peers import Cause, RebuildRequest
 
 NOTICE_MS: Final = 2000
@@ -22,7 +23,7 @@ class PlannedRebuild:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._since_ms = 0
-        self._logged = ""
+        self._logged: Wait | None = None
         self.due: Cause | None = None  #: the node should hand over its shards, stop and ask
 
     def update(self) -> None:
@@ -30,11 +31,11 @@ class PlannedRebuild:
         cause = Cause.REQUESTED if Cause.REQUESTED in wanted else min(wanted, default=None)
         if cluster.leaving:
             return
-        why = "" if cause is None else self._why_waiting(cause)
+        why = None if cause is None else self._why_waiting(cause)
         if why:
             cluster.waiting_rebuilds.record(cluster.node, why, cluster.now_ms)
             if why != self._logged:
-                cluster.log(f"node {cluster.node} cannot be rebuilt yet: {why}")
+                cluster.log(f"node {cluster.node} cannot be rebuilt yet: {why.text}")
         else:
             cluster.waiting_rebuilds.discard(cluster.node)
         self._logged = why
@@ -44,19 +45,19 @@ class PlannedRebuild:
         is_due = cluster.plans_rebuild and cluster.now_ms - self._since_ms >= NOTICE_MS
         self.due = cause if is_due else None
 
-    def _why_waiting(self, cause: Cause) -> str:
+    def _why_waiting(self, cause: Cause) -> Wait | None:
         cluster = self._cluster
         peers = [peer for peer in cluster.peers.values() if cluster.is_connected(peer)]
         if cause is Cause.REQUESTED and not peers and cluster.forks_seen():
-            return ""  # only the other side of the fork can decide
+            return None  # only the other side of the fork can decide
         node = cluster.members.get(cluster.node)
         if node is None:
-            return "it does not have the node list yet"
+            return Wait("it does not have the node list yet")
         for peer in peers:
             if peer.leaving and not cluster.pressure.stands_aside(peer.node):
-                return f"{peer.node} is stopping"
+                return Wait(f"{peer.node} is stopping")
             if peer.plans_rebuild and peer.node < cluster.node:
-                return f"{peer.node} {rebuilds.QUEUED}"
+                return rebuilds.queued_behind(peer.node)
         why = rebuilds.why_not_rebuilt(cluster, node, RebuildRequest(cause, b"", cluster.head.disk))
         # The leaders' reports decide, because a node that stands aside has an outdated node list.
         moving = [kept for kept in cluster.replica_sets.values() if not kept.version]
@@ -66,5 +67,5 @@ class PlannedRebuild:
             return why
         for peer in peers:
             if cluster.counts_for_quorum(peer) and peer.raft_id in awaited:
-                return f"{peer.node} {rebuilds.RECEIVING}"
-        return ""
+                return Wait(f"{peer.node} is still receiving replicas", is_routine=True)
+        return None

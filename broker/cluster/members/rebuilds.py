@@ -12,6 +12,7 @@ The safety argument is in docs/internals/decisions.md.
 from __future__ import annotations
 
 from broker.cluster.cluster import Cluster
+from broker.cluster.notices import Wait
 from broker.metadata.nodes import REPAIRS_MAX, NodeRecord, NodeState
 from broker.wire.features import Release
 from broker.wire.peers import Cause, RebuildRequest
@@ -19,23 +20,17 @@ from broker.wire.status import RebuildStatus
 from broker.wire.tasks import DAY_MS
 
 NO_MAJORITY = (
-    "start the other nodes with their data directories. If most directories are lost, run `raftmq "
-    "node recover` on the remaining ones"
+    "start any node that is down, and mount any missing volume; a waiting node uses its data as "
+    "soon as that appears. If most directories are lost, run `raftmq node recover` on the "
+    "remaining ones"
 )
-UNANSWERED = "the leader of shard 0 has not responded yet"
-QUEUED = "is being rebuilt first"
-RECEIVING = "is still receiving replicas"
-_CATCHING_UP = "are still catching up"
+UNANSWERED = Wait("the leader of shard 0 has not responded yet", is_routine=True)
 _CHECKING = "the cluster is checking that"
 
 
-def is_routine(why: str) -> bool:
-    """Return whether a reason to wait is a normal step. Nodes exchange reasons only as text."""
-    return (
-        why == UNANSWERED
-        or why.startswith(_CHECKING)
-        or why.endswith((QUEUED, RECEIVING, _CATCHING_UP))
-    )
+def queued_behind(name: str) -> Wait:
+    """Return the wait for another node's rebuild."""
+    return Wait(f"{name} is being rebuilt first", is_routine=True)
 
 
 def statuses(cluster: Cluster) -> dict[str, RebuildStatus]:
@@ -45,8 +40,8 @@ def statuses(cluster: Cluster) -> dict[str, RebuildStatus]:
         name: RebuildStatus(
             node=name,
             shards_left=left.get(name, []),
-            waiting=waiting.get(name, ""),
-            is_routine=is_routine(waiting.get(name, "")),
+            waiting=waiting[name].text if name in waiting else "",
+            is_routine=name in waiting and waiting[name].is_routine,
         )
         for name in sorted({*left, *waiting})
     }
@@ -80,58 +75,60 @@ def is_rebuilding(cluster: Cluster) -> bool:
     return len(cluster.replica_sets) < cluster.config.shards or cluster.node in shards_left(cluster)
 
 
-def why_not_granted(cluster: Cluster, node: NodeRecord, request: RebuildRequest) -> str:
-    """Return why the leader of shard 0 must not replace a node's incarnation now, or ""."""
+def why_not_granted(cluster: Cluster, node: NodeRecord, request: RebuildRequest) -> Wait | None:
+    """Return why the leader of shard 0 must not replace a node's incarnation now, or None."""
     if why := why_not_rebuilt(cluster, node, request):
         return why
     if _is_added_again(node):
-        return ""
+        return None
     peer = cluster.peers.get(node.name)
     if peer is None:
-        return f"another process is running as {node.name}"
+        return Wait(f"another process is running as {node.name}")
     gone_ms = max(peer.heard_ms, peer.known_since_ms) + cluster.config.link_lost_ms
     if cluster.now_ms < gone_ms:
-        return f"{_CHECKING} no other process is running as {node.name}"
+        return Wait(f"{_CHECKING} no other process is running as {node.name}", is_routine=True)
     has_data = request.cause is not Cause.EMPTY
     if has_data and any(at_ms < gone_ms for at_ms, _ in cluster.caught_up.values()):
-        return f"{_CHECKING} the other nodes have all data of {node.name}"
-    return ""
+        return Wait(f"{_CHECKING} the other nodes have all data of {node.name}", is_routine=True)
+    return None
 
 
-def why_not_rebuilt(cluster: Cluster, node: NodeRecord, request: RebuildRequest) -> str:
-    """Return why a node could not be rebuilt now even if it had stopped, or ""."""
+def why_not_rebuilt(cluster: Cluster, node: NodeRecord, request: RebuildRequest) -> Wait | None:
+    """Return why a node could not be rebuilt now even if it had stopped, or None."""
     name = node.name
     if why := _why_needed(cluster, name, has_data=request.cause is not Cause.EMPTY):
         return why
     if cluster.lacks(Release.V0_3):
-        return (
+        return Wait(
             "the upgrade is not finalized: upgrade the other nodes and run `raftmq cluster "
             f"finalize`. If that waits for {name}, remove {name} first and add it again afterward"
         )
-    if request.cause is not Cause.REQUESTED and (why := _why_manual(cluster, node, request)):
-        return f"{why}: run `raftmq node rebuild` on {name} to rebuild it anyway"
+    if request.cause is not Cause.REQUESTED and (text := _why_manual(cluster, node, request)):
+        return Wait(f"{text}: run `raftmq node rebuild` on {name} to rebuild it anyway")
     for other in shards_left(cluster):
         # The other rebuild could not finish if its node is down, or its shards wait for this one.
         is_running = other != name and _latest_id(cluster, other) in cluster.connected()
         if is_running and not cluster.shards_awaiting(name):
-            return f"{other} {QUEUED}"
-    return ""
+            return queued_behind(other)
+    return None
 
 
-def _why_needed(cluster: Cluster, name: str, *, has_data: bool) -> str:
+def _why_needed(cluster: Cluster, name: str, *, has_data: bool) -> Wait | None:
     """Name a shard that has no majority without a node, or no majority that has its data."""
     others = {id for id in cluster.connected() if cluster.names.get(id) != name}
     for number in range(cluster.config.shards):
         kept = cluster.replica_sets.get(number)
         if kept and kept.spare_votes(set(kept.voters) - {cluster.id_of(name)}) < 0:
             why = f"shard {number} has fewer than three replicas, so it cannot do without {name}"
-            return f"{why}. {_advice_for_few_replicas(cluster, name)}"
+            return Wait(f"{why}. {_advice_for_few_replicas(cluster, name)}")
         if kept is None or kept.spare_votes(others) < 0:
             return _why_no_majority(cluster, name, number)
         _, caught_up = cluster.caught_up.get(number, (0, []))
         if has_data and kept.spare_votes(others.intersection(caught_up)) < 0:
-            return f"the other replicas of shard {number} {_CATCHING_UP}"
-    return ""
+            return Wait(
+                f"the other replicas of shard {number} are still catching up", is_routine=True
+            )
+    return None
 
 
 def _advice_for_few_replicas(cluster: Cluster, name: str) -> str:
@@ -145,15 +142,15 @@ def _advice_for_few_replicas(cluster: Cluster, name: str) -> str:
     return "If its data is lost, run `raftmq node recover` on the other nodes"
 
 
-def _why_no_majority(cluster: Cluster, name: str, shard: int) -> str:
+def _why_no_majority(cluster: Cluster, name: str, shard: int) -> Wait:
     why = f"shard {shard} has no majority without {name}"
     if name != cluster.node:
-        return f"{why}: {NO_MAJORITY}"
+        return Wait(f"{why}: {NO_MAJORITY}")
     # This node still runs, so it must not suggest a recovery, which abandons the cluster.
     for other, each in statuses(cluster).items():
         if other != name and (each.is_routine or each.shards_left):
-            return f"{other} {QUEUED}"
-    return f"{why}: start any node that is down"
+            return queued_behind(other)
+    return Wait(f"{why}: start any node that is down")
 
 
 def _why_manual(cluster: Cluster, node: NodeRecord, request: RebuildRequest) -> str:

@@ -14,9 +14,9 @@ from broker.cluster.members.identity import (
     encode_identity,
     founding_identity,
 )
+from broker.cluster.members.own_request import config_from_identity
 from broker.config import Config, Peer, join_address, parse_addresses, split_address
 from broker.errors import ConfigError
-from broker.server.joining import config_from_identity
 from broker.wire.status import ClusterStatus, MemberStatus, ShardMove
 
 

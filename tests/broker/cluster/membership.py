@@ -86,7 +86,7 @@ def is_settled(three_nodes: ThreeNodes) -> bool:
     return all(
         engine.members().settled and not engine.members().moving
         for engine in three_nodes.engines.values()
-        if engine.dismissed is None
+        if engine.verdict is None
     )
 
 

@@ -24,7 +24,7 @@ def test_shard_survives_loss_of_only_node_that_saw_its_move_commit() -> None:
 
     cluster.on_frame = hide_commit
     assert ask(cluster, "remove", leaving, at=first)[0] == OK
-    cluster.run_until(lambda: cluster.engines[leaving].dismissed is not None)
+    cluster.run_until(lambda: cluster.engines[leaving].verdict is not None)
     del cluster.engines[first], cluster.engines[leaving]
 
     cluster.run_until(lambda: any(each.shards[1].in_service for each in cluster.engines.values()))

@@ -11,6 +11,7 @@ import pytest
 
 from broker import protocol as p
 from broker.cluster.members.changes import OK
+from broker.cluster.members.data_state import DataState
 from broker.config import Config, Peer, raft_id
 from broker.metadata.nodes import NodeState
 from broker.server.engine import Engine
@@ -18,7 +19,6 @@ from broker.shard.opening import voters
 from broker.wire.features import NEWEST
 from broker.wire.peers import (
     AnyRecord,
-    Cause,
     Dismissed,
     PeerFrame,
     RaftRecord,
@@ -101,11 +101,11 @@ def test_removed_leader_hands_over_and_is_dismissed() -> None:
     three_nodes.run(400)
     assert ask(three_nodes, "remove", gone, at=other)[0] == OK
     # Peers must continue their frame numbering, or the node would discard the frames as stale.
-    three_nodes.run_until(lambda: three_nodes.engines[gone].dismissed is not None, ticks=100)
-    dismissed = three_nodes.engines[gone].dismissed
+    three_nodes.run_until(lambda: three_nodes.engines[gone].verdict is not None, ticks=100)
+    dismissed = three_nodes.engines[gone].verdict
     assert dismissed is not None
-    assert dismissed[0] == 0
-    assert "was removed" in dismissed[1]
+    assert dismissed.state is DataState.REMOVED
+    assert "was removed" in dismissed.text
     assert three_nodes.engines[gone].shards[0].raft.role is not Role.LEADER
     assert state_of(three_nodes, gone, at=other) == "removed"
     assert three_nodes.engines[other].shards[0].raft.membership.voters == tuple(
@@ -147,7 +147,7 @@ def test_node_removed_while_down_is_dismissed_on_restart() -> None:
     assert ask(three_nodes, "remove", away, at=stays)[0] == OK
     three_nodes.run_until(lambda: state_of(three_nodes, away, at=stays) == "removed")
     back = three_nodes.start(away)
-    three_nodes.run_until(lambda: back.dismissed is not None)
+    three_nodes.run_until(lambda: back.verdict is not None)
 
 
 def test_removal_is_rejected_while_another_node_is_down() -> None:
@@ -167,10 +167,9 @@ def test_known_node_with_empty_disk_is_dismissed() -> None:
     wiped = next(name for name in three_nodes.engines if name != leader(three_nodes))
     three_nodes.disks[wiped] = MemoryStore(voters(three_nodes.configs[wiped]), b"another disk")
     engine = three_nodes.start(wiped)
-    three_nodes.run_until(lambda: engine.dismissed is not None)
-    assert engine.dismissed is not None
-    assert engine.dismissed[0] == 2
-    assert engine.rebuild_cause is Cause.EMPTY
+    three_nodes.run_until(lambda: engine.verdict is not None)
+    assert engine.verdict is not None
+    assert engine.verdict.state is DataState.EMPTY
     assert engine.shards[0].applied == 0, "the node applied no entries"
 
 
@@ -210,11 +209,11 @@ def test_removed_node_with_empty_disk_is_dismissed_after_its_peers_restart() -> 
     for name in (stays, other):
         three_nodes.start(name)
     three_nodes.run(100)
-    assert engine.dismissed is None
+    assert engine.verdict is None
 
     cut.clear()
-    three_nodes.run_until(lambda: engine.dismissed is not None)
-    assert engine.dismissed[0] == 0 and "was removed" in engine.dismissed[1]
+    three_nodes.run_until(lambda: engine.verdict is not None)
+    assert engine.verdict.state is DataState.REMOVED and "was removed" in engine.verdict.text
     assert engine.shards[0].applied == 0
 
 
@@ -425,7 +424,7 @@ def test_replicas_move_to_new_node_and_back_after_its_removal() -> None:
     assert any(given_up.values())
 
     assert ask(three_nodes, "remove", "n4")[0] == OK
-    three_nodes.run_until(lambda: new.dismissed is not None)
+    three_nodes.run_until(lambda: new.verdict is not None)
     del three_nodes.engines["n4"]
     three_nodes.run_until(lambda: is_settled(three_nodes))
     three_nodes.send(*(p.Publish(60 + n, "", q, True, 0, None, b"2") for n, q in enumerate(names)))
@@ -503,10 +502,10 @@ def test_frame_meant_for_replaced_node_does_not_dismiss_its_successor() -> None:
     engine = start_new(three_nodes, "n6", 4)
     before = engine.counters.malformed_frames
     engine.peer_frame(old[-1])
-    assert engine.dismissed is None
+    assert engine.verdict is None
     assert engine.counters.malformed_frames == before + 1
     three_nodes.engines["n3"].peer_frame(old[-1])
-    assert three_nodes.engines["n3"].dismissed is None
+    assert three_nodes.engines["n3"].verdict is None
 
 
 def send_frame_for_other_disk(three_nodes: ThreeNodes, at: str, sender: str) -> None:
@@ -522,7 +521,7 @@ def test_frames_for_different_disk_do_not_dismiss_registered_node() -> None:
     for sender in ("n2", "n3"):
         send_frame_for_other_disk(three_nodes, "n1", sender)
     three_nodes.run(20)
-    assert three_nodes.engines["n1"].dismissed is None
+    assert three_nodes.engines["n1"].verdict is None
     assert three_nodes.send(p.DeclareQueue(1, "q")), "the node keeps serving"
 
 
@@ -533,7 +532,7 @@ def test_frame_for_different_disk_does_not_dismiss_unregistered_node() -> None:
     three_nodes.run_until(
         lambda: all(node.known for node in three_nodes.engines["n1"].members().nodes)
     )
-    assert three_nodes.engines["n1"].dismissed is None
+    assert three_nodes.engines["n1"].verdict is None
 
 
 def test_dismissal_by_one_peer_is_ignored_while_leader_is_reachable() -> None:
@@ -545,7 +544,7 @@ def test_dismissal_by_one_peer_is_ignored_while_leader_is_reachable() -> None:
         frame = frame_of(three_nodes, sender, f"disk of {sender}".encode(), said)
         three_nodes.engines[at].peer_frame(frame)
         three_nodes.run(20)
-    assert three_nodes.engines[at].dismissed is None
+    assert three_nodes.engines[at].verdict is None
 
 
 def test_no_leader_is_elected_while_wiped_node_awaits_dismissal() -> None:
@@ -557,11 +556,11 @@ def test_no_leader_is_elected_while_wiped_node_awaits_dismissal() -> None:
     three_nodes.disks[wiped] = MemoryStore(voters(three_nodes.configs[wiped]), b"another disk")
     engine = three_nodes.start(wiped)
     three_nodes.run(100)
-    assert engine.dismissed is None
+    assert engine.verdict is None
     assert not any(_leads_any(each) for each in three_nodes.engines.values())
-    three_nodes.run_until(lambda: engine.dismissed is not None)
-    assert engine.dismissed is not None
-    assert engine.dismissed[0] == 2
+    three_nodes.run_until(lambda: engine.verdict is not None)
+    assert engine.verdict is not None
+    assert engine.verdict.state is DataState.EMPTY
 
 
 def _leads_any(engine: Engine) -> bool:

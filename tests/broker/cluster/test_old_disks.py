@@ -33,7 +33,7 @@ def test_old_copy_is_rebuilt_without_writing_anything(name):
     nodes.disks[name], before = copy, copy.write_count
     engine = nodes.start(name)
     nodes.run(100)
-    assert (engine.rebuild_cause, copy.write_count) == (Cause.OUTDATED, before)
+    assert (engine.verdict.state.cause, copy.write_count) == (Cause.OUTDATED, before)
     rebuild(nodes, name, Cause.OUTDATED)
 
 
@@ -48,7 +48,7 @@ def test_old_copy_does_not_form_majority_with_restarted_peer():
     nodes.disks["n2"] = copy
     engine, _ = nodes.start("n2"), nodes.start("n3")
     nodes.run(200)
-    assert engine.rebuild_cause is Cause.OUTDATED
+    assert engine.verdict.state.cause is Cause.OUTDATED
     assert not any("is now the leader" in line for line in nodes.logs)
 
 
@@ -59,7 +59,7 @@ def test_heartbeat_reveals_old_copy_while_counts_are_not_in_use():
     write(nodes, 5)
     nodes.disks[name] = copy
     engine = nodes.start(name)
-    nodes.run_until(lambda: engine.rebuild_cause is Cause.OUTDATED)
+    nodes.run_until(lambda: engine.verdict and engine.verdict.state.cause is Cause.OUTDATED)
 
 
 @pytest.mark.parametrize("keeper", NODES)
@@ -89,7 +89,7 @@ def test_node_with_lost_entries_reports_fork_and_keeps_them(keeper, later, is_co
     nodes.run(300)
     assert all(list(each.status().forks) == [keeper] for each in nodes.engines.values())
     assert (storage.last_index(), engine.readiness()) == (last, (False, engine.fork))
-    assert not any(each.dismissed or each.due_rebuild for each in nodes.engines.values())
+    assert not any(each.verdict or each.due_rebuild for each in nodes.engines.values())
     assert nodes.engines[lagging].readiness()[0]
     engine.plan_rebuild(Cause.REQUESTED)
     nodes.run_until(lambda: engine.due_rebuild is Cause.REQUESTED)

@@ -51,7 +51,7 @@ def test_data_survives_wiping_each_node_in_turn(settings):
         assert all(set(each.raft.membership.voters) == expected for each in engine.shards.values())
         status = engine.status()
         assert [queue.name for queue in status.queues] == ["q"]
-        assert (status.rebuilds, status.forks, engine.dismissed) == ([], {}, None)
+        assert (status.rebuilds, status.forks, engine.verdict) == ([], {}, None)
 
 
 def test_rebuilding_node_is_not_ready_and_reports_progress():
@@ -81,7 +81,7 @@ def test_old_disk_is_told_to_rebuild(rebuilt):
         rebuild(nodes, name)
     nodes.disks["n3"] = old
     engine = nodes.start("n3")
-    nodes.run_until(lambda: engine.rebuild_cause is Cause.REPLACED)
+    nodes.run_until(lambda: engine.verdict and engine.verdict.state.cause is Cause.REPLACED)
     rebuild(nodes, "n3", Cause.REPLACED)
     assert incarnation_of(nodes, "n3") == 2
 
@@ -170,7 +170,7 @@ def test_second_cluster_with_same_id_is_reported_and_leaves_survivor_untouched()
     forks = {name: list(engine.status().forks) for name, engine in nodes.engines.items()}
     assert forks == {"n1": ["n3"], "n2": ["n3"], "n3": ["n1", "n2"]}
     assert [shard.raft.last_index for shard in survivor.shards.values()] == before
-    assert not any(engine.dismissed for engine in nodes.engines.values())
+    assert not any(engine.verdict for engine in nodes.engines.values())
     del nodes.engines["n3"]
     assert "does not recognize" in request_rebuild(nodes, "n3", Cause.REPLACED).text
     rebuild(nodes, "n3", Cause.REQUESTED)
@@ -180,14 +180,14 @@ def test_second_cluster_with_same_id_is_reported_and_leaves_survivor_untouched()
 def test_removed_name_returns_only_when_added_again(cause):
     nodes = settled()
     assert ask(nodes, "remove", "n3")[0] == OK
-    nodes.run_until(lambda: nodes.engines["n3"].dismissed and is_settled(nodes))
+    nodes.run_until(lambda: nodes.engines["n3"].verdict and is_settled(nodes))
     del nodes.engines["n3"]
     assert "was removed" in request_rebuild(nodes, "n3", cause).text
     assert nodes.engines["n1"].status().failures_tolerated == 0
     assert ask(nodes, "add", "n3", 3)[0] == OK
     if cause is Cause.REPLACED:
         engine = nodes.start("n3")
-        nodes.run_until(lambda: engine.rebuild_cause is cause)
+        nodes.run_until(lambda: engine.verdict and engine.verdict.state.cause is cause)
     start_rebuild(nodes, "n3", cause)
     promote(nodes, "n3")
     wait_until_whole(nodes)

@@ -7,6 +7,7 @@ from msgspec import structs
 
 from broker.cluster.cluster import NOT_FINALIZED
 from broker.cluster.members.changes import OK
+from broker.cluster.members.data_state import DataState
 from broker.errors import ConfigError, FormatTooNew
 from broker.wire.commands import FeaturesReach, UpgradeFinalize
 from broker.wire.features import NEWEST, Release
@@ -138,18 +139,18 @@ def test_node_with_older_data_writes_nothing_and_stops_beside_unready_peer(older
     older.run(config.link_lost_ms // config.tick_ms - 2)  # long enough for an election
     restart(older, "n3")
     older.run(20)
-    code, text = older.engines["n1"].dismissed
-    assert code == 2 and text.startswith(advice)
+    state, text, *_ = older.engines["n1"].verdict
+    assert state is DataState.UNSUPPORTED and text.startswith(advice)
     assert log_ends(older, "n1") == before
 
 
 def test_upgraded_majority_leaves_older_node_behind(older):
     advertise(older, "n3", features=Release.V0_2_PREVIEW)
     restart(older, *NODES)
-    older.run_until(lambda: older.engines["n3"].dismissed)
+    older.run_until(lambda: older.engines["n3"].verdict)
     assert {shard.machine.features for shard in older.engines.pop("n3").shards.values()} == {0}
     older.run_until(lambda: levels(older) == {Release.V0_2})
-    assert not any(each.dismissed for each in older.engines.values())
+    assert not any(each.verdict for each in older.engines.values())
 
 
 @pytest.mark.parametrize("is_finalized", [False, True])
@@ -163,7 +164,7 @@ def test_node_joins_held_cluster_only_if_older_upgrade_is_finalized(monkeypatch,
     advertise(cluster, "n3", to=("n4",), holds_upgrade=True)
     new = start_new(cluster, "n4", 4)
     cluster.run(100)
-    assert new.dismissed is None if is_finalized else "n3 has --hold-upgrades" in new.dismissed[1]
+    assert new.verdict is None if is_finalized else "n3 has --hold-upgrades" in new.verdict.text
 
 
 def test_upgrade_of_older_data_cannot_be_held(older):
@@ -177,14 +178,14 @@ def test_only_outdated_node_stops_even_if_all_nodes_restart(release, stored_in):
     cluster.run(40)
     advertise(cluster, "n3", features=release)
     restart(cluster, *NODES)
-    cluster.run_until(lambda: cluster.engines["n3"].dismissed)
-    assert "install the version of the other nodes" in cluster.engines.pop("n3").dismissed[1]
+    cluster.run_until(lambda: cluster.engines["n3"].verdict)
+    assert "install the version of the other nodes" in cluster.engines.pop("n3").verdict.text
     cluster.run_until(lambda: all(each.readiness()[0] for each in cluster.engines.values()))
-    assert not any(each.dismissed for each in cluster.engines.values())
+    assert not any(each.verdict for each in cluster.engines.values())
     advertise(cluster, "n3")
     restart(cluster, "n3")
     cluster.run(100)
-    assert cluster.engines["n3"].readiness()[0] and not cluster.engines["n3"].dismissed
+    assert cluster.engines["n3"].readiness()[0] and not cluster.engines["n3"].verdict
 
 
 def test_outdated_node_cannot_join():
@@ -192,8 +193,8 @@ def test_outdated_node_cannot_join():
     advertise(cluster, "n4", features=Release.V0_2)
     ask(cluster, "add", "n4", 4)
     new = start_new(cluster, "n4", 4)
-    cluster.run_until(lambda: new.dismissed)
-    assert "runs an earlier version" in new.dismissed[1]
+    cluster.run_until(lambda: new.verdict)
+    assert "runs an earlier version" in new.verdict.text
     assert ask(cluster, "promote", "n4")[0] != OK
 
 

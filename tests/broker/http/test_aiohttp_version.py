@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from broker.cli import cli
 from broker.config import Config
 from broker.http.aiohttp_version import FIXED_IN, aiohttp_warning
-from broker.server.node import _environment_warnings
+from broker.server.process import _environment_warnings
 from tests.support.cluster import ROOT
 
 

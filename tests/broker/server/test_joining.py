@@ -7,6 +7,7 @@ import asyncio
 import zmq
 
 from broker.cli.node.repair_link import RepairLink
+from broker.cluster.members.data_state import Contents
 from broker.cluster.members.identity import (
     JoinAnswer,
     decode_join_request,
@@ -16,7 +17,7 @@ from broker.cluster.members.identity import (
 from broker.cluster.peers import FrameHeader
 from broker.config import Config, Peer
 from broker.server.joining import join
-from broker.wire.peers import EntryPart, decode_peer_frame, encode_peer_frame
+from broker.wire.peers import Cause, EntryPart, decode_peer_frame, encode_peer_frame
 from tests.broker.server.sockets import peer
 from tests.support.ports import free_port
 
@@ -31,8 +32,7 @@ def test_new_node_joins_through_host_name() -> None:
 
     with peer(answer) as port:
         config = Config(node_id="n4", join=f"localhost:{port}", peer_port=7661)
-        told = asyncio.run(join(config))
-    assert told is not None
+        told = asyncio.run(join(config, (), Contents(), Cause.EMPTY))
     assert told[0].cluster_nodes == nodes and told[0].shards == 5
 
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from broker.cluster import write_counts
+from broker.cluster.members.data_state import DataState, DataVerdict
 from broker.wire.peers import Cause
 from tests.simulation import network
 from tests.simulation.faults.membership import PLACES
@@ -76,6 +77,45 @@ def old_disk(scene: RepairScenario, place: int, down_ms: float) -> bool:
     return True
 
 
+@REPAIR.kind(20_000, place=PLACES, late_ms=between(100, 12_000), is_isolated=one_of(False, True))
+def late_mount(scene: RepairScenario, place: int, late_ms: float, is_isolated: bool) -> bool:
+    """Restart a node without its volume, which is mounted whatever the node is doing by then."""
+    node = scene.node_at(place)
+    volume = node.directory
+    if volume is None or not scene.is_listed(node) or not _wipe(scene, node, 10):
+        return False
+    if is_isolated:
+        scene.network.block(network.between([node.name], scene.nodes), late_ms + 1000)
+
+    def mount() -> None:
+        # The mount hides a rebuilt store, so that a crash would lose it.
+        if volume in node.unmounted and scene.may_lose(node):
+            node.wiped, node.volume = True, volume
+
+    scene.world.after(late_ms, mount)
+    return True
+
+
+@REPAIR.kind(60_000, late_ms=between(1_000, 9_000))
+def late_mounts(scene: RepairScenario, late_ms: float) -> bool:
+    """Restart all nodes with `--no-new-cluster` and without their volumes."""
+    nodes = [node for node in scene.nodes.values() if not node.gone]
+    if not all(node.directory and not node.wiped and scene.may_lose(node) for node in nodes):
+        return False
+    volumes = {node: node.directory for node in nodes}
+
+    def mount() -> None:
+        for node, volume in volumes.items():
+            node.volume, node.no_new_cluster = volume, False
+
+    for node in nodes:
+        node.no_new_cluster = True
+        node.lose_disk()
+        scene.world.after(10, node.restart)
+    scene.world.after(late_ms, mount)
+    return True
+
+
 @REPAIR.kind(40_000, place=PLACES, keeps_disk=one_of(False, True))
 def remove_and_add(scene: RepairScenario, place: int, keeps_disk: bool) -> bool:
     """Remove a member and add its name again, with its old directory or an empty one."""
@@ -90,7 +130,7 @@ def fatal_damage(scene: RepairScenario, place: int) -> bool:
         return False
     node.wiped, node.directory.unusable = True, Cause.DAMAGED
     if node.engine is not None:
-        node.stop_for_rebuild(Cause.DAMAGED)
+        node.stop_for_rebuild(DataVerdict(DataState.DAMAGED))
     return True
 
 

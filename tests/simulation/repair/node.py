@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from broker.cluster.members.data_state import Contents, DataState, DataVerdict, decide
 from broker.cluster.members.identity import (
     ClusterIdentity,
     decode_join_response,
@@ -54,6 +55,11 @@ class RepairNode(SimNode):
         self.unmounted: list[Directory] = []  #: earlier directories, which may reappear
         self.discarded: list[Directory] = []  #: given up by the node itself, and not checked yet
         self.startup: Founding | Joining | None = None
+        self.volume: Directory | None = None  #: mounted over `directory`, which may still be open
+        self.examined = Contents()  #: what `startup` is based on
+        self.no_new_cluster = False
+        self._verdict: DataVerdict | None = None  #: with which this process has stopped its engine
+        self._peers: list[str] = []  #: those of that engine
         self.last_response = ""
         self.seen: Counter[str] = Counter()
         self._disks = 0
@@ -68,6 +74,22 @@ class RepairNode(SimNode):
     def mount(self, directory: Directory | None) -> None:
         """Kill the process and exchange its data directory. None is an empty one."""
         self.crash()
+        self._exchange(directory)
+
+    def _examine(self) -> Contents:
+        found = self.volume or self.directory
+        if found is None:
+            return Contents()
+        outdated = "marked" if found.unusable is Cause.OUTDATED else ""
+        return Contents(found, True, found.store.disk_id, found.is_requested, outdated)
+
+    def has_entries(self) -> bool:
+        """Return whether the data path leads to a store that has a log."""
+        found = self.volume or self.directory
+        return bool(found) and any(log.last_index() for log in found.store.storages.values())
+
+    def _exchange(self, directory: Directory | None) -> None:
+        self.volume = None
         if self.directory is not None:
             self.unmounted.append(self.directory)
         self.unmounted = [each for each in self.unmounted if each is not directory]
@@ -118,15 +140,20 @@ class RepairNode(SimNode):
     def start(self) -> None:
         if self.startup is not None:
             return
+        if self.volume is not None:
+            self._exchange(self.volume)
+        self.examined, earlier = self._examine(), self._verdict
+        if self.directory and self.directory.unusable is Cause.DAMAGED:
+            earlier = DataVerdict(DataState.DAMAGED, stamp=self.directory)  # opening it fails
+        verdict = decide(self.examined, earlier)
         if self.directory is None:
             # An operator who removes a founder also corrects the settings that name it.
             self.founds &= not any(node.gone for node in self._nodes.values())
-            self.begin_startup(
-                Founding(self) if self.founds else Joining(self, self._nodes, Cause.EMPTY)
-            )
-            return
-        if self.directory.unusable:
-            self.begin_startup(Joining(self, self._nodes, self.directory.unusable))
+            if self.founds and not self.no_new_cluster:
+                self.begin_startup(Founding(self))
+                return
+        if verdict.state is not DataState.USABLE:
+            self.begin_startup(Joining(self, self._peers or self._nodes, verdict))
             return
         charter = self.directory.charter
         self._first_nodes, self.incarnation = charter.first_nodes(self.config), charter.incarnation
@@ -134,7 +161,7 @@ class RepairNode(SimNode):
         self._plan_rebuild(self.engine)
 
     def crash(self) -> None:
-        self.startup = None
+        self.startup, self._verdict, self._peers = None, None, []
         if self.engine is not None:
             super().crash()
 
@@ -146,24 +173,24 @@ class RepairNode(SimNode):
         return True
 
     def _leave(self, engine: Engine) -> None:
-        cause = engine.rebuild_cause
-        if cause is None:
+        if engine.verdict.state.cause is None:
             super()._leave(engine)
             return
-        if cause is Cause.OUTDATED:
-            self.directory.unusable = cause
-        self.stop_for_rebuild(cause)
+        if engine.verdict.state is DataState.OUTDATED:
+            self.directory.unusable = Cause.OUTDATED
+        self.stop_for_rebuild(engine.verdict)
 
-    def stop_for_rebuild(self, cause: Cause, *, may_resume: bool = False) -> None:
-        self._world.note(f"{self.name} stops to be rebuilt: {cause.value}")
-        if cause is Cause.OUTDATED and not self.directory.is_old_copy:
+    def stop_for_rebuild(self, verdict: DataVerdict) -> None:
+        self._world.note(f"{self.name} stops to be rebuilt: {verdict.state.value}")
+        if verdict.state is DataState.OUTDATED and not self.directory.is_old_copy:
             raise Violation("no false outdated disk", f"{self.disk.disk_id!r} has all its writes")
         peers, self.wiped = self.engine.endpoints(), True
         self.crash()
-        self.begin_startup(Joining(self, peers, cause, may_resume=may_resume))
+        self._verdict, self._peers = verdict._replace(stamp=self.directory), list(peers)
+        self.start()
 
     def _plan_rebuild(self, engine: Engine) -> None:
-        """Do the work of the scrubber and of `wait_for_rebuild`, as long as an engine runs."""
+        """Do the work of the scrubber and of `DataWatcher`, as long as an engine runs."""
         if self.engine is not engine:
             return
         if (cause := engine.due_rebuild) is not None and not self.paused:
@@ -174,13 +201,14 @@ class RepairNode(SimNode):
             engine.plan_rebuild(Cause.DAMAGED)
         if self.directory.is_requested:
             engine.plan_rebuild(Cause.REQUESTED)
+        engine.report_other_data(self.volume and self._examine())
         self._world.after(1000 * CHECK_S, partial(self._plan_rebuild, engine))
 
     def _hand_over(self, engine: Engine, cause: Cause, until_ms: float) -> None:
         if self.engine is not engine:
             return
         if not self.paused and (engine.has_left() or self._world.now > until_ms):
-            self.stop_for_rebuild(cause, may_resume=True)
+            self.stop_for_rebuild(DataVerdict(DataState[cause.name], may_resume=True))
         else:
             self._world.after(
                 self.config.tick_ms, partial(self._hand_over, engine, cause, until_ms)
@@ -192,8 +220,15 @@ class RepairNode(SimNode):
         self.startup = startup
         self._ask(startup, self._world.now)
 
+    def _continues(self, startup: Founding | Joining) -> bool:
+        """Return whether a startup is in progress. Start over if the directory has changed."""
+        if self.startup is startup and self._examine() != self.examined:
+            self.startup = None
+            self.start()
+        return self.startup is startup
+
     def _ask(self, startup: Founding | Joining, since_ms: float) -> None:
-        if self.startup is startup:
+        if self._continues(startup):
             startup.step(self._world.now - since_ms)
         if self.startup is not startup:
             return
@@ -211,7 +246,7 @@ class RepairNode(SimNode):
         self._network.send(self.name, to, partial(then, response))
 
     def _handle_response(self, startup: Founding | Joining, sender: str, frame: bytes) -> None:
-        if self.startup is startup:
+        if self._continues(startup):
             answer = decode_join_response(frame)
             self.last_response = answer.text
             self._world.detail(f"{sender} to {self.name}: {answer.text or answer.charter}")

@@ -140,7 +140,11 @@ class RepairScenario(Scenario):
                 node.gone = True
                 node.crash()
             elif node.engine and members.is_settled() and record.disk == node.disk.disk_id:
-                node.wiped = node.directory.is_old_copy or not node.engine.readiness()[0]
+                node.wiped = (
+                    bool(node.volume)
+                    or node.directory.is_old_copy
+                    or not node.engine.readiness()[0]
+                )
 
     # --- recovery phase -------------------------------------------------------------------
 

@@ -10,11 +10,14 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from broker.cluster.founders import FounderAgreement, NextStep
+from broker.cluster.members.data_state import DataState, DataVerdict, decide
 from broker.cluster.members.identity import JoinAnswer, JoinAsk, founding_identity
+from broker.cluster.members.own_request import JoinRequest
+from broker.errors import ConfigError
 from broker.server.bootstrap import ABSENT_S, REQUEST_INTERVAL_S
 from broker.server.joining import ASK_S
 from broker.server.startup import GRANT_S
-from broker.wire.peers import Cause, RebuildRequest
+from tests.simulation.violation import Violation
 
 if TYPE_CHECKING:
     from tests.simulation.repair.node import RepairNode
@@ -37,46 +40,46 @@ class Founding:
     def step(self, waited_ms: float) -> None:
         node, step = self._node, self._agreement.next_step(is_late=waited_ms > 1000 * ABSENT_S)
         if step is NextStep.JOIN:
-            node.begin_startup(Joining(node, self.peers, Cause.EMPTY))
+            node.begin_startup(Joining(node, self.peers, decide(node.examined)))
         elif step is NextStep.BEGIN:
             node.seen["founders that began alone"] += 1
             node.create_directory(self._charter, founds=True)
 
 
 class Joining:
-    """A request to join, which becomes a request to be rebuilt if the cluster knows the name."""
+    """Sends a `JoinRequest`, and creates a directory once it is granted."""
 
     interval_ms = 1000 * ASK_S
 
-    def __init__(
-        self, node: RepairNode, peers: Iterable[str], cause: Cause, *, may_resume: bool = False
-    ) -> None:
-        self._node, self._cause, self._may_resume = node, cause, may_resume
+    def __init__(self, node: RepairNode, peers: Iterable[str], verdict: DataVerdict) -> None:
+        self._node, self._verdict = node, verdict
         self.peers = list(peers)
-        self.ask = JoinAsk(node.name)
+        cause, disk = verdict.state.cause, node.new_disk_id()
+        self._request = JoinRequest(node.config, (), node.examined, cause, disk)
+
+    @property
+    def ask(self) -> JoinAsk:
+        return self._request.ask
 
     def handle_response(self, sender: str, answer: JoinAnswer) -> None:
-        node, charter, rebuild = self._node, answer.charter, self.ask.rebuild
-        if charter is not None and rebuild is not None:
-            if charter.disk == rebuild.disk:
-                node.seen[f"rebuilds: {self._cause.value}"] += 1
-                node.create_directory(charter)
-        elif charter is not None and node.directory is None:
-            node.create_directory(charter)
-        elif charter is not None or (answer.is_known and answer.final):
-            if rebuild is None:
-                old_disk = b"" if self._cause is Cause.EMPTY else node.disk.disk_id
-                request = RebuildRequest(self._cause, node.new_disk_id(), old_disk)
-                self.ask = JoinAsk(node.name, rebuild=request)
-        elif answer.final:
+        node = self._node
+        try:
+            outcome = self._request.handle_response(answer)
+        except ConfigError:
             node.seen["refused starts"] += 1
             node.crash_for(self.interval_ms)  # its supervisor starts it again
+            return
+        if isinstance(outcome, str):
+            return
+        if self.ask.rebuild is not None:
+            node.seen[f"rebuilds: {self._verdict.state.value}"] += 1
+            if self._verdict.state is DataState.EMPTY and node.has_entries():
+                raise Violation("only examined data is discarded", f"{node.disk.disk_id!r}")
+        node.create_directory(outcome)
 
     def step(self, waited_ms: float) -> None:
         node = self._node
-        if node.directory and node.directory.is_requested and self._cause is not Cause.REQUESTED:
-            self._cause, self.ask = Cause.REQUESTED, JoinAsk(node.name)
-        if self._may_resume and waited_ms >= 1000 * GRANT_S:
+        if self._verdict.may_resume and waited_ms >= 1000 * GRANT_S:
             node.seen["postponed rebuilds"] += 1
-            node.startup = None
+            node.crash()
             node.start()

@@ -54,6 +54,23 @@ def test_removed_name_is_added_again(keeps_disk: bool, cause: str) -> None:
     assert seen[f"rebuilds: {cause}"] == 1
 
 
+@pytest.mark.parametrize(
+    ("late_ms", "is_isolated", "rebuilds"), [(1000, False, 0), (8000, True, 0), (10_000, False, 1)]
+)
+def test_node_returns_to_volume_that_is_mounted_late(late_ms, is_isolated, rebuilds) -> None:
+    seen = simulate(
+        at(4, "late_mount", place=1, late_ms=late_ms, is_isolated=is_isolated),
+        at(10, "loss", share=0.05, for_ms=500),
+    )
+    assert (seen["rebuilds: empty"], seen["rebuilds: replaced"]) == (rebuilds, rebuilds)
+    assert seen["founders that began alone"] == is_isolated
+
+
+def test_all_nodes_wait_for_their_volumes() -> None:
+    seen = simulate(at(4, "late_mounts", late_ms=8000))
+    assert not seen["founders that began alone"] and not seen["rebuilds: empty"]
+
+
 def test_five_replicas_lose_two_disks_at_once() -> None:
     wipes = [at(4, "wipe", place=place, down_ms=100) for place in (0, 3)]
     assert simulate(*wipes, seed=FIVE_REPLICAS)["rebuilds: empty"] == 2

@@ -1,0 +1,74 @@
+"""The state of a node's data, which determines whether it serves, is rebuilt or exits.
+
+A verdict is about one store, not about a path, at which another volume can appear at any time. So
+it counts only while the directory still has the store that was judged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from enum import Enum
+from typing import NamedTuple
+
+from broker.wire.peers import Cause
+
+
+class DataState(Enum):
+    """What a node's data is good for. A state that a rebuild fixes is named after its `Cause`."""
+
+    USABLE = "usable"
+    EMPTY = "empty"
+    REPLACED = "replaced"
+    DAMAGED = "damaged"
+    OUTDATED = "outdated"
+    REQUESTED = "requested"
+    FULL = "full"
+    UNKNOWN = "unknown"  #: the cluster has never had this directory
+    UNSUPPORTED = "unsupported"  #: it cannot be used with this version or these settings
+    REMOVED = "removed"  #: the node is no longer a member
+
+    @property
+    def cause(self) -> Cause | None:
+        """The reason with which the node asks to be rebuilt, or None if it does not."""
+        return Cause.__members__.get(self.name)
+
+
+class DataVerdict(NamedTuple):
+    """The state of one store, with the evidence."""
+
+    state: DataState
+    text: str = ""
+    may_resume: bool = False  #: the store is used again unless a rebuild is granted soon
+    stamp: Hashable = None  #: the store's `Contents.stamp` after it was closed
+
+
+class Contents(NamedTuple):
+    """What a data directory contained when it was examined."""
+
+    stamp: Hashable = None  #: changes when the data file is modified or exchanged
+    has_store: bool = False  #: even one that cannot be read
+    disk: bytes = b""  #: the store's disk ID, if it can be read
+    is_requested: bool = False  #: an operator has asked for a rebuild
+    outdated: str = ""  #: the recorded evidence that the store has lost writes
+    kept: str = ""  #: the recorded evidence that the store contradicts its peers
+
+
+def decide(found: Contents, earlier: DataVerdict | None = None) -> DataVerdict:
+    """Return the state of a directory, given the verdict with which the node has last stopped."""
+    if not found.has_store:
+        verdict = DataVerdict(DataState.EMPTY)
+    elif found.outdated:
+        verdict = DataVerdict(DataState.OUTDATED, found.outdated)
+    elif earlier is not None and _still_applies(earlier, found):
+        verdict = earlier
+    else:
+        verdict = DataVerdict(DataState.USABLE)
+    # A usable node starts despite a request, and stops once the cluster can do without it.
+    if found.is_requested and verdict.state.cause is not None:
+        verdict = verdict._replace(state=DataState.REQUESTED)
+    return verdict._replace(stamp=found.stamp)
+
+
+def _still_applies(verdict: DataVerdict, found: Contents) -> bool:
+    is_canceled = verdict.state is DataState.REQUESTED and not found.is_requested
+    return verdict.stamp == found.stamp and not is_canceled
