@@ -114,6 +114,7 @@ class QueueStatus(msgspec.Struct, frozen=True, kw_only=True):
     """
     paused_since_ms: int | None = None  #: None: not paused, or the time is unknown
     paused_by: str = ""  #: user name; "": not paused, unknown, or there are no users
+    paused_by_restore: bool = False  #: paused only until `raftmq cluster resume`
     keys: int | None = None  #: number of fairness keys; None: the queue has no keys or limits
     largest_keys: list[KeyCount] = []  #: up to 20 keys with the most ready messages
     demand: int | None = None
@@ -159,12 +160,14 @@ class QueueStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_paused(self) -> bool:
-        """Whether delivery is paused, either directly or by a policy."""
+        """Whether delivery is paused, directly, by a policy or by a restore."""
         return bool(self.settings.get("paused"))
 
     @property
     def pause_text(self) -> str:
         """A " since TIME by USER" suffix for a paused queue, omitting any part that is unknown."""
+        if self.paused_by_restore:
+            return " since the restore"
         since = (
             "" if self.paused_since_ms is None else f" since {timestamp_text(self.paused_since_ms)}"
         )
@@ -434,6 +437,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     limits: dict[str, int] = {}  #: cluster limits; {}: an older version that does not report them
     tasks: dict[int, ShardTasks] = {}  #: for each shard that this node hosts
     paused_tasks: list[PausedTask] = []
+    #: while delivery is paused after a restore, the Unix time of the restored data; otherwise null
+    restore_pause_ms: int | None = None
     webhook_failures: dict[str, str] = {}  #: why requests to the webhook or heartbeat URL fail
     replication_factor: int = 0  #: replicas per shard; 0: an older version that does not report it
     shards_at_risk: list[int] = []  #: shards that have lost a replica and cannot lose another
