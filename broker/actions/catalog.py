@@ -18,6 +18,7 @@ from broker.actions import (
     policies,
     queue_history,
     queues,
+    resume_delivery,
     sessions,
     users,
     webhooks,
@@ -43,6 +44,7 @@ from broker.actions.tasks import (
 
 CLIENT_ACTIONS: Final[tuple[type[Action], ...]] = (
     *queues.ACTIONS,
+    *resume_delivery.ACTIONS,
     *queue_history.ACTIONS,
     *keys.ACTIONS,
     *key_purge.ACTIONS,

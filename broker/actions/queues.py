@@ -182,7 +182,7 @@ class PauseQueue(Action):
 class ResumeQueue(Action):
     """Resume delivery from a paused queue.
 
-    Exits with 1 if a policy still pauses the queue.
+    Exits with 1 if a policy or a restore still pauses the queue.
     """
 
     command = "queue resume"
@@ -205,6 +205,11 @@ class ResumeQueue(Action):
 
     def report(self, client: Client, answer: DoneView) -> Report:
         seen = queue_status(client, self.name)
+        if seen.paused_by_restore:
+            raise RaftMQError(
+                f"queue '{self.name}' is still paused, because all delivery is paused after a "
+                "restore: run `raftmq cluster resume`"
+            )
         if seen.is_paused:
             raise RaftMQError(
                 f"policy '{seen.policy}' still pauses queue '{self.name}': change it with `raftmq "

@@ -96,7 +96,9 @@ def _hints(seen: QueueStatus) -> list[str]:
             f"Run {command('browse', state='dead')} to see why, "
             f"or {command('requeue')} to requeue them."
         )
-    if seen.is_paused:
+    if seen.paused_by_restore:
+        hints.append("To resume delivery in all queues, run `raftmq cluster resume`.")
+    elif seen.is_paused:
         hints.append(f"To resume delivery, run {command('resume')}.")
     if seen.ready and seen.name in OPERATOR_QUEUES:
         hints.append(f"To run these tasks once the cause is fixed, run {command('redrive')}.")

@@ -16,7 +16,14 @@ from typing import Final
 import msgspec
 
 from broker.backup.file_format import Backup
-from broker.backup.restored_state import RestoredCluster, RestoredShard, bodies_of
+from broker.backup.restored_state import (
+    PAUSE_LEVEL,
+    RestoredCluster,
+    RestoredShard,
+    bodies_of,
+    load_machine,
+    pause_cluster,
+)
 from broker.cluster.members.identity import encode_identity, founding_identity
 from broker.cluster.members.membership import NAME
 from broker.config import Config
@@ -26,6 +33,7 @@ from broker.server.node import RESTORED
 from broker.server.queue_history_files import delete_queue_history
 from broker.shard.opening import voters
 from broker.wire.access import AuditRecord
+from broker.wire.plans import TOPOLOGY
 from broker.wire.status import timestamp_text
 from raftlog.messages import HardState, Membership
 from raftlog.storage import GroupStore
@@ -46,13 +54,26 @@ def restore_data_directory(
     backup: Backup,
     cluster: RestoredCluster,
     say: Callable[[str], None],
+    *,
+    paused: bool = False,
 ) -> None:
     """Populate the data directory from a backup.
 
+    With `paused`, the cluster delivers nothing until `raftmq cluster resume`. All nodes with the
+    same `id` must get the same backup and the same value of `paused`.
+
     Raises:
-        ConfigError: If the directory already contains a node's data.
+        ConfigError: If the directory already contains a node's data, or pausing would finalize a
+            held upgrade.
         StoreError: If the store cannot be opened or written.
     """
+    if paused:
+        if config.hold_upgrades and load_machine(cluster, TOPOLOGY).features < PAUSE_LEVEL:
+            raise ConfigError(
+                "the data is from an earlier version, and a cluster that starts paused cannot be "
+                "rolled back to it: remove --hold-upgrades (RAFTMQ_HOLD_UPGRADES)"
+            )
+        cluster = pause_cluster(cluster, backup.end.until_ms)
     path = Path(config.data_dir)
     path.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
     lock = take_lock(path)

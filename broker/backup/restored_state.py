@@ -11,6 +11,7 @@ not yet sent. Such a message can be duplicated, but is never lost.
 
 from __future__ import annotations
 
+import dataclasses
 from array import array
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
@@ -25,6 +26,7 @@ from broker.cluster.backup import BodiesPart, CheckpointPart, EntriesPart
 from broker.config import Config
 from broker.errors import FormatTooNew
 from broker.metadata.machine import MetadataMachine
+from broker.metadata.restore_pause import is_exempt, with_restore_pause
 from broker.queues.machine import QueueMachine
 from broker.server.services import MACHINES
 from broker.shard.contract import MachineState
@@ -42,10 +44,12 @@ from broker.wire.commands import (
     command_id,
     last_id,
 )
-from broker.wire.features import OLDEST_PEER
+from broker.wire.features import OLDEST_PEER, Release
 from broker.wire.plans import TOPOLOGY
 
 WHY_CLOSED: Final = "the cluster was restored from a backup"
+PAUSE_LEVEL: Final = Release.V0_4
+"""The feature level of a paused cluster. It keeps out the versions that would ignore the pause."""
 _state = msgspec.msgpack.Decoder(MachineState)
 _EMPTY: Final = msgspec.Raw(b"\x90")
 
@@ -68,6 +72,7 @@ class RestoredCluster(NamedTuple):
     is_secured: bool  #: whether clients must log in
     had_webhooks: bool = False  #: the backup has a webhook or heartbeat URL, which is not restored
     replication_factor: int = 0  #: as last set by `raftmq cluster replicas`; 0: never
+    is_paused: bool = False  #: delivery waits for `raftmq cluster resume`
 
 
 @dataclass(slots=True)
@@ -107,7 +112,37 @@ def rebuild_cluster(backup: Backup) -> RestoredCluster:
     ]
     metadata = replays[TOPOLOGY].machine[MetadataMachine]
     factor = metadata.members.factors[-1] if metadata.members.factors else 0
-    return RestoredCluster(shards, metadata.access.on, any(metadata.webhooks), factor)
+    is_paused = metadata.topology.restore_pause is not None
+    return RestoredCluster(shards, metadata.access.on, any(metadata.webhooks), factor, is_paused)
+
+
+def load_machine(cluster: RestoredCluster, number: int) -> ShardMachine:
+    """Return a new state machine with the state of a restored shard."""
+    machine = new_machine(Config(shards=len(cluster.shards)), MACHINES, number)
+    machine.restore(cluster.shards[number].state)
+    return machine
+
+
+def pause_cluster(cluster: RestoredCluster, backup_ms: int) -> RestoredCluster:
+    """Return the state of a cluster that delivers nothing until `raftmq cluster resume`.
+
+    Each queue is paused here too, because a worker could subscribe before the shard's first leader
+    has compared its queues with the topology.
+    """
+    zero = load_machine(cluster, TOPOLOGY)
+    topology = zero[MetadataMachine].topology
+    topology.pause_restored(backup_ms, zero.applied)
+    shards = []
+    for shard in cluster.shards:
+        machine = zero if shard.number == TOPOLOGY else load_machine(cluster, shard.number)
+        machine.features = max(machine.features, int(PAUSE_LEVEL))
+        for queue in machine[QueueMachine].view.all_queues():
+            record = topology.queue_by_id(queue.id)
+            if record is None or not is_exempt(record):
+                # The queue's own index can be ahead of shard 0, and would then outrank the resume.
+                queue.configure(with_restore_pause(queue.settings), 0)
+        shards.append(dataclasses.replace(shard, state=machine.snapshot()))
+    return cluster._replace(shards=shards, is_paused=True)
 
 
 def _replay(backup: Backup, end: ShardEnd, config: Config) -> ReplayedShard:

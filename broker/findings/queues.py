@@ -19,9 +19,22 @@ from broker.findings.rules import (
 )
 from broker.findings.text import is_or_are, queue_link, queue_names
 from broker.wire.queues import FAILED_TASKS, OPERATOR_QUEUES, UNROUTABLE_TASKS
-from broker.wire.status import age_text, count_text, percent_text
+from broker.wire.status import age_text, count_text, percent_text, timestamp_text
 
 _FOR_WORKERS = ", ".join(f'queue!="{name}"' for name in sorted(OPERATOR_QUEUES))
+
+
+@rule(
+    "operations/runbook.md#delivery-is-paused-after-a-restore",
+    "Remove the tasks that must not run again, then run `raftmq cluster resume`.",
+)
+def _check_restore_pause(seen: CheckInput) -> CheckResults:
+    if (backup_ms := seen.status.restore_pause_ms) is not None:
+        text = (
+            "Delivery is paused until you run `raftmq cluster resume`, because the cluster was "
+            f"restored to its state of {timestamp_text(backup_ms)}."
+        )
+        yield WARNING, text, "/queues"
 
 
 @rule(
@@ -101,7 +114,9 @@ def _check_paused(seen: CheckInput) -> CheckResults:
     queues = [
         queue
         for queue in seen.status.queues
-        if queue.is_paused and (queue.oldest_age_s or 0.0) > UNCONSUMED_S
+        if queue.is_paused
+        and not queue.paused_by_restore
+        and (queue.oldest_age_s or 0.0) > UNCONSUMED_S
     ]
     if queues:
         count = count_text(sum(queue.ready for queue in queues), "message")

@@ -220,6 +220,7 @@ def _cluster_routes(cluster: ClusterHandlers) -> tuple[Endpoint, ...]:
         Endpoint("GET", "/overview", "getOverview", MONITOR, cluster.overview, view=OverviewView),
         Endpoint("GET", "/cluster/nodes", "listNodes", MONITOR, cluster.nodes),
         Endpoint("GET", "/sessions", "listSessions", MONITOR, cluster.sessions, view=listed),
+        *_action_routes(cluster, "cluster"),
         *_action_routes(cluster, "session"),
         *_action_routes(cluster, "exchange"),
         Endpoint("GET", "/bindings", "listBindings", MONITOR, topology.bindings),

@@ -189,6 +189,7 @@ class EffectiveSettings(NamedTuple):
 
     policy: str  #: name of the policy that applies, or ""
     settings: QueueSettings
+    paused_by_restore: bool = False  #: the queue is paused for no other reason
 
 
 @dataclass(slots=True)

@@ -25,10 +25,13 @@ from broker.metadata.records import (
     QueueRecord,
     TopologyState,
 )
+from broker.metadata.restore_pause import is_exempt, with_restore_pause
 from broker.metadata.task_pauses import TaskPauses
 from broker.shard.contract import Context, Refusal
 from broker.wire import commands as c
+from broker.wire.access import ALL_VHOSTS
 from broker.wire.base import convert_struct, equivalent
+from broker.wire.set_aside import EVERY_TASK, PausedTask
 from broker.wire.settings import NAME_SHOWN, settings_of
 
 _RESERVED = "amq."
@@ -47,6 +50,7 @@ class Topology:
         #: a queue or policy has used concurrency or rate limits at some point
         self.has_limits = False
         self.task_pauses = TaskPauses()
+        self.restore_pause: PausedTask | None = None  #: its `since_ms` is the time of the backup
         self._context = context
         self._vhosts: dict[str, routing.VirtualHost] = {}
         self._queues: dict[int, QueueRecord] = {}
@@ -111,9 +115,13 @@ class Topology:
 
     def effective_settings(self, record: QueueRecord) -> routing.EffectiveSettings:
         """Return an existing queue's effective settings, from its arguments and its policy."""
-        return self._vhosts[record.vhost].effective_settings(
+        own = self._vhosts[record.vhost].effective_settings(
             record, self.task_pauses.rules, has_limits=self.has_limits
         )
+        if self.restore_pause is None or is_exempt(record):
+            return own
+        settings = with_restore_pause(own.settings)
+        return routing.EffectiveSettings(own.policy, settings, not own.settings.paused)
 
     def is_paused(self, record: QueueRecord) -> bool:
         """Return whether a queue is paused individually, as opposed to by a policy."""
@@ -359,10 +367,19 @@ class Topology:
 
     def pause_task(self, vhost: str, command: c.TaskPause) -> Refusal | None:
         """Pause or resume a task name in all of a virtual host's queues."""
+        if command.name == EVERY_TASK and self.restore_pause is not None:
+            self.restore_pause = None
+            self._policies_changed()
+            return None
         outcome = self.task_pauses.change(vhost, command, self._context.now_ms)
         if outcome is True:
             self._settings_changed()  # making room may have affected another virtual host
         return outcome if isinstance(outcome, Refusal) else None
+
+    def pause_restored(self, backup_ms: int, index: int) -> None:
+        """Pause delivery in a restored state whose last log entry is `index`."""
+        self.restore_pause = PausedTask(ALL_VHOSTS, EVERY_TASK, backup_ms, "", None)
+        self.policies_index = index
 
     def enable_limits(self) -> None:
         """Put queues' concurrency and rate limits into effect, now that all nodes support them."""
@@ -393,7 +410,7 @@ class Topology:
             policies_index=self.policies_index,
             paused=None if self._paused is None else sorted(self._paused),
             has_limits=self.has_limits,
-            paused_tasks=list(self.task_pauses),
+            paused_tasks=[*self.task_pauses, *filter(None, [self.restore_pause])],
         )
 
     def load(self, state: TopologyState) -> None:
@@ -419,7 +436,9 @@ class Topology:
         for id in state.paused or ():
             self._set_paused(self._queues[id], paused=True)
         self.policies_index, self.has_limits = state.policies_index, state.has_limits
-        self.task_pauses.load(state.paused_tasks)
+        pauses = state.paused_tasks
+        self.task_pauses.load(each for each in pauses if each.name != EVERY_TASK)
+        self.restore_pause = next((each for each in pauses if each.name == EVERY_TASK), None)
         self.version = state.version
 
     # --- indexes --------------------------------------------------------------------------

@@ -224,6 +224,7 @@ export function PauseQueue({ queue, close }) {
   const verb = settings.paused ? "resume" : "pause";
   const work = async () => {
     await request(pathOf(["queues", vhost, name, verb]), { method: "POST", body: {} });
+    if (queue.paused_by_restore) return { text: "All delivery is still paused after a restore. Run raftmq cluster resume." };
     return { text: `Queue ${name} ${settings.paused ? "was resumed" : "was paused"}.` };
   };
   const label = settings.paused ? "Resume" : "Pause";

@@ -152,7 +152,7 @@ class QueueMachine(Machine):
     def has_ready(self, queue: int) -> bool:
         """Return whether the queue has messages to deliver as soon as a consumer has capacity."""
         found = self._state.queues.get(queue)
-        if found is None:
+        if found is None or found.settings.has_restore_pause:
             return False
         is_routing = found.aside is not None and bool(found.aside.groups.restricted)
         # A unique task's next call is not ready until the running one is acknowledged.

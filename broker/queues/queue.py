@@ -53,6 +53,7 @@ from broker.wire.commands import Outcome
 from broker.wire.effects import Deliver, QueueExpired, TransferStarted
 from broker.wire.features import Feature
 from broker.wire.queues import REMOVED, UNROUTABLE_TASKS, Ending, Reason, Transfer
+from broker.wire.set_aside import RESTORE_RULE
 from broker.wire.settings import PRIORITY_MAX, Overflow, QueueSettings
 
 _ACK, _DROP, _RELEASE = int(Outcome.ACK), int(Outcome.DROP), int(Outcome.RELEASE)
@@ -181,7 +182,7 @@ class Queue(QueueBase):
     def deliver(self) -> None:
         """Deliver ready messages and pending finalizations while consumers have capacity."""
         pending = self.pending_finalizations if self.ends.by_name else None
-        if pending is not None:
+        if pending is not None and not self.settings.has_restore_pause:
             self._deliver_with_finalizations(pending)
         elif self.aside is None or self.aside.is_only_paused:
             self._deliver_ready()
@@ -380,11 +381,10 @@ class Queue(QueueBase):
 
     def apply_task_rules(self) -> None:
         """Pause and resume task names according to the settings. Call `deliver` afterward."""
-        if self.settings.tasks or self.aside is not None:
+        rules = tuple(each for each in self.settings.tasks if each != RESTORE_RULE)
+        if rules or self.aside is not None:
             context = self.context
-            self.ensure_aside().apply_rules(
-                self.settings.tasks, context.index, context.id, context.rate_ms
-            )
+            self.ensure_aside().apply_rules(rules, context.index, context.id, context.rate_ms)
 
     def enqueue_paused(
         self, id: int, priority: int, task: str, ttl_ms: int | None, size: int

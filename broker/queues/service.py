@@ -372,7 +372,9 @@ class QueueService(Service):
 
     def capture_status(self) -> Callable[[], dict[str, Any]]:
         paused = list(self._cluster.topology.task_pauses)
-        return lambda: {"paused_tasks": paused}
+        restore = self._cluster.topology.restore_pause
+        restore_ms = None if restore is None else restore.since_ms
+        return lambda: {"paused_tasks": paused, "restore_pause_ms": restore_ms}
 
     def build_report(self, what: str) -> dict[str, Any]:
         if what == SAMPLES:

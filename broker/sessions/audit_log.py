@@ -48,6 +48,7 @@ ADMIN_ACTIONS: Final[Mapping[type, str]] = {
     p.DeletePolicy: "delete policy",
     p.PauseQueue: "pause queue",
     p.PauseTask: "pause task",
+    p.ResumeDelivery: "resume delivery",
     p.SetKey: "set key",
     p.HoldKey: "hold key",
     p.DeleteExchange: "delete exchange",

@@ -141,6 +141,7 @@ def queue_status(
         arguments=displayable_table(record.arguments),
         policy=governed.policy,
         settings=settings_as_arguments(governed.settings),
+        paused_by_restore=governed.paused_by_restore,
         is_partial=is_partial,
     )
 

@@ -57,6 +57,7 @@ MINIMUM_ROLE: Final[Mapping[type, Role]] = {
     p.DeletePolicy: Role.OPERATOR,
     p.PauseQueue: Role.OPERATOR,
     p.PauseTask: Role.OPERATOR,
+    p.ResumeDelivery: Role.OPERATOR,
     p.MuteWarning: Role.OPERATOR,
     p.UnmuteWarning: Role.OPERATOR,
     p.SetKey: Role.OPERATOR,

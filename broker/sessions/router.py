@@ -23,7 +23,7 @@ from broker.metadata.listing import FILTERS, filter_fault, listed
 from broker.sessions.checks import check_fields
 from broker.sessions.roles import AccessRules
 from broker.sessions.service import Route, Services
-from broker.wire.access import ACCESS_CHANGES, GUEST, NODE, Role
+from broker.wire.access import ACCESS_CHANGES, ALL_VHOSTS, GUEST, NODE, Role
 from broker.wire.base import ClientOperation, convert_struct
 from broker.wire.commands import command_for, encode
 from broker.wire.features import Release
@@ -41,6 +41,7 @@ from broker.wire.plans import (
     reject_if,
 )
 from broker.wire.rate_spellings import with_canonical_rates
+from broker.wire.set_aside import EVERY_TASK, TaskPause
 from broker.wire.webhooks import WEBHOOK_CHANGES, WEBHOOKS, WebhookOperation, url_error
 
 
@@ -55,6 +56,7 @@ class Router:
             **dict.fromkeys(ACCESS_CHANGES, access.plan),
             **dict.fromkeys(WEBHOOK_CHANGES, self._plan_webhook),
             **dict.fromkeys((p.MuteWarning, p.UnmuteWarning), self._plan_mute),
+            p.ResumeDelivery: self._plan_resume,
             **services.route,
         }
 
@@ -119,6 +121,15 @@ class Router:
         by = "" if session is None or session.user in (GUEST, NODE) else session.user
         command = convert_struct(
             MuteSet, operation, caller, target=target, duration_ms=duration_ms, by=by
+        )
+        return [Send(TOPOLOGY, encode(command))]
+
+    def _plan_resume(self, caller: Caller, operation: p.ResumeDelivery, fresh: bool) -> Plan:
+        if self._access.role(caller.session, ALL_VHOSTS) < Role.OPERATOR:
+            text = "resuming delivery requires the operator role in all virtual hosts (*)"
+            raise OperationRefused(Code.ACCESS_REFUSED, text)
+        command = TaskPause(
+            caller.session, operation.seq, caller.floor, EVERY_TASK, False, None, ""
         )
         return [Send(TOPOLOGY, encode(command))]
 

@@ -396,6 +396,10 @@ class PauseQueue(ClientOperation, frozen=True, tag=29):
     paused: bool = True
 
 
+class ResumeDelivery(ClientOperation, frozen=True, tag=172):
+    """End the pause after a restore. Confirmed; NOT_FOUND if there is no such pause."""
+
+
 class QueuePause(ClientCommand, frozen=True, tag=125):
     """Pause or resume a queue in the session's virtual host."""
 
@@ -520,7 +524,8 @@ _SessionOperation: TypeAlias = Hello | Goodbye | Describe | Inspect
 _ExchangeOperation: TypeAlias = DeclareExchange | DeleteExchange | BindExchange | UnbindExchange
 _QueueOperation: TypeAlias = DeclareQueue | DeleteQueue | BindQueue | UnbindQueue | PauseQueue
 _DeclareOperation: TypeAlias = _ExchangeOperation | _QueueOperation
-MetadataOperation: TypeAlias = _SessionOperation | _DeclareOperation | SetPolicy | DeletePolicy
+_SettingsOperation: TypeAlias = SetPolicy | DeletePolicy | ResumeDelivery
+MetadataOperation: TypeAlias = _SessionOperation | _DeclareOperation | _SettingsOperation
 
 SessionCommand: TypeAlias = SessionOpen | SessionResume | SessionClose
 _ExchangeCommand: TypeAlias = ExchangeDeclare | ExchangeDelete | ExchangeBind | ExchangeUnbind

@@ -119,6 +119,11 @@ class TaskRule(msgspec.Struct, frozen=True, array_like=True):
     rate: Rate | None = None  #: None: paused
 
 
+EVERY_TASK: Final = ""
+"""The reserved task name of the pause after a restore; see `metadata/restore_pause.py`."""
+RESTORE_RULE: Final = TaskRule(EVERY_TASK, None)
+
+
 class PausedTask(msgspec.Struct, frozen=True):
     """A task name that is paused, or that was last resumed at a limited rate."""
 

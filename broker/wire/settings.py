@@ -48,7 +48,7 @@ from broker.wire.deduplication import RELAY_LOGGED, RelayIds, id_digest, relay_i
 from broker.wire.key_limits import KEY_NUMBERS, KEY_SETTINGS, KeyLimits, limits_as_settings
 from broker.wire.keys import EXEMPT, KEY, KEY_LOGGED
 from broker.wire.resends import RESEND_LOGGED, Resend, resend_of
-from broker.wire.set_aside import TASK_LOGGED, TaskRule
+from broker.wire.set_aside import RESTORE_RULE, TASK_LOGGED, TaskRule
 from broker.wire.unique import UNIQUE, UNIQUE_LOGGED, UniqueCall, unique_call_of
 
 PRIORITY_MAX = 9
@@ -99,6 +99,11 @@ class QueueSettings(msgspec.Struct, frozen=True, array_like=True):
     paused: bool = False  #: the queue accepts messages but does not deliver them
     limits: KeyLimits | None = None  #: concurrency and rate limits
     tasks: tuple[TaskRule, ...] = ()  #: the virtual host's paused and gradually resumed task names
+
+    @property
+    def has_restore_pause(self) -> bool:
+        """Whether the pause after a restore applies, which also delays finalization."""
+        return self.paused and RESTORE_RULE in self.tasks
 
 
 class _Number(NamedTuple):

@@ -1,6 +1,6 @@
 """The `raftmq cluster` commands, which manage the members and limits of a running cluster.
 
-Each command sends an HTTP request to any one node, which responds once it has applied the change.
+Most commands send an HTTP request to any one node, which responds once it has applied the change.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ import click
 import msgspec
 
 from broker.actions.nodes_as_text import describe
+from broker.cli.action_commands import add_actions
 from broker.cli.commands.check_stop import check_stop
 from broker.cli.commands.log_level import log_level
 from broker.cli.node_commands import add_node_actions
@@ -82,3 +83,4 @@ def _change(text: str) -> tuple[str, int]:
 
 
 add_node_actions(cluster)
+add_actions(cluster)

@@ -505,13 +505,13 @@ def without_auto_delete(seen: files.Definitions) -> files.Definitions:
 
 
 def _is_paused_itself(seen: QueueStatus, policies: list[Policy]) -> bool:
-    """Return whether a queue was paused directly rather than by its policy."""
+    """Return whether a queue was paused directly rather than by its policy or a restore."""
     by_policy = any(
         each.settings.get("paused")
         for each in policies
         if (each.vhost, each.name) == (seen.vhost, seen.policy)
     )
-    return seen.is_paused and not by_policy
+    return seen.is_paused and not (by_policy or seen.paused_by_restore)
 
 
 def _limits(url: str) -> dict[str, int]:

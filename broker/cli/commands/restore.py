@@ -10,6 +10,7 @@
 from __future__ import annotations
 
 import os
+from hashlib import blake2b
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
     from broker.backup.file_format import Backup
 
 CLUSTER_ID_BYTES: Final = 8
+PAUSED_SUFFIX: Final = "-paused"
+"""Ends the printed ID of a paused restore, so that the other nodes can check their flag."""
 
 
 @click.command("restore")
@@ -36,16 +39,23 @@ CLUSTER_ID_BYTES: Final = 8
     default="",
     help="The ID of the new cluster, as printed by this command on the first node.",
 )
+@click.option(
+    "--paused",
+    is_flag=True,
+    help="Deliver nothing until `raftmq cluster resume`. Use it on all nodes or on none.",
+)
 @node_options
-def restore(file: Path, cluster_id: str, **settings: Any) -> None:
+def restore(file: Path, cluster_id: str, paused: bool, **settings: Any) -> None:
     """Create a node's data directory for a new cluster from a backup.
 
     The command accepts the same options as `raftmq node`. Run it on every initial member of the new
     cluster, and then start them all.
+
+    Tasks that finished after the backup run again. With --paused, you can remove them first.
     """
     reject_windows()
     config = make_config(explicit_settings(settings))
-    id = _id_of(cluster_id)
+    id = _id_of(cluster_id, paused)
     say = ProgressLine()
     from broker.backup.file_format import Backup
     from broker.backup.restore import restore_data_directory
@@ -55,8 +65,9 @@ def restore(file: Path, cluster_id: str, **settings: Any) -> None:
         with directory_errors(), Backup(file) as backup:
             _check_compatible(config, backup)
             restored = rebuild_cluster(backup)
-            restore_data_directory(config, id, backup, restored, say)
             header, until_ms = backup.header, backup.end.until_ms
+            stored_id = _paused_id(id, until_ms) if paused else id
+            restore_data_directory(config, stored_id, backup, restored, say, paused=paused)
     except OSError as error:
         where = error.filename or file  # the error may concern the data directory
         raise click.ClickException(f"{where}: {error.strerror or error}") from error
@@ -85,15 +96,20 @@ def restore(file: Path, cluster_id: str, **settings: Any) -> None:
     if others and not cluster_id:
         click.echo(
             f"Before you start this node, run this command on {', '.join(others)} too, with "
-            f"--cluster-id {id.hex()}"
+            f"{'--paused ' * paused}--cluster-id {id.hex()}{PAUSED_SUFFIX * paused}"
         )
 
 
-def _id_of(text: str) -> bytes:
+def _paused_id(id: bytes, backup_ms: int) -> bytes:
+    """Derive the ID of a paused cluster, so that editing the suffix cannot mix different states."""
+    return blake2b(b"%b%d" % (id, backup_ms), digest_size=CLUSTER_ID_BYTES).digest()
+
+
+def _id_of(text: str, paused: bool) -> bytes:
     if not text:
         return os.urandom(CLUSTER_ID_BYTES)
     try:
-        id = bytes.fromhex(text)
+        id = bytes.fromhex(text.removesuffix(PAUSED_SUFFIX))
     except ValueError:
         id = b""
     if len(id) != CLUSTER_ID_BYTES:
@@ -101,6 +117,11 @@ def _id_of(text: str) -> bytes:
             f"--cluster-id {text!r} is not {2 * CLUSTER_ID_BYTES} hexadecimal digits: use the ID "
             "that `raftmq restore` printed on the first node, or omit the option if this is the "
             "first node"
+        )
+    if paused != text.endswith(PAUSED_SUFFIX):
+        raise ConfigError(
+            f"--cluster-id {text} is from a restore {'without' if paused else 'with'} --paused: "
+            f"{'omit' if paused else 'add'} that option here too, or restore the first node again"
         )
     return id
 

@@ -2,7 +2,8 @@
 
 Only consumers that have declared support for finalization receive these messages. Such a consumer
 needs free prefetch capacity, but it is chosen independently of the queue's round-robin order, so
-neither a pause nor a single active consumer delays finalization. See `pending.py` for the states.
+neither a pause nor a single active consumer delays finalization. Only the pause after a restore
+does, because finalizing a task calls its errbacks. See `pending.py` for the states.
 """
 
 from __future__ import annotations

@@ -24,6 +24,8 @@ throttled queue would look idle between two task starts, and be scaled to zero.
 
 def demand_of(queue: Queue, now_ms: int) -> int:
     """Return how many additional worker slots the queue could keep busy right now."""
+    if queue.settings.has_restore_pause:
+        return 0
     set_aside = 0 if queue.aside is None else queue.aside.demand()
     ready = 0 if queue.settings.paused else _deliverable_count(queue, now_ms) + set_aside
     if queue.settings.single_active:
