@@ -43,6 +43,7 @@ from broker.wire.key_runs import CountKeyRuns
 from broker.wire.keys import HoldKey, ListKeys, PurgeKey, SetKey
 from broker.wire.live_tasks import ScanTasks
 from broker.wire.locks import VerifyLock
+from broker.wire.metadata import ResumeDelivery
 from broker.wire.mutes import MuteOperation
 from broker.wire.queue_history import ReadQueueHistory
 from broker.wire.results import ListChords
@@ -60,6 +61,7 @@ _REQUIRED_FEATURE: Final[Mapping[type, int]] = {
     **dict.fromkeys((PauseTask, ScanTasks, RecordRun, ReadQueueHistory, ListChords), Release.V0_2),
     **dict.fromkeys((VerifyLock, ListCached), Release.V0_3),
     **dict.fromkeys(get_args(MuteOperation), Release.V0_3),
+    ResumeDelivery: Release.V0_4,
 }
 """The feature level that a node needs in order to decode each type of operation."""
 
