@@ -79,6 +79,19 @@ def bucket_of(name: str) -> int:
     return int.from_bytes(blake2b(name.encode(), digest_size=4).digest(), "little") % BUCKETS
 
 
+def bucket_keys(application: str) -> list[str]:
+    prefix = _key_prefix(application)
+    return [f"{prefix}/{bucket}" for bucket in range(BUCKETS)]
+
+
+def stored_record_key(application: str, name: str) -> str:
+    return truncate_with_hash(f"{_key_prefix(application)}/ {name}", 512)
+
+
+def _key_prefix(application: str) -> str:
+    return truncate_with_hash(application, _APPLICATION_BYTES_MAX).replace("/", "//")
+
+
 def _times(entry: Entry) -> tuple[object, ...]:
     """Return the fields whose change cancels an overdue run."""
     if entry.at_us:
@@ -111,8 +124,8 @@ class ScheduleStore:
         self.application, self._client, self._now_us = application, client, now_us
         self._entries = _cache(client, ENTRIES_CACHE, 4 << 30 if watches else 0)
         self._runs = _cache(client, RUNS_CACHE)
-        self._prefix = truncate_with_hash(application, _APPLICATION_BYTES_MAX).replace("/", "//")
-        self._keys = [f"{self._prefix}/{bucket}" for bucket in range(BUCKETS)]
+        self._prefix = _key_prefix(application)
+        self._keys = bucket_keys(application)
         self._seen: list[bytes | None] = []
         self._is_registered = False
 
@@ -337,4 +350,4 @@ class ScheduleStore:
         self._runs.put(self._prefix, msgspec.json.encode(summary))
 
     def _record_key(self, name: str) -> str:
-        return truncate_with_hash(f"{self._prefix}/ {name}", 512)
+        return stored_record_key(self.application, name)

@@ -146,12 +146,16 @@ def _name_key(number: int) -> str:
     return f"celery-beat:name:{number}"
 
 
+def name_keys(counter: bytes | None) -> dict[str, int]:
+    """Return the key and number of each registered name, given the value of `NAMES_KEY`."""
+    last = int(counter) if counter and counter.isdigit() and len(counter) < 19 else 0
+    return {_name_key(number): number for number in range(max(1, last - NAMES_MAX + 1), last + 1)}
+
+
 def described_names(results: Results) -> dict[str, int]:
     """Return the registration number of each application that has published its schedule."""
-    counter = results.get(NAMES_KEY) or b""
-    last = int(counter) if counter.isdigit() and len(counter) < 19 else 0
-    numbers = range(max(1, last - NAMES_MAX + 1), last + 1)
-    names = zip(results.get_many(map(_name_key, numbers)), numbers, strict=True)
+    numbers = name_keys(results.get(NAMES_KEY))
+    names = zip(results.get_many(list(numbers)), numbers.values(), strict=True)
     return {name.decode(errors="replace"): number for name, number in names if name is not None}
 
 
