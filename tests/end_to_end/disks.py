@@ -24,7 +24,7 @@ from tests.support.commands import raftmq
 DISK_OF_ONE_BYTES = 64 << 20
 
 
-def restored(file: Path, directory: Path, nodes: int) -> Cluster:
+def restored(file: Path, directory: Path, nodes: int, *flags: str) -> Cluster:
     """Return a new cluster restored from a backup file, not yet started."""
     cluster = Cluster(directory, nodes, shards=4)
     more: list[str] = []
@@ -32,7 +32,7 @@ def restored(file: Path, directory: Path, nodes: int) -> Cluster:
         words = cluster.arguments(node)
         options = words[words.index("node") + 1 :]
         (leftover := node.data_dir / "queue-history").mkdir(parents=True)  # of another cluster
-        done = raftmq("restore", file, *options, *more, cwd=file.parent, timeout_s=60.0)
+        done = raftmq("restore", file, *options, *flags, *more, cwd=file.parent, timeout_s=60.0)
         assert done.returncode == 0, done.stderr
         assert not leftover.exists()
         if nodes > 1 and not more:

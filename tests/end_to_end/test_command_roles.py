@@ -165,3 +165,11 @@ def test_monitor_gets_the_same_summaries_as_app(cluster):
                 overdue_text("shop", False)
                 in run_as(cluster, role, f"{line} --json", "shop").output
             )
+
+
+def test_operator_of_one_virtual_host_cannot_resume_the_cluster(cluster):
+    with client_of(cluster) as client:
+        client.add_user("local", {"/": "operator"}, "right")
+    url = f"raftmq://local:right@{cluster.nodes[0].address}//"
+    result = CliRunner().invoke(cli, ["cluster", "resume", "--url", url])
+    assert result.exit_code and "in all virtual hosts" in result.output

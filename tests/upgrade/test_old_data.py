@@ -84,6 +84,26 @@ def bodies(client: Client, queue: str) -> list[bytes]:
     return found
 
 
+@pytest.mark.parametrize("name", BACKUPS)
+def test_archived_backup_is_restored_paused(name: str, tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, nodes=1, shards=3)
+    words = cluster.arguments(cluster.nodes[0])
+    restore = ("restore", unpacked(name, tmp_path), "--paused", *words[words.index("node") + 1 :])
+    held = raftmq(*restore, cwd=tmp_path, RAFTMQ_HOLD_UPGRADES="true")
+    assert held.returncode == 2 and "remove --hold-upgrades" in held.stderr
+    assert "plain" in raftmq(*restore, cwd=tmp_path).stdout
+    with cluster:
+        cluster.wait_ready()
+        with Client(cluster.url) as client:
+            assert bodies(client, "urgent") == []
+            raftmq("cluster", "resume", "--url", cluster.url, cwd=tmp_path)
+            assert eventually(lambda: bodies(client, "urgent"), 20.0, "delivery") == [
+                b"2",
+                b"1",
+                b"0",
+            ]
+
+
 @pytest.mark.smoke
 def test_messages_are_preserved_in_order(client: Client) -> None:
     assert bodies(client, "plain") == [b"0", b"1", b"2", LARGE]

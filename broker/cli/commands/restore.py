@@ -10,6 +10,7 @@
 from __future__ import annotations
 
 import os
+import time
 from hashlib import blake2b
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -57,6 +58,7 @@ def restore(file: Path, cluster_id: str, paused: bool, **settings: Any) -> None:
     config = make_config(explicit_settings(settings))
     id = _id_of(cluster_id, paused)
     say = ProgressLine()
+    from broker.backup.backlog import describe_backlog
     from broker.backup.file_format import Backup
     from broker.backup.restore import restore_data_directory
     from broker.backup.restored_state import rebuild_cluster
@@ -66,6 +68,7 @@ def restore(file: Path, cluster_id: str, paused: bool, **settings: Any) -> None:
             _check_compatible(config, backup)
             restored = rebuild_cluster(backup)
             header, until_ms = backup.header, backup.end.until_ms
+            backlog = describe_backlog(backup, restored, time.time_ns() // 1_000_000)
             stored_id = _paused_id(id, until_ms) if paused else id
             restore_data_directory(config, stored_id, backup, restored, say, paused=paused)
     except OSError as error:
@@ -82,6 +85,17 @@ def restore(file: Path, cluster_id: str, paused: bool, **settings: Any) -> None:
         f"'{config.cluster_name}', with the data of '{printable(header.cluster)}' as of "
         f"{timestamp_text(until_ms)}"
     )
+    click.echo(f"\n{backlog}\n")
+    if paused or restored.is_paused:
+        click.echo(
+            "Delivery is paused. After starting the nodes, remove the tasks that must not run "
+            "again, then run `raftmq cluster resume`."
+        )
+    else:
+        click.echo(
+            "Delivery begins when the nodes start, so tasks that finished after the backup run "
+            "again. To review them first, restore into an empty directory with --paused."
+        )
     if restored.had_webhooks:
         click.echo(
             "The webhook and heartbeat URLs were not restored. Unless this is a drill, set them "

@@ -11,7 +11,7 @@ from broker import protocol as p
 from broker.backup.create import create_backup
 from broker.backup.file_format import Backup
 from broker.backup.restore import write_shards
-from broker.backup.restored_state import rebuild_cluster
+from broker.backup.restored_state import pause_cluster, rebuild_cluster
 from broker.cluster.backup import BackupAnswer, BackupRequest, BackupTicket
 from broker.config import Config
 from broker.shard.contract import Refusal
@@ -77,11 +77,14 @@ def take_backup(old: TaskCluster, file: Path) -> None:
     create_backup(source, file, lambda text: None)
 
 
-def restore_cluster(file: Path, **settings: int) -> TaskCluster:
+def restore_cluster(file: Path, *, paused: bool = False, **settings: int) -> TaskCluster:
     def disk(config: Config) -> MemoryStore:
         store = MemoryStore(voters(config), f"new disk of {config.node_id}".encode())
         with Backup(file) as backup:
-            write_shards(store, config, backup, rebuild_cluster(backup), lambda text: None)
+            state = rebuild_cluster(backup)
+            if paused:
+                state = pause_cluster(state, backup.end.until_ms)
+            write_shards(store, config, backup, state, lambda text: None)
         return store
 
     return TaskCluster(hours_ago=0, disks=disk, **settings)

@@ -154,7 +154,7 @@ class ScheduleReader:
         for (described, override), value in zip(in_code, values, strict=True):
             record = json_of(value, Record) or Record(0)
             pause = override if isinstance(override, Entry) else Entry()
-            read.append((_entry(name, described, pause, record, overdue_ms), record))
+            read.append((described_entry_view(name, described, pause, record, overdue_ms), record))
         own = {e.name: e.stored for e in listed if e.described is None and e.stored is not None}
         records = ScheduleStore(self._client, name).records(own) if own else {}
         for entry, stored in own.items():
@@ -213,7 +213,7 @@ class ScheduleReader:
         return max(0, total)
 
 
-def _entry(
+def described_entry_view(
     name: str, entry: DescribedEntry, pause: Entry, record: Record, overdue_ms: int
 ) -> EntryView:
     """Build the view of a periodic task. It is overdue if it was due before `overdue_ms`."""
