@@ -31,7 +31,7 @@ _FOR_WORKERS = ", ".join(f'queue!="{name}"' for name in sorted(OPERATOR_QUEUES))
 def _check_restore_pause(seen: CheckInput) -> CheckResults:
     if (backup_ms := seen.status.restore_pause_ms) is not None:
         text = (
-            "Delivery is paused until you run `raftmq cluster resume`, because the cluster was "
+            "Delivery is paused in all virtual hosts, because the cluster was "
             f"restored to its state of {timestamp_text(backup_ms)}."
         )
         yield WARNING, text, "/queues"
