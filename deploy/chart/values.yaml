@@ -59,6 +59,8 @@ backup:
 restore:
   claim: ""
   file: ""
+  # Delivers nothing until `raftmq cluster resume`.
+  paused: false
 
 # Allows an upgrade while pods are down. A pod then gets the new values only when you delete it,
 # and changes to `users` and `replicationFactor` wait until this is false again.

@@ -159,5 +159,6 @@ def test_scheduled_backup_restores_into_new_release(space):
     space.wait_until_whole(1, replicas=1, release="restored")
     space.run(grow)
     space.wait_until_whole(3, release="restored")
+    assert space.query("cluster resume", "restored")["was_paused"]
     start_worker(space, "restored")
     assert_each_ran_once(space, 300)

@@ -68,7 +68,7 @@ spec:
                 exit
               fi
               [ -e "/backups/$1" ] || { echo "The volume contains:"; ls /backups; }
-              exec raftmq restore "/backups/$1"
+              exec raftmq restore "/backups/$1"{{ if $restore.paused }} --paused{{ end }}
             - restore
             - {{ quote $restore.file }}
           resources: {{- toYaml .Values.resources | nindent 12 }}

@@ -128,6 +128,12 @@ def test_backup_is_not_restored_into_existing_release(helm):
         render(helm, "{nodes: 1, restore: {claim: a, file: b}}", "raftmq", "--is-upgrade")
 
 
+@pytest.mark.parametrize("paused", [False, True])
+def test_restore_is_paused_on_request(helm, paused):
+    values = f"{{nodes: 1, restore: {{claim: a, file: b, paused: {paused}}}}}"
+    assert ("--paused" in str(render(helm, values))) == paused
+
+
 def test_anti_affinity_can_be_relaxed(helm: Path) -> None:
     pod = pod_of(render(helm, "antiAffinity: preferred"))
     preferred = [{"weight": 100, "podAffinityTerm": ONE_PER_MACHINE}]
