@@ -83,6 +83,7 @@ def test_every_mutating_cli_action_is_audited(cluster: Cluster) -> None:
             "cache flush": "--cache c --yes",
             "warning mute": "RaftMQTasksFail 1h",
             "warning unmute": "RaftMQTasksFail",
+            "cluster resume": "",
             "webhook set": receiver.url,
             "webhook test": "",
             "webhook remove": "--yes",
