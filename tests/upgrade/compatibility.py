@@ -51,6 +51,8 @@ def _holds(line: str, now: dict[str, str]) -> bool:
     other = now.get(_subject(line))
     if other is None:
         return False
+    if line.startswith("option") and line == f"{other} required":
+        return True
     if line.startswith("argument"):
         return other == f"{line} optional"
     if line.startswith("option"):

@@ -146,6 +146,7 @@ def test_surface_covers_imports_in_docs_and_examples(today: set[str]) -> None:
         ("class E(...)", "class E(text)"),
         ("option raftmq node --port integer", "option raftmq node --port text"),
         ("argument raftmq lock show 1 name", "argument raftmq lock show 1 name optional"),
+        ("option raftmq a --b text required", "option raftmq a --b text"),
         ("route GET /a", "route GET /a\nroute GET /b"),
         ("command raftmq a", "command raftmq a\ncommand raftmq b\nargument raftmq b 1 name"),
     ],
