@@ -84,7 +84,7 @@ class ReplayedShard:
     term: int = 0
 
 
-def rebuild_cluster(backup: Backup) -> RestoredCluster:
+def rebuild_cluster(backup: Backup, *, keeps_webhooks: bool = False) -> RestoredCluster:
     """Rebuild the state of all shards. Raise `CorruptBackup` or `FormatTooNew` on failure."""
     config = Config(shards=backup.header.shards)
     ends = sorted(backup.end.shards, key=lambda end: end.shard)
@@ -105,7 +105,7 @@ def rebuild_cluster(backup: Backup) -> RestoredCluster:
             number,
             closed[number],
             replay.term,
-            _snapshot_for_new_cluster(replay.machine.snapshot(), transfers),
+            _snapshot_for_new_cluster(replay.machine.snapshot(), transfers, keeps_webhooks),
             replay.machine.ids_between(0, last_id(closed[number])),
         )
         for number, replay in enumerate(replays)
@@ -207,7 +207,9 @@ def _close_sessions(replays: Sequence[ReplayedShard], now_ms: int) -> list[int]:
     return indexes
 
 
-def _snapshot_for_new_cluster(snapshot: bytes, transfers: dict[int, range]) -> bytes:
+def _snapshot_for_new_cluster(
+    snapshot: bytes, transfers: dict[int, range], keeps_webhooks: bool
+) -> bytes:
     """Remove the old members from a snapshot, and reconcile its inter-shard sessions.
 
     The webhook and heartbeat URLs are removed too. Otherwise a restore drill would send the
@@ -216,6 +218,7 @@ def _snapshot_for_new_cluster(snapshot: bytes, transfers: dict[int, range]) -> b
     Args:
         transfers: The sequence numbers of each shard's outstanding transfers, keyed by the
             session ID that the shard uses on other shards.
+        keeps_webhooks: The new cluster takes the place of the original, so it keeps the URLs.
     """
     state = _state.decode(snapshot)
     sessions = [
@@ -223,8 +226,9 @@ def _snapshot_for_new_cluster(snapshot: bytes, transfers: dict[int, range]) -> b
         for session in state.sessions
     ]
     features = max(state.features, int(OLDEST_PEER))  # a new cluster has no older nodes
+    webhooks = state.webhooks if keeps_webhooks else _EMPTY
     return msgspec.msgpack.encode(
-        replace(state, sessions=sessions, features=features, members=_EMPTY, webhooks=_EMPTY)
+        replace(state, sessions=sessions, features=features, members=_EMPTY, webhooks=webhooks)
     )
 
 
