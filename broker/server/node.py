@@ -98,6 +98,11 @@ TURN_S = 0.01
 """Seconds after which a loop iteration stops running the engine, so that new frames are read."""
 ABSORB_TICKS = 20
 """Number of ticks without a write after which the store merges its journal into LMDB."""
+MERGE_TICKS = 40
+"""Interval, in ticks, at which a node with peers merges its journal even if it is never idle.
+
+Only a merge stores the peers' write counts, by which a snapshot of this disk exposes older ones.
+"""
 RESIDENCE_TICKS = 2
 """Interval, in ticks, between checks of how much of the data file is resident in memory."""
 LAST_WRITE_S = 5.0
@@ -212,7 +217,7 @@ class Node:
         self._is_of_turn = False  #: the background write belongs to the engine, not the store
         self._scheduled = False
         self._flush_timer: asyncio.TimerHandle | None = None
-        self._ticks = self._commits = self._quiet_ticks = 0
+        self._ticks = self._commits = self._quiet_ticks = self._unmerged_ticks = 0
         self._idle_ticks = 1  #: ticks until the next `_tick`, unless the engine needs it sooner
         self._is_tick_postponed = False
         self._leave_by: float | None = None  #: shutdown deadline, once signaled to stop
@@ -519,7 +524,11 @@ class Node:
         self._quiet_ticks = before + ticks if commits == self._commits else 0
         self._commits = commits
         write = store.start_collecting() if self._quiet_ticks else None
-        if write is None and before < ABSORB_TICKS <= self._quiet_ticks:
+        is_unmerged = self._endpoints and store.journal.has_unmerged
+        self._unmerged_ticks = self._unmerged_ticks + ticks if is_unmerged else 0
+        is_overdue = self._unmerged_ticks >= MERGE_TICKS
+        if write is None and (is_overdue or before < ABSORB_TICKS <= self._quiet_ticks):
+            self._unmerged_ticks = 0
             write = store.start_journal_merge()
         if write is not None and self.engine.disk.wants_thread:
             self._start_background_write(write, is_of_turn=False)
