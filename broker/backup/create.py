@@ -32,8 +32,11 @@ from broker.cluster.backup import (
     BackupTicket,
     BodiesPart,
     CheckpointPart,
+    EntriesPart,
 )
 from broker.errors import Unavailable
+from broker.shard.shard import has_commands
+from broker.wire.commands import Batch
 from broker.wire.plans import TOPOLOGY
 from broker.wire.status import printable, timestamp_text
 
@@ -74,12 +77,15 @@ def create_backup(
     say: Callable[[str], None],
     *,
     losses: str = "",
+    settled_ms: int | None = None,
     before_verifying: Callable[[], None] = lambda: None,
 ) -> BackupSummary:
     """Create and verify a backup, and return its summary.
 
     Args:
         losses: A human-readable description of the data that may be missing.
+        settled_ms: If the shards are of different ages, the time of the oldest. Transfers that
+            were completed later are sent again on restore.
 
     Raises:
         OSError: If the file cannot be written.
@@ -88,7 +94,7 @@ def create_backup(
     began_ms = time.time_ns() // 1_000_000
     header = BackupHeader(FORMAT, info.cluster, info.shards, info.version, began_ms, losses)
     with BackupWriter(file, header) as new:
-        end = fetch_parts(source, new.add, say)
+        end = fetch_parts(source, new.add, say, settled_ms)
 
         def verify(path: Path) -> BackupSummary:
             before_verifying()
@@ -117,7 +123,10 @@ def verify_backup(file: Path, say: Callable[[str], None]) -> BackupSummary:
 
 
 def fetch_parts(
-    source: PartSource, add: Callable[[Any], None], say: Callable[[str], None]
+    source: PartSource,
+    add: Callable[[Any], None],
+    say: Callable[[str], None],
+    settled_ms: int | None,
 ) -> BackupEnd:
     """Fetch all data for a backup, and return the final record with each shard's cut-off.
 
@@ -131,7 +140,16 @@ def fetch_parts(
       if the leaders' clocks differ.
     - `until_ms` is the time between the last two rounds. Each shard is restored as of this time.
     """
-    taking = PartFetcher(source, add)
+    unsettled: dict[int, int] = {}  # by shard, the index of the first entry after `settled_ms`
+
+    def add_part(part: Any) -> None:
+        add(part)
+        if settled_ms is not None and isinstance(part, EntriesPart):
+            for entry in filter(has_commands, part.entries):
+                if Batch(entry.data).now_ms > settled_ms:
+                    unsettled.setdefault(part.shard, entry.index)
+
+    taking = PartFetcher(source, add_part)
     taking.fetch_bodies(say)
     rounds: list[dict[int, BackupProgress]] = []
     for number in range(1, ROUNDS_MAX + 1):
@@ -143,6 +161,8 @@ def fetch_parts(
             settled, least, last = rounds
             # Keep all of the metadata shard, because other shards may refer to its newest entries.
             least[TOPOLOGY] = last[TOPOLOGY]
+            for shard, index in unsettled.items():
+                settled[shard] = BackupProgress(entry=index - 1)
             ends = [
                 ShardEnd(n, last[n].checkpoint, settled[n].entry, least[n].entry)
                 for n in range(source.info.shards)

@@ -7,10 +7,10 @@ entry not marked as committed may have been confirmed to a client.
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
-import msgspec
+from msgspec.structs import replace
 
 from broker.cluster.backup import (
     BackupAnswer,
@@ -21,14 +21,17 @@ from broker.cluster.backup import (
 )
 from broker.cluster.members.identity import ClusterIdentity
 from broker.config import Config, raft_id
+from broker.errors import ConfigError
+from broker.server.recovery.messages import NodeReport, ReplicaReport
+from broker.server.recovery.reports import report_store
 from broker.server.services import MACHINES
 from broker.shard.opening import open_shard
-from broker.shard.shard import Shard, has_commands
+from broker.shard.shard import Shard
 from broker.version import __version__
-from broker.wire.commands import Batch
+from broker.wire.plans import TOPOLOGY
+from broker.wire.status import timestamp_text
 from raftlog.quorum import VoteResult, joint_vote
 from raftlog.randomness import SeededRandom
-from raftlog.storage import GroupStorage
 from raftlog.store.store import LmdbStore
 
 READ_BYTES: Final = 4 << 20
@@ -44,94 +47,146 @@ class Disk(NamedTuple):
     can_vote: bool = True  #: the directory is neither outdated nor in conflict with its peers
 
 
-class ShardReplica(NamedTuple):
-    """One disk's replica of a shard.
+class Survivors:
+    """The replicas on a cluster's remaining disks."""
 
-    Replicas are ordered by term and then by last index, so the most up-to-date one sorts last.
+    def __init__(self, reports: Mapping[str, NodeReport]) -> None:
+        """Rank the replicas of each disk. Raise `ConfigError` unless they are of one cluster."""
+        self.reports = reports
+        filled = {n: each for n, each in sorted(reports.items()) if each.replicas} or reports
+        charters = {node: each.charter for node, each in filled.items() if each.charter}
+        if len({each.cluster for each in charters.values()}) != 1:
+            ids = ", ".join(f"{node}: {each.cluster.hex()}" for node, each in charters.items())
+            raise ConfigError(f"the nodes belong to different clusters ({ids})")
+        first = next(iter(charters.values()))
+        self.replicas = {
+            number: _ranked([e.replicas[number] for e in filled.values() if number in e.replicas])
+            for number in range(first.shards)
+        }
+        """The replicas of each shard, best first."""
+        zero = self.replicas[TOPOLOGY]
+        self.charter = charters[zero[0].node] if zero else first  #: has the latest node list
+        self.written_ms = max((c[0].written_ms for c in self.replicas.values() if c), default=0)
+
+    def has_majority(self) -> bool:
+        """Return whether the disks form a quorum for every shard, so that no recovery is needed."""
+        return all(map(self._has_majority, self.replicas))
+
+    def settled_ms(self) -> int:
+        """Return the time of the oldest disk that a recovery needs.
+
+        A transfer that another shard completed later may be missing from its destination. Shards
+        with a majority do not show a disk's age, because they may have run since it was restored.
+        """
+        ages: dict[str, int] = {}
+        for number, found in self.replicas.items():
+            for each in () if self._has_majority(number) else found:
+                ages[each.node] = max(ages.get(each.node, 0), each.written_ms)
+        times = [
+            max(ages[e.node] for e in found if (e.term, e.last) == (found[0].term, found[0].last))
+            for number, found in self.replicas.items()
+            if found and not self._has_majority(number)
+        ]
+        return min(times, default=self.written_ms)
+
+    def describe_losses(self) -> str:
+        """Describe the data that may be missing after the recovery."""
+        text = (
+            f"These disks contain the changes made up to {timestamp_text(self.written_ms)}. Later "
+            "messages, results and settings may be lost, and so may earlier ones if a shard's "
+            "replica was lagging. Messages that were consumed after that time will be redelivered."
+        )
+        if gone := [str(number) for number, found in self.replicas.items() if not found]:
+            text += (
+                f" No disk has shard {', '.join(gone)}: its queues, results and locks are empty."
+            )
+        for number, found in self.replicas.items():
+            if later := [each.node for each in found if each.term > found[0].term]:
+                text += f" Shard {number} omits what {', '.join(later)} added to an older log."
+        return text
+
+    def _has_majority(self, number: int) -> bool:
+        if not self.replicas[number]:
+            return False
+        here = {
+            raft_id(node, each.charter.incarnation): True
+            for node, each in self.reports.items()
+            if each.can_vote and each.charter and each.replicas
+        }
+        membership = self.replicas[number][0].membership
+        return joint_vote(membership.voters, membership.outgoing, here) is VoteResult.WON
+
+
+def _ranked(found: list[ReplicaReport]) -> list[ReplicaReport]:
+    """Sort replicas as an election would, except for those that lack committed entries.
+
+    Old copies of disks can elect a leader among themselves, which gives a short log a high term.
     """
-
-    term: int  #: term of the last entry
-    last: int
-    commit: int  #: highest index that this replica knows to be committed
-    node: str
-    group: GroupStorage
-
-    def written_ms(self) -> int:
-        """Return the time of the last timestamped entry, or 0 if there is none."""
-        for index in range(self.last, self.group.first_index() - 1, -1):
-            if has_commands(entry := self.group.entry(index)):
-                return int(Batch(entry.data).now_ms)
-        if (mark := self.group.checkpoint) is None:
-            return 0
-        state = b"".join(map(self.group.chunk, range(mark.chunks)))
-        return msgspec.msgpack.decode(state, type=_StateHead).now_ms
+    commit = max((each.commit for each in found), default=0)
+    return sorted(found, key=lambda each: (each.last >= commit, each.term, each.last), reverse=True)
 
 
-class _StateHead(msgspec.Struct, frozen=True, array_like=True):
-    """The leading fields of a `MachineState`, decoded only to read its timestamp."""
-
-    format: int
-    shard: int
-    applied: int
-    now_ms: int
-
-
-def find_replicas(disks: Sequence[Disk]) -> dict[int, list[ShardReplica]]:
-    """Return the replicas of each shard, best first."""
-    copies: dict[int, list[ShardReplica]] = {
-        number: [] for number in range(disks[0].charter.shards)
-    }
-    for disk in disks:
-        for number, group in disk.store.storages.items():
-            last, commit = group.last_index(), group.initial_state()[0].commit
-            if last:  # skip empty replicas
-                copies[number].append(
-                    ShardReplica(group.term(last), last, commit, disk.node, group)
-                )
-    return {n: sorted(each, key=lambda c: c[:2], reverse=True) for n, each in copies.items()}
+def find_replicas(disks: list[Disk]) -> Survivors:
+    """Rank the replicas in opened directories."""
+    return Survivors(
+        {
+            label: report_store(label, disk.store, disk.charter, None, can_vote=disk.can_vote)
+            for label, disk in label_disks(disks).items()
+        }
+    )
 
 
-def has_majority(disks: Sequence[Disk], copies: dict[int, list[ShardReplica]]) -> bool:
-    """Return whether these disks form a quorum for every shard, so that no recovery is needed."""
-    here = {raft_id(disk.node, disk.charter.incarnation): True for disk in disks if disk.can_vote}
-    for found in copies.values():
-        if not found:
-            return False
-        membership = found[0].group.initial_state()[1]
-        if joint_vote(membership.voters, membership.outgoing, here) is not VoteResult.WON:
-            return False
-    return True
+def label_disks(disks: list[Disk]) -> dict[str, Disk]:
+    """Name each disk after its node, and further copies of a node's disk after their position."""
+    labeled: dict[str, Disk] = {}
+    for position, disk in enumerate(disks, 1):
+        labeled[f"{disk.node} ({position})" if disk.node in labeled else disk.node] = disk
+    return labeled
 
 
 class DiskSource:
     """A backup source that reads from the best replicas instead of from live leaders."""
 
-    def __init__(self, cluster: str, copies: dict[int, list[ShardReplica]]) -> None:
-        """Prepare a source for the named cluster. A shard with no replica is backed up as empty."""
-        self.info = BackupTicket(cluster, len(copies), __version__, "")
-        self._copies = {number: found[0] for number, found in copies.items() if found}
-        written_ms = max((copy.written_ms() for copy in self._copies.values()), default=0)
-        self._now_ms = written_ms or time.time_ns() // 1_000_000
+    def __init__(
+        self, found: Survivors, readers: Mapping[str, Callable[[int, BackupRequest], BackupAnswer]]
+    ) -> None:
+        """`readers` has each node's `StoreReader.part`. A shard with no replica is left empty."""
+        self.info = BackupTicket(found.charter.name, found.charter.shards, __version__, "")
+        self._readers = {n: readers[each[0].node] for n, each in found.replicas.items() if each}
+        self._now_ms = found.written_ms or time.time_ns() // 1_000_000
+
+    def part(self, shard: int, request: BackupRequest) -> BackupAnswer:
+        """Return the next piece of a shard's backup data."""
+        if shard not in self._readers:
+            return BackupAnswer(BackupProgress(checkpoint=0, is_whole=True), 0, self._now_ms, 0)
+        return replace(self._readers[shard](shard, request), now_ms=self._now_ms)
+
+    def close(self) -> None:
+        """Release the shards' memory once all parts have been fetched."""
+        self._readers.clear()
+
+
+class StoreReader:
+    """Reads the shards of one store for a backup."""
+
+    def __init__(self, store: LmdbStore, shards: int) -> None:
+        self._store, self._config = store, Config(shards=shards)
         self._reader = ShardReader()
         self._shards: dict[int, Shard] = {}
 
     def part(self, shard: int, request: BackupRequest) -> BackupAnswer:
-        """Return the next piece of a shard's backup data."""
-        if shard not in self._copies:
-            return BackupAnswer(BackupProgress(checkpoint=0, is_whole=True), 0, self._now_ms, 0)
+        """Return the next piece of a shard. Raise `ConfigError` if the store does not have it."""
+        if shard not in self._store.storages:
+            raise ConfigError(f"it has no replica of shard {shard}")
         if shard not in self._shards:
             self._shards[shard] = self._open_shard(shard)
-        return self._reader.answer(self._shards[shard], request, self._now_ms)
-
-    def close(self) -> None:
-        """Release the shards' memory once all parts have been fetched."""
-        self._shards.clear()
+        return self._reader.answer(self._shards[shard], request, 0)
 
     def _open_shard(self, number: int) -> Shard:
         """Open a shard and apply its entire log, including uncommitted entries."""
-        copy, config = self._copies[number], Config(shards=self.info.shards)
-        shard = open_shard(config, MACHINES, number, copy.group, SeededRandom(0), config.node_id)
-        while shard.applied < copy.last:
-            for entry in copy.group.entries(shard.applied + 1, copy.last + 1, READ_BYTES):
+        group, config = self._store.storages[number], self._config
+        shard = open_shard(config, MACHINES, number, group, SeededRandom(0), config.node_id)
+        while shard.applied < (last := group.last_index()):
+            for entry in group.entries(shard.applied + 1, last + 1, READ_BYTES):
                 shard.apply(entry)
         return shard

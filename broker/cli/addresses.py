@@ -27,6 +27,7 @@ from broker.cli.http_client import (
     fetch,
     is_http_url,
     status_of,
+    waiting_reason,
 )
 from broker.config import HTTP_PORT, WILDCARDS, is_local_host, split_address
 from broker.errors import ConfigError
@@ -139,7 +140,10 @@ class NodeSearch:
         for side in self.endpoints():
             self.last_endpoint = side
             try:
-                yield side.request(path, timeout_s, body, method)
+                code, answer = side.request(path, timeout_s, body, method)
+                if why := waiting_reason(code, answer):
+                    raise NotReachable(f"{without_login(side.url)}: {why}")
+                yield code, answer
             except (NotReachable, NoTls) as why:
                 self._reasons.append(str(why))
             except OSError:
@@ -247,7 +251,7 @@ def _client_addresses(url: str) -> tuple[list[str], bool]:
     """Query a node over HTTP, and return (client addresses of all nodes, whether they use TLS)."""
     try:
         code, answer = fetch(url, "/status")
-        if why := access_error(code, answer):
+        if why := access_error(code, answer) or waiting_reason(code, answer):
             raise NotReachable(f"the node at {url} does not report its client port: {why}")
         status = decode_status(answer)
     except NoHttp as error:

@@ -153,6 +153,14 @@ def access_error(code: int, answer: bytes) -> str:
     return error_text(code, answer) if code in (401, 403) else ""
 
 
+def waiting_reason(code: int, answer: bytes) -> str:
+    """Return why a node that waits for a rebuild or a recovery has no status, or ""."""
+    with suppress(msgspec.DecodeError):
+        if code == 503 and msgspec.json.decode(answer, type=dict).get("state") == "waiting":
+            return error_text(code, answer)
+    return ""
+
+
 def error_text(code: int, answer: bytes) -> str:
     """Return the message of an error response, or its status if it has none."""
     try:

@@ -66,6 +66,7 @@ def _outline(path: Path) -> Contents:
         is_requested=Marker.REQUESTED.is_in(path),
         outdated=Marker.OUTDATED.read(path),
         kept=Marker.KEEP.read(path),
+        is_held=Marker.RECOVERY.is_in(path),
     )
 
 

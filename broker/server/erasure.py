@@ -17,6 +17,8 @@ from broker.queues.machine import QueueMachine
 from broker.results.archive.erasure import block_rewrites
 from broker.server.joining import stored_owner
 from broker.server.offline_replay import replay_committed
+from broker.server.recovery.files import kept_copies
+from broker.server.recovery.reports import MAP_BYTES, open_stopped
 from broker.server.replaced_data import REPLACED
 from broker.shard.erasure import erasing_writes
 from broker.shard.shard import Shard, has_commands
@@ -29,14 +31,10 @@ from raftlog.store.environment import (
     free_bytes,
     lock_existing_directory,
 )
-from raftlog.store.journal import JOURNAL_BYTES, JOURNAL_FILE
-from raftlog.store.store import Identity, LmdbStore
+from raftlog.store.store import LmdbStore
 from raftlog.store_errors import StoreFailed, StoreUnusable
 from raftlog.write import GroupWrite
 
-MAP_BYTES: Final = 1 << 40
-"""An LMDB map size that exceeds any data file, so that only the disk limits the writes."""
-CACHE_BYTES: Final = 1 << 20
 WRITE_GROWTH_FACTOR: Final = 3
 """Disk space that a write may need, as a multiple of its data. LMDB pages can be half empty."""
 FREE_SPACE_FACTOR: Final = 2
@@ -118,10 +116,12 @@ def _open_verified(path: Path) -> tuple[LmdbStore, int]:
             f"{path / REPLACED} still has the node's previous data: start the node, wait until it "
             "has been rebuilt, and stop it"
         )
-    journal = path / JOURNAL_FILE
-    journal_bytes = journal.stat().st_size if journal.exists() else JOURNAL_BYTES
-    identity = Identity(owner.cluster, owner.node)
-    store = LmdbStore.open(path, identity, {}, MAP_BYTES, CACHE_BYTES, journal_bytes)
+    if copies := kept_copies(path):
+        raise StoreUnusable(
+            f"a recovery has left the node's previous data in {', '.join(map(str, copies))}: "
+            "delete that once the recovered cluster runs, and run this command again"
+        )
+    store = open_stopped(path, owner)
     store.low_space_bytes = MAP_BYTES  # the space checks count deleted data as free
     return store, owner.charter.shards
 

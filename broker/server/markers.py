@@ -22,6 +22,7 @@ class Marker(str, Enum):
     REQUESTED = "rebuild.requested"  #: an operator has asked for a rebuild
     OUTDATED = "rebuild.required"  #: the store has lost writes, and must not vote again
     KEEP = "keep"  #: the store contradicts its peers, so only an operator may replace it
+    RECOVERY = "recovery.hold"  #: the node stays out of its cluster during an in-place recovery
 
     def is_in(self, directory: Path) -> bool:
         return os.path.exists(directory / self.value)  # unlike `Path.exists`, this never raises
@@ -42,6 +43,11 @@ class Marker(str, Enum):
             with suppress(OSError):  # an empty marker counts too, and fits on a full disk
                 file.write(f"{reason}\n".encode())
             sync_file(file.fileno())
+        sync_directory(directory)
+
+    def remove(self, directory: Path) -> None:
+        """Delete the marker durably, if it exists. Raise `OSError` on failure."""
+        (directory / self.value).unlink(missing_ok=True)
         sync_directory(directory)
 
     def try_write(self, directory: Path, reason: str) -> None:

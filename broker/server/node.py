@@ -64,6 +64,14 @@ from broker.server.other_cluster import find_other_cluster
 from broker.server.password_checks import PasswordChecks
 from broker.server.queue_history_files import QueueHistoryFiles, delete_queue_history
 from broker.server.rebuilding import DataWatcher
+from broker.server.recovery.messages import (
+    RECOVERY_BYTE,
+    NodeReport,
+    decode_request,
+    encode_recovery,
+)
+from broker.server.recovery.reports import report_store
+from broker.server.recovery.requests import respond
 from broker.server.resident_memory import ResidentMemory
 from broker.server.resources import ResourceMonitor, balance_ballast, map_bytes
 from broker.server.sighup import TERMINAL
@@ -79,6 +87,7 @@ from broker.system.background import failed_jobs, reporting_failure
 from broker.system.futures import start_task
 from broker.wire.access import AuditRecord
 from broker.wire.peers import Cause
+from broker.wire.plans import TOPOLOGY
 from broker.wire.pressure import DISK
 from raftlog.store.environment import DATA_FILE
 from raftlog.store.pending_write import PendingWrite
@@ -670,6 +679,9 @@ class Node:
             if frame[:1] == JOIN_BYTE:
                 charter = replace(self._charter, secured=self._exposure.is_on())
                 transport.send_join_response(identity, engine.handle_join_request(frame, charter))
+            elif frame[:1] == RECOVERY_BYTE and (request := decode_request(frame)):
+                answer = respond(request, self.config, self._report, is_ready=engine.readiness()[0])
+                transport.send_join_response(identity, encode_recovery(answer))
             else:
                 self._prepare_for_frame(frame)
                 engine.peer_frame(frame)
@@ -684,6 +696,10 @@ class Node:
                 if time.monotonic() > end:
                     break  # the remaining frames are handled in the next iteration
             self._passwords.run(self._loop)
+
+    def _report(self) -> NodeReport:
+        node, zero = self.config.node_id, self.engine.shards[TOPOLOGY]
+        return report_store(node, self._store, self._charter, zero, can_vote=not self.engine.fork)
 
     def _prepare_for_frame(self, frame: bytes) -> None:
         if self.engine.prepare_for_frame(len(frame)):

@@ -22,6 +22,7 @@ from broker.server.signals import exit_on_sigterm
 from broker.server.startup import (
     RESTARTABLE,
     Restart,
+    ServeRecovery,
     Stopped,
     pause_after_change,
     pause_before_reopening,
@@ -33,7 +34,11 @@ log = logging.getLogger("raftmq.node")
 
 
 def run_node(
-    config: Config, given: Collection[str] = (), reload: Callable[[str], Config] | None = None
+    config: Config,
+    given: Collection[str] = (),
+    reload: Callable[[str], Config] | None = None,
+    *,
+    recover: ServeRecovery,
 ) -> int:
     """Run a node in this process until it stops, and return its exit code.
 
@@ -47,11 +52,11 @@ def run_node(
     exit_on_sigterm()
     for fault in _environment_warnings(config):
         log.warning("%s", fault)
-    outcome = uvloop.run(_run(Restart(_with_absolute_path(config)), given, reload))
+    outcome = uvloop.run(_run(Restart(_with_absolute_path(config)), given, reload, recover))
     while isinstance(outcome, Restart):
         gc.unfreeze()
         gc.collect()  # the previous state must not stay in memory beside the new one
-        outcome = uvloop.run(_run(outcome, given, reload))
+        outcome = uvloop.run(_run(outcome, given, reload, recover))
     return outcome
 
 
@@ -81,12 +86,15 @@ def _environment_warnings(config: Config) -> Iterator[str]:
 
 
 async def _run(
-    restart: Restart, given: Collection[str], reload: Callable[[str], Config] | None
+    restart: Restart,
+    given: Collection[str],
+    reload: Callable[[str], Config] | None,
+    recover: ServeRecovery,
 ) -> int | Restart:
     try:
         while True:
             with suppress(DataChanged):
-                node = await _open_node(restart, given, reload)
+                node = await _open_node(restart, given, reload, recover)
                 break
             await pause_after_change(restart.config)
     except Stopped:
@@ -98,9 +106,12 @@ async def _run(
 
 
 async def _open_node(
-    restart: Restart, given: Collection[str], reload: Callable[[str], Config] | None
+    restart: Restart,
+    given: Collection[str],
+    reload: Callable[[str], Config] | None,
+    recover: ServeRecovery,
 ) -> Node | Restart:
-    config, charter = await prepare_start(restart, given, reload)
+    config, charter = await prepare_start(restart, given, reload, recover)
     while True:  # keeps `charter`, because asking again would use up another rebuild
         file = OpenFile(Path(config.data_dir))
         try:

@@ -72,6 +72,8 @@ class DataWatcher:
                 log.error("node %s has withdrawn to keep its data: %s", engine.node, fork)
                 engine.audit.record_action("", "", "report fork", {"evidence": fork}, "done")
                 await asyncio.to_thread(self.mark, Marker.KEEP, fork)
+            if Marker.RECOVERY.is_in(self._path) and self._file.stamp() is not None:
+                return DataVerdict(DataState.HELD)
             if Marker.REQUESTED.is_in(self._path):
                 engine.plan_rebuild(Cause.REQUESTED)
             else:

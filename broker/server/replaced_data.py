@@ -22,7 +22,13 @@ from raftlog.store.permissions import DIRECTORY_MODE
 from raftlog.store_errors import StoreUnusable
 
 REPLACED: Final = "replaced"
-_FILES: Final = (DATA_FILE, JOURNAL_FILE, FAILED_FILE, "lock.mdb", *(each.value for each in Marker))
+STORE_FILES: Final = (
+    DATA_FILE,
+    JOURNAL_FILE,
+    FAILED_FILE,
+    "lock.mdb",
+    *(each.value for each in Marker),
+)
 """The data file comes first: without it, a node that crashes in between restarts as empty."""
 log = logging.getLogger("raftmq.node")
 
@@ -41,7 +47,7 @@ def set_aside(path: Path, found: Contents, spare_bytes: int) -> None:
             opened.callback(os.close, directory)
             if has_changed(path, found):
                 raise DataChanged
-            if names := [name for name in _FILES if stamp_of(name, directory)]:
+            if names := [name for name in STORE_FILES if stamp_of(name, directory)]:
                 _move_or_delete(path, directory, names, spare_bytes)
                 sync_directory(path)
     except OSError as error:

@@ -21,6 +21,8 @@ from broker.server.data_directory import DataChanged, examine, has_changed, wait
 from broker.server.exposure import check_exposure
 from broker.server.joining import join, stored_owner, through_peers
 from broker.server.markers import Marker
+from broker.server.recovery.files import settle
+from broker.server.recovery.waiting import stay_reachable
 from broker.server.replaced_data import set_aside
 from broker.server.signals import STOP_SIGNALS, handling
 from broker.wire.peers import Cause
@@ -34,6 +36,8 @@ WATCH_S = 0.25
 """Interval at which a waiting node checks its data directory."""
 RESTARTABLE = (StoreCorrupt, StateDiffered, DiskFull)
 """The errors of a data directory that a restart or a rebuild can fix."""
+ServeRecovery = Callable[[Config], Awaitable[None]]
+"""`broker.backup.held_node.serve_recovery`, which is in a higher layer."""
 T = TypeVar("T")
 log = logging.getLogger("raftmq.node")
 
@@ -82,7 +86,10 @@ async def pause_after_change(config: Config) -> None:
 
 
 async def prepare_start(
-    restart: Restart, given: Collection[str], reload: Callable[[str], Config] | None
+    restart: Restart,
+    given: Collection[str],
+    reload: Callable[[str], Config] | None,
+    recover: ServeRecovery,
 ) -> tuple[Config, ClusterIdentity]:
     """Return the settings and cluster identity to start with.
 
@@ -92,10 +99,15 @@ async def prepare_start(
     path = Path(config.data_dir)
     if earlier is not None and earlier.state is DataState.USABLE:
         await pause_before_reopening(config)
+    settle(path)
     found, owner = examine(path), stored_owner(path)
     if reload and owner and (earlier is None or earlier.stamp != found.stamp):
         config = replace(reload(config.data_dir), reset_admin=config.reset_admin)
     verdict = decide(found, earlier)
+    if verdict.state is DataState.HELD:
+        check_exposure(through_peers(config))
+        await _watching(recover(config))
+        raise DataChanged
     if (cause := verdict.state.cause) is not None:
         if verdict.text:
             log.warning("%s", verdict.text)
@@ -143,7 +155,8 @@ async def _await_admission(
         return founded
     if found.has_store and cause is not Cause.EMPTY:
         given = set(given) - {"replication_factor"}  # a node with data only warns about it
-    return await join(through_peers(config), given, found, cause)
+    joining = join(through_peers(config), given, found, cause)
+    return await stay_reachable(config, joining, is_outdated=bool(found.outdated))
 
 
 async def _watching(work: Awaitable[T], is_changed: Callable[[], bool] = bool) -> T:

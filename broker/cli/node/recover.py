@@ -8,6 +8,8 @@ The recovered nodes are prevented from starting again. Otherwise, if a lost disk
 cluster could run alongside the new one.
 
 Nothing is changed unless the command exits with 0.
+
+With --in-place, the running nodes restore the backup themselves; see `broker.backup.in_place`.
 """
 
 from __future__ import annotations
@@ -15,35 +17,38 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
+from dataclasses import fields
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 import click
 
 from broker.cli.confirmation import prompt
 from broker.cli.node.data_directory import directory, directory_errors
 from broker.cli.progress import ProgressLine
+from broker.cli.settings.node_options import explicit_settings, make_config
+from broker.config import Config
 from broker.errors import ConfigError, RaftMQError
 from broker.tables import table
 from broker.wire.status import printable, timestamp_text
 
 if TYPE_CHECKING:
     from broker.backup.create import BackupSummary
-    from broker.backup.surviving_disks import Disk, ShardReplica
-
-MAP_BYTES: Final = 1 << 40
-"""An LMDB map size that exceeds any data file. The command writes only a few small records."""
-CACHE_BYTES: Final = 1 << 20
+    from broker.backup.surviving_disks import Disk, Survivors
 
 
 @click.command("recover")
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.argument("file", type=click.Path(dir_okay=False, path_type=Path), required=False)
+@click.option(
+    "--in-place",
+    is_flag=True,
+    help="Recover on the running nodes instead of into FILE. Needs a node's settings.",
+)
 @click.option(
     "--data-dir",
     "directories",
     multiple=True,
-    required=True,
     type=directory,
     help="The data directory of a stopped node. Repeat for every surviving node.",
 )
@@ -52,27 +57,92 @@ CACHE_BYTES: Final = 1 << 20
     metavar="CLUSTER",
     help="The cluster's name, to proceed without a prompt.",
 )
-def recover(file: Path, directories: tuple[str, ...], accept_loss: str | None) -> None:
+def recover(
+    file: Path | None, in_place: bool, directories: tuple[str, ...], accept_loss: str | None
+) -> None:
     """Salvage a cluster that has lost a majority of its disks into a backup FILE.
 
     THE MOST RECENT CHANGES MAY BE LOST. Never use this while a majority of the disks still exists.
     The command shows what may be missing and asks you to type the cluster's name. Afterward, use
     `raftmq restore` to create a new cluster from FILE. The nodes that own these directories can
     never be started again.
+
+    If all nodes were restored from snapshots, leave them running, and run the command with
+    --in-place on one of them. The cluster then restarts with delivery paused, and each node keeps a
+    copy of its previous data.
     """
+    if in_place and (file is not None or len(directories) > 1):
+        raise click.UsageError("--in-place takes no FILE, and only this node's --data-dir")
+    if in_place:
+        _recover_in_place(_node_settings(directories), accept_loss)
+    elif file is None or not directories:
+        raise click.UsageError("specify FILE and --data-dir, or --in-place")
+    else:
+        _recover_to_file(file, directories, accept_loss)
+
+
+def _node_settings(directories: Sequence[str]) -> Config:
+    """Return the settings that `raftmq node` has read from its options and the environment."""
+    node = click.get_current_context().parent
+    assert node is not None
+    with node.scope(cleanup=False):
+        given = explicit_settings({each.name: node.params[each.name] for each in fields(Config)})
+    config = make_config(given | ({"data_dir": directories[0]} if directories else {}))
+    if len(config.cluster_nodes) == 1:
+        raise ConfigError(
+            "--in-place needs a node's settings, with all nodes in RAFTMQ_CLUSTER_NODES: set "
+            "RAFTMQ_ENV_FILE, or put the node's options before `recover`"
+        )
+    return config
+
+
+def _recover_in_place(config: Config, accept_loss: str | None) -> None:
+    from broker.backup.in_place import InPlaceRecovery
+    from broker.backup.recovery_links import RecoveryLinks
+    from broker.server.recovery.files import KEPT_PREFIX
+
+    try:
+        with closing(RecoveryLinks(config)) as links:
+            recovery = InPlaceRecovery(config, links)
+            if late := recovery.finish_interrupted():
+                click.echo(f"The interrupted recovery was finished on {', '.join(late)}.")
+                return
+            found = recovery.plan()
+            click.echo(f"{_replica_table(found)}\n\n{found.describe_losses()}")
+            if empty := [node for node, each in found.reports.items() if not each.replicas]:
+                click.echo(f"No readable data on {', '.join(empty)}: check the mounts first.")
+            _confirm_cluster_name(found.charter.name, accept_loss)
+            with ProgressLine() as say:
+                recovery.prepare(found, say)
+                say("starting the nodes")
+                recovery.commit(found.reports)
+    except ConfigError:
+        raise
+    except (RaftMQError, OSError) as error:
+        raise click.ClickException(
+            f"{error}. Every node still has its data: fix the cause, and run this command again"
+        ) from error
+    click.echo(
+        "\nThe cluster is recovered, and delivery is paused. Remove the tasks that must not run "
+        "again, and then run `raftmq cluster resume`. Each node keeps its previous data in "
+        f"{KEPT_PREFIX}* in its data directory until you delete it."
+    )
+
+
+def _recover_to_file(file: Path, directories: Sequence[str], accept_loss: str | None) -> None:
     from broker.backup.create import format_summary
-    from broker.backup.surviving_disks import find_replicas, has_majority
+    from broker.backup.surviving_disks import find_replicas
 
     with ExitStack() as opened, directory_errors():
         disks = _open_disks(opened, directories)
         copies = find_replicas(disks)
-        if has_majority(disks, copies):
+        if copies.has_majority():
             raise ConfigError(
                 "these disks form a majority, so no recovery is needed: start their nodes. If one "
                 "of them cannot start, omit its directory"
             )
         losses = describe_losses(disks, copies)
-        click.echo(f"{_replica_table(disks, copies)}\n\n{losses}")
+        click.echo(f"{_replica_table(copies)}\n\n{losses}")
         name = disks[0].charter.name
         _confirm_cluster_name(name, accept_loss)
         try:
@@ -92,8 +162,7 @@ def _open_disks(opened: ExitStack, directories: Sequence[str]) -> list[Disk]:
     """Open the data directories. Raise `ConfigError` unless all belong to the same cluster."""
     from broker.backup.surviving_disks import Disk
     from broker.server.joining import stored_owner
-    from broker.server.markers import Marker
-    from raftlog.store.store import Identity, LmdbStore
+    from broker.server.recovery.reports import can_vote, open_stopped
 
     disks: list[Disk] = []
     for text in dict.fromkeys(directories):
@@ -103,43 +172,30 @@ def _open_disks(opened: ExitStack, directories: Sequence[str]) -> list[Disk]:
             raise ConfigError(f"{text} is not the data directory of a node: correct --data-dir")
         if disks and owner.charter.cluster != disks[0].charter.cluster:
             raise ConfigError(f"{text} and {directories[0]} belong to different clusters")
-        identity = Identity(owner.cluster, owner.node)
-        store = opened.enter_context(
-            LmdbStore.open(path, identity, {}, map_bytes=MAP_BYTES, cache_bytes=CACHE_BYTES)
-        )
-        can_vote = not (Marker.OUTDATED.is_in(path) or Marker.KEEP.is_in(path))
-        disks.append(Disk(owner.node, store, owner.charter, can_vote))
+        store = opened.enter_context(open_stopped(path, owner))
+        disks.append(Disk(owner.node, store, owner.charter, can_vote(path)))
     return disks
 
 
-def _replica_table(disks: Sequence[Disk], copies: dict[int, list[ShardReplica]]) -> str:
+def _replica_table(copies: Survivors) -> str:
     rows: list[tuple[str | int, ...]] = []
-    for number, found in copies.items():
+    for number, found in copies.replicas.items():
         if not found:
             rows.append((number, "-", "-", "-", "-", "completely lost"))
             continue
         best, others = found[0], ", ".join(f"{c.node}: {c.last}" for c in found[1:])
-        at = timestamp_text(ms) if (ms := best.written_ms()) else "-"
+        at = timestamp_text(ms) if (ms := best.written_ms) else "-"
         rows.append((number, best.node, best.last, at, best.commit, others or "-"))
     heads = ("SHARD", "FROM", "LAST ENTRY", "WRITTEN", "COMMITTED", "OTHER DISKS")
-    nodes = ", ".join(disk.node for disk in disks)
-    return f"cluster '{printable(disks[0].charter.name)}', disks of {nodes}\n\n{table(heads, rows)}"
+    nodes = ", ".join(copies.reports)
+    return f"cluster '{printable(copies.charter.name)}', disks of {nodes}\n\n{table(heads, rows)}"
 
 
-def describe_losses(disks: Sequence[Disk], copies: dict[int, list[ShardReplica]]) -> str:
+def describe_losses(disks: Sequence[Disk], copies: Survivors) -> str:
     """Describe the data that may be missing after the recovery."""
     from broker.server.node import DIFFERED
 
-    gone = [str(number) for number, found in copies.items() if not found]
-    times = [ms for found in copies.values() if found and (ms := found[0].written_ms())]
-    until = f" up to {timestamp_text(max(times, default=0))}"
-    text = (
-        f"These disks contain the changes made{until}. Later messages, results and settings may be "
-        "lost, and so may earlier ones if a shard's replica was lagging. Messages that were "
-        "consumed after that time will be redelivered."
-    )
-    if gone:
-        text += f" No disk has shard {', '.join(gone)}: its queues, results and locks are empty."
+    text = copies.describe_losses()
     for disk in disks:
         if why := disk.store.read_meta(DIFFERED):
             text += f" Node {disk.node} was stopped permanently: {why.decode()}"
@@ -158,17 +214,22 @@ def _confirm_cluster_name(name: str, given: str | None) -> None:
 
 def save(
     file: Path,
-    disks: Sequence[Disk],
-    copies: dict[int, list[ShardReplica]],
+    disks: list[Disk],
+    copies: Survivors,
     losses: str,
     say: Callable[[str], None],
 ) -> BackupSummary:
     """Write a backup from the best replicas, in the same format as an online backup."""
     from broker.backup.create import create_backup
-    from broker.backup.surviving_disks import DiskSource
+    from broker.backup.surviving_disks import DiskSource, StoreReader, label_disks
 
-    source = DiskSource(disks[0].charter.name, copies)
-    return create_backup(source, file, say, losses=losses, before_verifying=source.close)
+    shards, labeled = copies.charter.shards, label_disks(disks).items()
+    source = DiskSource(copies, {name: StoreReader(d.store, shards).part for name, d in labeled})
+    # A single disk has all shards as of the same moment.
+    settled_ms = copies.settled_ms() if len(disks) > 1 else None
+    return create_backup(
+        source, file, say, losses=losses, settled_ms=settled_ms, before_verifying=source.close
+    )
 
 
 def _seal(disks: Sequence[Disk], file: Path) -> None:

@@ -118,12 +118,18 @@ def run(
     if fault:
         raise ConfigError(fault)
     try:
-        return run_node(config, given, reload)
+        return run_node(config, given, reload, recover=_serve_recovery)
     except UNUSABLE_STORE_ERRORS as error:
         raise ConfigError(str(error)) from error
     except (StoreError, StateDiffered) as error:
         click.echo(f"raftmq: {error}", err=True)
         return 1
+
+
+async def _serve_recovery(config: Config) -> None:
+    from broker.backup.held_node import serve_recovery  # imported late, as few nodes ever need it
+
+    await serve_recovery(config)
 
 
 node.add_command(compact)

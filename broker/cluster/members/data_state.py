@@ -23,6 +23,7 @@ class DataState(Enum):
     OUTDATED = "outdated"
     REQUESTED = "requested"
     FULL = "full"
+    HELD = "held"  #: it must not change, because an operator is recovering the cluster from it
     UNKNOWN = "unknown"  #: the cluster has never had this directory
     UNSUPPORTED = "unsupported"  #: it cannot be used with this version or these settings
     REMOVED = "removed"  #: the node is no longer a member
@@ -51,11 +52,14 @@ class Contents(NamedTuple):
     is_requested: bool = False  #: an operator has asked for a rebuild
     outdated: str = ""  #: the recorded evidence that the store has lost writes
     kept: str = ""  #: the recorded evidence that the store contradicts its peers
+    is_held: bool = False  #: an in-place recovery has started
 
 
 def decide(found: Contents, earlier: DataVerdict | None = None) -> DataVerdict:
     """Return the state of a directory, given the verdict with which the node has last stopped."""
-    if not found.has_store:
+    if found.is_held:
+        verdict = DataVerdict(DataState.HELD)
+    elif not found.has_store:
         verdict = DataVerdict(DataState.EMPTY)
     elif found.outdated:
         verdict = DataVerdict(DataState.OUTDATED, found.outdated)
@@ -71,4 +75,4 @@ def decide(found: Contents, earlier: DataVerdict | None = None) -> DataVerdict:
 
 def _still_applies(verdict: DataVerdict, found: Contents) -> bool:
     is_canceled = verdict.state is DataState.REQUESTED and not found.is_requested
-    return verdict.stamp == found.stamp and not is_canceled
+    return verdict.stamp == found.stamp and not is_canceled and verdict.state is not DataState.HELD

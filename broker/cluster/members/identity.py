@@ -89,6 +89,7 @@ class JoinAsk(msgspec.Struct, frozen=True, array_like=True):
     limits: dict[str, int] = {}  #: the limits that a founding node proposes
     exists: bool = False  #: the sender already belongs to the cluster in `founds`
     rebuild: RebuildRequest | None = None
+    is_outdated: bool = False  #: the sender has an old copy of its data directory
 
 
 class JoinAnswer(msgspec.Struct, frozen=True, array_like=True):

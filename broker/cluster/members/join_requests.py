@@ -10,8 +10,13 @@ from broker.cluster.cluster import Cluster
 from broker.cluster.members.changes import MembershipChanges
 from broker.cluster.members.identity import ClusterIdentity, JoinAnswer, JoinAsk
 from broker.cluster.members.own_membership import removed_message, wrong_directory_message
-from broker.cluster.members.rebuilds import NO_MAJORITY, UNANSWERED, why_not_rebuilt
-from broker.cluster.notices import Wait
+from broker.cluster.members.rebuilds import (
+    NO_MAJORITY,
+    UNANSWERED,
+    why_not_rebuilt,
+    why_recovery_needed,
+)
+from broker.cluster.notices import Notices, Wait
 from broker.metadata.nodes import NodeRecord, NodeState
 from broker.wire.features import Release
 from broker.wire.peers import Cause, RebuildRequest
@@ -33,6 +38,7 @@ class JoinRequests:
     def __init__(self, cluster: Cluster, changes: MembershipChanges) -> None:
         self._cluster, self._changes = cluster, changes
         self._waiting: dict[str, _Waiting] = {}
+        self._outdated: Notices[None] = Notices()
 
     def respond(self, ask: JoinAsk, charter: ClusterIdentity) -> JoinAnswer:
         """Return the response to a request. `charter` is this node's cluster identity."""
@@ -48,11 +54,22 @@ class JoinRequests:
         nodes = tuple((node.name, node.host, node.port) for node in cluster.listed_nodes())
         current = replace(charter, nodes=nodes)
         answer = self._response(ask, current)
+        if ask.is_outdated and answer.charter is None and (why := self._record_outdated(ask.node)):
+            cluster.waiting_rebuilds.record(ask.node, why, cluster.now_ms)
+            answer = answer if answer.final else replace(answer, text=why.text)
         if answer.is_known:
             return replace(answer, founds=current, exists=True)
         if ask.founds is None:
             return answer
         return replace(answer, founds=charter, exists=cluster.exists())
+
+    def _record_outdated(self, name: str) -> Wait | None:
+        """Record that a peer has an old disk, and return the advice if too many have one."""
+        cluster = self._cluster
+        self._outdated.record(name, None, cluster.now_ms)
+        peers = map(cluster.peers.get, self._outdated.current(cluster.now_ms))
+        names = [peer.node for peer in peers if peer and not cluster.is_connected(peer)]
+        return why_recovery_needed(cluster, names) if name in names else None
 
     def _response(self, ask: JoinAsk, charter: ClusterIdentity) -> JoinAnswer:
         cluster, name = self._cluster, ask.node

@@ -51,7 +51,7 @@ class JoinRequest:
         """Ask for the directory that has `found`. `disk` is a new disk ID, in case of a rebuild."""
         self._config, self._given, self._found = config, given, found
         self._cause, self._disk = cause, disk
-        self.ask = JoinAsk(config.node_id)
+        self.ask = JoinAsk(config.node_id, is_outdated=bool(found.outdated))
         self.needs_rebuild = False
 
     def handle_response(self, answer: JoinAnswer) -> ClusterIdentity | str:
@@ -78,7 +78,7 @@ class JoinRequest:
                     "directory, or run `raftmq node rebuild`"
                 )
             if rebuild is None:
-                self.ask = JoinAsk(self.ask.node, rebuild=self._rebuild_request(charter))
+                self.ask = msgspec.structs.replace(self.ask, rebuild=self._rebuild_request(charter))
             return "it must be rebuilt from the other nodes first"
         if answer.final:
             raise ConfigError(answer.text)

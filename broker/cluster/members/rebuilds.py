@@ -11,7 +11,7 @@ The safety argument is in docs/internals/decisions.md.
 
 from __future__ import annotations
 
-from broker.cluster.cluster import Cluster
+from broker.cluster.cluster import Cluster, ReplicaSet
 from broker.cluster.notices import Wait
 from broker.metadata.nodes import REPAIRS_MAX, NodeRecord, NodeState
 from broker.wire.features import Release
@@ -110,6 +110,21 @@ def why_not_rebuilt(cluster: Cluster, node: NodeRecord, request: RebuildRequest)
         is_running = other != name and _latest_id(cluster, other) in cluster.connected()
         if is_running and not cluster.shards_awaiting(name):
             return queued_behind(other)
+    return None
+
+
+def why_recovery_needed(cluster: Cluster, outdated: list[str]) -> Wait | None:
+    """Return the advice if old disks leave a shard without a majority, whichever nodes start."""
+    out = {*outdated, *cluster.forks_seen()}
+    usable = {id for id, name in cluster.names.items() if name not in out}
+    for number in range(cluster.config.shards):
+        kept = cluster.replica_sets.get(number) or ReplicaSet(0, 0, *cluster.target(number))
+        if kept.spare_votes(usable) < 0:
+            return Wait(
+                f"shard {number} has no majority, because the data of {', '.join(outdated)} is an "
+                "old copy, as when all nodes are restored from snapshots. Unless the current disks "
+                "still exist, run `raftmq node recover --in-place` on one node"
+            )
     return None
 
 

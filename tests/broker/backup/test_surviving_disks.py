@@ -5,10 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 
 from broker import protocol as p
-from broker.backup.surviving_disks import Disk, find_replicas, has_majority
+from broker.backup.surviving_disks import Disk, Survivors, find_replicas
 from broker.cli.node.recover import save
 from broker.cluster.members.identity import founding_identity
+from broker.config import Config
+from broker.server.recovery.messages import NodeReport, ReplicaReport
 from broker.wire.placement import shard_of
+from raftlog.messages import Membership
 from tests.broker.backup.support import SHARDS, consume_all, new_cluster
 from tests.broker.lock_cluster import LockCluster
 
@@ -27,12 +30,12 @@ def test_salvage_uses_most_recent_replica_of_each_shard(tmp_path: Path) -> None:
     old.run(5)
     charter = founding_identity(old.configs["n2"])
     disks = [Disk(name, old.disks[name], charter) for name in ("n3", "n2")]
-    assert has_majority(disks, find_replicas(disks))
-    assert not has_majority(disks[:1], find_replicas(disks[:1]))
+    assert find_replicas(disks).has_majority()
+    assert not find_replicas(disks[:1]).has_majority()
     for disk in disks:
         del disk.store.storages[2]
     copies = find_replicas(disks)
-    assert [[copy.node for copy in copies[n]] for n in (1, 2, 3)] == [
+    assert [[copy.node for copy in copies.replicas[n]] for n in (1, 2, 3)] == [
         ["n2", "n3"],
         [],
         ["n2", "n3"],
@@ -71,3 +74,38 @@ def test_salvage_from_checkpoint_keeps_only_unconsumed_messages(tmp_path: Path) 
     new = new_cluster(tmp_path / "left")
     found = consume_all(new.join("n1"), "q")["q"]
     assert [body for body, _ in found] == bodies[30:]
+
+
+def test_transfer_to_a_shard_from_an_older_disk_is_sent_again(tmp_path: Path) -> None:
+    old = LockCluster(shards=SHARDS)
+    ann = old.join("n1")
+    queues = {1 + shard_of("/", f"q{n}", SHARDS - 1): f"q{n}" for n in range(30)}
+    source, target = queues[1], queues[2]
+    dead = {"x-message-ttl": 1, "x-dead-letter-exchange": "", "x-dead-letter-routing-key": target}
+    ann.ask(p.DeclareQueue(ann.next(), target))
+    ann.ask(p.DeclareQueue(ann.next(), source, arguments=dead))
+    for body in (b"early", b"late"):
+        ann.ask(p.Publish(ann.next(), "", source, False, 0, None, body))
+        old.run(100)
+        old.cut_off("n3")
+    del old.disks["n2"].storages[2]
+    charter = founding_identity(old.configs["n2"])
+    disks = [Disk(name, old.disks[name], charter, can_vote=False) for name in ("n2", "n3")]
+    save(tmp_path / "left", disks, find_replicas(disks), "some", lambda text: None)
+
+    new = new_cluster(tmp_path / "left")
+    new.run(30)
+    assert [body for body, _ in consume_all(new.join("n1"), target)[target]] == [b"early", b"late"]
+
+
+def test_log_of_a_later_term_wins_unless_it_lacks_committed_entries() -> None:
+    def best(**logs: tuple[int, int, int]) -> str:
+        charter, voters = founding_identity(Config()), Membership((1, 2, 3))
+        reports = {
+            node: NodeReport("", charter, {0: ReplicaReport(node, *log, 0, voters)})
+            for node, log in logs.items()
+        }
+        return Survivors(reports).replicas[0][0].node
+
+    assert best(n1=(3, 11, 11), n2=(2, 50, 10)) == "n1"
+    assert best(n1=(3, 11, 11), n2=(2, 50, 49)) == "n2"

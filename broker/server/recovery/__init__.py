@@ -1,0 +1,1 @@
+"""A node's part in `raftmq node recover --in-place`; see `broker.backup.in_place`."""
