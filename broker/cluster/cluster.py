@@ -155,6 +155,7 @@ class Cluster:
         self.wanted_rebuilds: set[Cause] = set()  #: why this node is to be rebuilt when it can
         self.plans_rebuild = False  #: see `PlannedRebuild`
         self.forks = Notices[str](confirm_ms=FORK_MS)  #: peers whose data contradicts this node's
+        self.clones = Notices[str]()  #: rejected processes that claim to be peers
         self.leaving = False  #: this node is shutting down and transferring its leadership
         self.isolated = False
         """Whether this node has lost contact with the leader of shard 0.
@@ -207,6 +208,7 @@ class Cluster:
             incarnation,
             config.no_auto_repair,
             founding_factor=self.founding_factor,
+            is_reached=False,
         )
 
     def defer(self, work: Callable[[], None]) -> None:

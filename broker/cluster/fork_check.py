@@ -73,7 +73,9 @@ class ForkCheck:
             self.withdraw(shard, leader)
             return False
         if type(message) is HeartbeatRequest and message.commit > raft.last_index:
-            dismiss_as_outdated(self._cluster, leader)
+            peer = self._cluster.peers.get(leader)
+            if peer is not None and peer.is_expected:  # otherwise it may lead a cloned cluster
+                dismiss_as_outdated(self._cluster, leader)
             return False
         if type(message) is SnapshotRequest:
             self._remember(shard.number, terms)

@@ -37,7 +37,12 @@ class PeerLog:
             return
         self._logged = silent
         known = (cluster.peers[node] for node in silent)
-        places = ", ".join(f"{peer.node} at {join_address(peer.host, peer.port)}" for peer in known)
+        places = ", ".join(
+            f"{peer.node} at {join_address(peer.host, peer.port)}"
+            if peer.host
+            else f"{peer.node}, which --cluster-nodes does not list"
+            for peer in known
+        )
         if not silent:
             cluster.log(f"node {cluster.node} is connected to all other nodes")
         elif len(silent) < len(others):

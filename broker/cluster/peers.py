@@ -44,6 +44,7 @@ class FrameHeader:
     writes: int | None = None
     fork: str = ""
     founding_factor: int = 0
+    is_reached: bool | None = None
 
     def frame(
         self,
@@ -54,6 +55,7 @@ class FrameHeader:
         target: str = "",
         *,
         target_writes: int = 0,
+        dialed: tuple[str, int] | None = None,
     ) -> PeerFrame:
         """Build a frame with this header. A `number` of 0 marks the frame as unsequenced."""
         return PeerFrame(
@@ -78,6 +80,8 @@ class FrameHeader:
             target_writes,
             self.fork,
             self.founding_factor,
+            dialed,
+            self.is_reached,
         )
 
 
@@ -99,6 +103,9 @@ class RemoteNode:
     writes: int = 0  #: the highest write count that this incarnation has reported
     plans_rebuild: bool = False
     boot: int = 0  #: boot ID in the peer's last frame, or 0 if none has arrived
+    accepted_boot: int = 0  #: the same, but including unsequenced frames; see `CloneCheck`
+    is_reached: bool | None = None  #: see `PeerFrame.is_reached`
+    is_expected: bool = True  #: the node list or this node's settings have its `endpoint`
     number_in: int = 0
     number_out: int = 0
     heard_ms: int = -1_000_000_000
@@ -228,5 +235,6 @@ class RemoteNode:
                 self.known_disk,
                 target=self.node,
                 target_writes=self.writes,
+                dialed=(self.host, self.port),
             )
         )

@@ -64,6 +64,8 @@ class WriteCounts:
             if frame.writes < peer.writes:
                 if frame.boot != peer.boot:  # frames of one process may overtake each other
                     return False
+            elif not peer.is_expected or frame.is_reached is False:
+                pass  # the count of a clone would make its original look outdated
             elif peer.known_disk and cluster.shard_zero.machine.features >= Release.V0_3:
                 peer.writes = frame.writes  # not earlier, because a rollback resets the count
         return cluster.verdict is None

@@ -97,7 +97,8 @@ class PeerDispatcher:
         self.sender, self.receiver = SnapshotSender(cluster), SnapshotReceiver(cluster)
         self.counts, self.forks = WriteCounts(cluster, store), ForkCheck(cluster, store)
         self.planned_rebuild = PlannedRebuild(cluster)
-        self.roster, self.changes = NodeList(cluster, self.counts), MembershipChanges(cluster)
+        self.roster = NodeList(cluster, self.counts, store)
+        self.changes = MembershipChanges(cluster)
         self.joins = JoinRequests(cluster, self.changes)
         self.mover = Rebalancer(cluster, self.roster, self.forks)
         self.detours, self._unpacking = Detours(cluster), False
@@ -158,7 +159,8 @@ class PeerDispatcher:
         peer.holds_upgrade, peer.no_auto_repair = frame.holds_upgrade, frame.no_auto_repair
         if frame.number == 0:
             return True  # a snapshot part, sent over a separate link
-        peer.address, peer.page, peer.zone = frame.address, frame.page, frame.zone
+        if frame.is_reached is not False:  # otherwise these may be the settings of a clone
+            peer.address, peer.page, peer.zone = frame.address, frame.page, frame.zone
         expected = peer.number_in + 1 if frame.boot == peer.boot else 1
         known = peer.boot != 0
         if frame.boot != peer.boot:

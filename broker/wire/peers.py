@@ -372,6 +372,9 @@ class PeerFrame(msgspec.Struct, frozen=True, array_like=True):
     target_writes: int = 0  #: the highest write count that `target_disk` has reported
     fork: str = ""  #: the evidence, if the sender's log contradicts that of a leader
     founding_factor: int = 0  #: the replication factor in the sender's cluster identity
+    dialed: tuple[str, int] | None = None  #: the (host, port) to which the sender sent the frame
+    #: whether the sending process has received a frame that was sent to `endpoint`; None: unknown
+    is_reached: bool | None = None
 
 
 _encoder = msgspec.msgpack.Encoder()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from tests.mutants import (
     caches,
     changes,
+    clones,
     deliveries,
     elections,
     graces,
@@ -45,6 +46,7 @@ PARTS = (
     snapshots,
     changes,
     repairs,
+    clones,
     space,
     spares,
     storage,

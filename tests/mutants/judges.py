@@ -232,6 +232,12 @@ REPLICA_MOVES = Judge(
 )
 """Engine tests in which nodes fail while the voters of a shard change."""
 
+CLONES = Judge("clones", lambda _: _run_tests("tests/broker/cluster/test_clones.py"), seeds=1)
+"""Three-engine tests of a second process with a node's identity."""
+
+STAGING = Judge("staging", lambda _: _run_tests("tests/simulation/repair/test_clones.py"), seeds=1)
+"""Cluster simulation with cloned and moved nodes, on fixed schedules."""
+
 OLD_DISKS = Judge(
     "old disks", lambda _: _run_tests("tests/broker/cluster/test_old_disks.py"), seeds=1
 )

@@ -8,7 +8,7 @@ keeps it without the engine being notified.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Protocol
 
@@ -68,6 +68,9 @@ class SimNode:
         """Create a node. A joining node needs a founding node's configuration as `founding`."""
         self.name = config.node_id
         self.config = config
+        self.host = config.peer(self.name).host  #: where it runs, whatever its settings claim
+        self.others: Mapping[str, SimNode] = {}  #: the nodes of another environment
+        self._endpoints: dict[str, tuple[str, int]] = {}
         self.engine: Engine | None = None
         self.boots = 0
         self.paused = False
@@ -129,6 +132,7 @@ class SimNode:
             incarnation=self.incarnation,
             log=lambda text: self._world.note(f"{self.name}: {text}"),
         )
+        self._endpoints = self.engine.endpoints()
         if self.earlier:
             self.engine._peers.roster._spread_first_copies = lambda: None
         self._inbox, self._busy, self._tick_waits, self.paused = [], False, False, False
@@ -256,6 +260,7 @@ class SimNode:
         self.ticks += 1
         engine.tick(int(self.clock.now), self._unix_ms(), self._passed)
         self._idle_ticks, self._passed, self._has_ticked = 1, 0, True
+        self._endpoints = engine.endpoints()
         self._measure(engine)
 
     def _measure(self, engine: Engine) -> None:
@@ -404,10 +409,20 @@ class SimNode:
                 lambda client=client, identity=identity: client.cut(identity),  # type: ignore[misc]
             )
 
+    def _route(self, target: str) -> SimNode | None:
+        """Return the node at the address that this one dials. Each name has its own port."""
+        if target not in self._endpoints:
+            self._endpoints = self.engine.endpoints()
+        host, _ = self._endpoints.get(target, ("", 0))
+        for nodes in self._nodes, self.others:
+            if target in nodes and nodes[target].host == host:
+                return nodes[target]
+        return None
+
     def _send_peer(self, target: str, frame: bytes, *, parts: bool = False) -> None:
-        node = self._nodes.get(target)
+        node = self._route(target)
         if node is None:
-            return  # listed as a member, but never started
+            return  # listed as a member, but never started, or not at that address
         if self.earlier:
             frame = _as_earlier_release(frame)
 

@@ -9,6 +9,7 @@
     from a later incarnation accepted if it is addressed to this disk: this list is outdated
     from a removed node      dropped, and the sender dismissed
     from an old disk copy    see `broker.cluster.write_counts`
+    from a cloned disk       dropped and reported; see `broker.cluster.members.clones`
     from a forked node       dropped and reported; see `broker.cluster.fork_check`
     from an older version    see `broker.cluster.versions`
     from an unlisted node    accepted, since this list may be outdated, but its votes don't count
@@ -26,7 +27,10 @@ side has the other's disk IDs, so their frames are dropped, and reported as a fo
 from __future__ import annotations
 
 from broker.cluster.cluster import Cluster
+from broker.cluster.members.addresses import PeerAddresses
+from broker.cluster.members.clones import CloneCheck
 from broker.cluster.members.data_state import DataState, DataVerdict
+from broker.cluster.members.identity import decode_identity
 from broker.cluster.members.own_membership import (
     REBUILD_CODE,
     REMOVED_CODE,
@@ -45,6 +49,7 @@ from broker.wire.commands import ClusterFound, CopiesSpread, NodeSeen, ZonesSet,
 from broker.wire.peers import Dismissed, PeerFrame
 from broker.wire.plans import TOPOLOGY
 from broker.wire.status import excerpt
+from raftlog.storage import GroupStore
 
 NAME = "cluster"
 """The key under which the cluster identity is stored in the data directory."""
@@ -60,14 +65,12 @@ UNLISTED_PEER_MS = 10_000
 """How long a peer that is not in the node list is remembered after its last frame."""
 DISMISS_MS = 1000
 FORK_CHARACTERS_MAX = 400
-ADDRESS_MS = 2000
-"""How long to try one address of an unreachable peer before moving on to the next."""
 
 
 class NodeList:
     """Keeps the peers in sync with the node list, and tracks unlisted nodes that send frames."""
 
-    def __init__(self, cluster: Cluster, counts: WriteCounts) -> None:
+    def __init__(self, cluster: Cluster, counts: WriteCounts, store: GroupStore) -> None:
         self._cluster, self._counts = cluster, counts
         self.own = OwnMembership(cluster)
         self._versions = VersionCheck(cluster)
@@ -76,10 +79,10 @@ class NodeList:
         ] = {}  #: unlisted peers that have sent a frame recently
         self._known: dict[str, RemoteNode] = {}
         """All peers ever seen, so that frame sequence numbers continue if a node returns."""
-        self._in_settings = {
-            peer.id: (peer.host, peer.peer_port) for peer in cluster.config.cluster_nodes
-        }
-        self._began_ms = cluster.now_ms
+        identity = store.read_meta(NAME)
+        stored = decode_identity(identity).peers() if identity else ()
+        self._addresses = PeerAddresses(cluster, stored)
+        self._clones = CloneCheck(cluster, self._addresses)
         self._stored_commit = cluster.shard_zero.raft.commit
         self._seen = -1  #: the last node list revision that `sync_peers` has applied
         self._refused: set[str] = set()  #: nodes whose rejection has been logged
@@ -94,6 +97,7 @@ class NodeList:
         if self._seen == members.revision:
             return
         self._seen = members.revision
+        self._addresses.update()
         listed = cluster.listed_nodes()
         names = {
             raft_id(node.name, incarnation): node.name
@@ -114,7 +118,7 @@ class NodeList:
                 if peer is None:
                     peer = cluster.peers[node.name] = self._peer(node.name)
                 peer.listed, peer.unlisted = (node.host, node.port), False
-                peer.host, peer.port = self._address_of(peer)
+                peer.host, peer.port = self._addresses.choose(peer)
                 self._set_incarnation(peer, node.incarnation, node.disk)
         own = members.get(cluster.node)
         if own is not None:
@@ -157,30 +161,10 @@ class NodeList:
         """Return the (host, port) of every peer whose address is known."""
         endpoints = {}
         for peer in self._cluster.peers.values():
-            peer.host, peer.port = place = self._address_of(peer)
+            peer.host, peer.port = place = self._addresses.choose(peer)
             if all(place):
                 endpoints[peer.node] = place
         return endpoints
-
-    def _address_of(self, peer: RemoteNode) -> tuple[str, int]:
-        """Return the address to use for a peer.
-
-        The address that the peer advertises takes precedence, followed by this node's settings and
-        then the node list. Any of them can be outdated: a cluster may have moved while all its
-        nodes were down, and the list is updated only after a leader reaches the nodes. So the
-        addresses of an unreachable peer are tried in rotation.
-        """
-        cluster = self._cluster
-        settings = self._in_settings.get(peer.node, ("", 0))
-        places = [split_address(peer.endpoint), settings, peer.listed]
-        known = list(dict.fromkeys(place for place in places if all(place)))
-        if not known:
-            return "", 0
-        if cluster.is_reachable(peer):
-            return known[0]
-        lost_ms = peer.heard_ms + cluster.config.link_lost_ms
-        silent_ms = cluster.now_ms - max(lost_ms, self._began_ms)
-        return known[silent_ms // ADDRESS_MS % len(known)]
 
     # --- frames ---------------------------------------------------------------------------
 
@@ -200,6 +184,11 @@ class NodeList:
                 "address",
             )
             return None
+        if not cluster.head.is_reached:
+            cluster.head.is_reached = frame.dialed in (None, split_address(cluster.head.endpoint))
+        peer = cluster.peers.get(name)
+        if peer is not None and not self._clones.accepts(peer, frame):
+            return None
         record = cluster.members.get(name)
         if record is not None and self._dismiss_if_retired(record, frame):
             return None
@@ -211,7 +200,6 @@ class NodeList:
         if not self.own.is_for_this_disk(frame):
             self._check_for_fork(record, frame)
             return None
-        peer = cluster.peers.get(name)
         if peer is None:
             peer = self._unlisted_peer(frame)
             if peer is None:
@@ -230,6 +218,7 @@ class NodeList:
             self._check_for_fork(record, frame)
             return None
         peer.disk, peer.endpoint = frame.disk, frame.endpoint
+        peer.is_expected = self._addresses.is_expected(peer, frame.endpoint)
         if frame.fork:
             cluster.forks.record(name, frame.fork[:FORK_CHARACTERS_MAX], cluster.now_ms)
             return None
@@ -246,6 +235,7 @@ class NodeList:
         if not (level or self._versions.may_take_part(frame)):
             return None
         self._refused.discard(name)
+        peer.accepted_boot, peer.is_reached = frame.boot, frame.is_reached
         peer.trusted = not peer.unlisted and (bool(known) or record is None or record.founder)
         return peer
 
@@ -335,6 +325,8 @@ class NodeList:
             peer = cluster.peers.get(node.name)
             if peer is not None and peer.disk and cluster.is_reachable(peer):
                 self._record_contact(node, peer.disk, peer.endpoint)
+            elif self._addresses.is_relocated:
+                self._record_contact(node, node.disk, self._addresses.after_relocation(node))
         self._spread_first_copies()
         self._record_zones()
 

@@ -336,8 +336,7 @@ def test_peers_that_moved_while_down_are_found_through_settings() -> None:
             engine.acknowledge_writes()
             engine.end()
         seen.append(engine.endpoints()["n2"])
-    assert seen[0] == ("there", 2), "the configured address is tried first"
-    assert set(seen) == {("here", 2), ("there", 2)}
+    assert set(seen) == {("there", 2)}, "the original cluster may run at the stored addresses"
 
 
 def restart(three_nodes: ThreeNodes, host: str) -> int:

@@ -4,6 +4,7 @@
 - A node discards data only if a majority without it has the committed entries among that data.
 - No node reports a fork, because the faults never destroy the data of a majority.
 - An old copy of a disk stores nothing, and no other disk is taken for one (`node.py`).
+- No node adopts the address of a clone, and separate staging dials no node (`clones.py`).
 - Frames from a replaced disk are dropped (`node.py`).
 - A node that the majority can do without accepts no entries that overflow its disk (`node.py`).
 - Stand-ins are chosen for one node at a time, and never worsen a shard's spread over the zones.
@@ -23,6 +24,7 @@ from broker.shard.shard import Shard
 from raftlog.memory_store import MemoryStore
 from raftlog.messages import Membership
 from tests.simulation.checks import Checker
+from tests.simulation.repair.clones import check_unaffected
 from tests.simulation.repair.node import RepairNode
 from tests.simulation.violation import Violation
 
@@ -86,6 +88,8 @@ class RepairChecker(Checker):
         super().step()
         for node in self.nodes.values():
             cluster = node.engine and node.engine._cluster
+            if cluster:
+                check_unaffected(node.name, node.engine)
             if cluster and (forks := cluster.forks_seen()):
                 raise Violation("no false fork", f"{node.name} reports {forks}")
 

@@ -12,9 +12,11 @@ from broker.cluster.members.data_state import Contents, DataState, DataVerdict, 
 from broker.cluster.members.identity import (
     ClusterIdentity,
     decode_join_response,
+    encode_identity,
     encode_join,
     founding_identity,
 )
+from broker.cluster.members.membership import NAME
 from broker.server.engine import Engine
 from broker.server.rebuilding import CHECK_S
 from broker.server.startup import REOPEN_S
@@ -157,6 +159,7 @@ class RepairNode(SimNode):
             return
         charter = self.directory.charter
         self._first_nodes, self.incarnation = charter.first_nodes(self.config), charter.incarnation
+        self.disk._meta[NAME] = encode_identity(charter)
         super().start()
         self._plan_rebuild(self.engine)
 

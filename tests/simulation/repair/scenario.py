@@ -16,6 +16,7 @@ from broker.metadata.nodes import REPAIRS_MAX, NodeState
 from broker.wire.features import Release
 from tests.simulation.faults import CLUSTER
 from tests.simulation.repair.checks import RepairChecker
+from tests.simulation.repair.clones import SCRIPTED, Clone
 from tests.simulation.repair.faults import REPAIR
 from tests.simulation.repair.node import RepairNode
 from tests.simulation.repair.operator import RepairOperator
@@ -76,6 +77,7 @@ class RepairScenario(Scenario):
     ) -> None:
         super().__init__(seed, chaos_ms, faults, tell, _draw_setting(seed))
         self.operator = RepairOperator(self)
+        self.clones: dict[str, Clone] = {}
         self._is_founded = False
         self._settled_size = len(self.nodes)  #: a new member adds no safety until its change ends
         self.world.after(CHECK_INTERVAL_MS, self._track_repairs)
@@ -95,7 +97,8 @@ class RepairScenario(Scenario):
         return sorted(faults, key=lambda fault: (fault.at_ms, fault.kind))
 
     def _do(self, fault: Fault) -> bool:
-        catalog = next(each for each in (REPAIR, REPLICAS, CLUSTER) if fault.kind in each.kinds)
+        catalogs = REPAIR, REPLICAS, SCRIPTED, CLUSTER
+        catalog = next(each for each in catalogs if fault.kind in each.kinds)
         return catalog.strike(self, fault)
 
     # --- limits of the faults -------------------------------------------------------------
