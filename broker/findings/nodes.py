@@ -216,6 +216,20 @@ def _check_background_jobs(seen: CheckInput) -> CheckResults:
             yield WARNING, f"On node {node}, {jobs} failed and may no longer be running.", "/status"
 
 
+@rule(
+    "operations/runbook.md#disks-were-cloned",
+    "If it runs on a cloned disk, stop it, or list only the clones in its --cluster-nodes.",
+)
+def _check_clones(seen: CheckInput) -> CheckResults:
+    found = {
+        peer: (node, text)
+        for node, signs in sorted(seen.signs.items(), reverse=True)
+        for peer, text in signs.clones.items()
+    }
+    for peer, (node, text) in sorted(found.items()):
+        yield WARNING, f"Node {node} is ignoring {text}.", "/cluster/members", {"node": peer}
+
+
 def _severity_for_free_space(free: float) -> Severity:
     return WARNING if free > DISK_FREE / 4 else CRITICAL
 

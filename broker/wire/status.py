@@ -333,6 +333,7 @@ class Signs(msgspec.Struct, frozen=True, kw_only=True):
     results_evicted: int = 0  #: unexpired results that its replicas deleted in the last hour
     waiting_rebuild: RebuildStatus | None = None  #: its own, while it keeps running
     growth_is_foreign: bool = False  #: `full_in_s` is mostly due to files other than the data file
+    clones: dict[str, str] = {}  #: the rejected processes that claim to be its peers, by peer
     failed_jobs: list[str] = []  #: background jobs with an unexpected error since the node started
     open_to_everybody: str = ""  #: see `NodeStatus`
     ignores_require_security: bool = False  #: it stays open because an earlier version was
