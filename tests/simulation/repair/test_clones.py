@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulation.repair.test_repair import at, simulate
+from tests.simulation.repair.scripts import at, simulate
 
 pytestmark = pytest.mark.slow
 
