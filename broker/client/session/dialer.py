@@ -15,6 +15,8 @@ _discovered_nodes: dict[tuple[str, ...], list[str]] = {}
 
 This lets a new session connect even if the nodes in the URL no longer exist.
 """
+_last_working: dict[tuple[str, ...], str] = {}
+"""The address that last accepted one of this process's sessions, for each URL's node list."""
 
 
 @dataclass(slots=True)
@@ -28,6 +30,7 @@ class Dialer:
     nodes: list[str]  #: host:port, starting with the nodes in the URL
     #: number of failed attempts for each node since its last success
     failures: dict[str, int] = field(default_factory=dict)
+    last_working: str = ""  #: the address that last accepted a session, if any
     _left: list[str] = field(default_factory=list)  #: not yet tried in this round
     _rounds: int = 0
     _url: tuple[str, ...] = ()  #: the nodes in the URL
@@ -37,7 +40,8 @@ class Dialer:
     def from_url(cls, nodes: Iterable[str]) -> Dialer:
         """Create a dialer for the nodes in a URL and any that earlier clients discovered."""
         url = tuple(nodes)
-        return cls(list(dict.fromkeys((*url, *_discovered_nodes.get(url, ())))), _url=url)
+        known = list(dict.fromkeys((*url, *_discovered_nodes.get(url, ()))))
+        return cls(known, last_working=_last_working.get(url, ""), _url=url)
 
     def update_nodes(self, nodes: list[str]) -> None:
         """Update the known nodes with the cluster members that a node has reported.
@@ -88,6 +92,7 @@ class Dialer:
     def record_success(self, node: str) -> None:
         """Record that `node` accepted the session, and reset the backoff."""
         self.failures[node] = 0
+        self.last_working = _last_working[self._url] = node
         self._left = []
         self._rounds = 0
 

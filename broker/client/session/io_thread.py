@@ -37,6 +37,7 @@ from broker.client.session.former_link import FormerLink
 from broker.client.session.lease_clock import lease_clock
 from broker.client.session.link import GOODBYE_LINGER_MS, READY, SIGNALED, Link, LinkFactory
 from broker.client.session.login import PASSWORD_KEY, LoginData
+from broker.client.session.redial import Redial
 from broker.client.session.thread_gate import GateTicket, ThreadGate
 from broker.client.session.waiting import TIME_LEFT, Platform, Waiter
 from broker.client.session.wake_signal import WakeSignal
@@ -146,6 +147,7 @@ class IoThread:
         self._keeps_reconnecting = keeps_reconnecting
         self._lost_ms = 0  #: when the session last lost its link
         self._former = FormerLink()
+        self._redial = Redial(CONNECT_MS, _JITTER.random)
         self._place = GateTicket(_line)
         self._asleep = False
         self._woken = False
@@ -306,7 +308,13 @@ class IoThread:
     def after_fork(self) -> None:
         """Fail all calls in a forked child, leaving the parent's connections intact."""
         self.error = ClientClosed("this client belongs to the parent process")
-        links = (self._link, self._nearer, self._former.link, *self._skipped_links)
+        links = (
+            self._link,
+            self._nearer,
+            self._former.link,
+            self._redial.link,
+            *self._skipped_links,
+        )
         for link in filter(None, links):
             link.after_fork()
         _inherited.append((links, self._zmq, self._wake, self._idle))
@@ -349,6 +357,8 @@ class IoThread:
             self._continue_resuming(now)
         if self._skipped_links:
             self._check_skipped_links(now)
+        if not core.in_service:
+            self._check_redial(now)
         link = self._link
         if link is None:
             self._dial(now)
@@ -439,6 +449,8 @@ class IoThread:
                 ends = min(ends, now + NEARER_POLL_MS)
         if self._skipped_links:
             ends = min(ends, now + NEARER_POLL_MS)
+        if self._redial.due_ms is not None:
+            ends = min(ends, self._redial.due_ms)
         due = self.core.due_ms()
         if due is not None:
             ends = min(ends, now + max(0, due - lease_clock()))
@@ -498,6 +510,7 @@ class IoThread:
         self._link = self._nearer = None
         self._skipped_links = []
         self._former.close()
+        self._redial.stop()
         self._wake = NoSignal()  # a caller about to set the old signal still holds a reference
         self.ended.resolve()
 
@@ -535,9 +548,25 @@ class IoThread:
             return
         node = self._dialer.next()
         self._hello_sent = False
-        self._link = self._new_link(self._zmq, node, self._wake, self._names)
+        self._link = self._connect(node)
         self._attempt_ends = _now_ms() + CONNECT_MS * self._dialer.timeout_factor
         self._halfway = (now + self._give_up_at) // 2
+
+    def _connect(self, node: str) -> Link:
+        return self._new_link(self._zmq, node, self._wake, self._names)
+
+    def _check_redial(self, now: int) -> None:
+        if self._link is not None and (self._link.up or self._link.is_connected):
+            self._redial.suspend()
+        elif link := self._redial.poll(now, self._connect):
+            self._switch_to(link, now)
+
+    def _switch_to(self, link: Link, now: int) -> None:
+        """Replace the current connection attempt with one that has got further."""
+        if self._link is not None:
+            self._link.close()
+        self._link, self._hello_sent = link, False
+        self._attempt_ends = now + CONNECT_MS
 
     def _is_refused(self, now: int) -> bool:
         return (
@@ -610,10 +639,7 @@ class IoThread:
                 link.poll_events()
                 if not (link.down or link.is_unanswered):
                     self._skipped_links.remove(link)
-                    self._link, self._hello_sent = link, False
-                    self._attempt_ends = now + CONNECT_MS
-                    if present is not None:
-                        present.close()
+                    self._switch_to(link, now)
                     return
                 if link.is_delayed and not link.down:
                     continue
@@ -653,7 +679,7 @@ class IoThread:
             address, core.nearer = core.nearer, ""
             if now < self._move_at or self._closing is not None or not core.in_service:
                 return
-            self._nearer = self._new_link(self._zmq, address, self._wake, self._names)
+            self._nearer = self._connect(address)
             self._nearer_ends = now + CONNECT_MS
             return
         nearer.poll_events()
@@ -679,6 +705,7 @@ class IoThread:
     def _on_welcome(self, link: Link) -> None:
         link.served = True
         self._former.close()
+        self._redial.stop()
         self._dialer.record_success(link.node)
         self._unavailable_since = 0
         if self.opened.done and not self._moving:
@@ -711,6 +738,8 @@ class IoThread:
             self._dial_at = now
         else:
             self._dial_at = now + self._dialer.failed(link.node, _JITTER.random())
+        if link.node == self._dialer.last_working:
+            self._redial.record_failure(link, now)
         self.core.link_lost()
         self._moving = False
         self._unavailable_since = 0

@@ -89,6 +89,11 @@ class Link:
         return self._lookup is not None
 
     @property
+    def is_connected(self) -> bool:
+        """Whether the TCP connection was accepted, even if the handshake is incomplete."""
+        return self._descriptor is not None
+
+    @property
     def is_unanswered(self) -> bool:
         """Whether the node accepted the TCP connection but has not sent any data.
 
@@ -175,6 +180,7 @@ class Link:
         self.down = True
 
     def _connect(self, address: str) -> None:
+        self._descriptor = None
         self._socket = socket = self._context.socket(zmq.DEALER)
         # A random identity keeps the node from confusing two links. It must not start with 0.
         socket.set(zmq.ROUTING_ID, b"c" + os.urandom(15))

@@ -92,6 +92,10 @@ class TlsLink(Link):
         return super().is_delayed
 
     @property
+    def is_connected(self) -> bool:
+        return self._tls is not None
+
+    @property
     def is_unanswered(self) -> bool:
         """Whether the node accepted the TCP connection but has not sent any data."""
         return self._tls is not None and not self._has_received
