@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from hmac import compare_digest
 from typing import Any
 
 from msgspec.structs import replace
@@ -122,7 +123,10 @@ class Handshakes:
         is_remote = hello.user != NODE if is_own else origin.is_remote
         needs_login = self.logins.is_required(is_remote=is_remote)
         if needs_login and record is not None and record.user != hello.user:
-            self.deny(identity, Code.ACCESS_REFUSED, _wrong_user_message(hello.user))
+            # A restored or new cluster may have given the session's ID to another client.
+            is_same = compare_digest(record.token, hello.token)
+            code = Code.ACCESS_REFUSED if is_same else Code.SESSION_EXPIRED
+            self.deny(identity, code, _wrong_user_message(hello.user))
             return
         if needs_login and record is None and (why := too_many_sessions(self._cluster, hello.user)):
             self.deny(identity, Code.RESOURCE_EXHAUSTED, why)

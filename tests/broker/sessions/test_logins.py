@@ -301,6 +301,18 @@ def test_resuming_session_of_another_user_does_not_grant_its_role() -> None:
     assert denied == ["the session does not belong to user 'shop'"]
 
 
+def test_session_whose_id_was_reused_for_another_user_has_expired() -> None:
+    party = AuthCluster(admin=ADMIN)
+    party.run(25)
+    other = party.login(b"admin", "admin", b"of the admin")
+    party.ask(b"admin", SetUser(1, "shop", SHOP, grants={"*": Role.APP}, new=True))
+    assert party.ask(b"admin", SetSecurity(2, on=True)) == p.Confirmed((2,))
+    credentials = {"password": b"of the shop"}
+    for token, code in ((bytes(16), Code.SESSION_EXPIRED), (other.token, Code.ACCESS_REFUSED)):
+        hello = p.Hello(p.VERSION, other.session, token, "/", "shop", credentials, 0, {})
+        assert party.ask(code.name.encode(), hello).code == code
+
+
 def test_enabling_security_requires_admin_user() -> None:
     party = AuthCluster()
     party.login(b"a")
