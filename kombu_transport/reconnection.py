@@ -38,6 +38,7 @@ class Reconnection:
 
     worker_interrupted_at = -inf  #: when this process's worker was last disconnected
     warned_at = -inf
+    warned_of_login = False  #: whether the last warning was about a rejected login
 
     def __init__(self, *, is_worker: bool = False, is_limited: bool = False) -> None:
         """`is_limited` means that the application has set `reconnect_timeout`."""
@@ -89,8 +90,16 @@ def log_recovery() -> None:
 
 
 def warn_of_outage() -> None:
-    if (now := time.monotonic()) - Reconnection.warned_at >= WARN_INTERVAL_S:
-        Reconnection.warned_at = now
+    from broker.client.session.proven_logins import current_rejection  # lazy, as above
+
+    now, rejection = time.monotonic(), current_rejection()
+    is_news = rejection and not Reconnection.warned_of_login
+    if now - Reconnection.warned_at < WARN_INTERVAL_S and not is_news:
+        return
+    Reconnection.warned_at, Reconnection.warned_of_login = now, bool(rejection)
+    if rejection:
+        logger.error("cannot log in to the broker again, retrying: %s", rejection)
+    else:
         logger.warning("the broker is still unreachable; waiting for it to return")
 
 

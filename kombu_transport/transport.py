@@ -18,6 +18,7 @@ from kombu.transport import base
 
 import kombu_transport.require_broker  # noqa: F401
 from broker.client import Client
+from broker.client.session import proven_logins
 from broker.client.session.url import TLS_SCHEME
 from broker.errors import RaftMQError
 from kombu_transport import url
@@ -31,6 +32,7 @@ from kombu_transport.install import install_for_apps
 from kombu_transport.patching import install
 from kombu_transport.publishing import quorum_queues
 from kombu_transport.publishing.missing_queues import QueueMissing
+from kombu_transport.publishing.sending import IS_BEAT
 from kombu_transport.publishing.task_call import current_call
 from kombu_transport.reconnection import WORKER_MARK, Reconnection
 from kombu_transport.runtime.shutdown import abort_if_shutting_down
@@ -169,6 +171,8 @@ class Transport(base.Transport, RaftMQTransport):
             abort_if_shutting_down()
             raise translate_error(error) from error
         _failures.reset()
+        if reconnection.is_worker or IS_BEAT.get():
+            proven_logins.add(broker.address)
         return Connection(broker, chosen, client, reconnection)
 
     def verify_connection(self, connection: Connection) -> bool:

@@ -19,6 +19,7 @@ from celery.utils.log import get_logger
 
 from broker.client import Client, Election, Leadership, LockState
 from broker.client.schedules import DOMAIN
+from broker.client.session import proven_logins
 from broker.errors import LockTimeout, RaftMQError, Unavailable
 from kombu_transport.beat.options import BeatOptions
 from kombu_transport.runtime.locks import get_app_link
@@ -83,6 +84,7 @@ class BeatElection:
         if self._withdrawn.is_set():  # after `_client` is set, so `withdraw` cannot miss it
             return BeatState.STANDBY
         try:
+            proven_logins.add(self.client.open().address)
             self._leadership = election.campaign(wait)
         except LockTimeout:
             self._log_leader(election)

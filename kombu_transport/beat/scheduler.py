@@ -131,7 +131,7 @@ class RaftMQScheduler(Scheduler):
             until_stored = StoredRuns(self, self._sender, agenda).send_due(self._now())
             return wait if until_stored is None else min(wait, until_stored)
         except AccessRefused:
-            raise  # retrying cannot succeed, so let the process exit
+            raise  # the first login or a missing role; a later login raises `Unavailable`
         except (Unavailable, Refused, OperationalError, OSError) as error:
             logger.error("beat: cannot send due tasks, retrying in %g s: %s", PAUSE_S, error)
             self._disconnect()

@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from broker.client import Client
+from broker.client.session import proven_logins
 from broker.client.session.url import TLS_SCHEME, Address
 from broker.system.at_exit import at_exit
 from broker.system.native_threads import after_fork
@@ -101,11 +102,16 @@ class SharedClient:
                 self.address,
                 self.options,
                 silence_grace=self.options.silence_grace,
-                keeps_reconnecting=lambda _: self.serves_tasks and not is_stopping(),
+                keeps_reconnecting=self._keeps_reconnecting,
             )
             client.leaves_at_once = self._is_direct
             self._client = client
             return client
+
+    def _keeps_reconnecting(self, _disconnected_s: float) -> bool:
+        if self.serves_tasks:  # only a client that has logged in reconnects
+            proven_logins.add(self.address)
+        return self.serves_tasks and not is_stopping()
 
     def reset_after_fork(self) -> None:
         """Drop the parent's client after a fork, and replace the lock, which may have been held."""

@@ -9,6 +9,7 @@ import logging
 import os
 import sys
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any, Final
 
 import billiard
@@ -21,7 +22,7 @@ from kombu_transport.patching import install, missing_names
 from kombu_transport.runtime import shared_memory
 from kombu_transport.runtime.shutdown import is_stopping, note_stop_signal
 from kombu_transport.runtime.task_threads import note_pool, note_pool_process
-from kombu_transport.runtime.which_broker import is_raftmq_app
+from kombu_transport.runtime.which_broker import has_raftmq_transport, is_raftmq_app
 from kombu_transport.worker.beat_thread import BeatThread
 from kombu_transport.worker.cancellation import CANCELLATION_PATCHES, add_is_cancelled_method
 from kombu_transport.worker.degradation import check_features
@@ -87,10 +88,23 @@ def prepare_pool_process() -> None:
         from kombu_transport.worker.stacks import serve_stacks
 
         note_pool_process()
+        _adopt_worker_login(app)
         if not missing_names(OUTCOME_CLAIMS):
             guard_tracers(app)
         scope_tracers(app)
         serve_stacks(memory)
+
+
+def _adopt_worker_login(app: Any) -> None:
+    """A pool process starts before its worker logs in, but gets tasks only afterward."""
+    from broker.client.session import proven_logins
+    from broker.errors import ConfigError
+    from kombu_transport.url import address_of
+
+    # This does not connect, and the worker itself reports an invalid URL.
+    with suppress(ConfigError), app.connection_for_read() as connection:
+        if has_raftmq_transport(connection):
+            proven_logins.add(address_of(connection))
 
 
 def enable_read_ahead(app: Any, prefetch_multiplier: int) -> None:

@@ -24,8 +24,8 @@ from broker.errors import AccessRefused, ConnectFailed, NotFound, SessionExpired
 from broker.security.tls import TlsFiles, server_context
 from tests.broker.server.tls import NAMES, Echo
 from tests.end_to_end.from_afar import ALONE, NETWORK
-from tests.support.celery_app import URL
-from tests.support.celery_worker import Worker
+from tests.support.celery_app import URL, record
+from tests.support.celery_worker import Worker, send
 from tests.support.certificates import PASSWORD, Authority, secured_by
 from tests.support.cluster import ROOT, Cluster, eventually, python_environment
 
@@ -294,16 +294,17 @@ def test_beat_exits_when_login_is_rejected(url: Urls, tmp_path: Path) -> None:
     assert "a-guess" not in done.stdout + done.stderr
 
 
-@pytest.mark.parametrize("pool", ["solo", "prefork"])
-def test_worker_exits_when_its_user_is_deleted(
+@pytest.mark.parametrize("pool", [pytest.param("solo", marks=pytest.mark.long), "prefork"])
+def test_worker_continues_once_its_deleted_user_is_added_again(
     admin: Client, shop: str, url: Urls, tmp_path: Path, pool: str
 ) -> None:
     with Worker(url(shop), tmp_path, pool=pool, mingle=True) as worker:
         worker.wait_ready()
         admin.delete_user("shop")
-        assert worker.process is not None
-        assert worker.process.wait(WAIT_S) != 0
-        assert "AccessRefused: user 'shop' " in worker.log()
+        eventually(lambda: "the session: user 'shop' " in worker.log(), WAIT_S, "a rejection")
+        admin.add_user("shop", {"shop": "app"}, password=shop.partition(":")[2])
+        send(url(shop), record, str(tmp_path / "lines"), 1)
+        eventually((tmp_path / "lines").exists, WAIT_S, "the task to run")
 
 
 def test_worker_continues_after_password_rotation(

@@ -169,6 +169,8 @@ class SessionCore:
         self.in_service = False  #: the node has accepted the session on this link
         #: set if the node rejected this link, in which case another node should be tried
         self.denied: Denied | None = None
+        #: returns whether a rejected login fails only the link, instead of the session
+        self.retries_login: Callable[[], bool] = bool
         self.serving = True  #: the node's last heartbeat reported that it is available
         self.nearer = ""  #: host:port of the node that leads most of this session's shards
         self.why = ""  #: reason for unavailability reported by the last node, or ""
@@ -382,9 +384,10 @@ class SessionCore:
                 part.resumed(moved=moved)
 
     def _on_denied(self, answer: Denied) -> None:
-        if answer.code in _LINK_ONLY_CODES:
+        is_retried = answer.code == Code.ACCESS_REFUSED and self.retries_login()
+        if answer.code in _LINK_ONLY_CODES or (is_retried and not self.in_service):
             self.denied = answer
-        elif answer.code == Code.SESSION_EXPIRED:
+        elif answer.code == Code.SESSION_EXPIRED or is_retried:  # losing access ends a session
             self.fail(SessionExpired(answer.text))
         else:
             self.fail(refusal(answer.code, answer.text))

@@ -7,6 +7,8 @@ from dataclasses import dataclass, field
 
 BACKOFF_MIN_MS = 50
 BACKOFF_MAX_MS = 1_000
+REJECTED_BACKOFF_MS = 5_000
+"""Backoff after a round in which a node rejected the login."""
 TIMEOUT_FACTOR_MAX = 4
 
 
@@ -33,6 +35,7 @@ class Dialer:
     last_working: str = ""  #: the address that last accepted a session, if any
     _left: list[str] = field(default_factory=list)  #: not yet tried in this round
     _rounds: int = 0
+    _was_rejected: bool = False  #: a node rejected the login in this round
     _url: tuple[str, ...] = ()  #: the nodes in the URL
     _named: list[str] = field(default_factory=list)  #: cluster members, as last reported
 
@@ -77,15 +80,18 @@ class Dialer:
         """
         return min(1 << min(self._rounds, 10), TIMEOUT_FACTOR_MAX)
 
-    def failed(self, node: str, chance: float) -> int:
+    def failed(self, node: str, chance: float, *, is_rejected: bool = False) -> int:
         """Record a failed attempt and return the delay before the next one.
 
         `chance` is a random number in [0, 1), used for jitter.
         """
         self.failures[node] = self.failures.get(node, 0) + 1
+        self._was_rejected |= is_rejected
         if self._left:
             return 0
         backoff = min(BACKOFF_MAX_MS, BACKOFF_MIN_MS << min(self._rounds, 10))
+        if self._was_rejected:
+            backoff, self._was_rejected = REJECTED_BACKOFF_MS, False
         self._rounds += 1
         return int(backoff * (0.5 + chance / 2))
 
@@ -93,7 +99,7 @@ class Dialer:
         """Record that `node` accepted the session, and reset the backoff."""
         self.failures[node] = 0
         self.last_working = _last_working[self._url] = node
-        self._left = []
+        self._left, self._was_rejected = [], False
         self._rounds = 0
 
     def lost(self, node: str, chance: float = 0.0) -> None:

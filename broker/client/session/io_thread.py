@@ -37,12 +37,14 @@ from broker.client.session.former_link import FormerLink
 from broker.client.session.lease_clock import lease_clock
 from broker.client.session.link import GOODBYE_LINGER_MS, READY, SIGNALED, Link, LinkFactory
 from broker.client.session.login import PASSWORD_KEY, LoginData
+from broker.client.session.proven_logins import ProvenLogin
 from broker.client.session.redial import Redial
 from broker.client.session.thread_gate import GateTicket, ThreadGate
 from broker.client.session.waiting import TIME_LEFT, Platform, Waiter
 from broker.client.session.wake_signal import WakeSignal
 from broker.errors import (
     ClientClosed,
+    Code,
     ConnectFailed,
     ConnectStage,
     DeadlineExceeded,
@@ -119,6 +121,7 @@ class IoThread:
         new_link: LinkFactory = Link,
         login: Callable[[], LoginData] | None = None,
         keeps_reconnecting: Callable[[float], bool] | None = None,
+        proven_login: Callable[[], ProvenLogin | None] = lambda: None,
     ) -> None:
         """Start the thread, which immediately begins to connect.
 
@@ -131,7 +134,10 @@ class IoThread:
             new_link: Factory that starts a connection to a node.
             login: Returns the user and credentials for each login. None uses those of `core`.
             keeps_reconnecting: See `Client`.
+            proven_login: Returns the login's record if a rejection of it is to be retried.
         """
+        core.retries_login = lambda: proven_login() is not None
+        self._proven_login = proven_login
         self.core = core
         self.part = core.part
         self.error: RaftMQError | None = None
@@ -435,7 +441,7 @@ class IoThread:
         """Return the time at which the thread must wake up to run its next timer."""
         ends = now + SLEEP_MS
         if self._link is None:
-            ends = min(ends, self._dial_at)
+            ends = min(ends, self._dial_at, self._give_up_at)
         elif not self.core.in_service:
             ends = min(ends, self._attempt_ends, self._give_up_at)
         else:
@@ -603,7 +609,11 @@ class IoThread:
         if core.in_service:
             self._dialer.update_nodes(core.nodes)
         if core.denied is not None:
-            self._drop_link(now, f"{link.node} rejected the session: {core.denied.text}")
+            why = f"{link.node} rejected the session: {core.denied.text}"
+            is_rejected = core.denied.code == Code.ACCESS_REFUSED
+            if is_rejected and (login := self._proven_login()):
+                login.rejection = why
+            self._drop_link(now, why, is_rejected=is_rejected)
         elif link.down:
             self._refused_only = self._refused_only and link.refused
             self._drop_link(now, f"{link.node} is {link.fault}")
@@ -704,6 +714,8 @@ class IoThread:
 
     def _on_welcome(self, link: Link) -> None:
         link.served = True
+        if login := self._proven_login():
+            login.rejection = ""
         self._former.close()
         self._redial.stop()
         self._dialer.record_success(link.node)
@@ -723,7 +735,9 @@ class IoThread:
         elif now - self._unavailable_since > NOT_SERVING_MS:
             self._drop_link(now, f"{link.node} cannot reach a majority")
 
-    def _drop_link(self, now: int, why: str, *, keeps_open: bool = False) -> None:
+    def _drop_link(
+        self, now: int, why: str, *, keeps_open: bool = False, is_rejected: bool = False
+    ) -> None:
         link = self._link
         assert link is not None
         if why is not self._last_failure:  # see `_timeout_reason`
@@ -737,7 +751,9 @@ class IoThread:
             self._dialer.lost(link.node, _JITTER.random())
             self._dial_at = now
         else:
-            self._dial_at = now + self._dialer.failed(link.node, _JITTER.random())
+            self._dial_at = now + self._dialer.failed(
+                link.node, _JITTER.random(), is_rejected=is_rejected
+            )
         if link.node == self._dialer.last_working:
             self._redial.record_failure(link, now)
         self.core.link_lost()

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import zmq
 
+from broker.client.session import proven_logins
 from broker.client.session.calls import Call
 from broker.client.session.checks import check_sendable
 from broker.client.session.core import SessionCore
@@ -331,6 +332,7 @@ class Session:
             new_link=link_factory(address, self.in_clear, leaves_at_once=self.leaves_at_once),
             login=self.login,
             keeps_reconnecting=self._settings.keeps_reconnecting,
+            proven_login=lambda: proven_logins.find(address),
         )
 
 

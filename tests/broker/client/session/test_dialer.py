@@ -48,3 +48,9 @@ def test_timeout_grows_after_each_failed_round_up_to_limit() -> None:
     assert allowed == [1, 1, 2, 2, 4, 4, 4, 4]
     dialer.record_success(dialer.next())
     assert dialer.timeout_factor == 1
+
+
+def test_rejected_login_slows_down_only_the_next_round() -> None:
+    dialer = Dialer(["a:1", "b:1"])
+    delays = [dialer.failed(dialer.next(), 0.0, is_rejected=not number) for number in range(4)]
+    assert delays == [0, 2500, 0, 50]
