@@ -2,6 +2,7 @@
 
 RaftMQError
   ConfigError              a setting is invalid
+    ResourceUnusable       a file, directory or address that a setting names cannot be used now
   StateDiffers             a node's state has diverged from the other replicas, so it stops
   StateDiffered            a node that stopped for that reason was started again
   FormatTooNew             a checkpoint or log entry was written by a newer version
@@ -68,6 +69,13 @@ class RaftMQError(Exception):
 
 class ConfigError(RaftMQError):
     """A setting is invalid. The message names the setting and explains how to fix it."""
+
+
+class ResourceUnusable(ConfigError):
+    """A file, directory or address cannot be used, but may work later with the same settings.
+
+    For example, a volume is not mounted yet, or a certificate is being replaced.
+    """
 
 
 class StateDiffers(RaftMQError):

@@ -65,7 +65,7 @@ class LoadedSettings:
         Args:
             given: The `Config` fields that are already set. These are not checked.
         """
-        if (data_dir / DATA_FILE).exists():
+        if os.path.exists(data_dir / DATA_FILE):  # unlike `Path.exists`, never raises
             return
         told = JOINING if given.get("join") else ()
         for misread, meant in self.misread:

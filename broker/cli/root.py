@@ -44,7 +44,7 @@ from broker.cli.environment import ENV_FILE, load_env_file, load_settings
 from broker.cli.node.run import node
 from broker.cli.output import SENTENCE_MAX, Group
 from broker.cli.terminal import echo
-from broker.errors import ConfigError
+from broker.errors import ConfigError, ResourceUnusable
 from broker.version import __version__
 
 _NO_COMMAND: tuple[type[click.UsageError], ...] = tuple(
@@ -195,6 +195,10 @@ def main() -> None:
             sys.exit(0)
         more = f" (see {error.ctx.command_path} --help)" if error.ctx is not None else ""
         _fail(f"{error.format_message()}{more}", 2)
+    except ResourceUnusable as error:
+        # systemd does not restart a node after code 2. Waiting in this process instead would hide
+        # a typing error, and a service's sandbox may not show a volume that is mounted later.
+        _fail(str(error), 1 if _runs_node(sys.argv[1:]) else 2)
     except ConfigError as error:
         _fail(str(error), 2)
     except click.ClickException as error:
@@ -203,6 +207,11 @@ def main() -> None:
         _fail("interrupted", 130)
     except UnicodeEncodeError as error:
         _fail(_encoding_error(error), 2)
+
+
+def _runs_node(words: list[str]) -> bool:
+    """Return whether a command line starts a node. Settings can fail before click parses it."""
+    return words[:1] == [node.name] and {"--check", *node.commands}.isdisjoint(words)
 
 
 def _encoding_error(error: UnicodeEncodeError) -> str:

@@ -32,7 +32,7 @@ from broker.config import (
     parse_cluster_nodes,
     variable,
 )
-from broker.errors import ConfigError
+from broker.errors import ConfigError, ResourceUnusable
 from broker.security.tls import WatchedFiles
 from broker.system.text_files import decode_text, expand_home
 from broker.wire.access import PASSWORD_COST, PasswordHash, ScryptCost
@@ -131,7 +131,7 @@ def _read(path: str, place: str) -> str:
         with open(expand_home(path), "rb") as file:
             data = file.read((BYTES_MAX + 2) * LINES_MAX * 4)
     except OSError as error:
-        raise ConfigError(f"{place} cannot be read ({error.strerror})") from error
+        raise ResourceUnusable(f"{place} cannot be read ({error.strerror})") from error
     return decode_text(Path(path), data)
 
 
@@ -146,7 +146,7 @@ def _secrets_in(text: str, place: str, least: int = 1, most: int = 1) -> tuple[b
         one, size = "the current secret", "a secret of "
     lines = [line for line in text.splitlines() if line.strip()]
     if not lines:
-        raise ConfigError(f"{place} is empty: it must contain {wanted}")
+        raise ResourceUnusable(f"{place} is empty: it must contain {wanted}")
     if len(lines) > most:
         advice = f": keep only {one}" if most == 1 else f"; the limit is {most}"
         raise ConfigError(f"{place} has {len(lines)} lines{advice}")

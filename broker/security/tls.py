@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Mapping
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from broker.errors import ConfigError
+from broker.errors import ConfigError, ResourceUnusable
 from broker.security.certificate_files import (
     CERTIFICATE,
     KEY,
@@ -253,7 +253,7 @@ def _load_ca_file(context: ssl.SSLContext, path: str, name: str) -> None:
             context.load_verify_locations(path)
     except (OSError, ValueError) as error:
         _check(path, name, data, CERTIFICATE)
-        raise ConfigError(
+        raise ResourceUnusable(
             f"{name} {path} contains a corrupt certificate: copy the file again"
         ) from error
 
@@ -284,7 +284,9 @@ def load_certificate(context: ssl.SSLContext, trust: TlsFiles, names: TlsFiles) 
             return
     _check(trust.cert, names.cert, cert, CERTIFICATE)
     if not trust.key and not blocks_in(key).keys:
-        raise ConfigError(f"{names.cert} {trust.cert} contains no private key: set {names.key}")
+        raise ResourceUnusable(
+            f"{names.cert} {trust.cert} contains no private key: set {names.key}"
+        )
     _check(trust.key or trust.cert, names.key, key, KEY)
     try:
         is_shown = load_chain(context, blocks_in(cert).certificates, blocks_in(key).keys[0])
@@ -294,9 +296,9 @@ def load_certificate(context: ssl.SSLContext, trust: TlsFiles, names: TlsFiles) 
             reason,
             f"the certificate or its key is corrupt: copy both files again ({_words(reason)})",
         )
-        raise ConfigError(f"{names.cert} {trust.cert}: {why}") from error
+        raise ResourceUnusable(f"{names.cert} {trust.cert}: {why}") from error
     if not is_shown:
-        raise ConfigError(
+        raise ResourceUnusable(
             f"{names.key} {trust.key or trust.cert} does not match the certificate {trust.cert}"
         )
 
@@ -315,14 +317,14 @@ def _read(path: str, name: str) -> bytes:
             return file.read(FILE_BYTES_MAX)
     except OSError as error:
         why = error.strerror or error
-        raise ConfigError(f"{name} {path} cannot be read ({why})") from error
+        raise ResourceUnusable(f"{name} {path} cannot be read ({why})") from error
 
 
 def _check(path: str, name: str, data: bytes, wanted: str) -> None:
     try:
         check_file(path, data, wanted)
     except PemFault as fault:
-        raise ConfigError(f"{name} {path} {fault}") from fault
+        raise ResourceUnusable(f"{name} {path} {fault}") from fault
 
 
 # --- Client contexts --------

@@ -8,7 +8,7 @@ none                                     have full access            warning
 ... and --allow-anonymous                have full access            warning
 ... on a directory that is `EXEMPT`      have full access            critical
 
-With --require-security, such a node exits with code 2 if a security setting is missing.
+With --require-security, such a node does not start if a security setting is missing.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from broker.config import WILDCARDS, Config
-from broker.errors import ConfigError
+from broker.errors import ConfigError, ResourceUnusable
 from raftlog.store.peek import peek
 
 SECURED: Final = "secured"
@@ -108,11 +108,14 @@ def check_exposure(config: Config) -> str:
         # A joining node learns from the cluster whether users exist.
         needs_none = is_on or (is_new and bool(config.join))
         lacks = [name for name in missing if not (needs_none and name == ADMIN_PASSWORD_OPTION)]
+        text = (
+            f"--require-security: other machines can reach this node: set {', '.join(lacks)}, "
+            "or listen only on 127.0.0.1"
+        )
+        if is_new and lacks == [ADMIN_PASSWORD_OPTION]:
+            raise ResourceUnusable(f"{text}. If the node has run before, mount {config.data_dir}")
         if lacks:
-            raise ConfigError(
-                f"--require-security: other machines can reach this node: set {', '.join(lacks)}, "
-                "or listen only on 127.0.0.1"
-            )
+            raise ConfigError(text)
     if is_on or (is_new and not missing):
         return f"warning: {UNUSED_ALLOWANCE}" if config.allow_anonymous else "clients must log in"
     if forbids_anonymous(config):

@@ -27,30 +27,9 @@ from tests.support.cluster import (
     free_port,
     python_environment,
 )
-from tests.support.commands import LIMIT_S, assert_refused, raftmq
+from tests.support.commands import LIMIT_S, assert_refused, node_words, raftmq
 
 pytestmark = pytest.mark.slow
-
-
-def node_words(directory: Path, **changes: object) -> list[object]:
-    """Return the `raftmq node` arguments for a single node, with some options overridden."""
-    peer_port = free_port()
-    options: dict[str, object] = {
-        "node-id": "n1",
-        "host": "127.0.0.1",
-        "port": free_port(),
-        "peer-host": "127.0.0.1",
-        "peer-port": peer_port,
-        "http-host": "127.0.0.1",
-        "http-port": free_port(),
-        "cluster-nodes": f"n1:127.0.0.1:{peer_port}",
-        "cluster-name": "test",
-        "data-dir": directory / "data",
-        "shards": 2,
-    }
-    options.update({name.replace("_", "-"): value for name, value in changes.items()})
-    words = [word for name, value in options.items() for word in (f"--{name}", value)]
-    return ["node", *words]
 
 
 @pytest.fixture
@@ -87,7 +66,7 @@ def test_port_in_use_is_reported_without_creating_files(
     tmp_path: Path, taken_port: int, option: str
 ) -> None:
     result = raftmq(*node_words(tmp_path, **{option: taken_port}), cwd=tmp_path)
-    assert_refused(result, str(taken_port), option.replace("_", "-"))
+    assert_refused(result, str(taken_port), option.replace("_", "-"), code=1)
     assert list(tmp_path.iterdir()) == []
 
 
@@ -138,7 +117,7 @@ def test_two_nodes_cannot_share_data_directory(tmp_path: Path) -> None:
     with Cluster(tmp_path, nodes=1) as cluster:
         cluster.wait_ready()
         result = raftmq(*node_words(cluster.nodes[0].directory), cwd=tmp_path)
-        assert_refused(result, str(cluster.nodes[0].data_dir))
+        assert_refused(result, str(cluster.nodes[0].data_dir), code=1)
         publish(cluster.url, "work", range(3))
         assert_each_once(receive(cluster.url, "work", 3), 3)
 

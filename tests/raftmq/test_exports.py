@@ -28,7 +28,7 @@ def test_package_exports_every_public_name(source: str) -> None:
 
 
 def test_error_modules_export_every_error_of_applications() -> None:
-    only_in_nodes = {"FormatTooNew", "StateDiffered", "StateDiffers"}
+    only_in_nodes = {"FormatTooNew", "ResourceUnusable", "StateDiffered", "StateDiffers"}
     for public, source in ((errors, "broker.errors"), (celery_errors, "kombu_transport.errors")):
         assert {name: getattr(public, name) for name in public.__all__} == {
             name: value

@@ -6,8 +6,9 @@
     raftmq node rebuild                       replace a node's data with that of the others
     raftmq node recover                       salvage a cluster that has lost its majority
 
-Exit codes: 0 after SIGTERM or SIGINT, 1 after a disk error or a bug, 2 if a setting is invalid or
-the data directory belongs to another node. With exit code 2, nothing has been changed.
+Exit codes: 0 after SIGTERM or SIGINT, 1 if a restart may help (an unusable disk, file or address,
+or a bug), 2 if a setting is invalid or the data directory belongs to another node.
+With exit code 2, nothing has been changed.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from broker.cli.node.verify import verify
 from broker.cli.output import Group
 from broker.cli.settings.node_options import explicit_settings, make_config, node_options
 from broker.config import Config
-from broker.errors import ConfigError, FormatTooNew, StateDiffered
+from broker.errors import ConfigError, FormatTooNew, ResourceUnusable, StateDiffered
 from raftlog.store_errors import (
     StoreError,
     StoreLocked,
@@ -42,9 +43,7 @@ from raftlog.store_errors import (
 )
 
 LOG_LEVELS = ("debug", "info", "warning", "error")
-UNUSABLE_STORE_ERRORS = (
-    StoreUnusable,
-    StoreLocked,
+WRONG_STORE_ERRORS = (
     StoreOfOtherCluster,
     StoreOfOtherNode,
     StoreTooNew,
@@ -116,10 +115,12 @@ def run(
     # Check the HTTP port before touching the data, because the node opens this port last.
     fault = port_fault(config.http_host, config.http_port, "--http-port")
     if fault:
-        raise ConfigError(fault)
+        raise ResourceUnusable(fault)
     try:
         return run_node(config, given, reload, recover=_serve_recovery)
-    except UNUSABLE_STORE_ERRORS as error:
+    except (StoreUnusable, StoreLocked, PermissionError) as error:
+        raise ResourceUnusable(str(error)) from error
+    except WRONG_STORE_ERRORS as error:
         raise ConfigError(str(error)) from error
     except (StoreError, StateDiffered) as error:
         click.echo(f"raftmq: {error}", err=True)

@@ -16,7 +16,7 @@ from pathlib import Path
 from dotenv.parser import Binding, parse_stream
 from dotenv.variables import Atom, Literal, Variable, parse_variables
 
-from broker.errors import ConfigError
+from broker.errors import ConfigError, ResourceUnusable
 from broker.system.text_files import decode_text, read_limited
 
 PREFIX = "RAFTMQ_"
@@ -57,7 +57,7 @@ def read_env_file(path: Path, environment: Mapping[str, str]) -> EnvFile:
     try:
         data = read_limited(path)
     except OSError as error:
-        raise ConfigError(
+        raise ResourceUnusable(
             f"cannot read {path} ({error.strerror}): make it readable, or set RAFTMQ_ENV_FILE= "
             "(empty) to start without it"
         ) from error

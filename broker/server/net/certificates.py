@@ -18,7 +18,7 @@ from datetime import datetime, timezone
 from typing import Final, TypeAlias
 
 from broker.config import Config, split_address
-from broker.errors import ConfigError
+from broker.errors import ConfigError, ResourceUnusable
 from broker.security.tls import (
     Fault,
     Tls,
@@ -103,7 +103,7 @@ class Certificates:
             try:
                 shown = handshake_in_memory(server, peer, expected_name(host))
             except TlsFault as fault:
-                raise ConfigError(_certificate_error(self._trust, fault, host, how)) from fault
+                raise ResourceUnusable(_certificate_error(self._trust, fault, host, how)) from fault
             except ValueError as error:
                 raise ConfigError(f"{host}, {how}, is not a valid host name") from error
         self._server, self._peer = server, peer

@@ -16,12 +16,13 @@ older versions.
 from __future__ import annotations
 
 import asyncio
+import errno
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 from broker.config import Config, join_address
-from broker.errors import ConfigError
+from broker.errors import ResourceUnusable
 from broker.server.net.certificates import Certificates, log_incoming_tls_failure
 from broker.server.net.connection import STALLED_BEATS
 from broker.server.net.dealer_socket import PeerLink
@@ -212,7 +213,9 @@ def _bind_port(host: str, port: int, option: str, **how: Any) -> Port:
     try:
         return Port(host, port, **how)
     except OSError as error:
-        raise ConfigError(
-            f"cannot listen on {join_address(host, port)} ({error.strerror or error}): choose "
-            f"another --{option}, or stop the process that is using the port"
+        advice = "choose another address"
+        if error.errno in (errno.EADDRINUSE, errno.EACCES):
+            advice = f"choose another --{option}, or stop the process that is using the port"
+        raise ResourceUnusable(
+            f"cannot listen on {join_address(host, port)} ({error.strerror or error}): {advice}"
         ) from error
