@@ -107,4 +107,5 @@ def create_and_lock(path: Path) -> int:
         path.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
         return take_lock(path)
     except OSError as error:
-        raise StoreUnusable(f"cannot use {path}: {error}; choose another directory") from error
+        advice = "check that its volume is mounted and that this user can write to it"
+        raise StoreUnusable(f"cannot use {path}: {error}; {advice}") from error
