@@ -33,6 +33,11 @@ def mount():
             pytest.skip(f"cannot mount here: {done.stderr.strip()}")
         mounted.append(target)
 
+    def undo(node: ClusterNode) -> None:
+        subprocess.run(["umount", node.data_dir], check=True)
+        mounted.remove(node.data_dir)
+
+    bind.undo = undo
     yield bind
     for target in mounted:
         subprocess.run(["umount", "--lazy", target], check=True)
@@ -93,6 +98,25 @@ def test_node_that_was_rebuilt_beside_its_volume_moves_back(mount, cluster, tmp_
     cluster.restart(node)
     wait_rebuilt(cluster, node, 2)
     assert node.metric("raftmq_recently_rebuilt") == 1
+
+
+@pytest.mark.long
+def test_unmounting_reveals_the_data_of_a_rebuilt_majority(mount, cluster: Cluster) -> None:
+    cluster.wait_settled()
+    *late, third = cluster.nodes
+    for node in late:
+        start_without_volume(cluster, node)
+        wait_rebuilt(cluster, node)
+    store_result(cluster)
+    cluster.stop()
+    for node in late:
+        mount(node)
+    cluster.start()
+    for node in late:
+        wait_reported(third, f"{node.id} was rebuilt in a newer data directory")
+    for node in late:
+        mount.undo(node)
+    assert stored_result(cluster) == b"paid"
 
 
 def test_single_server_waits_for_volume_on_its_working_directory(mount, tmp_path) -> None:

@@ -6,9 +6,10 @@ import pytest
 
 from broker import config
 from broker.cluster.fork_check import ForkCheck
-from broker.cluster.members import rebuilds
+from broker.cluster.members import data_state, rebuilds
 from broker.cluster.members.membership import NodeList
 from broker.cluster.write_counts import WriteCounts
+from broker.server.engine import Engine
 from tests.mutants.edit import edit
 from tests.mutants.judges import OLD_DISKS, REPAIR
 from tests.mutants.mutant import mutant
@@ -49,6 +50,18 @@ def write_counts_are_not_compared(patch: pytest.MonkeyPatch) -> None:
 def write_counts_are_lost_in_restart(patch: pytest.MonkeyPatch) -> None:
     """Peers that have restarted do not recognize an old copy of a disk."""
     edit(patch, WriteCounts, "saved_count", "self._saved.by_disk.get(disk, 0)", "0")
+
+
+@mutant(REPAIR)
+def late_volume_is_ignored(patch: pytest.MonkeyPatch) -> None:
+    """A running node keeps the directory that a volume has hidden."""
+    edit(patch, Engine, "report_other_data", "found is None or", "True or")
+
+
+@mutant(REPAIR)
+def verdict_outlasts_its_store(patch: pytest.MonkeyPatch) -> None:
+    """A volume that is mounted late is discarded as empty."""
+    edit(patch, data_state, "_still_applies", "verdict.stamp == found.stamp and", "")
 
 
 @mutant(OLD_DISKS)

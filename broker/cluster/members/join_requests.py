@@ -127,7 +127,13 @@ class JoinRequests:
         if cluster.is_out:
             return JoinAnswer("")  # its view is outdated, so the other nodes give the reason
         if not cluster.serving():
-            waiting.why = Wait(f"node {cluster.node} cannot reach a majority: {NO_MAJORITY}")
+            advice = NO_MAJORITY
+            if request.old_disk in node.former:
+                advice = (
+                    f"{name} was rebuilt in a newer data directory. If its volume was mounted over "
+                    f"that, unmount it until the cluster is ready. Otherwise, {NO_MAJORITY}"
+                )
+            waiting.why = Wait(f"node {cluster.node} cannot reach a majority: {advice}")
         elif cluster.lacks(Release.V0_3):  # the leader may not understand the request
             waiting.why = why_not_rebuilt(cluster, node, request) or UNANSWERED
         else:
