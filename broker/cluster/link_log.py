@@ -36,13 +36,7 @@ class PeerLog:
         if silent == self._logged or (silent and starting):
             return
         self._logged = silent
-        known = (cluster.peers[node] for node in silent)
-        places = ", ".join(
-            f"{peer.node} at {join_address(peer.host, peer.port)}"
-            if peer.host
-            else f"{peer.node}, which --cluster-nodes does not list"
-            for peer in known
-        )
+        places = ", ".join(_describe(cluster.peers[node]) for node in silent)
         if not silent:
             cluster.log(f"node {cluster.node} is connected to all other nodes")
         elif len(silent) < len(others):
@@ -101,3 +95,10 @@ class PeerLog:
         cluster = self._cluster
         by_detour = peer.heard_ms > peer.linked_ms
         return cluster.is_linked(peer) or (by_detour and cluster.is_reachable(peer))
+
+
+def _describe(peer: RemoteNode) -> str:
+    if peer.host:
+        return f"{peer.node} at {join_address(peer.host, peer.port)}"
+    why = "--cluster-nodes does not list" if peer.known_disk else "has not joined yet"
+    return f"{peer.node}, which {why}"

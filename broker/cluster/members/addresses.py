@@ -63,7 +63,10 @@ class PeerAddresses:
         """
         cluster = self._cluster
         places = [split_address(peer.endpoint), self._in_settings.get(peer.node, ("", 0))]
-        if peer.unlisted or not self.is_relocated:
+        # A leader cannot replace the address of a node without a disk ID, so that node dials first.
+        node = cluster.members.get(peer.node)
+        has_started = node is None or node.disk or node.incarnation
+        if peer.unlisted or (has_started and not self.is_relocated):
             places.append(peer.listed)
         known = [at for at in dict.fromkeys(places) if all(at) and not at[0].endswith(_UNKNOWN)]
         if not known:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import dataclasses
+
 import pytest
 from msgspec.structs import replace
 
 from broker.cluster.members.clones import PROCESSES_MAX
 from broker.wire.peers import RaftRecord, decode_peer_frame, encode_peer_frame
 from raftlog.messages import HeartbeatRequest, decode_message, encode_message
-from tests.broker.cluster.membership import settled
+from tests.broker.cluster.membership import ask, settled
 from tests.broker.cluster.rebuilding import rebuild, request_rebuild, wait_until_whole
 
 BOOT, ELSEWHERE, AHEAD = 1000, "staging:2", 10**6
@@ -141,3 +143,18 @@ def test_rejected_processes_are_limited():
     for number in range(PROCESSES_MAX + 1):
         engine.peer_frame(encode_peer_frame(replace(frame, boot=BOOT + number)))
     assert len(engine._peers.roster._clones._rejected) == PROCESSES_MAX
+
+
+def test_clones_do_not_dial_node_that_was_added_but_not_started():
+    nodes = settled()
+    ask(nodes, "add", "n4", 4)
+    nodes.run(20)
+    for name, config in nodes.configs.items():
+        peers = tuple(dataclasses.replace(peer, host="staging") for peer in config.cluster_nodes)
+        nodes.configs[name] = dataclasses.replace(config, cluster_nodes=peers)
+        nodes.start(name)
+    nodes.run(200)
+    for engine in nodes.engines.values():
+        assert engine.readiness()[0] and "n4" in engine._cluster.peers
+        assert {host for host, _ in engine.endpoints().values()} == {"staging"}
+    assert any("n4, which has not joined yet" in line for line in nodes.logs)
