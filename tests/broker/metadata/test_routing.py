@@ -57,7 +57,7 @@ def routed(client: Client, exchange: str, key: str = "", **headers: Any) -> list
 def governed(client: Client, queue: str) -> tuple[str, QueueSettings]:
     record = client.machine[MetadataMachine].topology.queue_named(client.vhost, queue)
     assert record is not None
-    return client.machine[MetadataMachine].topology.effective_settings(record)
+    return client.machine[MetadataMachine].topology.effective_settings(record)[:2]
 
 
 # --- headers ------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from broker.config import Config
-from broker.server import file_limit, network_disk, node
+from broker.server import file_limit, network_disk, process
 from broker.server.file_limit import SPARE, file_limit_warning, raise_limit
 from broker.server.network_disk import remote_file_system
 
@@ -42,7 +42,7 @@ def test_startup_raises_descriptor_limit_and_reports_problems(
     monkeypatch.setattr(network_disk, "MOUNTS", mounted(tmp_path, "nfs4"))
     monkeypatch.setattr(file_limit, "FILES_CLIENTS_MIN", low_limit)
     config = Config(data_dir=str(tmp_path / "not" / "there"), sessions_max=low_limit)
-    too_few, remote = node._environment_warnings(config)
+    too_few, remote = process._environment_warnings(config)
     assert resource.getrlimit(resource.RLIMIT_NOFILE) == (low_limit, low_limit)
     assert f"sessions_max is {low_limit}" in too_few
     assert "(nfs4)" in remote

@@ -19,9 +19,12 @@ START = re.compile(
 )
 SUPERVISED = re.compile(r"\bsupervised\(|\bawait \S+run_in_executor\(")
 READ_BY_CALLER = [
+    "broker/backup/held_node.py: ThreadPoolExecutor",
+    "broker/backup/recovery_links.py: create_task",
     "broker/cli/commands/bench.py: ThreadPoolExecutor",
     "broker/http/cached_response.py: create_task",
     "broker/http/endpoints.py: create_task",
+    "broker/server/startup.py: ensure_future",
     "broker/system/futures.py: create_task",
     "kombu_transport/aio.py: ensure_future",
     "kombu_transport/declaring.py: ThreadPoolExecutor",
