@@ -45,9 +45,9 @@ from broker.wire.commands import (
     last_id,
 )
 from broker.wire.features import OLDEST_PEER, Release
+from broker.wire.metadata import CLOSED_BY_RESTORE
 from broker.wire.plans import TOPOLOGY
 
-WHY_CLOSED: Final = "the cluster was restored from a backup"
 PAUSE_LEVEL: Final = Release.V0_4
 """The feature level of a paused cluster. It keeps out the versions that would ignore the pause."""
 _state = msgspec.msgpack.Decoder(MachineState)
@@ -190,7 +190,7 @@ def _close_sessions(replays: Sequence[ReplayedShard], now_ms: int) -> list[int]:
     zero = replays[TOPOLOGY].machine
     indexes = [replay.index + 1 for replay in replays]
     registry = zero[MetadataMachine].registry
-    closes: list[AnyCommand] = [SessionClose(each.id, 0, WHY_CLOSED) for each in registry]
+    closes: list[AnyCommand] = [SessionClose(each.id, 0, CLOSED_BY_RESTORE) for each in registry]
     zero.apply(indexes[TOPOLOGY], now_ms, closes)
     for number, replay in enumerate(replays):
         if number != TOPOLOGY:
@@ -201,7 +201,7 @@ def _close_sessions(replays: Sequence[ReplayedShard], now_ms: int) -> list[int]:
                     queue.set_window(consumer, 0)
             sessions = [session for session in replay.machine.sessions if session > 0]
             downs: list[AnyCommand] = [
-                SessionDown(id, indexes[TOPOLOGY], reason=WHY_CLOSED) for id in sessions
+                SessionDown(id, indexes[TOPOLOGY], reason=CLOSED_BY_RESTORE) for id in sessions
             ]
             replay.machine.apply(indexes[number], now_ms, downs)
     return indexes

@@ -14,6 +14,7 @@ from broker.tasks.recent_failures import TaskFailures, most_frequent_cause
 from broker.tasks.recent_retries import Retries
 from broker.tasks.statistics import encode_counts_by_vhost, with_slice
 from broker.tasks.trends import Trend
+from broker.wire.metadata import CLOSED_BY_RESTORE
 from broker.wire.status import GONE_MS, RECENT_MS, ShardTasks, TaskStatus
 from broker.wire.task_counts import decode_counts
 from broker.wire.task_ends import STATE_NAMES
@@ -40,7 +41,7 @@ def snapshot_status(shard: Shard, now_ms: int) -> Callable[[], ShardTasks]:
         workers=[
             replace(each, tasks=[], went_back=[])
             for each in machine.workers.since(now_ms - GONE_MS)
-            if each.lost or (each.reason and not each.goodbye)
+            if each.lost or (each.reason not in ("", CLOSED_BY_RESTORE) and not each.goodbye)
         ],
         history_tasks=history.run_count,
         history_bytes=history.bytes_since(0) + history.open_bytes,

@@ -111,6 +111,7 @@ class Goodbye(Operation, frozen=True, tag=2):
     """Close the session cleanly. Its in-flight messages are requeued immediately."""
 
 
+CLOSED_BY_RESTORE: Final = "the cluster was restored from a backup"
 SAID_GOODBYE: Final = "closed by the client"
 """Close reason of a session whose client sent `Goodbye`."""
 

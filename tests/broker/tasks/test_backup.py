@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 
 from broker import protocol as p
-from broker.backup.restored_state import WHY_CLOSED
 from broker.backup.surviving_disks import Disk, find_replicas
 from broker.cli.node.recover import save
 from broker.cluster.members.identity import founding_identity
 from broker.tasks import maintenance
 from broker.wire.commands import Outcome
+from broker.wire.metadata import CLOSED_BY_RESTORE
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS, Ending
 from broker.wire.task_ends import EndState, KeptMessage
 from broker.wire.tasks import COARSE_MS, DAY_MS, TaskFilter
@@ -72,7 +72,7 @@ def test_restore_keeps_history_stats_deploys_and_pending_finalizations(
     bob = new.worker(name="w2@web2")
     assert task_data(bob, began_ms) == before
     (gone,) = bob.tasks.gone_workers()
-    assert (gone.worker, gone.reason, gone.lost) == ("w1@web1", WHY_CLOSED, 1)
+    assert (gone.worker, gone.reason, gone.lost) == ("w1@web1", CLOSED_BY_RESTORE, 1)
     bob.call(lambda seq: p.Consume(seq, 2, "idle", 10, arguments={ENDS_REMOVED: True}))
     ends = [(each.ending, each.payload) for each in bob.deliveries()]
     assert ends == [(Ending.LOST, b""), (Ending.PURGED, task)]
