@@ -218,7 +218,8 @@ def _check_background_jobs(seen: CheckInput) -> CheckResults:
 
 @rule(
     "operations/runbook.md#disks-were-cloned",
-    "If it runs on a cloned disk, stop it, or list only the clones in its --cluster-nodes.",
+    "If it runs on a cloned disk, stop it, or list only the clones in its --cluster-nodes. "
+    "If it is the real node, stop the other process and restart this one.",
 )
 def _check_clones(seen: CheckInput) -> CheckResults:
     found = {

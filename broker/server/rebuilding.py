@@ -108,7 +108,7 @@ class DataWatcher:
         if self._engine.has_replaced(other.disk):
             return (
                 f"hidden by its earlier data in {path}, probably because a volume was mounted "
-                "late. It moves back there as soon as it can be rebuilt"
+                "late. It moves back there as soon as it can be rebuilt, so do not restart it"
             )
         return (
             f"hidden by other data in {path}, probably because a volume was mounted late. To "

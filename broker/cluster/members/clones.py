@@ -44,14 +44,16 @@ class CloneCheck:
         self._cluster, self._addresses = cluster, addresses
         self._rejected: dict[tuple[str, int], _Process] = {}  #: by node and boot ID
 
-    def accepts(self, peer: RemoteNode, frame: PeerFrame) -> bool:
+    def accepts(self, peer: RemoteNode | None, frame: PeerFrame) -> bool:
         """Return False if a frame may come from a clone of the peer."""
+        if peer is None or peer.unlisted:
+            return self._accepts_unlisted(frame)
         is_expected = self._addresses.is_expected(peer, frame.endpoint)
         if is_expected and frame.boot == peer.accepted_boot:
             return True
         is_copy = frame.disk == peer.known_disk or frame.incarnation < peer.incarnation
         is_successor = frame.incarnation > peer.incarnation and not is_expected
-        if peer.unlisted or not peer.known_disk or not (is_copy or is_successor):
+        if not peer.known_disk or not (is_copy or is_successor):
             return True  # its disk ID decides
         if frame.boot != peer.accepted_boot and not self._may_replace(peer, frame):
             return False
@@ -62,13 +64,28 @@ class CloneCheck:
         self._rejected.pop((peer.node, frame.boot), None)
         return True
 
+    def _accepts_unlisted(self, frame: PeerFrame) -> bool:
+        """Trust an unknown node's report of lost writes only if no listed node can be asked.
+
+        It may have been added to a clone of the cluster, or to this one after a snapshot was taken.
+        """
+        cluster = self._cluster
+        listed = (each for each in cluster.peers.values() if not each.unlisted)
+        if (why := self._missing_writes(frame)) and any(map(cluster.is_connected, listed)):
+            self._report(frame, why)
+            return False
+        return True
+
     def _may_replace(self, peer: RemoteNode, frame: PeerFrame) -> bool:
         cluster, config = self._cluster, self._cluster.config
         if frame.endpoint in ("", peer.endpoint):
             if not peer.is_reached or frame.is_reached is None:
                 return not self._track(frame).is_clone
-        elif split_address(frame.endpoint) == peer.listed and frame.is_reached is not False:
-            return True
+        elif split_address(frame.endpoint) == peer.listed:
+            if frame.is_reached is not False:
+                return True
+            if not (peer.is_expected or self._track(frame).is_clone):
+                return True  # it cannot have been reached, because this node dials the other one
         process = self._track(frame)
         if peer.is_reached is not False and peer.linked_ms > process.since_ms + config.link_lost_ms:
             process.is_clone = True
@@ -83,13 +100,17 @@ class CloneCheck:
 
     def _disputed_writes(self, peer: RemoteNode, frame: PeerFrame) -> str:
         """Return why accepting a frame would have its sender or this node rebuilt, or ""."""
-        head = self._cluster.head
-        if frame.target_disk == head.disk and frame.target_writes > (head.writes or 0):
-            return f"it reports writes that {head.node} lacks"
+        if why := self._missing_writes(frame):
+            return why
         is_new = frame.boot != peer.accepted_boot and frame.disk == peer.known_disk
         if is_new and frame.writes is not None and frame.writes < peer.writes:
             return "it has an old copy of the data directory"
         return ""
+
+    def _missing_writes(self, frame: PeerFrame) -> str:
+        head = self._cluster.head
+        is_behind = frame.target_disk == head.disk and frame.target_writes > (head.writes or 0)
+        return f"it reports writes that {head.node} lacks" if is_behind else ""
 
     def _track(self, frame: PeerFrame) -> _Process:
         key = frame.sender, frame.boot

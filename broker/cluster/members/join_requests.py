@@ -69,7 +69,11 @@ class JoinRequests:
         self._outdated.record(name, None, cluster.now_ms)
         peers = map(cluster.peers.get, self._outdated.current(cluster.now_ms))
         names = [peer.node for peer in peers if peer and not cluster.is_connected(peer)]
-        return why_recovery_needed(cluster, names) if name in names else None
+        waiting = cluster.waiting_rebuilds.current(cluster.now_ms).keys() & self._waiting.keys()
+        empty = [
+            each for each in sorted(waiting) if self._waiting[each].request.cause is Cause.EMPTY
+        ]
+        return why_recovery_needed(cluster, names, empty) if name in names else None
 
     def _response(self, ask: JoinAsk, charter: ClusterIdentity) -> JoinAnswer:
         cluster, name = self._cluster, ask.node

@@ -187,7 +187,7 @@ class NodeList:
         if not cluster.head.is_reached:
             cluster.head.is_reached = frame.dialed in (None, split_address(cluster.head.endpoint))
         peer = cluster.peers.get(name)
-        if peer is not None and not self._clones.accepts(peer, frame):
+        if not self._clones.accepts(peer, frame):
             return None
         record = cluster.members.get(name)
         if record is not None and self._dismiss_if_retired(record, frame):

@@ -21,8 +21,7 @@ from broker.wire.tasks import DAY_MS
 
 NO_MAJORITY = (
     "start any node that is down, and mount any missing volume; a waiting node uses its data as "
-    "soon as that appears. If most directories are lost, run `raftmq node recover` on the "
-    "remaining ones"
+    "soon as that appears. If most directories are lost, see `raftmq node recover --help`"
 )
 UNANSWERED = Wait("the leader of shard 0 has not responded yet", is_routine=True)
 _CHECKING = "the cluster is checking that"
@@ -113,9 +112,9 @@ def why_not_rebuilt(cluster: Cluster, node: NodeRecord, request: RebuildRequest)
     return None
 
 
-def why_recovery_needed(cluster: Cluster, outdated: list[str]) -> Wait | None:
-    """Return the advice if old disks leave a shard without a majority, whichever nodes start."""
-    out = {*outdated, *cluster.forks_seen()}
+def why_recovery_needed(cluster: Cluster, outdated: list[str], empty: list[str]) -> Wait | None:
+    """Return the advice if old and empty disks leave a shard without a majority."""
+    out = {*outdated, *empty, *cluster.forks_seen()}
     usable = {id for id, name in cluster.names.items() if name not in out}
     for number in range(cluster.config.shards):
         kept = cluster.replica_sets.get(number) or ReplicaSet(0, 0, *cluster.target(number))

@@ -87,7 +87,10 @@ def test_original_displaces_clone_that_was_accepted_in_its_absence(changes):
     crash(nodes, "n2")
     crash(nodes, "n3")
     assert send(nodes, frame)
+    nodes.engines["n1"].endpoints()  # as its process does, which then dials the clone
     nodes.start("n2")
+    send(nodes, frame, ticks=20)
+    nodes.engines["n1"].endpoints()
     send(nodes, frame, ticks=20)
     assert not send(nodes, frame) and nodes.engines["n2"].readiness()[0]
 
@@ -158,3 +161,14 @@ def test_clones_do_not_dial_node_that_was_added_but_not_started():
         assert engine.readiness()[0] and "n4" in engine._cluster.peers
         assert {host for host, _ in engine.endpoints().values()} == {"staging"}
     assert any("n4, which has not joined yet" in line for line in nodes.logs)
+
+
+@pytest.mark.parametrize("is_alone", [False, True])
+def test_unlisted_node_condemns_data_only_without_other_witnesses(is_alone):
+    nodes = settled()
+    frame = frame_of_clone(nodes, sender="n9", disk=b"x", endpoint=ELSEWHERE, target_writes=AHEAD)
+    for name in ("n2", "n3") if is_alone else ():
+        crash(nodes, name)
+    engine = nodes.engines["n1"]
+    engine.peer_frame(encode_peer_frame(frame))
+    assert bool(engine.verdict or engine._cluster.wanted_rebuilds) == is_alone

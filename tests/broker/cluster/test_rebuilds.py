@@ -219,3 +219,15 @@ def test_rebuilt_node_with_partial_node_list_is_no_fork_to_lagging_node():
     nodes.run(200)
     assert incarnation_of(nodes, "n2", at="n3") == 0
     assert nodes.engines["n3"].status().forks == {}
+
+
+def test_recovery_is_advised_once_an_old_and_an_empty_disk_block_the_majority():
+    nodes = settled()
+    del nodes.engines["n2"], nodes.engines["n3"]
+    nodes.run(100)
+    outdated = JoinAsk("n2", is_outdated=True)
+    assert "--in-place" not in join_response(nodes, "n1", outdated).text
+    assert not nodes.engines["n1"].status().rebuilds
+    request_rebuild(nodes, "n3")
+    join_response(nodes, "n1", outdated)
+    assert "--in-place" in nodes.engines["n1"].status().rebuilds[0].waiting
