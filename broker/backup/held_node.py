@@ -36,6 +36,7 @@ from broker.server.recovery.requests import (
     REPORTED_ERRORS,
     check_cluster,
     check_recipient,
+    survey_response,
 )
 from broker.server.standby_ports import standby_ports
 from raftlog.store.disk_sync import sync_directory
@@ -114,7 +115,7 @@ class HeldNode:
     def _run(self, request: m.Request) -> m.Response:
         match request.step:
             case m.Survey():
-                return m.Response(request.number, report=self._report())
+                return survey_response(request, self._config, self._report())
             case m.Hold() as step:
                 check_cluster(step, report := self._report())
                 self._attempt = request.attempt

@@ -27,11 +27,12 @@ from broker.config import Config, join_address
 from broker.errors import ConfigError, Unavailable
 from broker.server.markers import Marker
 from broker.server.recovery import messages as m
-from broker.server.recovery.files import WORK
+from broker.server.recovery.files import WORK, probe_file
 from broker.version import __version__
 
 SURVEY_S: Final = 15.0
 """How long a silent node is awaited by the steps that continue without it."""
+_RUN_ON_NODE: Final = "run this on a node's machine, with its user and its settings"
 
 
 class InPlaceRecovery:
@@ -41,7 +42,17 @@ class InPlaceRecovery:
         """Survey the nodes in the settings, which changes nothing."""
         self._config, self._links = config, links
         nodes = [peer.id for peer in config.cluster_nodes]
-        responses = links.ask(dict.fromkeys(nodes, m.Survey()), SURVEY_S)
+        probe = probe_file(Path(config.data_dir), links.attempt)
+        try:
+            probe.touch()
+        except OSError as error:
+            raise ConfigError(
+                f"cannot write to {config.data_dir} ({error.strerror}): {_RUN_ON_NODE}"
+            ) from error
+        try:
+            responses = links.ask(dict.fromkeys(nodes, m.Survey()), SURVEY_S)
+        finally:
+            probe.unlink(missing_ok=True)
         self._reports = {node: each.report for node, each in responses.items() if each.report}
         self._faults = {node: fault for node in nodes if (fault := links.fault(node))}
 
@@ -49,6 +60,7 @@ class InPlaceRecovery:
         """Switch the nodes that missed an earlier run's commit, and return their names."""
         for cluster in {each.cluster for each in self._reports.values() if each.cluster}:
             if late := sorted(n for n, each in self._reports.items() if each.prepared == cluster):
+                self._reject_clones(late)
                 self._links.attempt = cluster
                 self._hold(late)
                 self.commit(late)
@@ -65,7 +77,7 @@ class InPlaceRecovery:
             raise ConfigError(self._majority_message())
         members = found.charter.peers()
         listed = {peer.id for peer in self._config.cluster_nodes}
-        # Stored addresses are never dialed, because those on a cloned disk lead to the original.
+        # The operator checks these addresses, because those on a cloned disk lead to the original.
         if missing := [peer for peer in members if peer.id not in listed]:
             entries = ",".join(f"{p.id}:{join_address(p.host, p.peer_port)}" for p in missing)
             raise ConfigError(
@@ -79,6 +91,7 @@ class InPlaceRecovery:
         for node, report in reports.items():
             if report.version != __version__:
                 raise ConfigError(f"node {node} runs {report.version}: install {__version__} on it")
+        self._reject_clones(reports)
         return Survivors(reports)
 
     def prepare(self, planned: Survivors, say: Callable[[str], None]) -> None:
@@ -86,12 +99,6 @@ class InPlaceRecovery:
         nodes, path = list(planned.reports), Path(self._config.data_dir)
         try:
             say("stopping the nodes")
-            self._hold([self._config.node_id])
-            if not Marker.RECOVERY.is_in(path):
-                raise ConfigError(
-                    f"node {self._config.node_id} does not use {path}: run this on its machine, "
-                    "with its user and its settings"
-                )
             held = self._hold(nodes)
             if any(each.replicas and not held[n].replicas for n, each in planned.reports.items()):
                 raise Unavailable("a node has lost its data since the command started")
@@ -113,6 +120,26 @@ class InPlaceRecovery:
     def commit(self, nodes: Iterable[str]) -> None:
         """Have prepared nodes switch to the recovered data, and wait until they run."""
         self._links.require(dict.fromkeys(nodes, m.Commit()))
+
+    def _reject_clones(self, nodes: Iterable[str]) -> None:
+        """Raise `ConfigError` if the settings may lead to another copy of this cluster."""
+        own = self._config.peer(self._config.node_id)
+        address = join_address(own.host, own.peer_port)
+        self._require_responses([own.id])
+        if not self._reports[own.id].sees_probe:
+            raise ConfigError(
+                f"node {own.id} at {address} does not use {self._config.data_dir}: {_RUN_ON_NODE}"
+            )
+        for node in nodes:
+            report = self._reports[node]
+            known = (*report.configured, *(report.charter.nodes if report.charter else ()))
+            places = [join_address(host, port) for name, host, port in known if name == own.id]
+            if places and address not in places:
+                raise ConfigError(
+                    f"node {node} expects {own.id} at {places[0]}, not at {address}, so it may "
+                    "belong to another copy of this cluster: check RAFTMQ_CLUSTER_NODES, which "
+                    "must be the same for this command and the nodes to recover"
+                )
 
     def _majority_message(self) -> str:
         text = "every shard has a majority, so no recovery is needed: see `raftmq status`"

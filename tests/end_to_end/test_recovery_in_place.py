@@ -204,9 +204,49 @@ def test_secured_nodes_that_all_wait_require_the_secret(tmp_path: Path) -> None:
             wait_advised(cluster, node)
         refused = recover(cluster, RAFTMQ_CLUSTER_SECRET="the-secret-of-another-cluster")
         assert refused.returncode == 2 and "secrets do not match" in refused.stderr
+        with by_steps(cluster) as (_, links):  # without TLS and without a secret
+            assert all("TLS" in links.fault(node.id) for node in cluster.nodes)
         assert is_untouched(cluster)
         done = recover(cluster)
         assert done.returncode == 0, done.stderr
         cluster.wait_settled()
         del cluster.settings["RAFTMQ_ADMIN_PASSWORD"]
         assert cluster.node("n2").http("/status")[0] == 401
+
+
+def mark_all(cluster: Cluster, marker: Marker) -> None:
+    cluster.wait_settled()
+    cluster.stop()
+    for node in cluster.nodes:
+        marker.write(node.data_dir, "")
+
+
+@pytest.mark.long
+def test_command_on_a_clone_leaves_the_original_alone(cluster: Cluster) -> None:
+    """Without --cluster-nodes, the settings have the addresses that are stored on the disk."""
+    mark_all(cluster, Marker.OUTDATED)
+    clone = shutil.copytree(cluster.node("n1").data_dir, cluster.directory / "clone")
+    Marker.RECOVERY.write(clone, "left by an interrupted recovery of the clones")
+    (clone / WORK).mkdir()
+    cluster.start()
+    words = ("node", "--peer-port", str(cluster.node("n1").peer_port), "recover", "--in-place")
+    more = ("--data-dir", clone, "--accept-loss", "test")
+    assert_refused(raftmq(*words, *more, cwd=cluster.directory, timeout_s=60), "does not use")
+    assert is_untouched(cluster) and "stopped for a recovery" not in cluster.node("n1").log()
+
+
+@pytest.mark.long
+def test_clone_that_lists_original_nodes_cannot_replace_them(cluster: Cluster, tmp_path) -> None:
+    mark_all(cluster, Marker.OUTDATED)
+    cluster.start()
+    (tmp_path / "staging").mkdir()
+    with Cluster(tmp_path / "staging", nodes=1, shards=cluster.shards) as staging:
+        staging.wait_ready()
+        staging.stop()
+        (clone,) = staging.nodes
+        shutil.rmtree(clone.data_dir)
+        shutil.copytree(cluster.node("n1").data_dir, clone.data_dir)
+        staging.founders = [clone, *cluster.nodes[1:]]
+        staging.restart(clone)
+        assert_refused(recover(staging), "node n2 expects n1", "another copy")
+    assert is_untouched(cluster)

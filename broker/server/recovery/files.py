@@ -1,5 +1,6 @@
 """The files of a recovery in a data directory, and the switch to the recovered store.
 
+    recovery-ID.probe         exists during the survey, where the command runs
     recovery.tmp/backup       the backup, until it is restored
     recovery.tmp/prepared/    the new store
     recovery.tmp/committed/   the same, renamed: from now on, a restart finishes the switch
@@ -40,6 +41,11 @@ log = logging.getLogger("raftmq.node")
 def kept_copies(path: Path) -> list[Path]:
     """Return the directories in which recoveries have left copies of a node's data."""
     return sorted([*path.glob(f"{KEPT_PREFIX}*"), *path.glob(WORK.name)])
+
+
+def probe_file(path: Path, attempt: bytes) -> Path:
+    """Return the file by which the command tells its own node from that of a cloned disk."""
+    return path / f"recovery-{attempt.hex()}.probe"
 
 
 def commit(path: Path) -> None:

@@ -88,6 +88,8 @@ class NodeReport(msgspec.Struct, frozen=True, array_like=True):
     can_vote: bool = False
     is_held: bool = False
     prepared: bytes = b""  #: the attempt whose data awaits a `Commit`
+    sees_probe: bool = False  #: see `probe_file`
+    configured: tuple[tuple[str, str, int], ...] = ()  #: the nodes in its settings
 
     @property
     def cluster(self) -> bytes:

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
 from broker.config import Config
 from broker.errors import ConfigError, RaftMQError
 from broker.server.markers import Marker
+from broker.server.recovery.files import probe_file
 from broker.server.recovery.messages import (
     Commit,
     Hold,
@@ -37,6 +41,13 @@ def check_cluster(step: Hold, report: NodeReport) -> None:
         raise ConfigError("its data directory has changed since the command started")
 
 
+def survey_response(request: Request, config: Config, report: NodeReport) -> Response:
+    """Complete a report with what distinguishes this node from one on a clone of its disk."""
+    sees_probe = os.path.exists(probe_file(Path(config.data_dir), request.attempt))
+    nodes = tuple((peer.id, peer.host, peer.peer_port) for peer in config.cluster_nodes)
+    return Response(request.number, report=replace(report, sees_probe=sees_probe, configured=nodes))
+
+
 def respond(
     request: Request, config: Config, report: Callable[[], NodeReport], *, is_ready: bool = False
 ) -> Response:
@@ -46,7 +57,7 @@ def respond(
         check_recipient(request, config)
         match request.step:
             case Survey():
-                return Response(number, report=report())
+                return survey_response(request, config, report())
             case Hold() if is_ready:
                 return Response(number, error="its cluster has a working majority")
             case Hold() | Release() if Marker.RECOVERY.is_in(path):
