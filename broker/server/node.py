@@ -41,7 +41,7 @@ from broker.cluster.members.identity import (
 from broker.cluster.members.membership import NAME
 from broker.cluster.members.own_membership import REMOVED_CODE, WIPED_CODE
 from broker.config import WILDCARDS, Config, join_address
-from broker.errors import FormatTooNew, StateDiffered, StateDiffers
+from broker.errors import ConfigError, FormatTooNew, StateDiffered, StateDiffers
 from broker.security.credentials import Secret
 from broker.server.audit_writer import AuditWriter
 from broker.server.client_auth import client_auth
@@ -698,6 +698,11 @@ class Node:
             self._passwords.run(self._loop)
 
     def _report(self) -> NodeReport:
+        if self._file.stamp() is None:
+            raise ConfigError(
+                f"{self.config.data_dir} no longer leads to the data that it is using: check its "
+                "mount, and restart it"
+            )
         node, zero = self.config.node_id, self.engine.shards[TOPOLOGY]
         return report_store(node, self._store, self._charter, zero, can_vote=not self.engine.fork)
 

@@ -250,3 +250,15 @@ def test_clone_that_lists_original_nodes_cannot_replace_them(cluster: Cluster, t
         staging.restart(clone)
         assert_refused(recover(staging), "node n2 expects n1", "another copy")
     assert is_untouched(cluster)
+
+
+@pytest.mark.long
+def test_node_whose_data_is_hidden_must_be_restarted_first(cluster: Cluster) -> None:
+    restore_snapshots(cluster)
+    node = cluster.node("n3")
+    shutil.copytree(node.data_dir.rename(node.directory / "hidden"), node.data_dir)
+    assert_refused(recover(cluster), "node n3", "restart it")
+    assert is_untouched(cluster)
+    cluster.terminate(node)
+    cluster.restart(node)
+    assert_recovers(cluster)
