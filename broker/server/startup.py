@@ -15,7 +15,7 @@ from typing import NamedTuple, TypeVar
 from broker.cluster.members.data_state import Contents, DataState, DataVerdict, decide
 from broker.cluster.members.identity import ClusterIdentity, founding_identity
 from broker.config import Config, join_address
-from broker.errors import ConfigError, StateDiffered
+from broker.errors import ConfigError, ResourceUnusable, StateDiffered
 from broker.server.bootstrap import bootstrap_cluster, with_callers
 from broker.server.data_directory import DataChanged, examine, has_changed, wait_until_quiet
 from broker.server.exposure import check_exposure
@@ -106,7 +106,13 @@ async def prepare_start(
     verdict = decide(found, earlier)
     if verdict.state is DataState.HELD:
         check_exposure(through_peers(config))
-        await _watching(recover(config))
+        try:
+            await _watching(recover(config))
+        except OSError as error:
+            raise ResourceUnusable(
+                f"node {config.node_id} cannot listen for the recovery ({error}): check its "
+                "addresses, and that no other process is using its ports"
+            ) from error
         raise DataChanged
     if (cause := verdict.state.cause) is not None:
         if verdict.text:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import resource
 import shutil
+import socket
 import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -262,3 +263,13 @@ def test_node_whose_data_is_hidden_must_be_restarted_first(cluster: Cluster) -> 
     cluster.terminate(node)
     cluster.restart(node)
     assert_recovers(cluster)
+
+
+def test_held_node_explains_an_unusable_port(tmp_path: Path) -> None:
+    with Cluster(tmp_path, nodes=1) as cluster:
+        mark_all(cluster, Marker.RECOVERY)
+        (node,) = cluster.nodes
+        with socket.create_server(("127.0.0.1", node.peer_port)):
+            done = raftmq(*cluster.arguments(node)[3:], cwd=tmp_path)
+    assert done.returncode == 1 and "Traceback" not in done.stderr
+    assert "cannot listen" in done.stderr
