@@ -106,6 +106,7 @@ def _recover_in_place(config: Config, accept_loss: str | None) -> None:
             recovery = InPlaceRecovery(config, links)
             if late := recovery.finish_interrupted():
                 click.echo(f"The interrupted recovery was finished on {', '.join(late)}.")
+                click.echo("If delivery is still paused, `raftmq cluster resume` starts it.")
                 return
             found = recovery.plan()
             click.echo(f"{_replica_table(found)}\n\n{found.describe_losses()}")

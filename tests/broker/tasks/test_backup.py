@@ -99,3 +99,13 @@ def test_restore_counts_one_delivery_of_task_in_flight(tmp_path: Path) -> None:
     consume(worker := new.worker(name="new@host"))
     new.run(5)
     assert [(each.count, each.ending) for each in worker.deliveries()] == [(2, 0)]
+
+
+def test_restore_reports_no_idle_worker_as_dead(tmp_path: Path) -> None:
+    old = TaskCluster()
+    old.worker().run([end(id="done")])
+    take_backup(old, tmp_path / "backup")
+    new = restore_cluster(tmp_path / "backup")
+    (gone,) = new.worker(name="w2@web2").tasks.gone_workers()
+    assert gone.reason == CLOSED_BY_RESTORE
+    assert not new.engines["n1"].status().tasks[1].workers
