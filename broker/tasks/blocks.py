@@ -1,10 +1,12 @@
 """Packs task history rows into blocks, with summaries that let searches skip blocks.
 
     value     zlib of msgpack [EndedTask, ...]
-    summary   msgpack [kinds, prints, causes, masks_ids, has_reruns]
+    summary   msgpack [kinds, prints, causes, masks_ids, has_reruns, roots, stopped_roots]
       kinds   each distinct (virtual host, queue, task, state, error)
       prints  fingerprints: 3 bytes of the CRC-32 of each distinct word, ID, worker, key and cause
       causes  msgpack [(kind, FailureCause), ...] for the failed tasks
+      roots   the CRC-32 of each root ID that may be a periodic task's, so that one search can
+              cover a thousand schedule entries; `stopped_roots` has those with a `STOPPED` run
 
 A block that lacks the fingerprint of a search term cannot contain the term. False positives occur
 in one of several thousand blocks and cost only an unnecessary read.
@@ -23,7 +25,7 @@ from broker.tasks.history import ROW_BYTES, Row
 from broker.wire.failure_causes import failure_of, mask_random_ids, plain_cause_of
 from broker.wire.failure_folding import fold_causes
 from broker.wire.search_words import words_of
-from broker.wire.task_ends import FAILED, is_rerun
+from broker.wire.task_ends import FAILED, STOPPED, TaskEnd, is_derived_id, is_rerun
 from broker.wire.tasks import EndedTask, FailureCause, HistorySeal, HistoryThin, add_causes
 
 BLOCK_ROWS: Final = 512
@@ -44,6 +46,8 @@ class Summary(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: whether random IDs in the causes are masked; false in blocks from earlier releases
     masks_ids: bool = False
     has_reruns: bool = True  #: see `is_rerun`; true in blocks from earlier releases
+    roots: bytes | None = None  #: None in blocks from earlier releases
+    stopped_roots: bytes | None = None
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -192,8 +196,28 @@ def _summary(rows: list[EndedTask]) -> Summary:
     kinds = tuple(dict.fromkeys(map(kind_of, rows)))
     has_reruns = any(map(is_rerun, ends))
     return Summary(
-        kinds, _fingerprints(items), _causes(rows), masks_ids=True, has_reruns=has_reruns
+        kinds,
+        _fingerprints(items),
+        _causes(rows),
+        masks_ids=True,
+        has_reruns=has_reruns,
+        roots=_pack_roots(ends),
+        stopped_roots=_pack_roots(end for end in ends if end.state in STOPPED),
     )
+
+
+def root_checksums(ids: Iterable[str]) -> set[int]:
+    """Return the numbers that stand for root IDs in a summary, which omits random IDs."""
+    return {zlib.crc32(id.encode()) for id in ids if is_derived_id(id)}
+
+
+def _pack_roots(ends: Iterable[TaskEnd]) -> bytes:
+    sums = sorted(root_checksums(end.root_id or end.task_id for end in ends))
+    return struct.pack(f"<{len(sums)}I", *sums)
+
+
+def unpack_roots(packed: bytes) -> tuple[int, ...]:
+    return struct.unpack(f"<{len(packed) // 4}I", packed)
 
 
 def _causes(rows: list[EndedTask]) -> bytes:

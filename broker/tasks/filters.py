@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from functools import cache, partial
+from collections.abc import Callable
+from functools import cache, cached_property, partial
 
-from broker.tasks.blocks import Kind, Summary, fingerprint, kind_of
+from broker.tasks.blocks import Kind, Summary, fingerprint, kind_of, root_checksums, unpack_roots
 from broker.tasks.summaries import InternedKinds
 from broker.wire.failure_causes import mask_random_ids, plain_cause_of
 from broker.wire.search_words import searchable_text, words_of
-from broker.wire.task_ends import is_rerun
+from broker.wire.task_ends import STOPPED, is_derived_id, is_rerun
 from broker.wire.tasks import EndedTask, TaskFilter, matches_task_name
 
 
@@ -21,6 +22,36 @@ def _matches_kind(searched_vhost: str, wanted: TaskFilter, kind: Kind) -> bool:
         and wanted.error.rpartition(".")[2].lower() in ("", error.lower())
         and (not wanted.task or matches_task_name(task, wanted.task))
     )
+
+
+class RootFilter:
+    """Matches block summaries against `TaskFilter.root_ids`."""
+
+    def __init__(self, wanted: TaskFilter) -> None:
+        self.ids = frozenset(wanted.root_ids)
+        self._checksums = root_checksums(self.ids)
+        self._random = [fingerprint(id.encode()) for id in self.ids if not is_derived_id(id)]
+        self._only_stopped = bool(wanted.states) and set(wanted.states) <= set(STOPPED)
+
+    @cached_property
+    def _all_prints(self) -> list[bytes]:
+        return [fingerprint(id.encode()) for id in self.ids]
+
+    def unindexed(self, summary: Summary) -> list[bytes]:
+        """Return the fingerprints of the roots that a block's index does not cover."""
+        return self._all_prints if summary.roots is None else self._random
+
+    def _index(self, summary: Summary) -> bytes:
+        return (summary.stopped_roots if self._only_stopped else summary.roots) or b""
+
+    def units(self, summary: Summary) -> int:
+        """Return the cost of `may_match_block` in units of search work."""
+        return len(self._index(summary)) // 100 + 3 * len(self.unindexed(summary))
+
+    def may_match_block(self, summary: Summary, has: Callable[[bytes], bool]) -> bool:
+        if (index := self._index(summary)) and not self._checksums.isdisjoint(unpack_roots(index)):
+            return True
+        return any(map(has, self.unindexed(summary)))
 
 
 class RowFilter:
@@ -39,12 +70,15 @@ class RowFilter:
         ids = (wanted.task_id, wanted.root_id, wanted.group_id, wanted.parent_id, wanted.leads_to)
         names = (wanted.worker, wanted.key, *ids)
         has_plain_cause = mask_random_ids(wanted.cause) != wanted.cause
-        self.needs_rows = any(names) or bool(self._text) or has_plain_cause or wanted.reruns
+        self.roots = RootFilter(wanted) if wanted.root_ids else None
+        self.needs_rows = (
+            any(names) or bool(self._text or self.roots) or has_plain_cause or wanted.reruns
+        )
         """Whether rows must be decoded, because a block's summary is not enough to apply the
         filter.
         """
         self._prints = [fingerprint(name.encode()) for name in names if name]
-        self.needs_prints = bool(self._prints or self._text or wanted.cause)
+        self.needs_prints = bool(self._prints or self._text or wanted.cause or self.roots)
         self._cause_print = fingerprint(wanted.cause.encode())
         self._id_print = fingerprint(self._text.encode())
         self._word_prints = [fingerprint(word) for word in self._words]
@@ -55,6 +89,8 @@ class RowFilter:
         """Return whether a block may contain a matching row, ignoring the time range."""
         has = summary.prints.__contains__ if summary.prints else bool  # unknown: any may occur
         if not all(map(has, self._prints)) or (self._wanted.reruns and not summary.has_reruns):
+            return False
+        if self.roots and not self.roots.may_match_block(summary, has):
             return False
         cause = self._wanted.cause
         if cause and not has(self._cause_print) and (summary.masks_ids or "#" not in cause):
@@ -83,6 +119,7 @@ class RowFilter:
             and wanted.worker in ("", end.worker)
             and wanted.key in ("", end.key)
             and wanted.root_id in ("", end.root_id, end.task_id)
+            and (not self.roots or (end.root_id or end.task_id) in self.roots.ids)
             and wanted.group_id in ("", end.group_id)
             and wanted.parent_id in ("", end.parent_id)
             and (

@@ -151,6 +151,7 @@ class SummaryCache:
         kinds = InternedKinds(table, array("H", [table.numbers[k] for k in summary.kinds]))
         causes = summary.causes if len(summary.causes) <= CAUSES_BYTES_MAX else ON_DISK
         size = ENTRY_BYTES + 2 * len(kinds) + len(causes)
+        size += len(summary.roots or b"") + len(summary.stopped_roots or b"")
         self._entries[id] = _Entry(table, size, [None, None])
         self._ids.add(id)
         self._other_bytes += size + added

@@ -86,6 +86,7 @@ class LiveTask(msgspec.Struct, array_like=True, gc=False):
 
     It is listed anyway, because it may occupy one of its worker's slots.
     """
+    root_id: str = ""  #: "" from nodes before 0.4.0
 
 
 class ScannedTasks(msgspec.Struct, array_like=True):

@@ -48,6 +48,8 @@ STATE_NAMES: Final = tuple(state.name.lower() for state in EndState)
 """State names for display and JSON, indexed by state number."""
 FAILED: Final = (EndState.FAILURE, EndState.REJECTED, EndState.LOST)
 """The states of a permanently failed task."""
+STOPPED: Final = (*FAILED, EndState.REVOKED, EndState.MERGED)
+"""The states of a task that failed or was removed."""
 RETRIABLE: Final = (*FAILED, EndState.EXPECTED)
 """The states of a run whose traceback and message are kept, so that it can be retried."""
 FINAL_STATES: Final = (EndState.SUCCESS, EndState.REVOKED, EndState.IGNORED, *RETRIABLE)
@@ -133,9 +135,14 @@ def outcome_of(end: TaskEnd) -> str:
     return _REQUEUE_OUTCOMES.get(end.error, name) if end.state is EndState.RETRY else name
 
 
+def is_derived_id(id: str) -> bool:
+    """Return whether an ID may be a version 5 UUID, like that of a periodic task or a retry."""
+    return id[13:15] == "-5"
+
+
 def is_rerun(end: TaskEnd) -> bool:
     """Return whether a run may be an operator's retry, whose ID is a version 5 UUID."""
-    return end.task_id[13:15] == "-5" and bool(end.parent_id)
+    return is_derived_id(end.task_id) and bool(end.parent_id)
 
 
 def has_lost_process(end: TaskEnd) -> bool:

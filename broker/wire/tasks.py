@@ -32,6 +32,8 @@ THIN_ABOVE: Final = 15 / 16
 """Share of the size limit above which the oldest runs are deleted, except for failures."""
 RECORDS_MAX: Final = 1000
 """Maximum number of tasks on a page."""
+ROOTS_MAX: Final = 1000
+"""Maximum length of `TaskFilter.root_ids`."""
 
 FINE_MS: Final = 10_000
 COARSE_MS: Final = 300_000
@@ -70,6 +72,8 @@ class TaskFilter(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     reruns: bool = False  #: skip most tasks that `raftmq task retry` did not send; only a hint
     repeats: bool = False
     """Skip most runs that are not a failure, a later run of its ID or its retry; only a hint."""
+    root_ids: tuple[str, ...] = ()
+    """Skip most runs that have none of these roots, of which there can be 1,000; only a hint."""
 
 
 def matches_task_name(name: str, wanted: str) -> bool:

@@ -241,7 +241,7 @@ class TaskScan:
         )
         if is_match:
             row.task, row.arguments, _ = describe(headers)
-            row.key = string_in(headers, KEY)
+            row.key, row.root_id = string_in(headers, KEY), string_in(headers, "root_id")
         if self._question.stage is Stage.IN_FLIGHT:
             row.session, row.has_started = seen.session, seen.consumer == WORKER_ID
             row.delivered_ms = machine.time_of(command_id(seen.since, 0))
