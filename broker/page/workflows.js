@@ -1,8 +1,8 @@
-// The list of open workflows: unfinished chords, groups and chains.
+// The list of workflows: those that have failed, and unfinished chords, groups and chains.
 
 import { html, useState } from "./vendor/preact.js";
 import { LONG_MS, hasRole, pathOf, useLive, useRoute, vhostIn } from "./live.js";
-import { Heading, Name, RequestStatus, exact, span } from "./parts.js";
+import { Heading, Name, RequestStatus, Time, errorText, exact, span } from "./parts.js";
 import { breakable } from "./line_breaks.js";
 import { StateBadge } from "./icons.js";
 import { Vhosts, taskLink } from "./scope.js";
@@ -15,7 +15,7 @@ const LISTED_MAX = 200;
 export function Workflows() {
   const vhost = vhostIn(useRoute().query);
   return html`
-    <${Heading} title="Open workflows"><${Vhosts} vhost=${vhost} /><//>
+    <${Heading} title="Workflows"><${Vhosts} vhost=${vhost} /><//>
     ${hasRole(vhost, "app")
       ? html`<${WorkflowList} key=${vhost} vhost=${vhost} />`
       : html`<p class="empty">Viewing workflows requires the app role.</p>`}
@@ -41,14 +41,28 @@ function WorkflowList({ vhost }) {
   ];
   return html`<div class="story workflows">
     <${RequestStatus} fault=${fault} data=${data} />
-    <${Table} label="Open workflows" columns=${columns} rows=${data.workflows} id=${(each) => each.id} empty="No open workflows were found." />
-    <p class="more" hidden=${!data.has_more}>
+    <section hidden=${!data.failed.length}>
+      <h2>Recently failed</h2>
+      <${Table} label="Failed workflows" columns=${failedColumns(vhost)} rows=${data.failed} id=${(each) => each.id} />
+    </section>
+    <section>
+      <h2>Open</h2>
+      <${Table} label="Open workflows" columns=${columns} rows=${data.workflows} id=${(each) => each.id} empty="No open workflows were found." />
+    </section>
+    <p class="more" hidden=${!data.has_more && !data.has_more_failed}>
       There may be more. ${limit < LISTED_MAX && html`<button onClick=${() => setLimit(Math.min(LISTED_MAX, 4 * limit))}>Show more</button>`}
     </p>
     <${Gaps} of=${data.gaps} />
     <p class="more">A chord with no queued or running part is listed only with RaftMQ's result backend.</p>
   </div>`;
 }
+
+const failedColumns = (vhost) => [
+  { name: "Workflow", cell: ({ name, step }) => html`<${Name} of=${name} href=${taskLink(vhost, step.task_id)} />` },
+  { name: "Failed", rank: 2, cell: ({ step }) => html`<${Time} ms=${step.ended_ms} />` },
+  { name: "Step", rank: 2, cell: ({ step }) => html`<${Name} of=${step.task} />` },
+  { name: "Error", wraps: true, cell: ({ step }) => html`<bdi class="error">${breakable(errorText(step))}</bdi>` },
+];
 
 const ageOf = ({ started_ms }, { now_ms }) => span(started_ms && (now_ms - started_ms) / 1000);
 

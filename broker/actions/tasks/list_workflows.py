@@ -1,4 +1,4 @@
-"""The action that lists open workflows."""
+"""The action that lists open and failed workflows."""
 
 from __future__ import annotations
 
@@ -6,13 +6,14 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Annotated, Final
 
 from msgspec import Meta
+from msgspec.structs import replace
 
 from broker.actions.action import ReadAction
 from broker.actions.fields import InCommand
 from broker.actions.tasks.workflows.views import OpenWorkflows, Workflow
 from broker.tables import Columns, format_item_table
 from broker.wire.access import Role
-from broker.wire.status import age_text, printable
+from broker.wire.status import age_text, printable, timestamp_text
 
 if TYPE_CHECKING:
     from broker.client import Client
@@ -22,10 +23,11 @@ LISTED_MAX: Final = 200
 
 
 class ListWorkflows(ReadAction):
-    """List the oldest open chords, groups and chains, and what each is waiting for.
+    """List the oldest open chords, groups and chains, and the workflows that failed last.
 
     A chord is open until its body is sent or it fails, a chain until its last step is sent, and a
-    group until its tasks have finished. `raftmq task show ID` displays the timeline.
+    group until its tasks have finished. A failed workflow is listed until its failed steps have
+    been retried successfully. `raftmq task show ID` displays the stages.
 
     Only RaftMQ's result backend reveals a chord that has no queued or running part. A count
     followed by `+` is a lower bound.
@@ -39,14 +41,22 @@ class ListWorkflows(ReadAction):
 
     limit: Annotated[
         int,
-        Meta(ge=1, le=LISTED_MAX, description="Maximum number of workflows to list."),
+        Meta(ge=1, le=LISTED_MAX, description="Maximum number of open and of failed workflows."),
         InCommand(metavar="N"),
     ] = LISTED_DEFAULT
 
     def act(self, client: Client) -> OpenWorkflows:
+        from broker.actions.tasks.workflows.failed import find_failed_workflows
         from broker.actions.tasks.workflows.finder import WorkflowFinder
 
-        return WorkflowFinder(client).find(self.limit)
+        found = WorkflowFinder(client).find(self.limit)
+        failed, gaps = find_failed_workflows(client, self.limit + 1)
+        return replace(
+            found,
+            failed=failed[: self.limit],
+            has_more_failed=len(failed) > self.limit,
+            gaps=list(dict.fromkeys(found.gaps + gaps)),
+        )
 
     def rows(self, answer: OpenWorkflows) -> Iterable[Workflow]:
         return answer.workflows
@@ -67,7 +77,20 @@ class ListWorkflows(ReadAction):
         lines = ["No open workflows were found."]
         if answer.workflows:
             lines = [format_item_table(answer.workflows, columns, kept=len(columns))]
-        if answer.has_more:
+        if answer.failed:
+            columns = {
+                "ID": lambda each: each.id,
+                "NAME": lambda each: each.name,
+                "FAILED AT": lambda each: timestamp_text(each.step.ended_ms),
+                "STEP": lambda each: each.step.text,
+            }
+            table = format_item_table(answer.failed, columns, kept=len(columns))
+            lines += [
+                "",
+                "Failed workflows (`raftmq task retry --workflow ID` retries one):",
+                table,
+            ]
+        if answer.has_more or answer.has_more_failed:
             lines.append(f"There may be more (--limit lists up to {LISTED_MAX}).")
         return "\n".join(lines + [f"Incomplete: {printable(gap)}" for gap in answer.gaps])
 

@@ -1,4 +1,4 @@
-"""Response types for the list of open workflows. Times are Unix milliseconds."""
+"""Response types for the list of workflows. Times are Unix milliseconds."""
 
 from __future__ import annotations
 
@@ -29,10 +29,35 @@ class Workflow(msgspec.Struct, frozen=True, kw_only=True):
     waits_for: str  #: human-readable explanation
 
 
+class FailedStep(msgspec.Struct, frozen=True):
+    """A run that failed, expired or was dropped, and has not been retried successfully."""
+
+    task_id: str
+    task: str
+    state: str  #: failure, rejected, lost or revoked
+    error: str  #: exception class name
+    message: str
+    ended_ms: int
+
+    @property
+    def text(self) -> str:
+        return ": ".join(filter(None, (self.task, self.error, self.message)))
+
+
+class FailedWorkflow(msgspec.Struct, frozen=True):
+    """A workflow that has stopped at one or more steps."""
+
+    id: str  #: the ID of its first task
+    name: str  #: the name of that task, or of the failed step if the first was not found
+    step: FailedStep  #: the latest of its failed steps
+
+
 class OpenWorkflows(msgspec.Struct, frozen=True, kw_only=True):
-    """The oldest open workflows that were found."""
+    """The oldest open workflows that were found, and the newest failed ones."""
 
     workflows: list[Workflow]  #: oldest first
     has_more: bool  #: the search stopped at its limit, before it had checked every workflow found
     now_ms: int
     gaps: list[str]  #: notes on what this search had to skip
+    failed: list[FailedWorkflow] = []  #: newest first
+    has_more_failed: bool = False

@@ -1,0 +1,76 @@
+"""Finds the workflows that have most recently failed and have not been repaired."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final
+
+from broker.actions.tasks.timeline.history import HistoryReader, SearchBudget
+from broker.actions.tasks.timeline.traces import Trace
+from broker.actions.tasks.workflows.views import FailedStep, FailedWorkflow
+from broker.client import Client, TaskRun
+from broker.client.session.checks import chunked
+from broker.client.tasks.workflow_outcomes import find_outcomes
+from broker.wire.base import convert_struct
+from broker.wire.task_ends import FAILED, is_derived_id, is_failed_body
+from broker.wire.tasks import TaskFilter
+
+FAILURES_MAX: Final = 5000
+"""Number of the newest failed runs among which workflows are searched for."""
+ROOTS_PER_SEARCH: Final = 50
+TIME_BUDGET_S: Final = 5.0
+
+
+def find_failed_workflows(client: Client, limit: int) -> tuple[list[FailedWorkflow], list[str]]:
+    """Return up to `limit` workflows, newest failure first, and notes on what was skipped."""
+    limits = SearchBudget(TIME_BUDGET_S)
+    past = HistoryReader(client, limits)
+    failures = past.runs(TaskFilter(states=FAILED), FAILURES_MAX)
+    steps = list(islice(_failed_steps(client, failures.traces, limits), limit))
+    if past.is_kept and not failures.is_complete and len(steps) < limit:
+        count = len(failures.traces)
+        limits.note_gap(f"Only the newest {count:,} failed runs were searched for workflows.")
+    return [_view(step, past, limits) for step in steps], limits.gaps
+
+
+def _failed_steps(client: Client, failures: list[Trace], limits: SearchBudget) -> Iterator[TaskRun]:
+    roots = {_root_of(each): each.line.ended_ms or 0 for each in failures}  # the oldest one's time
+    workflows = {_root_of(each) for each in failures if _is_step(each)}
+    # The parts of a group that no task has sent have separate roots, as does a chord's body.
+    linked = {
+        each.line.task_id: {each.line.group_id, *(id for f in each.followers for id in f.ids)}
+        for each in failures
+    }
+    with_failed_part = set().union(*linked.values())
+    listed: set[str] = set()
+    for batch in chunked(filter(workflows.__contains__, roots), ROOTS_PER_SEARCH):
+        found = find_outcomes(client, {id: roots[id] for id in batch}, limits.search_deadline())
+        if found.unchecked:
+            limits.note_gap("The search timed out before checking every failed workflow.")
+        for step in filter(None, map(found.failed.get, batch)):
+            is_lone_body = is_failed_body(step.sent_ms, step.error) and step.root_id == step.task_id
+            ids = linked.get(step.task_id, set()) | linked.get(step.root_id, set())
+            if listed.isdisjoint(ids) and not (is_lone_body and step.task_id in with_failed_part):
+                listed |= ids - {""}
+                yield step
+
+
+def _root_of(trace: Trace) -> str:
+    return trace.line.root_id or trace.line.task_id
+
+
+def _is_step(trace: Trace) -> bool:
+    """An operator's retry has a parent too, which does not make a single task a workflow."""
+    line = trace.line
+    has_sender = _root_of(trace) != line.task_id and not is_derived_id(line.task_id)
+    is_body = is_failed_body(line.sent_ms, line.error)
+    return bool(line.group_id or trace.followers or has_sender or is_body)
+
+
+def _view(step: TaskRun, past: HistoryReader, limits: SearchBudget) -> FailedWorkflow:
+    name = step.task
+    if step.root_id != step.task_id and not limits.is_exhausted():
+        first = past.runs(TaskFilter(task_id=step.root_id), 1).traces
+        name = first[0].line.task if first else name
+    return FailedWorkflow(step.root_id, name, convert_struct(FailedStep, step))
