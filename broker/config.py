@@ -22,6 +22,7 @@ HTTP_PORT = 7652
 PORT_MAX = 65_535
 PORTS = ("port", "peer_port", "http_port")
 NODE_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
+DASHBOARD_URL = re.compile(r"https?://[\w.:\[\]-]{1,260}(/[\w.~%/-]{0,200})?")
 HOST_NAME = re.compile(r"[A-Za-z0-9._-]{1,253}|[0-9A-Fa-f:.]{2,45}(%[A-Za-z0-9._-]{1,15})?")
 """Matches a host name or an IPv4 or IPv6 address. Anything else cannot be connected to."""
 FRAME_OVERHEAD_BYTES = 64 << 10
@@ -243,6 +244,11 @@ class Config:
         "Interval between health checks for the webhook. The delays of its messages, retries and "
         "heartbeats change in proportion.",
     )
+    dashboard_url: str = setting(
+        "",
+        "URL of the dashboard for links in webhook messages, such as that of a reverse proxy. "
+        "Default: the HTTP address of the node that sends the message.",
+    )
     webhook_timeout_ms: int = setting(
         10_000, "Time after which a request to the webhook or heartbeat URL counts as failed."
     )
@@ -453,6 +459,11 @@ class Config:
             )
         if not self.data_dir:
             raise ConfigError("--data-dir is empty: set a directory that only this node uses")
+        if self.dashboard_url and not DASHBOARD_URL.fullmatch(self.dashboard_url):
+            raise ConfigError(
+                "--dashboard-url must be an http:// or https:// URL without a login, query or "
+                "fragment, as in https://mq.example.com"
+            )
         for name in split_names(self.http_names):
             if not HOST_NAME.fullmatch(name):
                 raise ConfigError(

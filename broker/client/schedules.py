@@ -13,7 +13,7 @@ Entries that are set at run time are `Entry` values, which `schedule_store.py` s
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from uuid import UUID, uuid5
 
 import msgspec
@@ -43,6 +43,8 @@ DATABASE_IGNORED: Final = (
 ENTRY_NAME_BYTES_MAX: Final = 255
 ENTRY_BYTES_MAX: Final = 32 << 10
 """Maximum size of a stored entry, including its arguments."""
+RUNS_KEPT: Final = 5
+"""Number of an entry's runs whose task IDs are recorded."""
 OVERLAPS: Final = ("merge", "allow")
 REQUESTED: Final = "requested:"
 """Prefix of the run ID of a manual run."""
@@ -90,6 +92,13 @@ class Summary(msgspec.Struct, frozen=True):
     next_us: int = 0  #: approximately the earliest unsent due time; 0 if there is none
 
 
+class SentRun(NamedTuple):
+    """A run of an entry. The task ID is "" if it could not be sent."""
+
+    at_us: int
+    task_id: str
+
+
 class Record(msgspec.Struct, frozen=True, omit_defaults=True):
     """Persistent state of one schedule entry.
 
@@ -104,6 +113,20 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True):
     sent_us: int = 0  #: when the last task was sent
     fault: str = ""  #: reason that no task was sent at the last due time
     requested_us: int = 0  #: the last of `Entry.runs` that has been sent
+    earlier: tuple[SentRun, ...] = ()  #: the runs before the last, newest first
+
+
+def sent_runs(record: Record) -> tuple[SentRun, ...]:
+    """Return an entry's recent runs, newest first."""
+    if not (record.task_id or record.fault):
+        return record.earlier
+    at_us = record.sent_us or max(record.due_us, record.requested_us)
+    return SentRun(at_us, record.task_id), *record.earlier
+
+
+def earlier_runs(record: Record) -> tuple[SentRun, ...]:
+    """Return the value of `Record.earlier` after the entry's next run."""
+    return sent_runs(record)[: RUNS_KEPT - 1]
 
 
 class DescribedEntry(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -171,3 +194,10 @@ def describe(results: Results, name: str, description: Description) -> None:
     number = described_names(results).get(name)
     last = results.increment(NAMES_KEY, int(number is None), ttl=DESCRIPTION_TTL_S)
     results.put(_name_key(number or last), name.encode(), ttl=DESCRIPTION_TTL_S, unless_final=False)
+
+
+def forget_description(results: Results, name: str) -> None:
+    """Delete what `describe` stored. The records stay, so a returning scheduler repeats no run."""
+    results.delete(description_key(name))
+    while (number := described_names(results).get(name)) is not None:
+        results.delete(_name_key(number))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -16,9 +16,11 @@ from broker.findings.rules import (
     AlertRule,
     CheckInput,
     DoctorMeasurements,
+    ScheduleWarning,
     Scope,
     check_name,
 )
+from broker.findings.schedules import subject_of
 from broker.wire.status import NodeStatus, Signs, excerpt
 from broker.wire.webhooks import WarningEvent, WarningKey
 
@@ -61,7 +63,11 @@ class Observation(NamedTuple):
 
 
 def observe(
-    status: NodeStatus, signs: Mapping[str, Signs], shards: int, overdue: OverdueSchedules | None
+    status: NodeStatus,
+    signs: Mapping[str, Signs],
+    shards: int,
+    overdue: OverdueSchedules | None,
+    jobs: Sequence[ScheduleWarning] = (),
 ) -> Observation:
     """Run all health checks, with a separate warning for each node, queue, task and limit.
 
@@ -70,8 +76,9 @@ def observe(
         signs: The health indicators of the nodes that responded.
         shards: The number of shards in the cluster.
         overdue: None if the schedules could not be read.
+        jobs: The warnings about failed and unchecked scheduled jobs.
     """
-    seen = CheckInput(status, signs, DoctorMeasurements(), for_webhook=True)
+    seen = CheckInput(status, signs, DoctorMeasurements(schedules=jobs), for_webhook=True)
     warnings: dict[WarningKey, WarningEvent] = {}
     muted: set[WarningKey] = set()
     for rule in ALERTS:
@@ -104,6 +111,7 @@ def _find_warnings(
         for severity, text, _, *more in rule.check(part):
             about = more[0] if more else {}
             own = about.get("node" if rule.scope is Scope.PEER else "task", subject)
+            own = subject if rule.scope is Scope.SCHEDULE else own
             key = WarningKey(check_name(rule), own, about.get("vhost", vhost))
             if severity is CRITICAL or key not in warnings or warnings[key].severity != CRITICAL:
                 warnings[key] = WarningEvent(key, severity.value, excerpt(text, TEXT_LENGTH_MAX))
@@ -134,5 +142,8 @@ def _split_input(
             for (application, vhost), text in overdue.items():
                 measured = DoctorMeasurements(overdue_schedules=[text], vhost=vhost)
                 yield application, vhost, seen._replace(measured=measured)
+            for each in seen.measured.schedules:
+                measured = DoctorMeasurements(schedules=[each])
+                yield subject_of(each), each.vhost, seen._replace(measured=measured)
         case _:
             yield "", "", seen

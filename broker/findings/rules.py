@@ -104,6 +104,19 @@ class NodePair(msgspec.Struct, frozen=True, kw_only=True):
     clocks_apart_ms: int  #: how far the second node's clock is ahead of the first's
 
 
+class ScheduleWarning(msgspec.Struct, frozen=True, kw_only=True):
+    """An overdue application, a failed scheduled job, or an incomplete check."""
+
+    check: str  #: overdue_schedules, failed_schedules or unchecked_schedules
+    vhost: str
+    text: str
+    advice: str
+    app: str = ""
+    entry: str = ""
+    task: str = ""  #: the entry's task
+    step_id: str = ""  #: the ID of the task that failed, if one was sent
+
+
 class DoctorMeasurements(NamedTuple):
     """Measurements available only to `raftmq doctor`, which queries every node directly."""
 
@@ -114,6 +127,7 @@ class DoctorMeasurements(NamedTuple):
     shadowed_policies: Sequence[str] = ()  #: one message per unintended policy conflict
     overdue_schedules: Sequence[str] = ()  #: one message per application with overdue entries
     vhost: str = "/"  #: the virtual host of those applications
+    schedules: Sequence[ScheduleWarning] = ()  #: further warnings, of any virtual host
 
 
 class CheckInput(NamedTuple):

@@ -8,6 +8,8 @@ from typing import Final
 import msgspec
 
 from broker.findings.observations import RULES_BY_NAME
+from broker.findings.rules import Scope
+from broker.findings.schedules import dashboard_page
 from broker.wire.status import excerpt, printable
 from broker.wire.webhooks import WarningEvent
 
@@ -29,6 +31,7 @@ class EventView(msgspec.Struct, frozen=True, kw_only=True):
     summary: str
     advice: str
     help: str
+    url: str = ""  #: the dashboard page that shows the warning
 
 
 class WebhookMessage(msgspec.Struct, frozen=True, kw_only=True):
@@ -42,9 +45,11 @@ class WebhookMessage(msgspec.Struct, frozen=True, kw_only=True):
     parse: str = "none"  #: stops Slack from turning names that resemble domains into links
 
 
-def encode_message(cluster: str, id: str, at_ms: int, events: Sequence[WarningEvent]) -> bytes:
+def encode_message(
+    cluster: str, id: str, at_ms: int, events: Sequence[WarningEvent], dashboard: str = ""
+) -> bytes:
     """Return the JSON of a message. One without events is a test message."""
-    views = [_view(f"{id}-{number}", event) for number, event in enumerate(events, 1)]
+    views = [_view(f"{id}-{number}", event, dashboard) for number, event in enumerate(events, 1)]
     texts = _texts(f"RaftMQ cluster {_literal(excerpt(cluster))}", views)
     text = next(each for each in texts if len(each.encode("utf-16-le")) <= 2 * TEXT_MAX)
     message = WebhookMessage(text=text, id=id, cluster=cluster, at_ms=at_ms, events=views)
@@ -54,15 +59,16 @@ def encode_message(cluster: str, id: str, at_ms: int, events: Sequence[WarningEv
 def _texts(title: str, views: list[EventView]) -> Iterator[str]:
     """Yield ever shorter texts. Lines stay whole, because a cut could leave a code span open."""
     yield "\n".join([title, *(map(_line, views) if views else ["This is a test message."])])
-    lines = [_line(msgspec.structs.replace(view, advice="")).rstrip() for view in views]
+    lines = [_line(msgspec.structs.replace(view, advice="")) for view in views]
     yield "\n".join([title, *lines])
     for shown in reversed(range(len(lines))):
         rest = f"{len(lines) - shown} more not shown; run `raftmq doctor` for the open warnings."
         yield "\n".join([title, *lines[:shown], rest])
 
 
-def _view(id: str, event: WarningEvent) -> EventView:
+def _view(id: str, event: WarningEvent, dashboard: str) -> EventView:
     rule = RULES_BY_NAME.get(event.key.check)  # another version may have announced the warning
+    page = dashboard_page(event.key) if rule and rule.scope is Scope.SCHEDULE else ""
     return EventView(
         id=id,
         state="resolved" if event.is_resolved else "firing",
@@ -73,6 +79,7 @@ def _view(id: str, event: WarningEvent) -> EventView:
         summary=_resolution(event) if event.is_resolved else event.text,
         advice=rule.advice if rule else "",
         help=f"raftmq manual {rule.help}" if rule else "",
+        url=dashboard and dashboard + page,
     )
 
 
@@ -86,7 +93,9 @@ def _resolution(event: WarningEvent) -> str:
 def _line(event: EventView) -> str:
     if event.state == "resolved":
         return f"Resolved: {_literal(event.summary)}"
-    return f"{event.severity.capitalize()}: {_literal(event.summary)} {event.advice}"
+    link = event.url if "#" in event.url else ""  # a link to the overview would be on every line
+    words = f"{event.severity.capitalize()}:", _literal(event.summary), link, event.advice
+    return " ".join(filter(None, words))
 
 
 def _literal(text: str) -> str:

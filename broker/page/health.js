@@ -23,9 +23,9 @@ const CRASH_LOOP = "RaftMQTaskCrashLoop";
 
 const taskIdIn = (path) => decodeURIComponent(path.split("?")[0].split("/")[2]);
 
-function linkOf({ link: path, name, about }) {
+function linkOf({ link: path, name, about, href }) {
+  if (href) return href;
   if (path.startsWith("/workers/gone?")) return `#/workers?${path.split("?")[1]}`;
-  if (path.startsWith("/schedule")) return `#${path}`;
   if (name === HUNG) return stackLink(about.vhost, taskIdIn(path));
   if (name === "RaftMQTasksLost") return "#/workers";
   if (about?.key) return linkTo(["tenants"], about);
@@ -77,14 +77,14 @@ const LABELS = {
   RaftMQCacheWritesWait: "View caches",
   ...Object.fromEntries(DECLINED.map((name) => [name, "View details"])),
   tasks: "View statistics", queues: "View queues", dead: "View dead letters", workers: "View workers",
-  tenants: "View tenant", locks: "View locks", schedule: "View schedule", cluster: "View cluster",
+  tenants: "View tenant", locks: "View locks", cluster: "View cluster",
 };
 
 const pageOf = (finding) => linkOf(finding).split(/[/?]/)[1];
 
 function LinkButton({ finding }) {
   const href = linkOf(finding);
-  const label = LABELS[finding.name] ?? (href.startsWith("#/queues/") ? "View queue" : LABELS[pageOf(finding)]);
+  const label = finding.label ?? LABELS[finding.name] ?? (href.startsWith("#/queues/") ? "View queue" : LABELS[pageOf(finding)]);
   return html`<a class="button" href=${href}>${label ?? "View details"}</a>`;
 }
 
@@ -173,8 +173,8 @@ function FoldedRows({ rows }) {
     <button hidden=${!folded.length} aria-expanded=${isOpen} onClick=${() => setOpen(!isOpen)}>${isOpen ? "Show fewer" : `${exact(folded.length)} more`}</button>`;
 }
 
-/** The health summary. of, mutes: the warnings and mutes from /overview. Other props go to `Summary`. */
-export function HealthSummary({ of, mutes, ...summary }) {
+/** The health summary. of, mutes: the warnings and mutes from /overview. note: what was not checked. Other props go to `Summary`. */
+export function HealthSummary({ of, mutes, note, ...summary }) {
   const [dialog, setDialog] = useState(null);
   const open = (Dialog, props) => setDialog({ Dialog, props });
   const waiting = useWaitingTasks(summary.filters.vhost);
@@ -220,7 +220,7 @@ export function HealthSummary({ of, mutes, ...summary }) {
     ...taskRows(true),
     ...(hasFailures ? [...summaryRows, ...rest] : [...rest, ...summaryRows]),
   ];
-  const status = html`<p key="status" class=${`${critical || !rows.length ? "sentence" : "aside"} ${isHealthy ? "well" : ""}`} aria-live="polite" hidden=${!sentence}>${sentence}</p>`;
+  const status = html`<p key="status" class=${`${critical || !rows.length ? "sentence" : "aside"} ${isHealthy ? "well" : ""}`} aria-live="polite" hidden=${!sentence}>${sentence}${sentence && note && html` <span class="faint">${note}</span>`}</p>`;
   const list = html`<${FoldedRows} key="rows" rows=${rows} />`;
   return html`<section class="news" aria-label="Health checks">
     ${critical ? [status, list] : [list, status]}

@@ -1,13 +1,14 @@
 // The Overview page: health warnings, task runs and failures, and message totals for all queues.
 
 import { html, useEffect } from "./vendor/preact.js";
-import { hasRole, learnVhosts, link, pathOf, useRoute, useLive, vhostIn } from "./live.js";
+import { hasRole, learnVhosts, link, useRoute, useLive, vhostIn } from "./live.js";
 import { Count, Facts, RequestStatus, Heading, Rate } from "./parts.js";
 import { Causes, useCauses } from "./failures.js";
 import { HealthSummary } from "./health.js";
 import { Search } from "./history.js";
-import { MutedWarnings, isMuted } from "./mutes.js";
+import { MutedWarnings } from "./mutes.js";
 import { WaitingTasks, useWaitingTasks } from "./paused_tasks.js";
+import { useScheduleWarnings } from "./schedule_warnings.js";
 import { NameTable, RunsChart, useTaskStats } from "./stats.js";
 import { StateTiles } from "./state_tiles.js";
 import { useTaskCounts } from "./task_counts.js";
@@ -16,14 +17,13 @@ import { QueueTable } from "./queues.js";
 import { HistoryRetention, SPANS, TimeRangeSelector, Vhosts, spanIn, useDeploys } from "./scope.js";
 
 const CAUSES = 5;
-const OVERDUE = "overdue_schedules";
 
 export function Overview() {
   const { query } = useRoute();
   const [vhost, since] = [vhostIn(query), spanIn(query)];
   const { data, fault } = useLive("overview");
   const { data: numbers, fault: noNumbers } = useTaskStats(vhost, since);
-  const { data: overdue } = useLive(pathOf(["schedule", "overdue"], { vhost }), 30000);
+  const { findings: ofSchedules, mutes, note, polls } = useScheduleWarnings(vhost, data);
   const counts = useTaskCounts(vhost, since);
   const deploys = useDeploys(vhost);
   const waiting = useWaitingTasks(vhost);
@@ -32,19 +32,16 @@ export function Overview() {
   const hasCauses = may && numbers?.total.failed > 0;
   const causes = useCauses(hasCauses ? filters : null, `${vhost} ${since}`);
   useEffect(() => learnVhosts(data?.vhosts), [data]);
-  const heading = html`<${Heading} title="Overview">
+  const heading = html`${polls}<${Heading} title="Overview">
     ${may && html`<${Search} vhost=${vhost} />`}<${Vhosts} vhost=${vhost} /><${TimeRangeSelector} since=${since} />
   <//>`;
   // Wait for the statistics to avoid a layout shift, unless a critical problem may prevent them from loading.
   const isCritical = data?.findings.some((each) => each.severity === "critical" && !each.about?.vhost);
   if (!data || !(numbers || noNumbers || isCritical)) return html`${heading}<${RequestStatus} fault=${fault} />`;
-  const late = (overdue ?? []).map((each) => ({ ...each, severity: "warning", link: pathOf(["", "schedule"], { vhost }), targets: [{ check: OVERDUE, vhost }] }));
-  // Schedules are checked only in the selected virtual host, so their mutes are listed only there.
-  const mutes = (data.mutes ?? []).flatMap((each) => (each.check !== OVERDUE ? each : each.vhost === vhost ? { ...each, findings: late } : []));
   return html`
     ${heading}
     <${RequestStatus} fault=${fault} data=${data} />
-    <${HealthSummary} of=${[...data.findings, ...(isMuted(mutes, OVERDUE, vhost) ? [] : late)]} mutes=${mutes} numbers=${numbers} causes=${causes.data} filters=${filters} since=${since} />
+    <${HealthSummary} of=${[...data.findings, ...ofSchedules]} mutes=${mutes} note=${note} numbers=${numbers} causes=${causes.data} filters=${filters} since=${since} />
     <${StateTiles} counts=${counts} vhost=${vhost} since=${since} />
     <${MutedWarnings} mutes=${mutes} />
     <${WaitingTasks} vhost=${vhost} waiting=${waiting} />

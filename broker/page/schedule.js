@@ -4,11 +4,11 @@ import { html, useState } from "./vendor/preact.js";
 import { clusterClock, linkTo, pathOf, setFields, useLive, useRoute } from "./live.js";
 import { Field, RequestStatus, Name, Time, errorText, exact, span } from "./parts.js";
 import { breakable } from "./line_breaks.js";
-import { StateBadge } from "./icons.js";
+import { StateBadge, StateIcon } from "./icons.js";
 import { taskLink } from "./scope.js";
 import { Gaps } from "./timeline.js";
 import { Table } from "./tables.js";
-import { EditEntry, EntryButtons } from "./schedule_entry.js";
+import { EditEntry, EntryButtons, ForgetSchedule } from "./schedule_entry.js";
 
 const ENTRIES = 500;
 const POLL_MS = 3000;
@@ -27,7 +27,9 @@ export function Schedule({ vhost }) {
   return html`<div class="story">
     <${RequestStatus} fault=${fault} data=${data} />
     <ul class="findings" hidden=${!schedulers.length}>
-      ${schedulers.map((each) => html`<li key=${each.name} class=${!each.active ? "critical" : each.overdue ? "warning" : "good"}>${breakable(each.sentence)}</li>`)}
+      ${schedulers.map((each) => html`<li key=${each.name} class=${!each.active ? "critical" : each.overdue ? "warning" : "good"}>${breakable(each.sentence)}
+        ${each.can_be_forgotten && html` <button onClick=${() => setChange([ForgetSchedule, { scheduler: each.name }])}>Forget…</button>`}
+      </li>`)}
     </ul>
     <${Gaps} of=${data.gaps} />
     <section>
@@ -71,16 +73,40 @@ function entryColumns({ schedulers, now_ms: now }, vhost, open) {
     { name: "Schedule", rank: 2, cell: (entry) => html`<bdi class="words">${entry.schedule}</bdi>${entry.is_in_code && html`<span class="faint">from beat_schedule</span>`}` },
     { name: `Next run${clusterClock()}`, by: (entry) => entry.next_ms, cell: next },
     { name: "Last run", by: (entry) => entry.last_ms, rank: 3, cell: (entry) => html`<${Time} ms=${entry.last_ms} />` },
-    { name: "Result", by: (entry) => entry.last?.state ?? "", cell: (entry) => html`<${Result} entry=${entry} vhost=${vhost} />` },
+    { name: "Result", by: (entry) => resultOf(entry)[0], cell: (entry) => html`<${Result} entry=${entry} vhost=${vhost} />` },
     { name: "", number: true, cell: (entry) => html`<${EntryButtons} entry=${entry} open=${open} />` },
   ].filter(Boolean);
 }
 
-function Result({ entry: { last, fault, error }, vhost }) {
-  if (error) return html`<div class="lines"><span class="word critical">unreadable</span><span class="faint"><${Name} of=${error} /></span></div>`;
-  const why = last ? last.state !== "success" && (errorText(last) || last.note) : fault;
+/** The task state that each outcome of a run looks like, and its label. */
+const OUTCOMES = {
+  finished: ["success", "finished"], unfinished: ["running", "unfinished"], failed: ["failure", "failed"],
+  not_sent: ["failure", "not sent"], canceled: ["revoked", "canceled"], unknown: ["unknown", "unknown"],
+};
+
+const runLink = (vhost, run) => (run.task_id ? taskLink(vhost, run.failure?.task_id ?? run.task_id) : undefined);
+
+/** Return the state and explanation of an entry's last run, which its workflow or a retry may decide. */
+function resultOf({ last, fault, runs: [run] }) {
+  if (!last) return ["", fault];
+  if (run.failure && run.failure.task_id !== run.task_id) return ["failure", `${run.failure.task}: ${errorText(run.failure)}`];
+  if (last.state === "success") return run.state === "unfinished" ? ["running", "its workflow is unfinished"] : ["success"];
+  if (run.state === "finished" && ["failure", "lost", "rejected"].includes(last.state)) return ["success", "after a retry"];
+  return [last.state, errorText(last) || last.note];
+}
+
+function Result({ entry, vhost }) {
+  if (entry.error) return html`<div class="lines"><span class="word critical">unreadable</span><span class="faint"><${Name} of=${entry.error} /></span></div>`;
+  const [state, why] = resultOf(entry);
+  const [run, ...earlier] = entry.runs;
   return html`<div class="lines">
-    ${last ? html`<a href=${taskLink(vhost, last.task_id)}><${StateBadge} of=${last.state} /></a>` : fault && html`<span class="word critical">not sent</span>`}
+    <span class="job-runs">
+      ${state ? html`<a href=${runLink(vhost, run)}><${StateBadge} of=${state} /></a>` : why && html`<span class="word critical">not sent</span>`}
+      ${earlier.map((each) => {
+        const label = `Run of ${new Date(each.sent_ms).toLocaleString()}: ${OUTCOMES[each.state][1]}`;
+        return html`<a href=${runLink(vhost, each)} title=${label} aria-label=${label}><${StateIcon} of=${OUTCOMES[each.state][0]} /></a>`;
+      })}
+    </span>
     ${why && html`<span class="faint"><${Name} of=${why} /></span>`}
   </div>`;
 }

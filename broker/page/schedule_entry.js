@@ -27,6 +27,13 @@ const Resume = confirmation("resume", "Resume", "Runs that it missed are not sen
 const Run = confirmation("run", "Run", "The scheduler sends its task now, even if it is paused.", "was submitted to the scheduler");
 const Delete = confirmation("", "Delete", "Tasks that were already sent still run. This cannot be undone.", "was deleted");
 
+export function ForgetSchedule({ vhost, entry: { scheduler: app }, close }) {
+  const work = async () => outcome(`The schedule of ${app} was forgotten.`, await request(pathOf(["schedulers", vhost, app]), { method: "DELETE" }));
+  return html`<${Confirm} title="Forget this schedule?" button="Forget schedule" atOnce work=${work} close=${close}>
+    <p>Do this if the scheduler of <b><bdi>${app}</bdi></b> was retired. Its beat_schedule entries are no longer listed or reported as overdue, until a scheduler starts again. Stored entries are kept.</p>
+  <//>`;
+}
+
 export function EntryButtons({ entry, open }) {
   const buttons = [
     !entry.error && (entry.paused ? ["Resume", Resume] : ["Pause", Pause]),

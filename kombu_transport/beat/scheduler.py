@@ -28,7 +28,7 @@ from msgspec.structs import replace
 
 import kombu_transport.require_broker  # noqa: F401
 from broker.client.schedule_store import ScheduleStore
-from broker.client.schedules import DATABASE_IGNORED, Entry, describe
+from broker.client.schedules import DATABASE_IGNORED, Entry, describe, earlier_runs
 from broker.errors import AccessRefused, RaftMQError, Refused, Unavailable
 from kombu_transport.beat.agenda import Agenda
 from kombu_transport.beat.descriptions import describe_entries
@@ -59,6 +59,8 @@ REFRESH_INTERVAL_S = 86_400.0
 """Interval in seconds at which records are rewritten so that they do not expire."""
 POLL_MIN_S = 0.01
 """Minimum delay between calls to an entry's `is_due`, so that a delay of 0 cannot busy-loop."""
+POLL_LATE_S = 30.0
+"""How far after its estimated due time an entry may be polled. A health check warns after 60 s."""
 POLL_MAX_S = 100 * 365 * 86_400.0
 """Maximum delay after a run, so that an infinite delay from `is_due` cannot overflow a date."""
 
@@ -84,7 +86,7 @@ class RaftMQScheduler(Scheduler):
         self._agenda: Agenda | None = None  #: loaded after each election
         #: entries whose custom `is_due` returned false at the estimated due time
         self._declined: set[str] = set()
-        self._firings: dict[str, Firing] = {}  #: latest outcome of each entry
+        self._last_runs: dict[str, Record] = {}  #: each entry's record as of its latest run
         self._described: set[str] = set()  #: entries in the stored description
         self._renewed: Any = None
         super().__init__(app, *args, **kwargs)
@@ -168,7 +170,7 @@ class RaftMQScheduler(Scheduler):
         """
         self._queue, self._declined = DueQueue(self._wakeup_time), set()
         known = self.records.load(self.duties.client, self.schedule)
-        self._firings = {name: Firing(r.task_id, r.sent_us, r.fault) for name, r in known.items()}
+        self._last_runs = known
         for name, entry in list(self.schedule.items()):
             record = known.get(name)
             if record is None:
@@ -273,7 +275,9 @@ class RaftMQScheduler(Scheduler):
             if firing is None:
                 return
             entry = self._record_run(entry, now, firing)
-        elif entry.name not in self._declined and self._next_us(entry) <= to_us(now):
+        # The estimate is void if it has passed, or will be long past at the next call of `is_due`.
+        void_us = to_us(now + timedelta(seconds=max(0, delay - POLL_LATE_S)))
+        if entry.name not in self._declined and self._next_us(entry) <= void_us:
             self._declined.add(entry.name)
             self._save_record(entry)  # otherwise `schedule list` would show the entry as overdue
         self._queue.defer(entry, now + timedelta(seconds=max(POLL_MIN_S, delay)))
@@ -294,7 +298,8 @@ class RaftMQScheduler(Scheduler):
 
     def _record_run(self, entry: Any, at: datetime, firing: Firing) -> Any:
         """Record `at` as an entry's last run, save its record, and return the updated entry."""
-        self._firings[entry.name] = firing
+        earlier = earlier_runs(self._last_runs.get(entry.name, Record(0)))
+        self._last_runs[entry.name] = Record(to_us(at), **firing._asdict(), earlier=earlier)
         self._declined.discard(entry.name)
         entry = self._advance(entry, at, entry.total_run_count + 1)
         self._save_record(entry)
@@ -318,8 +323,12 @@ class RaftMQScheduler(Scheduler):
 
     def _save_record(self, entry: Any) -> None:
         last_us = to_us(to_utc(entry.last_run_at))
-        firing = self._firings.get(entry.name, Firing())
-        record = Record(last_us, entry.total_run_count, self._next_us(entry), *firing)
+        record = replace(
+            self._last_runs.get(entry.name, Record(0)),
+            due_us=last_us,
+            count=entry.total_run_count,
+            next_us=self._next_us(entry),
+        )
         self.records.save(self.duties.client, entry.name, record)
 
     def _disconnect(self) -> None:

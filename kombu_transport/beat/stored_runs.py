@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 from celery.utils.log import get_logger
 from msgspec.structs import replace
 
-from broker.client.schedules import REQUESTED
+from broker.client.schedules import REQUESTED, earlier_runs
 from broker.client.session.checks import truncate_with_hash
 from broker.errors import ConfigError
 from broker.wire.queues import BEAT_REQUESTED
@@ -83,7 +83,7 @@ class StoredRuns:
                 self._record(each.slot, to_us(each.run.due), each.requested_us, firing)
 
     def _record(self, slot: Slot, due_us: int, requested_us: int, firing: Firing) -> None:
-        record = replace(slot.record, **firing._asdict())
+        record = replace(slot.record, **firing._asdict(), earlier=earlier_runs(slot.record))
         if requested_us:
             record = replace(record, requested_us=requested_us)
         else:

@@ -32,6 +32,11 @@ def part(self: Any, *args: Any, how: str = "", gate: str = "", fixed: str = "", 
     return 1
 
 
+@app.task(name="shop.send")
+def send(workflow: dict[str, Any]) -> None:
+    app.signature(workflow).apply_async()
+
+
 @app.task(name="shop.private", keep_arguments=False)
 def private(name: str) -> None:
     """A task whose arguments are not kept."""

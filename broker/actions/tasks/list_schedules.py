@@ -1,4 +1,4 @@
-"""Actions that list periodic tasks, tasks with an ETA, and overdue applications."""
+"""Actions that list periodic tasks, tasks with an ETA, and warnings about schedules."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from msgspec import Meta
 from broker.actions.action import ReadAction
 from broker.actions.fields import InCommand
 from broker.actions.tasks.schedule.views import OverdueView, ScheduleView
+from broker.findings.rules import ScheduleWarning
+from broker.findings.schedules import OVERDUE
 from broker.wire.access import Role
 from broker.wire.queues import LIMIT_MAX
 from broker.wire.status import printable
@@ -60,7 +62,7 @@ class ListSchedule(ReadAction):
 
 
 class ListOverdue(ReadAction):
-    """List the applications with stored schedule entries that are more than a minute overdue.
+    """List the applications with schedule entries that are more than a minute overdue.
 
     `raftmq doctor` and the dashboard report the same applications.
     """
@@ -78,7 +80,36 @@ class ListOverdue(ReadAction):
         return overdue_applications(client)
 
     def text(self, answer: list[OverdueView]) -> str:
-        return "\n".join(printable(each.text) for each in answer) or "No stored entry is overdue."
+        return "\n".join(printable(each.text) for each in answer) or "No entry is overdue."
 
 
-ACTIONS: Final = (ListSchedule, ListOverdue)
+class ListScheduleWarnings(ReadAction):
+    """List the overdue applications and the scheduled jobs that have failed.
+
+    A job includes every task that its task has sent. `raftmq doctor`, the dashboard and the webhook
+    report the same warnings, unless they are muted.
+    """
+
+    command = "schedule warnings"
+    path = "/schedule/warnings"
+    operation_name = "listScheduleWarnings"
+    asks_for_vhost = True
+    is_summary = True
+    shared_s = 10.0
+
+    def act(self, client: Client) -> list[ScheduleWarning]:
+        from broker.actions.tasks.schedule.failed_jobs import find_failed_jobs
+
+        vhost = client.address.vhost
+        overdue = [
+            ScheduleWarning(check=OVERDUE, vhost=vhost, text=e.text, advice=e.advice, app=e.app)
+            for e in ListOverdue().act(client)
+        ]
+        return overdue + find_failed_jobs(client).warnings
+
+    def text(self, answer: list[ScheduleWarning]) -> str:
+        lines = "\n".join(printable(each.text) for each in answer)
+        return lines or "No scheduled job is overdue or has failed."
+
+
+ACTIONS: Final = (ListSchedule, ListOverdue, ListScheduleWarnings)

@@ -1,4 +1,4 @@
-"""Actions that show, change and run a single schedule entry."""
+"""Actions that show, change and run a single schedule entry, and forget retired ones."""
 
 from __future__ import annotations
 
@@ -322,4 +322,38 @@ class DeleteEntry(Action):
         return target
 
 
-ACTIONS: Final = (ShowEntry, SetEntry, PauseEntry, ResumeEntry, RunEntry, DeleteEntry)
+class ForgetSchedule(Action):
+    """Forget the beat_schedule entries of an application whose scheduler has been retired.
+
+    They are no longer listed or reported as overdue, until a scheduler starts again. Stored entries
+    are kept.
+    """
+
+    command = "schedule forget"
+    method = "DELETE"
+    path = "/schedulers/{vhost}/{app}"
+    role = Role.APP
+    operation_name = "forgetSchedule"
+    record = "forget schedule"
+
+    app: str
+
+    def act(self, client: Client) -> ChangeView:
+        from broker.actions.tasks.schedule.target import forget_application
+
+        return forget_application(client, self.app)
+
+    def report(self, client: Client, answer: ChangeView) -> Report:
+        lines = [f"forgot the beat_schedule entries of {answer.app}", *answer.warnings]
+        return Report("\n".join(map(printable, lines)), msgspec.structs.asdict(answer))
+
+
+ACTIONS: Final = (
+    ShowEntry,
+    SetEntry,
+    PauseEntry,
+    ResumeEntry,
+    RunEntry,
+    DeleteEntry,
+    ForgetSchedule,
+)

@@ -24,8 +24,6 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.actions.policy_effects import current_conflicts
-from broker.actions.tasks.list_schedules import ListOverdue
-from broker.cli.action_commands import read_answer
 from broker.cli.addresses import NodeSearch, client_url, split_urls, with_nodes
 from broker.cli.commands.status import format_findings
 from broker.cli.connection import NoResponse, connected, json_option, print_result, url_option
@@ -33,6 +31,7 @@ from broker.cli.http_client import TIMEOUT_S, access_error, is_http_url
 from broker.cli.node.python_build import warn_if_unoptimized
 from broker.cli.output import RepeatableCommand
 from broker.cli.progress import ProgressLine
+from broker.cli.schedule_warnings import gather_warnings, read_own_warnings
 from broker.errors import AccessRefused, ResourceExhausted
 from broker.findings import (
     DoctorMeasurements,
@@ -42,6 +41,7 @@ from broker.findings import (
     report_mutes,
     run_health_checks,
 )
+from broker.findings.rules import ScheduleWarning
 from broker.metadata.policy_conflicts import PolicyConflict
 from broker.tables import table
 from broker.wire.pressure import Gauge, Level, bytes_text, foreign_text, owner_text
@@ -80,7 +80,7 @@ class DoctorReport(msgspec.Struct, frozen=True, kw_only=True):
 @url_option
 @json_option
 def doctor(url: str, as_json: bool) -> None:
-    """Check the disks, clocks and connections of all nodes, and recommend fixes.
+    """Check the disks, clocks and connections of all nodes and the schedules, and recommend fixes.
 
     The output also lists every queue and exchange on which a policy is shadowed.
 
@@ -95,7 +95,7 @@ def doctor(url: str, as_json: bool) -> None:
     members = [each.node for each in fetch_members(url).nodes if each.state == "member"]
     with ProgressLine() as say:
         say("measuring write latency")
-        write_ms, conflicts, overdue = _examine_as_client(broker_url)
+        write_ms, conflicts, own = _examine_as_client(broker_url)
         say("querying all nodes")
         nodes, silent = fetch_node_statuses(url)
     first = next(iter(nodes.values()))
@@ -104,7 +104,8 @@ def doctor(url: str, as_json: bool) -> None:
     signs = {name: replace(each.signs, version=each.version) for name, each in nodes.items()}
     shadowed = [str(each) for each in conflicts if not each.is_override]
     vhost = parse_url(broker_url).vhost
-    measured = DoctorMeasurements(nodes, members, pairs, silent, shadowed, overdue, vhost)
+    schedules = gather_warnings(url, first, vhost, own)
+    measured = DoctorMeasurements(nodes, members, pairs, silent, shadowed, schedules=schedules)
     found = run_health_checks(first, signs, measured)
     seen = DoctorReport(
         nodes=nodes,
@@ -159,8 +160,10 @@ def pairs_of(nodes: Mapping[str, NodeStatus]) -> Iterator[NodePair]:
 # --- measurements -------------------------------------------------------------------------
 
 
-def _examine_as_client(url: str) -> tuple[float | None, list[PolicyConflict], list[str]]:
-    """Return the write latency, the policy conflicts and the warnings about overdue entries.
+def _examine_as_client(
+    url: str,
+) -> tuple[float | None, list[PolicyConflict], list[ScheduleWarning] | None]:
+    """Return the write latency, the policy conflicts and the warnings about schedules.
 
     The latency is None if the cluster is unavailable or has reached a limit. Other checks report
     both conditions.
@@ -169,18 +172,11 @@ def _examine_as_client(url: str) -> tuple[float | None, list[PolicyConflict], li
     try:
         with connected(url) as client:
             conflicts = current_conflicts(client)
-            return _write_ms(client), conflicts, _overdue_schedules(client, url)
+            return _write_ms(client), conflicts, read_own_warnings(client)
     except click.ClickException as error:
         if isinstance(error, NoResponse) or isinstance(error.__cause__, ResourceExhausted):
             return None, conflicts, []
         raise
-
-
-def _overdue_schedules(client: Client, url: str) -> list[str]:
-    try:
-        return [each.text for each in read_answer(ListOverdue(), client, url)]
-    except click.ClickException:  # an older node lacks the route
-        return []
 
 
 def _write_ms(client: Client) -> float | None:

@@ -112,7 +112,8 @@ def describe(seen: NodeStatus, signs: Mapping[str, Signs] | None = None) -> str:
         counts += f"   node failures tolerated now: {seen.failures_tolerated}"
     parts = [
         f"node {seen.node} of cluster {seen.cluster!r}, version {seen.version}: {state}",
-        format_findings(run_health_checks(seen, known), report_mutes(seen, known)),
+        format_findings(run_health_checks(seen, known), report_mutes(seen, known))
+        + "\nscheduled jobs were not checked; `raftmq doctor` includes them",
         counts,
         table(
             ("PEER", "CONNECTED", "LAST SEEN MS", "CLIENT ADDRESS"),

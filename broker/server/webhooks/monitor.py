@@ -12,12 +12,15 @@ from functools import partial
 from typing import Final, NoReturn
 from urllib.parse import quote
 
+from broker.actions.tasks.schedule.failed_jobs import FAILED_MAX, find_failed_jobs
 from broker.actions.tasks.schedule.overdue import overdue_applications
 from broker.client import Client
 from broker.config import Config
-from broker.errors import RaftMQError
-from broker.findings.announcements import MINUTE, WarningTracker
+from broker.errors import RaftMQError, Refused
+from broker.findings.announcements import CHECK_S, MINUTE, WarningTracker
 from broker.findings.observations import Observation, OverdueSchedules, observe
+from broker.findings.rules import ScheduleWarning
+from broker.findings.schedules import VHOSTS_MAX, checked_vhosts, subject_of, unchecked_warning
 from broker.http.client_pool import ANONYMOUS_ADMIN, UserClient, own_url
 from broker.server.engine import Engine
 from broker.server.webhooks.sender import WebhookSender
@@ -28,8 +31,12 @@ from broker.wire.webhooks import WebhookAnnounce
 
 POLL_S: Final = 0.5
 """Longest interval at which a sender checks for a message or a requested test."""
-SCHEDULE_VHOSTS_MAX: Final = 100
-"""Maximum number of virtual hosts, in order of name, whose schedules are checked."""
+SCHEDULE_VHOSTS_MAX: Final = VHOSTS_MAX
+JOBS_BUDGET_S: Final = 60.0
+"""Time limit for checking the scheduled jobs of one virtual host."""
+JOBS_PAUSE: Final = 50
+JOBS_PAUSE_MAX_S: Final = 600.0
+"""A slow check of the jobs is repeated after this multiple of its duration, up to the maximum."""
 
 
 class HealthMonitor:
@@ -48,6 +55,8 @@ class HealthMonitor:
         self._tracked = (0, 0)  #: the term and the webhook ID that `_tracker` belongs to
         self._vhosts: Sequence[str] | None = None
         self._overdue: OverdueSchedules | None = None
+        self._jobs: dict[str, list[ScheduleWarning]] = {}  #: by virtual host
+        self._jobs_due: dict[str, float] = {}  #: monotonic time of each one's next check
         self._client: Client | None = None
 
     async def run(self) -> None:
@@ -69,6 +78,7 @@ class HealthMonitor:
         term = engine.metadata_term
         if not term or not any(engine.webhooks):
             self._vhosts = self._overdue = None
+            self._jobs, self._jobs_due = {}, {}
             return
         gathered: asyncio.Future[GatheredStatus] = asyncio.Future()
         engine.gather("status", partial(resolve, gathered))
@@ -89,8 +99,9 @@ class HealthMonitor:
 
     def _observe(self, reports: GatheredStatus) -> tuple[Observation, list[str]]:
         status = reports.status()
-        seen = observe(status, reports.known.signs, self._config.shards, self._overdue)
-        return seen, sorted({"/", *(queue.vhost for queue in status.queues)})[:SCHEDULE_VHOSTS_MAX]
+        overdue, (vhosts, jobs) = self._overdue, checked_vhosts(status)
+        jobs += [each for vhost in vhosts for each in self._jobs.get(vhost, ())]
+        return observe(status, reports.known.signs, self._config.shards, overdue, jobs), vhosts
 
     async def _check_schedules(self) -> None:
         if (vhosts := self._vhosts) and self._engine.webhooks.get(heartbeat=False):
@@ -107,11 +118,26 @@ class HealthMonitor:
                 with client:
                     for each in overdue_applications(client):
                         found[each.app, vhost] = each.text
+                    if time.monotonic() >= self._jobs_due.get(vhost, 0.0):
+                        self._check_jobs(client, vhost)
         except RaftMQError:
             return None  # other checks report that the cluster is unavailable or at a limit
         finally:
             self._client = None
         return found
+
+    def _check_jobs(self, client: Client, vhost: str) -> None:
+        started = time.monotonic()
+        try:
+            warnings, is_cut_short = find_failed_jobs(client, JOBS_BUDGET_S)
+        except Refused as error:
+            warnings, is_cut_short = [unchecked_warning(vhost, str(error))], True
+        if is_cut_short:  # a job that was not reached must not be announced as resolved
+            earlier = self._jobs.get(vhost, [])[:FAILED_MAX]
+            warnings = list({subject_of(each): each for each in earlier + warnings}.values())
+        self._jobs[vhost] = warnings
+        pause_s = min(JOBS_PAUSE * (time.monotonic() - started), JOBS_PAUSE_MAX_S)
+        self._jobs_due[vhost] = started + pause_s * self._check_s / CHECK_S
 
 
 async def _repeat(step: Callable[[], Awaitable[None]], interval_s: float) -> NoReturn:

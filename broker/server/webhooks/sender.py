@@ -70,7 +70,9 @@ class WebhookSender:
 
     async def _send_regular(self, record: WebhookRecord) -> None:
         id, cluster = f"{record.since_ms:x}-{record.messages}", self._config.cluster_name
-        body = encode_message(cluster, id, record.message_ms, record.undelivered)
+        body = encode_message(
+            cluster, id, record.message_ms, record.undelivered, _dashboard_url(self._config)
+        )
         outcome = await self._send(record.url, body)
         self._failures = 0 if outcome.is_accepted else self._failures + 1
         checks = wait_in_checks(self._failures, heartbeat=self._heartbeat)
@@ -103,6 +105,11 @@ class WebhookSender:
     def _record(self, outcome: WebhookOutcome) -> None:
         self._unrecorded = outcome
         self._engine.submit_metadata(outcome)
+
+
+def _dashboard_url(config: Config) -> str:
+    own = f"{'https' if config.tls_cert else 'http'}://{config.dashboard_address}"
+    return f"{config.dashboard_url.rstrip('/') or own}/"
 
 
 def wait_in_checks(failures: int, *, heartbeat: bool) -> int:

@@ -350,7 +350,7 @@ def test_json_output_keys_are_stable(
 
 def test_every_action_has_expected_json_keys() -> None:
     # These need a real cluster; test_schedule_commands.py checks their keys.
-    verbs = ("set", "show", "pause", "resume", "run", "delete", "overdue")
+    verbs = ("set", "show", "pause", "resume", "run", "delete", "overdue", "warnings", "forget")
     checked = {" ".join(w.split()[:2]) for w in KEYS} | {f"schedule {verb}" for verb in verbs}
     checked |= {"task pause", "task resume", "task paused", "task discard"}  # test_task_pauses.py
     checked |= {"task stack", "task terminate"}  # test_hung_tasks.py

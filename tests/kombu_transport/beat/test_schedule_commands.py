@@ -198,6 +198,8 @@ def test_overdue_warning_is_confirmed_against_the_entries(url: str, client: Clie
     store.save_summary(Summary(2**62))  # written before the entry was added
     assert [each.app for each in ListOverdue().act(client)] == ["shop"]
     assert set(run_json(url, "overdue")[0]) == {"app", "is_active", "text", "advice"}
+    keys = {"check", "vhost", "text", "advice", "app", "entry", "task", "step_id"}
+    assert set(run_json(url, "warnings")[0]) == keys
     doctor = CliRunner().invoke(cli, ["doctor", "--url", url, "--json"])
     assert "Periodic tasks of shop are more than a minute overdue" in doctor.stdout
     store.save_records({"late": Record(int((time.time() - 100) * 1e6), 1)})
@@ -270,3 +272,11 @@ def test_node_without_the_purpose_field_accepts_the_write() -> None:
 
     data = msgpack.encode(PutCached(1, "c", "k", b"v", 0, 7, ScheduleEdit("set", "shop", "a")))
     assert msgpack.decode(data, type=Released) == Released(1, "c", "k", b"v", 0, 7)
+
+
+def test_forgetting_a_schedule_keeps_its_stored_entries(url: str, client: Client) -> None:
+    scheduler_of(url, "shop", old={"task": "shop.total", "schedule": 3600}).close()
+    ScheduleStore(client, "shop").set({"kept": HOURLY})
+    done = run_json(url, "forget", "shop")
+    assert set(done) == CHANGE_KEYS and "stored entries (1) are still" in done["warnings"][0]
+    assert [each["name"] for each in run_json(url, "list")["entries"]] == ["kept"]

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from broker.actions import key_stats
 from broker.actions.tasks import list_schedules, list_workflows
 from broker.actions.tasks import show_timeline as stories
-from broker.actions.tasks.schedule import overdue
+from broker.actions.tasks.schedule import failed_jobs, overdue
 from broker.client.tasks import history_lookup
 from broker.client.tasks import stats as client_numbers
 from broker.findings.missing_features import FEATURES_MAX
@@ -51,6 +51,7 @@ LIMITS = {
     "/scheduled": [queues.LIMIT_MAX],
     "/schedule": [queues.LIMIT_MAX, list_schedules.LISTED_MAX],
     "/schedule/overdue": [overdue.REPORTED_MAX],
+    "/schedule/warnings": [overdue.REPORTED_MAX, failed_jobs.FAILED_MAX],
     "/dead": [message_groups.SCANNED_MAX],
     "/queues/{vhost}/{name}/keys": [keys.KEYS_LISTED_MAX],
     "/keys": [key_stats.ROWS_MAX, key_stats.QUEUES_MAX],

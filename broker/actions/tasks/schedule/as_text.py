@@ -5,9 +5,18 @@ from __future__ import annotations
 import time
 from typing import Final
 
-from broker.actions.tasks.schedule.views import EntryDetails, EntryView, ScheduleView
+from broker.actions.shell_words import command_line
+from broker.actions.tasks.schedule.outcomes import reported_failure
+from broker.actions.tasks.schedule.views import (
+    EntryDetails,
+    EntryView,
+    JobRun,
+    RunState,
+    ScheduleView,
+)
 from broker.actions.tasks.timeline.as_text import task_state_label
 from broker.actions.tasks.timeline.summaries import error_text
+from broker.findings.schedules import SHOWN_MAX
 from broker.tables import Columns, fields, format_item_table, format_listing
 from broker.wire.status import age_text, printable, timestamp_text
 
@@ -25,6 +34,11 @@ def schedule_text(view: ScheduleView) -> str:
     if view.entries_count > len(view.entries):
         shown = f"the first {len(view.entries):,} of {view.entries_count:,} entries by name"
         lines.append(f"Showing {shown}; use --prefix to find the others.")
+    failed = [(e, run) for e in view.entries if (run := reported_failure(e)) and run.failure]
+    lines += [""] * bool(failed) + [
+        f"'{printable(e.name)}' has failed; see `{command_line('task show', run.task_id)}`."
+        for e, run in failed[:SHOWN_MAX]
+    ]
     if view.scheduled:
         columns: Columns = {
             "DUE": lambda line: _from_now(line.due_ms, view.now_ms),
@@ -59,7 +73,21 @@ def entry_details_text(details: EntryDetails) -> str:
     if definition is not None:
         names = ("cron", "args", "kwargs", "options", "overlap")
         cells += [(name, getattr(definition, name)) for name in names]
-    return "\n".join([*fields(cells), *map(printable, details.warnings)])
+    lines = [*fields(cells), *map(printable, details.warnings)]
+    if entry.runs:
+        columns: Columns = {
+            "SENT": lambda run: timestamp_text(run.sent_ms),
+            "TASK ID": lambda run: run.task_id or None,
+            "OUTCOME": _outcome,
+        }
+        lines += ["", format_item_table(entry.runs, columns, kept=len(columns))]
+    return "\n".join(lines)
+
+
+def _outcome(run: JobRun) -> str:
+    if (step := run.failure) is None:
+        return run.state.value.replace("_", " ")
+    return f"failed in {step.text}"
 
 
 def _next_run(entry: EntryView, now_ms: int) -> str | None:
@@ -89,6 +117,12 @@ def _result(entry: EntryView) -> str | None:
         return f"unreadable: {entry.error}"
     if entry.last is None:
         return f"not sent: {entry.fault}" if entry.fault else None
+    if (run := entry.runs[0]).failure and run.failure.task_id != run.task_id:
+        return _outcome(run)
+    if entry.last.state == "success" and run.state is RunState.UNFINISHED:
+        return "workflow unfinished"
+    if entry.last.state in ("failure", "lost", "rejected") and run.state is RunState.FINISHED:
+        return "success after a retry"
     why = error_text(entry.last) or ("" if entry.last.state == "success" else entry.last.note)
     return task_state_label(entry.last.state) + (f": {why}" if why else "")
 

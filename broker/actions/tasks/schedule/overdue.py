@@ -1,4 +1,4 @@
-"""Finds the applications whose stored entries are not being sent."""
+"""Finds the applications whose schedule entries are not being sent."""
 
 from __future__ import annotations
 
@@ -8,11 +8,20 @@ from contextlib import suppress
 from itertools import islice
 from typing import Final
 
+from broker.actions.tasks.schedule.reader import described_next_us
 from broker.actions.tasks.schedule.stored import scheduler_locks
 from broker.actions.tasks.schedule.views import OverdueView
 from broker.client import Client
 from broker.client.schedule_store import ScheduleStore, applications
-from broker.client.schedules import Entry, Record, read_description
+from broker.client.schedules import (
+    Description,
+    Entry,
+    Record,
+    described_names,
+    read_description,
+    record_key,
+)
+from broker.client.session.checks import decode_or_none
 from broker.errors import ConfigError, PreconditionFailed
 from broker.findings.schedules import ADVICE, OVERDUE_S, overdue_text
 
@@ -22,29 +31,58 @@ REPORTED_MAX: Final = 100
 
 
 def overdue_applications(client: Client) -> list[OverdueView]:
-    """Return the applications with a stored entry that is more than `OVERDUE_S` late."""
-    names = sorted(applications(client))
+    """Return the applications with an entry that is more than `OVERDUE_S` late."""
+    with_stored = set(applications(client))
+    names = sorted({*with_stored, *described_names(client.results)})
     locks = scheduler_locks(client) if names else {}
     before_us = int((time.time() - OVERDUE_S) * 1e6)
     found = []
     for name in names:
         store = ScheduleStore(client, name)
-        is_active = name in locks and bool(locks[name].holders)
-        # Only an active scheduler keeps its summary current, and a summary of 0 is also what a
-        # scheduler leaves behind if it stalls before the next entry is added.
-        summary = store.summary() if is_active else None
-        if summary is not None and summary.next_us >= before_us:
-            continue
-        if _has_overdue_entry(client, store, before_us):
-            found.append(OverdueView(name, is_active, overdue_text(name, is_active), ADVICE))
+        description = read_description(client, name) or Description(0, [])
+        holders = locks[name].holders if name in locks else []
+        is_active = bool(holders)
+        # The active scheduler may not have the entries that its predecessor published.
+        is_current = not holders or description.token >= holders[0].token
+        if (
+            is_current and _is_overdue_in_code(client, store, description, is_active, before_us)
+        ) or (name in with_stored and _has_overdue_entry(store, description, is_active, before_us)):
+            text = overdue_text(name, is_active, client.address.vhost)
+            found.append(OverdueView(name, is_active, text, ADVICE))
         if len(found) == REPORTED_MAX:
             break
     return found
 
 
-def _has_overdue_entry(client: Client, store: ScheduleStore, before_us: int) -> bool:
-    description = read_description(client, store.application)
-    in_code = {each.name for each in description.entries} if description else set()
+def _is_overdue_in_code(
+    client: Client, store: ScheduleStore, description: Description, is_active: bool, before_us: int
+) -> bool:
+    keys = (record_key(store.application, each.name) for each in description.entries)
+    for entry, value in zip(description.entries, client.results.get_many(keys), strict=True):
+        next_us = described_next_us(entry, decode_or_none(value, Record) or Record(0))
+        if not 0 < next_us < before_us:
+            continue
+        pause = None
+        with suppress(PreconditionFailed):  # the scheduler ignores a damaged bucket too
+            pause = store.get(entry.name)
+        if not isinstance(pause, Entry):
+            return True
+        # A run that was due during a pause is skipped, but only an active scheduler records that.
+        is_skipped = next_us < pause.since_us and (is_active or pause.since_us >= before_us)
+        if not (pause.paused or is_skipped):
+            return True
+    return False
+
+
+def _has_overdue_entry(
+    store: ScheduleStore, description: Description, is_active: bool, before_us: int
+) -> bool:
+    # Only an active scheduler keeps its summary current, and a summary of 0 is also what a
+    # scheduler leaves behind if it stalls before the next entry is added.
+    summary = store.summary() if is_active else None
+    if summary is not None and summary.next_us >= before_us:
+        return False
+    in_code = {each.name for each in description.entries}
 
     def candidates() -> Iterator[tuple[str, Entry]]:
         with suppress(PreconditionFailed):  # `schedule list` reports a damaged bucket

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
 from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from broker.actions.tasks.schedule.outcomes import CLOCK_SKEW_MS, OutcomeReader, unchecked_runs
 from broker.actions.tasks.schedule.stored import (
     Selection,
     scheduler_locks,
@@ -24,25 +26,28 @@ from broker.client.queues import selection
 from broker.client.schedule_store import ScheduleStore, Stored, applications
 from broker.client.schedules import (
     DATABASE_IGNORED,
+    ENTRIES_MAX,
     DescribedEntry,
+    Description,
     Entry,
     Record,
     described_names,
     read_description,
     record_key,
+    sent_runs,
 )
+from broker.client.session.checks import chunked
 from broker.client.tasks.scheduled import by_due_time, newest_calls
 from broker.errors import PreconditionFailed
 from broker.wire.locks import LockView
-from broker.wire.tasks import TaskFilter
+from broker.wire.status import excerpt
+from broker.wire.tasks import ROOTS_MAX, TaskFilter
 from broker.wire.unique import HELD_MS
 
 TIME_BUDGET_S: Final = 3.0
 """Time budget for looking up the latest tasks of all entries."""
 LATE_MS: Final = 5000
 """Delay after its due time at which a periodic task is overdue, if a scheduler is active."""
-CLOCK_SKEW_MS: Final = 300_000
-"""How far a scheduler's clock may be ahead of the cluster's."""
 APPLICATIONS_MAX: Final = 100
 QUEUES_MAX: Final = 200
 
@@ -89,15 +94,15 @@ class ScheduleReader:
             listed += [_Listed(entry, name, None, stored) for entry, stored in found.first]
             listed = sorted(listed, key=lambda each: (each.name, each.application))[:entries_max]
         schedulers: list[SchedulerView] = []
-        read: list[tuple[EntryView, Record]] = []
+        read: list[EntryView] = []
         for name, total in totals.items():
             lock = locks.get(name)
             own = self._read(name, lock, [each for each in listed if each.application == name])
             is_partial = bool(prefix) or len(own) < total
-            schedulers.append(_scheduler(name, lock, [entry for entry, _ in own], is_partial))
+            schedulers.append(_scheduler(name, lock, own, is_partial))
             read += own
-        read.sort(key=lambda each: (each[0].next_ms is None, each[0].next_ms or 0))
-        entries = self._with_last_tasks(read)
+        read.sort(key=lambda each: (each.next_ms is None, each.next_ms or 0))
+        entries = self._with_outcomes(self._with_last_tasks(read))
         return ScheduleView(
             now_ms=self._now_ms,
             schedulers=schedulers,
@@ -116,7 +121,27 @@ class ScheduleReader:
         if described is None and not (isinstance(stored, str) or (stored and stored.task)):
             return None
         read = self._read(application, lock, [_Listed(name, application, described, stored)])
-        return self._with_last_tasks(read)[0]
+        return self._with_outcomes(self._with_last_tasks(read))[0]
+
+    def all_entries(self, gaps: list[str]) -> Iterator[EntryView]:
+        """Yield every entry without its outcomes, and append to `gaps` why some are missing."""
+        with_stored = set(applications(self._client))
+        for name in sorted({*with_stored, *described_names(self._client.results)}):
+            for batch in chunked(self._list_all(name, name in with_stored, gaps), ROOTS_MAX):
+                yield from self._read(name, None, list(batch))
+
+    def _list_all(self, name: str, has_stored: bool, gaps: list[str]) -> Iterator[_Listed]:
+        description = read_description(self._client, name) or Description(0, [])
+        if description.left_out:
+            gaps.append(f"beat_schedule of {excerpt(name)} has more than {ENTRIES_MAX:,} entries")
+        in_code = {each.name: each for each in description.entries}
+        try:
+            for entry, stored in ScheduleStore(self._client, name).entries() if has_stored else ():
+                if entry in in_code or isinstance(stored, str) or stored.task:
+                    yield _Listed(entry, name, in_code.pop(entry, None), stored)
+        except PreconditionFailed:
+            gaps.append(f"the stored entries of {excerpt(name)} are damaged")
+        yield from (_Listed(entry, name, each, None) for entry, each in in_code.items())
 
     def _select(self, name: str, prefix: str, limit: int, in_code: set[str]) -> Selection:
         try:
@@ -143,29 +168,32 @@ class ScheduleReader:
             self._limits.note_gap(f"{description.left_out:,} entries of {name} are omitted.")
         return description.entries
 
-    def _read(
-        self, name: str, lock: LockView | None, listed: list[_Listed]
-    ) -> list[tuple[EntryView, Record]]:
+    def _read(self, name: str, lock: LockView | None, listed: list[_Listed]) -> list[EntryView]:
         """Read the records of one application's entries, and build their views."""
         overdue_ms = self._now_ms - (LATE_MS if lock is not None and lock.holders else 0)
         in_code = [(each.described, each.stored) for each in listed if each.described]
         values = self._client.results.get_many(record_key(name, each.name) for each, _ in in_code)
+        stored = [each.name for each in listed if each.stored is not None]
+        records = ScheduleStore(self._client, name).records(stored) if stored else {}
         read = []
         for (described, override), value in zip(in_code, values, strict=True):
             record = json_of(value, Record) or Record(0)
             pause = override if isinstance(override, Entry) else Entry()
-            read.append((described_entry_view(name, described, pause, record, overdue_ms), record))
-        own = {e.name: e.stored for e in listed if e.described is None and e.stored is not None}
-        records = ScheduleStore(self._client, name).records(own) if own else {}
-        for entry, stored in own.items():
-            record = records.get(entry, Record(0))
-            read.append((stored_entry_view(name, entry, stored, record, overdue_ms), record))
+            view = described_entry_view(name, described, pause, record, overdue_ms)
+            if manual := records.get(described.name):
+                runs = [*sent_runs(record), *(run for run in sent_runs(manual) if run.task_id)]
+                view = replace(view, runs=unchecked_runs(runs))
+            read.append(view)
+        for each in listed:
+            if each.described is None and each.stored is not None:
+                record = records.get(each.name, Record(0))
+                read.append(stored_entry_view(name, each.name, each.stored, record, overdue_ms))
         return read
 
-    def _with_last_tasks(self, read: list[tuple[EntryView, Record]]) -> list[EntryView]:
-        sent = {record.task_id: record.sent_us // 1000 for _, record in read if record.task_id}
+    def _with_last_tasks(self, read: list[EntryView]) -> list[EntryView]:
+        sent = {run.task_id: run.sent_ms for each in read for run in each.runs[:1] if run.task_id}
         if not sent:
-            return [entry for entry, _ in read]
+            return read
         past = HistoryReader(self._client, self._limits)
         traces = current_traces(self._now.find(list(sent)))
         # Start with the most recently sent tasks, because they need the shortest history searches.
@@ -178,7 +206,16 @@ class ScheduleReader:
         traces |= current_traces(past.results([id for id in sent if id not in traces]))
         lines = {id: TaskLine(task_id=id, state=UNKNOWN) for id in sent}
         lines |= {id: self._with_queue_note(trace.line) for id, trace in traces.items()}
-        return [replace(entry, last=lines.get(record.task_id)) for entry, record in read]
+        return [replace(e, last=lines.get(e.runs[0].task_id)) if e.runs else e for e in read]
+
+    def _with_outcomes(self, entries: list[EntryView]) -> list[EntryView]:
+        outcomes = OutcomeReader(self._client, time.monotonic() + TIME_BUDGET_S)
+        entries = outcomes.with_outcomes(entries, every_run=True)
+        if outcomes.has_timed_out:
+            self._limits.note_gap("The search for the failed steps of each run timed out.")
+        if not outcomes.has_read_queues:
+            self._limits.note_gap("Not all queued tasks were read, so more runs may be unfinished.")
+        return entries
 
     def _with_queue_note(self, line: TaskLine) -> TaskLine:
         """Strip a task's traceback, and add a note if its queue is not delivering."""
@@ -213,13 +250,18 @@ class ScheduleReader:
         return max(0, total)
 
 
+def described_next_us(entry: DescribedEntry, record: Record) -> int:
+    """Return when a `beat_schedule` entry is next due unless it is paused, or 0 if unknown."""
+    if not record.next_us and record.due_us and entry.every_us:
+        return record.due_us + entry.every_us
+    return record.next_us
+
+
 def described_entry_view(
     name: str, entry: DescribedEntry, pause: Entry, record: Record, overdue_ms: int
 ) -> EntryView:
     """Build the view of a periodic task. It is overdue if it was due before `overdue_ms`."""
-    next_us = record.next_us
-    if not next_us and record.due_us and entry.every_us:
-        next_us = record.due_us + entry.every_us
+    next_us = described_next_us(entry, record)
     if pause.paused or next_us < pause.since_us:  # runs that were due during a pause are not sent
         next_us = 0
     last_us = min(record.due_us, record.sent_us or record.due_us)  # `due_us` advances in a pause
@@ -235,6 +277,7 @@ def described_entry_view(
         last=None,
         fault=record.fault,
         paused=pause.paused,
+        runs=unchecked_runs(sent_runs(record)),
     )
 
 
@@ -264,4 +307,5 @@ def _scheduler(
         since_ms=None if holder is None else holder.since_ms,
         standby=standby,
         overdue=overdue,
+        can_be_forgotten=holder is None and any(entry.is_in_code for entry in entries),
     )

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from heapq import nsmallest
 from typing import NamedTuple
 
+from broker.actions.tasks.schedule.outcomes import unchecked_runs
 from broker.actions.tasks.schedule.views import EntryView
 from broker.client import Client
 from broker.client.schedule_store import ScheduleStore, Stored
@@ -18,6 +19,7 @@ from broker.client.schedules import (
     Entry,
     Record,
     read_description,  # noqa: F401 (former path)
+    sent_runs,
 )
 from broker.errors import ConfigError
 from broker.wire.locks import LOCKS_MAX, LockView
@@ -81,4 +83,5 @@ def stored_entry_view(
         paused=entry.paused,
         is_in_code=False,
         error=error,
+        runs=unchecked_runs(sent_runs(record)),
     )

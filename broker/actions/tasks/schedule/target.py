@@ -8,11 +8,17 @@ from datetime import datetime, timedelta, timezone
 from typing import Final
 
 from broker.actions.tasks.schedule.reader import ScheduleReader
-from broker.actions.tasks.schedule.stored import scheduler_locks
+from broker.actions.tasks.schedule.stored import scheduler_locks, select_entries
 from broker.actions.tasks.schedule.views import ChangeView, Definition, EntryDetails
 from broker.client import Client
 from broker.client.schedule_store import ScheduleStore, applications
-from broker.client.schedules import Entry, Record, described_names, read_description
+from broker.client.schedules import (
+    Entry,
+    Record,
+    described_names,
+    forget_description,
+    read_description,
+)
 from broker.errors import Code, ConfigError, refusal
 from broker.findings.text import list_text
 from broker.wire.status import excerpt
@@ -82,6 +88,20 @@ class Target:
         if isinstance(stored, Entry) and not entry.is_in_code:
             definition = _definition(stored)
         return EntryDetails(entry, definition, self.outcome(False).warnings)
+
+
+def forget_application(client: Client, name: str) -> ChangeView:
+    """Delete an application's published `beat_schedule`, unless its scheduler is active."""
+    if name not in described_names(client.results):
+        text = f"no beat_schedule is known for {excerpt(name)!r}; see `raftmq schedule list`"
+        raise refusal(Code.NOT_FOUND, text)
+    if (lock := scheduler_locks(client).get(name)) and lock.holders:
+        text = f"the scheduler for {excerpt(name)!r} is active; stop it first"
+        raise refusal(Code.PRECONDITION_FAILED, text)
+    stored = select_entries(ScheduleStore(client, name), "", 1, set()).total
+    forget_description(client.results, name)
+    note = f"Its stored entries ({stored:,}) are still checked; pause or delete them."
+    return ChangeView(name, "", 1, warnings=[note] if stored else [])
 
 
 def _only_application(client: Client) -> str:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from enum import Enum
+
 import msgspec
 
 from broker.actions.tasks.timeline.views import TaskLine
+from broker.actions.tasks.workflows.views import FailedStep
 
 
 class SchedulerView(msgspec.Struct, frozen=True, kw_only=True):
@@ -16,6 +19,27 @@ class SchedulerView(msgspec.Struct, frozen=True, kw_only=True):
     since_ms: int | None  #: when that scheduler became active
     standby: int  #: number of schedulers on standby
     overdue: int  #: number of overdue entries among those listed
+    can_be_forgotten: bool = False  #: it has `beat_schedule` entries and no active scheduler
+
+
+class RunState(str, Enum):
+    """The outcome of an entry's task together with all of its descendants."""
+
+    FINISHED = "finished"  #: none is queued, and none has a failure that still needs a retry
+    UNFINISHED = "unfinished"
+    FAILED = "failed"
+    NOT_SENT = "not_sent"
+    CANCELED = "canceled"  #: the entry's task was revoked, or merged into another run
+    UNKNOWN = "unknown"  #: the history does not cover the run, or the search timed out
+
+
+class JobRun(msgspec.Struct, frozen=True):
+    """A run of a schedule entry, including its workflow."""
+
+    task_id: str  #: "" if no task was sent
+    sent_ms: int
+    state: RunState
+    failure: FailedStep | None = None
 
 
 class EntryView(msgspec.Struct, frozen=True, kw_only=True):
@@ -34,6 +58,7 @@ class EntryView(msgspec.Struct, frozen=True, kw_only=True):
     paused: bool = False
     is_in_code: bool = True  #: defined in `beat_schedule`, so it cannot be changed or deleted
     error: str = ""  #: the reason why the stored entry cannot be read
+    runs: list[JobRun] = []  #: the last five runs, newest first
 
 
 class ScheduleView(msgspec.Struct, frozen=True, kw_only=True):
@@ -92,7 +117,7 @@ class SetView(ChangeView, frozen=True):
 
 
 class OverdueView(msgspec.Struct, frozen=True):
-    """An application whose stored entries are overdue."""
+    """An application whose entries are overdue."""
 
     app: str
     is_active: bool  #: whether it has an active scheduler

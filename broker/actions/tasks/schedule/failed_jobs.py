@@ -1,0 +1,81 @@
+"""Finds the schedule entries whose runs fail, for the health checks."""
+
+from __future__ import annotations
+
+import time
+from typing import Final, NamedTuple
+
+from broker.actions.tasks.schedule.outcomes import OutcomeReader, reported_failure
+from broker.actions.tasks.schedule.reader import ScheduleReader
+from broker.actions.tasks.schedule.views import EntryView
+from broker.client import Client
+from broker.client.session.checks import chunked
+from broker.findings.rules import ScheduleWarning
+from broker.findings.schedules import FAILED, FAILED_ADVICE, unchecked_warning, vhost_text
+from broker.wire.status import age_text, excerpt
+from broker.wire.tasks import ROOTS_MAX
+
+TIME_BUDGET_S: Final = 8.0
+FAILED_MAX: Final = 1000
+"""Maximum number of failed entries that are reported for a virtual host."""
+
+
+class FailedJobs(NamedTuple):
+    """The warnings about one virtual host's scheduled jobs."""
+
+    warnings: list[ScheduleWarning]
+    is_cut_short: bool  #: a limit ended the check, so a missing warning may still apply
+
+
+def find_failed_jobs(client: Client, budget_s: float = TIME_BUDGET_S) -> FailedJobs:
+    """Return a warning for each failing entry, and one if not every entry could be checked."""
+    vhost, deadline = client.address.vhost, time.monotonic() + budget_s
+    outcomes = OutcomeReader(client, deadline)
+    found: list[ScheduleWarning] = []
+    gaps: list[str] = []
+    limit = ""
+    active = (each for each in ScheduleReader(client).all_entries(gaps) if not each.paused)
+    for batch in chunked(active, ROOTS_MAX):
+        if not outcomes.has_history:
+            gaps.append("the task history is disabled")
+        checked = outcomes.with_outcomes(batch, every_run=False)
+        found += filter(None, (_warning(vhost, each) for each in checked))
+        if len(found) > FAILED_MAX:
+            limit = f"more than {FAILED_MAX:,} have failed"
+        elif outcomes.has_timed_out:
+            limit = f"the check took more than {budget_s:g} s"
+        if limit:
+            gaps.insert(0, limit)
+            break
+    found = sorted(found[:FAILED_MAX], key=lambda each: (each.app, each.entry))
+    return FailedJobs(found + [unchecked_warning(vhost, why) for why in gaps[:1]], bool(limit))
+
+
+def _warning(vhost: str, entry: EntryView) -> ScheduleWarning | None:
+    """The text has no error messages, because they may contain personal data."""
+    step_id = ""
+    if entry.error:
+        what = "cannot be read, so it does not run"
+    elif (run := reported_failure(entry)) is None:
+        return None
+    elif (step := run.failure) is None:
+        what = f"could not be sent {_ago(run.sent_ms)}"
+    else:
+        why = step.message.split()[0].rstrip(",") if step.state == "revoked" else step.error
+        what = f"failed {_ago(step.ended_ms)} in {excerpt(step.task, 120)}"
+        what, step_id = f"{what}: {excerpt(why or step.state)}", step.task_id
+    job = f"'{excerpt(entry.name, 120)}' of {excerpt(entry.scheduler)}{vhost_text(vhost)}"
+    return ScheduleWarning(
+        check=FAILED,
+        vhost=vhost,
+        text=f"The scheduled job {job} {what}.",
+        advice=FAILED_ADVICE,
+        app=entry.scheduler,
+        entry=entry.name,
+        task=entry.task,
+        step_id=step_id,
+    )
+
+
+def _ago(at_ms: int) -> str:
+    return f"{age_text(max(0, time.time() - at_ms / 1000))} ago"

@@ -1,0 +1,168 @@
+"""Tests of the warnings about failed jobs and of the list of failed workflows, with a worker."""
+
+from __future__ import annotations
+
+import json
+import time
+from contextlib import closing
+
+import pytest
+from celery import chain, chord, group
+from celery.schedules import crontab
+from click.testing import CliRunner
+
+from broker.actions.tasks.list_schedules import ListSchedule, ListScheduleWarnings
+from broker.actions.tasks.list_workflows import ListWorkflows
+from broker.actions.tasks.retry import Again, retry_task
+from broker.actions.tasks.schedule_entries import PauseEntry, RunEntry
+from broker.cli import cli
+from kombu_transport.beat import RaftMQScheduler
+from tests.kombu_transport.shop import Shop
+from tests.support.cluster import eventually
+from tests.support.entry_points import entry_points_installed
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def shop(single, tmp_path_factory):
+    with (
+        entry_points_installed(tmp_path_factory.mktemp("installed")),
+        Shop(single, tmp_path_factory.mktemp("shop")) as shop,
+    ):
+        yield shop
+
+
+class Job:
+    """A `beat_schedule` entry whose task sends a workflow."""
+
+    def __init__(self, shop, name, workflow, schedule=None, **options):
+        self.client, self.name = shop.client, name
+        entry = {"task": "shop.send", "args": [workflow], "options": options}
+        yearly = crontab("0", "3", "*", "29", "2")
+        shop.app.conf.beat_schedule = {name: {**entry, "schedule": schedule or yearly}}
+        self.scheduler = RaftMQScheduler(app=shop.app)
+        self.scheduler.tick()
+
+    def close(self):
+        self.scheduler.close()
+
+    def run(self, *states):
+        RunEntry(self.name).act(self.client)
+        count = len(states)
+        eventually(lambda: self.scheduler.tick() and len(self.runs()) == count, 20, "the run")
+        self.wait_for(*states)
+
+    def runs(self):
+        return ListSchedule(prefix=self.name).act(self.client).entries[0].runs
+
+    def wait_for(self, *states):
+        eventually(lambda: tuple(run.state for run in self.runs()) == states, 20, str(states))
+
+    def warnings(self):
+        return ListScheduleWarnings().act(self.client)
+
+
+def failed_ids(shop):
+    return [each.id for each in ListWorkflows().act(shop.client).failed]
+
+
+@pytest.mark.parametrize("force", [False, True])
+def test_failed_chord_warns_until_its_part_is_retried(shop, single, tmp_path, force):
+    fixed = tmp_path / "fixed"
+    workflow = chord([shop.part(), shop.part(fixed=str(fixed))], shop.total(), app=shop.app)
+    with closing(Job(shop, tmp_path.name, workflow)) as job:
+        job.run("failed")
+        eventually(lambda: job.runs()[0].failure.task == "shop.part", 20, "the part")
+        (warning,) = job.warnings()
+        assert warning.text.endswith("ago in shop.part: KeyError.")
+        listed = CliRunner().invoke(cli, ["schedule", "list", "--url", shop.url]).stdout
+        assert "failed in shop.part: KeyError" in listed and "success" not in listed
+        newest = ListWorkflows().act(shop.client).failed[0]
+        assert (newest.name, newest.step.task_id) == ("shop.send", warning.step_id)
+        if not force:  # once, because the node shares its response for some seconds
+            doctor = CliRunner().invoke(cli, ["doctor", "--json", "--url", single.url])
+            links = [each["link"] for each in json.loads(doctor.stdout)["findings"]]
+            assert f"/tasks/{warning.step_id}/story?vhost={shop.vhost}" in links
+
+        again = retry_task(shop.client, warning.step_id, Again(force=force), "test").task_id
+        eventually(lambda: [e.step_id for e in job.warnings()] == [again], 20, "the second failure")
+        fixed.touch()
+        retry_task(shop.client, again, Again(force=force), "test")
+        job.wait_for("finished")
+        assert job.warnings() == [] and newest.id not in failed_ids(shop)
+
+
+def test_warning_lasts_until_the_whole_next_run_has_finished(shop, tmp_path):
+    fixed, gate = tmp_path / "fixed", tmp_path / "gate"
+    gate.touch()
+    workflow = shop.part(gate=str(gate), fixed=str(fixed))
+    with closing(Job(shop, tmp_path.name, workflow)) as job:
+        job.run("failed")
+        gate.rename(fixed)
+        job.run("unfinished", "failed")
+        shop.app.AsyncResult(job.runs()[0].task_id).get(20)
+        assert len(job.warnings()) == 1
+        gate.touch()
+        job.wait_for("finished", "failed")
+        assert job.warnings() == []
+
+
+def test_frequent_job_warns_at_its_third_failure_unless_paused(shop, tmp_path):
+    with closing(Job(shop, tmp_path.name, shop.part(how="fail"), 0.2)) as job:
+        for count in (1, 2, 3):
+            while job.scheduler.schedule[job.name].total_run_count < count:
+                time.sleep(job.scheduler.tick())
+            job.wait_for(*["failed"] * count)
+            assert len(job.warnings()) == (count == 3)
+        PauseEntry(job.name).act(shop.client)
+        assert job.warnings() == []
+
+
+def test_expired_job_warns_but_revoked_job_does_not(shop, tmp_path):
+    with closing(Job(shop, "expires", shop.part(), countdown=0.3, expires=0.1)) as job:
+        job.run("failed")
+        assert job.warnings()[0].text.endswith("in shop.send: expired.")
+    with closing(Job(shop, "revoked", shop.part(), countdown=60)) as job:
+        job.run("unfinished")
+        shop.app.control.revoke(job.runs()[0].task_id)
+        job.wait_for("canceled")
+        assert job.warnings() == []
+
+
+def test_job_that_cannot_be_sent_warns(shop):
+    with closing(Job(shop, "unsent", object(), 0.05)) as job:
+        while job.scheduler.schedule[job.name].total_run_count < 7:
+            time.sleep(job.scheduler.tick())
+        job.wait_for(*["not_sent"] * 5)
+        assert "could not be sent" in job.warnings()[0].text
+
+
+@pytest.mark.parametrize(
+    ("shape", "failures", "rows"),
+    [("single", 1, 0), ("chain", 1, 1), ("group", 2, 1), ("chord", 3, 1), ("chains", 3, 1)],
+)
+def test_failed_workflow_is_listed_once_until_repaired(shop, tmp_path, shape, failures, rows):
+    def part():
+        return shop.part(fixed=str(tmp_path / "fixed"))
+
+    def failed_runs():
+        return {run for run in shop.client.tasks.runs() if run.state == "failure"}
+
+    chains = [chain(part(), shop.part()), chain(shop.part(), part())]
+    before, earlier = failed_ids(shop), failed_runs()
+    {
+        "single": part(),
+        "chain": chain(shop.part(), part()),
+        "group": group([shop.part(), part(), part()], app=shop.app),
+        "chord": chord([shop.part(), part(), part()], shop.total(), app=shop.app),
+        "chains": chord(chains, shop.total(), app=shop.app),
+    }[shape].apply_async()
+    eventually(lambda: len(failed_runs() - earlier) == failures, 20, "the failures")
+    listed = ListWorkflows().act(shop.client).failed
+    assert [each.step.task for each in listed if each.id not in before] == ["shop.part"] * rows
+    (tmp_path / "fixed").touch()
+    for run in failed_runs() - earlier:
+        if run.task == "shop.part":
+            retry_task(shop.client, run.task_id, Again(), "test")
+    eventually(lambda: failed_ids(shop) == before, 20, "the repair")
