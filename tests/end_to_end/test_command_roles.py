@@ -162,7 +162,7 @@ def test_monitor_gets_the_same_summaries_as_app(cluster):
         assert json.loads(counts.stdout)["queued"] == 2
         for line in ("schedule overdue", "doctor"):
             assert (
-                overdue_text("shop", False)
+                overdue_text("shop", False, "shop")
                 in run_as(cluster, role, f"{line} --json", "shop").output
             )
 

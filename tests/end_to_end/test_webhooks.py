@@ -21,7 +21,8 @@ from tests.support.receiver import SECRET, Receiver
 
 pytestmark = pytest.mark.slow
 
-FAST = {"RAFTMQ_WEBHOOK_CHECK_MS": "30", "no_proxy": "*"}
+DASHBOARD = "http://127.0.0.9/mq/"
+FAST = {"RAFTMQ_DASHBOARD_URL": DASHBOARD, "RAFTMQ_WEBHOOK_CHECK_MS": "30", "no_proxy": "*"}
 STORE_BYTES, BODY_BYTES = 16 << 20, 256 << 10
 
 
@@ -221,6 +222,7 @@ def test_secured_node_requires_admin_and_reports_overdue_schedule(tmp_path):
         assert ask(node, "/webhooks", operator)[0] == 403
         assert ask(node, "/webhooks", basic("admin1", "right"), "PUT", body)[0] == 200
         wait_for(receiver, "shop", "firing")
+        assert receiver.events("shop")[0]["url"] == f"{DASHBOARD}#/schedule?vhost=%2F"
         assert SECRET not in node.log() + str(node.http("/audit"))
 
 
