@@ -23,6 +23,9 @@ from typing import Annotated, Any, Final, TypeAlias, get_args
 import msgspec
 
 from broker.wire.access import *
+from broker.wire.backups import BackupOperation
+from broker.wire.backups import RecordBackup as RecordBackup
+from broker.wire.backups import UnwatchBackups as UnwatchBackups
 from broker.wire.base import *
 from broker.wire.cache import *
 from broker.wire.commands import AnyAnswer as AnyAnswer
@@ -84,7 +87,7 @@ _OnTasks: TypeAlias = ScanTasks | TaskOperation | ErasureOperation | CountKeyRun
 _OnQueues: TypeAlias = QueueOperation | KeyOperation | SetAsideOperation | _OnTasks
 _OnOtherData: TypeAlias = ResultOperation | LocksOperation | CacheOperation
 ServiceOperation: TypeAlias = _OnQueues | ReadQueueHistory | _OnOtherData
-_OnWarnings: TypeAlias = WebhookOperation | MuteOperation
+_OnWarnings: TypeAlias = WebhookOperation | MuteOperation | BackupOperation
 AnyOperation: TypeAlias = MetadataOperation | AccessOperation | _OnWarnings | ServiceOperation
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from broker.actions import (
+    backups,
     bindings,
     caches,
     exchanges,
@@ -45,6 +46,7 @@ from broker.actions.tasks import (
 CLIENT_ACTIONS: Final[tuple[type[Action], ...]] = (
     *queues.ACTIONS,
     *resume_delivery.ACTIONS,
+    *backups.ACTIONS,
     *queue_history.ACTIONS,
     *keys.ACTIONS,
     *key_purge.ACTIONS,

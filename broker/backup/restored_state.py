@@ -34,6 +34,7 @@ from broker.shard.machine import ShardMachine
 from broker.shard.opening import new_machine
 from broker.shard.sessions import SessionState
 from broker.shard.shard import has_commands
+from broker.wire.backups import BackupRecord
 from broker.wire.base import SessionDown
 from broker.wire.commands import (
     AnyCommand,
@@ -98,6 +99,10 @@ def rebuild_cluster(backup: Backup, *, keeps_webhooks: bool = False) -> Restored
             f"this version cannot read the backup ({error}): use version {version} or a later one"
         ) from error
     closed = _close_sessions(replays, backup.end.until_ms)
+    zero = replays[TOPOLOGY].machine
+    if not keeps_webhooks and zero.features >= Release.V0_4:
+        # The file's record predates the file, and the original's job may not back up this cluster.
+        zero[MetadataMachine].backups.record = BackupRecord(backup.end.until_ms)
     queues = [replay.machine[QueueMachine].view for replay in replays]
     transfers = {-1 - number: each.transfer_numbers for number, each in enumerate(queues)}
     shards = [

@@ -184,6 +184,7 @@ class Cluster:
         self.members, self.access = metadata.members, metadata.access
         self.webhooks = metadata.webhooks
         self.mutes = metadata.mutes
+        self.backups = metadata.backups
         self.first_nodes = tuple(first_nodes) or config.cluster_nodes
         self.founding_factor = founding_factor or config.replication_factor
         self._founding = tuple(

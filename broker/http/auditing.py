@@ -79,6 +79,7 @@ RECORDS: Final[Mapping[tuple[str, str], AuditSpec]] = {
     ("POST", "/cluster/limits"): AuditSpec("set limits"),
     ("POST", "/cluster/backup"): AuditSpec("back up cluster"),
     ("POST", "/cluster/backup/{shard}"): _routine("back up shard"),  # covered by the entry above
+    ("POST", "/cluster/backup/record"): AuditSpec("record backup"),
     # Users
     ("POST", "/users"): AuditSpec("set user", {"new": True}),
     ("PUT", "/users/{name}"): AuditSpec("set user"),

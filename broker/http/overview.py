@@ -292,6 +292,7 @@ def _overview(look: ClusterSnapshot, sees: frozenset[str]) -> OverviewView:
             rebuilds=[],
             limits={},
             webhook_failures={},
+            backup=None,
             tasks=filter_by_vhosts(status.tasks, sees),
             open_to_everybody="",
         )

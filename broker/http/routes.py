@@ -13,6 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from broker.actions import nodes
+from broker.actions.backups import RecordBackup
 from broker.actions.catalog import actions_of
 from broker.actions.tasks.new_task import NewTask
 from broker.actions.tasks.retry import Again
@@ -217,6 +218,7 @@ def _node_routes(node: node_handlers.NodeHandlers) -> tuple[Endpoint, ...]:
 def _cluster_routes(cluster: ClusterHandlers) -> tuple[Endpoint, ...]:
     listed = list[SessionStatus]
     return (
+        endpoint(RecordBackup, cluster.invalidating),
         Endpoint("GET", "/overview", "getOverview", MONITOR, cluster.overview, view=OverviewView),
         Endpoint("GET", "/cluster/nodes", "listNodes", MONITOR, cluster.nodes),
         Endpoint("GET", "/sessions", "listSessions", MONITOR, cluster.sessions, view=listed),

@@ -30,6 +30,7 @@ from typing import Any, TypeAlias
 import msgspec
 
 from broker.errors import Code
+from broker.metadata.backups import Backups
 from broker.metadata.mutes import Mutes
 from broker.metadata.nodes import Members, MembersState
 from broker.metadata.records import QueueRecord, TopologyState
@@ -41,6 +42,7 @@ from broker.shard.contract import Answer, Apply, Context, Machine, MachineState,
 from broker.shard.sessions import CachedResponse as Remembered
 from broker.wire import commands as c
 from broker.wire import effects as fx
+from broker.wire.backups import BackupFinish, BackupRecord, BackupsUnwatch
 from broker.wire.base import Command
 from broker.wire.mutes import Mute, MuteSet
 
@@ -52,13 +54,14 @@ _members = msgspec.msgpack.Decoder(MembersState)
 _access = msgspec.msgpack.Decoder(AccessState)
 _webhooks = msgspec.msgpack.Decoder(list[WebhookRecord])
 _mutes = msgspec.msgpack.Decoder(list[Mute])
+_backups = msgspec.msgpack.Decoder(list[BackupRecord])
 
 
 class MetadataMachine(Machine):
     """The cluster's metadata, stored in shard 0.
 
-    `topology`, `registry`, `members`, `access`, `webhooks` and `mutes` are never replaced, so
-    callers may keep references to them.
+    `topology`, `registry`, `members`, `access`, `webhooks`, `mutes` and `backups` are never
+    replaced, so callers may keep references to them.
     """
 
     def __init__(self, context: Context) -> None:
@@ -69,6 +72,7 @@ class MetadataMachine(Machine):
         self.access = access = Access(context)
         self.webhooks = Webhooks(context)
         self.mutes = Mutes(context)
+        self.backups = Backups(context)
         topology = self.topology
         self._declarations: dict[type[Command], Callable[[str, Any], Declared]] = {
             c.ExchangeDeclare: topology.declare_exchange,
@@ -118,6 +122,8 @@ class MetadataMachine(Machine):
             **dict.fromkeys(self._permissions, self._apply_access_command),
             **self.webhooks.commands(),
             MuteSet: self.mutes.change,
+            BackupFinish: self.backups.finish,
+            BackupsUnwatch: self.backups.unwatch,
         }
 
     # --- sessions -------------------------------------------------------------------------
@@ -205,6 +211,7 @@ class MetadataMachine(Machine):
             "access": self.access.state(),
             "webhooks": list(self.webhooks),
             "mutes": self.mutes.records,
+            "backups": [] if self.backups.record == BackupRecord() else [self.backups.record],
         }
 
     def load(self, saved: MachineState) -> None:
@@ -214,3 +221,4 @@ class MetadataMachine(Machine):
         self.access.load(_access.decode(saved.access))
         self.webhooks.load(_webhooks.decode(saved.webhooks))
         self.mutes.records = _mutes.decode(saved.mutes)
+        (self.backups.record,) = _backups.decode(saved.backups) or [BackupRecord()]

@@ -49,6 +49,8 @@ ADMIN_ACTIONS: Final[Mapping[type, str]] = {
     p.PauseQueue: "pause queue",
     p.PauseTask: "pause task",
     p.ResumeDelivery: "resume delivery",
+    p.RecordBackup: "record backup",
+    p.UnwatchBackups: "unwatch backups",
     p.SetKey: "set key",
     p.HoldKey: "hold key",
     p.DeleteExchange: "delete exchange",

@@ -22,6 +22,7 @@ from broker.sessions.service import Services
 from broker.sessions.sessions import LocalSessions
 from broker.version import __version__
 from broker.wire.base import convert_struct
+from broker.wire.features import Release
 from broker.wire.plans import TOPOLOGY
 from broker.wire.status import (
     REBUILDING,
@@ -123,6 +124,8 @@ class StatusReporter:
         looks = [look() for look in self._status_hooks] if with_services else []
         sessions = self._session_statuses()
         ready, reason = self.readiness()
+        # A node that is catching up has an old record, which would appear to be overdue.
+        has_backup_record = ready and not cluster.lacks(Release.V0_4)
         status = NodeStatus(
             version=__version__,
             node=cluster.node,
@@ -146,6 +149,7 @@ class StatusReporter:
             rebuilds=list(rebuilds.statuses(self._cluster).values()),
             forks=cluster.forks_seen(),
             mutes=cluster.mutes.active(cluster.unix_ms),
+            backup=cluster.backups.status(cluster.unix_ms) if has_backup_record else None,
         )
 
         def make() -> NodeStatus:

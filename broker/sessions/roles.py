@@ -71,6 +71,8 @@ MINIMUM_ROLE: Final[Mapping[type, Role]] = {
     p.DeleteUser: Role.ADMIN,
     p.SetSecurity: Role.ADMIN,
     p.KeepHistory: Role.ADMIN,
+    p.RecordBackup: Role.ADMIN,
+    p.UnwatchBackups: Role.ADMIN,
     **dict.fromkeys(WEBHOOK_CHANGES, Role.ADMIN),
 }
 """The minimum role that each operation requires."""

@@ -24,6 +24,7 @@ from broker.sessions.checks import check_fields
 from broker.sessions.roles import AccessRules
 from broker.sessions.service import Route, Services
 from broker.wire.access import ACCESS_CHANGES, ALL_VHOSTS, GUEST, NODE, Role
+from broker.wire.backups import BACKUP_CHANGES, BackupOperation, outcome_error
 from broker.wire.base import ClientOperation, convert_struct
 from broker.wire.commands import command_for, encode
 from broker.wire.features import Release
@@ -56,6 +57,7 @@ class Router:
             **dict.fromkeys(ACCESS_CHANGES, access.plan),
             **dict.fromkeys(WEBHOOK_CHANGES, self._plan_webhook),
             **dict.fromkeys((p.MuteWarning, p.UnmuteWarning), self._plan_mute),
+            **dict.fromkeys(BACKUP_CHANGES, self._plan_backup),
             p.ResumeDelivery: self._plan_resume,
             **services.route,
         }
@@ -123,6 +125,13 @@ class Router:
             MuteSet, operation, caller, target=target, duration_ms=duration_ms, by=by
         )
         return [Send(TOPOLOGY, encode(command))]
+
+    def _plan_backup(self, caller: Caller, operation: BackupOperation, fresh: bool) -> Plan:
+        if isinstance(operation, p.RecordBackup):
+            reject_if(outcome_error(operation))
+        if why := self._cluster.lacks(Release.V0_4):
+            raise OperationRefused(Code.PRECONDITION_FAILED, why)
+        return [Send(TOPOLOGY, encode(command_for(operation, caller)))]
 
     def _plan_resume(self, caller: Caller, operation: p.ResumeDelivery, fresh: bool) -> Plan:
         if self._access.role(caller.session, ALL_VHOSTS) < Role.OPERATOR:

@@ -219,6 +219,7 @@ class MachineState(msgspec.Struct, frozen=True, array_like=True):
     mutes: msgspec.Raw = _NOTHING
     rate_offset_ms: int = 0
     is_time_stopped: bool = False
+    backups: msgspec.Raw = _NOTHING
 
 
 class Machine(Protocol):

@@ -29,6 +29,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 
 from broker.wire.access import *
+from broker.wire.backups import BACKUP_CHANGES, BackupCommand
 from broker.wire.base import *
 from broker.wire.cache import *
 from broker.wire.erasure import ErasureCommand
@@ -48,13 +49,15 @@ from broker.wire.webhooks import WEBHOOK_CHANGES, WebhookCommand
 QueueCommand: TypeAlias = MessageCommand | KeyCommand | UpkeepCommand
 _MetadataCommand: TypeAlias = SessionCommand | TopologyCommand | ClusterCommand | AccessCommand
 _ServiceCommand: TypeAlias = QueueCommand | ResultCommand | LockCommand | CacheCommand | TaskCommand
-_OperatorCommand: TypeAlias = SetAsideCommand | WebhookCommand | ErasureCommand | MuteSet
+_HealthCommand: TypeAlias = WebhookCommand | MuteSet | BackupCommand
+_OperatorCommand: TypeAlias = SetAsideCommand | ErasureCommand | _HealthCommand
 AnyCommand: TypeAlias = _ServiceCommand | _MetadataCommand | ResultUpkeep | _OperatorCommand
 
 COMMANDS: Final[Mapping[type[ClientOperation], type[Command]]] = {
     **METADATA_CHANGES,
     **ACCESS_CHANGES,
     **WEBHOOK_CHANGES,
+    **BACKUP_CHANGES,
     **QUEUE_CHANGES,
     **RESULT_CHANGES,
     **LOCK_CHANGES,

@@ -13,6 +13,7 @@ from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
 
+from broker.wire.backups import BackupStatus
 from broker.wire.cache import DirectoryView
 from broker.wire.keys import KeyCount
 from broker.wire.limit_usage import LimitUsage
@@ -452,6 +453,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     ignored_replication_factor: int = 0
     mutes: list[Mute] = []  #: the mutes of health warnings that are in effect
     missing_nodes: list[str] = []  #: in a cluster-wide status, the nodes whose report is missing
+    #: null while the node is not ready, or until the cluster is upgraded to 0.4.0
+    backup: BackupStatus | None = None
 
     @property
     def is_rebuilding(self) -> bool:

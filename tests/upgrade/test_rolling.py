@@ -137,8 +137,9 @@ def test_old_and_new_cli_can_back_up_mixed_cluster(
     with log.open("wb") as output:
         code = cluster.run_earlier(words, tmp_path, output).wait(60)
     assert code == 0, log.read_text()
-    done = raftmq("backup", new, "--url", cluster.url, cwd=tmp_path, timeout_s=60.0)
+    done = raftmq("backup", new, "--every=1d", "--url", cluster.url, cwd=tmp_path, timeout_s=60.0)
     assert done.returncode == 0, done.stderr
+    assert "the backup is complete, but it was not recorded" in done.stderr
     for file in (old, new):
         assert verify_backup(file, lambda text: None).bodies == 30
 

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final, TypeVar
 
 import click
 import msgspec
 
+from broker.actions.backups import RecordBackup
 from broker.cli.addresses import HttpEndpoint, NodeSearch, NotReachable, without_login
 from broker.cli.connection import NoResponse
 from broker.cli.http_client import NoTls, error_text
 from broker.cli.node_requests import RESPONSE_TIMEOUT_S
 from broker.cluster.backup import BackupAnswer, BackupPull, BackupRequest, BackupTicket
+from broker.errors import RaftMQError
 
 T = TypeVar("T")
 
@@ -75,6 +78,20 @@ class NodeSource:
             if time.monotonic() > ends:
                 raise NoResponse(f"no backup was made: {wrong}")
             time.sleep(RETRY_INTERVAL_S)
+
+
+def record_outcome(url: str, outcome: RecordBackup) -> str:
+    """Record a backup's outcome through the first node that can. Return why none could, or ""."""
+    why = "no node responded"
+    with suppress(click.ClickException, RaftMQError, OSError):
+        for side in NodeSearch([url]).endpoints():
+            with suppress(NotReachable, NoTls, OSError):
+                body = msgspec.json.encode(outcome)
+                code, answer = side.request(outcome.path, RESPONSE_TIMEOUT_S, body)
+                if code == 200:
+                    return ""
+                why = "that requires RaftMQ 0.4.0" if code == 404 else error_text(code, answer)
+    return why
 
 
 class RequestRejected(Exception):

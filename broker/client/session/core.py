@@ -35,6 +35,7 @@ from broker.protocol import (
     Resync,
     Welcome,
 )
+from broker.wire.backups import BACKUP_CHANGES
 from broker.wire.cache import ListCached
 from broker.wire.erasure import ErasureOperation, FindErasable
 from broker.wire.expected_errors import without_expected
@@ -61,7 +62,7 @@ _REQUIRED_FEATURE: Final[Mapping[type, int]] = {
     **dict.fromkeys((PauseTask, ScanTasks, RecordRun, ReadQueueHistory, ListChords), Release.V0_2),
     **dict.fromkeys((VerifyLock, ListCached), Release.V0_3),
     **dict.fromkeys(get_args(MuteOperation), Release.V0_3),
-    ResumeDelivery: Release.V0_4,
+    **dict.fromkeys((ResumeDelivery, *BACKUP_CHANGES), Release.V0_4),
 }
 """The feature level that a node needs in order to decode each type of operation."""
 

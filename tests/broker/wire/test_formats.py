@@ -40,7 +40,7 @@ from raftlog.memory_store import FIRST_INCARNATION, MemoryGroup
 from raftlog.messages import Entry
 from tests.broker.three_nodes import CLIENT, ThreeNodes, hello
 
-HASHES = ["e06660f68e84b87e293bcee8ad8be25f", "a7b1a2c196a1516f58787c1263a5d7ca"]
+HASHES = ["0b985762fe421c51074768a58782201e", "a9a65c4899a3ebfed1931919cab795b5"]
 
 
 class AnotherGroup(MemoryGroup):
@@ -218,4 +218,4 @@ def test_state_hash_is_stable() -> None:
     topology.apply(2, 2000, [QueueDeclare(session.id, 1, 1, "q", 1, False, {"x-a": 1})])
     topology.apply(3, 3000, [Bind(session.id, 2, 1, "q", "amq.topic", "a.*", None)])
     hashes = [machine.state_hash().hex() for machine in (queues, topology)]
-    assert (machines.HASH_FORMAT, hashes) == (22, HASHES)
+    assert (machines.HASH_FORMAT, hashes) == (23, HASHES)
