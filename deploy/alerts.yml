@@ -468,3 +468,12 @@ groups:
           summary: The clock of {{ $labels.instance }} is behind its shards' time, which has stopped.
           advice: Check the node's clock. If it is correct, the time continues once it has caught up.
           runbook: docs/operations/runbook.md#a-clock-is-wrong
+
+      - alert: RaftMQBackupMissed
+        expr: max by (job) (raftmq_backup_missed) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A regular backup of {{ $labels.job }} has failed or is overdue.
+          advice: Check the backup job's log, and run the job again. If you stopped it on purpose, run `raftmq cluster unwatch-backups`.
+          runbook: docs/operations/runbook.md#a-backup-failed-or-is-overdue

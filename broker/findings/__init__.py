@@ -18,6 +18,7 @@ from typing import Final
 
 from broker.findings import (
     availability,
+    backups,
     cluster,
     hung_tasks,
     limits,
@@ -75,6 +76,7 @@ ALERTS: Final = [
         usage,
         limits,
         cluster,
+        backups,
         webhooks,
     )
     for alert in REGISTERED

@@ -34,6 +34,7 @@ from broker.locks.metrics import LockCounts, lock_families
 from broker.queues.metrics import QueueCounts, queue_families
 from broker.structures.metrics import with_samples
 from broker.tasks.metrics import task_families
+from broker.wire.backups import BackupStatus
 from broker.wire.status import NodeStatus, ShardStatus, Signs
 
 SAMPLES_AT_ONCE = 50
@@ -197,6 +198,7 @@ def _node_families(status: NodeStatus) -> Iterator[Metric]:
     is_serving = status.ready or status.is_rebuilding
     yield _gauge("ready", "1 while this node serves clients.", is_serving)
     yield from _redundancy_families(status)
+    yield from _backup_families(status.backup or BackupStatus())
     signs = status.signs
     text = "1 while this node's shards reject new messages because it is out of space or memory."
     yield _gauge("no_room", text, bool(signs.no_room))
@@ -243,6 +245,13 @@ def _redundancy_families(status: NodeStatus) -> Iterator[Metric]:
     waiting = [(each.node, bool(each.waiting)) for each in status.rebuilds]
     yield _gauges("rebuild_waiting", text, "peer", waiting)
     yield _gauge("forked_nodes", "Nodes whose data contradicts that of others.", len(status.forks))
+
+
+def _backup_families(backup: BackupStatus) -> Iterator[Metric]:
+    text = "Unix time of the last successful backup. Absent if none is recorded."
+    yield _gauge("backup_last_success_timestamp_seconds", text, backup.last_ms / 1000 or None)
+    text = "1 while a regular backup is overdue, or the last one has failed."
+    yield _gauge("backup_missed", text, backup.is_overdue or bool(backup.failure))
 
 
 def _pressure_families(signs: Signs) -> Iterator[Metric]:

@@ -54,6 +54,9 @@ backup:
   schedule: ""
   claim: ""
   keep: 7
+  # The longest time between two backups, such as "6h", for the warning about a missed one. By
+  # default it is a day, week, month or year, depending on the schedule.
+  every: ""
 
 # Creates a new one-node release from a backup file on this claim. Clear both in the next upgrade.
 restore:

@@ -41,6 +41,7 @@ from broker.findings import (
     report_mutes,
     run_health_checks,
 )
+from broker.findings.backups import backup_suggestions
 from broker.findings.rules import ScheduleWarning
 from broker.metadata.policy_conflicts import PolicyConflict
 from broker.tables import table
@@ -115,7 +116,10 @@ def doctor(url: str, as_json: bool) -> None:
         mutes=report_mutes(first, signs, measured),
         members=members,
         policy_conflicts=conflicts,
-        suggestions=_suggestions(len(members), first.replication_factor),
+        suggestions=[
+            *_suggestions(len(members), first.replication_factor),
+            *backup_suggestions(first.backup),
+        ],
     )
     print_result(_as_json(seen), as_json, lambda: describe(seen), found)
     warn_if_unoptimized(err=True)

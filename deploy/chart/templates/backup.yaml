@@ -5,6 +5,16 @@
 {{- range splitList "," (include "raftmq.nodeList" .) }}
 {{- $urls = append $urls (printf "https://%s:7652" (regexReplaceAll "^[^:]*:|:[^:]*$" . "")) }}
 {{- end }}
+{{- /* An upper bound for the time between two runs. */}}
+{{- $every := "366d" }}
+{{- $days := regexReplaceAll " +" (trim $backup.schedule | replace "?" "*") " " }}
+{{- if regexMatch "( [*] [*] [*]|@hourly|@daily|@midnight)$" $days }}
+{{- $every = "1d" }}
+{{- else if regexMatch "( [*] [*] [^ ]+|@weekly)$" $days }}
+{{- $every = "7d" }}
+{{- else if regexMatch "( [*] [^ ]+|@monthly)$" $days }}
+{{- $every = "31d" }}
+{{- end }}
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -34,7 +44,7 @@ spec:
                 - -ec
                 - |
                   # With a constant name, the command deletes the partial file of a killed job.
-                  raftmq backup {{ $name }}.new --url "$1"
+                  raftmq backup {{ $name }}.new --url "$1" --every {{ $backup.every | default $every }}
                   file={{ $name }}-$(date -u +%Y%m%dT%H%M%SZ).backup
                   mv {{ $name }}.new "$file"
                   ln -sf "$file" {{ $name }}-latest.backup || echo "This volume cannot link to the latest backup."

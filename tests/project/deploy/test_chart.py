@@ -123,6 +123,20 @@ def test_pods_added_by_upgrade_join_instead_of_creating_cluster(helm):
     assert "RAFTMQ_JOIN" not in settings_of(render(helm, "repair: true", "raftmq", "--is-upgrade"))
 
 
+@pytest.mark.parametrize(
+    ("values", "every"),
+    [
+        ("schedule: '0 3 * * *'", "1d"),
+        ("schedule: '0 3 * * 1-5'", "7d"),
+        ("schedule: '0 3 1 * *'", "31d"),
+        ("schedule: '@yearly'", "366d"),
+        ("schedule: '@hourly', every: 1h", "1h"),
+    ],
+)
+def test_backup_interval_follows_schedule(helm, values, every):
+    assert f"--every {every}" in str(render(helm, f"backup: {{claim: a, {values}}}"))
+
+
 def test_backup_is_not_restored_into_existing_release(helm):
     with pytest.raises(AssertionError, match="restored into a new release"):
         render(helm, "{nodes: 1, restore: {claim: a, file: b}}", "raftmq", "--is-upgrade")

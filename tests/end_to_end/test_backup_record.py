@@ -1,0 +1,110 @@
+"""Tests of the record of backups and its warning, with real nodes."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from click.testing import CliRunner
+
+from broker.cli import cli
+from tests.end_to_end.disks import restored
+from tests.end_to_end.http_calls import done
+from tests.support.cluster import Cluster, eventually
+from tests.support.commands import raftmq
+from tests.support.receiver import Receiver
+
+CHECK = "RaftMQBackupMissed"
+FAST = {"RAFTMQ_WEBHOOK_CHECK_MS": "30", "no_proxy": "*"}
+
+
+def run(cluster, *words, input=None):
+    return CliRunner().invoke(cli, [*words, "--url", cluster.url], input=input).stdout
+
+
+def back_up(cluster, file, *options):
+    cwd = cluster.nodes[0].data_dir.parent
+    return raftmq("backup", file, *options, "--url", cluster.url, cwd=cwd, timeout_s=60.0)
+
+
+def expect_warning(cluster, text):
+    """Wait until all interfaces report a warning with this text or, for "", no warning."""
+    node = cluster.running[0]
+
+    def agrees(answer):
+        found = "".join(each["text"] for each in answer["findings"] if each["check"] == CHECK)
+        return text in found if text else not found
+
+    eventually(lambda: agrees(done(node, "GET", "/overview")), 20, f"the warning {text!r}")
+    eventually(lambda: node.metric("raftmq_backup_missed") == bool(text), 20, "the metric")
+    eventually(lambda: agrees(json.loads(run(cluster, "doctor", "--json"))), 20, "doctor")
+    assert ("regular backup" in run(cluster, "status")) == bool(text)
+
+
+@pytest.mark.slow
+def test_only_regular_backups_raise_and_clear_the_warning(tmp_path):
+    file, copy = tmp_path / "it's a.backup", tmp_path / "copy"
+    with Cluster(tmp_path / "c", nodes=1, settings=FAST) as cluster, Receiver() as receiver:
+        cluster.wait_settled()
+        run(cluster, "webhook", "set", input=receiver.url)
+        assert back_up(cluster, file, "--copy-command=exit 3").returncode == 1
+        assert "no backup has been recorded" in run(cluster, "doctor")
+        expect_warning(cluster, "")
+
+        file.unlink()
+        failed = back_up(cluster, file, "--every=1d", "--copy-command=exit 3")
+        assert failed.returncode == 1 and "exited with 3" in failed.stderr and file.exists()
+        expect_warning(cluster, "copy command failed. Last success: none")
+        eventually(lambda: CHECK in str([each.message for each in receiver.requests]), 20, CHECK)
+        assert back_up(cluster, file).returncode == 0
+        expect_warning(cluster, "copy command failed. Last success: 2")
+
+        back_up(cluster, file, "--every=1d", f'--copy-command=cp "$BACKUP_FILE" {copy}')
+        assert copy.read_bytes() == file.read_bytes()
+        expect_warning(cluster, "")
+
+        back_up(cluster, file, "--every=1s")
+        expect_warning(cluster, "is overdue")
+        run(cluster, "cluster", "unwatch-backups")
+        expect_warning(cluster, "")
+        assert cluster.nodes[0].metric("raftmq_backup_last_success_timestamp_seconds") > 0
+
+
+@pytest.mark.long
+def test_warning_survives_failover_and_restart_but_not_a_restore(tmp_path):
+    file = tmp_path / "shop.backup"
+    with Cluster(tmp_path / "old") as old:
+        old.wait_settled()
+        assert back_up(old, tmp_path / "missing" / "file", "--every=1d").returncode == 1
+        old.kill(old.leader_of(0))
+        assert "warning" not in back_up(old, file).stderr
+        expect_warning(old, "no file was written")
+        for node in old.running:
+            old.terminate(node)
+        for node in old.nodes:
+            old.restart(node)
+        old.wait_ready()
+        expect_warning(old, "no file was written")
+        kill = "kill -9 " + " ".join(str(old.status(node).pid) for node in old.nodes)
+        unrecorded = back_up(old, file, "--every=1d", "--copy-command", kill)
+        assert unrecorded.returncode == 0 and "was not recorded" in unrecorded.stderr
+    with restored(file, tmp_path / "new", 1) as new:
+        new.wait_settled()
+        expect_warning(new, "")
+        assert "the last backup was at" in run(new, "doctor")
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        (["--every=24"], "needs a unit"),
+        (["--every=0s"], "between 1 second and 366 days"),
+        (["--every=367d"], "between 1 second and 366 days"),
+        (["--every=daily"], "not a valid duration"),
+        (["--copy-command= "], "must not be empty"),
+        (["--verify", "--every=1d"], "cannot be combined"),
+    ],
+)
+def test_invalid_options_are_rejected_before_the_backup(tmp_path, options, error):
+    result = CliRunner().invoke(cli, ["backup", str(tmp_path / "file"), *options])
+    assert result.exit_code and error in f"{result.output}{result.exception}"
