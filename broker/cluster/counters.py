@@ -49,6 +49,7 @@ class Counters:
     snapshot_bytes_received: int = 0
     certificate_left_s: float | None = None
     """Seconds until the node's certificate expires, or None if it has no certificate."""
+    expiring_ca: str = ""  #: see `Signs`
     disk_free: float | None = None
     """Free fraction of the data directory's disk, from 0 to 1, or None if unknown."""
     store_free: float | None = None

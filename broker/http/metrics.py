@@ -155,7 +155,14 @@ def render_metrics(measurement: Measurement, rest: Callable[[], None]) -> bytes:
     return generate_latest(_ThrottledCollector(NodeCollector(measurement), rest))
 
 
-_NO_COUNTERS: Final = ("services", "certificate_left_s", "disk_free", "store_free", "failed_jobs")
+_NO_COUNTERS: Final = (
+    "services",
+    "certificate_left_s",
+    "expiring_ca",
+    "disk_free",
+    "store_free",
+    "failed_jobs",
+)
 """Fields of `Counters` that are not plain counters and are exported separately."""
 
 
@@ -180,7 +187,7 @@ def _gauges(name: str, text: str, label: str, series: Iterable[tuple[str, float]
 
 
 def _machine_families(counters: Counters) -> Iterator[Metric]:
-    text = "Seconds until the node's certificate expires. Absent if it has no certificate."
+    text = "Seconds until the node's certificate or a CA in its chain expires. Absent without TLS."
     yield _gauge("certificate_expires_seconds", text, counters.certificate_left_s)
     text = "Fraction of the data directory's disk that is free, 0 to 1."
     yield _gauge("disk_free_ratio", text, counters.disk_free)

@@ -15,7 +15,7 @@ import os
 import ssl
 from collections.abc import Callable, Iterable, Mapping
 from enum import Enum, auto
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from broker.errors import ConfigError, ResourceUnusable
 from broker.security.certificate_files import (
@@ -110,6 +110,11 @@ def _words(name: str) -> str:
     return name.replace("_", " ").lower()
 
 
+class Certificate(NamedTuple):
+    fields: dict[str, Any]  #: in the form of `ssl.SSLSocket.getpeercert`
+    encoded: str | bytes  #: PEM or DER
+
+
 class Tls:
     """One side of a TLS connection."""
 
@@ -191,9 +196,12 @@ class Tls:
         """Return pending protocol bytes to send, such as handshake messages."""
         return self._outgoing.read() if self._outgoing.pending else b""
 
-    def peer_certificate(self) -> dict[str, object]:
-        """Return the other side's certificate, or {} if it was not verified."""
-        return self._object.getpeercert() or {}  # type: ignore[return-value]
+    def peer_chain(self, *, verified: bool) -> list[Certificate]:
+        """Return the other side's certificates, its own first, as verified or else as sent."""
+        # The public methods were added in Python 3.13, and do not decode the certificates.
+        inner = self._object._sslobj  # type: ignore[attr-defined]
+        chain = inner.get_verified_chain() if verified else inner.get_unverified_chain()
+        return [Certificate(each.get_info(), each.public_bytes()) for each in chain]
 
     def _do_handshake(self) -> bool:
         try:

@@ -158,6 +158,7 @@ class HistoryService(Service):
             rebuilt=counters.of(DataReport).rebuilt,
             audits_different=counters.audits_different,
             certificate_left_s=counters.certificate_left_s,
+            expiring_ca=counters.expiring_ca,
             disk_free=counters.disk_free,
             version=__version__,
             behind={

@@ -428,7 +428,11 @@ class Node:
         self._loop.call_later(LOOK_S, self._watch_certificate, certificates)
         with reporting_failure("raftmq-certificate"):
             certificates.reload_if_changed()
+        self._report_expiry(certificates)
+
+    def _report_expiry(self, certificates: Certificates) -> None:
         self.engine.counters.certificate_left_s = certificates.left_s
+        self.engine.counters.expiring_ca = certificates.expiring_ca
 
     def _handle_sighup(self) -> None:
         if TERMINAL.has_closed():
@@ -439,7 +443,7 @@ class Node:
             log.info("ignoring SIGHUP: this node has no certificate to reload")
         else:
             self._certificates.reload_if_changed(at_once=True)
-            self.engine.counters.certificate_left_s = self._certificates.left_s
+            self._report_expiry(self._certificates)
 
     def _log_startup(self) -> None:
         log.info(

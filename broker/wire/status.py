@@ -342,6 +342,7 @@ class Signs(msgspec.Struct, frozen=True, kw_only=True):
     stopped_time: StoppedTime | None = None  #: for the shards that it leads
     hidden_data: str = ""  #: why its data path does not lead to its open file, and what to do
     rebuilt: str = ""  #: the cause of an automatic rebuild in the last day, such as "empty"
+    expiring_ca: str = ""  #: the CA that `certificate_left_s` refers to; "": the node's certificate
 
 
 class Hour(msgspec.Struct, frozen=True, array_like=True):

@@ -28,22 +28,30 @@ class Authority:
     """A certificate authority that keeps its files in a new directory."""
 
     def __init__(
-        self, folder: Path, root: Authority | None = None, *, names_usage: bool = True
+        self,
+        folder: Path,
+        root: Authority | None = None,
+        *,
+        names_usage: bool = True,
+        days: int = 3650,
+        renews: Authority | None = None,
     ) -> None:
         """Create the CA's key and certificate.
 
         Args:
             root: The CA that signs this CA's certificate. By default it is self-signed.
             names_usage: Whether to add the keyUsage extension, which strict clients require.
+            renews: A CA whose name and key this one keeps.
         """
         require_openssl()
         folder.mkdir(parents=True)
         self.folder = folder
         self.ca = str(folder / "ca.crt")
         self._key = str(folder / "ca.key")
-        name = f"Test CA of {folder.name}" if root else "Test CA"
+        name = f"Test CA of {(renews or self).folder.name}" if root else "Test CA"
+        key = ("-key", renews._key, "-nodes") if renews else _NEW_KEY
         self._run(
-            *("req", "-x509", *_NEW_KEY, "-subj", f"/CN={name}", "-days", "30"),
+            *("req", "-x509", *key, "-subj", f"/CN={name}", "-days", str(days)),
             *("-addext", "basicConstraints=critical,CA:TRUE"),
             *(("-addext", "keyUsage=critical,keyCertSign,cRLSign") if names_usage else ()),
             *(("-CA", root.ca, "-CAkey", root._key) if root else ()),

@@ -143,12 +143,15 @@ def _certificate(config: Config) -> str:
     import ssl
 
     from broker.security.tls import TlsFault, expected_name
-    from broker.server.net.certificates import Certificates, handshake_in_memory, peer_context
+    from broker.server.net.certificate_chain import handshake_in_memory
+    from broker.server.net.certificates import Certificates, peer_context
 
     certificates, strict = Certificates(config), peer_context(config)
     strict.verify_flags |= ssl.VERIFY_X509_STRICT
     host = expected_name(split_address(config.client_address)[0])
     text = f"{config.tls_cert} is valid for {int(certificates.left_s // 86_400)} more days"
+    if certificates.expiring_ca:
+        text += f", until its {certificates.expiring_ca} expires"
     try:
         handshake_in_memory(certificates.server(), strict, host)
     except TlsFault as fault:

@@ -21,7 +21,6 @@ from broker.config import Config, split_address
 from broker.errors import ConfigError, ResourceUnusable
 from broker.security.tls import (
     Fault,
-    Tls,
     TlsFault,
     TlsFiles,
     WatchedFiles,
@@ -30,6 +29,7 @@ from broker.security.tls import (
     fault_message,
     server_context,
 )
+from broker.server.net.certificate_chain import find_first_expiry
 
 LOOK_S: Final = 10.0
 WARN_S: Final = 21 * 86_400.0
@@ -72,7 +72,7 @@ class Certificates:
 
     @property
     def left_s(self) -> float:
-        """Seconds until the certificate expires."""
+        """Seconds until the certificate expires, or `expiring_ca` if that is earlier."""
         return self._ends - time.time()
 
     def reload_if_changed(self, *, at_once: bool = False) -> None:
@@ -87,6 +87,10 @@ class Certificates:
             log.info("new connections use the new certificate, valid until %s", self._expiry_text())
         if self.left_s < WARN_S and time.monotonic() >= self._warn_at:
             self._warn_at = time.monotonic() + DAY_S
+            if self.expiring_ca:
+                text = "the %s in the chain of %s expires on %s: replace it; no restart is needed"
+                log.warning(text, self.expiring_ca, self._trust.cert, self._expiry_text())
+                return
             log.warning(
                 "the certificate in %s expires on %s: replace the file; no restart is needed",
                 self._trust.cert,
@@ -101,13 +105,13 @@ class Certificates:
         peer = client_context(self._trust, _NAMES)
         for host, how in self._asked:
             try:
-                shown = handshake_in_memory(server, peer, expected_name(host))
+                expiry = find_first_expiry(server, peer, expected_name(host))
             except TlsFault as fault:
                 raise ResourceUnusable(_certificate_error(self._trust, fault, host, how)) from fault
             except ValueError as error:
                 raise ConfigError(f"{host}, {how}, is not a valid host name") from error
         self._server, self._peer = server, peer
-        self._ends = ssl.cert_time_to_seconds(str(shown["notAfter"]))
+        self._ends, self.expiring_ca = expiry
 
 
 _OWN_CERTIFICATE_ERRORS: Final = {
@@ -117,7 +121,7 @@ _OWN_CERTIFICATE_ERRORS: Final = {
     Fault.WRONG_NAME: (
         "is not valid for {host}, {how}: have the certificate reissued to include this name"
     ),
-    Fault.EXPIRED: "has expired: replace it",
+    Fault.EXPIRED: "has expired: replace it, or the CA in its chain that has expired",
     Fault.NOT_YET_VALID: "is not valid yet: check this machine's clock",
     Fault.OTHER: "cannot be used: {fault}",
 }
@@ -132,18 +136,6 @@ def _certificate_error(trust: TlsFiles, fault: TlsFault, host: str, how: str) ->
         )
     text = fault_message(_OWN_CERTIFICATE_ERRORS, fault, told=fault.told, host=host, how=how)
     return f"--tls-cert {trust.cert} {text}"
-
-
-def handshake_in_memory(
-    server: ssl.SSLContext, client: ssl.SSLContext, host: str
-) -> dict[str, object]:
-    """Perform an in-memory TLS handshake. Return the server's certificate or raise `TlsFault`."""
-    accepts, connects = Tls(server), Tls(client, host)
-    while not accepts.ready:
-        accepts.decrypt(connects.pending_output())
-        if answer := accepts.pending_output():
-            connects.decrypt(answer)
-    return connects.peer_certificate()
 
 
 # --- Logging of failed connections ---------------------------

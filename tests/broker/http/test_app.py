@@ -89,7 +89,14 @@ def test_internal_error_does_not_leak_details() -> None:
 
 def test_every_counter_is_exported_as_metric() -> None:
     view = View()
-    apart = ("dead_lettered", "services", "certificate_left_s", "disk_free", "store_free")
+    apart = (
+        "dead_lettered",
+        "services",
+        "certificate_left_s",
+        "expiring_ca",
+        "disk_free",
+        "store_free",
+    )
     apart += ("failed_jobs",)
     plain = [name.name for name in fields(Counters) if name.name not in apart]
     for number, name in enumerate(plain, start=1):
