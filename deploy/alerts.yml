@@ -397,8 +397,8 @@ groups:
         expr: raftmq_certificate_expires_seconds < 14 * 86400
         labels: {severity: warning}
         annotations:
-          summary: The certificate of {{ $labels.instance }} expires in less than two weeks.
-          advice: Renew the certificate.
+          summary: The certificate of {{ $labels.instance }} or one of its CAs expires in less than two weeks.
+          advice: Renew the certificate. If a CA is expiring, change the CA.
           runbook: docs/operations/security.md#renew-a-certificate
 
       - alert: RaftMQOpenToEverybody

@@ -47,11 +47,11 @@ def _process_of(session: SessionStatus) -> tuple[str | None, str | None]:
 
 @rule(
     "operations/security.md#renew-a-certificate",
-    "Renew the certificate.",
+    "Renew the certificate. If a CA is expiring, change the CA.",
     "RaftMQCertificateExpires",
     "raftmq_certificate_expires_seconds",
     f"< {CERTIFICATE_DAYS} * 86400",
-    "The certificate of {{ $labels.instance }} expires in less than two weeks.",
+    "The certificate of {{ $labels.instance }} or one of its CAs expires in less than two weeks.",
     scope=Scope.NODE,
 )
 def _check_certificates(seen: CheckInput) -> CheckResults:
@@ -60,7 +60,9 @@ def _check_certificates(seen: CheckInput) -> CheckResults:
         if left_s is not None and left_s < CERTIFICATE_DAYS * 86_400:
             when = f"expires in {age_text(left_s)}" if left_s > 0 else "has expired"
             severity = WARNING if left_s > 0 else CRITICAL
-            yield severity, f"The certificate of node {node} {when}.", "/cluster/members"
+            ca = signs.expiring_ca
+            what = f"{ca} in the certificate chain" if ca else "certificate"
+            yield severity, f"The {what} of node {node} {when}.", "/cluster/members"
 
 
 @rule(
