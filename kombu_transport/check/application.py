@@ -168,9 +168,11 @@ def _check_features(app: Any) -> Iterator[Finding]:
     # Imported lazily, because workers load only the features that they use.
     from kombu_transport.beat.extensions import has_django_celery_beat
     from kombu_transport.beat.options import beat_options
+    from kombu_transport.beat.replaced import check_replaced_scheduler
     from kombu_transport.outbox.options import outbox_options
 
     yield from report_invalid("raftmq_outbox", outbox_options, app)
+    yield from check_replaced_scheduler(app)
     if invalid := list(report_invalid("raftmq_beat", beat_options, app)):
         yield from invalid
     elif _is_own(app.conf.beat_scheduler) or beat_options(app).in_workers:
@@ -181,6 +183,10 @@ def _check_features(app: Any) -> Iterator[Finding]:
         for name, entry in (app.conf.beat_schedule or {}).items():
             if "tenant_schemas" in entry:
                 yield report(Rule.TENANT_SCHEDULE, f"beat_schedule[{name!r}]")
+
+
+def is_own_url(value: object) -> bool:
+    return _scheme(value) in _OWN_SCHEMES
 
 
 def _is_own(alias_or_class: object) -> bool:

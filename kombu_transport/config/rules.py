@@ -294,6 +294,13 @@ class Rule(Enum):
         "scheduler without `in_workers`, or give each tenant an entry with `schedules(app).set`.",
         case="`tenant_schemas` or a tenant-aware scheduler together with RaftMQ's scheduler",
     )
+    REPLACED_SCHEDULER = Difference(
+        Level.NOTE,
+        "`beat -S raftmq` and `in_workers` replace the scheduler `{NAME}`, so the entries that it "
+        "adds do not run, and those that it disables do. To keep its behavior, start beat without "
+        "them. For failover, derive the class from `raftmq.RaftMQScheduler`.",
+        case="A custom class in `beat_scheduler`",
+    )
     BEAT_DATABASE = Difference(
         Level.WARNING,
         f"RaftMQ's scheduler {DATABASE_IGNORED}",
