@@ -38,6 +38,7 @@ from kombu_transport.beat.extensions import has_django_celery_beat, overrides_is
 from kombu_transport.beat.options import beat_options
 from kombu_transport.beat.queue import DueQueue
 from kombu_transport.beat.records import Record, Records
+from kombu_transport.beat.replaced import warn_of_replaced_scheduler
 from kombu_transport.beat.sender import (
     SINGLE_WINDOW,
     Firing,
@@ -97,6 +98,7 @@ class RaftMQScheduler(Scheduler):
 
     def setup_schedule(self, *args: Any, **options: Any) -> None:
         super().setup_schedule(*args, **options)
+        warn_of_replaced_scheduler(self)
         if has_django_celery_beat():
             logger.warning("beat: this scheduler %s", DATABASE_IGNORED)
 
