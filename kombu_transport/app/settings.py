@@ -9,6 +9,7 @@ import logging
 from typing import Any
 
 from kombu_transport.config.celery_settings import assign_setting
+from kombu_transport.config.options import SAFE_TASK_WAIT_S
 from kombu_transport.worker.cancellation import add_is_cancelled_method
 
 logger = logging.getLogger(__name__)
@@ -20,9 +21,6 @@ SAFE_SETTINGS: dict[str, Any] = {
     "task_publish_retry": True,
 }
 """Celery settings applied by `safe_defaults`, which also enables `confirm_publish`."""
-
-SAFE_TASK_WAIT_S = 3600.0
-"""The default of `unknown_task_wait` with `safe_defaults`. It covers a deploy and its rollback."""
 
 _OPTIONS = "broker_transport_options"
 _UNSET = object()

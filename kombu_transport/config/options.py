@@ -30,6 +30,9 @@ leader, and then pauses the grace period of that node's clients.
 """
 
 
+SAFE_TASK_WAIT_S = 3600.0
+"""The default of `unknown_task_wait` with `safe_defaults`. It covers a deploy and its rollback."""
+
 SILENCE_GRACE_S = 75.0
 """Covers an interruption of a minute, and the time to reconnect after it."""
 

@@ -283,7 +283,9 @@ def test_command_checks_django_project_without_connecting_or_printing_passwords(
 def test_command_succeeds_with_only_notes(tmp_path):
     done = run_check(tmp_path, "--json", CELERY_BROKER_URL=AMQP, RAFTMQ_URL=RAFTMQ)
     assert done.returncode == 0, done.stderr
-    (row,) = json.loads(done.stdout)
+    row, *promises = json.loads(done.stdout)
+    assert {each["level"] for each in promises} == {"note"}
+    assert "CELERY_TASK_ACKS_LATE = True" in str(promises)
     assert (row["level"], row["rule"]) == ("note", "priority_order")
     assert row["subjects"] == ["priority in task 'shop_tasks.urgent'"]
 
