@@ -58,9 +58,10 @@ def _check_peers(seen: CheckInput) -> CheckResults:
     peers = seen.status.peers
     away = [peer for peer in peers if not peer.connected]
     running = {*seen.status.forks, *(each.node for each in seen.status.rebuilds if each.waiting)}
-    silent = [peer for peer in away if peer.node not in running]
+    silent = [peer for peer in away if peer.node not in running and seen.includes("", peer.node)]
     missing = set(seen.status.missing_nodes) - running
     late = [peer.node for peer in peers if peer.connected and peer.node in missing]
+    late = [node for node in late if seen.includes("", node)]
     if late and not seen.for_webhook:
         text = f"This status is incomplete: {list_text('node', late)} did not report in time."
         yield WARNING, text, "/cluster/members"

@@ -137,7 +137,8 @@ def _split_input(
                 yield queue.name, queue.vhost, seen._replace(status=replace(status, queues=[queue]))
         case Scope.LIMIT:
             for name in OTHER_LIMITS if any(rule.check(seen)) else ():
-                yield name, "", seen._replace(includes=partial(_is_named, name))
+                if seen.includes("", name):
+                    yield name, "", seen._replace(includes=partial(_is_named, name))
         case Scope.SCHEDULE:
             for (application, vhost), text in overdue.items():
                 measured = DoctorMeasurements(overdue_schedules=[text], vhost=vhost)

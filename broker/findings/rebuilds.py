@@ -39,7 +39,7 @@ def _check_forks(seen: CheckInput) -> CheckResults:
 def _check_waiting_rebuilds(seen: CheckInput) -> CheckResults:
     severity = WARNING if seen.status.failures_tolerated else CRITICAL
     for each in all_rebuilds(seen.status, seen.signs):
-        if each.waiting and not each.is_routine:
+        if each.waiting and not each.is_routine and seen.includes("", each.node):
             text = f"The rebuild of node {each.node} cannot start: {each.waiting}."
             yield severity, text, "/cluster/members", {"node": each.node}
 
@@ -57,14 +57,14 @@ def _check_waiting_rebuilds(seen: CheckInput) -> CheckResults:
 def _check_running_rebuilds(seen: CheckInput) -> CheckResults:
     status = seen.status
     for each in all_rebuilds(status, seen.signs):
-        if each.is_routine:
+        if each.is_routine and seen.includes("", each.node):
             text = f"Node {each.node} is waiting for its rebuild: {each.waiting}."
             yield WARNING, text, "/cluster/members", {"node": each.node}
     away = {peer.node for peer in status.peers if not peer.connected}
     left = {each.node: len(each.shards_left) for each in status.rebuilds if not each.waiting}
     if status.is_rebuilding:
         left.setdefault(status.node, 0)  # it may not have the node list yet
-    for node in sorted(left.keys() - away):
+    for node in sorted(each for each in left.keys() - away if seen.includes("", each)):
         progress = f", with {count_text(left[node], 'shard')} left to copy" if left[node] else ""
         text = f"Node {node} is being rebuilt{progress}."
         yield WARNING, text, "/cluster/members", {"node": node}

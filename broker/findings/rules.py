@@ -28,6 +28,7 @@ class Scope(Enum):
 
     CLUSTER = auto()
     VHOST = auto()
+    WORKER = auto()  #: like `VHOST`, but each worker can be muted
     TASK = auto()  #: the task and virtual host in `Finding.about`
     ALL_NODES = auto()  #: the cluster, judged by the reports of all nodes
     NODE = auto()
@@ -49,7 +50,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     #: for task problems, the task history filters that select the affected runs
     about: dict[str, str] = {}
     check: str = ""  #: name of the health check, as `raftmq warning mute` accepts it
-    targets: list[MuteTarget] = []  #: the mutes that would cover it; one per queue, up to 20
+    targets: list[MuteTarget] = []  #: the mutes that would cover it; one per subject, up to 20
 
 
 COMMIT_MS: Final = 20.0
@@ -139,7 +140,10 @@ class CheckInput(NamedTuple):
     for_webhook: bool = False
     """Whether to report every task and peer separately, and to omit possible personal data."""
     includes: Callable[[str, str], bool] = lambda vhost, name: True
-    """Whether to report on a task or limit, or for "" on a virtual host; see `select_input`."""
+    """Whether to report on a subject, or for "" on a virtual host; see `select_input`.
+
+    Call it only for workers, peers and limits that have the problem: `find_targets` offers those.
+    """
 
     def is_muted(self, check: str, vhost: str, name: str) -> bool:
         """Return whether another check is muted for a task or queue, and so cannot replace one."""
