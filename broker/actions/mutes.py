@@ -13,10 +13,11 @@ from broker.actions.tasks.pauses import full_task_name, known_task_names, simila
 from broker.actions.times import parse_duration_ms
 from broker.errors import ConfigError, NotFound
 from broker.findings.hung_tasks import hung_by_name
-from broker.findings.mutes import parse_target
+from broker.findings.mutes import parse_target, subject_kind
 from broker.tables import Columns, format_item_table
 from broker.wire import mutes as wire
-from broker.wire.access import Role
+from broker.wire.access import ALL_VHOSTS, Role
+from broker.wire.base import convert_struct
 from broker.wire.mutes import Mute, MuteTarget
 from broker.wire.status import SessionStatus, printable, timestamp_text
 
@@ -30,11 +31,14 @@ Task = Annotated[
     InCommand(metavar="NAME"),
 ]
 Queue = Annotated[str | None, Meta(description="Only this queue."), InCommand(metavar="NAME")]
+Worker = Annotated[str | None, Meta(description="Only this worker."), InCommand(metavar="NAME")]
+Node = Annotated[str | None, Meta(description="Only this node."), InCommand(metavar="NAME")]
+Limit = Annotated[str | None, Meta(description="Only this limit."), InCommand(metavar="NAME")]
 
 COLUMNS: Final[Columns] = {
     "CHECK": lambda each: each.check,
     "VHOST": lambda each: each.vhost,
-    "TASK OR QUEUE": lambda each: each.task or each.queue or None,
+    "ONLY FOR": lambda each: each.key[2] or None,
     "UNTIL": lambda each: timestamp_text(each.until_ms),
     "BY": lambda each: each.by or None,
 }
@@ -58,7 +62,10 @@ class MuteWarning(Action):
     duration: Annotated[str, Meta(description="How long the mute lasts, such as 2h or 7d.")]
     task: Task = None
     queue: Queue = None
-    force: Annotated[bool, Meta(description="Accept an unknown task or queue.")] = False
+    worker: Worker = None
+    node: Node = None
+    limit: Limit = None
+    force: Annotated[bool, Meta(description="Accept an unknown task, queue or worker.")] = False
     vhost: Annotated[str, ONLY_HTTP] = "/"
 
     def __post_init__(self) -> None:
@@ -70,15 +77,20 @@ class MuteWarning(Action):
 
     def act(self, client: Client) -> Mute:
         task, queue = self._find_task(client), self._find_queue(client)
+        self._check_worker(client)
+        target = msgspec.structs.replace(
+            _checked_target(self, client.address.vhost), task=task, queue=queue
+        )
         duration_ms = parse_duration_ms("duration", self.duration)
         until_ms, by = client.call(
-            lambda seq: wire.MuteWarning(seq, self.check, duration_ms, task, queue), None
+            lambda seq: convert_struct(wire.MuteWarning, target, seq=seq, duration_ms=duration_ms),
+            None,
         )
-        vhost = _checked_target(self, client.address.vhost).vhost
-        return Mute(self.check, vhost, task, queue, until_ms=until_ms, by=by)
+        return convert_struct(Mute, target, until_ms=until_ms, by=by)
 
     def report(self, client: Client, answer: Mute) -> Report:
         text = f"muted {printable(answer.label)} until {timestamp_text(answer.until_ms)}"
+        text += f"\n{printable(_describe_scope(answer))}"
         return Report(text, msgspec.structs.asdict(answer))
 
     def _find_task(self, client: Client) -> str:
@@ -100,6 +112,12 @@ class MuteWarning(Action):
             self.queue if self.queue in known else self._accept_unknown("queue", self.queue, known)
         )
 
+    def _check_worker(self, client: Client) -> None:
+        if self.worker and not self.force:
+            known = {each.worker for each in client.tasks.gone_workers()}
+            if self.worker not in known:
+                self._accept_unknown("lost worker", self.worker, known)
+
     def _accept_unknown(self, kind: str, name: str, known: set[str]) -> str:
         if self.force:
             return name
@@ -110,7 +128,7 @@ class MuteWarning(Action):
 
 
 class UnmuteWarning(Action):
-    """End a mute early, given the same check and task or queue."""
+    """End a mute early, given the same check and the same task, queue, worker, node or limit."""
 
     command = "warning unmute"
     method = "POST"
@@ -120,6 +138,9 @@ class UnmuteWarning(Action):
     check: Check
     task: Task = None
     queue: Queue = None
+    worker: Worker = None
+    node: Node = None
+    limit: Limit = None
     vhost: Annotated[str, ONLY_HTTP] = "/"
 
     def __post_init__(self) -> None:
@@ -131,7 +152,9 @@ class UnmuteWarning(Action):
             mutes = (each for each in ListMutes().act(client) if each.vhost == target.vhost)
             names = {each.task for each in mutes if each.check == self.check and each.task}
             task = full_task_name(task, names) or task
-        client.call(lambda seq: wire.UnmuteWarning(seq, self.check, task, target.queue), None)
+        client.call(
+            lambda seq: convert_struct(wire.UnmuteWarning, target, seq=seq, task=task), None
+        )
         return msgspec.structs.replace(target, task=task)
 
     def report(self, client: Client, answer: MuteTarget) -> Report:
@@ -159,10 +182,24 @@ class ListMutes(ReadAction):
         return format_item_table(answer, COLUMNS) if answer else "No warning is muted."
 
 
+def _describe_scope(target: MuteTarget) -> str:
+    kind = subject_kind(target.check)
+    if wire.subjects_of(target):
+        return f"This mute does not cover other {kind}s."
+    where = "the cluster" if target.vhost == ALL_VHOSTS else f"virtual host '{target.vhost}'"
+    if not kind:
+        return f"This covers all warnings of this check in {where}, including new ones."
+    return (
+        f"This covers every {kind} in {where}, including those that are affected later. To mute "
+        f"only one, run `raftmq warning unmute {target.check}`, and mute again with --{kind} NAME."
+    )
+
+
 def _checked_target(action: MuteWarning | UnmuteWarning, vhost: str) -> MuteTarget:
-    if "" in (action.task, action.queue):  # an unset variable must not select every name
-        raise ConfigError("the task or queue name must not be empty")
-    target = parse_target(action.check, vhost, action.task or "", action.queue or "")
+    for kind in wire.SUBJECTS:
+        if getattr(action, kind) == "":  # an unset variable must not select every name
+            raise ConfigError(f"the {kind} name must not be empty")
+    target = parse_target(action.check, vhost, **wire.subjects_of(action))
     if isinstance(target, str):
         raise ConfigError(target)
     return target

@@ -143,5 +143,5 @@ def _run_check(alert: AlertRule, seen: CheckInput | None) -> Iterator[Finding]:
             advice=alert.advice,
             about=about,
             check=mute_name(alert),
-            targets=find_targets(alert, seen, about),
+            targets=find_targets(alert, seen, about, text),
         )

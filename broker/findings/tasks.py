@@ -17,6 +17,7 @@ from broker.findings.task_checks import (
 from broker.findings.text import list_text
 from broker.wire.status import count_text, excerpt
 from broker.wire.task_ends import WORKER_LOST_CAUSE
+from broker.wire.tasks import GoneWorker
 
 
 @rule(
@@ -88,12 +89,11 @@ def _check_slow_tasks(seen: CheckInput) -> CheckResults:
     "sum by (job) (increase(raftmq_lost_total[1h]))",
     "> 0",
     "{{ $value }} running tasks were lost with their workers in the last hour.",
-    scope=Scope.VHOST,
+    scope=Scope.WORKER,
 )
 def _check_lost_tasks(seen: CheckInput) -> CheckResults:
     gone = [each for each in gone_workers(seen.tasks) if each.lost]
-    for vhost in dict.fromkeys(each.vhost for each in gone if seen.includes(each.vhost, "")):
-        workers = [each for each in gone if each.vhost == vhost]
+    for vhost, workers in _included_by_vhost(seen, gone).items():
         names = list(dict.fromkeys(excerpt(each.worker) for each in workers))
         about = {"vhost": vhost, "since": str(workers[-1].at_ms), "state": "lost"}
         about["cause"] = WORKER_LOST_CAUSE
@@ -114,6 +114,14 @@ def _check_lost_tasks(seen: CheckInput) -> CheckResults:
         )
 
 
+def _included_by_vhost(seen: CheckInput, gone: list[GoneWorker]) -> dict[str, list[GoneWorker]]:
+    found: dict[str, list[GoneWorker]] = {}
+    for each in gone:
+        if seen.includes(each.vhost, each.worker):
+            found.setdefault(each.vhost, []).append(each)
+    return found
+
+
 def _lost_tasks_text(count: int, workers: Sequence[str]) -> str:
     whose = list_text("worker", workers) if workers else "their workers"
     tasks = "1 running task was" if count == 1 else f"{count:,} running tasks were"
@@ -127,13 +135,12 @@ def _lost_tasks_text(count: int, workers: Sequence[str]) -> str:
     "max by (job, vhost, worker) (raftmq_worker_gone)",
     "> 0",
     "A worker disconnected unexpectedly in the last hour: {{ $labels.worker }}.",
-    scope=Scope.VHOST,
+    scope=Scope.WORKER,
 )
 def _check_lost_workers(seen: CheckInput) -> CheckResults:
     """Report workers that disconnected unexpectedly, unless `_check_lost_tasks` covers them."""
     gone = [each for each in gone_workers(seen.tasks) if not each.goodbye and not each.lost]
-    for vhost in dict.fromkeys(each.vhost for each in gone if seen.includes(each.vhost, "")):
-        workers = [each for each in gone if each.vhost == vhost]
+    for vhost, workers in _included_by_vhost(seen, gone).items():
         who = list_text("Worker", list(dict.fromkeys(excerpt(each.worker) for each in workers)))
         text = f"{who} disconnected unexpectedly in the last hour"
         if returned := sum(each.returned for each in workers):

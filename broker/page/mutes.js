@@ -13,16 +13,27 @@ const mayChange = (target) => hasRole(target.vhost, "operator");
 export const isMuted = (mutes, check, vhost, task) =>
   mutes.some((each) => each.check === check && each.vhost === vhost && (!each.task || each.task === task));
 
-function scopeText({ vhost, task, queue }) {
-  if (vhost === "*") return "the whole cluster";
-  if (!task && !queue) return `all of virtual host ${vhost}`;
-  return `${task ? `task ${task}` : `queue ${queue}`}${vhost === "/" ? "" : ` in virtual host ${vhost}`}`;
+const kindOf = (target) => ["task", "queue", "worker", "node", "limit"].find((kind) => target[kind]);
+const placeText = (vhost) => (vhost === "*" ? "the cluster" : `virtual host ${vhost}`);
+
+function scopeText(target) {
+  const { vhost } = target, kind = kindOf(target);
+  if (!kind) return vhost === "*" ? "the whole cluster" : `all of virtual host ${vhost}`;
+  return `${kind} ${target[kind]}${["/", "*"].includes(vhost) ? "" : ` in virtual host ${vhost}`}`;
 }
 
-async function change(verb, { check, vhost, task, queue }, more) {
-  const body = { check, ...(vhost !== "*" && { vhost }), ...(task && { task }), ...(queue && { queue }), ...more };
+/** kind: what the check can be narrowed to, if anything. */
+function effectText(target, kind) {
+  if (kindOf(target)) return `Only ${scopeText(target)} is muted. Other ${kind}s are still reported.`;
+  if (kind) return `Every ${kind} in ${placeText(target.vhost)} is muted, including those that are affected later.`;
+  return `All warnings of this check in ${placeText(target.vhost)} are muted, including new ones.`;
+}
+
+async function change(verb, target, more) {
+  const { check, vhost } = target, kind = kindOf(target);
+  const body = { check, ...(vhost !== "*" && { vhost }), ...(kind && { [kind]: target[kind] }), ...more };
   await request(`warnings/${verb}`, { method: "POST", body });
-  return { text: `${check} was ${verb}d for ${scopeText({ vhost, task, queue })}.` };
+  return { text: `${check} was ${verb}d for ${scopeText(target)}.` };
 }
 
 /** open(Dialog, props): shows a dialog. */
@@ -44,6 +55,7 @@ function MuteWarning({ targets, close }) {
         ${[...choices.keys()].map((text) => html`<option key=${text} value=${text}>${text}</option>`)}
       </select>
     </label>
+    <p aria-live="polite"><bdi>${effectText(choices.get(chosen), kindOf(targets[0]))}</bdi></p>
     <${Entry} label="Duration, such as 30m, 2h or 7d" value=${duration} change=${setDuration} />
   <//>`;
 }

@@ -30,7 +30,14 @@ from broker.wire.commands import command_for, encode
 from broker.wire.features import Release
 from broker.wire.key_limits import extract_limits, limits_error
 from broker.wire.metadata import METADATA_CHANGES, Bind, ExchangeBind, ExchangeDeclare
-from broker.wire.mutes import MUTES, MuteOperation, MuteSet, duration_error
+from broker.wire.mutes import (
+    MUTES,
+    MuteOperation,
+    MuteSet,
+    duration_error,
+    required_release,
+    subjects_of,
+)
 from broker.wire.plans import (
     STALE,
     TOPOLOGY,
@@ -104,7 +111,7 @@ class Router:
 
     def _plan_mute(self, caller: Caller, operation: MuteOperation, fresh: bool) -> Plan:
         check_fields(operation, self._limits)
-        target = parse_target(operation.check, caller.vhost, operation.task, operation.queue)
+        target = parse_target(operation.check, caller.vhost, **subjects_of(operation))
         if isinstance(target, str):
             raise OperationRefused(Code.INVALID_ARGUMENT, target)
         duration_ms = 0
@@ -117,7 +124,11 @@ class Router:
                 "all virtual hosts (*)"
             )
             raise OperationRefused(Code.ACCESS_REFUSED, text)
-        if why := self._cluster.lacks(Release.V0_3):
+        nodes = (self._cluster.node, *self._cluster.peers)
+        if duration_ms and target.node and target.node not in nodes:
+            text = f"there is no node {target.node!r}; see `raftmq cluster members`"
+            raise OperationRefused(Code.NOT_FOUND, text)
+        if why := self._cluster.lacks(required_release(operation)):
             raise OperationRefused(Code.PRECONDITION_FAILED, why)
         session = self._cluster.registry.get(caller.session)
         by = "" if session is None or session.user in (GUEST, NODE) else session.user

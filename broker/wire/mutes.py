@@ -7,33 +7,43 @@ from typing import Final, TypeAlias
 import msgspec
 
 from broker.wire.base import ClientCommand, ClientOperation
+from broker.wire.features import Release
 
 MUTES: Final = "mutes"
 """The `Inspect` kind that lists the mutes in effect."""
 DURATION_DAYS_MAX: Final = 90
 MUTES_PER_VHOST_MAX: Final = 100
 MUTES_MAX: Final = 1000
+SUBJECTS: Final = ("task", "queue", "worker", "node", "limit")
+"""The fields that narrow a mute. Each check supports at most one."""
 
 
 class MuteTarget(msgspec.Struct, frozen=True):
-    """The warnings that a mute applies to. Without a task or queue, it applies to all of them."""
+    """The warnings that a mute applies to. Without a subject, it applies to all of them."""
 
     check: str
     vhost: str  #: `*` for a check of the nodes or the whole cluster
     task: str = ""
     queue: str = ""
+    worker: str = ""
+    node: str = ""
+    limit: str = ""
 
     @property
     def key(self) -> tuple[str, str, str]:
-        """The check, the virtual host, and the task or queue. No check has both."""
-        return self.check, self.vhost, self.task or self.queue
+        """The check, the virtual host, and the name of the subject."""
+        return (
+            self.check,
+            self.vhost,
+            self.task or self.queue or self.worker or self.node or self.limit,
+        )
 
     @property
     def label(self) -> str:
         """A description for messages. It may contain any character."""
         text = self.check
-        if self.task or self.queue:
-            text += f" for task '{self.task}'" if self.task else f" for queue '{self.queue}'"
+        for kind, name in subjects_of(self).items():
+            text += f" for {kind} '{name}'"
         return text if self.vhost in ("/", "*") else f"{text} in virtual host '{self.vhost}'"
 
 
@@ -51,6 +61,9 @@ class MuteWarning(ClientOperation, frozen=True, tag=170):
     duration_ms: int
     task: str = ""
     queue: str = ""
+    worker: str = ""
+    node: str = ""
+    limit: str = ""
 
 
 class UnmuteWarning(ClientOperation, frozen=True, tag=171):
@@ -59,6 +72,9 @@ class UnmuteWarning(ClientOperation, frozen=True, tag=171):
     check: str
     task: str = ""
     queue: str = ""
+    worker: str = ""
+    node: str = ""
+    limit: str = ""
 
 
 class MuteSet(ClientCommand, frozen=True, tag=170):
@@ -70,6 +86,16 @@ class MuteSet(ClientCommand, frozen=True, tag=170):
 
 
 MuteOperation: TypeAlias = MuteWarning | UnmuteWarning
+
+
+def subjects_of(source: object) -> dict[str, str]:
+    """Return those of the `SUBJECTS` that are set in a target, an operation or an action."""
+    return {kind: name for kind in SUBJECTS if (name := getattr(source, kind))}
+
+
+def required_release(operation: MuteOperation) -> Release:
+    """Return the first release that knows the subject. An earlier one would mute every subject."""
+    return Release.V0_4 if operation.worker or operation.node or operation.limit else Release.V0_3
 
 
 def duration_error(duration_ms: int) -> str:

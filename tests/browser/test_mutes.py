@@ -5,7 +5,10 @@ from __future__ import annotations
 import pytest
 
 from tests.browser.shop import Shop
-from tests.support.cluster import Cluster
+from tests.end_to_end.test_webhooks import FAST, set_url
+from tests.support.celery_worker import Worker
+from tests.support.cluster import Cluster, eventually
+from tests.support.receiver import Receiver
 
 pytestmark = pytest.mark.browser
 
@@ -14,7 +17,7 @@ PAY = "shop.orders.pay"
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with Cluster(tmp_path_factory.mktemp("mutes"), nodes=1) as cluster:
+    with Cluster(tmp_path_factory.mktemp("mutes"), nodes=1, settings=FAST) as cluster:
         cluster.wait_settled()
         yield cluster
 
@@ -57,3 +60,32 @@ def test_warnings_are_muted_and_unmuted(open_page, shop, pictures, look):
         page.get_by_role("button", name="Unmute warning").click()
         warnings.filter(has_text=name).wait_for()
     assert table.count() == 0
+
+
+def test_muting_a_lost_worker_does_not_hide_the_next(open_page, cluster, pictures, tmp_path):
+    def lose_worker(name):
+        options = {"broker_transport_options": {"session_grace": 0.5}}
+        with Worker(cluster.url, tmp_path, name=name, configuration=options) as worker:
+            worker.wait_ready()
+            worker.kill()
+        text = f"{name[-3:]}@test disconnected"
+        eventually(lambda: text in str([each.message for each in receiver.requests]), 30, text)
+
+    page = open_page(phone=True)
+    warnings = page.get_by_role("region", name="Health checks").get_by_role("listitem")
+    with Receiver() as receiver:
+        set_url(cluster, receiver)
+        lose_worker("<b>one")
+        warnings.filter(has_text="<b>one").get_by_role("button", name="Mute…").click()
+        page.get_by_text("Only worker <b>one@test is muted.").wait_for()
+        page.screenshot(path=pictures / "mute-worker.png")
+        page.get_by_label("Applies to").select_option(index=1)
+        page.get_by_text("Every worker in virtual host / is muted").wait_for()
+        page.get_by_label("Applies to").select_option(index=0)
+        page.get_by_role("button", name="Mute warning").click()
+        warnings.filter(has_text="<b>one").wait_for(state="detached")
+        lose_worker("two")
+        warnings.filter(has_text="Worker two@test disconnected").wait_for()
+    page.get_by_role("table", name="Muted warnings").get_by_role("button").click()
+    page.get_by_role("button", name="Unmute warning").click()
+    warnings.filter(has_text="<b>one").wait_for()

@@ -70,6 +70,7 @@ def test_short_task_name_is_resolved(cluster):
         mute = json.loads(raftmq(cluster, f"warning mute {FAIL} 1h --task pay --json"))
         client.delete_queue("q")
     target = {"check": FAIL, "vhost": "/", "task": "shop.pay", "queue": ""}
+    target |= {"worker": "", "node": "", "limit": ""}
     assert mute == {**target, "by": "ann", "until_ms": mute["until_ms"]}
     assert mute in json.loads(raftmq(cluster, "warning muted --json"))
     assert json.loads(raftmq(cluster, f"warning unmute {FAIL} --task pay --json")) == target
@@ -107,3 +108,22 @@ def test_mutes_apply_without_a_majority_but_not_to_safety_checks(tmp_path):
         assert {each["check"] for each in report["mutes"] if each["findings"]} == checks
         assert "RaftMQShardWithoutLeader" in {each["check"] for each in report["findings"]}
         raftmq(cluster, "status", 1, login="")
+
+
+def test_command_states_the_scope_and_rejects_unknown_subjects(cluster):
+    for words, scope in (
+        ("RaftMQWorkerDied", "every worker in virtual host '/'"),
+        ("RaftMQDiskFills", "again with --node NAME"),
+        ("RaftMQDiskFills --node n1", "not cover other nodes"),
+        ("RaftMQLimitNear --limit queues_max", "not cover other limits"),
+        ("RaftMQBackupMissed", "all warnings of this check in the cluster"),
+    ):
+        assert scope in raftmq(cluster, f"warning mute {words} 1h")
+        raftmq(cluster, f"warning unmute {words}")
+    for words, error in (
+        ("RaftMQWorkerDied --worker w9", "'w9' is unknown"),
+        ("RaftMQDiskFills --node n9", "no node 'n9'"),
+        ("RaftMQDiskFills --worker w9", "only by node"),
+        ("RaftMQLimitNear --limit queues", "no limit 'queues'"),
+    ):
+        assert error in raftmq(cluster, f"warning mute {words} 1h", 1)

@@ -144,6 +144,18 @@ def test_old_and_new_cli_can_back_up_mixed_cluster(
         assert verify_backup(file, lambda text: None).bodies == 30
 
 
+@pytest.mark.long
+@with_each_peer
+def test_old_node_does_not_widen_the_mute_of_one_node(
+    cluster: MixedVersionCluster, tmp_path: Path
+) -> None:
+    replace(cluster, "n2", kill=False)
+    words = ("warning", "mute", "RaftMQDiskSlow", "1h", "--node=n1", "--url")
+    for node in ("n1", "n2"):
+        done = raftmq(*words, cluster.url_of(node), cwd=tmp_path)
+        assert done.returncode == 1 and "upgrade" in done.stderr, done.stderr
+
+
 class TaskSender(Publisher):
     """Sends tasks that append their number to a file, at a rate that a worker can sustain."""
 

@@ -45,7 +45,7 @@ from broker.wire.keys import HoldKey, ListKeys, PurgeKey, SetKey
 from broker.wire.live_tasks import ScanTasks
 from broker.wire.locks import VerifyLock
 from broker.wire.metadata import ResumeDelivery
-from broker.wire.mutes import MuteOperation
+from broker.wire.mutes import MuteOperation, required_release
 from broker.wire.queue_history import ReadQueueHistory
 from broker.wire.results import ListChords
 from broker.wire.set_aside import PauseTask
@@ -322,7 +322,10 @@ class SessionCore:
         Sending it would end the session. The check happens at send time because the session can
         move to an older node while the operation is pending.
         """
-        if (self.feature or 0) >= _REQUIRED_FEATURE.get(type(operation), 0):
+        required = _REQUIRED_FEATURE.get(type(operation), 0)
+        if required and isinstance(operation, MuteOperation):
+            required = required_release(operation)
+        if (self.feature or 0) >= required:
             return True
         text = f"node {self.node} runs an earlier version of RaftMQ: upgrade it first"
         self.sender.reject(operation.seq, refusal(Code.PRECONDITION_FAILED, text))

@@ -7,13 +7,13 @@ from msgspec.structs import replace
 
 from broker.findings import DoctorMeasurements, report_mutes, run_health_checks
 from broker.findings.announcements import MINUTE, WarningTracker
-from broker.findings.mutes import find_targets
+from broker.findings.mutes import find_targets, parse_target
 from broker.findings.observations import RULES_BY_NAME, observe
 from broker.findings.rules import CheckInput
 from broker.wire.keys import KeyCount
 from broker.wire.mutes import Mute, MuteTarget
 from broker.wire.set_aside import SetAsideCount
-from broker.wire.status import ShardTasks, Signs, TaskStatus
+from broker.wire.status import LimitUsage, ShardTasks, Signs, TaskStatus
 from broker.wire.task_ends import CRASH_ERROR
 from broker.wire.tasks import GoneWorker
 from tests.broker.findings.samples import HEALTHY, QUEUE, SESSION
@@ -90,7 +90,9 @@ def test_lost_workers_are_muted_by_virtual_host(check, lost):
     fields = {"host": "h", "pid": "1", "since_ms": 0, "at_ms": 1, "lost": lost}
     gone = [GoneWorker(vhost=v, worker=v, session=len(v), **fields) for v in ("/", "shop")]
     status = muted(replace(HEALTHY, tasks={1: ShardTasks(now_ms=9, workers=gone)}), check)
-    assert [each.targets for each in run_health_checks(status)] == [[MuteTarget(check, "shop")]]
+    assert [each.targets for each in run_health_checks(status)] == [
+        [MuteTarget(check, "shop", worker="shop")]
+    ]
     seen = observed(status)
     assert len(seen.warnings.keys() - seen.muted) == 1
 
@@ -155,3 +157,46 @@ def test_webhook_is_silent_during_a_mute_and_announces_what_persists():
         assert run(muted(parked, PARKED)) == []
         assert run(parked) == ["firing"]
     assert run(muted(HEALTHY, PARKED)) == ["resolved"]
+
+
+@pytest.mark.parametrize(("check", "lost"), [("RaftMQTasksLost", 1), ("RaftMQWorkerDied", 0)])
+def test_mute_of_one_worker_leaves_the_others(check, lost):
+    fields = {"vhost": "/", "host": "h", "pid": "1", "since_ms": 0, "lost": lost}
+    gone = [GoneWorker(worker=f"w{n}", session=n, at_ms=n, **fields) for n in range(1000)]
+    status = replace(HEALTHY, tasks={1: ShardTasks(now_ms=1000, workers=gone)})
+    (rest,) = run_health_checks(muted(status, check, worker="w999"))
+    assert [each.worker for each in rest.targets] == [f"w{n}" for n in range(998, 978, -1)]
+    assert "w999" not in rest.text
+
+
+def on_two_nodes(**fields):
+    return replace(HEALTHY, signs=Signs(**fields)), dict.fromkeys(("n1", "n2"), Signs(**fields))
+
+
+NEAR = [LimitUsage(name, 9, 9, "") for name in ("http_locks", "watched_max")]
+AWAY = [replace(HEALTHY.peers[0], node=node, connected=False) for node in ("n2", "n3")]
+
+
+@pytest.mark.parametrize("index", [0, 1])
+@pytest.mark.parametrize(
+    ("status", "signs", "kind"),
+    [
+        (*on_two_nodes(disk_free=0.1), "node"),
+        (*on_two_nodes(stalled_s=20), "node"),
+        (*on_two_nodes(limits=NEAR), "limit"),
+        (replace(HEALTHY, peers=AWAY), {"n1": Signs()}, "node"),
+    ],
+)
+def test_mute_of_one_node_or_limit_leaves_the_other(status, signs, kind, index):
+    def targets(findings):
+        return [target for each in findings for target in each.targets]
+
+    others = targets(run_health_checks(status, signs))
+    target = others.pop(index)
+    name = getattr(target, kind)
+    assert parse_target(target.check, "/", **{kind: name}) == target
+    status = muted(status, target.check, "*", **{kind: name})
+    assert targets(run_health_checks(status, signs)) == others
+    assert targets(report_mutes(status, signs)[0].findings) == [target]
+    seen = observe(status, signs, 1, {})
+    assert [key.subject for key in seen.muted] == [name] and len(seen.warnings) == 2

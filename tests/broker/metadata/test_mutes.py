@@ -47,7 +47,7 @@ def test_invalid_mutes_are_rejected():
         (FAIL, 1000, "", "q"): "cannot be muted by queue, only by task",
         (FAIL, 1000, "t" * 2000): "the limit is",
         ("RaftMQQueueWaits", 1000, "", "q" * 2000): "the limit is",
-        ("RaftMQDiskSlow", 1000, "t"): "cannot be muted by task, only as a whole",
+        ("RaftMQDiskSlow", 1000, "t"): "cannot be muted by task, only by node or as a whole",
     }.items():
         assert reason in cluster.ask(p.MuteWarning, *arguments).text
     assert not cluster.ask(p.Inspect, MUTES)
