@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import pytest
+from click.testing import CliRunner
 
+from broker.cli import cli
 from tests.browser.shop import Shop
-from tests.end_to_end.test_webhooks import FAST, set_url
 from tests.support.celery_worker import Worker
 from tests.support.cluster import Cluster, eventually
 from tests.support.receiver import Receiver
@@ -13,6 +14,7 @@ from tests.support.receiver import Receiver
 pytestmark = pytest.mark.browser
 
 PAY = "shop.orders.pay"
+FAST = {"RAFTMQ_WEBHOOK_CHECK_MS": "30", "no_proxy": "*"}
 
 
 @pytest.fixture(scope="module")
@@ -74,7 +76,7 @@ def test_muting_a_lost_worker_does_not_hide_the_next(open_page, cluster, picture
     page = open_page(phone=True)
     warnings = page.get_by_role("region", name="Health checks").get_by_role("listitem")
     with Receiver() as receiver:
-        set_url(cluster, receiver)
+        CliRunner().invoke(cli, ["webhook", "set", "--url", cluster.url], input=receiver.url)
         lose_worker("<b>one")
         warnings.filter(has_text="<b>one").get_by_role("button", name="Mute…").click()
         page.get_by_text("Only worker <b>one@test is muted.").wait_for()

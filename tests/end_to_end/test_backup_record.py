@@ -9,7 +9,8 @@ from click.testing import CliRunner
 
 from broker.cli import cli
 from tests.end_to_end.disks import restored
-from tests.end_to_end.http_calls import done
+from tests.end_to_end.http_calls import ADMIN, ask, basic, client_of, done
+from tests.support.certificates import Authority, secured_by
 from tests.support.cluster import Cluster, eventually
 from tests.support.commands import raftmq
 from tests.support.receiver import Receiver
@@ -68,6 +69,24 @@ def test_only_regular_backups_raise_and_clear_the_warning(tmp_path):
         run(cluster, "cluster", "unwatch-backups")
         expect_warning(cluster, "")
         assert cluster.nodes[0].metric("raftmq_backup_last_success_timestamp_seconds") > 0
+
+
+@pytest.mark.slow
+def test_only_an_admin_changes_the_record(tmp_path):
+    settings = secured_by(Authority(tmp_path / "ca").issue("node", "127.0.0.1"))
+    with Cluster(tmp_path / "c", nodes=1, settings=settings) as cluster:
+        cluster.wait_settled()
+        with client_of(cluster) as client:
+            client.add_user("ann", {"*": "operator"}, "right")
+        for verb, login, body, code in (
+            ("record", basic("ann"), {"every_ms": 0}, 403),
+            ("unwatch", basic("ann"), {}, 403),
+            ("record", ADMIN, {"every_ms": -1}, 400),
+            ("record", ADMIN, {"every_ms": 1000, "failure": "x" * 201}, 400),
+            ("record", ADMIN, {"every_ms": 1000, "failure": "x" * 200}, 200),
+            ("unwatch", ADMIN, {}, 200),
+        ):
+            assert ask(cluster.nodes[0], f"/cluster/backup/{verb}", login, "POST", body)[0] == code
 
 
 @pytest.mark.long

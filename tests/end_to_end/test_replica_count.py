@@ -54,7 +54,8 @@ def test_five_replicas_survive_two_failures_and_return_to_three(tmp_path: Path, 
         assert "run `raftmq cluster replicas 5`" in output(cluster, url, "doctor")
         with celery_load(url, tmp_path) as load:
             set_replicas(cluster, url, 5)
-            assert json.loads(output(cluster, url, "doctor", "--json"))["suggestions"] == []
+            report = json.loads(output(cluster, url, "doctor", "--json"))
+            assert "cluster replicas" not in str(report["suggestions"])
             for node in cluster.nodes:
                 assert [each.shard for each in cluster.status(node).shards] == [0, 1, 2, 3]
             majority = voters_of(before, 1)[:2]

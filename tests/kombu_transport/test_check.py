@@ -26,10 +26,17 @@ from kombu_transport.check.routing import TASK_OPTIONS
 from kombu_transport.config import findings
 from kombu_transport.config.rules import BY_SETTING, Level, Rule
 from tests.kombu_transport import unaffected_settings as names
+from tests.kombu_transport.checked_apps import (
+    AMQP,
+    BACKEND,
+    BROKER,
+    RAFTMQ,
+    REDIS,
+    make_app,
+    without_shared_tasks,
+)
 from tests.support.cluster import python_environment
 
-RAFTMQ, REDIS, AMQP = "raftmq://127.0.0.1:1//", "redis://127.0.0.1:1/0", "amqp://127.0.0.1:1//"
-BROKER, BACKEND = "broker_transport_options", "result_backend_transport_options"
 REDIS_BACKEND = "celery.backends.redis"
 
 
@@ -42,17 +49,6 @@ def source_of(module):
 def fresh_log(caplog):
     findings._logged.clear()
     caplog.set_level("INFO", findings.logger.name)
-
-
-def make_app(url=RAFTMQ, **settings):
-    app = Celery(set_as_current=False)
-    app.conf.update({"broker_url": url, "result_backend": RAFTMQ, **settings})
-    return without_shared_tasks(app)
-
-
-def without_shared_tasks(app):
-    app.finalized = True  # otherwise, the application gets the tasks of other tests
-    return app
 
 
 def serious(app):

@@ -12,7 +12,7 @@ from celery import Celery, Task
 
 from kombu_transport import safe_defaults
 from kombu_transport.check.promises import check_promises
-from tests.kombu_transport.test_check import BACKEND, BROKER, RAFTMQ, REDIS, make_app
+from tests.kombu_transport.checked_apps import BACKEND, BROKER, RAFTMQ, REDIS, make_app
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import Cluster, eventually
 from tests.support.commands import raftmq

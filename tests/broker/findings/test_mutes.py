@@ -9,7 +9,7 @@ from broker.findings import DoctorMeasurements, report_mutes, run_health_checks
 from broker.findings.announcements import MINUTE, WarningTracker
 from broker.findings.mutes import find_targets, parse_target
 from broker.findings.observations import RULES_BY_NAME, observe
-from broker.findings.rules import CheckInput
+from broker.findings.rules import CheckInput, ScheduleWarning
 from broker.wire.keys import KeyCount
 from broker.wire.mutes import Mute, MuteTarget
 from broker.wire.set_aside import SetAsideCount
@@ -200,3 +200,11 @@ def test_mute_of_one_node_or_limit_leaves_the_other(status, signs, kind, index):
     assert targets(report_mutes(status, signs)[0].findings) == [target]
     seen = observe(status, signs, 1, {})
     assert [key.subject for key in seen.muted] == [name] and len(seen.warnings) == 2
+
+
+def test_failed_job_is_muted_by_task():
+    check = "failed_schedules"
+    jobs = [ScheduleWarning(check=check, vhost="/", text=t, advice="", task=t) for t in "ab"]
+    status, measured = muted(HEALTHY, check, task="a"), DoctorMeasurements(schedules=jobs)
+    (rest,) = run_health_checks(status, measured=measured)
+    assert rest.targets == [parse_target(check, "/", "b")]

@@ -8,7 +8,7 @@ from celery.beat import Service
 from kombu_transport.beat import RaftMQScheduler
 from kombu_transport.check.application import check_app
 from kombu_transport.config.rules import Level
-from tests.kombu_transport.test_check import make_app
+from tests.kombu_transport.checked_apps import make_app
 
 
 class SiteScheduler(RaftMQScheduler):
