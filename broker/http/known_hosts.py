@@ -82,9 +82,10 @@ def known_hosts(config: Config, machine: str, members: Callable[[], ClusterStatu
     """Build the allowed host names from the settings, machine name and member list."""
     own = (config.http_host, config.host, config.peer_host, config.advertise_host, machine)
     founders = (peer.host for peer in config.cluster_nodes)
+    linked = config.dashboard_url and _host_of(config.dashboard_url.split("/")[2].lower())
     return KnownHosts(
         (*own, *founders),
-        split_names(config.http_names),
+        (*split_names(config.http_names), *filter(None, [linked])),
         lambda: (split_address(node.address)[0] for node in members().nodes),
     )
 

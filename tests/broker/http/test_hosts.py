@@ -20,6 +20,7 @@ CONFIG = Config(
     cluster_nodes=(Peer("n1", "n1.example.com", 7651), Peer("n2", "192.0.2.2", 7651)),
     advertise_host="mq.example.com",
     http_names="Proxy.example.com, other.example.com",
+    dashboard_url="https://Links.example.com:8443/mq/",
 )
 JOINED = msgspec.structs.replace(CLUSTER.nodes[0], node="n4", address="n4.example.com:7651")
 HOSTS = known_hosts(
@@ -104,3 +105,13 @@ def test_host_is_validated_before_handler_runs() -> None:
 def test_invalid_http_names_setting_is_rejected(names: str) -> None:
     with pytest.raises(ConfigError, match=r"--http-names: .* omit the scheme and port"):
         Config(http_names=names)
+
+
+def test_host_of_the_dashboard_url_is_accepted() -> None:
+    assert fault("links.example.com:8443") == ""
+
+
+@pytest.mark.parametrize("url", ["mq.example.com", "https://me:pw@mq", "https://mq/#/", "http://"])
+def test_invalid_dashboard_url_is_rejected(url: str) -> None:
+    with pytest.raises(ConfigError, match="--dashboard-url must be"):
+        Config(dashboard_url=url)
