@@ -61,7 +61,7 @@ from broker.wire.features import NEWEST, Feature, Release
 MISROUTED: Final = Misrouted(0, 0)
 """The result of an operation on a queue that is not, or is no longer, in this shard."""
 
-FORMAT = 5
+FORMAT = 6
 """The newest checkpoint format version.
 
 A state machine's `save` returns a `format` field only if it needs more than version 1, so a cluster
@@ -301,7 +301,7 @@ class ShardMachine:
         for machine in self._machines:
             fields |= machine.save()
         if self.features >= Release.V0_4:
-            fields["format"] = 5
+            fields["format"] = 6
         elif self.features >= Feature.INTERRUPTIONS:
             fields["format"] = 4
         return encode_in_pieces(

@@ -23,7 +23,12 @@ from tests.upgrade.earlier import RELEASES, SECOND, V0_2
 from tests.upgrade.fill import LARGE, YEAR_2100_MS
 
 HERE = Path(__file__).parent
-DIRECTORIES = ("data-directory.tar.xz", *(f"directory-{each}.tar.xz" for each in RELEASES[3:]))
+FORMAT_5 = "directory-89b8932e.tar.xz"
+DIRECTORIES = (
+    "data-directory.tar.xz",
+    *(f"directory-{each}.tar.xz" for each in RELEASES[3:]),
+    FORMAT_5,
+)
 BACKUPS = tuple(f"backup-{each}.xz" for each in (SECOND, *RELEASES[3:]))
 WITH_TASK_FEATURES = (*DIRECTORIES[2:], *BACKUPS[2:])
 
@@ -148,7 +153,7 @@ def test_fencing_tokens_keep_increasing(client: Client) -> None:
 
 @pytest.mark.parametrize("name", WITH_TASK_FEATURES)
 def test_archive_contains_newest_checkpoint_format_of_its_release(name, tmp_path):
-    newest = 3 if V0_2 in name else 4
+    newest = 3 if V0_2 in name else 5 if name == FORMAT_5 else 4
     with open_store(cluster_from(name, tmp_path).nodes[0].data_dir) as store:
         groups = [store.group(shard) for shard in (1, 2)]
         assert newest in {
