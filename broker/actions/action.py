@@ -68,6 +68,7 @@ class Plan(NamedTuple):
     is_noop: bool = False  #: there is nothing to do; `text` gives the reason
     notes: tuple[str, ...] = ()  #: lines that follow `text` in a dry run, or if `is_noop`
     is_incomplete: bool = False  #: with `is_noop`: work remains, so the command exits with 1
+    cautions: tuple[str, ...] = ()  #: lines that precede the prompt, or follow a dry run
 
 
 class ActionDefinition(msgspec.Struct, kw_only=True):

@@ -143,11 +143,15 @@ def run_action(action: Action, url: str, as_json: bool, *, dry_run: bool, yes: b
                 raise SystemExit(1)
             return
         if plan is not None and dry_run:
-            text = "\n".join((f"would {plan.text}; nothing was changed", *plan.notes))
+            text = "\n".join(
+                (f"would {plan.text}; nothing was changed", *plan.notes, *plan.cautions)
+            )
             print_result({**plan.shown, "dry_run": True}, as_json, text)
             return
         if plan is not None and action.asks and not plan.is_harmless:
             question = f"{plan.text[:1].upper()}{plan.text[1:]}?"
+            for line in () if yes else plan.cautions:
+                echo(line, err=True)
             confirm(question, yes=yes, alone=not action.asks_scripts)
         with progress_of_actions():
             answer = action.act_for_cli(client)
