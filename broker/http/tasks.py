@@ -19,6 +19,7 @@ from broker.actions.tasks.show import TaskView, lookup_task, view_of
 from broker.http.client_pool import UserClient
 from broker.http.new_messages import publish_mandatory
 from broker.task_model.in_flight import Report
+from broker.wire.retry_effects import RetryEffects
 
 LOOKUPS_MAX: Final = 4
 """Maximum number of concurrent message and result lookups. Further requests wait."""
@@ -32,6 +33,7 @@ class SentTask(msgspec.Struct, frozen=True, omit_defaults=True):
 
     task_id: str
     already: bool = False  #: true if the task had already been retried, so nothing new was sent
+    effects: RetryEffects | None = None  #: of a retry, if it has any
 
 
 async def send(client: UserClient, body: NewTask) -> SentTask:
@@ -51,7 +53,7 @@ def run_again(client: UserClient, id: str, body: Again) -> SentTask:
     same ID.
     """
     new = retry_task(client, id, body, "http")
-    return SentTask(new.task_id, new.already)
+    return SentTask(new.task_id, new.already, new.effects)
 
 
 class TaskHandlers:

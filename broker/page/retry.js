@@ -1,10 +1,11 @@
 // Retries of failed runs: the buttons, the dialog with its dry run, and the outcomes.
 
-import { html, useEffect, useState } from "./vendor/preact.js";
+import { html, useState } from "./vendor/preact.js";
 import { LONG_MS, request, pathOf } from "./live.js";
-import { Dialog, Time, exact, plural } from "./parts.js";
+import { Dialog, Name, Time, exact, plural } from "./parts.js";
 import { Confirm } from "./confirm.js";
 import { StateBadge } from "./icons.js";
+import { RetryEffects, sumCounts, sumEffects, usePreview, withEffects } from "./retry_effects.js";
 import { HistoryGap, taskLink, useHistoryGap } from "./scope.js";
 
 const LISTED = 5; // maximum number of causes listed in the dialog
@@ -69,6 +70,8 @@ export function FailureButtons({ causes, filters, decide, main, children }) {
 
 const given = (fields) => Object.fromEntries(Object.entries(fields).filter(([, value]) => value !== "" && value != null));
 
+const retry = (body, signal) => request("history/again", { method: "POST", body, signal, within: LONG_MS });
+
 /** Count the tasks to retry, and pin the time range so that later failures are not retried unseen. */
 async function dryRun(filters, signal) {
   const causes = await request(pathOf(["history", "failures"], filters), { signal, within: LONG_MS });
@@ -76,42 +79,77 @@ async function dryRun(filters, signal) {
   const first = causes.reduce((ms, each) => Math.min(ms, each.first_ms), Infinity);
   const last = causes.reduce((ms, each) => Math.max(ms, each.last_ms), 0);
   const body = { ...given(filters), since: String(first), until: String(last + 1) };
-  const reply = await request("history/again", { method: "POST", body: { ...body, dry_run: true }, signal, within: LONG_MS });
-  return { ...reply, without_message: reply.without_message - (reply.not_kept ?? 0), causes, first, last, body };
+  return { ...(await retry({ ...body, skip_errbacks: true, dry_run: true }, signal)), causes, first, last, body };
+}
+
+/**
+ * Confirms a bulk retry. Tasks whose errbacks ran are left out unless the user includes them.
+ * seen: a dry run with `skip_errbacks`, and the `body` that repeats it. children: what has failed.
+ */
+function BulkRetry({ preview: { seen, fault }, noun, nothing, gap, isWorkflow, close, children }) {
+  const [isIncluded, setIncluded] = useState(false);
+  const skipped = { ...seen, without_message: seen?.without_message - seen?.not_kept };
+  const leftOut = html`<div>${Object.entries(SKIP_REASONS).map(([field, why]) => skipped[field] > 0 && html`<p key=${field}>
+    Skipped: ${exact(skipped[field])} ${why}.
+  </p>`)}<${HistoryGap} gap=${gap} /></div>`;
+  const [held, effects] = [seen?.skipped_errbacks ?? 0, sumEffects([seen?.effects, seen?.skipped_effects])];
+  const isBlocked = isWorkflow && effects.warnings.length > 0;
+  const notes = html`${isBlocked && html`<p><b>A retry cannot complete this workflow.</b></p>`}<${RetryEffects} of=${effects} />`;
+  if (!seen?.sent && !held)
+    return html`<${Dialog} title="Retry" close=${close}>
+      ${fault ? html`<p class="fault">${fault.message}</p>` : seen ? html`<p>There is nothing to retry.${nothing}</p>` : html`<progress aria-label="Counting"></progress><p>Counting…</p>`}
+      ${leftOut}${notes}
+      <div class="buttons"><button onClick=${close}>Close</button></div>
+    <//>`;
+  const count = seen.sent + (isIncluded ? held : 0);
+  const lost = seen.lost + (isIncluded ? seen.skipped_lost : 0);
+  const work = async () => {
+    const reply = await retry({ ...seen.body, skip_errbacks: !isIncluded });
+    const names = Object.keys(reply.skipped_effects.errbacks).join(", ") || "unknown";
+    const rest = reply.skipped_errbacks ? ` Skipped because of errbacks (${names}): ${exact(reply.skipped_errbacks)}.` : "";
+    return { text: withEffects(`${plural(reply.sent, noun)} ${reply.sent === 1 ? "was" : "were"} retried.${rest}`, reply.effects) };
+  };
+  return html`<${Confirm} title=${`Retry ${plural(count || held, noun)}?`} button=${count ? `Retry ${exact(count)}` : "Retry"} ready=${count > 0} atOnce work=${work} close=${close}>
+    ${children}${leftOut}
+    ${lost > 0 && html`<p class="warning note">Lost with a worker and possibly partially executed: ${exact(lost)}.</p>`}
+    ${notes}
+    ${held > 0 && html`<label class="check">
+      <input type="checkbox" checked=${isIncluded} onChange=${(event) => setIncluded(event.target.checked)} />
+      <b>Include ${plural(held, noun)} whose errbacks ${effects.unknown ? "may have run" : "ran"}</b>
+    </label>
+    <p>Select this${isWorkflow && !isBlocked && " to complete the workflow"} if the errbacks only reported the failure, but not if they undid work, as a refund does.</p>`}
+    <p>${isWorkflow && "Finished steps do not run again. "}${RETRY_EFFECT}</p>
+  <//>`;
 }
 
 export function RetryFailuresDialog({ filters, close }) {
-  const [{ seen, fault }, setState] = useState({});
-  useEffect(() => {
-    const end = new AbortController();
-    dryRun(filters, end.signal).then((found) => setState({ seen: found }), (why) => end.signal.aborted || setState({ fault: why }));
-    return () => end.abort();
-  }, []);
+  const preview = usePreview((signal) => dryRun(filters, signal));
   const gap = useHistoryGap({ ...filters, state: filters.state || "failed" });
-  const leftOut = html`<div>${Object.entries(SKIP_REASONS).map(([field, why]) => seen?.[field] > 0 && html`<p key=${field}>
-    Skipped: ${exact(seen[field])} ${why}.
-  </p>`)}<${HistoryGap} gap=${gap} /></div>`;
-  if (!seen?.sent)
-    return html`<${Dialog} title="Retry" close=${close}>
-      ${fault ? html`<p class="fault">${fault.message}</p>` : seen ? html`<p>There is nothing to retry.${filters.state === "lost" && !seen.causes.length && " A lost task can be retried once a worker on its queue has finalized it."}</p>` : html`<progress aria-label="Counting"></progress><p>Counting…</p>`}
-      ${leftOut}
-      <div class="buttons"><button onClick=${close}>Close</button></div>
-    <//>`;
-  const [causes, { sent }] = [seen.causes.filter((each) => retryCountOf([each])), seen];
-  const work = async () => {
-    const reply = await request("history/again", { method: "POST", body: seen.body, within: LONG_MS });
-    return { text: `${plural(reply.sent, "task")} ${reply.sent === 1 ? "was" : "were"} retried.` };
-  };
-  return html`<${Confirm} title=${`Retry ${plural(sent, "task")}?`} button=${`Retry ${exact(sent)}`} atOnce work=${work} close=${close}>
-    <p>These runs failed between <${Time} ms=${seen.first} /> and <${Time} ms=${seen.last} />:</p>
+  const { seen } = preview;
+  const causes = seen?.causes.filter((each) => retryCountOf([each])) ?? [];
+  const nothing = filters.state === "lost" && !seen?.causes.length && " A lost task can be retried once a worker on its queue has finalized it.";
+  return html`<${BulkRetry} preview=${preview} noun="task" nothing=${nothing} gap=${gap} close=${close}>
+    <p>These runs failed between <${Time} ms=${seen?.first} /> and <${Time} ms=${seen?.last} />:</p>
     <ul>
       ${causes.slice(0, LISTED).map((each) => html`<li key=${`${each.task} ${each.cause}`}>
         ${exact(retryCountOf([each]))} × <b><bdi>${each.task}</bdi></b> with <bdi>${causeText(each)}</bdi>
       </li>`)}
       ${causes.length > LISTED && html`<li key="more">${exact(retryCountOf(causes.slice(LISTED)))} with other causes</li>`}
     </ul>
-    ${leftOut}
-    ${seen.lost > 0 && html`<p class="warning note">Lost with a worker and possibly partially executed: ${exact(seen.lost)}.</p>`}
-    <p>${RETRY_EFFECT}</p>
+  <//>`;
+}
+
+/** Retries the failed steps of a workflow. id: any of its tasks or groups. */
+export function RetryWorkflowDialog({ vhost, id, close }) {
+  const preview = usePreview(async (signal) => {
+    const seen = await retry({ vhost, workflow: id, skip_errbacks: true, dry_run: true }, signal);
+    return { ...seen, body: { vhost, workflow: id, until: String(seen.until_ms) } };
+  });
+  const names = Object.entries(sumCounts([preview.seen?.names, preview.seen?.skipped_names]));
+  return html`<${BulkRetry} preview=${preview} noun="failed step" gap=${preview.seen?.gap} isWorkflow close=${close}>
+    <ul>
+      ${names.slice(0, LISTED).map(([name, count]) => html`<li key=${name}>${exact(count)} × <b><${Name} of=${name} /></b></li>`)}
+      ${names.length > LISTED && html`<li>${plural(names.length - LISTED, "other task name")}</li>`}
+    </ul>
   <//>`;
 }

@@ -1,9 +1,10 @@
 // The dialogs that retry, revoke or immediately run one task.
 
 import { html, useState } from "./vendor/preact.js";
-import { request, pathOf, useLive } from "./live.js";
+import { LONG_MS, request, pathOf, useLive } from "./live.js";
 import { Name } from "./parts.js";
 import { Confirm } from "./confirm.js";
+import { PreviewedEffects, usePreview, withEffects } from "./retry_effects.js";
 import { taskLink } from "./scope.js";
 
 /** The Retry dialog. A failed run is retried only once unless the user confirms a warning. */
@@ -13,16 +14,19 @@ export function RetryTaskDialog({ task, vhost, close }) {
   const [start_over, setStartOver] = useState(false);
   // A row of the task list does not include the checkpoint.
   const details = useLive(task.found ? null : pathOf(["tasks", task.task_id], { vhost }), 10000).data ?? task;
+  const path = pathOf(["tasks", task.task_id, "again"]);
+  const preview = usePreview((signal) => request(path, { method: "POST", body: { vhost, force: true, dry_run: true }, signal, within: LONG_MS }));
   const work = async () => {
-    const sent = await request(pathOf(["tasks", task.task_id, "again"]), { method: "POST", body: { vhost, force, start_over } }).catch((why) => {
+    const sent = await request(path, { method: "POST", body: { vhost, force, start_over } }).catch((why) => {
       if (why.status === 409 && why.message.endsWith("use force to retry it anyway")) setForce(true);
       throw why;
     });
     location.hash = taskLink(vhost, sent.task_id);
-    return { text: `The task was ${sent.already ? "already " : ""}retried with a new ID. Showing the new task.` };
+    return { text: withEffects(`The task was ${sent.already ? "already " : ""}retried with a new ID. Showing the new task.`, sent.effects) };
   };
-  return html`<${Confirm} title="Retry this task?" button=${force ? "Retry anyway" : "Retry"} atOnce work=${work} close=${close}>
+  return html`<${Confirm} title="Retry this task?" button=${force ? "Retry anyway" : "Retry"} ready=${preview.isDone} atOnce work=${work} close=${close}>
     ${wasSent && html`<p class="warning note">This task has already been retried.</p>`}
+    <${PreviewedEffects} of=${preview} />
     <p>${details.progress && !start_over
       ? "The new task resumes from the last checkpoint, with the same name and arguments."
       : `${details.found ? "The" : "Unless it has a checkpoint, the"} new task runs from the start with the same name and arguments, so any side effects are repeated.`}</p>

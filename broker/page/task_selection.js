@@ -5,6 +5,7 @@ import { LONG_MS, pathOf, request } from "./live.js";
 import { Name, exact, plural } from "./parts.js";
 import { Confirm } from "./confirm.js";
 import { RETRY_EFFECT } from "./retry.js";
+import { PreviewedEffects, sumEffects, usePreview, withEffects } from "./retry_effects.js";
 import { REVOKE_EFFECT } from "./task_actions.js";
 
 const LISTED = 5; // maximum number of task names in a dialog
@@ -47,29 +48,39 @@ function ConfirmSelected({ verb, tasks, clear, close, children, ...more }) {
 
 const doneText = (count, past) => `${plural(count, "task")} ${count === 1 ? "was" : "were"} ${past}.`;
 
+const affectsOneTask = (fault) => [400, 404, 409].includes(fault.status);
+
 export function RetrySelected({ vhost, tasks, ...more }) {
+  const retry = (id, options, signal) => request(pathOf(["tasks", id, "again"]), { method: "POST", body: { vhost, ...options }, signal, within: LONG_MS });
+  const preview = usePreview(async (signal) => {
+    const replies = [];
+    for (const { task_id } of tasks) replies.push(await retry(task_id, { dry_run: true }, signal).catch((fault) => (affectsOneTask(fault) ? {} : Promise.reject(fault))));
+    return { effects: sumEffects(replies.map((each) => each.effects)) };
+  });
   const work = async ({ stopped, progress }) => {
-    const skipped = {};
+    const [skipped, caused] = [{}, []];
     const skip = (why) => (skipped[why] = (skipped[why] ?? 0) + 1);
     let sent = 0;
     for (const [i, { task_id }] of tasks.entries()) {
       if (stopped()) break;
       try {
-        const { already } = await request(pathOf(["tasks", task_id, "again"]), { method: "POST", body: { vhost }, within: LONG_MS });
+        const { already, effects } = await retry(task_id);
+        caused.push(effects);
         if (already) skip("already retried");
         else sent += 1;
       } catch (fault) {
         // Other errors would affect every task. Confirming again is safe, because a run is retried only once.
-        if (![400, 404, 409].includes(fault.status)) throw new Error(`${doneText(sent, "retried")} ${fault.message}`);
+        if (!affectsOneTask(fault)) throw new Error(`${doneText(sent, "retried")} ${fault.message}`);
         skip(fault.message.replace(/use force to retry it anyway$/, "open the task to retry it anyway"));
       }
       progress(i + 1);
     }
-    return { text: doneText(sent, "retried"), skipped };
+    return { text: withEffects(doneText(sent, "retried"), sumEffects(caused)), skipped };
   };
   const lost = tasks.filter((run) => run.state === "lost").length;
-  return html`<${ConfirmSelected} verb="Retry" tasks=${tasks} work=${work} ...${more}>
+  return html`<${ConfirmSelected} verb="Retry" tasks=${tasks} ready=${preview.isDone} work=${work} ...${more}>
     ${lost > 0 && html`<p class="warning note">Lost with a worker and possibly partially executed: ${exact(lost)}.</p>`}
+    <${PreviewedEffects} of=${preview} />
     <p>${RETRY_EFFECT}</p>
   <//>`;
 }

@@ -8,6 +8,9 @@ from __future__ import annotations
 
 from typing import Final
 
+CHORD_KEY: Final = "chord-unlock-"
+GROUP_KEY: Final = "celery-taskset-meta-"
+"""Prefixes of a group's ID in the keys of its chord, and of a header that contains groups."""
 KEY_FIELD: Final = "raftmq_key"
 REPAIR: Final = "-repair"
 """Follows a chord's key in the key of its repair chord."""

@@ -85,7 +85,7 @@ def preserving_retry_headers(
         signature = signature_from_request(self, request, *args, **options)
         request = self.request if request is None else request
         if "fencing_token" in vars(request):  # only RaftMQ adds this header
-            from broker.client.tasks.retry_message import REPAIRS_PART
+            from broker.task_model.links import REPAIRS_PART
             from broker.task_model.progress import CALL
             from broker.wire.queues import DEATHS
             from kombu_transport.publishing.hidden_arguments import keep_hidden

@@ -29,9 +29,9 @@ from kombu.utils.encoding import str_to_bytes
 
 from broker.client.result_watches import KEYS_PER_OPERATION
 from broker.client.session.checks import chunked
-from broker.client.tasks.retry_message import REPAIRS_PART
 from broker.errors import ContentTooLarge, ResourceExhausted, StorageFull
 from broker.task_model.chord_keys import KEY_FIELD
+from broker.task_model.links import REPAIRS_PART
 from broker.task_model.workflows import tasks_in
 from broker.wire.queues import DEATHS
 from kombu_transport.config.options import BEYOND_GRACE_S

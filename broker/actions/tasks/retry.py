@@ -30,13 +30,16 @@ from broker.client.queues.messages import Found
 from broker.client.tasks import again
 from broker.client.tasks.again import FailedRun, NewMessage, Selection, Verdict
 from broker.client.tasks.history_lookup import TaskHistory, has_failed, read_task_history
+from broker.client.tasks.retry_effects import EffectReader
 from broker.client.tasks.retry_message import build_retry_message, decode_kept_message
 from broker.errors import NotFound, PreconditionFailed, Refused
 from broker.protocol import task_key
+from broker.task_model.links import UNKNOWN_LINKS
 from broker.task_model.progress import RESUMES
 from broker.wire.keys import KEY
 from broker.wire.plain_values import escape_surrogates
 from broker.wire.queues import PREVIEW_MAX
+from broker.wire.retry_effects import RetryEffects
 from broker.wire.secret_arguments import NOT_KEPT
 from broker.wire.task_ends import KEPT_BYTES_MAX, RESULT_KEY, RETRIABLE, is_failed_body
 
@@ -59,6 +62,7 @@ class Again(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     queue: Name = ""  #: destination queue; defaults to the task's original queue
     force: bool = False  #: retry even if already retried or succeeded, or if its chain is lost
     start_over: bool = False  #: run a resumable task from the beginning, not from its checkpoint
+    dry_run: bool = False  #: only report the effects; `task_id` is then empty unless `already`
 
 
 class RetryOutcome(NamedTuple):
@@ -67,6 +71,7 @@ class RetryOutcome(NamedTuple):
     task_id: str
     queue: str  #: the queue or routing key
     already: bool = False  #: true if nothing was sent, because the task had already been retried
+    effects: RetryEffects | None = None  #: null if there are none
 
 
 def retry_task(client: Client, id: str, how: Again, origin: str) -> RetryOutcome:
@@ -88,6 +93,10 @@ def retry_task(client: Client, id: str, how: Again, origin: str) -> RetryOutcome
     content, priority = kept or _rebuilt_message(client, failed, origin)
     run = FailedRun.from_run(failed, has_message=True, content=content)
     queue = how.queue or run.queue
+    found = EffectReader(client).effects([run.links if kept else UNKNOWN_LINKS])
+    effects = None if found == RetryEffects() else found
+    if how.force and how.dry_run:
+        return RetryOutcome("", queue, effects=effects)
     if how.force:
         again.audit_bulk_retry(client, TaskFilter(task_id=id), 1)
         new_id = str(uuid4())
@@ -95,16 +104,19 @@ def retry_task(client: Client, id: str, how: Again, origin: str) -> RetryOutcome
         options = {"key": task_key(new_id)}
         client.publish(message, "", queue, mandatory=True, priority=priority, options=options)
         again.record_retry(client, run, queue, new_id)
-        return RetryOutcome(new_id, queue)
+        return RetryOutcome(new_id, queue, effects=effects)
     chosen = again.assign_verdicts(client, Selection(TaskFilter()), [run], queue=queue)
     if chosen.verdicts[run] is Verdict.SENT:
         if kept is None:
             _check_no_steps_lost(client, id, chosen.letters.get(run.task_id, ()))
+        if how.dry_run:
+            return RetryOutcome("", queue, effects=effects)
         again.audit_bulk_retry(client, TaskFilter(task_id=id), 1)
         message = build_retry_message(content, run.new_id, start_over=how.start_over)
         new = NewMessage(run, message, priority)
         again.send_retry_batch(client, chosen, [new], queue)
-    return _outcome(client, run, chosen.verdicts[run], queue)
+    outcome = _outcome(client, run, chosen.verdicts[run], queue)
+    return outcome if outcome.already else outcome._replace(effects=effects)
 
 
 def _outcome(client: Client, run: FailedRun, verdict: Verdict, queue: str) -> RetryOutcome:
@@ -226,10 +238,14 @@ def _from_result(
         kinds = {each["name"]: each["kind"] for each in exchanges}
         has_queue = again.has_queue(client, task.queue)
         target = TaskTarget("", queue_for(task.queue, kinds, bindings, has_queue=has_queue))
+    has_succeeded = result is not None and result.status == "SUCCESS"
+    effects = None if has_succeeded else RetryEffects(unknown=1)
+    if how.dry_run:
+        return RetryOutcome("", target.routing_key, effects=effects)
     new_id, content, options = build_task_message(task, origin)
     content.headers |= _displayed_arguments(result, past.last) | _fairness_header(past.last)
     content.headers[RESUMES] = None if how.start_over else id
     again.audit_bulk_retry(client, TaskFilter(task_id=id), 1)
     client.publish(content, *target, mandatory=True, priority=task.priority, options=options)
     again.remove_dead_letters(client, letters)
-    return RetryOutcome(new_id, target.routing_key)
+    return RetryOutcome(new_id, target.routing_key, effects=effects)

@@ -9,7 +9,7 @@ import msgspec
 from msgspec import Meta
 
 from broker.actions.action import Plan, Report
-from broker.actions.fields import ONLY_HTTP
+from broker.actions.fields import ONLY_HTTP, InCommand
 from broker.actions.progress import report_progress
 from broker.actions.shell_words import command_line
 from broker.actions.tasks.history_as_text import gap_text
@@ -17,12 +17,12 @@ from broker.actions.tasks.run_filters import RunFilters
 from broker.actions.times import DEPLOY
 from broker.errors import ConfigError
 from broker.wire.access import Role
+from broker.wire.retry_effects import RetryEffects
 from broker.wire.status import count_text, printable
 from broker.wire.tasks import HistoryGap
 
 if TYPE_CHECKING:
     from broker.client import Client
-    from broker.client.tasks.again import Selection
 
 LISTED_MAX: Final = 100
 NAMES_SHOWN: Final = 3
@@ -39,7 +39,8 @@ class RerunView(msgspec.Struct, frozen=True, kw_only=True):
     """The outcome of a bulk retry.
 
     Each matching run is counted in exactly one of `sent`, `already`, `succeeded`,
-    `without_message`, `without_queue` and `unverified`.
+    `without_message`, `without_queue`, `unverified` and `skipped_errbacks`. With `workflow`, failed
+    errbacks and chord bodies that were never sent are not counted.
     """
 
     sent: int  #: retried; with `dry_run`, would be retried
@@ -57,15 +58,23 @@ class RerunView(msgspec.Struct, frozen=True, kw_only=True):
     """Pass these as `since` and `until` after a dry run to retry no additional tasks."""
     dry_run: bool
     gap: HistoryGap | None = None  #: set if matching runs may have been deleted from the history
+    effects: RetryEffects  #: of the tasks in `sent`
+    skipped_errbacks: int  #: skipped because of `skip_errbacks`
+    skipped_effects: RetryEffects  #: `effects` of the tasks in `skipped_errbacks`
+    skipped_names: dict[str, int]  #: their `names`
+    skipped_lost: int  #: their `lost`
 
 
 class RunAgain(RunFilters, kw_only=True):
     """Retry failed tasks, once each, from the messages stored in the task history.
 
-    Select tasks with filters, or give a single TASK_ID. Each retry is sent to the queue in which
+    Select tasks with filters, --workflow or a TASK_ID. Each retry is sent to the queue in which
     the task failed. It has a new ID, the failed task as its parent, a reset retry count, and the
     original chain and callbacks. Tasks that were already retried or have since succeeded are
     skipped. Errors that a task declares in `throws` are retried only with `--state expected`.
+
+    The output names the errbacks that have already run and the steps that will follow. With
+    --workflow, the command exits with 1 if the retries cannot complete the workflow.
 
     With a TASK_ID, the command prints the new ID without asking for confirmation. Rerunning a task
     that has not failed requires RaftMQ's result backend and result_extended=True.
@@ -82,6 +91,14 @@ class RunAgain(RunFilters, kw_only=True):
     counted = ("sent",)
     masked = ("text",)
 
+    workflow: Annotated[
+        str,
+        Meta(description="Only the failed steps of the workflow that has this task or group."),
+        InCommand(metavar="ID"),
+    ] = ""
+    skip_errbacks: Annotated[
+        bool, Meta(description="Skip tasks whose errbacks have run, or are unknown.")
+    ] = False
     start_over: Annotated[
         bool,
         Meta(description="Run resumable tasks from the beginning, not from their checkpoints."),
@@ -91,7 +108,9 @@ class RunAgain(RunFilters, kw_only=True):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if not self.filters():
+        if self.workflow.isspace():
+            raise ConfigError("workflow is blank: specify a value or omit it")
+        if not self.filters() and not self.workflow:
             raise ConfigError(
                 "select tasks with a filter such as since, task or error; the state 'failed' "
                 "selects all failed tasks in the history"
@@ -101,31 +120,78 @@ class RunAgain(RunFilters, kw_only=True):
                 "state: only failed tasks can be retried (failure, rejected, lost or expected)"
             )
 
-    def _select(self, client: Client) -> Selection:
-        from broker.client.tasks.again import select_retries
+    def _retry(self, client: Client, *, dry_run: bool) -> RerunView:
+        from broker.client.tasks.again import Verdict, select_retries, send_retries
+        from broker.client.tasks.retry_effects import EffectReader
+        from broker.client.tasks.retry_workflow import WorkflowRetry
 
-        chosen = select_retries(client, self.task_filter(client), report_progress)
+        wanted = self.task_filter(client)
+        if id := self.workflow.strip():
+            chosen, warnings = WorkflowRetry(client, id, report_progress).select(wanted)
+        else:
+            chosen, warnings = select_retries(client, wanted, report_progress), []
         chosen.verdicts = {
             run: verdict for run, verdict in chosen.verdicts.items() if self.selects_task(run.task)
         }
-        return chosen
+        runs = chosen.runs(Verdict.SENT)
+        reader = EffectReader(client, (run.links for run in runs))
+        # This also reads the state of each chord before a retry can change it.
+        after_errback = [run for run in runs if reader.may_follow_errback(run.links)]
+        skipped = after_errback if self.skip_errbacks else []
+        for run in skipped:
+            del chosen.verdicts[run]
+        if not dry_run:
+            send_retries(client, chosen, report_progress, start_over=self.start_over)
+        sent = chosen.runs(Verdict.SENT)
+        return RerunView(
+            **chosen.counts(),
+            not_kept=sum(not run.keeps_arguments for run in chosen.runs(Verdict.WITHOUT_MESSAGE)),
+            lost=sum(run.is_lost for run in sent),
+            names=dict(Counter(run.task for run in sent).most_common()),
+            tasks=[RerunTask(run.task_id, run.new_id) for run in sent[:LISTED_MAX]],
+            since_ms=chosen.wanted.since_ms,
+            until_ms=chosen.wanted.until_ms,
+            dry_run=dry_run,
+            gap=chosen.gap,
+            effects=reader.effects((run.links for run in sent), warnings),
+            skipped_errbacks=len(skipped),
+            skipped_names=dict(Counter(run.task for run in skipped).most_common()),
+            skipped_lost=sum(run.is_lost for run in skipped),
+            skipped_effects=reader.effects(run.links for run in skipped),
+        )
+
+    def _is_incomplete(self, seen: RerunView) -> bool:
+        return bool(self.workflow and (seen.effects.warnings or seen.skipped_errbacks))
+
+    def _effect_lines(self, seen: RerunView) -> list[str]:
+        verdict = ["this does not complete the workflow"] if self._is_incomplete(seen) else []
+        return seen.effects.lines() + verdict
 
     def plan(self, client: Client) -> Plan:
-        seen = _view(self._select(client), dry_run=True)
+        seen = self._retry(client, dry_run=True)
+        effects = self._effect_lines(seen)
         shown, others = msgspec.structs.asdict(seen), _skipped_text(seen)
         if not seen.sent:
             no_match = f"no failed tasks match in virtual host '{printable(client.address.vhost)}'"
+            if self.workflow:
+                no_match = "no failed steps of this workflow match"
             text = f"nothing to retry: {others or no_match}"
             if not others and self.since.strip().lower() == DEPLOY:
                 text += (
                     "; --since deploy means the latest deploy, so run `raftmq deploy list` to find "
                     "earlier ones"
                 )
-            if hint := self._expected_errors_hint(client):
+            if not self.workflow and (hint := self._expected_errors_hint(client)):
                 text += f"; {hint}"
             if seen.gap:
                 text += f"; {gap_text(seen.gap)}"
-            return Plan(text, shown, is_noop=True)
+            return Plan(
+                text,
+                shown,
+                is_noop=True,
+                notes=tuple(effects),
+                is_incomplete=self._is_incomplete(seen),
+            )
         # Pin the period, so that tasks that fail during the confirmation prompt are not included.
         self.since, self.until = str(seen.since_ms), str(seen.until_ms)
         names = [f"{count:,} {printable(name)}" for name, count in seen.names.items()]
@@ -136,46 +202,35 @@ class RunAgain(RunFilters, kw_only=True):
             notes.append(f"skipped: {others}")
         if seen.gap:
             notes.append(gap_text(seen.gap))
-        return Plan(f"retry {count_text(seen.sent, 'task')} ({'; '.join(notes)})", shown)
+        if seen.effects.errbacks:
+            effects.append(
+                "add --skip-errbacks if an errback has undone the work, as a refund does"
+            )
+        text = f"retry {count_text(seen.sent, 'task')} ({'; '.join(notes)})"
+        return Plan(text, shown, cautions=tuple(effects))
 
     def act(self, client: Client) -> RerunView:
-        from broker.client.tasks.again import send_retries
-
-        chosen = self._select(client)
-        if not self.dry_run:
-            send_retries(client, chosen, report_progress, start_over=self.start_over)
-        return _view(chosen, dry_run=self.dry_run)
+        return self._retry(client, dry_run=self.dry_run)
 
     def report(self, client: Client, answer: RerunView) -> Report:
         others = _skipped_text(answer)
         text = f"retried {count_text(answer.sent, 'task')}"
         text += f"; skipped: {others}" if others else ""
         text += f"\n{gap_text(answer.gap)}" if answer.gap else ""
-        if answer.sent:
+        text = "\n".join((text, *self._effect_lines(answer)))
+        if answer.sent and self.workflow:
+            text += f"\nrun `{command_line('task show', self.workflow)}` to follow the workflow"
+        elif answer.sent:
             name = next(iter(answer.names)) if len(answer.names) == 1 else ""
             text += f"\nrun `{command_line('task list', exact_task=name)}` to see their outcomes"
-        return Report(text, msgspec.structs.asdict(answer))
-
-
-def _view(chosen: Selection, *, dry_run: bool) -> RerunView:
-    from broker.client.tasks.again import Verdict
-
-    sent = chosen.runs(Verdict.SENT)
-    return RerunView(
-        **chosen.counts(),
-        not_kept=sum(not run.keeps_arguments for run in chosen.runs(Verdict.WITHOUT_MESSAGE)),
-        lost=sum(run.is_lost for run in sent),
-        names=dict(Counter(run.task for run in sent).most_common()),
-        tasks=[RerunTask(run.task_id, run.new_id) for run in sent[:LISTED_MAX]],
-        since_ms=chosen.wanted.since_ms,
-        until_ms=chosen.wanted.until_ms,
-        dry_run=dry_run,
-        gap=chosen.gap,
-    )
+        return Report(text, msgspec.structs.asdict(answer), self._is_incomplete(answer))
 
 
 def _skipped_text(seen: RerunView) -> str:
+    errbacks = seen.skipped_effects
     reasons = (
+        (errbacks.after_errback, f"whose errbacks ran ({printable(', '.join(errbacks.errbacks))})"),
+        (seen.skipped_errbacks - errbacks.after_errback, "whose errbacks are unknown"),
         (seen.already, "already retried"),
         (seen.succeeded, "since succeeded"),
         (seen.not_kept, "whose arguments were not kept (keep_arguments=False)"),

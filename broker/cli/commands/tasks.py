@@ -227,17 +227,25 @@ def again(
         return
     from broker.actions.tasks.retry import Again, retry_task
 
-    how = Again(queue=filters.pop("queue"), force=force, start_over=bool(filters.pop("start_over")))
+    how = Again(
+        queue=filters.pop("queue"),
+        force=force,
+        start_over=bool(filters.pop("start_over")),
+        dry_run=dry_run,
+    )
+    if filters["skip_errbacks"]:
+        raise click.UsageError(f"--skip-errbacks requires filters: use --task-id {quoted(id)}")
     if any(filters.values()):
         raise click.UsageError(
             f"specify a TASK_ID or filters, not both: {quoted(id)} was read as a TASK_ID. Quote a "
             "value that contains spaces; --text searches for words"
         )
-    if dry_run:
-        raise click.UsageError(f"--dry-run requires filters: use --task-id {quoted(id)}")
     with connected(url) as client, progress_of_actions():
         new = retry_task(client, id, how, "raftmq")
-    print_result(new._asdict(), as_json, new.task_id)
+    shown = {name: value for name, value in new._asdict().items() if value is not None}
+    print_result(shown, as_json, new.task_id or "would retry 1 task; nothing was changed")
+    for line in new.effects.lines() if new.effects and not as_json else ():
+        echo(line, err=not dry_run)  # scripts read the new ID from standard output
     if new.already and not as_json:
         echo(
             "this run has already been retried, so nothing was sent: "

@@ -39,6 +39,7 @@ from broker.client.tasks.surroundings import Surroundings
 from broker.errors import InvalidArgument, NotFound, Refused, ResourceLocked
 from broker.protocol import Content, task_key
 from broker.task_model.dead_letters import is_dead_letter
+from broker.task_model.links import UNKNOWN_LINKS, Links, read_links
 from broker.task_model.task_json import UNREADABLE, decode_task_json
 from broker.wire.secret_arguments import NOT_KEPT
 from broker.wire.task_ends import FAILED, FINAL_STATES, RESULT_KEY, RETRIABLE, STATE_NAMES
@@ -99,6 +100,7 @@ class FailedRun(NamedTuple):
     long_id: str = ""  #: the full task id, if the history truncated it to `task_id`
     keeps_arguments: bool = True  #: false if `keep_arguments=False` applied to the run
     is_retained: bool = False  #: the history keeps its later runs for longer than other runs
+    links: Links = UNKNOWN_LINKS
 
     @classmethod
     def from_run(
@@ -110,7 +112,8 @@ class FailedRun(NamedTuple):
         new_id, is_lost = retry_id(run), run.state == "lost"
         known = run.task_id, run.task, run.queue, run.ended_ms
         kept = run.arguments != NOT_KEPT, run.state in _FAILED_NAMES
-        return cls(*known, new_id, is_lost, has_message, long_id, *kept)
+        links = UNKNOWN_LINKS if content is None else read_links(content.headers, content.body)
+        return cls(*known, new_id, is_lost, has_message, long_id, *kept, links)
 
     @property
     def full_id(self) -> str:
@@ -179,11 +182,14 @@ def run_again(client: Client, wanted: TaskFilter, *, dry_run: bool = False) -> d
 
 
 def select_retries(
-    client: Client, wanted: TaskFilter, say: ProgressReporter = _ignore_progress
+    client: Client,
+    wanted: TaskFilter,
+    say: ProgressReporter = _ignore_progress,
+    accepts: Callable[[TaskRun], bool] = lambda run: True,
 ) -> Selection:
     """Find the failed runs that match a filter and decide which to retry, without sending any.
 
-    `say` is called with a progress message after each step.
+    `say` is called with a progress message after each step. `accepts` narrows the filter.
     """
     wanted = replace(wanted, states=wanted.states or FAILED)
     if not set(wanted.states) <= set(RETRIABLE):
@@ -192,6 +198,7 @@ def select_retries(
         )
     began_ms = int(time.time() * 1000)
     kept = client.tasks.kept(wanted, progress=lambda left: say(f"searching: {left:,} runs left"))
+    kept = (each for each in kept if accepts(each[0]))
     contents = ((run, decode_kept_message(message)) for run, message in islice(kept, RUNS_MAX + 1))
     runs = [
         FailedRun.from_run(run, has_message=content is not None, content=content)

@@ -100,6 +100,12 @@ class Tasks:
         """
         return map(to_task_run, self._rows(wanted, tracebacks, False, progress, timeout))
 
+    def rows(
+        self, wanted: TaskFilter, *, progress: OnProgress | None = None
+    ) -> Iterator[wire.EndedTask]:
+        """Like `runs`, but yield the stored records, which also name each task's followers."""
+        return self._rows(wanted, False, False, progress, None)
+
     def record(
         self, queue: str, end: TaskEnd, *, message: int = 0, timeout: float | None = None
     ) -> None:

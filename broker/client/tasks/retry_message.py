@@ -24,6 +24,7 @@ from msgspec import Raw
 
 from broker.client.tasks.runs import TaskRun
 from broker.protocol import Content, content_of
+from broker.task_model.links import REPAIRS_PART, read_links
 from broker.task_model.progress import RESUMES
 from broker.task_model.task_json import UNREADABLE, decode_task_json, encode_task_json
 from broker.task_model.workflows import parse_signature
@@ -33,11 +34,6 @@ from broker.wire.unique import RESENT, UNIQUE
 
 _RETRY_ID_NAMESPACE: Final = UUID("6f0e5d1c-8a43-4b7e-9c52-3d1a7be4f920")
 """UUID namespace for retry ids. Changing it would let retried tasks be retried a second time."""
-REPAIRS_PART: Final = "raftmq_repairs_part"
-"""Header that names the chord part that a retry replaces, as (group id, failed task id).
-
-If the part is a chain, the header is set on its last task.
-"""
 _DROPPED_HEADER_PREFIXES: Final = (DEATHS, "x-deduplication-", "x-first-death-", "x-last-death-")
 """Prefixes of the headers that apply only to the original message."""
 _CHORD_OPTIONS: Final = ("chord", "group_id", "group_index")
@@ -83,7 +79,9 @@ def build_retry_message(old: Content, new_id: str, *, start_over: bool = False) 
     if UNIQUE in headers:
         headers[RESENT] = True
     if old.headers.get("group") is not None:
-        headers[REPAIRS_PART] = [old.headers["group"], old.headers["id"]]
+        links = read_links(old.headers, old.body)
+        if links.chord or not links.is_known:  # a plain group has nothing to repair
+            headers[REPAIRS_PART] = [old.headers["group"], old.headers["id"]]
     properties = {name: value for name, value in old.properties.items() if name != "expiration"}
     properties["correlation_id"] = new_id
     is_json = properties.get("content_type") == "application/json"

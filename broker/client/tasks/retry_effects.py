@@ -1,0 +1,129 @@
+"""Determines which errbacks have run for failed tasks, and which steps follow their retries."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from enum import Enum
+from typing import TYPE_CHECKING, Final
+
+from broker.client.session.checks import KEY_BYTES_MAX, chunked
+from broker.task_model.chord_keys import BODY, CHORD_KEY, GROUP_KEY, REPAIR
+from broker.task_model.links import UNKNOWN_LINKS, Links, read_body_links
+from broker.wire.retry_effects import RetryEffects
+from broker.wire.status import count_text
+
+if TYPE_CHECKING:
+    from broker.client.client import Client
+
+NAMES_MAX: Final = 20
+"""Maximum number of errbacks, of steps and of warnings that are listed."""
+OTHERS: Final = "(others)"
+LOOKUPS_MAX: Final = 2000
+"""Maximum number of chords that take a request each. Others are treated as repairable."""
+DEPTH_MAX: Final = 16
+"""Maximum number of enclosing chords that are followed. Beyond it, the effects are unknown."""
+BATCH: Final = 100
+
+
+class ChordState(Enum):
+    """Whether retrying a chord's failed parts sends its body. If not, the value is the reason."""
+
+    OPEN = "open"  #: parts are unfinished, so its errbacks have not run
+    REPAIRABLE = "repairable"
+    NESTED = "its header contains groups"
+    ENDED = "its body is a group or could not be sent, or its data was erased"
+    ABSENT = (
+        "it uses another result backend or has expired (a chord under global_keyprefix "
+        "cannot be checked, and may complete)"
+    )
+
+    def warning(self, body: str) -> str:
+        """Return why a retry does not send the body with this name, or "" if it does."""
+        if self in (ChordState.OPEN, ChordState.REPAIRABLE):
+            return ""
+        chord = f"the chord of {body}" if body else "a chord"
+        return f"{chord} must be sent again, because {self.value}"
+
+
+class EffectReader:
+    """Combines the links in task messages with the state of their chords, which it caches."""
+
+    def __init__(self, client: Client, expected: Iterable[Links] = ()) -> None:
+        """Read the chords of the `expected` links in batches."""
+        self._results = client.results
+        self._states: dict[str, ChordState] = {}
+        self._bodies: dict[str, Links | None] = {}  #: as stored for a repair
+        self._read_bodies({each.chord for each in expected if each.chord})
+
+    def _read_bodies(self, groups: Iterable[str]) -> None:
+        for some in chunked(filter(_fits_in_key, groups), BATCH):
+            stored = self._results.get_many(CHORD_KEY + id + REPAIR + BODY for id in some)
+            for id, body in zip(some, stored, strict=True):
+                self._bodies[id] = read_body_links(body) if body else None
+
+    def chord_state(self, group: str) -> ChordState:
+        if not _fits_in_key(group):
+            return ChordState.ABSENT
+        if group not in self._bodies:
+            self._read_bodies([group])
+        if not (self._bodies[group] or group in self._states or len(self._states) >= LOOKUPS_MAX):
+            if (progress := self._results.chord_progress(CHORD_KEY + group)) is None:
+                self._states[group] = ChordState.ABSENT
+            elif self._results.get(GROUP_KEY + group) is not None:
+                self._states[group] = ChordState.NESTED
+            else:
+                self._states[group] = ChordState.ENDED if progress.ended else ChordState.OPEN
+        return self._states.get(group, ChordState.REPAIRABLE)
+
+    def _resolve(self, links: Links) -> tuple[Links, str]:
+        """Add the links of a task's chords to its own, and return them with any warning."""
+        errbacks, steps, warning, has_failed = links.errbacks, links.steps, "", True
+        for _ in range(DEPTH_MAX):
+            if not links.chord:
+                break
+            state = self.chord_state(links.chord)
+            links = links.body or self._bodies.get(links.chord) or UNKNOWN_LINKS
+            has_failed &= state is not ChordState.OPEN
+            warning = warning or state.warning(next(iter(links.steps), ""))
+            errbacks += links.errbacks if has_failed else ()
+            steps += () if warning else links.steps
+        return Links(errbacks, steps, is_known=links.is_known and not links.chord), warning
+
+    def may_follow_errback(self, links: Links) -> bool:
+        """Return whether a task's errback has run, or whether that is unknown."""
+        whole, _ = self._resolve(links)
+        return bool(whole.errbacks) or not whole.is_known
+
+    def effects(self, tasks: Iterable[Links], warnings: Iterable[str] = ()) -> RetryEffects:
+        """Sum the effects of retrying tasks, and add further `warnings`."""
+        errbacks: Counter[str] = Counter()
+        steps: Counter[str] = Counter()
+        reasons, after_errback, unknown = dict.fromkeys(warnings), 0, 0
+        for links, count in Counter(tasks).items():
+            whole, warning = self._resolve(links)
+            errbacks.update(dict.fromkeys(whole.errbacks, count))
+            steps.update(dict.fromkeys(whole.steps, count))
+            after_errback += count * bool(whole.errbacks)
+            unknown += count * (not whole.is_known)
+            reasons[warning] = None
+        listed = list(filter(None, reasons))
+        if rest := listed[NAMES_MAX:]:
+            listed[NAMES_MAX:] = [f"and {count_text(len(rest), 'other problem')}"]
+        return RetryEffects(
+            after_errback=after_errback,
+            errbacks=_limited(errbacks),
+            next_steps=_limited(steps),
+            unknown=unknown,
+            warnings=listed,
+        )
+
+
+def _fits_in_key(group: str) -> bool:
+    return len((CHORD_KEY + group + REPAIR + BODY).encode()) <= KEY_BYTES_MAX
+
+
+def _limited(counts: Mapping[str, int]) -> dict[str, int]:
+    items = list(counts.items())
+    rest = sum(count for _, count in items[NAMES_MAX:])
+    return dict(items[:NAMES_MAX]) | ({OTHERS: rest} if rest else {})

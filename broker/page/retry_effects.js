@@ -1,0 +1,59 @@
+// The effects of a retry or redrive: the errbacks that have run, and the steps that will follow.
+
+import { html, useEffect, useState } from "./vendor/preact.js";
+import { Name, plural } from "./parts.js";
+
+/** Run `load(signal)` once, when a dialog opens. Returns {isDone, seen} or {isDone, fault}. */
+export function usePreview(load) {
+  const [state, setState] = useState({ isDone: false });
+  useEffect(() => {
+    const end = new AbortController();
+    load(end.signal).then((seen) => setState({ isDone: true, seen }), (fault) => end.signal.aborted || setState({ isDone: true, fault }));
+    return () => end.abort();
+  }, []);
+  return state;
+}
+
+export function sumCounts(list) {
+  const sums = Object.create(null);
+  for (const [name, count] of list.flatMap((each) => Object.entries(each ?? {}))) sums[name] = (sums[name] ?? 0) + count;
+  return sums;
+}
+
+/** Add up the `effects` of several responses, some of which may have none. */
+export function sumEffects(list) {
+  const all = (field) => list.filter(Boolean).map((each) => each[field]);
+  const sum = (field) => all(field).reduce((a, b) => a + b, 0);
+  return {
+    after_errback: sum("after_errback"),
+    unknown: sum("unknown"),
+    errbacks: sumCounts(all("errbacks")),
+    next_steps: sumCounts(all("next_steps")),
+    warnings: [...new Set(all("warnings").flat())],
+  };
+}
+
+/** Return [text, task names, class] for each sentence about these effects. */
+function sentencesOf(effects) {
+  const { after_errback, errbacks, next_steps, unknown, warnings } = sumEffects([effects]);
+  const [steps, warning] = [Object.keys(next_steps), "warning note"];
+  return [
+    ...warnings.map((text) => [text[0].toUpperCase() + text.slice(1), [], warning]),
+    after_errback && [`Errbacks already ran for ${plural(after_errback, "task")}: `, Object.keys(errbacks), warning],
+    unknown && [`Errbacks and later steps are unknown for ${plural(unknown, "task")} (message too large, not kept, compressed or not JSON)`, [], warning],
+    steps.length && ["Steps that follow: ", steps, ""],
+  ].filter(Boolean);
+}
+
+export const withEffects = (text, effects) => [text, ...sentencesOf(effects).map(([start, names]) => `${start}${names.join(", ")}.`)].join(" ");
+
+export const RetryEffects = ({ of }) => sentencesOf(of).map(([start, names, kind]) => html`<p key=${start} class=${kind}>
+  <span>${start}${names.map((name, i) => html`${i > 0 && ", "}<b><${Name} of=${name} /></b>`)}.</span>
+</p>`);
+
+/** of: the state of `usePreview`. */
+export const PreviewedEffects = ({ of: { isDone, seen, fault } }) => html`<div aria-live="polite">
+  ${!isDone && html`<p class="faint">Checking for errbacks…</p>`}
+  ${fault && html`<p class="warning note">The preview failed: ${fault.message}</p>`}
+  <${RetryEffects} of=${seen?.effects} />
+</div>`;

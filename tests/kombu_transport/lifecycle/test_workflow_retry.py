@@ -1,0 +1,210 @@
+"""Tests for retrying a whole workflow, and for the errbacks and steps that a retry reports."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from celery import chord, group
+from click.testing import CliRunner
+
+from broker.actions.tasks.retry_many import RunAgain
+from broker.cli.commands.tasks import task as task_commands
+from broker.client import TaskFilter
+from broker.errors import ConfigError, NotFound
+from tests.kombu_transport.lifecycle.failing_chord import Shop, failures
+from tests.kombu_transport.lifecycle.support import WAIT_S, history_of
+from tests.support.cluster import eventually
+
+pytestmark = pytest.mark.slow
+
+
+class Orders(Shop):
+    """Adds an errback that is sent as a task, and one that Celery calls directly."""
+
+    def __init__(self, app, client):
+        super().__init__(app)
+        self.client, self.called = client, set()
+
+        def refund():
+            self.called.add("refund")
+            if "refund" in self.broken:
+                raise OSError
+
+        def alert(request, exc, traceback):
+            self.called.add("alert")
+
+        self.refund = app.task(refund, name="refund", shared=False).si
+        self.alert = app.task(alert, name="alert", shared=False).s
+
+    def drain(self):
+        def is_idle():
+            states = ("ready", "checked_out", "ready", "checked_out")
+            return not any(self.client.browse("celery", each).messages for each in states)
+
+        self.app.tasks["celery.accumulate"].delay().get(timeout=WAIT_S, interval=0.01)
+        eventually(is_idle, WAIT_S, "an empty queue")
+
+    def run(self, workflow):
+        result = workflow.delay()
+        self.drain()
+        return result
+
+    def runs(self):
+        return [run for run in self.client.tasks.runs() if not run.task.startswith("celery.")]
+
+    def retry(self, *words):
+        return CliRunner().invoke(
+            task_commands, ["retry", *words, "--url", self.app.conf.broker_url]
+        )
+
+    def preview(self, **fields):
+        return RunAgain(**fields or {"since": "1h"}, dry_run=True).act(self.client)
+
+
+@pytest.fixture
+def shop(app, client, start_worker):
+    shop = Orders(app, client)
+
+    @app.task(name="nightly", shared=False)
+    def nightly():
+        chord([shop.price.s(n) for n in (1, 2, 4)], shop.total.s().on_error(shop.refund()))()
+
+    @app.task(name="replaced", bind=True, shared=False)
+    def replaced(self):
+        return self.replace(chord([shop.price.s(n) for n in (1, 2, 4)], shop.total.s()))
+
+    start_worker()
+    return shop
+
+
+SHAPES = {  # each has two failing steps; the number is that of all steps
+    "group": (3, lambda p, d, t, s: group(p(1), p(2), p(4))),
+    "group of chains": (6, lambda p, d, t, s: group([p(n) | d() for n in (1, 2, 4)])),
+    "chord of chains": (7, lambda p, d, t, s: chord([p(n) | d() for n in (1, 2, 4)], t())),
+    "chord of chords": (5, lambda p, d, t, s: chord([chord([p(1), p(2)], t()), p(4)], t())),
+    "stages": (6, lambda p, d, t, s: p(1) | d() | group(p(2), p(4)) | t() | d()),
+    "two chords": (6, lambda p, d, t, s: group(p(1), p(3)) | t() | group(p(2), p(4)) | t()),
+    "sent by a task": (6, lambda p, d, t, s: s("nightly")),
+    "replaced": (5, lambda p, d, t, s: s("replaced") | d()),
+}
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+def test_workflow_retry_runs_each_step_once_from_any_id(shop, shape):
+    steps, build = SHAPES[shape]
+    result = shop.run(build(shop.price.si, shop.double.s, shop.total.s, shop.app.signature))
+    ids = {result.id, *(id for run in shop.runs() for id in (run.task_id, run.group_id) if id)}
+    failed = {run.task_id for run in failures(shop.client)}
+    shop.run(shop.price.s(2))  # not part of the workflow
+    for id in ids:
+        seen = shop.preview(workflow=id)
+        assert {each.task_id for each in seen.tasks} == failed
+        assert (seen.sent, seen.without_message, seen.effects.warnings) == (2, 0, [])
+    for shop.broken, text in (({4}, "retried 2 tasks\n"), ((), "retried 1 task"), ((), "nothing")):
+        done = shop.retry("--workflow", result.id, "--yes")
+        assert done.exit_code == 0 and done.stdout.startswith(text), done.output
+        shop.drain()
+    assert sum(run.state == "success" for run in shop.runs()) == steps
+
+
+def test_workflow_retry_rejects_unknown_id(client):
+    with pytest.raises(NotFound, match="no task or group has the ID 'nope'"):
+        RunAgain(workflow="nope").act(client)
+    with pytest.raises(ConfigError, match="blank"):
+        RunAgain(workflow=" ")
+
+
+def assert_incomplete(shop, id, reason):
+    shop.broken = set()
+    for _ in range(2):  # the second call has nothing left to send
+        done = shop.retry("--workflow", id, "--yes")
+        assert done.exit_code == 1 and done.stdout.count(reason) == 1, done.output
+        shop.drain()
+    assert shop.bodies == []
+
+
+def test_workflow_retry_reports_nested_groups(shop):
+    p = shop.price.si
+    result = shop.run(chord([p(1) | group(p(1), p(2)), p(3)], shop.total.s()))
+    assert_incomplete(shop, result.id, "its header contains groups")
+
+
+def test_workflow_retry_reports_group_as_body(shop):
+    shop.run(chord([shop.price.s(1), shop.price.s(2)], group(shop.total.s(), shop.total.s())))
+    assert_incomplete(shop, failures(shop.client)[0].task_id, "its body is a group")
+
+
+def test_workflow_retry_reports_other_backend(app, client, start_worker):
+    app.conf.result_backend = "cache+memory://"
+    app.backend.client.close = lambda: None  # for the `app` fixture
+    shop = Orders(app, client)
+    start_worker()
+    result = shop.run(chord([shop.price.s(1), shop.price.s(2)], shop.total.s()))
+    assert_incomplete(shop, result.id, "another result backend")
+
+
+def test_workflow_retry_reports_revoked_part(shop):
+    late = shop.price.s(1).set(countdown=600, task_id="late")
+    result = shop.run(chord([late, shop.price.s(2)], shop.total.s().on_error(shop.refund())))
+    seen = shop.preview(workflow="late")  # the chord is still open, so its errback has not run
+    assert (seen.effects.errbacks, seen.effects.next_steps) == ({}, {"lifecycle.total": 1})
+    shop.client.revoke_tasks(["late"])
+    assert history_of(shop.client, "late", 1) == ["revoked"]
+    assert_incomplete(shop, result.id, "step lifecycle.price was revoked")
+
+
+def test_workflow_retry_leaves_out_failed_errback(shop):
+    shop.broken.add("refund")
+    result = shop.run((shop.price.s(2) | shop.double.s()).on_error(shop.refund()))
+    assert shop.preview().sent == 2
+    assert shop.preview(workflow=result.id).names == {"lifecycle.price": 1}
+
+
+LINKED = {  # the steps that follow, and a workflow with the errback `e`
+    "task": ("double", lambda p, d, t, e: p(2).set(link=d()).on_error(e)),
+    "chain": ("double total", lambda p, d, t, e: (p(2) | group(d(), d()) | t()).on_error(e)),
+    "later step": ("double", lambda p, d, t, e: p(2) | d().on_error(e)),
+    "body": ("double total", lambda p, d, t, e: chord([p(1), p(2) | d()], t().on_error(e))),
+    "chain as body": (
+        "total double",
+        lambda p, d, t, e: chord([p(1), p(2)], t() | d()).on_error(e),
+    ),
+    "step of body": ("total double", lambda p, d, t, e: chord([p(1), p(2)], t().on_error(e) | d())),
+    "outer body": (
+        "total",
+        lambda p, d, t, e: chord([chord([p(1), p(2)], t()), p(3)], t().on_error(e)),
+    ),
+}
+
+
+@pytest.mark.parametrize("errback", ["refund", "alert"])
+def test_retry_names_exactly_the_errbacks_that_ran(shop, errback):
+    for shape, (steps, build) in LINKED.items():
+        shop.called.clear()
+        shop.run(build(shop.price.si, shop.double.s, shop.total.s, getattr(shop, errback)()))
+        for _ in range(2):  # the message of a retry no longer contains its chord
+            done = shop.retry("--task-id", failures(shop.client)[0].task_id, "--yes", "--json")
+            effects = json.loads(done.stdout)["effects"]
+            assert (set(effects["errbacks"]), effects["unknown"]) == (shop.called, 0), shape
+            assert list(effects["next_steps"]) == [f"lifecycle.{e}" for e in steps.split()], shape
+            shop.drain()
+
+
+def test_retry_skips_errbacks_only_on_request(shop):
+    refunded = shop.run((shop.price.s(2) | shop.double.s()).on_error(shop.refund())).parent.id
+    shop.run(shop.price.s(2).set(compression="zlib"))
+    shop.run(shop.price.s(4))
+    shop.broken = set()
+    named = "errbacks already ran for 1 task: refund\nsteps that follow: lifecycle.double\n"
+    for words in (["--since", "1h"], ["--workflow", refunded], [refunded], [refunded, "--force"]):
+        assert named in shop.retry(*words, "--dry-run").stdout
+    unconfirmed = shop.retry("--since", "1h").output
+    assert named + "errbacks and later steps are unknown for 1 task" in unconfirmed
+    assert shop.retry(refunded, "--skip-errbacks").exit_code == 2
+    assert shop.retry("--since", "1h", "--skip-errbacks", "--yes").stdout.startswith(
+        "retried 1 task; skipped: 1 whose errbacks ran (refund), 1 whose errbacks are unknown"
+    )
+    shop.drain()
+    assert not list(shop.client.tasks.runs(TaskFilter(task="double")))
+    assert named in shop.retry(refunded).output
