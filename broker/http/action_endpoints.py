@@ -94,6 +94,7 @@ def endpoint(
         query |= {each.encode_name: _query_field(each) for each in sent}
     elif sent:
         filters = FILTER_NAMES if issubclass(action, RunFilters) else ()
+        filters += tuple(each.name for each in sent if each.name == "workflow")
         body = Body(
             _body_type(action, sent),
             needed=_required_fields_hint(sent),

@@ -11,7 +11,9 @@ from broker.http.responses import BadRequest
 from broker.wire.status import excerpt
 
 _EMPTY_VALUES: Final = ("", ())
-_LATER_FIELDS: Final = frozenset({"embedded", "exact_task", "start_over"})
+_LATER_FIELDS: Final = frozenset(
+    {"embedded", "exact_task", "start_over", "workflow", "skip_errbacks"}
+)
 """Request fields that were added in a later release, so older generated clients omit them."""
 
 

@@ -159,6 +159,7 @@ KEYS = {
     "task again --since 1h --dry-run": {
         *("sent", "already", "succeeded", "without_message", "without_queue", "lost", "names"),
         *("not_kept", "tasks", "since_ms", "until_ms", "dry_run", "unverified", "gap"),
+        *("effects", "skipped_errbacks", "skipped_effects", "skipped_names", "skipped_lost"),
     },
     "deploy mark v1": {"name", "at_ms"},
     "deploy list": {"name", "at_ms", "vhost", "note"},

@@ -154,7 +154,8 @@ def test_empty_filter_in_body_is_rejected_by_route_and_openapi_schema(party: Aut
         selects = "dry_run" in (route.body_fields or ())
         for name in route.body_fields or ():
             is_filter = selects and (name in ("ids", "task", "task_id") or "history" in route.path)
-            if name == "vhost" or (is_filter and name not in ("dry_run", "embedded", "start_over")):
+            is_flag = name in ("dry_run", "embedded", "start_over", "skip_errbacks")
+            if name == "vhost" or (is_filter and not is_flag):
                 body = json.dumps(minimal_body(route) | {name: [] if name == "ids" else ""})
                 requests.append(Request(route, "", body, f"{name} is empty"))
                 schema = SCHEMAS[route.body.type.__name__]["properties"][name]
