@@ -7,7 +7,7 @@ from functools import cache, cached_property, partial
 
 from broker.tasks.blocks import Kind, Summary, fingerprint, kind_of, root_checksums, unpack_roots
 from broker.tasks.summaries import InternedKinds
-from broker.wire.failure_causes import mask_random_ids, plain_cause_of
+from broker.wire.failure_causes import cause_of, mask_random_ids, plain_cause_of, without_statuses
 from broker.wire.search_words import searchable_text, words_of
 from broker.wire.task_ends import STOPPED, is_derived_id, is_rerun
 from broker.wire.tasks import EndedTask, TaskFilter, matches_task_name
@@ -79,7 +79,8 @@ class RowFilter:
         """
         self._prints = [fingerprint(name.encode()) for name in names if name]
         self.needs_prints = bool(self._prints or self._text or wanted.cause or self.roots)
-        self._cause_print = fingerprint(wanted.cause.encode())
+        self._stored_cause = without_statuses(wanted.cause)
+        self._cause_prints = [fingerprint(e.encode()) for e in (wanted.cause, self._stored_cause)]
         self._id_print = fingerprint(self._text.encode())
         self._word_prints = [fingerprint(word) for word in self._words]
         self._rejected_kinds: dict[object, set[int]] = {}
@@ -92,8 +93,12 @@ class RowFilter:
             return False
         if self.roots and not self.roots.may_match_block(summary, has):
             return False
-        cause = self._wanted.cause
-        if cause and not has(self._cause_print) and (summary.masks_ids or "#" not in cause):
+        cause = self._stored_cause
+        if (
+            cause
+            and not any(map(has, self._cause_prints))
+            and (summary.masks_ids or "#" not in cause)
+        ):
             return False
         if self._text and not (
             (self._words and all(map(has, self._word_prints))) or has(self._id_print)
@@ -104,7 +109,7 @@ class RowFilter:
         return any(map(self.matches_kind, summary.kinds))
 
     def matches_cause(self, cause: str) -> bool:
-        return self._wanted.cause in ("", cause)
+        return self._wanted.cause in ("", cause) or self._wanted.cause == without_statuses(cause)
 
     def matches(self, row: EndedTask) -> bool:
         """Return whether a row matches the filter."""
@@ -130,8 +135,10 @@ class RowFilter:
         )
 
     def _has_cause(self, row: EndedTask) -> bool:
-        plain = plain_cause_of(row.end)
-        return self._wanted.cause == plain or self._wanted.cause == mask_random_ids(plain)
+        wanted, plain = self._wanted.cause, plain_cause_of(row.end)
+        if wanted in (plain, mask_random_ids(plain)):
+            return True
+        return wanted != self._stored_cause and wanted == cause_of(row.end)
 
     def _has_text(self, row: EndedTask) -> bool:
         end = row.end

@@ -24,7 +24,7 @@ from broker.tasks.blocks import (
 from broker.tasks.filters import RowFilter
 from broker.tasks.machine import TaskMachine
 from broker.tasks.summaries import SummaryCache, block_of
-from broker.wire.failure_causes import failure_of
+from broker.wire.failure_causes import failure_of, hides_status
 from broker.wire.key_runs import KeyRuns
 from broker.wire.task_ends import FAILED, EndState
 from broker.wire.tasks import EndedTask, FailureCause, TaskFilter, add_causes
@@ -177,18 +177,20 @@ class Search:
             or not sieve.since_ms <= history.oldest_ms[at] <= history.newest_ms[at] < sieve.until_ms
             or self._before < (history.firsts[at + 1 : at + 2] or [history.first])[0]
         ):
-            failures = [failure_of(row) for _, row in self._matching_rows(first, at)]
-            self._units += 10 * len(failures)
-            return failures
+            return self._failures_in_rows(first, at)
         fold = self._question.fold and not wanted.cause
         packed, units = self._summaries.causes(self._shard, history.ids[at], fold=fold)
         listed = decode_causes(packed) if packed else []
-        self._units += units + 3 * len(listed)
-        return [
-            each
-            for kind, each in listed
-            if sieve.matches_kind(kind) and sieve.matches_cause(each.cause)
-        ]
+        self._units += units + 6 * len(listed)
+        failures = [each for kind, each in listed if sieve.matches_kind(kind)]
+        if any(map(hides_status, failures)):
+            return self._failures_in_rows(first, at)
+        return [each for each in failures if sieve.matches_cause(each.cause)]
+
+    def _failures_in_rows(self, first: int, at: int | None) -> list[FailureCause]:
+        failures = [failure_of(row) for _, row in self._matching_rows(first, at)]
+        self._units += 10 * len(failures)
+        return failures
 
     def _strip_large_fields(self, row: EndedTask) -> EndedTask:
         """Strip a row's traceback and message payload unless the query requested them."""

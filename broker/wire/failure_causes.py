@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 from typing import Final
 
 from broker.wire.task_ends import STATE_NAMES, TaskEnd
@@ -21,6 +22,27 @@ _VARYING: Final = re.compile(
 )
 """Matches UUIDs, hex IDs, email addresses and numbers. Status and error codes are preserved."""
 
+_CODE: Final = re.compile(r"\b[1-5]\d\d\b", re.ASCII)
+_BEFORE_STATUS: Final = re.compile(
+    r"(?:status(?:[ _]?code)?|(?:http|response|error)[ _]?code|http[ _]?error|\bhttp(?:/[\d.]+)?"
+    r"|responded(?: with)?|error occurred)[ :=('\"\[]{1,4}$"
+    r"|(?:client|server) error '$|response (?:'|\[)$|(?:Api|Transport)Error\($",
+    re.IGNORECASE,
+)
+_AFTER_STATUS: Final = re.compile(
+    r", message=| error responses| status code|\)\nReason: "
+    r"|[:,]? \(?(?:Client Error|Server Error|Moved |Bad (?:Request|Gateway)|Unauthorized"
+    r"|Payment Required|Forbidden|Not (?:Found|Acceptable|Implemented)|Method Not|Request Time"
+    r"|Conflict|Gone|Unprocessable|Too Many Requests|Internal Server|Service (?:Unav|Temp)"
+    r"|Gateway Time)"
+)
+_RETURNED: Final = re.compile(r"(?<=returned )[45]\d\d(?:$|[.,:;](?!\d)| \(| for )", re.MULTILINE)
+"""The contexts in which a number is an HTTP status code, besides those in `_VARYING`.
+
+They are separate because stored fingerprints and saved filters depend on `_VARYING` alone.
+"""
+_CONTEXT_MAX: Final = 24
+
 _MIXED_TOKEN: Final = re.compile(r"(?<![A-Za-z#])(?=[A-Za-z#]{6})[A-Za-z#][a-z]*[A-Z#][A-Za-z#]*")
 """Matches a possible random ID: six or more letters and `#` signs, with a later capital or `#`."""
 _PIECE: Final = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|#")
@@ -30,22 +52,49 @@ _VOWELS: Final = frozenset("aeiouyAEIOUY")
 
 def cause_of(end: TaskEnd) -> str:
     """Return a run's failure cause, such as `LookupError: there is no order #`."""
-    return mask_random_ids(plain_cause_of(end))
+    return cause_from(end.error or STATE_NAMES[end.state], end.message)
 
 
 def plain_cause_of(end: TaskEnd) -> str:
-    """Return a failure cause with random IDs unmasked, as earlier releases stored and showed it."""
+    """Return a failure cause as earlier releases had it: with random IDs, and fewer statuses."""
     return _plain_cause(end.error or STATE_NAMES[end.state], end.message)
 
 
 def cause_from(kind: str, message: str) -> str:
     """Return the failure cause for a message. `kind` is the exception class, or else the state."""
-    return mask_random_ids(_plain_cause(kind, message))
+    return mask_random_ids(_plain_cause(kind, message, _status_positions(message)))
 
 
-def _plain_cause(kind: str, message: str) -> str:
+def without_statuses(cause: str) -> str:
+    """Mask the HTTP status codes that earlier releases masked in a cause."""
+    kind, _, text = cause.partition(": ")
+    return _plain_cause(kind, text) if _CODE.search(text) else cause
+
+
+def hides_status(failure: FailureCause) -> bool:
+    """Return whether an earlier release has stored this cause with its HTTP status code masked."""
+    if failure.folded or not _status_positions(failure.message):
+        return False
+    return cause_from(failure.cause.partition(": ")[0], failure.message) != failure.cause
+
+
+def _status_positions(message: str) -> list[int]:
+    return [
+        at
+        for at, end in (code.span() for code in _CODE.finditer(message, 0, CAUSE_MAX + 1))
+        if _AFTER_STATUS.match(message, end)
+        or _RETURNED.match(message, at)
+        or _BEFORE_STATUS.search(message, max(0, at - _CONTEXT_MAX), at)
+    ]
+
+
+def _plain_cause(kind: str, message: str, statuses: Collection[int] = ()) -> str:
+    def masked(found: re.Match[str]) -> str:
+        is_status = found["status"] or (found.start() in statuses and len(found[0]) == 3)
+        return found[0] if is_status else "#"
+
     line = message[:CAUSE_MAX].partition("\n")[0]
-    text = _VARYING.sub(lambda found: found["status"] or "#", line).strip()
+    text = _VARYING.sub(masked, line).strip()
     return f"{kind}: {text}" if text else kind
 
 

@@ -146,3 +146,56 @@ def test_blocks_from_earlier_releases_yield_same_causes(monkeypatch: pytest.Monk
         found = worker.tasks.failures(TaskFilter(cause=wanted))
         assert [(each.cause, each.count) for each in found] == [(masked, count)]
         assert len(list(worker.tasks.runs(TaskFilter(cause=wanted)))) == count
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        "{} Client Error: for url: https://api/orders/{}",  # requests
+        "sync failed: {} Server Error: for url: https://api/orders/{}",
+        "Server error '{} ' for url 'https://api/orders/{}'",  # httpx
+        "HTTP Error {}: order {}",  # urllib
+        "ResponseError('too many {} error responses') on port {}",  # urllib3
+        "{}, message='', url='https://api/orders/{}'",  # aiohttp
+        "An error occurred ({}) when calling the HeadObject operation (max retries: {})",  # boto
+        "<HttpError {} when requesting https://api/{}>",
+        "Error code: {} - order {}",
+        "({})\nReason: order {}",
+        "<Response [{}]> for order {}",
+        "status_code={} order={}",
+        '"statusCode": {}, "order": {}',
+        "HTTP/1.1 {} after {} ms",
+        "the API returned {} for order {}",
+    ],
+)
+def test_cause_keeps_http_status_and_masks_other_numbers(message: str) -> None:
+    ends = [failure(message.format(*each)) for each in ((404, 500), (404, 501), (503, 500))]
+    first, same, other = map(causes.cause_of, ends)
+    assert first == same != other
+    assert causes.without_statuses(first) == causes.mask_random_ids(causes.plain_cause_of(ends[0]))
+
+
+@pytest.mark.parametrize(
+    "message",
+    ["{}", "order {} not found", "KeyError({})", "returned {} rows", "zip code {}", "status={}.5"],
+)
+def test_cause_masks_numbers_that_resemble_http_status(message: str) -> None:
+    assert "404" not in causes.cause_of(failure(message.format(404)))
+
+
+@pytest.mark.slow
+def test_blocks_with_masked_statuses_match_old_and_new_causes(monkeypatch) -> None:
+    cluster = TaskCluster()
+    worker = cluster.worker()
+    ends = [failure(f"status_code={code}") for code in (404, 503)] * (blocks.BLOCK_ROWS // 2)
+    with monkeypatch.context() as earlier:
+        earlier.setattr(causes, "_status_positions", lambda message: [])
+        worker.run(ends)
+        cluster.run_until(lambda: len(cluster.machine().history.ids) == 1)
+    worker.run(ends + ends[:2])
+    cluster.run_until(lambda: len(cluster.machine().history.ids) == 2)
+    both = ["E: status_code=404", "E: status_code=503"]
+    for wanted, listed in (("", both), ("E: status_code=#", both), (both[0], both[:1])):
+        found = worker.tasks.failures(TaskFilter(cause=wanted))
+        assert {each.cause: each.count for each in found} == dict.fromkeys(listed, 513)
+        assert len(list(worker.tasks.kept(TaskFilter(cause=wanted)))) == 513 * len(listed)
