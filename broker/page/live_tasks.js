@@ -7,6 +7,7 @@ import { CHANGED, here, linkTo } from "./live.js";
 import { Name, RequestStatus, Time, exact, plural, span } from "./parts.js";
 import { StateBadge } from "./icons.js";
 import { WAIT_TEXTS } from "./paused_tasks.js";
+import { ProgressBar } from "./results.js";
 import { TerminateTask, stackLink } from "./running.js";
 import { taskLink, workerLink } from "./scope.js";
 import { Table } from "./tables.js";
@@ -51,6 +52,11 @@ function timeColumn(state, now_ms) {
   return { name: "Run time", cell: (task) => (task.begun_ms ? span(task.ran_s) : bound(task)) };
 }
 
+function Progress({ of: { done, total, state } }) {
+  if (done !== null && total) return html`<${ProgressBar} done=${done} total=${total} />`;
+  return html`<bdi class="faint">${done === null ? state : `${exact(done)} done`}</bdi>`;
+}
+
 const isActionable = (task) => Boolean(task.task_id) && task.detail !== "revoked" && !["revoked", "failed", "dead"].includes(task.state);
 
 function Actions({ vhost, task, decide }) {
@@ -75,6 +81,7 @@ function TaskTable({ filters: { vhost, state }, tasks, now_ms, view, empty, deci
       cell: (task) => html`<div class="run">
         <${Name} of=${task.task || `message ${task.message_id}`} href=${linkOf(task)} />
         <bdi class="mono" title=${task.arguments}>${task.arguments}</bdi>
+        <div>${task.progress && html`<${Progress} of=${task.progress} />`}</div>
         <div class="narrow">${actions(task)}</div>
       </div>`,
     },
@@ -103,12 +110,15 @@ const idOf = (task) => `${task.message_id ?? task.task_id} ${task.queue}`;
 
 const Unlisted = ({ of }) => html`<p class="note" hidden=${!of}>Workers have more tasks than this list can show, so the newest are missing.</p>`;
 
+const UnreadProgress = ({ of }) => html`<p class="faint" hidden=${!of}>The progress of some tasks could not be read. Open a task to see it.</p>`;
+
 function FirstPage({ filters, first: { data, fault }, search, ...table }) {
   const empty = data?.partial ? `No matches among the first ${plural(data.scanned, "task")}.` : table.empty;
   return html`<div>
     <${RequestStatus} fault=${fault} data=${data} />
     <${Unlisted} of=${data?.unlisted} />
     <div>${data && html`<${TaskTable} ...${table} filters=${filters} tasks=${data.tasks} now_ms=${data.now_ms} empty=${empty} />`}</div>
+    <${UnreadProgress} of=${data?.progress_unread} />
     <p class="more" hidden=${!data?.next}>
       <button onClick=${() => search(data.partial ? PAGE : 2 * PAGE)}>${data?.partial ? "Continue searching" : "Show more"}</button>
       ${data?.partial && data.tasks.length > 0 && ` Only the first ${plural(data.scanned, "task")} have been searched.`}
@@ -130,6 +140,7 @@ function MorePages({ filters, size, ...table }) {
     <${RequestStatus} fault=${fault} data=${tasks} />
     <${Unlisted} of=${unlisted} />
     <div>${(tasks.length > 0 || !next) && html`<${TaskTable} ...${table} filters=${filters} tasks=${tasks} now_ms=${now_ms} view=${`${at_ms} ${tasks.length}`} />`}</div>
+    <${UnreadProgress} of=${search.progress_unread} />
     <p class="more" hidden=${!next || isBusy}><button onClick=${more}>${fault ? "Try again" : tasks.length % size ? "Continue searching" : "Show more"}</button></p>
   </div>`;
 }

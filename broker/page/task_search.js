@@ -28,7 +28,7 @@ export function useSearch(route, filters, size) {
         const page = await request(pathOf([route], { ...filters, after: now.next.join(), limit: wanted - now.rows.length }), { signal });
         const { next, left = 0, scanned = 0, now_ms, unlisted } = page;
         const rows = [...now.rows, ...(page.runs ?? page.tasks)];
-        now = { ...now, rows, next, left, now_ms, most: Math.max(now.most, left), scanned: now.scanned + scanned, unlisted: now.unlisted || unlisted };
+        now = { ...now, rows, next, left, now_ms, most: Math.max(now.most, left), scanned: now.scanned + scanned, unlisted: now.unlisted || unlisted, progress_unread: now.progress_unread || page.progress_unread };
         if (signal.aborted) return;
       }
       setFound({ ...now, isBusy: false });

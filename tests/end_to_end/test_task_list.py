@@ -340,7 +340,7 @@ def test_command_and_routes_return_same_list(tasks: Tasks, cluster: Cluster) -> 
     assert "ready" in tasks.command("queue browse b --key acme")
     assert "retry-due" not in tasks.command("queue browse b --key acme")
     listed = json.loads(tasks.command("task list --state retrying --json"))
-    assert listed.pop("gap") is None
+    assert listed.pop("gap") is None and listed.pop("progress_unread") == 0
     assert listed.keys() == {"tasks", "next", "partial", "scanned", "unlisted", "now_ms", "counts"}
     assert listed["counts"].keys() == {*COUNTED_STATES, "at_least", "at_most", "last_week_only"}
     assert listed["counts"] == json.loads(tasks.command("task counts --json"))

@@ -182,6 +182,8 @@ class ListTasks(RunSearch, kw_only=True):
         elif self.limit and not answer.partial:
             which = "matching " if self.filters().keys() - {"state"} else ""
             parts.append(f"No {which}{f'{state} tasks' if state else 'finished runs'}.")
+        if answer.progress_unread:
+            parts.append(f"Progress could not be read for the last {answer.progress_unread:,}.")
         if answer.unlisted:
             parts.append(f"Only about {ON_WORKERS_MAX:,} of the tasks on workers are listed.")
         if answer.next is not None:
@@ -239,7 +241,14 @@ def _check_finished_states(text: str) -> None:
 def _listed_run(run: TaskRun) -> ListedTask:
     state, detail = _RUN_STATES.get(run.state, (run.state, ""))
     return convert_struct(
-        ListedTask, run, state=state, detail=detail, message_id=None, due_ms=None, delivered_ms=None
+        ListedTask,
+        run,
+        state=state,
+        detail=detail,
+        message_id=None,
+        due_ms=None,
+        delivered_ms=None,
+        progress=None,
     )
 
 

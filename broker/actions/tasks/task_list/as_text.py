@@ -47,7 +47,18 @@ def tasks_text(page: TaskListPage, state: str) -> str:
         views.RUNNING: {"RUN TIME": run_time},
         views.QUEUED: {"AGE": lambda task: since(task.sent_ms)},
     }
-    return format_item_table(page.tasks, {**first.get(state, due), **_LIVE}, kept=4)
+    progress = {"PROGRESS": _progress_text} if any(task.progress for task in page.tasks) else {}
+    columns = {**first.get(state, due), **progress, **_LIVE}
+    return format_item_table(page.tasks, columns, kept=4 + len(progress))
+
+
+def _progress_text(task: ListedTask) -> str | None:
+    if (progress := task.progress) is None:
+        return None
+    if progress.done is None:
+        return progress.state
+    done = f"{round(progress.done, 2):,}"
+    return f"{done} of {round(progress.total, 2):,}" if progress.total else f"{done} done"
 
 
 def _state_text(task: ListedTask) -> str:

@@ -20,6 +20,7 @@ from broker.actions.tasks.task_list.on_workers import (
     read_on_workers,
     with_final_state,
 )
+from broker.actions.tasks.task_list.running_progress import with_progress
 from broker.actions.tasks.task_list.time_limits import time_limit_s
 from broker.actions.tasks.task_list.views import TaskListPage
 from broker.errors import ConfigError
@@ -71,6 +72,8 @@ class LiveTasks:
             unlisted=not seen.is_complete,
             now_ms=seen.now_ms,
         )
+        if state == views.RUNNING:
+            page = with_progress(self.client, page)
         if len(tasks) > limit:
             return replace(page, next=(ON_WORKERS, *map(int, position_of(tasks[limit - 1]))))
         return page if page.next is None else self._add_from_queues(page, state, limit, within_s)

@@ -22,6 +22,14 @@ HUNG: Final = "hung"
 RESERVED: Final = "reserved"
 
 
+class ListedProgress(msgspec.Struct, frozen=True):
+    """The progress of a running task, from its checkpoint or from `update_state`."""
+
+    done: int | float | None
+    total: int | float | None
+    state: str = ""  #: the state given to `update_state`
+
+
 class ListedTask(msgspec.Struct, frozen=True, kw_only=True):
     """An unfinished task, or one finished run. Times are Unix time in ms, or null if unknown."""
 
@@ -53,6 +61,7 @@ class ListedTask(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""  #: exception class name
     message: str = ""  #: exception message, or the reason that the task did not run
     traceback: str = ""  #: if requested
+    progress: ListedProgress | None = None  #: only for a running task that reports it
 
 
 class TaskListCounts(msgspec.Struct, frozen=True, kw_only=True):
@@ -83,3 +92,4 @@ class TaskListPage(msgspec.Struct, frozen=True, kw_only=True):
     now_ms: int = 0  #: by the cluster's clock; 0 for finished runs
     counts: TaskListCounts | None = None
     gap: HistoryGap | None = None  #: on the last page, set if older runs have been deleted
+    progress_unread: int = 0  #: number of running tasks, at the end, whose progress was not read
