@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from broker.client import Client
     from broker.client.queues.selection import Action, ActionResult, Selection, Target
     from broker.wire.queues import MessageView
+    from broker.wire.retry_effects import RetryEffects
 
 COUNT_MAX = 10_000
 """Maximum number of messages to count for a confirmation prompt, which then shows "at least"."""
@@ -117,6 +118,7 @@ def change_messages(
         states: Several states to select instead of the single `state`.
     """
     from broker.client.queues import selection as sel
+    from broker.client.tasks.redrive_effects import ObservedAction
 
     chosen = selection(queue, states[0] if states else state, task, older_than, ids)
     for other in () if ids else states[1:]:
@@ -124,14 +126,16 @@ def change_messages(
     pace, target = per_second(rate), _target(verb, to, exchange, routing_key)
     with connected(url) as client:
 
-        def finish(outcome: ActionResult) -> None:
-            _print_outcome(outcome, verb, dry_run=dry_run, as_json=as_json)
+        def finish(outcome: ActionResult, effects: RetryEffects | None = None) -> None:
+            _print_outcome(outcome, effects, verb, dry_run=dry_run, as_json=as_json)
             if not outcome.matched:
                 suggest_task_names(client, chosen)
 
-        preview = sel.action_of(client, queue, verb, target, dry_run=True)
+        preview = ObservedAction(
+            client, verb, sel.action_of(client, queue, verb, target, dry_run=True)
+        )
         if dry_run:
-            finish(_apply_to_all(client, chosen, preview, None))
+            finish(_apply_to_all(client, chosen, preview, None), preview.effects())
             return
         if not yes:
             counted = sel.ActionResult()
@@ -145,8 +149,11 @@ def change_messages(
                 return
             least = "at least " if count >= COUNT_MAX else ""
             what = f"{least}{count_text(count, 'message')} in queue '{queue}'"
+            for line in effects.lines() if (effects := preview.effects()) else ():
+                echo(line, err=True)
             confirm(f"{verb.capitalize()} {what}?", yes=False)
-        finish(_apply_to_all(client, chosen, sel.action_of(client, queue, verb, target), pace))
+        action = ObservedAction(client, verb, sel.action_of(client, queue, verb, target))
+        finish(_apply_to_all(client, chosen, action, pace), action.effects())
 
 
 def suggest_task_names(client: Client, chosen: list[Selection]) -> None:
@@ -213,7 +220,9 @@ _PAST_TENSE: Final = {
 }
 
 
-def _print_outcome(outcome: ActionResult, verb: str, *, dry_run: bool, as_json: bool) -> None:
+def _print_outcome(
+    outcome: ActionResult, effects: RetryEffects | None, verb: str, *, dry_run: bool, as_json: bool
+) -> None:
     if as_json:
         plain: dict[str, Any] = {
             "matched": outcome.matched,
@@ -221,7 +230,7 @@ def _print_outcome(outcome: ActionResult, verb: str, *, dry_run: bool, as_json: 
             "skipped": outcome.skipped,
             "dry_run": dry_run,
         }
-        click.echo(msgspec.json.encode(plain))
+        click.echo(msgspec.json.encode(plain | ({"effects": effects} if effects else {})))
         return
     if dry_run:
         count = outcome.matched - sum(outcome.skipped.values())
@@ -232,3 +241,5 @@ def _print_outcome(outcome: ActionResult, verb: str, *, dry_run: bool, as_json: 
         echo(f"{_PAST_TENSE[verb]} {count_text(outcome.done, 'message')}")
     for why, count in outcome.skipped.items():
         echo(f"skipped {count_text(count, 'message')}, because {why}")
+    for line in effects.lines() if effects else ():
+        echo(line)

@@ -10,8 +10,10 @@ from msgspec import Meta
 
 from broker.client import Client
 from broker.client.queues import selection
+from broker.client.tasks.redrive_effects import ObservedAction
 from broker.http.responses import BadRequest
 from broker.wire.queues import STATES, PageView
+from broker.wire.retry_effects import RetryEffects
 from broker.wire.status import excerpt
 
 SELECTED_MAX: Final = 1000
@@ -57,7 +59,7 @@ class MessageChoice(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     dry_run: bool = False
 
 
-class ChosenView(msgspec.Struct, frozen=True):
+class ChosenView(msgspec.Struct, frozen=True, omit_defaults=True):
     """The result of a bulk operation on messages."""
 
     matched: int  #: number of messages that matched
@@ -66,6 +68,7 @@ class ChosenView(msgspec.Struct, frozen=True):
     next: tuple[int, ...] | None
     """Cursor to pass as `after` to continue, or null if there are no more messages."""
     dry_run: bool
+    effects: RetryEffects | None = None  #: of sending the matching dead tasks again, if any
 
 
 def messages(client: Client, name: str, **chosen: Any) -> PageView:
@@ -102,7 +105,9 @@ def change_messages(client: Client, name: str, body: MessageChoice, *, verb: str
         text = "ids, task, task_id, older_than: set at least one, or use purge to delete everything"
         raise BadRequest(text)
     target = _target(body) if verb == "move" or has_target else None
-    action = selection.action_of(client, name, verb, target, dry_run=body.dry_run)
+    action = ObservedAction(
+        client, verb, selection.action_of(client, name, verb, target, dry_run=body.dry_run)
+    )
     limit = body.limit
     if body.rate is not None:
         limit = max(1, min(limit, int(body.rate * RATE_S)))
@@ -116,7 +121,7 @@ def change_messages(client: Client, name: str, body: MessageChoice, *, verb: str
         rate=None if body.dry_run else body.rate,
     )
     return ChosenView(
-        outcome.matched, outcome.done, outcome.skipped, outcome.next, dry_run=body.dry_run
+        outcome.matched, outcome.done, outcome.skipped, outcome.next, body.dry_run, action.effects()
     )
 
 

@@ -7,6 +7,7 @@
 import { html, useEffect, useRef, useState } from "./vendor/preact.js";
 import { request, pollNow, hasRole, pathOf, useLive } from "./live.js";
 import { Dialog, Entry, exact, plural } from "./parts.js";
+import { RetryEffects, sumEffects, withEffects } from "./retry_effects.js";
 
 const COUNTED_MAX = 10000; // the dry run stops counting at this many messages
 const RATE_LIMIT_FROM = 100; // the dialog offers a rate limit for this many messages or more
@@ -131,13 +132,14 @@ export function MessageActionDialog({ queue, state, filter, ids, change, note, c
     let closed = false;
     const countMatches = async () => {
       let matched = 0;
-      let after;
+      let after, effects;
       do {
         const seen = await request(path, { method: "POST", body: { ...wish, ...target, after, dry_run: true } });
         matched += seen.matched;
+        effects = sumEffects([effects, seen.effects]);
         after = seen.next ?? undefined;
       } while (after && matched < COUNTED_MAX && !closed);
-      if (!closed) setCounted({ matched, more: Boolean(after) });
+      if (!closed) setCounted({ matched, effects, more: Boolean(after) });
     };
     countMatches().catch((why) => closed || setFault(why));
     return () => (closed = true);
@@ -156,17 +158,18 @@ export function MessageActionDialog({ queue, state, filter, ids, change, note, c
   const work = async ({ stopped, progress }) => {
     const skipped = {};
     let done = 0;
-    let after;
+    let after, effects;
     do {
       const body = { ...wish, ...target, after };
       if (rate) body.rate = Number(rate);
       const seen = await request(path, { method: "POST", body });
       done += seen.done;
+      effects = sumEffects([effects, seen.effects]);
       for (const [why, times] of Object.entries(seen.skipped)) skipped[why] = (skipped[why] ?? 0) + times;
       after = seen.next ?? undefined;
       progress(done);
     } while (after && !stopped());
-    return { text: `${plural(done, "message")} ${done === 1 ? "was" : "were"} ${past}.`, skipped };
+    return { text: withEffects(`${plural(done, "message")} ${done === 1 ? "was" : "were"} ${past}.`, effects), skipped };
   };
   return html`<${Confirm}
     title=${`${phrase(button, which)}?`}
@@ -185,6 +188,8 @@ export function MessageActionDialog({ queue, state, filter, ids, change, note, c
       ${verb === "delete" && " This cannot be undone."}
     </p>
     ${note && html`<p class="warning note">${note}</p>`}
+    <${RetryEffects} of=${counted.effects} />
+    ${more && verb !== "delete" && (state === "parked" || verb === "redrive") && html`<p>Only the first ${exact(matched)} were checked for errbacks.</p>`}
     ${verb === "move" && html`<${Target} vhost=${queue.vhost} value=${to} change=${setTo} />`}
     ${verb !== "delete" && matched >= RATE_LIMIT_FROM && html`<${Entry}
       label="Rate limit (messages per second), to avoid overloading workers" type="number" min="1" placeholder="no limit"

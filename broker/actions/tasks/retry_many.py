@@ -134,10 +134,9 @@ class RunAgain(RunFilters, kw_only=True):
             run: verdict for run, verdict in chosen.verdicts.items() if self.selects_task(run.task)
         }
         runs = chosen.runs(Verdict.SENT)
-        reader = EffectReader(client, (run.links for run in runs))
-        # This also reads the state of each chord before a retry can change it.
-        after_errback = [run for run in runs if reader.may_follow_errback(run.links)]
-        skipped = after_errback if self.skip_errbacks else []
+        reader = EffectReader(client)
+        reader.read_chords(run.links for run in runs)
+        skipped = [e for e in runs if self.skip_errbacks and reader.may_follow_errback(e.links)]
         for run in skipped:
             del chosen.verdicts[run]
         if not dry_run:

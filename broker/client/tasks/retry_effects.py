@@ -49,12 +49,17 @@ class ChordState(Enum):
 class EffectReader:
     """Combines the links in task messages with the state of their chords, which it caches."""
 
-    def __init__(self, client: Client, expected: Iterable[Links] = ()) -> None:
-        """Read the chords of the `expected` links in batches."""
+    def __init__(self, client: Client) -> None:
         self._results = client.results
         self._states: dict[str, ChordState] = {}
         self._bodies: dict[str, Links | None] = {}  #: as stored for a repair
-        self._read_bodies({each.chord for each in expected if each.chord})
+
+    def read_chords(self, tasks: Iterable[Links]) -> None:
+        """Read these tasks' chords in batches. Call it before a retry can change them."""
+        parts = {each for each in tasks if each.chord}
+        self._read_bodies({each.chord for each in parts} - self._bodies.keys())
+        for links in parts:
+            self._resolve(links)
 
     def _read_bodies(self, groups: Iterable[str]) -> None:
         for some in chunked(filter(_fits_in_key, groups), BATCH):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Mapping
-from itertools import chain
+from itertools import chain, pairwise
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -62,6 +62,7 @@ class WorkflowRetry:
         self._roots: set[str] = set()
         self._chords: dict[str, str] = {}  #: the group that each chord body waits for
         self._groups: dict[str, str] = {}  #: of the unsuccessful tasks and their followers
+        self._chained_parts: set[str] = set()
         self._stopped: dict[str, tuple[str, EndState]] = {}  #: name and state, by `retry_id`
         self._since_ms = int(time.time() * 1000)
         self._read_members(self._first_task(id))
@@ -116,6 +117,8 @@ class WorkflowRetry:
                 if end.state is not EndState.SUCCESS:
                     self._groups[end.task_id] = end.group_id
                     self._groups.update({e.task_id: e.group_id for e in end.followers})
+                    if _precedes_part(end):
+                        self._chained_parts.add(end.task_id)
                 if end.state in _STOPPED and end.task_id not in finished:
                     self._note_stop(to_task_run(row), end.state)
                 if end.state in FINAL_STATES:
@@ -164,7 +167,23 @@ class WorkflowRetry:
                 del chosen.verdicts[run]
             elif verdict in _UNSENT:
                 warnings.append(f"step {run.task} is skipped, so its later steps will not run")
+            elif (
+                verdict is Verdict.SENT
+                and not run.links.is_known
+                and run.task_id in self._chained_parts
+            ):
+                warnings.append(
+                    f"step {run.task} cannot repair its chord, because it is in a chain whose "
+                    "messages are compressed or not JSON"
+                )
         return chosen, warnings
+
+
+def _precedes_part(end: TaskEnd) -> bool:
+    """Return whether a later step of a task's chain is a part of a chord."""
+    return not end.group_id and any(
+        body.header_id and body.header_id == part.group_id for part, body in pairwise(end.followers)
+    )
 
 
 def _failed_errbacks(runs: Collection[FailedRun], parents: Mapping[str, str]) -> set[str]:

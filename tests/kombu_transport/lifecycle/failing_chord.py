@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from celery import chord
 from celery.exceptions import ChordError
+from click.testing import CliRunner
 
+from broker.actions.tasks.retry_many import RunAgain
+from broker.cli.commands.tasks import task as task_commands
 from broker.client import TaskFilter
 from tests.kombu_transport.lifecycle.support import WAIT_S
 from tests.support.cluster import eventually
@@ -49,6 +52,49 @@ class Shop:
         """Wait until the worker has run all tasks sent so far, and their follow-up tasks."""
         for _ in range(3):
             self.double.delay(0).get(timeout=WAIT_S)
+
+
+class Orders(Shop):
+    """Adds an errback that is sent as a task, and one that Celery calls directly."""
+
+    def __init__(self, app, client):
+        super().__init__(app)
+        self.client, self.called = client, set()
+
+        def refund():
+            self.called.add("refund")
+            if "refund" in self.broken:
+                raise OSError
+
+        def alert(request, exc, traceback):
+            self.called.add("alert")
+
+        self.refund = app.task(refund, name="refund", shared=False).si
+        self.alert = app.task(alert, name="alert", shared=False).s
+
+    def drain(self):
+        def is_idle():
+            states = ("ready", "checked_out", "ready", "checked_out")
+            return not any(self.client.browse("celery", each).messages for each in states)
+
+        self.app.tasks["celery.accumulate"].delay().get(timeout=WAIT_S, interval=0.01)
+        eventually(is_idle, WAIT_S, "an empty queue")
+
+    def run(self, workflow):
+        result = workflow.delay()
+        self.drain()
+        return result
+
+    def runs(self):
+        return [run for run in self.client.tasks.runs() if not run.task.startswith("celery.")]
+
+    def retry(self, *words):
+        return CliRunner().invoke(
+            task_commands, ["retry", *words, "--url", self.app.conf.broker_url]
+        )
+
+    def preview(self, **fields):
+        return RunAgain(**fields or {"since": "1h"}, dry_run=True).act(self.client)
 
 
 def failures(client):

@@ -9,57 +9,14 @@ from celery import chord, group
 from click.testing import CliRunner
 
 from broker.actions.tasks.retry_many import RunAgain
-from broker.cli.commands.tasks import task as task_commands
+from broker.cli.commands.queues import queue as queue_commands
 from broker.client import TaskFilter
 from broker.errors import ConfigError, NotFound
-from tests.kombu_transport.lifecycle.failing_chord import Shop, failures
-from tests.kombu_transport.lifecycle.support import WAIT_S, history_of
-from tests.support.cluster import eventually
+from kombu_transport import safe_defaults
+from tests.kombu_transport.lifecycle.failing_chord import Orders, failures
+from tests.kombu_transport.lifecycle.support import history_of, lose_next_task
 
 pytestmark = pytest.mark.slow
-
-
-class Orders(Shop):
-    """Adds an errback that is sent as a task, and one that Celery calls directly."""
-
-    def __init__(self, app, client):
-        super().__init__(app)
-        self.client, self.called = client, set()
-
-        def refund():
-            self.called.add("refund")
-            if "refund" in self.broken:
-                raise OSError
-
-        def alert(request, exc, traceback):
-            self.called.add("alert")
-
-        self.refund = app.task(refund, name="refund", shared=False).si
-        self.alert = app.task(alert, name="alert", shared=False).s
-
-    def drain(self):
-        def is_idle():
-            states = ("ready", "checked_out", "ready", "checked_out")
-            return not any(self.client.browse("celery", each).messages for each in states)
-
-        self.app.tasks["celery.accumulate"].delay().get(timeout=WAIT_S, interval=0.01)
-        eventually(is_idle, WAIT_S, "an empty queue")
-
-    def run(self, workflow):
-        result = workflow.delay()
-        self.drain()
-        return result
-
-    def runs(self):
-        return [run for run in self.client.tasks.runs() if not run.task.startswith("celery.")]
-
-    def retry(self, *words):
-        return CliRunner().invoke(
-            task_commands, ["retry", *words, "--url", self.app.conf.broker_url]
-        )
-
-    def preview(self, **fields):
-        return RunAgain(**fields or {"since": "1h"}, dry_run=True).act(self.client)
 
 
 @pytest.fixture
@@ -154,6 +111,15 @@ def test_workflow_retry_reports_revoked_part(shop):
     assert_incomplete(shop, result.id, "step lifecycle.price was revoked")
 
 
+def test_workflow_retry_reports_compressed_chain_in_chord(shop):
+    part = shop.price.s(2).set(compression="zlib") | shop.double.s()
+    result = shop.run(chord([part, shop.price.s(1)], shop.total.s()))
+    shop.broken = set()
+    done = shop.retry("--workflow", result.id, "--yes")
+    shop.drain()
+    assert done.exit_code == 1 and "cannot repair its chord" in done.stdout and not shop.bodies
+
+
 def test_workflow_retry_leaves_out_failed_errback(shop):
     shop.broken.add("refund")
     result = shop.run((shop.price.s(2) | shop.double.s()).on_error(shop.refund()))
@@ -208,3 +174,26 @@ def test_retry_skips_errbacks_only_on_request(shop):
     shop.drain()
     assert not list(shop.client.tasks.runs(TaskFilter(task="double")))
     assert named in shop.retry(refunded).output
+
+
+def test_retry_names_errback_of_lost_task(app, client, start_worker):
+    shop = Orders(app, client)
+    result = (shop.price.s(1) | shop.double.s()).on_error(shop.alert()).delay()
+    lose_next_task(app.conf.broker_url)
+    start_worker()
+    assert history_of(client, result.parent.id, 1) == ["lost"]
+    seen = shop.preview()
+    assert (seen.lost, set(seen.effects.errbacks), shop.called) == (1, {"alert"}, {"alert"})
+
+
+def test_redrive_names_errbacks(app, client, start_worker):
+    safe_defaults(app, keep_failed=True)
+    shop = Orders(app, client)
+    start_worker()
+    shop.run((shop.price.s(2) | shop.double.s()).on_error(shop.refund()))
+    shop.run(chord([shop.price.s(1), shop.price.s(2)], shop.total.s().on_error(shop.alert())))
+    for options in (["--dry-run"], [], ["--yes"]):
+        words = ["redrive", "celery.failed", *options, "--url", app.conf.broker_url]
+        output = CliRunner().invoke(queue_commands, words).output
+        assert "errbacks already ran for 2 tasks: refund, alert" in output
+        assert "steps that follow: lifecycle.double, lifecycle.total" in output
