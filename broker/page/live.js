@@ -160,7 +160,8 @@ export function pollNow() {
 
 /**
  * Poll a path and return {data, fault}. After an error, `data` keeps the last response.
- * path: null disables polling. every: the polling interval in ms. within: the timeout in ms.
+ * path: null disables polling. within: the timeout in ms.
+ * every: the polling interval in ms, or a constant function that derives it from the last data or null.
  * view: while this is unchanged, the previous path's data is kept until the new data arrives.
  */
 export function useLive(path, every = EVERY_MS, { view = path, within } = {}) {
@@ -170,6 +171,7 @@ export function useLive(path, every = EVERY_MS, { view = path, within } = {}) {
     const end = new AbortController();
     let timer = 0;
     let last = null;
+    let data = null;
     let under_way = false;
     const poll = async () => {
       clearTimeout(timer);
@@ -178,7 +180,7 @@ export function useLive(path, every = EVERY_MS, { view = path, within } = {}) {
       const began = performance.now();
       try {
         const text = await fetchText(path, { signal: end.signal, within });
-        if (text !== last) setSeen({ view, data: decode(text), fault: null });
+        if (text !== last) setSeen({ view, data: (data = decode(text)), fault: null });
         last = text;
       } catch (fault) {
         if (end.signal.aborted) return;
@@ -188,7 +190,7 @@ export function useLive(path, every = EVERY_MS, { view = path, within } = {}) {
         under_way = false;
       }
       if (!end.signal.aborted)
-        timer = setTimeout(poll, Math.max(every, SHARE * (performance.now() - began)));
+        timer = setTimeout(poll, Math.max(typeof every === "function" ? every(data) : every, SHARE * (performance.now() - began)));
     };
     polled.add(poll);
     document.addEventListener("visibilitychange", poll);
