@@ -50,7 +50,7 @@ def _signature_followers(signature: Any, header_id: str, depth: int) -> Iterator
     kind, options, parts, header = parse_signature(signature)
     id, group_id = sanitize_name(options.get("task_id")), sanitize_name(options.get("group_id"))
     if kind in (CHAIN, CHORD):
-        awaited = _header_of(header) if kind == CHORD else header_id
+        awaited = header_id_of(header) if kind == CHORD else header_id
         for at, part in enumerate(_first_and_last(parts)):
             yield from _signature_followers(part, "" if at else awaited, depth + 1)
     elif id:
@@ -59,7 +59,7 @@ def _signature_followers(signature: Any, header_id: str, depth: int) -> Iterator
     yield from _linked_followers(options, group_id, depth)
 
 
-def _header_of(header: Sequence[Any]) -> str:
+def header_id_of(header: Sequence[Any]) -> str:
     """Return the group id of a chord's header, given as a group signature or a list of tasks."""
     first = parse_signature(next(iter(header), None))
     is_whole = first.kind == GROUP and len(header) == 1

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from celery import Celery, chord
 
-from broker.actions.tasks.show_timeline import ShowTimeline
+from broker.actions.tasks.show_timeline import ShowStages, ShowTimeline
+from broker.actions.tasks.stages.as_text import stages_text
+from broker.actions.tasks.stages.views import WorkflowStages
 from broker.actions.tasks.timeline.views import Story
 from broker.client import Client
 from broker.errors import NotFound
@@ -55,6 +58,21 @@ class Shop:
 
     def chord(self, parts: list[Any]) -> Any:
         return chord(parts, self.total(), app=self.app).apply_async()
+
+    def step(self, name: str, *args: Any, **kwargs: Any) -> Any:
+        return self.app.signature(f"shop.{name}", args, kwargs, immutable=True)
+
+    def stages(self, id: str, is_expected: Callable[[WorkflowStages], object]) -> WorkflowStages:
+        """Wait for the stages of a workflow to meet a condition, and return them."""
+        ends = time.monotonic() + 20
+        while True:
+            try:
+                if is_expected(found := ShowStages(id).act(self.client)):
+                    return found
+                said = stages_text(found)
+            except NotFound as error:
+                said = str(error)
+            assert time.monotonic() < ends, said
 
     def story(self, id: str, *words: str, limit: int = 1000, header: str = "") -> Story:
         """Wait for a task's timeline summary to contain all `words`, and return the timeline.

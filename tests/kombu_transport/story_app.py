@@ -63,3 +63,24 @@ def order(id: str, depth: int) -> None:
     else:
         last = part.si(how="retry").set(task_id=f"{id}-last")
         group(last, part.si().set(queue=id)).apply_async()
+
+
+@app.task(name="shop.nightly")
+def nightly(*canvases: dict[str, Any]) -> None:
+    """Send workflows without waiting for them."""
+    for canvas in canvases:
+        app.signature(canvas).apply_async()
+
+
+@app.task(name="shop.refund")
+def refund(task_id: str) -> None:
+    """An errback that Celery sends as a task, because it takes one argument."""
+
+
+@app.task(name="shop.alert")
+def alert(request: Any, error: Any, traceback: Any) -> None:
+    """An errback that Celery calls within the failed task's process."""
+
+
+for name in ("prepare", "fetch", "parse", "merge", "report", "notify"):
+    app.task(bind=True, name=f"shop.{name}", max_retries=1)(part.run.__func__)

@@ -235,6 +235,7 @@ def test_retry_of_failed_step_runs_the_steps_that_its_timeline_shows(
     ]
     assert story.remainder.retry_continues and states(shop, broken.id) == {"not_sent"}
     text = CliRunner().invoke(cli, ["task", "show", broken.id, "--url", shop.url]).output
+    text = text.partition("Followed by:")[2]
     assert text.count("did not run") == 7 and "A retry continues the chain" in text
     new_id = retry(shop, broken)
     eventually(lambda: states(shop, broken.id) == {"success"}, 20, "the later steps")

@@ -1,4 +1,4 @@
-"""The action that returns the timeline of a task or group."""
+"""The actions that return the timeline of a task or group, and the stages of its workflow."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from msgspec import Meta
 
 from broker.actions.action import ReadAction
 from broker.actions.fields import InCommand
+from broker.actions.tasks.stages.views import WorkflowStages
 from broker.actions.tasks.timeline.views import Story
 from broker.errors import ConfigError
 from broker.wire.access import Role
@@ -43,9 +44,7 @@ class ShowTimeline(ReadAction):
     ] = LISTED_DEFAULT
 
     def __post_init__(self) -> None:
-        self.id = self.id.strip()
-        if not 0 < len(self.id) <= NAME_MAX or not self.id.isprintable():
-            raise ConfigError(f"the ID must have 1 to {NAME_MAX} printable characters")
+        self.id = _checked_id(self.id)
 
     def act(self, client: Client) -> Story:
         from broker.actions.tasks.timeline.builder import TimelineBuilder
@@ -58,4 +57,40 @@ class ShowTimeline(ReadAction):
         return timeline_text(answer)
 
 
-ACTIONS: Final = (ShowTimeline,)
+class ShowStages(ReadAction):
+    """Show the stages of the whole workflow that a task or group belongs to.
+
+    Exits with 1 if the ID is unknown.
+    """
+
+    command = "task stages"
+    path = "/tasks/{id}/stages"
+    role = Role.APP
+    operation_name = "getWorkflowStages"
+    asks_for_vhost = True
+    shared_s = 0.5
+
+    id: str
+
+    def __post_init__(self) -> None:
+        self.id = _checked_id(self.id)
+
+    def act(self, client: Client) -> WorkflowStages:
+        from broker.actions.tasks.stages.reader import WorkflowReader
+
+        return WorkflowReader(client, self.id).read()
+
+    def text(self, answer: WorkflowStages) -> str:
+        from broker.actions.tasks.stages.as_text import stages_text
+
+        return stages_text(answer)
+
+
+def _checked_id(id: str) -> str:
+    id = id.strip()
+    if not 0 < len(id) <= NAME_MAX or not id.isprintable():
+        raise ConfigError(f"the ID must have 1 to {NAME_MAX} printable characters")
+    return id
+
+
+ACTIONS: Final = (ShowTimeline, ShowStages)

@@ -11,7 +11,8 @@ import msgspec
 from broker.actions.messages_as_text import note_of
 from broker.actions.shell_words import command_line, quoted
 from broker.actions.tasks.retry_many import RunAgain
-from broker.actions.tasks.show_timeline import LISTED_DEFAULT, LISTED_MAX, ShowTimeline
+from broker.actions.tasks.show_timeline import LISTED_DEFAULT, LISTED_MAX, ShowStages, ShowTimeline
+from broker.actions.tasks.stages.views import WorkflowStages
 from broker.cli.action_commands import add_actions, parameters, progress_of_actions, run_action
 from broker.cli.commands.task_as_text import loss_text, task_text
 from broker.cli.confirmation import dry_run_option, yes_option
@@ -152,7 +153,7 @@ def _final_states(client: Client, ids: list[str]) -> dict[str, tuple[str, str]]:
 )
 @options(url_option, json_option)
 def show(id: str, timeline: bool | None, limit: int | None, url: str, as_json: bool) -> None:
-    """Show a task's state, location, result and timeline.
+    """Show a task's state, result and timeline, and the stages of its workflow.
 
     The timeline lists the task's runs, its parents and children, and what it is waiting for.
     TASK_ID may also identify a group, or a task in a chain or chord that has not been sent yet.
@@ -169,12 +170,13 @@ def show(id: str, timeline: bool | None, limit: int | None, url: str, as_json: b
     wants_timeline = not as_json if timeline is None else timeline
     if limit is not None and not wants_timeline:
         raise click.UsageError("--limit applies to the timeline: add --timeline")
-    story, note = None, ""
+    story, workflow, note = None, None, ""
     with connected(url) as client, progress_of_actions():
         seen = show_task(client, id)
         if wants_timeline:
             try:
                 story = ShowTimeline(id=id, limit=limit or LISTED_DEFAULT).act(client)
+                workflow = ShowStages(id=id).act(client)
             except NotFound:
                 if seen.state == "UNKNOWN" and not as_json:
                     search = command_line("task list", id)
@@ -187,14 +189,21 @@ def show(id: str, timeline: bool | None, limit: int | None, url: str, as_json: b
                 if timeline:
                     raise
                 note = f"the timeline is not available: {error}"
-    value = {**msgspec.structs.asdict(seen), "timeline": story} if wants_timeline else seen
-    print_result(value, as_json, lambda: _task_with_timeline(seen, story))
+    related = {"timeline": story, "workflow": workflow}
+    value = {**msgspec.structs.asdict(seen), **related} if wants_timeline else seen
+    print_result(value, as_json, lambda: _with_stages(_task_with_timeline(seen, story), workflow))
     if seen.gap and story is None:  # a timeline lists its own gaps
         echo(f"warning: {gap_text(seen.gap)}", err=True)
     if note:
         echo(note, err=True)
     if seen.state == "UNKNOWN":
         raise SystemExit(1)
+
+
+def _with_stages(text: str, workflow: WorkflowStages | None) -> str:
+    from broker.actions.tasks.stages.as_text import stages_text
+
+    return f"{stages_text(workflow)}\n\n{text}" if workflow and workflow.stages else text
 
 
 def _task_with_timeline(seen: TaskView, story: Story | None) -> str:

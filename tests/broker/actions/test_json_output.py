@@ -167,6 +167,7 @@ KEYS = {
         *("worker", "host", "pid", "vhost", "session", "since_ms", "at_ms", "goodbye", "reason"),
         *("returned", "lost", "tasks", "went_back"),
     },
+    "task stages t": {"state", "sentence", "states", "stages", "errbacks", "failed_steps", "gaps"},
     "task story t": {
         *("id", "sentence", "now_ms", "task", "runs", "events", "parents", "before", "after"),
         *("children", "header", "group", "gaps", "remainder"),
@@ -304,7 +305,7 @@ class Cluster:
     def paused_tasks(self) -> list[Any]:
         return []
 
-    def browse(self, queue: str, **how: Any) -> Page:
+    def browse(self, queue: str, *place: Any, **how: Any) -> Page:
         return Page([MESSAGE], None, 1)
 
     def revoke_tasks(self, ids: Iterable[str]) -> Revoked:

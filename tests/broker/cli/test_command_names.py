@@ -177,6 +177,7 @@ def test_show_adds_timeline_to_json_only_on_request(shop: Shop) -> None:
     id = shop.failed_task()
     plain, extended = shop.json(f"task show {id}"), shop.json(f"task show {id} --timeline")
     assert extended.pop("timeline")["events"] == shop.json(f"task story {id}")["events"]
+    assert extended.pop("workflow") == shop.json(f"task stages {id}")
     assert extended == plain
 
 

@@ -77,7 +77,7 @@ def runs_of(client: Client, id: str, count: int = 1) -> list[TaskRun]:
 def assert_absent(cluster: Cluster, client: Client, *ids: str) -> None:
     assert not list(client.tasks.runs(TaskFilter(text=SECRET)))
     assert SECRET not in repr(list(client.tasks.runs(TaskFilter(), tracebacks=True)))
-    paths = [f"/tasks/{id}{view}" for id in ids for view in ("", "/story")]
+    paths = [f"/tasks/{id}{view}" for id in ids for view in ("", "/story", "/stages")]
     for path in ("/history/failures", "/history/numbers", *paths):
         assert SECRET not in str(read(cluster.nodes[0], path)), path
 

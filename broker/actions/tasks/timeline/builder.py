@@ -65,10 +65,12 @@ SLACK_MS: Final = 2000
 class TimelineBuilder:
     """Builds the timeline for a single ID."""
 
-    def __init__(self, client: Client, id: str, limit: int) -> None:
+    def __init__(
+        self, client: Client, id: str, limit: int, budget: SearchBudget | None = None
+    ) -> None:
         """Prepare a timeline with at most `limit` tasks in each list."""
         self._client, self._id, self._limit = client, id, limit
-        self._limits = SearchBudget()
+        self._limits = budget or SearchBudget()
         self._past, self._now = (
             HistoryReader(client, self._limits),
             QueueReader(client, self._limits),
@@ -97,6 +99,24 @@ class TimelineBuilder:
             return self._timeline(sentence, before=before)
         self._past.note_deleted_runs(0)
         raise NotFound(self._not_found_message())
+
+    def find_related(self) -> list[Trace]:
+        """Return traces from the ID's workflow, or [] if the ID only has a stored result.
+
+        Raises:
+            NotFound: The ID is unknown.
+        """
+        found = (
+            self._now.find([self._id])
+            or self._past.runs(TaskFilter(root_id=self._id), 1).traces
+            or self._past.runs(TaskFilter(leads_to=self._id), 1).traces
+            or self._past.runs(TaskFilter(parent_id=self._id), 1).traces
+            or self._leads_in_queues()
+        )
+        if not found and not self._past.results([self._id]):
+            self._past.note_deleted_runs(0)
+            raise NotFound(self._not_found_message())
+        return found
 
     def _timeline(self, sentence: str, **parts: object) -> Story:
         story = replace(Story(id=self._id, sentence=sentence, now_ms=self._now_ms), **parts)

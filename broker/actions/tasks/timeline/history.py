@@ -35,9 +35,9 @@ class SearchBudget:
     def is_exhausted(self) -> bool:
         return time.monotonic() >= self._ends
 
-    def search_deadline(self) -> float:
+    def search_deadline(self, seconds: float | None = None) -> float:
         """Return the `time.monotonic` deadline for a search that starts now."""
-        return min(self._ends, time.monotonic() + SEARCH_S)
+        return min(self._ends, time.monotonic() + (seconds or SEARCH_S))
 
     def note_gap(self, gap: str) -> None:
         """Record a note for the user about information that is missing from the response."""
@@ -70,12 +70,19 @@ class HistoryReader:
             text = missing_runs_text(gap)
             self._limits.note_gap(f"{text[0].upper()}{text[1:]} from the history.")
 
-    def runs(self, wanted: TaskFilter, most: int, *, tracebacks: bool = False) -> FoundRuns:
-        """Return up to `most` runs that match a filter, newest first."""
+    def runs(
+        self,
+        wanted: TaskFilter,
+        most: int,
+        *,
+        tracebacks: bool = False,
+        seconds: float | None = None,
+    ) -> FoundRuns:
+        """Return up to `most` runs that match a filter, newest first, within `seconds`."""
         if not self.is_kept:
             return FoundRuns([], False)
         found: list[Trace] = []
-        ends = self._limits.search_deadline()
+        ends = self._limits.search_deadline(seconds)
         after: tuple[int, ...] | None = ()
         while after is not None and len(found) < most:
             step = self._step(wanted, after, min(STEP_ROWS, most - len(found)), tracebacks)

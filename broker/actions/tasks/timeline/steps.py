@@ -14,6 +14,7 @@ from broker.actions.tasks.timeline import views
 from broker.actions.tasks.timeline.groups import GROUP
 from broker.actions.tasks.timeline.views import TaskLine
 from broker.task_model import workflows
+from broker.task_model.followers import header_id_of
 from broker.wire.task_ends import Follower, sanitize_name
 
 DEPTH_MAX: Final = 40
@@ -25,6 +26,7 @@ class Stage(NamedTuple):
 
     kind: str  #: see `Step.kind`
     tasks: list[TaskLine]
+    group_id: str = ""  #: the group that the tasks are members of
 
 
 class Layout:
@@ -66,10 +68,12 @@ class Layout:
                         step, views.TASK_STEP if at else kind, depth + 1, bodies
                     )
             case workflows.GROUP:
-                yield from self._group(node.parts, views.GROUP_STEP, depth, bodies)
+                id = sanitize_name(node.options.get("task_id"))
+                yield from self._group(id, node.parts, views.GROUP_STEP, depth, bodies)
             case workflows.CHORD:
                 # The header's members may name the chord's own body, which is laid out here.
-                yield from self._group(node.header, views.HEADER_STEP, depth, [])
+                id = header_id_of(node.header)
+                yield from self._group(id, node.header, views.HEADER_STEP, depth, [])
                 for body in node.parts:
                     yield from self._stages(body, views.BODY_STEP, depth + 1, bodies)
             case _:
@@ -77,11 +81,13 @@ class Layout:
                 if id and id in self._seen:
                     return
                 self._seen.add(id)
-                yield Stage(kind, [_unsent(id, sanitize_name(signature.get("task")))])
+                is_member = node.options.get("group_index") is not None
+                group_id = sanitize_name(node.options.get("group_id")) if is_member else ""
+                yield Stage(kind, [_unsent(id, sanitize_name(signature.get("task")))], group_id)
         yield from self._linked(node.options, depth, bodies)
 
     def _group(
-        self, members: Any, kind: str, depth: int, bodies: list[Any] | None
+        self, id: str, members: Any, kind: str, depth: int, bodies: list[Any] | None
     ) -> Iterator[Stage]:
         found: list[Any] = [] if bodies is None else bodies
         tasks = [
@@ -91,7 +97,7 @@ class Layout:
             for task in stage.tasks
         ]
         if tasks:
-            yield Stage(kind, tasks)
+            yield Stage(kind, tasks, id)
         for body in found if bodies is None else ():
             yield from self._stages(body, views.BODY_STEP, depth + 1, None)
 

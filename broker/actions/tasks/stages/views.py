@@ -1,0 +1,78 @@
+"""Response types for the stages of a whole workflow. Times are Unix milliseconds."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from broker.actions.tasks.timeline import views
+from broker.actions.tasks.timeline.views import TaskLine
+
+SUCCESS: Final = "success"
+FAILURE: Final = "failure"
+STOPPED: Final = "stopped"
+REPLACED: Final = "replaced"
+NOT_RUN: Final = "not_run"
+TRIGGERED: Final = "triggered"
+
+FAILED: Final = (FAILURE, "lost", "rejected", views.DEAD)
+STOPPING: Final = (*views.UNSUCCESSFUL, views.DEAD)
+ACTIVE: Final = (*views.IN_PROGRESS, *views.RETRYING)
+
+TASKS_BOX: Final = "tasks"
+GROUP_BOX: Final = "group"
+HEADER_BOX: Final = "chord_header"
+FOLDED_BOX: Final = "folded"
+
+
+class StageRow(msgspec.Struct, frozen=True, kw_only=True):
+    """The tasks of a box that have the same name."""
+
+    task: str  #: task name; "" if it is unknown
+    task_id: str  #: the task that most needs attention; "" if it was not sent or not found
+    states: dict[str, int]
+    """Number of tasks in each state, most urgent first. A task that an operator has retried has
+    the state of its retry. Besides the states of a `TaskLine`, there are replaced, not_run (an
+    earlier step did not succeed) and triggered (an errback that has no recorded run).
+    """
+    retried: int  #: number of tasks that an operator has retried
+
+
+class StageBox(msgspec.Struct, frozen=True, kw_only=True):
+    """A group with its nested workflows, or tasks of the same name that belong to no group."""
+
+    kind: str  #: tasks, group, chord_header, or folded for a summary of several stages or boxes
+    state: str  #: the most urgent state of its tasks
+    states: dict[str, int]  #: see `StageRow`; empty for a group whose members are unknown
+    group_id: str  #: "" unless the box is a single group
+    rows: list[StageRow]  #: in execution order
+    omitted_rows: int
+    failures: list[TaskLine]  #: one unsuccessful task for each of the first few kinds of error
+    after: str  #: if the previous stage has several boxes, the name of a task that this one follows
+    begun_ms: int | None
+    ended_ms: int | None  #: null while a task is unfinished
+    is_current: bool  #: the box has the requested ID
+
+
+class WorkflowStage(msgspec.Struct, frozen=True):
+    """Boxes that are the same number of steps from the start of the workflow."""
+
+    number: int  #: starts at 1
+    last_number: int  #: greater than `number` if several stages are folded into this one
+    boxes: list[StageBox]
+
+
+class WorkflowStages(msgspec.Struct, frozen=True, kw_only=True):
+    """The whole workflow that a task or group belongs to."""
+
+    state: str
+    """failure, stopped (such as by a revocation), running, success, or unknown if no failure was
+    found but tasks may be missing.
+    """
+    sentence: str
+    states: dict[str, int]  #: see `StageRow`; excludes errbacks
+    stages: list[WorkflowStage]  #: empty if no other task is related to the requested one
+    errbacks: list[StageRow]
+    failed_steps: int  #: number of tasks that were sent, failed and have not been retried
+    gaps: list[str]  #: notes on information that is missing from this response

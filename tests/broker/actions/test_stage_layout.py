@@ -1,0 +1,89 @@
+"""Tests of the limits of a workflow's layout, and of records that contradict each other."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from broker.actions.tasks.stages import layout
+from broker.actions.tasks.stages.as_text import stages_text
+from broker.actions.tasks.stages.graph import REPLACED_TEXT, Graph
+from broker.actions.tasks.stages.views import WorkflowStages
+from broker.actions.tasks.timeline.traces import trace_of_row
+from broker.wire.task_ends import EndState, Follower, TaskEnd
+from broker.wire.tasks import EndedTask
+
+
+def stages_of(ends: list[TaskEnd], links: Any = None) -> WorkflowStages:
+    traces = [trace_of_row(EndedTask(9, "/", "q", end))._replace(links=links) for end in ends]
+    return layout.lay_out(Graph(traces, {}), "0", [])
+
+
+def run(id: int, parent: int, *, fails: bool = False) -> TaskEnd:
+    return TaskEnd(f"t{id}", str(id), EndState(fails), sent_ms=1, parent_id=str(max(0, parent)))
+
+
+def test_deep_workflow_has_bounded_stages_and_exact_counts() -> None:
+    found = stages_of([run(at, at - 1, fails=at % 2 == 1) for at in range(3000)])
+    assert (len(found.stages), found.stages[-1].number) == (layout.STAGES_MAX, 3000)
+    assert sum(each.boxes[0].states.get("failure", 0) for each in found.stages) == 1500
+
+
+def test_wide_stage_shows_its_failure_first() -> None:
+    boxes = stages_of([run(at, 0, fails=at == 99) for at in range(101)]).stages[1].boxes
+    assert (len(boxes), boxes[0].failures[0].task_id) == (layout.BOXES_MAX, "99")
+    assert (len(boxes[-1].rows), boxes[-1].omitted_rows) == (layout.ROWS_MAX, 87)
+
+
+def test_parallel_branches_do_not_cross() -> None:
+    stages = stages_of([run(0, 0), run(1, 0), run(2, 0), run(3, 2), run(4, 1)]).stages
+    assert [box.rows[0].task for box in stages[1].boxes] == [box.after for box in stages[2].boxes]
+
+
+def test_missing_parent_follower_or_member_is_not_a_success() -> None:
+    cases: list[dict[str, Any]] = [
+        {"parent_id": "gone"},
+        {"followers": (Follower("gone", "t"),)},
+        {"followers": (Follower("gone", "celery.group"),)},
+        {"group_id": "g", "group_index": 1},
+    ]
+    for fields in cases:
+        found = stages_of([TaskEnd("t", "0", EndState.SUCCESS, **fields)])
+        assert found.state == "unknown" and found.gaps
+
+
+IDS = st.sampled_from(["", "0", "1", "2", "3"])
+NAMES = st.sampled_from(["a", "\x1b[2J", "celery.group", "celery.chord_unlock"])
+INDEXES = st.integers(-1, 2)
+KEYS = st.sampled_from(["chain", "chord", "callbacks", "errbacks", "options", "task_id", "task"])
+ENDS = st.builds(
+    TaskEnd,
+    NAMES,
+    IDS,
+    st.sampled_from(EndState),
+    sent_ms=st.sampled_from([0, 1, 20]),
+    parent_id=IDS,
+    root_id=IDS,
+    group_id=IDS,
+    group_index=INDEXES,
+    error=st.sampled_from(["", "ChordError"]),
+    message=st.sampled_from(["", REPLACED_TEXT]),
+    followers=st.lists(st.builds(Follower, IDS, NAMES, IDS, IDS, INDEXES), max_size=3).map(tuple),
+)
+
+
+@given(
+    st.lists(ENDS, max_size=6),
+    st.recursive(IDS, lambda inner: st.lists(inner) | st.dictionaries(KEYS, inner), max_leaves=6),
+)
+def test_cycles_and_malformed_links_are_laid_out(ends: list[TaskEnd], links: Any) -> None:
+    found = stages_of(ends, links)
+    assert "\x1b" not in stages_text(found)
+    assert found.state != "success" or set(found.states) <= {
+        "success",
+        "replaced",
+        "ignored",
+        "merged",
+    }

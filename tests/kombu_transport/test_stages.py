@@ -1,0 +1,217 @@
+"""Tests of the stages of real workflows while they run, after a failure and after a retry."""
+
+from __future__ import annotations
+
+import gc
+import json
+import time
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from celery import chain, chord
+from click.testing import CliRunner
+
+from broker.actions.tasks.stages import reader
+from broker.actions.tasks.stages.graph import Node
+from broker.actions.tasks.stages.views import WorkflowStages
+from broker.actions.tasks.timeline import queues
+from broker.actions.tasks.timeline.history import SearchBudget
+from broker.cli import cli
+from broker.wire.tasks import TaskFilter
+from tests.kombu_transport.shop import Shop
+from tests.kombu_transport.workflow_shapes import build, sketch
+from tests.support.cluster import Cluster
+from tests.support.entry_points import entry_points_installed
+from tests.support.full_history import fill_history
+
+pytestmark = pytest.mark.slow
+
+FAILED = {
+    "chain": "prepare+ | fetch! | notify- / alert* refund-",
+    "callback": "fetch! | notify-",
+    "chain as errback": "fetch! / notify+ report+",
+    "long parts": "[fetch!+ parse-------+++++++]" + " | report-" * 5,
+    "group": "[fetch!++]",
+    "group of chains": "[fetch!++ parse-++]",
+    "chord": "[fetch!++] | merge- / refund+",
+    "chord of chains": "[fetch!++ parse-++] | merge- | report-",
+    "chord of chords": "[fetch!++++ parse-+] | merge-",
+    "two chords": "[prepare++] | merge+ | [fetch!++] | report-",
+    "group as body": "[prepare++] | [fetch!++]",
+    "nightly": "nightly+ | prepare+ | [fetch!++] | merge- | report- | notify- / refund+",
+    "nightly chains": "nightly+ | prepare+ | [fetch!++ parse-++] | merge- | report- | notify-"
+    " / refund+",
+    "unsent groups": "prepare! | [fetch--] | merge- | [notify--] / refund+",
+    "branches": "nightly+ | fetch! & report+ | notify+ & parse-",
+    "replaced by task": "replace~ | fetch! | notify-",
+    "replaced by group": "prepare+ | replace~ | [fetch!++] | accumulate- | notify-",
+    "replaced part": "[fetch! parse-+ replace~] | merge-",
+}
+
+
+@pytest.fixture(scope="module")
+def shop(single: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
+    with (
+        entry_points_installed(tmp_path_factory.mktemp("installed")),
+        Shop(single, tmp_path_factory.mktemp("shop")) as shop,
+    ):
+        yield shop
+
+
+def task_command(shop: Shop, *words: str) -> str:
+    result = CliRunner().invoke(cli, ["task", *words, "--url", shop.url])
+    assert result.exit_code == 0, result.output
+    return result.stdout
+
+
+def wait_for(shop: Shop, id: str, state: str, expected: str) -> WorkflowStages:
+    return shop.stages(id, lambda found: (found.state, sketch(found)) == (state, expected))
+
+
+@pytest.mark.parametrize("shape", FAILED)
+def test_every_id_shows_whole_workflow_and_one_retry_completes_it(
+    shop: Shop, shape: str, tmp_path: Path
+) -> None:
+    gate, fixed = tmp_path / "gate", tmp_path / "fixed"
+    since = TaskFilter(since_ms=int(time.time() * 1000))
+    id = build(shop, shape, gate=str(gate), fixed=str(fixed)).apply_async().id
+    steps, slash, errbacks = FAILED[shape].partition("/")
+
+    def check(state: str, marks: str, errbacks: str) -> None:
+        expected = steps.translate(str.maketrans("!-", marks)) + slash + errbacks
+        wait_for(shop, id, state, expected)
+        runs = shop.client.tasks.runs(since)
+        for other in {each for run in runs for each in (run.task_id, run.group_id) if each}:
+            found = wait_for(shop, other, state, expected)
+            assert (found.gaps, found.failed_steps) == ([], int(state == "failure"))
+
+    try:
+        check("running", ">.", errbacks.replace("+", "-").replace("*", "-"))
+    finally:
+        gate.touch()
+    check("failure", "!-", errbacks)
+    fixed.touch()
+    task_command(shop, "retry", "--workflow", id, "--yes")
+    check("success", "++", errbacks)
+    successes = Counter(r.task_id for r in shop.client.tasks.runs(since) if r.state == "success")
+    assert successes.total() == len(successes) == sum(map(steps.count, "+!-")) + errbacks.count("+")
+
+
+def test_step_shows_latest_of_repeated_and_forced_retries(shop: Shop, tmp_path: Path) -> None:
+    id = build(shop, "nightly", fixed=str(tmp_path / "fixed")).apply_async().id
+
+    def failed_id(found: WorkflowStages) -> str:
+        return "".join(line.task_id for line in found.stages[2].boxes[0].failures)
+
+    first = failed_id(wait_for(shop, id, "failure", FAILED["nightly"]))
+    shown = task_command(shop, "show", id)
+    assert shown.startswith(
+        "shop.nightly succeeded, but its workflow failed at shop.fetch (stage 3 of 6)."
+    )
+    assert "1 failed, 2 succeeded" in shown and f"{first}: KeyError: 'currency'" in shown
+    assert (
+        json.loads(task_command(shop, "show", id, "--json", "--timeline"))["workflow"][
+            "failed_steps"
+        ]
+        == 1
+    )
+    task_command(shop, "retry", "--workflow", id, "--yes")
+    again = shop.stages(id, lambda found: failed_id(found) not in ("", first))
+    assert sketch(again) == FAILED["nightly"]
+    (tmp_path / "fixed").touch()
+    task_command(shop, "retry", first, "--force", "--yes")
+    shop.stages(id, lambda found: "succeeded after a retry of 1 failed step" in found.sentence)
+
+
+def test_chord_with_many_roots_is_complete_after_retry(
+    shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reader, "ROOTS_MAX", 2)
+    parts = [
+        shop.step("fetch", fixed=str(tmp_path / "fixed")) | shop.step("parse") for _ in range(5)
+    ]
+    id = shop.chord(parts).parent.id
+    wait_for(shop, id, "failure", "[fetch!!!!! parse-----] | total-")
+    (tmp_path / "fixed").touch()
+    task_command(shop, "retry", "--workflow", id, "--yes")
+    assert (
+        "may not be included"
+        in wait_for(shop, id, "success", "[fetch+++++ parse+++++] | total+").gaps[0]
+    )
+
+
+def test_long_chain_is_folded_around_its_failure(shop: Shop) -> None:
+    id = build(shop, "long chain", how="fail").apply_async().id
+    found = shop.stages(id, lambda found: "failed at shop.fetch (stage 13 of 25)" in found.sentence)
+    assert [each.number for each in found.stages] == [1, 2, 12, 13, 14, 15, 25]
+    huge = chain(shop.part("celery", "x" * 70_000, how="fail"), *[shop.part() for _ in range(20)])
+    found = shop.stages(huge.apply_async().id, lambda found: found.state == "failure")
+    assert "unsent steps may be omitted" in found.gaps[0] and "stage" not in found.sentence
+
+
+def test_ignored_part_stops_workflow_and_lone_task_has_no_stages(shop: Shop) -> None:
+    wait_for(shop, shop.chord([shop.part(how="ignore")]).id, "stopped", "[part(ignored)] | total-")
+    wait_for(shop, shop.part().delay().id, "success", "")
+
+
+def test_graph_is_freed_without_garbage_collection(shop: Shop) -> None:
+    gc.collect()
+    gc.disable()
+    try:
+        wait_for(shop, shop.chord([shop.part()]).id, "success", "[part+] | total+")
+        assert not [each for each in gc.get_objects() if type(each) is Node]
+    finally:
+        gc.enable()
+
+
+def test_polling_backend_has_same_stages(shop: Shop, single: Cluster, tmp_path: Path) -> None:
+    with Shop(single, tmp_path, f"file://{tmp_path}") as other:
+        wait_for(
+            other, other.chord([other.part(), other.part()]).id, "success", "[part++] | total+"
+        )
+
+
+def test_limits_keep_failures_and_never_report_success(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def launch(parts: list[object]) -> str:
+        return str(shop.step("nightly", chord(parts, shop.total())).delay().id)
+
+    good, bad = (
+        launch([shop.part(how=how)] + [shop.part() for _ in range(29)]) for how in ("", "fail")
+    )
+    shop.stages(good, lambda found: found.state == "success")
+    shop.stages(bad, lambda found: found.states.get("success") == 30 and found.failed_steps)
+    with monkeypatch.context() as patch:
+        patch.setattr(reader, "RUNS_MAX", 5)
+        found = shop.stages(good, bool)
+        assert found.state == "unknown" and "latest runs" in found.gaps[0]
+        assert shop.stages(bad, bool).failed_steps == 1
+    with monkeypatch.context() as patch:
+        patch.setattr(SearchBudget, "is_exhausted", lambda _: True)
+        found = shop.stages(good, bool)
+        assert found.state == "unknown" and "timed out" in found.gaps[0]
+    monkeypatch.setitem(queues.SCANNED_MAX, "ready", 100)
+    deep = launch([shop.part("deep") for _ in range(130)])
+    shop.stages(
+        deep, lambda found: (found.states.get("waiting"), found.states.get("unknown")) == (100, 30)
+    )
+    shop.client.delete_queue("deep")
+
+
+def test_thinned_or_disabled_history_is_reported(shop: Shop, tmp_path: Path) -> None:
+    with Cluster(tmp_path / "cluster", 1) as cluster, Shop(cluster, tmp_path) as own:
+        id = build(own, "nightly", fixed=str(tmp_path / "fixed")).apply_async().id
+        wait_for(own, id, "failure", FAILED["nightly"])
+        fill_history(own.client, "celery", failures=False)
+        found = own.stages(id, bool)
+        assert found.state == "failure" and "from the history" in found.gaps[0]
+        assert "success" not in found.states
+        (tmp_path / "fixed").touch()
+        task_command(own, "retry", "--workflow", id, "--yes")
+        own.stages(id, lambda found: found.state == "unknown" and found.states.get("success") == 4)
+        own.client.tasks.keep(keep_ms=0)
+        id = own.chord([own.part(), own.part("slow")]).id
+        assert "disabled" in wait_for(own, id, "running", "[? part_] | total.").gaps[0]
