@@ -4,10 +4,12 @@ import { html, useState } from "./vendor/preact.js";
 import { hasRole, linkTo, pathOf, useRoute, useLive, vhostIn } from "./live.js";
 import { Facts, RequestStatus, Heading, Name, Time } from "./parts.js";
 import { Checkpoint, Result } from "./results.js";
+import { RetryWorkflowDialog } from "./retry.js";
 import { Stack, TerminateTask } from "./running.js";
 import { Schedule } from "./schedule.js";
 import { StatsOnlyNotice, Vhosts, nameLink, spanIn, taskLink } from "./scope.js";
-import { Timeline, failedStepOf, titleOf, useTimeline } from "./timeline.js";
+import { Stages, intervalFor, useStages } from "./stages.js";
+import { Timeline, titleOf, useTimeline } from "./timeline.js";
 import { RetryTaskDialog, Revoke } from "./task_actions.js";
 import { TaskList } from "./task_list.js";
 import { TaskName } from "./task_name.js";
@@ -43,9 +45,11 @@ const isUnsent = ({ result, runs: [last] = [] }) => Boolean(result?.raftmq_unsen
 function OneTask({ id, vhost }) {
   const [decision, setDecision] = useState(null);
   const may = hasRole(vhost, "app");
-  const { data } = useLive(may ? pathOf(["tasks", id], { vhost }) : null, 3000);
-  const timeline = useTimeline(vhost, may ? id : null);
-  const failedStep = timeline.data && failedStepOf(timeline.data);
+  const stages = useStages(vhost, may ? id : null);
+  // Wait for the workflow, because a task can have succeeded although its workflow has failed.
+  const [isReady, every] = [stages.data || stages.fault, intervalFor(stages.data)];
+  const { data } = useLive(isReady ? pathOf(["tasks", id], { vhost }) : null, every);
+  const timeline = useTimeline(vhost, isReady ? id : null, every);
   const name = data?.task || data?.result?.name;
   const ended = ENDED.includes(data?.state);
   const isRunning = data?.found.length > 0 && !ended && !NOT_RUNNING.includes(data.state);
@@ -57,20 +61,21 @@ function OneTask({ id, vhost }) {
         <code class="faint id">${id}</code>
         <${Vhosts} vhost=${vhost} />
         ${name && html`<a key="name" class="button" href=${nameLink(vhost, name)}>All runs of this task</a>`}
-        ${failedStep && html`<a key="step" class="button" href=${taskLink(vhost, failedStep.task_id)}>View failed step</a>`}
-        ${ended && !isUnsent(data) && html`<button key="again" onClick=${() => setDecision("again")}>Retry…</button>`}
+        ${ended && !isUnsent(data) && html`<button key="again" onClick=${() => setDecision("again")}>${data.state === "SUCCESS" && stages.data?.failed_steps ? "Run again…" : "Retry…"}</button>`}
         ${data?.found.length > 0 && !ended && !data.revoked_in_flight && html`<button key="revoke" class="danger" onClick=${() => setDecision("revoke")}>Revoke…</button>`}
         ${may && isRunning && html`<button key="terminate" class="danger" onClick=${() => setDecision("terminate")}>Terminate…</button>`}
       </div>
     <//>
+    <${Stages} asked=${stages} vhost=${vhost} retry=${() => setDecision("workflow")} />
     ${may
-      ? html`<${Timeline} asked=${timeline} vhost=${vhost} id=${id} stack=${isRunning && html`<${Stack} vhost=${vhost} id=${id} isWanted=${wantsStack} />`}>
+      ? html`<${Timeline} asked=${timeline} vhost=${vhost} id=${id} noted=${stages.data?.stages.length ? stages.data.gaps : []} stack=${isRunning && html`<${Stack} vhost=${vhost} id=${id} isWanted=${wantsStack} />`}>
           <p class="note" hidden=${!data?.again_id}>This task was retried as <a href=${taskLink(vhost, data?.again_id)}>a new task</a>.</p>
           <div class="checkpoint">${data?.progress && html`<${Checkpoint} of=${data.progress} />`}</div>
           <div class="result">${data?.result && !data.result.traceback && !data.result.raftmq_unsent && html`<${Result} result=${data.result} ended=${ended} />`}</div>
         <//>`
       : html`<${StatsOnlyNotice} />`}
     ${decision === "again" && html`<${RetryTaskDialog} task=${data} vhost=${vhost} close=${close} />`}
+    ${decision === "workflow" && html`<${RetryWorkflowDialog} id=${id} vhost=${vhost} close=${close} />`}
     ${decision === "terminate" && html`<${TerminateTask} id=${id} vhost=${vhost} close=${close} />`}
     ${decision === "revoke" && html`<${Revoke} id=${id} vhost=${vhost} close=${close} />`}
   `;

@@ -1,4 +1,4 @@
-// The timeline of a task or group: its runs, parents, children and chord.
+// The timeline of a task or group: its runs, children and chord.
 
 import { html, useState } from "./vendor/preact.js";
 import { linkTo, pathOf, useLive } from "./live.js";
@@ -11,9 +11,7 @@ import { Table } from "./tables.js";
 
 const LISTED = 200;
 const LISTED_MAX = 10000;
-const MEMBERS = 4; // tasks of a later group that are shown before it is expanded
 const UNFINISHED = ["waiting", "scheduled", "held", "running"];
-const UNSUCCESSFUL = ["failure", "lost", "revoked", "rejected", "expected"];
 
 const colorOf = (state) => lookOf(state)[0];
 
@@ -21,48 +19,41 @@ const colorOf = (state) => lookOf(state)[0];
 export const Gaps = ({ of }) => html`<ul class="gaps" hidden=${!of.length}>${of.map((gap) => html`<li key=${gap}><${Icon} of="warning" /> ${gap}</li>`)}</ul>`;
 
 /** Poll the timeline of a task or group, unless `id` is null. `more` lengthens its lists. */
-export function useTimeline(vhost, id) {
+export function useTimeline(vhost, id, every) {
   const [limit, setLimit] = useState(LISTED);
-  const asked = useLive(id && pathOf(["tasks", id, "story"], { vhost, limit }), 3000, { view: `${vhost} ${id}` });
+  const asked = useLive(id && pathOf(["tasks", id, "story"], { vhost, limit }), every, { view: `${vhost} ${id}` });
   return { ...asked, more: limit < LISTED_MAX && (() => setLimit(Math.min(LISTED_MAX, 5 * limit))) };
 }
 
 /** Return the page title for a timeline. */
 export const titleOf = ({ task, group }) => task?.task || (task || !group ? "Task" : group.body ? "Chord" : "Group");
 
-/** For a task that was never sent, return the earlier task that did not succeed, if it is known. */
-export const failedStepOf = ({ runs, before, header }) =>
-  runs.some((run) => run.sent_ms) ? undefined : [...before, ...(header?.parts.tasks ?? [])].find((line) => UNSUCCESSFUL.includes(line.state));
-
-/** The timeline page. asked: the result of `useTimeline`. children: extra content for the first card. stack: a card to follow it. */
-export function Timeline({ asked: { data, fault, more }, vhost, id, stack, children }) {
+/** The timeline page. asked: the result of `useTimeline`. children: extra content for the first card. stack: a card to follow it. noted: gaps that the page already shows. */
+export function Timeline({ asked: { data, fault, more }, vhost, id, stack, noted = [], children }) {
   if (!data && fault?.status === 404) return html`<div><p class="empty">${fault.message.replace(/^no/, "No")}</p></div>`;
   if (!data) return html`<div><${RequestStatus} fault=${fault} /></div>`;
   const { task, header, group, now_ms: now } = data;
+  const parent = data.parents.find((line) => line.task_id === task?.parent_id);
   const shared = { vhost, now, id, more };
   const traceback = [task, ...data.runs.toReversed()].find((run) => run?.traceback)?.traceback;
   return html`<div class="story">
     <${RequestStatus} fault=${fault} data=${data} />
     <section class="card" aria-label="Current state">
       <p class="sentence">${breakable(data.sentence)}</p>
-      ${data.parents.length > 0 && html`<ol class="ancestry" aria-label="Parent tasks, root first">
-        ${data.parents.map((parent) => html`<li key=${parent.task_id}>
-          <${Name} of=${parent.task || parent.task_id} href=${taskLink(vhost, parent.task_id)} /> <${StateBadge} of=${parent.state} />
-        </li>`)}
-        <li>${task ? html`<${Name} of=${task.task || "this task"} />` : "this group"}</li>
-      </ol>`}
       ${task && html`<${Facts} of=${[
         ["State", html`<${StateBadge} of=${task.state} />`],
         ["Queue", task.queue && html`<${Name} of=${task.queue} href=${linkTo(["queues", vhost, task.queue])} />`],
         ["Message", task.message_id && html`<a href=${linkTo(["queues", vhost, task.queue, String(task.message_id)])}>${task.message_id}</a>`],
         ["Worker", task.worker && html`<${Name} of=${task.worker} href=${workerLink(vhost, task.worker)} />`],
+        ["Parent", parent && html`<${Name} of=${parent.task || parent.task_id} href=${taskLink(vhost, parent.task_id)} />`],
         ["Due", task.due_ms && html`<${Time} ms=${task.due_ms} />`],
         ["Arguments", task.arguments && html`<code><bdi>${task.arguments}</bdi></code>`],
       ]} />`}
+      <p class="faint" hidden=${!data.remainder?.sentence}>${data.remainder?.sentence}</p>
       ${children}
     </section>
     ${stack || html`<section hidden></section>`}
-    <${Gaps} of=${data.gaps} />
+    <${Gaps} of=${data.gaps.filter((gap) => !noted.includes(gap) && !gap.includes("nearest parents"))} />
     ${data.events.length > 0 && html`<section class="card" aria-label="Timeline">
       <h2>Timeline</h2>
       <${Axis} lines=${data.runs} now=${now} />
@@ -74,62 +65,15 @@ export function Timeline({ asked: { data, fault, more }, vhost, id, stack, child
       </ol>
     </section>`}
     ${traceback && html`<section class="card"><${Traceback} of=${traceback} /></section>`}
-    <${Remainder} of=${data.remainder} ...${shared} />
-    <${Lines} title="Preceded by" tasks=${data.before} ...${shared} />
     ${header && html`<${Group} title="Chord header" group=${header} said=${data.sentence} ...${shared} />`}
     <${Lines} title="Child tasks" ...${data.children} ...${shared} />
-    <${Lines} title="Followed by" tasks=${data.remainder ? [] : data.after} ...${shared} />
     ${group && html`<${Group} title=${task ? "Group" : "Group members"} group=${group} said=${data.sentence} ...${shared} />`}
   </div>`;
 }
 
-const STEP_KINDS = { group: "Group", chord_header: "Chord header", chord_body: "Chord body" };
-
-/** The steps that follow a task, and the effect of a retry. Older nodes send only `after`. */
-function Remainder({ of: rest, vhost, more }) {
-  if (!rest) return html`<section hidden></section>`;
-  const { steps, retry_continues: continues } = rest;
-  const didNotRun = (line) => line.state === "not_sent" && rest.is_stopped && !rest.retried_as;
-  const omitted = rest.step_count - steps.length;
-  return html`<section class="card" aria-label="Followed by">
-    <div class="heading">
-      <h2>Followed by</h2>
-      ${continues !== null && html`<${StateBadge} of=${continues ? "success" : "failure"}>${continues ? "resumes on retry" : "does not resume"}<//>`}
-    </div>
-    <p class="faint" hidden=${continues === null}>${breakable(rest.sentence)}</p>
-    <ol class="steps">
-      ${steps.map((step, at) => html`<li key=${at}>
-        ${step.kind !== "task" && html`<span class="faint">${STEP_KINDS[step.kind]}${step.size > 1 && `, ${plural(step.size, "task")}`}</span>`}
-        ${step.tasks.slice(0, MEMBERS).map((line, place) => html`<${StepTask} key=${place} line=${line} vhost=${vhost} didNotRun=${didNotRun(line)} />`)}
-        ${step.tasks.length > MEMBERS && html`<details>
-          <summary>${exact(step.size - MEMBERS)} more</summary>
-          ${step.tasks.slice(MEMBERS).map((line, place) => html`<${StepTask} key=${place} line=${line} vhost=${vhost} didNotRun=${didNotRun(line)} />`)}
-        </details>`}
-      </li>`)}
-    </ol>
-    ${(omitted > 0 || steps.some((step) => step.size > step.tasks.length)) && html`<p class="more">
-      Some are not shown. ${more && html`<button onClick=${more}>Show more</button>`}
-    </p>`}
-  </section>`;
-}
-
-/** A later task. It is linked once it has been sent. */
-const StepTask = ({ line, vhost, didNotRun }) => html`<div class="doing">
-  <${Name} of=${line.task || line.task_id} href=${line.state !== "not_sent" && taskLink(vhost, line.task_id)} />
-  <${StateBadge} of=${line.state}>${didNotRun ? "did not run" : wordOf(line.state)}<//>
-  <code class="faint" title=${line.arguments}><bdi>${line.arguments}</bdi></code>
-</div>`;
-
 function Group({ title, group, said, ...shared }) {
-  const { id, vhost } = shared;
-  const { body } = group;
   return html`<${Lines} title=${title} ...${group.parts} ...${shared} numbered>
     ${!said.includes(group.sentence) && html`<p>${breakable(group.sentence)}</p>`}
-    <progress max=${group.size} value=${group.ended} aria-label="Finished tasks"></progress>
-    <${Facts} of=${[
-      group.group_id !== id && ["Group", html`<${Name} of=${group.group_id} href=${taskLink(vhost, group.group_id)} />`],
-      body && body.task_id !== id && ["Callback", html`<${Name} of=${body.task || body.task_id} href=${taskLink(vhost, body.task_id)} /> <${StateBadge} of=${body.state} />`],
-    ]} />
   <//>`;
 }
 

@@ -38,7 +38,7 @@ def test_chord_page_links_to_its_parts_and_updates_live(
     page.get_by_role("region", name="Current state").get_by_text(
         "shop.part has been waiting"
     ).wait_for()
-    assert page.get_by_role("region", name="Followed by").get_by_text("shop.total").is_visible()
+    page.get_by_role("list", name="Stages").get_by_text("shop.total").wait_for()
     assert page.locator("main img").count() == 0
 
 
@@ -48,10 +48,10 @@ def test_unsent_tasks_lead_to_failed_step_instead_of_retry(open_page: Open, shop
     for result in (last, body):
         eventually(result.failed, 20, "the failure")
         page = open_page(f"#/tasks?id={result.id}&vhost={shop.vhost}")
-        page.get_by_role("link", name="View failed step").wait_for()
+        page.get_by_role("link", name="KeyError").wait_for()
         assert page.get_by_role("button", name="Retry…").count() == 0
         assert "exc_type" not in page.locator("main").inner_text()
-        page.get_by_role("link", name="View failed step").click()
+        page.get_by_role("link", name="KeyError").click()
         page.get_by_role("button", name="Retry…").wait_for()
     page = open_page(f"#/failures?vhost={shop.vhost}")
     row = page.get_by_role("row").filter(has_text="ChordError")
@@ -59,7 +59,7 @@ def test_unsent_tasks_lead_to_failed_step_instead_of_retry(open_page: Open, shop
     assert row.get_by_role("button", name="Retry").count() == 0
     page = open_page(f"#/tasks?id={body.parent.id}&vhost={shop.vhost}")
     page.get_by_role("heading", name="Chord", exact=True).wait_for()
-    page.get_by_text("1 succeeded").wait_for()
+    page.get_by_role("region", name="Group members").get_by_text("1 succeeded").wait_for()
 
 
 def test_search_offers_task_link_only_for_possible_ids(open_page: Open, shop: Shop) -> None:
@@ -89,7 +89,7 @@ def test_failed_task_page_shows_runs_traceback_and_parents(open_page: Open, shop
     assert events.count() == 6 and "TimeoutError: the bank is slow" in events.nth(2).inner_text()
     assert page.locator(".axis .ran").count() == 2
     assert page.get_by_text('raise KeyError("currency")').first.is_visible()
-    page.get_by_role("list", name="Parent tasks, root first").get_by_role("link").first.click()
+    page.get_by_role("list", name="Stages").get_by_role("link").first.click()
     page.get_by_role("table", name="Child tasks").get_by_text("('o', 0)").wait_for()
 
 

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from broker.client import Client
+from broker.wire.task_ends import EndState, TaskEnd
 from tests.browser.conftest import Open
 from tests.browser.pages import confirm
 from tests.browser.shop import Shop
@@ -90,6 +91,21 @@ def test_monitor_role_sees_statistics_deploys_and_workers_but_no_runs(
         page.get_by_text(text).locator("visible=true").first.wait_for()
         assert page.locator(".fault").all_inner_texts() == [], place
         assert page.get_by_text(re.compile("View example|Retry.*…|top secret")).count() == 0, place
+
+
+def test_workflow_picture_requires_app_role(open_page: Open, cluster: Cluster) -> None:
+    with client_of(cluster) as client:
+        step = TaskEnd("shop.pay", "step", EndState.FAILURE, sent_ms=1, parent_id="root")
+        client.tasks.record("private", step)
+    page = open_page("#/tasks?id=step&vhost=/")
+    log_in(page, "worker", "right")
+    page.get_by_role("button", name="Retry failed steps…").wait_for()
+    page.get_by_role("button", name="Log out").click()
+    log_in(page, "looker", "right")
+    page.get_by_text("requires the app role").wait_for()
+    assert page.get_by_role("region", name="Workflow").count() == 0
+    page.remove_listener("console", page.listener)  # the browser logs the expected 403
+    assert page.evaluate("fetch('tasks/step/stages').then((answer) => answer.status)") == 403
 
 
 def test_admin_can_manage_users_and_read_audit_log(open_page: Open, cluster: Cluster) -> None:

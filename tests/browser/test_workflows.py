@@ -37,9 +37,9 @@ def test_steps_that_did_not_run_succeed_after_retry(
     chain(broken, group([shop.part(), shop.part()], app=shop.app), shop.total()).apply_async()
     shop.story("broken", "failed")
     page = open_page(f"#/tasks?id=broken&vhost={shop.vhost}")
-    steps = page.get_by_role("region", name="Followed by")
-    steps.get_by_text("A retry continues the chain").wait_for()
-    assert steps.get_by_text("did not run").count() == 3
+    steps = page.get_by_role("list", name="Stages")
+    page.get_by_text("A retry continues the chain").wait_for()
+    steps.get_by_text("2 did not run").wait_for()
     assert "Chord header, 2 tasks" in steps.inner_text()
     (tmp_path / "fixed").touch()
     page.get_by_role("button", name="Retry…").click()
