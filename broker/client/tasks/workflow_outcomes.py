@@ -64,6 +64,7 @@ class _Search:
     def __init__(self, client: Client, deadline: float) -> None:
         self._client, self._deadline = client, deadline
         self.found = WorkflowOutcomes()
+        self._failed_names: dict[str, str] = {}  #: by task ID
 
     def find_stopped(self, roots: dict[str, int]) -> dict[str, int]:
         """Record the workflows with a removed task, and return those with a failure."""
@@ -73,6 +74,7 @@ class _Search:
                 if run.state in _FAILED:
                     with_failure[run.root_id] = roots[run.root_id]
                     counts[run.root_id] += 1
+                    self._failed_names[run.task_id] = run.task
                 elif run.message.startswith(_ACCIDENTS):
                     self.found.failed.setdefault(run.root_id, run)
                 elif run.task_id == run.root_id:
@@ -92,10 +94,15 @@ class _Search:
                 if run.state in _FAILED or run.state in ("success", "ignored"):
                     later.add(run.task_id)
             for run in self._without_forced_retries(last):
-                if is_failed_body(run.sent_ms, run.error):  # prefer the part that failed it
+                if self._follows_failure(run):
                     self.found.failed.setdefault(run.root_id, run)
                 elif roots.pop(run.root_id, None) is not None:
                     self.found.failed[run.root_id] = run
+
+    def _follows_failure(self, run: TaskRun) -> bool:
+        """A chord's body or an errback is reported only if the step before it has been repaired."""
+        may_be_errback = self._failed_names.get(run.parent_id, run.task) != run.task
+        return may_be_errback or is_failed_body(run.sent_ms, run.error)
 
     def _without_forced_retries(self, runs: Sequence[TaskRun]) -> list[TaskRun]:
         """Omit the runs whose forced retry has finished. Only a note has its random ID."""

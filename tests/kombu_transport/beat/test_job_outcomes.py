@@ -108,6 +108,14 @@ def test_warning_lasts_until_the_whole_next_run_has_finished(shop, tmp_path):
         assert job.warnings() == []
 
 
+def test_warning_names_the_step_instead_of_its_failed_errback(shop):
+    errback = shop.app.signature("shop.total", (None,), immutable=True, countdown=0.2)
+    with closing(Job(shop, "errback", shop.part(how="fail").on_error(errback))) as job:
+        job.run("failed")
+        eventually(lambda: any(e.error == "TypeError" for e in shop.client.tasks.runs()), 20, "it")
+        assert job.warnings()[0].text.endswith("in shop.part: KeyError.")
+
+
 def test_frequent_job_warns_at_its_third_failure_unless_paused(shop, tmp_path):
     with closing(Job(shop, tmp_path.name, shop.part(how="fail"), 0.2)) as job:
         for count in (1, 2, 3):

@@ -17,13 +17,13 @@ from broker.actions.tasks.schedule.views import JobRun, RunState
 from broker.actions.tasks.schedule_entries import ForgetSchedule
 from broker.client import Client, TaskFilter
 from broker.client.schedule_store import ScheduleStore
-from broker.client.schedules import Record, record_key, run_task_id
+from broker.client.schedules import Record, run_task_id
 from broker.errors import InvalidArgument, NotFound, PreconditionFailed
 from broker.tasks.blocks import decode_summary, seal_command
 from broker.tasks.filters import RowFilter
 from broker.wire.task_ends import FAILED, EndState, TaskEnd, encode_end
 from broker.wire.tasks import HISTORY_MS
-from tests.kombu_transport.beat.support import HOURLY, scheduler_of, store_in_the_past
+from tests.kombu_transport.beat.support import HOURLY, make_late, scheduler_of, store_in_the_past
 from tests.support.full_history import record_run
 
 ENTRY = {"task": "shop.total", "schedule": 3600}
@@ -40,11 +40,6 @@ def client(url):
         yield client
 
 
-def make_late(client, name, seconds):
-    record = Record(1, next_us=int((time.time() - seconds) * 1e6))
-    client.results.put(record_key("shop", name), msgspec.json.encode(record), ttl=60)
-
-
 def checks(client):
     return [each.check for each in ListScheduleWarnings().act(client)]
 
@@ -56,6 +51,7 @@ def test_dead_scheduler_gives_one_warning_until_it_is_forgotten(url, client):
         make_late(client, "a", seconds)
         make_late(client, "b", seconds)
         assert checks(client) == expected
+    ScheduleStore(client, "shop").request_run("a", is_in_code=True)
     assert ForgetSchedule("shop").act(client).warnings == []
     assert checks(client) == ListSchedule().act(client).schedulers == []
     with pytest.raises(NotFound):

@@ -89,7 +89,8 @@ class ScheduleReader:
             found = Selection([], 0, {})
             if name in with_stored:
                 found = self._select(name, prefix, entries_max, {each.name for each in in_code})
-            totals[name] = len(in_code) + found.total
+            if described or found.total or name in locks:  # otherwise it has been retired
+                totals[name] = len(in_code) + found.total
             listed += [_Listed(e.name, name, e, found.overrides.get(e.name)) for e in in_code]
             listed += [_Listed(entry, name, None, stored) for entry, stored in found.first]
             listed = sorted(listed, key=lambda each: (each.name, each.application))[:entries_max]
