@@ -206,7 +206,7 @@ export function HealthSummary({ of, mutes, note, ...summary }) {
   const clusterRows = (isCritical) => others.filter((each) => (each.severity === "critical") === isCritical).map((each) => ({
     // A tenant's remedies are on another page, so unfolding its warning would be a fourth click.
     isPinned: isCritical || each === tenant,
-    row: html`<${ClusterFinding} key=${each.text} finding=${each} ...${shared} />`,
+    row: html`<${ClusterFinding} key=${each.id ?? each.text} finding=${each} ...${shared} />`,
   }));
   const summaryRows = hasSummary ? [{ row: html`<${Summary} key="summary" ...${summary} first=${first} ...${shared} />` }] : [];
   const taskRows = (isHere) => ofTasks.filter((each) => (each.about?.vhost === summary.filters.vhost) === isHere).map((each) => ({

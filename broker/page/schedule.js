@@ -87,7 +87,7 @@ const OUTCOMES = {
 const runLink = (vhost, run) => (run.task_id ? taskLink(vhost, run.failure?.task_id ?? run.task_id) : undefined);
 
 /** Return the state and explanation of an entry's last run, which its workflow or a retry may decide. */
-function resultOf({ last, fault, runs: [run] }) {
+function resultOf({ last, fault, runs: [run] = [last] }) {
   if (!last) return ["", fault];
   if (run.failure && run.failure.task_id !== run.task_id) return ["failure", `${run.failure.task}: ${errorText(run.failure)}`];
   if (last.state === "success") return run.state === "unfinished" ? ["running", "its workflow is unfinished"] : ["success"];
@@ -98,7 +98,7 @@ function resultOf({ last, fault, runs: [run] }) {
 function Result({ entry, vhost }) {
   if (entry.error) return html`<div class="lines"><span class="word critical">unreadable</span><span class="faint"><${Name} of=${entry.error} /></span></div>`;
   const [state, why] = resultOf(entry);
-  const [run, ...earlier] = entry.runs;
+  const [run, ...earlier] = entry.runs ?? [entry.last]; // a node of 0.3.0 has only the last task
   return html`<div class="lines">
     <span class="job-runs">
       ${state ? html`<a href=${runLink(vhost, run)}><${StateBadge} of=${state} /></a>` : why && html`<span class="word critical">not sent</span>`}

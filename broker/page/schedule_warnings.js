@@ -15,8 +15,8 @@ function Poll({ vhost, report }) {
   return null;
 }
 
-const findingOf = ({ check, vhost, text, task, step_id }) => ({
-  check, text, severity: "warning", targets: [{ check, vhost, task }],
+const findingOf = ({ check, vhost, text, app, entry, task, step_id }) => ({
+  id: JSON.stringify([check, vhost, app, entry]), check, text, severity: "warning", targets: [{ check, vhost, task }],
   href: step_id ? taskLink(vhost, step_id) : linkTo(["schedule"], { vhost }),
   label: step_id ? "View failed step" : "View schedule",
 });

@@ -41,9 +41,9 @@ function WorkflowList({ vhost }) {
   ];
   return html`<div class="story workflows">
     <${RequestStatus} fault=${fault} data=${data} />
-    <section hidden=${!data.failed.length}>
+    <section hidden=${!data.failed?.length}>
       <h2>Recently failed</h2>
-      <${Table} label="Failed workflows" columns=${failedColumns(vhost)} rows=${data.failed} id=${(each) => each.id} />
+      <${Table} label="Failed workflows" columns=${failedColumns(vhost)} rows=${data.failed ?? []} id=${(each) => each.id} />
     </section>
     <section>
       <h2>Open</h2>
