@@ -16,6 +16,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Final
 
+from msgspec.structs import replace
+
 from broker.findings import (
     availability,
     backups,
@@ -126,7 +128,22 @@ def _check_input(
     status: NodeStatus, signs: Mapping[str, Signs] | None, measured: DoctorMeasurements | None
 ) -> CheckInput:
     known = {status.node: status.signs} if signs is None else signs
+    if measured and measured.nodes:
+        status = _with_reports_of(measured.nodes, status)
     return CheckInput(status, known, measured or DoctorMeasurements())
+
+
+def _with_reports_of(nodes: Mapping[str, NodeStatus], status: NodeStatus) -> NodeStatus:
+    """Complete a node's own status, which covers only its replicas and its clients' connections."""
+    queues = {(each.vhost, each.name): each for each in status.queues}
+    sessions = {each.id: each for each in status.sessions}
+    for other in (each for each in nodes.values() if each.node != status.node):
+        led = {each.shard for each in other.shards if each.leader == other.node}
+        for queue in other.queues:
+            if queue.shard in led or (queue.exclusive and queue.ready):
+                queues[queue.vhost, queue.name] = queue
+        sessions |= {each.id: each for each in other.sessions if each.node == other.node}
+    return replace(status, queues=[*queues.values()], sessions=[*sessions.values()])
 
 
 def _run_check(alert: AlertRule, seen: CheckInput | None) -> Iterator[Finding]:

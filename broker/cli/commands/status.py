@@ -40,6 +40,13 @@ class _Nodes(msgspec.Struct, frozen=True):
     nodes: dict[str, Signs]
 
 
+class _Warnings(msgspec.Struct, frozen=True):
+    """The part of the /overview response with the results of the health checks."""
+
+    findings: list[Finding]
+    mutes: list[MuteReport] = []
+
+
 @click.command("status", cls=RepeatableCommand)
 @address_option(DEFAULT_URLS, ("RAFTMQ_HTTP_URL", "RAFTMQ_URL"), ADDRESSES_HELP, multiple=True)
 @json_option
@@ -58,7 +65,11 @@ def status(urls: tuple[str, ...], as_json: bool) -> None:
         raise click.ClickException(refused) if refused else NoResponse(search.fault)
     signs = _fetch_signs(search.last_endpoint) if seen.peers else {}
     node = search.last_endpoint
-    print_result(seen, as_json, lambda: describe(_with_all_reports(seen, node), signs))
+    print_result(
+        seen,
+        as_json,
+        lambda: describe(_with_all_reports(seen, node), signs, _fetch_warnings(seen, node)),
+    )
     sys.exit(0 if seen.ready and not _rejects_messages(seen, signs) else 1)
 
 
@@ -100,9 +111,22 @@ def _with_all_reports(seen: NodeStatus, node: HttpEndpoint | None) -> NodeStatus
     )
 
 
-def describe(seen: NodeStatus, signs: Mapping[str, Signs] | None = None) -> str:
+def _fetch_warnings(seen: NodeStatus, node: HttpEndpoint | None) -> _Warnings | None:
+    """Fetch the cluster's warnings if the node may lack the queues and tasks of some shards."""
+    if node is None or not 0 < seen.replication_factor <= len(seen.peers):
+        return None
+    try:
+        return msgspec.json.decode(node.request("/overview")[1], type=_Warnings)
+    except (OSError, NotReachable, msgspec.DecodeError):
+        return None
+
+
+def describe(
+    seen: NodeStatus, signs: Mapping[str, Signs] | None = None, warnings: _Warnings | None = None
+) -> str:
     """Format a node's status for a terminal. `signs` is the health data of the other nodes."""
     known = {**(signs or {}), seen.node: seen.signs}
+    warnings = warnings or _Warnings(run_health_checks(seen, known), report_mutes(seen, known))
     state = "ready" if seen.ready else f"not ready: {seen.reason}"
     if seen.ready and _rejects_messages(seen, signs or {}):
         state = "ready, but new messages are rejected"
@@ -112,7 +136,7 @@ def describe(seen: NodeStatus, signs: Mapping[str, Signs] | None = None) -> str:
         counts += f"   node failures tolerated now: {seen.failures_tolerated}"
     parts = [
         f"node {seen.node} of cluster {seen.cluster!r}, version {seen.version}: {state}",
-        format_findings(run_health_checks(seen, known), report_mutes(seen, known))
+        format_findings(warnings.findings, warnings.mutes)
         + "\nscheduled jobs were not checked; `raftmq doctor` includes them",
         counts,
         table(

@@ -322,3 +322,16 @@ def test_mixed_versions_cause_warning() -> None:
     signs = {"n1": Signs(version="2"), "n2": Signs(version="1"), "n3": Signs()}
     (finding,) = run_health_checks(HEALTHY, signs)
     assert "n1 runs 2, n2 runs 1." in finding.text
+
+
+def test_doctor_checks_the_queues_and_clients_of_other_nodes() -> None:
+    sessions = [replace(SESSION, id=id, node="n2") for id in (1, 2)]
+    first = replace(HEALTHY, sessions=sessions)
+    other = replace(
+        with_queue(parked=1),
+        node="n2",
+        shards=[replace(SHARD, shard=QUEUE.shard, leader="n2")],
+        sessions=[replace(each, connected=False) for each in sessions],
+    )
+    found = run_health_checks(first, measured=DoctorMeasurements({"n1": first, "n2": other}))
+    assert [each.name for each in found] == ["RaftMQMessagesParked", "RaftMQClientsLost"]
