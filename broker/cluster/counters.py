@@ -56,6 +56,8 @@ class Counters:
     """Free fraction of `store_bytes_max`, from 0 to 1, or None if unknown."""
     services: dict[type, Any] = field(default_factory=dict)
     """Each service's counters, keyed by their class; see `of`."""
+    diverged_shards: dict[int, int] = field(default_factory=dict)
+    """By shard, the number of failed audits since all of its replicas last agreed."""
     failed_jobs: list[str] = field(default_factory=list)
     """Names of the background jobs that have had an unexpected error."""
 

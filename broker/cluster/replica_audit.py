@@ -147,6 +147,8 @@ class Auditor:
         self._cluster.counters.audits_equal += news.count(own)
         if any(other != own for other in hashes.values()):
             self._handle_mismatch(shard, audits, index, own)
+        elif index > audits.told and hashes.keys() >= set(_members(shard.raft.membership)):
+            self._cluster.counters.diverged_shards.pop(shard.number, None)
 
     def _handle_mismatch(self, shard: Shard, audits: _Audits, index: int, own: bytes) -> None:
         cluster, hashes = self._cluster, audits.hashes.get(index, {})
@@ -161,6 +163,8 @@ class Auditor:
         if audits.told < index:
             audits.told = index
             cluster.counters.audits_different += 1
+            diverged = cluster.counters.diverged_shards
+            diverged[shard.number] = diverged.get(shard.number, 0) + 1
             cluster.log(
                 f"the replicas of shard {shard.number} differ after entry {index} ({seen}). If a "
                 "majority of the replicas agree, the diverged node will stop automatically. "

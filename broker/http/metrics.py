@@ -162,6 +162,7 @@ _NO_COUNTERS: Final = (
     "disk_free",
     "store_free",
     "failed_jobs",
+    "diverged_shards",
 )
 """Fields of `Counters` that are not plain counters and are exported separately."""
 

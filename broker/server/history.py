@@ -156,7 +156,7 @@ class HistoryService(Service):
             failed_jobs=counters.failed_jobs,
             hidden_data=counters.of(DataReport).hidden,
             rebuilt=counters.of(DataReport).rebuilt,
-            audits_different=counters.audits_different,
+            audits_different=sum(counters.diverged_shards.get(n, 0) for n in self._cluster.shards),
             certificate_left_s=counters.certificate_left_s,
             expiring_ca=counters.expiring_ca,
             disk_free=counters.disk_free,

@@ -304,8 +304,8 @@ class Signs(msgspec.Struct, frozen=True, kw_only=True):
     cache_lapses: int = 0  #: leases that delayed cache writes in the last 5 minutes
     snapshots_failed: int = 0  #: in the last hour
     lock_waiters_more: int = 0  #: increase in lock waiters on the shards it leads, over 5 minutes
-    damaged_records: int = 0  #: since the node started, like `audits_different`
-    audits_different: int = 0
+    damaged_records: int = 0  #: since the node started
+    audits_different: int = 0  #: failed audits of shards whose replicas have not all agreed since
     certificate_left_s: float | None = None  #: time until expiry; None: no certificate
     disk_free: float | None = None  #: free fraction of the data directory's disk; None: unknown
     version: str = ""  #: node version; "": an older version that does not report it

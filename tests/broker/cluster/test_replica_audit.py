@@ -107,6 +107,10 @@ def stops_alone(odd: str) -> None:
         three_nodes.run(5)
         assert p.Confirmed((51,)) in answers + three_nodes.told
     assert all(three_nodes.engines[name].readiness()[0] for name in others)
+    three_nodes.run(2 * PERIOD)  # An audit without the stopped node must not clear the warning.
+    for name in others:
+        signs = three_nodes.engines[name].status().signs
+        assert signs.audits_different == audits(three_nodes, name)[2]
 
 
 def test_only_diverged_follower_stops() -> None:
