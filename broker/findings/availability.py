@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from broker.findings.rules import CRITICAL, WARNING, CheckInput, CheckResults, Scope, rule
-from broker.wire.status import count_text
+from broker.wire.status import REBUILDING, count_text
 
 _SILENT: Final = "up == 0 and on (job, instance) max_over_time(raftmq_ready[7d])"
 """PromQL that selects the nodes that Prometheus cannot scrape.
@@ -45,12 +45,24 @@ def _check_scrape_only(seen: CheckInput) -> CheckResults:
     "{{ $labels.instance }} cannot serve clients; see /ready for the reason.",
     lasts="30s",
     severity=CRITICAL,
+    scope=Scope.PEER,
 )
 def _check_readiness(seen: CheckInput) -> CheckResults:
-    has_own_check = seen.is_outdated or seen.status.is_rebuilding or seen.status.forks
-    if not seen.status.ready and not has_own_check:
-        text = f"Node {seen.status.node} cannot serve clients: {seen.status.reason}."
-        yield CRITICAL, text, "/ready"
+    status = seen.status
+    if seen.is_outdated or status.is_rebuilding or status.forks:
+        return  # these have their own checks, like the peers that are skipped below
+    if not status.ready:
+        if seen.includes("", status.node):
+            text = f"Node {status.node} cannot serve clients: {status.reason}."
+            yield CRITICAL, text, "/ready", {"node": status.node}
+        return
+    peers = {peer.node for peer in status.peers if peer.connected and peer.node in seen.signs}
+    for node in sorted(peers - {each.node for each in status.rebuilds}):
+        signs = seen.signs[node]
+        has_own_check = signs.not_ready == REBUILDING or signs.stalled_s or signs.aside
+        if signs.not_ready and not has_own_check and seen.includes("", node):
+            text = f"Node {node} cannot serve clients: {signs.not_ready}."
+            yield WARNING, text, "/cluster/members", {"node": node}
 
 
 @rule(

@@ -23,6 +23,7 @@ from broker.queues.metrics import QueueCounts
 from broker.results.machine import ResultMachine
 from broker.server.limit_usage import LimitMeter
 from broker.sessions.lost_clients_log import LostWorkers
+from broker.sessions.node_status import readiness
 from broker.sessions.service import Host, Service
 from broker.shard.limits import limits_as_dict
 from broker.version import __version__
@@ -190,6 +191,7 @@ class HistoryService(Service):
             results_evicted=max(0, history.recent_sum("results_evicted", ROWS)),
             limits=self._limits.highest(),
             stopped_time=stopped_time(self._cluster),
+            not_ready="" if self._cluster.leaving else readiness(self._cluster)[1],
         )
 
     def _follower_lag(self, led: Status) -> dict[str, int]:

@@ -47,6 +47,31 @@ always lags slightly.
 """
 
 
+def readiness(cluster: Cluster) -> tuple[bool, str]:
+    """Return whether a node is ready, and the reason if it is not."""
+    if cluster.leaving:
+        return False, "this node is stopping"
+    if cluster.unreached or cluster.head.fork or cluster.is_out:
+        return False, cluster.why_not_serving()
+    if cluster.serving() and rebuilds.is_rebuilding(cluster):
+        return False, REBUILDING
+    for number, shard in cluster.shards.items():
+        if number != TOPOLOGY and not is_voter(shard.raft.membership, shard.raft.id):
+            continue  # still catching up; other nodes serve this shard
+        if not shard.raft.leader:
+            return False, (
+                f"shard {number} has no leader; check that a majority of the nodes is running"
+            )
+        if shard.receiving:
+            return False, f"shard {number} is receiving a snapshot from node {shard.receiving}"
+        if shard.raft.commit - shard.applied > APPLY_LAG_MAX:
+            return False, f"shard {number} is replaying its log"
+    missing = [n for n in range(cluster.config.shards) if n not in cluster.leaders]
+    if missing:
+        return False, f"the leader of shard {missing[0]} is not ready yet"
+    return True, ""
+
+
 class StatusReporter:
     """Builds status reports from the node's components without modifying them."""
 
@@ -59,28 +84,7 @@ class StatusReporter:
 
     def readiness(self) -> tuple[bool, str]:
         """Return whether the node is ready, and the reason if it is not."""
-        cluster = self._cluster
-        if cluster.leaving:
-            return False, "this node is stopping"
-        if cluster.unreached or cluster.head.fork or cluster.is_out:
-            return False, cluster.why_not_serving()
-        if cluster.serving() and rebuilds.is_rebuilding(cluster):
-            return False, REBUILDING
-        for number, shard in cluster.shards.items():
-            if number != TOPOLOGY and not is_voter(shard.raft.membership, shard.raft.id):
-                continue  # still catching up; other nodes serve this shard
-            if not shard.raft.leader:
-                return False, (
-                    f"shard {number} has no leader; check that a majority of the nodes is running"
-                )
-            if shard.receiving:
-                return False, f"shard {number} is receiving a snapshot from node {shard.receiving}"
-            if shard.raft.commit - shard.applied > APPLY_LAG_MAX:
-                return False, f"shard {number} is replaying its log"
-        missing = [n for n in range(cluster.config.shards) if n not in cluster.leaders]
-        if missing:
-            return False, f"the leader of shard {missing[0]} is not ready yet"
-        return True, ""
+        return readiness(self._cluster)
 
     def status(self) -> NodeStatus:
         """Return the full status as seen from this node, counting all queues in one step."""

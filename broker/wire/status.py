@@ -343,6 +343,7 @@ class Signs(msgspec.Struct, frozen=True, kw_only=True):
     hidden_data: str = ""  #: why its data path does not lead to its open file, and what to do
     rebuilt: str = ""  #: the cause of an automatic rebuild in the last day, such as "empty"
     expiring_ca: str = ""  #: the CA that `certificate_left_s` refers to; "": the node's certificate
+    not_ready: str = ""  #: why the node cannot serve clients, unless it is stopping
 
 
 class Hour(msgspec.Struct, frozen=True, array_like=True):
