@@ -100,6 +100,28 @@ def _check_stopped_time(seen: CheckInput) -> CheckResults:
         yield WARNING, text, "/cluster/members"
 
 
+@rule(
+    "operations/runbook.md#a-clock-is-wrong",
+    "Synchronize both clocks with NTP.",
+    lasts="5m",
+    scope=Scope.ALL_NODES,
+)
+def _check_clock_skew(seen: CheckInput) -> CheckResults:
+    # A report's transit time only reduces these values, so a slow network causes no warning.
+    lags = {
+        (node, peer): ms
+        for node, signs in seen.signs.items()
+        for peer, ms in signs.clocks_ahead_ms.items()
+    }
+    for pair in seen.measured.pairs:  # more precise, and also available from nodes up to 0.3.0
+        one, other = pair.nodes
+        lags[one, other], lags[other, one] = pair.clocks_apart_ms, -pair.clocks_apart_ms
+    for (behind, ahead), ms in sorted(lags.items()):
+        if ms > CLOCK_SKEW_MS:
+            text = f"The clock of node {behind} is {ms:,} ms behind {ahead}."
+            yield WARNING, text, "/cluster/members"
+
+
 # --- Checks that only `raftmq doctor` runs ------------------------------------------------
 
 
@@ -154,17 +176,6 @@ def _check_file_limit(seen: CheckInput) -> CheckResults:
 def _check_shadowed_policies(seen: CheckInput) -> CheckResults:
     for text in seen.measured.shadowed_policies:
         yield WARNING, text, "/policies"
-
-
-@rule("operations/runbook.md#a-clock-is-wrong", "Synchronize both clocks with NTP.")
-def _check_clock_skew(seen: CheckInput) -> CheckResults:
-    for pair in seen.measured.pairs:
-        if abs(pair.clocks_apart_ms) > CLOCK_SKEW_MS:
-            behind, before = pair.nodes if pair.clocks_apart_ms > 0 else pair.nodes[::-1]
-            text = (
-                f"The clock of node {behind} is {abs(pair.clocks_apart_ms):,} ms behind {before}."
-            )
-            yield WARNING, text, "/cluster/members"
 
 
 @rule(

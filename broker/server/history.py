@@ -192,6 +192,11 @@ class HistoryService(Service):
             limits=self._limits.highest(),
             stopped_time=stopped_time(self._cluster),
             not_ready="" if self._cluster.leaving else readiness(self._cluster)[1],
+            clocks_ahead_ms={
+                name: max(peer.clocks_ahead_ms)
+                for name, peer in self._cluster.peers.items()
+                if peer.clocks_ahead_ms and self._cluster.is_connected(peer)
+            },
         )
 
     def _follower_lag(self, led: Status) -> dict[str, int]:

@@ -344,6 +344,7 @@ class Signs(msgspec.Struct, frozen=True, kw_only=True):
     rebuilt: str = ""  #: the cause of an automatic rebuild in the last day, such as "empty"
     expiring_ca: str = ""  #: the CA that `certificate_left_s` refers to; "": the node's certificate
     not_ready: str = ""  #: why the node cannot serve clients, unless it is stopping
+    clocks_ahead_ms: dict[str, int] = {}  #: `PeerStatus.clock_ahead_ms` of its connected peers
 
 
 class Hour(msgspec.Struct, frozen=True, array_like=True):
