@@ -260,6 +260,14 @@ groups:
           advice: Find the error in the node's log, then restart the node.
           runbook: docs/operations/runbook.md#a-background-job-has-failed
 
+      - alert: RaftMQNodeCloned
+        expr: raftmq_ignored_clones > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is ignoring a process that claims to be one of its peers."
+          advice: If it runs on a cloned disk, stop it, or list only the clones in its --cluster-nodes. If it is the real node, stop the other process and restart this one.
+          runbook: docs/operations/runbook.md#disks-were-cloned
+
       - alert: RaftMQDiskFills
         expr: raftmq_disk_free_ratio < 0.2
         for: 5m

@@ -221,6 +221,10 @@ def _check_background_jobs(seen: CheckInput) -> CheckResults:
     "operations/runbook.md#disks-were-cloned",
     "If it runs on a cloned disk, stop it, or list only the clones in its --cluster-nodes. "
     "If it is the real node, stop the other process and restart this one.",
+    "RaftMQNodeCloned",
+    "raftmq_ignored_clones",
+    "> 0",
+    "{{ $labels.instance }} is ignoring a process that claims to be one of its peers.",
 )
 def _check_clones(seen: CheckInput) -> CheckResults:
     found = {

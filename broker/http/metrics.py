@@ -217,6 +217,8 @@ def _node_families(status: NodeStatus) -> Iterator[Metric]:
     yield _gauge("disk_stalled_seconds", text, signs.stalled_s)
     text = "Background jobs that have had an unexpected error since this node started."
     yield _gauge("failed_background_jobs", text, len(signs.failed_jobs))
+    text = "Peers for which this node is ignoring a second process, as on a cloned disk."
+    yield _gauge("ignored_clones", text, len(signs.clones))
     text = "1 while the data directory does not contain the data file that this node is using."
     yield _gauge("data_hidden", text, bool(signs.hidden_data))
     text = "1 for a day after this node was rebuilt without an operator's request."
