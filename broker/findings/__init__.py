@@ -46,6 +46,7 @@ from broker.findings.rules import (
     NodePair,
     Severity,
 )
+from broker.findings.sections import help_for
 from broker.wire.base import convert_struct
 from broker.wire.mutes import Mute
 from broker.wire.status import NodeStatus, Signs
@@ -155,7 +156,7 @@ def _run_check(alert: AlertRule, seen: CheckInput | None) -> Iterator[Finding]:
             severity=severity,
             text=text,
             link=link,
-            help=alert.help,
+            help=help_for(alert, text),
             name=alert.name,
             advice=alert.advice,
             about=about,

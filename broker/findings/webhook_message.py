@@ -10,6 +10,7 @@ import msgspec
 from broker.findings.observations import RULES_BY_NAME
 from broker.findings.rules import Scope
 from broker.findings.schedules import dashboard_page
+from broker.findings.sections import help_for
 from broker.wire.status import excerpt, printable
 from broker.wire.webhooks import WarningEvent
 
@@ -78,7 +79,7 @@ def _view(id: str, event: WarningEvent, dashboard: str) -> EventView:
         severity=event.severity,
         summary=_resolution(event) if event.is_resolved else event.text,
         advice=rule.advice if rule else "",
-        help=f"raftmq manual {rule.help}" if rule else "",
+        help=f"raftmq manual {help_for(rule, event.text)}" if rule else "",
         url=dashboard and dashboard + page,
     )
 
