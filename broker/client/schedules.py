@@ -44,7 +44,10 @@ ENTRY_NAME_BYTES_MAX: Final = 255
 ENTRY_BYTES_MAX: Final = 32 << 10
 """Maximum size of a stored entry, including its arguments."""
 RUNS_KEPT: Final = 5
-"""Number of an entry's runs whose task IDs are recorded."""
+"""Number of an entry's latest runs whose task IDs are recorded."""
+SAMPLES_KEPT: Final = 3
+SAMPLE_US: Final = 15 * 60_000_000
+"""Number and spacing of further runs, because a frequent job's latest ones may all be retrying."""
 OVERLAPS: Final = ("merge", "allow")
 REQUESTED: Final = "requested:"
 """Prefix of the run ID of a manual run."""
@@ -114,6 +117,7 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True):
     fault: str = ""  #: reason that no task was sent at the last due time
     requested_us: int = 0  #: the last of `Entry.runs` that has been sent
     earlier: tuple[SentRun, ...] = ()  #: the runs before the last, newest first
+    poll_us: int = 0  #: without `next_us`, the time by which a custom `is_due` is called again
 
 
 def sent_runs(record: Record) -> tuple[SentRun, ...]:
@@ -126,7 +130,13 @@ def sent_runs(record: Record) -> tuple[SentRun, ...]:
 
 def earlier_runs(record: Record) -> tuple[SentRun, ...]:
     """Return the value of `Record.earlier` after the entry's next run."""
-    return sent_runs(record)[: RUNS_KEPT - 1]
+    runs = sent_runs(record)
+    samples: list[SentRun] = []
+    for run in reversed(runs[RUNS_KEPT - 1 :]):
+        is_recent = runs[0].at_us - run.at_us < SAMPLES_KEPT * SAMPLE_US
+        if is_recent and (not samples or run.at_us - samples[0].at_us >= SAMPLE_US):
+            samples.insert(0, run)
+    return *runs[: RUNS_KEPT - 1], *samples[:SAMPLES_KEPT]
 
 
 class DescribedEntry(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -162,9 +162,10 @@ export function pollNow() {
  * Poll a path and return {data, fault}. After an error, `data` keeps the last response.
  * path: null disables polling. within: the timeout in ms.
  * every: the polling interval in ms, or a constant function that derives it from the last data or null.
+ * share: the interval is at least this multiple of the response time.
  * view: while this is unchanged, the previous path's data is kept until the new data arrives.
  */
-export function useLive(path, every = EVERY_MS, { view = path, within } = {}) {
+export function useLive(path, every = EVERY_MS, { view = path, within, share = SHARE } = {}) {
   const [seen, setSeen] = useState({ view: null, data: null, fault: null });
   useEffect(() => {
     if (path === null) return undefined;
@@ -190,7 +191,7 @@ export function useLive(path, every = EVERY_MS, { view = path, within } = {}) {
         under_way = false;
       }
       if (!end.signal.aborted)
-        timer = setTimeout(poll, Math.max(typeof every === "function" ? every(data) : every, SHARE * (performance.now() - began)));
+        timer = setTimeout(poll, Math.max(typeof every === "function" ? every(data) : every, share * (performance.now() - began)));
     };
     polled.add(poll);
     document.addEventListener("visibilitychange", poll);

@@ -84,13 +84,18 @@ const OUTCOMES = {
   not_sent: ["failure", "not sent"], canceled: ["revoked", "canceled"], unknown: ["unknown", "unknown"],
 };
 
+const AFTER_SUCCESS = {
+  unfinished: ["running", "its workflow is unfinished"], canceled: ["canceled", "its workflow ended early"],
+  unknown: ["success", "its workflow was not checked"],
+};
+
 const runLink = (vhost, run) => (run.task_id ? taskLink(vhost, run.failure?.task_id ?? run.task_id) : undefined);
 
 /** Return the state and explanation of an entry's last run, which its workflow or a retry may decide. */
 function resultOf({ last, fault, runs: [run] = [last] }) {
   if (!last) return ["", fault];
   if (run.failure && run.failure.task_id !== run.task_id) return ["failure", `${run.failure.task}: ${errorText(run.failure)}`];
-  if (last.state === "success") return run.state === "unfinished" ? ["running", "its workflow is unfinished"] : ["success"];
+  if (last.state === "success") return AFTER_SUCCESS[run.state] ?? ["success"];
   if (run.state === "finished" && ["failure", "lost", "rejected"].includes(last.state)) return ["success", "after a retry"];
   return [last.state, errorText(last) || last.note];
 }

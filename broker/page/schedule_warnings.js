@@ -10,7 +10,7 @@ const VHOSTS_MAX = 20; // a node keeps 32 clients for HTTP requests
 const CHECKS = ["overdue_schedules", "failed_schedules", "unchecked_schedules"];
 
 function Poll({ vhost, report }) {
-  const { data, fault } = useLive(pathOf(["schedule", "warnings"], { vhost }), POLL_MS, { within: LONG_MS });
+  const { data, fault } = useLive(pathOf(["schedule", "warnings"], { vhost }), POLL_MS, { within: LONG_MS, share: 100 });
   useEffect(() => report((all) => new Map(all).set(vhost, { data, fault })), [data, fault]);
   return null;
 }

@@ -24,7 +24,7 @@ export function Workflows() {
 
 function WorkflowList({ vhost }) {
   const [limit, setLimit] = useState(LISTED);
-  const { data, fault } = useLive(pathOf(["workflows"], { vhost, limit }), 5000, { view: vhost, within: LONG_MS });
+  const { data, fault } = useLive(pathOf(["workflows"], { vhost, limit }), 5000, { view: vhost, within: LONG_MS, share: 30 });
   if (!data) return html`<div><${RequestStatus} fault=${fault} /></div>`;
   const columns = [
     {

@@ -14,6 +14,7 @@ import msgspec
 from msgspec import Meta
 
 from broker.wire.base import ClientOperation
+from broker.wire.tasks import ROOTS_MAX
 
 SCAN: Final = "scan-tasks"
 """The name under which a `ScanQuestion` is sent."""
@@ -54,6 +55,7 @@ class LiveFilter(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     group_id: str = ""
     is_retry: bool | None = None  #: only retries, or only first attempts; None: both
     session: int = 0  #: skip the tasks in flight to other sessions; nodes of 0.2.0 ignore it
+    root_ids: Annotated[tuple[str, ...], Meta(max_length=ROOTS_MAX)] = ()
 
 
 class ScanTasks(ClientOperation, frozen=True, tag=160):

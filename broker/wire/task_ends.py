@@ -48,8 +48,8 @@ STATE_NAMES: Final = tuple(state.name.lower() for state in EndState)
 """State names for display and JSON, indexed by state number."""
 FAILED: Final = (EndState.FAILURE, EndState.REJECTED, EndState.LOST)
 """The states of a permanently failed task."""
-STOPPED: Final = (*FAILED, EndState.REVOKED, EndState.MERGED)
-"""The states of a task that failed or was removed."""
+STOPPED: Final = (*FAILED, EndState.REVOKED, EndState.MERGED, EndState.IGNORED, EndState.EXPECTED)
+"""The states in which a task can end its workflow early."""
 RETRIABLE: Final = (*FAILED, EndState.EXPECTED)
 """The states of a run whose traceback and message are kept, so that it can be retried."""
 FINAL_STATES: Final = (EndState.SUCCESS, EndState.REVOKED, EndState.IGNORED, *RETRIABLE)
@@ -118,6 +118,7 @@ REQUEUE_ERRORS: Final = {CRASHED: CRASH_ERROR, INTERRUPTED: INTERRUPTION_ERROR}
 clients cannot decode a new `EndState`. After either, the same message is delivered again.
 """
 _REQUEUE_OUTCOMES: Final = {error: outcome for outcome, error in REQUEUE_ERRORS.items()}
+REPLACED_TEXT: Final = "Replaced by new task"
 CHORD_ERROR: Final = "ChordError"
 WORKER_LOST_TEXT: Final = "The worker was lost while it ran the task."
 WORKER_LOST_CAUSE: Final = f"{CRASH_ERROR}: {WORKER_LOST_TEXT}"

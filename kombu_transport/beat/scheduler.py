@@ -85,8 +85,8 @@ class RaftMQScheduler(Scheduler):
         self._sender = RunSender(self)
         self._standby = StandbyCheck(self.options.name)
         self._agenda: Agenda | None = None  #: loaded after each election
-        #: entries whose custom `is_due` returned false at the estimated due time
-        self._declined: set[str] = set()
+        #: entries whose custom `is_due` returned false at the estimated time -> `Record.poll_us`
+        self._declined: dict[str, int] = {}
         self._last_runs: dict[str, Record] = {}  #: each entry's record as of its latest run
         self._described: set[str] = set()  #: entries in the stored description
         self._renewed: Any = None
@@ -170,7 +170,7 @@ class RaftMQScheduler(Scheduler):
 
         An entry that has no stored record is scheduled from the current time.
         """
-        self._queue, self._declined = DueQueue(self._wakeup_time), set()
+        self._queue, self._declined = DueQueue(self._wakeup_time), {}
         known = self.records.load(self.duties.client, self.schedule)
         self._last_runs = known
         for name, entry in list(self.schedule.items()):
@@ -279,8 +279,12 @@ class RaftMQScheduler(Scheduler):
             entry = self._record_run(entry, now, firing)
         # The estimate is void if it has passed, or will be long past at the next call of `is_due`.
         void_us = to_us(now + timedelta(seconds=max(0, delay - POLL_LATE_S)))
-        if entry.name not in self._declined and self._next_us(entry) <= void_us:
-            self._declined.add(entry.name)
+        poll_us, promised_us = (
+            to_us(now + timedelta(seconds=max(0, delay))),
+            self._declined.get(entry.name),
+        )
+        if self._next_us(entry) <= void_us if promised_us is None else poll_us > promised_us:
+            self._declined[entry.name] = poll_us + int(POLL_LATE_S * 1e6)
             self._save_record(entry)  # otherwise `schedule list` would show the entry as overdue
         self._queue.defer(entry, now + timedelta(seconds=max(POLL_MIN_S, delay)))
 
@@ -302,7 +306,7 @@ class RaftMQScheduler(Scheduler):
         """Record `at` as an entry's last run, save its record, and return the updated entry."""
         earlier = earlier_runs(self._last_runs.get(entry.name, Record(0)))
         self._last_runs[entry.name] = Record(to_us(at), **firing._asdict(), earlier=earlier)
-        self._declined.discard(entry.name)
+        self._declined.pop(entry.name, None)
         entry = self._advance(entry, at, entry.total_run_count + 1)
         self._save_record(entry)
         return entry
@@ -330,6 +334,7 @@ class RaftMQScheduler(Scheduler):
             due_us=last_us,
             count=entry.total_run_count,
             next_us=self._next_us(entry),
+            poll_us=self._declined.get(entry.name, 0),
         )
         self.records.save(self.duties.client, entry.name, record)
 

@@ -41,6 +41,7 @@ def go(page: Any, place: str) -> None:
     """Navigate to another dashboard page in the same tab."""
     drawn = "new Promise((done) => requestAnimationFrame(() => setTimeout(done, 50)))"
     page.evaluate(f"(place) => {{ location.hash = place; return {drawn} }}", place)
+    page.locator("main h1").first.wait_for(state="attached")  # a reload may still be loading
     settle(page)
     assert page.locator("main > :first-child h1").count() == 1, f"{place} begins with its name"
 

@@ -100,16 +100,19 @@ class ListScheduleWarnings(ReadAction):
     def act(self, client: Client) -> list[ScheduleWarning]:
         from broker.actions.tasks.schedule.failed_jobs import find_failed_jobs
 
-        vhost = client.address.vhost
-        overdue = [
-            ScheduleWarning(check=OVERDUE, vhost=vhost, text=e.text, advice=e.advice, app=e.app)
-            for e in ListOverdue().act(client)
-        ]
+        overdue = overdue_warnings(client.address.vhost, ListOverdue().act(client))
         return overdue + find_failed_jobs(client).warnings
 
     def text(self, answer: list[ScheduleWarning]) -> str:
         lines = "\n".join(printable(each.text) for each in answer)
         return lines or "No scheduled job is overdue or has failed."
+
+
+def overdue_warnings(vhost: str, overdue: Iterable[OverdueView]) -> list[ScheduleWarning]:
+    return [
+        ScheduleWarning(check=OVERDUE, vhost=vhost, text=e.text, advice=e.advice, app=e.app)
+        for e in overdue
+    ]
 
 
 ACTIONS: Final = (ListSchedule, ListOverdue, ListScheduleWarnings)

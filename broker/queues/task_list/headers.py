@@ -39,6 +39,7 @@ class HeaderFilter:
         self._wanted = wanted
         self._text = wanted.text.strip()
         self._words = frozenset(words_of(self._text))
+        self._roots = frozenset(wanted.root_ids)
         self._has_name = cache(partial(_has_name, wanted))
         fields = {KEY: wanted.key, "id": wanted.task_id, "group": wanted.group_id}
         self._equal = [(name, value) for name, value in fields.items() if value]
@@ -58,6 +59,8 @@ class HeaderFilter:
         ):
             return False
         if wanted.root_id and wanted.root_id not in (headers.get("root_id"), headers.get("id")):
+            return False
+        if self._roots and self._roots.isdisjoint(string_in(headers, e) for e in ("root_id", "id")):
             return False
         return not self._text or self._has_text(headers)
 

@@ -110,9 +110,9 @@ class HealthMonitor:
             )
 
     def _find_overdue(self, vhosts: Sequence[str]) -> OverdueSchedules | None:
-        found = {}
-        try:
-            for vhost in vhosts:
+        found: dict[tuple[str, str], str] = {}
+        for vhost in vhosts:
+            try:
                 url = self._url(quote(vhost, safe=""))
                 self._client = client = UserClient(url, ANONYMOUS_ADMIN, self._key)
                 with client:
@@ -120,24 +120,28 @@ class HealthMonitor:
                         found[each.app, vhost] = each.text
                     if time.monotonic() >= self._jobs_due.get(vhost, 0.0):
                         self._check_jobs(client, vhost)
-        except RaftMQError:
-            return None  # other checks report that the cluster is unavailable or at a limit
-        finally:
-            self._client = None
+            except RaftMQError as error:
+                self._record_jobs(vhost, [unchecked_warning(vhost, str(error))], is_cut_short=True)
+                if not isinstance(error, Refused):
+                    return None  # the cluster is unavailable, so the others would time out too
+                found |= {
+                    key: text for key, text in (self._overdue or {}).items() if key[1] == vhost
+                }
+            finally:
+                self._client = None
         return found
 
     def _check_jobs(self, client: Client, vhost: str) -> None:
         started = time.monotonic()
-        try:
-            warnings, is_cut_short = find_failed_jobs(client, JOBS_BUDGET_S)
-        except Refused as error:
-            warnings, is_cut_short = [unchecked_warning(vhost, str(error))], True
+        self._record_jobs(vhost, *find_failed_jobs(client, JOBS_BUDGET_S))
+        pause_s = min(JOBS_PAUSE * (time.monotonic() - started), JOBS_PAUSE_MAX_S)
+        self._jobs_due[vhost] = started + pause_s * self._check_s / CHECK_S
+
+    def _record_jobs(self, vhost: str, warnings: list[ScheduleWarning], is_cut_short: bool) -> None:
         if is_cut_short:  # a job that was not reached must not be announced as resolved
             earlier = self._jobs.get(vhost, [])[:FAILED_MAX]
             warnings = list({subject_of(each): each for each in earlier + warnings}.values())
         self._jobs[vhost] = warnings
-        pause_s = min(JOBS_PAUSE * (time.monotonic() - started), JOBS_PAUSE_MAX_S)
-        self._jobs_due[vhost] = started + pause_s * self._check_s / CHECK_S
 
 
 async def _repeat(step: Callable[[], Awaitable[None]], interval_s: float) -> NoReturn:

@@ -14,7 +14,7 @@ from celery.beat import ScheduleEntry, Scheduler
 from celery.schedules import BaseSchedule, crontab, schedule
 from kombu.exceptions import OperationalError
 
-from broker.actions.tasks.list_schedules import ListSchedule
+from broker.actions.tasks.list_schedules import ListOverdue, ListSchedule
 from broker.client import Client
 from kombu_transport.beat import RaftMQScheduler
 from kombu_transport.beat import scheduler as beat_module
@@ -75,6 +75,7 @@ def test_overridden_is_due_controls_when_task_is_sent(
         beat.run_until(*at(40))
         (entry,) = ListSchedule().act(client).entries
         assert (entry.next_ms, entry.is_overdue) == (None, False)
+        assert ListOverdue().act(client), "by the real clock, it has not been polled for years"
         beat.run_until(*at(60))
         assert (beat.sent["job"], len(beat.queued())) == (at(10, 45, 55), 3)
 

@@ -16,6 +16,7 @@ from broker.actions.tasks.list_workflows import ListWorkflows
 from broker.actions.tasks.retry import Again, retry_task
 from broker.actions.tasks.schedule_entries import PauseEntry, RunEntry
 from broker.cli import cli
+from broker.client.tasks import workflow_outcomes
 from kombu_transport.beat import RaftMQScheduler
 from tests.kombu_transport.shop import Shop
 from tests.support.cluster import eventually
@@ -93,7 +94,9 @@ def test_failed_chord_warns_until_its_part_is_retried(shop, single, tmp_path, fo
         assert job.warnings() == [] and newest.id not in failed_ids(shop)
 
 
-def test_warning_lasts_until_the_whole_next_run_has_finished(shop, tmp_path):
+@pytest.mark.parametrize("scanned", [2000, 0], ids=["short queues", "backlog"])
+def test_warning_lasts_until_the_whole_next_run_has_finished(shop, tmp_path, monkeypatch, scanned):
+    monkeypatch.setattr(workflow_outcomes, "SCANNED_MAX", scanned)
     fixed, gate = tmp_path / "fixed", tmp_path / "gate"
     gate.touch()
     workflow = shop.part(gate=str(gate), fixed=str(fixed))
@@ -114,6 +117,42 @@ def test_warning_names_the_step_instead_of_its_failed_errback(shop):
         job.run("failed")
         eventually(lambda: any(e.error == "TypeError" for e in shop.client.tasks.runs()), 20, "it")
         assert job.warnings()[0].text.endswith("in shop.part: KeyError.")
+
+
+@pytest.mark.parametrize(
+    ("how", "state"), [("purge_queue", "failed"), ("delete_queue", "failed"), ("", "canceled")]
+)
+def test_job_that_loses_a_step_has_not_finished(shop, tmp_path, how, state):
+    name = tmp_path.name
+    workflow = chain(shop.part(name).set(task_id=name), shop.part())
+    with closing(Job(shop, name, workflow)) as job:
+        job.run("unfinished")
+        eventually(lambda: shop.client.find_tasks([name])[name], 20, "the step")
+        (getattr(shop.client, how) if how else shop.app.control.revoke)(name)
+        job.wait_for(state)
+        assert (job.runs()[0].task_id in failed_ids(shop)) == (state == "failed")
+
+
+def test_ignore_fails_a_chord_and_cancels_a_chain_but_a_replacement_finishes(shop):
+    replaced = shop.app.signature("shop.replace", (shop.part(),))
+    for state, workflow in {
+        "failed": chord([shop.part(), shop.part(how="ignore")], shop.total(), app=shop.app),
+        "canceled": chain(shop.part(how="ignore"), shop.part()),
+        "finished": chord([shop.part(), replaced], shop.total(), app=shop.app),
+    }.items():
+        with closing(Job(shop, f"ignore {state}", workflow)) as job:
+            job.run(state)
+
+
+def test_revoked_forced_retry_is_no_repair(shop):
+    with closing(Job(shop, "forced", shop.part(how="fail"))) as job:
+        job.run("failed")
+        shop.client.declare_queue("idle")
+        step = job.runs()[0].failure.task_id
+        id = retry_task(shop.client, step, Again(queue="idle", force=True), "test").task_id
+        shop.app.control.revoke(id)
+        eventually(lambda: id in {e.task_id for e in shop.client.tasks.runs()}, 20, "its record")
+        assert [each.step_id for each in job.warnings()] == [step]
 
 
 def test_frequent_job_warns_at_its_third_failure_unless_paused(shop, tmp_path):
@@ -140,7 +179,7 @@ def test_expired_job_warns_but_revoked_job_does_not(shop, tmp_path):
 
 def test_job_that_cannot_be_sent_warns(shop):
     with closing(Job(shop, "unsent", object(), 0.05)) as job:
-        while job.scheduler.schedule[job.name].total_run_count < 7:
+        while job.scheduler.schedule[job.name].total_run_count < 5:
             time.sleep(job.scheduler.tick())
         job.wait_for(*["not_sent"] * 5)
         assert "could not be sent" in job.warnings()[0].text

@@ -17,7 +17,7 @@ from broker.actions.tasks.schedule.views import JobRun, RunState
 from broker.actions.tasks.schedule_entries import ForgetSchedule
 from broker.client import Client, TaskFilter
 from broker.client.schedule_store import ScheduleStore
-from broker.client.schedules import Record, run_task_id
+from broker.client.schedules import Record, earlier_runs, run_task_id, sent_runs
 from broker.errors import InvalidArgument, NotFound, PreconditionFailed
 from broker.tasks.blocks import decode_summary, seal_command
 from broker.tasks.filters import RowFilter
@@ -105,6 +105,9 @@ def test_incomplete_check_says_so(client, monkeypatch):
         (31, "finished failed", None),
         (31, "unfinished canceled failed", 2),
         (31, "not_sent", 0),
+        (31, "unknown failed", None),
+        (30, "failed", 0),
+        (30, "unfinished unfinished unfinished unfinished failed", None),
         (30, "failed failed finished failed failed", None),
         (30, "unfinished failed failed failed finished", 1),
         (30, "unfinished unfinished unfinished failed failed", 3),
@@ -113,8 +116,20 @@ def test_incomplete_check_says_so(client, monkeypatch):
 def test_rare_job_fails_at_once_and_frequent_job_after_three_runs(minutes, states, reported):
     runs = [JobRun(str(age), 0, RunState(state)) for age, state in enumerate(states.split())]
     entry = stored_entry_view("shop", "a", HOURLY, Record(0), 0)
-    entry = replace(entry, runs=runs, last_ms=1, next_ms=1 + minutes * 60_000)
+    entry = replace(entry, runs=runs, count=9, last_ms=1, next_ms=1 + minutes * 60_000)
     assert reported_failure(entry) == (None if reported is None else runs[reported])
+
+
+@pytest.mark.parametrize(("minutes", "samples"), [(1, 2), (1440, 0)])
+def test_record_of_frequent_job_keeps_runs_that_have_had_time_to_fail(minutes, samples):
+    record = Record(0)
+    for number in range(1, 200):
+        at_us = number * minutes * 60_000_000
+        record = Record(at_us, task_id=str(number), sent_us=at_us, earlier=earlier_runs(record))
+        ages = [number - int(run.task_id) for run in sent_runs(record)]
+        if number > 60:
+            assert ages[:5] == [0, 1, 2, 3, 4] and len(ages) <= 8
+            assert sum(age > 15 for age in ages) == samples
 
 
 def test_search_for_roots_reads_only_blocks_that_can_match():

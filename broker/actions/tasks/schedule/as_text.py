@@ -119,8 +119,10 @@ def _result(entry: EntryView) -> str | None:
         return f"not sent: {entry.fault}" if entry.fault else None
     if (run := entry.runs[0]).failure and run.failure.task_id != run.task_id:
         return _outcome(run)
-    if entry.last.state == "success" and run.state is RunState.UNFINISHED:
-        return "workflow unfinished"
+    if entry.last.state == "success" and run.state in (RunState.UNFINISHED, RunState.CANCELED):
+        return f"workflow {run.state.value}"
+    if entry.last.state == "success" and run.state is RunState.UNKNOWN:
+        return "success, workflow not checked"
     if entry.last.state in ("failure", "lost", "rejected") and run.state is RunState.FINISHED:
         return "success after a retry"
     why = error_text(entry.last) or ("" if entry.last.state == "success" else entry.last.note)

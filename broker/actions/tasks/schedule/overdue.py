@@ -59,7 +59,8 @@ def _is_overdue_in_code(
 ) -> bool:
     keys = (record_key(store.application, each.name) for each in description.entries)
     for entry, value in zip(description.entries, client.results.get_many(keys), strict=True):
-        next_us = described_next_us(entry, decode_or_none(value, Record) or Record(0))
+        record = decode_or_none(value, Record) or Record(0)
+        next_us = described_next_us(entry, record) or record.poll_us
         if not 0 < next_us < before_us:
             continue
         pause = None

@@ -29,7 +29,7 @@ class RunState(str, Enum):
     UNFINISHED = "unfinished"
     FAILED = "failed"
     NOT_SENT = "not_sent"
-    CANCELED = "canceled"  #: the entry's task was revoked, or merged into another run
+    CANCELED = "canceled"  #: stopped on purpose, or merged into another run
     UNKNOWN = "unknown"  #: the history does not cover the run, or the search timed out
 
 
@@ -58,7 +58,7 @@ class EntryView(msgspec.Struct, frozen=True, kw_only=True):
     paused: bool = False
     is_in_code: bool = True  #: defined in `beat_schedule`, so it cannot be changed or deleted
     error: str = ""  #: the reason why the stored entry cannot be read
-    runs: list[JobRun] = []  #: the last five runs, newest first
+    runs: list[JobRun] = []  #: the last five runs and some earlier ones, newest first
 
 
 class ScheduleView(msgspec.Struct, frozen=True, kw_only=True):

@@ -24,11 +24,10 @@ from broker.actions.tasks.timeline.steps import Layout
 from broker.actions.tasks.timeline.traces import Trace, age_key, current_traces
 from broker.actions.tasks.timeline.views import TaskLine
 from broker.task_model.followers import EDGE_SIGNATURES
-from broker.wire.task_ends import FOLLOWERS_MAX, Follower, is_failed_body
+from broker.wire.task_ends import FOLLOWERS_MAX, REPLACED_TEXT, Follower, is_failed_body
 
 LAYOUTS_MAX: Final = 200
 """Maximum number of messages whose links are laid out. The others contribute their followers."""
-REPLACED_TEXT: Final = "Replaced by new task"
 """The message of the `Ignore` that Celery's `Task.replace` raises."""
 _BLOCKING: Final = frozenset((*STOPPING, views.IGNORED, NOT_RUN))
 _PENDING: Final = frozenset((*ACTIVE, views.NOT_SENT))

@@ -11,13 +11,14 @@ from broker.actions.tasks.timeline.traces import Trace
 from broker.actions.tasks.workflows.views import FailedStep, FailedWorkflow
 from broker.client import Client, TaskRun
 from broker.client.session.checks import chunked
-from broker.client.tasks.workflow_outcomes import find_outcomes
+from broker.client.tasks.workflow_outcomes import ACCIDENTS, find_outcomes
 from broker.wire.base import convert_struct
-from broker.wire.task_ends import FAILED, is_derived_id, is_failed_body
+from broker.wire.task_ends import FAILED, EndState, is_derived_id, is_failed_body
 from broker.wire.tasks import TaskFilter
 
 FAILURES_MAX: Final = 5000
-"""Number of the newest failed runs among which workflows are searched for."""
+REMOVED_MAX: Final = 500
+"""Number of the newest failed and of revoked runs among which workflows are searched for."""
 ROOTS_PER_SEARCH: Final = 50
 TIME_BUDGET_S: Final = 5.0
 
@@ -27,7 +28,12 @@ def find_failed_workflows(client: Client, limit: int) -> tuple[list[FailedWorkfl
     limits = SearchBudget(TIME_BUDGET_S)
     past = HistoryReader(client, limits)
     failures = past.runs(TaskFilter(states=FAILED), FAILURES_MAX)
-    steps = list(islice(_failed_steps(client, failures.traces, limits), limit))
+    removed = past.runs(TaskFilter(states=(EndState.REVOKED,)), REMOVED_MAX).traces
+    traces = failures.traces + [each for each in removed if each.line.message.startswith(ACCIDENTS)]
+    traces.sort(key=lambda each: -(each.line.ended_ms or 0))
+    if len(removed) == REMOVED_MAX:
+        limits.note_gap(f"Only the newest {REMOVED_MAX} removed tasks were searched for workflows.")
+    steps = list(islice(_failed_steps(client, traces, limits), limit))
     if past.is_kept and not failures.is_complete and len(steps) < limit:
         count = len(failures.traces)
         limits.note_gap(f"Only the newest {count:,} failed runs were searched for workflows.")

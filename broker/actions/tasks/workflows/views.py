@@ -30,11 +30,11 @@ class Workflow(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FailedStep(msgspec.Struct, frozen=True):
-    """A run that failed, expired or was dropped, and has not been retried successfully."""
+    """A run that stopped its workflow by accident, and has not been retried successfully."""
 
     task_id: str
     task: str
-    state: str  #: failure, rejected, lost or revoked
+    state: str  #: failure, rejected, lost, revoked or ignored
     error: str  #: exception class name
     message: str
     ended_ms: int
