@@ -46,7 +46,7 @@ def dashboards(site: Deployment) -> Reports:
 def notifications(site: Deployment) -> list[dict]:
     """Return the webhook's events in order, without those of a repeated message."""
     events = {each["id"]: each for got in site.webhook.requests for each in got.message["events"]}
-    return [each for each in events.values() if each["name"] not in OF_THE_HOST]
+    return list(events.values())
 
 
 def webhook(site: Deployment) -> Reports:

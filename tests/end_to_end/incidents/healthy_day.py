@@ -21,7 +21,7 @@ def healthy_day(site: Deployment):
     wait_reported(site)
     wait_for_heartbeats(site, 2)
     yield
-    assert notifications(site) == []
+    assert [each for each in notifications(site) if each["name"] != "file_limit"] == []
 
 
 def _routine_events(site: Deployment):

@@ -172,6 +172,20 @@ def replaced_scheduler(site):
     assert "beat_scheduler" not in site.check(beat_scheduler="raftmq")
 
 
+def unsafe_settings(site):
+    assert "task_acks_late" in site.check(is_unsafe=True)
+    yield
+    assert "task_acks_late" not in site.check()
+
+
+def jobs_without_history(site):
+    site.run("schedule set books nightly --app shop --every 1d")
+    tasks = site.client().tasks
+    tasks.keep(keep_ms=0)
+    yield
+    tasks.keep(keep_ms=DAY * 1000)
+
+
 def stored_entry_without_scheduler(site):
     site.worker()
     site.run("schedule set hourly work --app shop --every 1h")

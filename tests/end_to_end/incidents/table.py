@@ -61,9 +61,13 @@ INCIDENTS: dict[str, list[Incident]] = {
         Incident(apps.dead_scheduler, "overdue_schedules"),
         Incident(apps.retired_scheduler, "overdue_schedules"),
     ],
-    "A scheduled job failed": [Incident(apps.failed_nightly_workflow, "failed_schedules")],
+    "A scheduled job failed": [
+        Incident(apps.failed_nightly_workflow, "failed_schedules"),
+        Incident(apps.jobs_without_history, "unchecked_schedules"),
+    ],
     "Celery settings": [
-        Incident(apps.replaced_scheduler, undetectable="only the application has this setting")
+        Incident(apps.replaced_scheduler, undetectable="only the application has this setting"),
+        Incident(apps.unsafe_settings, undetectable="only the application has them"),
     ],
     "A task ran twice": [
         Incident(apps.disconnected_workers, "RaftMQClientsLost", settings=PROXIED)
