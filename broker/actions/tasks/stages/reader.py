@@ -20,7 +20,7 @@ from broker.actions.tasks.stages.layout import lay_out
 from broker.actions.tasks.stages.views import STOPPING, SUCCESS, WorkflowStages
 from broker.actions.tasks.timeline import views
 from broker.actions.tasks.timeline.builder import LARGE_MAX, SLACK_MS, TimelineBuilder
-from broker.actions.tasks.timeline.groups import CHORD_KEY, UNLOCK
+from broker.actions.tasks.timeline.groups import UNLOCK
 from broker.actions.tasks.timeline.history import HistoryReader, SearchBudget, is_valid_result_key
 from broker.actions.tasks.timeline.queues import (
     PREVIEW,
@@ -32,6 +32,7 @@ from broker.actions.tasks.timeline.queues import (
 from broker.actions.tasks.timeline.traces import Trace, json_of
 from broker.client import Client
 from broker.client.tasks.retry_message import decode_kept_message, retry_id
+from broker.task_model.chord_keys import CHORD_KEY
 from broker.task_model.headers import string_in
 from broker.wire.task_ends import FOLLOWERS_MAX, RETRIABLE, is_failed_body
 from broker.wire.tasks import TaskFilter

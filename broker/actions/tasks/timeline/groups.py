@@ -44,14 +44,12 @@ from broker.actions.tasks.timeline.traces import (
 )
 from broker.actions.tasks.timeline.views import GroupStory, TaskLine
 from broker.client import Client
+from broker.task_model.chord_keys import CHORD_KEY, GROUP_KEY
 from broker.task_model.followers import followers_in
 from broker.wire.queues import MessageView
 from broker.wire.task_ends import EndState, Follower, sanitize_name
 from broker.wire.tasks import TaskFilter
 
-CHORD_KEY: Final = "chord-unlock-"
-GROUP_KEY: Final = "celery-taskset-meta-"
-"""Celery's key prefixes for a group's chord state and for its saved list of parts."""
 UNLOCK: Final = "celery.chord_unlock"
 GROUP: Final = "celery.group"
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final, NamedTuple
 
 from broker.actions.tasks.timeline import views
-from broker.actions.tasks.timeline.groups import CHORD_KEY, GROUP, GROUP_KEY
+from broker.actions.tasks.timeline.groups import GROUP
 from broker.actions.tasks.timeline.history import HistoryReader, SearchBudget, is_valid_result_key
 from broker.actions.tasks.timeline.queues import QueueReader
 from broker.actions.tasks.timeline.steps import Layout, stages_of_followers
@@ -14,7 +14,7 @@ from broker.actions.tasks.timeline.views import Remainder, Step, TaskLine
 from broker.client import Client
 from broker.client.tasks.again import read_retry_note
 from broker.client.tasks.retry_message import decode_kept_message, retry_id
-from broker.task_model.chord_keys import REPAIR
+from broker.task_model.chord_keys import CHORD_KEY, GROUP_KEY, REPAIR
 from broker.wire.secret_arguments import NOT_KEPT
 from broker.wire.task_ends import KEPT_BYTES_MAX, RETRIABLE, Follower
 from broker.wire.tasks import TaskFilter

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from broker.actions.tasks.timeline import views
-from broker.actions.tasks.timeline.groups import CHORD_KEY, GROUP, GroupCollector
+from broker.actions.tasks.timeline.groups import GROUP, GroupCollector
 from broker.actions.tasks.timeline.history import HistoryReader, SearchBudget
 from broker.actions.tasks.timeline.steps import Layout
 from broker.actions.tasks.timeline.summaries import state_text
@@ -28,6 +28,7 @@ from broker.actions.tasks.workflows import views as kinds
 from broker.actions.tasks.workflows.queue_scan import QueueScan
 from broker.actions.tasks.workflows.views import OpenWorkflows, Workflow
 from broker.client import Client
+from broker.task_model.chord_keys import CHORD_KEY
 from broker.wire.queues import MessageView
 from broker.wire.results import FoundChords, ListChords
 from broker.wire.tasks import TaskFilter
