@@ -8,9 +8,10 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
-from celery import chain, chord
+from celery import chain, chord, group
 from click.testing import CliRunner
 
 from broker.actions.tasks.stages import reader
@@ -215,3 +216,45 @@ def test_thinned_or_disabled_history_is_reported(shop: Shop, tmp_path: Path) -> 
         own.client.tasks.keep(keep_ms=0)
         id = own.chord([own.part(), own.part("slow")]).id
         assert "disabled" in wait_for(own, id, "running", "[? part_] | total.").gaps[0]
+
+
+@pytest.mark.parametrize("state", ["scheduled", "ready"])
+def test_unrelated_backlog_hides_neither_success_nor_queued_task(
+    shop: Shop, state: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def queued() -> Any:
+        return shop.part(state).set(countdown=3600 if state == "scheduled" else None)
+
+    monkeypatch.setitem(queues.SCANNED_MAX, state, 100)
+    done = [build(shop, shape).apply_async().id for shape in ("nightly", "chord", "group")]
+    held = shop.part(gate=str(tmp_path / "gate"))
+    late = [(held | shop.step("nightly", queued())).apply_async().id]
+    try:
+        for _ in range(500):
+            queued().apply_async()
+        (tmp_path / "gate").touch()
+        late.append(shop.chord([shop.part(), shop.step("nightly", queued())]).id)
+        late.append(group(shop.part(), shop.part(), queued() | shop.part()).apply_async().id)
+        for id in done:
+            assert shop.stages(id, lambda found: found.state == "success").gaps == []
+        for id in late:
+            found = shop.stages(id, lambda found: found.states.keys() & {"waiting", "scheduled"})
+            assert found.state == "running"
+        monkeypatch.setattr(queues, "HEADERS_MAX", 200)
+        found = shop.stages(done[1], bool)
+        assert found.state == "unknown" and f"Queue {state} has" in found.gaps[0]
+    finally:
+        shop.client.delete_queue(state)
+
+
+def test_failed_child_of_large_first_group_fails_workflow(
+    shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reader, "ROOTS_MAX", 2)
+    sender = shop.step("nightly", shop.step("fetch", fixed=str(tmp_path / "fixed")))
+    id = group(sender, shop.part(), shop.part()).apply_async().id
+    wait_for(shop, shop.part(how="fail").delay().id, "failure", "")
+    wait_for(shop, id, "failure", "[nightly+ part++] | fetch!")
+    (tmp_path / "fixed").touch()
+    task_command(shop, "retry", "--workflow", id, "--yes")
+    wait_for(shop, id, "success", "[nightly+ part++] | fetch+")

@@ -34,6 +34,8 @@ from broker.client import Client
 from broker.client.tasks.retry_message import decode_kept_message, retry_id
 from broker.task_model.chord_keys import CHORD_KEY
 from broker.task_model.headers import string_in
+from broker.wire.live_tasks import LiveTask
+from broker.wire.queues import MessageView
 from broker.wire.task_ends import FOLLOWERS_MAX, RETRIABLE, is_failed_body
 from broker.wire.tasks import TaskFilter
 
@@ -60,6 +62,7 @@ class WorkflowReader:
         self._groups: dict[str, None] = {}  #: groups of roots, or a step that they lead to
         self._awaited: dict[str, None] = {}  #: steps that may have been sent
         self._bodies: dict[str, None] = {}  #: the record of their failure may have no root ID
+        self._large: set[str] = set()  #: task names for which a whole message has been read
         self._needed: dict[TaskFilter, None] = {}
         self._searched: dict[TaskFilter, None] = {}
 
@@ -80,7 +83,8 @@ class WorkflowReader:
         with closing(graph):
             found = lay_out(graph, self._id, self._limits.gaps)
         if len(self._roots) > ROOTS_MAX and self._groups:
-            note = "Tasks that the first group's members sent with `delay` may not be included."
+            note = "Tasks that the first group's members sent with `delay` may not be included"
+            note += ", unless they have failed."
             return replace(found, gaps=[*found.gaps, note])
         return found
 
@@ -141,6 +145,7 @@ class WorkflowReader:
             filters += [TaskFilter(leads_to=body.group_id or body.task_id)] if body else []
         roots = list(self._roots)
         if len(roots) > ROOTS_MAX:
+            filters.append(TaskFilter(states=RETRIABLE, since_ms=self._start_ms()))
             failed = (t.line.root_id for t in self._traces.values() if t.line.state in STOPPING)
             if len(roots := list(failed)) > ROOTS_MAX:
                 filters.append(TaskFilter(reruns=True, since_ms=self._start_ms()))
@@ -168,7 +173,8 @@ class WorkflowReader:
             runs += self._past.runs(replace(earlier, reruns=True), FAILURES_MAX).traces
             if wanted.root_id:
                 runs += self._past.runs(TaskFilter(task_id=wanted.root_id), 1).traces
-        self._add(each for each in runs if not wanted.reruns or each.line.root_id in self._roots)
+        is_own = wanted.root_id or wanted.leads_to
+        self._add(each for each in runs if is_own or each.line.root_id in self._roots)
 
     def _read_failed_messages(self) -> list[str]:
         """Add the links of failed tasks, one of each name first. Return their retries' IDs."""
@@ -211,22 +217,44 @@ class WorkflowReader:
         window = Window(0 if self._groups else self._start_ms())
         window = window if is_open else window._replace(until_ms=newest_ms + SLACK_MS)
         unread: list[PartialScan] = []
-        large: set[str] = set()
-        for message in self._now.search(window, PREVIEW, unread):
-            is_own = string_in(message.headers, "root_id") in self._roots
-            is_own |= string_in(message.headers, "group") in self._groups
-            if not is_own and not any(id in message.body for id in self._groups):
-                continue
-            is_first = message.task not in large and len(large) < LARGE_MAX
-            large.add(message.task)
-            trace = self._now.trace(self._now.with_full_body(message) if is_first else message)
-            if is_own or self._is_in_first_group(trace):
-                self._add([trace])
-                if is_first and trace.links is None:
-                    self._limits.note_gap(
-                        "Later steps may be omitted, because a message is too large or is not JSON."
-                    )
+        for message in self._now.search_with_fallback(window, PREVIEW, unread, self._rules_out):
+            self._add_message(message)
         note_partial_scans(self._limits, unread)
+
+    def _add_message(self, message: MessageView) -> None:
+        is_own = string_in(message.headers, "root_id") in self._roots
+        is_own |= string_in(message.headers, "group") in self._groups
+        if not is_own and not any(id in message.body for id in self._groups):
+            return
+        is_first = message.task not in self._large and len(self._large) < LARGE_MAX
+        self._large.add(message.task)
+        trace = self._now.trace(self._now.with_full_body(message) if is_first else message)
+        if is_own or self._is_in_first_group(trace):
+            self._add([trace])
+            if is_first and trace.links is None:
+                self._limits.note_gap(
+                    "Later steps may be omitted, because a message is too large or is not JSON."
+                )
+
+    def _rules_out(self, scan: PartialScan) -> bool:
+        """Search a backlog if the workflow seems to have ended. Return whether it is unrelated."""
+        if len(self._ids) < 2 or self._limits.is_exhausted():
+            return False
+        lines = [each.line for each in self._traces.values()]
+        if any(line.state in views.IN_PROGRESS for line in lines):
+            return False
+        root_id = "" if self._groups or len(self._roots) > 1 else next(iter(self._roots))
+        last_ms = max((line.sent_ms or 0 for line in lines if not line.parent_id), default=0)
+        sending = range(self._start_ms(), last_ms + SLACK_MS if self._groups else 0)
+
+        def may_belong(row: LiveTask) -> bool:
+            may_be_member = row.root_id == row.task_id and row.sent_ms in sending
+            return may_be_member or not row.root_id or row.root_id in self._roots
+
+        messages = self._now.search_headers(scan, root_id, may_belong)
+        for message in messages or ():
+            self._add_message(message)
+        return messages is not None and len(self._traces) == len(lines)
 
     def _chord_sizes(self) -> dict[str, int]:
         ids = dict.fromkeys(f.header_id for t in self._traces.values() for f in t.followers)

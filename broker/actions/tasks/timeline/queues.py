@@ -24,7 +24,8 @@ from broker.client import Client
 from broker.client.queues.selection import messages_by_id
 from broker.client.queues.statuses import own_queues
 from broker.client.tasks.surroundings import Surroundings
-from broker.errors import NotFound
+from broker.errors import NotFound, PreconditionFailed
+from broker.wire.live_tasks import ROWS_MAX, LiveFilter, LiveTask, Stage
 from broker.wire.queues import PREVIEW_MAX, MessageView
 from broker.wire.status import QueueContent, QueueStatus, count_text
 
@@ -34,6 +35,13 @@ SCANNED_MAX: Final = {"scheduled": 2000, "ready": 5000, "checked_out": 2000, "pa
 The states are scanned in lifecycle order, so that a message that moves to a later state during the
 scan is still found.
 """
+HEADERS_MAX: Final = 100_000
+"""Maximum number of messages whose headers the nodes read for one reader's `search_headers`."""
+_STAGES: Final = {
+    "scheduled": Stage.DELAYED,
+    "ready": Stage.WAITING,
+    "checked_out": Stage.IN_FLIGHT,
+}
 PAGE: Final = 100
 PREVIEW: Final = 4096
 """Number of characters read from each message body during a search."""
@@ -86,6 +94,7 @@ class QueueReader:
         self._key_waits = KeyWaits(client)
         self._around = Surroundings(client)
         self._having: dict[QueueContent, dict[str, QueueStatus]] = {}
+        self._headers_left = HEADERS_MAX
 
     def queues(self, having: QueueContent) -> dict[str, QueueStatus]:
         """Return the queues that have a content and can contain tasks, by name."""
@@ -140,11 +149,27 @@ class QueueReader:
         self, window: Window, preview: int, unread: list[PartialScan]
     ) -> Iterator[MessageView]:
         """Yield task messages from all queues, and append incomplete scans to `unread`."""
+        return self.search_with_fallback(window, preview, unread, lambda scan: False)
+
+    def search_with_fallback(
+        self,
+        window: Window,
+        preview: int,
+        unread: list[PartialScan],
+        rules_out: Callable[[PartialScan], bool],
+    ) -> Iterator[MessageView]:
+        """Like `search`, but omit some incomplete scans from `unread`.
+
+        Args:
+            rules_out: Returns whether an incomplete scan has missed nothing of interest. It is
+                called before the next state is scanned.
+        """
         queues = self.queues("messages")
         for state, left in SCANNED_MAX.items():
             ends = self._limits.search_deadline()
             counts = {name: _count(queue, state) for name, queue in queues.items()}
             names = sorted((name for name in counts if counts[name]), key=counts.__getitem__)
+            partial = []
             for place, name in enumerate(names):
                 share, looked, is_whole = max(1, left // (len(names) - place)), 0, False
                 pages = self._pages(name, state, window, preview)
@@ -154,7 +179,35 @@ class QueueReader:
                     yield from (each for each in messages if each.task_id)
                 left -= looked
                 if not is_whole and (count := getattr(queues[name], state)) > looked:
-                    unread.append(PartialScan(name, state, count, looked))
+                    partial.append(PartialScan(name, state, count, looked))
+            unread += (each for each in partial if not rules_out(each))
+
+    def search_headers(
+        self, scan: PartialScan, root_id: str, accepts: Callable[[LiveTask], bool]
+    ) -> list[MessageView] | None:
+        """Repeat a scan on the queue's node, which is faster because it reads only headers.
+
+        Return the accepted messages of this root, or of any for "", or None if a limit is reached.
+        """
+        if scan.state not in _STAGES or scan.messages > self._headers_left:
+            return None
+        wanted, ends = LiveFilter(queue=scan.queue, root_id=root_id), self._limits.search_deadline()
+        ids: list[int] = []
+        after: tuple[int, ...] | None = ()
+        before = self._headers_left
+        with suppress(NotFound, PreconditionFailed):  # a deleted queue, or nodes before 0.2.0
+            while after is not None:
+                if self._headers_left <= 0 or len(ids) > ROWS_MAX or time.monotonic() >= ends:
+                    return None
+                step = self._client.tasks.scan(
+                    _STAGES[scan.state], wanted, after=after, limit=ROWS_MAX
+                )
+                ids += (row.message_id for row in step.rows if row.is_match and accepts(row))
+                self._headers_left -= step.scanned
+                after = step.next
+            if self._headers_left < before:  # nodes skip queues of dead letters
+                return list(messages_by_id(self._client, scan.queue, ids, PREVIEW))
+        return None
 
     def _pages(
         self, queue: str, state: str, window: Window, preview: int
