@@ -53,6 +53,11 @@ def read_body_links(signature: bytes) -> Links:
         return UNKNOWN_LINKS
 
 
+def is_errback_call(parent_id: str, group_id: str, arguments: str) -> bool:
+    """Return whether a failed task's child was sent like an errback: in a group, with its ID."""
+    return bool(group_id) and arguments[2:].startswith(parent_id)
+
+
 def _body_links(body: Any) -> Links:
     node = parse_signature(body)
     failed = (node, *map(parse_signature, node.parts if node.kind == GROUP else ()))

@@ -21,7 +21,7 @@ from kombu.utils.encoding import str_to_bytes
 
 from broker.client.session.checks import chunked
 from broker.errors import PreconditionFailed
-from broker.task_model.chord_keys import BODY, KEY_FIELD, OFFER, REPAIR
+from broker.task_model.chord_keys import BODY, CHORD_KEY, KEY_FIELD, OFFER, PREFIXED, REPAIR
 
 KEEP_S: Final = 86_400.0
 """Seconds for which a failed chord can be repaired if results never expire.
@@ -39,6 +39,7 @@ class ChordRepair:
         self._backend = backend
         self.key = f"{backend.get_key_for_chord(group_id)}{REPAIR}"
         self._body_key = self.key + BODY
+        self._plain_key = f"{CHORD_KEY}{group_id}{REPAIR}"
 
     def prepare(
         self, body: Any, parts: Sequence[bytes], ttl: float
@@ -70,6 +71,8 @@ class ChordRepair:
             results.chord_start(self.key, len(parts), ttl)
             named = {**body, KEY_FIELD: self._body_key}
             results.put(self._body_key, self._encoded(named), ttl=ttl)
+            if self.key != self._plain_key:
+                results.put(self._plain_key + PREFIXED, b"", ttl=ttl)
             part_writes = (
                 results.chord_part_nowait(self.key, str(position), part, index=position)
                 for position, part in enumerate(parts)

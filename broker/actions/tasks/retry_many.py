@@ -134,6 +134,8 @@ class RunAgain(RunFilters, kw_only=True):
             run: verdict for run, verdict in chosen.verdicts.items() if self.selects_task(run.task)
         }
         runs = chosen.runs(Verdict.SENT)
+        if id and not runs and not warnings:
+            warnings = _other_obstacles(client, id, has_retries=bool(chosen.verdicts))
         reader = EffectReader(client)
         reader.read_chords(run.links for run in runs)
         skipped = [e for e in runs if self.skip_errbacks and reader.may_follow_errback(e.links)]
@@ -223,6 +225,18 @@ class RunAgain(RunFilters, kw_only=True):
             name = next(iter(answer.names)) if len(answer.names) == 1 else ""
             text += f"\nrun `{command_line('task list', exact_task=name)}` to see their outcomes"
         return Report(text, msgspec.structs.asdict(answer), self._is_incomplete(answer))
+
+
+def _other_obstacles(client: Client, id: str, *, has_retries: bool) -> list[str]:
+    """Return a warning if a workflow with nothing to retry has nevertheless failed or stopped."""
+    from broker.actions.tasks.stages.reader import WorkflowReader
+    from broker.actions.tasks.stages.views import FAILURE, STOPPED
+
+    found = WorkflowReader(client, id).read()
+    # An incomplete search may have missed a queued retry.
+    if found.state not in (FAILURE, STOPPED) or (found.gaps and has_retries):
+        return []
+    return [f"no selected step can be retried. {found.sentence.removesuffix('.')}"]
 
 
 def _skipped_text(seen: RerunView) -> str:

@@ -252,6 +252,7 @@ def again(
     with connected(url) as client, progress_of_actions():
         new = retry_task(client, id, how, "raftmq")
     shown = {name: value for name, value in new._asdict().items() if value is not None}
+    shown |= {"dry_run": True} if dry_run else {}
     print_result(shown, as_json, new.task_id or "would retry 1 task; nothing was changed")
     for line in new.effects.lines() if new.effects and not as_json else ():
         echo(line, err=not dry_run)  # scripts read the new ID from standard output

@@ -8,7 +8,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, Final
 
 from broker.client.session.checks import KEY_BYTES_MAX, chunked
-from broker.task_model.chord_keys import BODY, CHORD_KEY, GROUP_KEY, REPAIR
+from broker.task_model.chord_keys import BODY, CHORD_KEY, GROUP_KEY, PREFIXED, REPAIR
 from broker.task_model.links import UNKNOWN_LINKS, Links, read_body_links
 from broker.wire.retry_effects import RetryEffects
 from broker.wire.status import count_text
@@ -20,7 +20,7 @@ NAMES_MAX: Final = 20
 """Maximum number of errbacks, of steps and of warnings that are listed."""
 OTHERS: Final = "(others)"
 LOOKUPS_MAX: Final = 2000
-"""Maximum number of chords that take a request each. Others are treated as repairable."""
+"""Maximum number of chords that are looked up one by one. Others are treated as repairable."""
 DEPTH_MAX: Final = 16
 """Maximum number of enclosing chords that are followed. Beyond it, the effects are unknown."""
 BATCH: Final = 100
@@ -34,8 +34,8 @@ class ChordState(Enum):
     NESTED = "its header contains groups"
     ENDED = "its body is a group or could not be sent, or its data was erased"
     ABSENT = (
-        "it uses another result backend or has expired (a chord under global_keyprefix "
-        "cannot be checked, and may complete)"
+        "it uses another result backend or has expired (an unfinished chord under "
+        "global_keyprefix cannot be checked, and may complete)"
     )
 
     def warning(self, body: str) -> str:
@@ -74,7 +74,8 @@ class EffectReader:
             self._read_bodies([group])
         if not (self._bodies[group] or group in self._states or len(self._states) >= LOOKUPS_MAX):
             if (progress := self._results.chord_progress(CHORD_KEY + group)) is None:
-                self._states[group] = ChordState.ABSENT
+                is_absent = self._results.get(CHORD_KEY + group + REPAIR + PREFIXED) is None
+                self._states[group] = ChordState.ABSENT if is_absent else ChordState.REPAIRABLE
             elif self._results.get(GROUP_KEY + group) is not None:
                 self._states[group] = ChordState.NESTED
             else:
@@ -125,7 +126,7 @@ class EffectReader:
 
 
 def _fits_in_key(group: str) -> bool:
-    return len((CHORD_KEY + group + REPAIR + BODY).encode()) <= KEY_BYTES_MAX
+    return len((CHORD_KEY + group + REPAIR + PREFIXED).encode()) <= KEY_BYTES_MAX
 
 
 def _limited(counts: Mapping[str, int]) -> dict[str, int]:

@@ -8,7 +8,7 @@ sent may have no root, and is the root of its errbacks. Groups and followers con
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Iterable
 from itertools import chain, pairwise
 from typing import TYPE_CHECKING, Final
 
@@ -26,6 +26,7 @@ from broker.client.tasks.retry_effects import EffectReader
 from broker.client.tasks.retry_message import retry_id
 from broker.client.tasks.runs import TaskRun, to_task_run
 from broker.errors import InvalidArgument, NotFound
+from broker.task_model.links import is_errback_call
 from broker.wire.status import excerpt
 from broker.wire.task_ends import (
     FINAL_STATES,
@@ -62,6 +63,9 @@ class WorkflowRetry:
         self._roots: set[str] = set()
         self._chords: dict[str, str] = {}  #: the group that each chord body waits for
         self._groups: dict[str, str] = {}  #: of the unsuccessful tasks and their followers
+        self._children: dict[str, list[tuple[str, str, bool]]] = {}
+        """The ID, name and `is_errback_call` of the tasks that each task has sent."""
+        self._next_steps: set[str] = set()  #: of the unsuccessful tasks
         self._chained_parts: set[str] = set()
         self._stopped: dict[str, tuple[str, EndState]] = {}  #: name and state, by `retry_id`
         self._since_ms = int(time.time() * 1000)
@@ -114,7 +118,12 @@ class WorkflowRetry:
                 end, self._since_ms = row.end, min(self._since_ms, row.ended_ms)
                 self._roots.add(end.root_id or end.task_id)
                 self._chords.update({e.task_id: e.header_id for e in end.followers if e.header_id})
+                if end.parent_id not in ("", end.task_id):
+                    has_id = is_errback_call(end.parent_id, end.group_id, end.arguments)
+                    child = end.task_id, end.task, has_id
+                    self._children.setdefault(end.parent_id, []).append(child)
                 if end.state is not EndState.SUCCESS:
+                    self._next_steps.update(e.task_id for e in end.followers)
                     self._groups[end.task_id] = end.group_id
                     self._groups.update({e.task_id: e.group_id for e in end.followers})
                     if _precedes_part(end):
@@ -133,7 +142,6 @@ class WorkflowRetry:
 
         Failed errbacks are not steps, and chord bodies that were never sent need no retry.
         """
-        parents: dict[str, str] = {}
         bodies: set[tuple[str, int]] = set()
 
         def is_member(run: TaskRun) -> bool:
@@ -144,14 +152,13 @@ class WorkflowRetry:
                 self._chords.setdefault(run.task_id, group)
             if run.root_id not in self._roots and run.task_id not in self._chords:
                 return False
-            parents[run.task_id] = run.parent_id
             if is_body:
                 bodies.add((run.task_id, run.ended_ms))
             return True
 
         wanted = replace(wanted, since_ms=max(wanted.since_ms, self._since_ms - MARGIN_MS))
         chosen = select_retries(self._client, wanted, self._say, is_member)
-        reader, errbacks = EffectReader(self._client), _failed_errbacks(chosen.verdicts, parents)
+        reader, errbacks = EffectReader(self._client), self._errbacks_of(chosen.verdicts)
         notes = read_retry_notes(self._client, self._stopped)
         warnings = [
             f"step {name} {_STOPPED[state]}"
@@ -178,21 +185,25 @@ class WorkflowRetry:
                 )
         return chosen, warnings
 
+    def _errbacks_of(self, runs: Iterable[FailedRun]) -> set[str]:
+        """Return the IDs of these runs' errbacks, and of their later steps and retries."""
+        left = [
+            id
+            for run in runs
+            for id, task, has_id in self._children.get(run.task_id, ())
+            if task != run.task and id not in self._next_steps
+            if (task in run.links.errbacks if run.links.is_known else has_id)
+        ]
+        found: set[str] = set()
+        while left:
+            if (id := left.pop()) not in found:
+                found.add(id)
+                left += (child for child, _, _ in self._children.get(id, ()))
+        return found
+
 
 def _precedes_part(end: TaskEnd) -> bool:
     """Return whether a later step of a task's chain is a part of a chord."""
     return not end.group_id and any(
         body.header_id and body.header_id == part.group_id for part, body in pairwise(end.followers)
     )
-
-
-def _failed_errbacks(runs: Collection[FailedRun], parents: Mapping[str, str]) -> set[str]:
-    """Return the IDs of the failed errbacks and their retries. `runs` are newest first."""
-    by_id, found = {run.task_id: run for run in runs}, set[str]()
-    for run in reversed(list(runs)):
-        if (parent := by_id.get(parents[run.task_id])) and (
-            parent.task_id in found
-            or (run.task != parent.task and run.task in parent.links.errbacks)
-        ):
-            found.add(run.task_id)
-    return found

@@ -6,11 +6,13 @@ import json
 
 import pytest
 from celery import chord, group
+from celery.exceptions import Ignore
 from click.testing import CliRunner
 
 from broker.actions.tasks.retry_many import RunAgain
 from broker.cli.commands.queues import queue as queue_commands
 from broker.client import TaskFilter
+from broker.client.tasks.retry_message import retry_id
 from broker.errors import ConfigError, NotFound
 from kombu_transport import safe_defaults
 from tests.kombu_transport.lifecycle.failing_chord import Orders, failures
@@ -125,6 +127,60 @@ def test_workflow_retry_leaves_out_failed_errback(shop):
     result = shop.run((shop.price.s(2) | shop.double.s()).on_error(shop.refund()))
     assert shop.preview().sent == 2
     assert shop.preview(workflow=result.id).names == {"lifecycle.price": 1}
+
+
+ERRBACKS = {  # in each, the errback `e` fails
+    "later step": lambda p, t, e: p(2).on_error(t([]).set(immutable=True) | e),
+    "compressed": lambda p, t, e: p(2).set(compression="zlib").on_error(e),
+    "chord": lambda p, t, e: p(1) | chord([p(1), p(2)], t().on_error(e)),
+}
+
+
+@pytest.mark.parametrize("shape", ERRBACKS)
+def test_workflow_retry_leaves_out_indirect_errbacks(app, client, start_worker, shape):
+    shop = Orders(app, client)
+
+    @app.task(name="undo", shared=False)
+    def undo(value):
+        raise OSError
+
+    start_worker()
+    shop.run(ERRBACKS[shape](shop.price.si, shop.total.s, undo.s()))
+    assert "undo" in shop.preview().names
+    for run in shop.runs():
+        assert shop.preview(workflow=run.task_id).names == {"lifecycle.price": 1}
+
+
+def test_workflow_retry_reports_step_that_it_cannot_retry(app, client, start_worker):
+    shop = Orders(app, client)
+
+    @app.task(name="skip", shared=False)
+    def skip():
+        raise Ignore
+
+    start_worker()
+    result = shop.run(chord([skip.s(), shop.price.s(1)], shop.total.s()))
+    assert_incomplete(shop, result.id, "stopped at skip")
+
+
+def test_workflow_retry_completes_chord_under_key_prefix(app, client, start_worker):
+    app.conf.result_backend_transport_options = {"global_keyprefix": "shop"}
+    shop = Orders(app, client)
+    start_worker()
+    assert app.backend.get_key_for_chord("id").startswith("shop")
+    result = shop.run(chord([shop.price.s(1), shop.price.s(2)], shop.total.s()))
+    shop.broken = set()
+    done = shop.retry("--workflow", result.id, "--yes")
+    shop.drain()
+    assert (done.exit_code, shop.bodies) == (0, [[1, 2]]), done.output
+
+
+def test_retry_output_and_exit_codes_for_scripts(shop):
+    id = shop.run(shop.price.s(2).on_error(shop.refund())).id
+    assert shop.retry("--workflow", "", "--since", "1h", "--yes").exit_code == 2
+    assert shop.retry("--workflow", id, "--skip-errbacks", "--yes").exit_code == 1
+    assert json.loads(shop.retry(id, "--dry-run", "--json").stdout)["dry_run"]
+    assert shop.retry(id).stdout == f"{retry_id(failures(shop.client)[-1])}\n"
 
 
 LINKED = {  # the steps that follow, and a workflow with the errback `e`

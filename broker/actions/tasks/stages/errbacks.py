@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from broker.actions.tasks.stages.graph import LAYOUTS_MAX, Graph, Node
 from broker.actions.tasks.stages.views import FAILURE, NOT_RUN, TRIGGERED
+from broker.task_model.links import is_errback_call
 from broker.task_model.workflows import TASK, parse_links, parse_signature
 from broker.wire.task_ends import EXPECTED, sanitize_name
 
@@ -33,9 +34,8 @@ def find_errbacks(graph: Graph) -> list[Node]:
         if node.parent in sent or (node.awaited and all(each in sent for each in node.awaited)):
             sent[node] = None
         elif node.parent in failed and node.traces and not node.awaited:
-            # Celery sends errbacks as a group, and passes them the failed task's ID.
             line = node.traces[0].line
-            has_id = line.group_id and line.arguments[2:].startswith(line.parent_id)
+            has_id = is_errback_call(line.parent_id, line.group_id, line.arguments)
             if node.task in declared or has_id:
                 sent[node] = None
     names = {node.task for node in sent}
