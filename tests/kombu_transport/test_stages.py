@@ -258,3 +258,16 @@ def test_failed_child_of_large_first_group_fails_workflow(
     (tmp_path / "fixed").touch()
     task_command(shop, "retry", "--workflow", id, "--yes")
     wait_for(shop, id, "success", "[nightly+ part++] | fetch+")
+
+
+def test_run_that_ends_during_read_is_not_taken_for_the_last(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    id = shop.part().delay().id
+    wait_for(shop, id, "success", "")
+
+    def finish_child(*_: object) -> None:
+        shop.story(shop.part().apply_async(root_id=id, parent_id=id).id, "succeeded")
+
+    monkeypatch.setattr(reader, "note_partial_scans", finish_child)
+    assert shop.stages(id, bool).state == "running"

@@ -253,3 +253,21 @@ def test_redrive_names_errbacks(app, client, start_worker):
         output = CliRunner().invoke(queue_commands, words).output
         assert "errbacks already ran for 2 tasks: refund, alert" in output
         assert "steps that follow: lifecycle.double, lifecycle.total" in output
+
+
+def test_step_after_redrive_is_not_taken_for_errback_of_same_name(app, client, start_worker):
+    safe_defaults(app, keep_failed=True)
+    shop = Orders(app, client)
+    start_worker()
+    result = shop.run(shop.price.s(2).on_error(shop.refund()) | shop.refund())
+    shop.broken = {"refund"}
+    words = ["redrive", "celery.failed", "--yes", "--url", app.conf.broker_url]
+    CliRunner().invoke(queue_commands, words)
+    shop.drain()
+    assert [each.task_id for each in shop.preview(workflow=result.id).tasks] == [result.id]
+
+
+def test_workflow_retry_reports_step_without_message(shop):
+    large = shop.price.s(2) | shop.double.si("x" * 70_000)
+    result = shop.run(group(large, shop.price.s(4)))
+    assert_incomplete(shop, result.id, "step lifecycle.price is skipped")
