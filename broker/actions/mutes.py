@@ -9,6 +9,7 @@ from msgspec import Meta
 
 from broker.actions.action import Action, ReadAction, Report
 from broker.actions.fields import ONLY_HTTP, InCommand
+from broker.actions.shell_words import command_line
 from broker.actions.tasks.pauses import full_task_name, known_task_names, similar_task_name
 from broker.actions.times import parse_duration_ms
 from broker.errors import ConfigError, NotFound
@@ -34,6 +35,9 @@ Queue = Annotated[str | None, Meta(description="Only this queue."), InCommand(me
 Worker = Annotated[str | None, Meta(description="Only this worker."), InCommand(metavar="NAME")]
 Node = Annotated[str | None, Meta(description="Only this node."), InCommand(metavar="NAME")]
 Limit = Annotated[str | None, Meta(description="Only this limit."), InCommand(metavar="NAME")]
+Entry = Annotated[
+    str | None, Meta(description="Only this schedule entry."), InCommand(metavar="NAME")
+]
 
 COLUMNS: Final[Columns] = {
     "CHECK": lambda each: each.check,
@@ -65,7 +69,8 @@ class MuteWarning(Action):
     worker: Worker = None
     node: Node = None
     limit: Limit = None
-    force: Annotated[bool, Meta(description="Accept an unknown task, queue or worker.")] = False
+    entry: Entry = None
+    force: Annotated[bool, Meta(description="Accept an unknown name.")] = False
     vhost: Annotated[str, ONLY_HTTP] = "/"
 
     def __post_init__(self) -> None:
@@ -78,6 +83,7 @@ class MuteWarning(Action):
     def act(self, client: Client) -> Mute:
         task, queue = self._find_task(client), self._find_queue(client)
         self._check_worker(client)
+        self._check_entry(client)
         target = msgspec.structs.replace(
             _checked_target(self, client.address.vhost), task=task, queue=queue
         )
@@ -118,6 +124,14 @@ class MuteWarning(Action):
             if self.worker not in known:
                 self._accept_unknown("lost worker", self.worker, known)
 
+    def _check_entry(self, client: Client) -> None:
+        if self.entry and not self.force:
+            from broker.actions.tasks.schedule.reader import ScheduleReader
+
+            known = {each.name for each in ScheduleReader(client).all_entries([])}
+            if self.entry not in known:
+                self._accept_unknown("entry", self.entry, known)
+
     def _accept_unknown(self, kind: str, name: str, known: set[str]) -> str:
         if self.force:
             return name
@@ -128,7 +142,7 @@ class MuteWarning(Action):
 
 
 class UnmuteWarning(Action):
-    """End a mute early, given the same check and the same task, queue, worker, node or limit."""
+    """End a mute early, given the same check and the same task, queue or other subject."""
 
     command = "warning unmute"
     method = "POST"
@@ -141,6 +155,7 @@ class UnmuteWarning(Action):
     worker: Worker = None
     node: Node = None
     limit: Limit = None
+    entry: Entry = None
     vhost: Annotated[str, ONLY_HTTP] = "/"
 
     def __post_init__(self) -> None:
@@ -185,13 +200,14 @@ class ListMutes(ReadAction):
 def _describe_scope(target: MuteTarget) -> str:
     kind = subject_kind(target.check)
     if wire.subjects_of(target):
-        return f"This mute does not cover other {kind}s."
+        return f"This mute does not cover other {'entries' if kind == 'entry' else kind + 's'}."
     where = "the cluster" if target.vhost == ALL_VHOSTS else f"virtual host '{target.vhost}'"
     if not kind:
         return f"This covers all warnings of this check in {where}, including new ones."
+    unmute = command_line("warning unmute", target.check)
     return (
         f"This covers every {kind} in {where}, including those that are affected later. To mute "
-        f"only one, run `raftmq warning unmute {target.check}`, and mute again with --{kind} NAME."
+        f"only one, run `{unmute}`, and mute again with --{kind} NAME."
     )
 
 

@@ -51,7 +51,7 @@ def mute_name(rule: AlertRule) -> str:
 def subject_kind(check: str) -> str:
     """Return the field of `MuteTarget` that narrows a mute of an existing check, or ""."""
     if check == "failed_schedules":
-        return "task"
+        return "entry"
     return next(_SUBJECTS.get(rule.scope, "") for rule in REGISTERED if mute_name(rule) == check)
 
 
@@ -109,7 +109,8 @@ def find_targets(
         names = [name for name in names if _causes_text(rule, seen, name, text)] or names
         return [MuteTarget(check, ALL_VHOSTS, **{kind: name}) for name in names[:TARGETS_MAX]]
     if "vhost" in about:
-        return [MuteTarget(check, about["vhost"], about.get("task", ""), about.get("queue", ""))]
+        subjects = {kind: about.get(kind, "") for kind in ("task", "queue", "entry")}
+        return [MuteTarget(check, about["vhost"], **subjects)]
     if rule.scope is not Scope.QUEUE:
         return []
     affected = islice(_affected_queues(rule, seen, seen.status.queues), TARGETS_MAX)

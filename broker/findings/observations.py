@@ -111,7 +111,6 @@ def _find_warnings(
         for severity, text, _, *more in rule.check(part):
             about = more[0] if more else {}
             own = about.get("node" if rule.scope is Scope.PEER else "task", subject)
-            own = subject if rule.scope is Scope.SCHEDULE else own
             key = WarningKey(check_name(rule), own, about.get("vhost", vhost))
             if severity is CRITICAL or key not in warnings or warnings[key].severity != CRITICAL:
                 warnings[key] = WarningEvent(key, severity.value, excerpt(text, TEXT_LENGTH_MAX))

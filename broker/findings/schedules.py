@@ -68,13 +68,13 @@ def dashboard_page(key: WarningKey) -> str:
 
 def _results(seen: CheckInput, check: str) -> CheckResults:
     own = (each for each in seen.measured.schedules if each.check == check)
-    found = [each for each in own if seen.includes(each.vhost, each.task)]
+    found = [each for each in own if seen.includes(each.vhost, each.entry)]
     for number, each in enumerate(found[:SHOWN_MAX], 1):
         more = f" {len(found) - number:,} more are not shown." * (number == SHOWN_MAX < len(found))
         path = f"/tasks/{quote(each.step_id, safe='')}/story" if each.step_id else "/schedule"
         about = {"vhost": each.vhost}
         link = path if each.vhost == "/" else f"{path}?{urlencode(about)}"
-        yield WARNING, each.text + more, link, about | ({"task": each.task} if each.task else {})
+        yield WARNING, each.text + more, link, about | ({"entry": each.entry} if each.entry else {})
 
 
 @rule(

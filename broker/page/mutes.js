@@ -9,11 +9,11 @@ import { Table } from "./tables.js";
 
 const mayChange = (target) => hasRole(target.vhost, "operator");
 
-/** Return whether a mute covers a task, or a whole virtual host. For rows that /overview does not provide. */
-export const isMuted = (mutes, check, vhost, task) =>
-  mutes.some((each) => each.check === check && each.vhost === vhost && (!each.task || each.task === task));
+/** Return whether a mute covers a task or schedule entry, or a whole virtual host. For rows that /overview does not provide. */
+export const isMuted = (mutes, check, vhost, name) =>
+  mutes.some((each) => each.check === check && each.vhost === vhost && (!kindOf(each) || each[kindOf(each)] === name));
 
-const kindOf = (target) => ["task", "queue", "worker", "node", "limit"].find((kind) => target[kind]);
+const kindOf = (target) => ["task", "queue", "worker", "node", "limit", "entry"].find((kind) => target[kind]);
 const placeText = (vhost) => (vhost === "*" ? "the cluster" : `virtual host ${vhost}`);
 
 function scopeText(target) {
@@ -24,7 +24,7 @@ function scopeText(target) {
 
 /** kind: what the check can be narrowed to, if anything. */
 function effectText(target, kind) {
-  if (kindOf(target)) return `Only ${scopeText(target)} is muted. Other ${kind}s are still reported.`;
+  if (kindOf(target)) return `Only ${scopeText(target)} is muted. Other ${kind === "entry" ? "entries" : `${kind}s`} are still reported.`;
   if (kind) return `Every ${kind} in ${placeText(target.vhost)} is muted, including those that are affected later.`;
   return `All warnings of this check in ${placeText(target.vhost)} are muted, including new ones.`;
 }

@@ -15,8 +15,8 @@ function Poll({ vhost, report }) {
   return null;
 }
 
-const findingOf = ({ check, vhost, text, app, entry, task, step_id }) => ({
-  id: JSON.stringify([check, vhost, app, entry]), check, text, severity: "warning", targets: [{ check, vhost, task }],
+const findingOf = ({ check, vhost, text, app, entry, step_id }) => ({
+  id: JSON.stringify([check, vhost, app, entry]), check, text, severity: "warning", targets: [{ check, vhost, entry }],
   href: step_id ? taskLink(vhost, step_id) : linkTo(["schedule"], { vhost }),
   label: step_id ? "View failed step" : "View schedule",
 });
@@ -30,7 +30,7 @@ export function useScheduleWarnings(selected, overview) {
   const known = [...new Set([selected, ...(overview?.vhosts ?? [])])];
   const vhosts = known.slice(0, VHOSTS_MAX);
   const warnings = vhosts.flatMap((vhost) => answers.get(vhost)?.data ?? []);
-  const covers = (mutes) => ({ check, vhost, task }) => isMuted(mutes, check, vhost, task);
+  const covers = (mutes) => ({ check, vhost, entry }) => isMuted(mutes, check, vhost, entry);
   const mutes = overview?.mutes ?? [];
   const notes = [
     [vhosts.some((vhost) => answers.get(vhost)?.fault), "Scheduled jobs could not be checked."],

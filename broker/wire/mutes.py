@@ -14,7 +14,7 @@ MUTES: Final = "mutes"
 DURATION_DAYS_MAX: Final = 90
 MUTES_PER_VHOST_MAX: Final = 100
 MUTES_MAX: Final = 1000
-SUBJECTS: Final = ("task", "queue", "worker", "node", "limit")
+SUBJECTS: Final = ("task", "queue", "worker", "node", "limit", "entry")
 """The fields that narrow a mute. Each check supports at most one."""
 
 
@@ -28,6 +28,7 @@ class MuteTarget(msgspec.Struct, frozen=True):
     worker: str = ""
     node: str = ""
     limit: str = ""
+    entry: str = ""
 
     @property
     def key(self) -> tuple[str, str, str]:
@@ -35,7 +36,7 @@ class MuteTarget(msgspec.Struct, frozen=True):
         return (
             self.check,
             self.vhost,
-            self.task or self.queue or self.worker or self.node or self.limit,
+            self.task or self.queue or self.worker or self.node or self.limit or self.entry,
         )
 
     @property
@@ -64,6 +65,7 @@ class MuteWarning(ClientOperation, frozen=True, tag=170):
     worker: str = ""
     node: str = ""
     limit: str = ""
+    entry: str = ""
 
 
 class UnmuteWarning(ClientOperation, frozen=True, tag=171):
@@ -75,6 +77,7 @@ class UnmuteWarning(ClientOperation, frozen=True, tag=171):
     worker: str = ""
     node: str = ""
     limit: str = ""
+    entry: str = ""
 
 
 class MuteSet(ClientCommand, frozen=True, tag=170):
@@ -95,7 +98,7 @@ def subjects_of(source: object) -> dict[str, str]:
 
 def required_release(operation: MuteOperation) -> Release:
     """Return the first release that knows the subject. An earlier one would mute every subject."""
-    return Release.V0_4 if operation.worker or operation.node or operation.limit else Release.V0_3
+    return Release.V0_4 if subjects_of(operation).keys() - {"task", "queue"} else Release.V0_3
 
 
 def duration_error(duration_ms: int) -> str:

@@ -70,7 +70,7 @@ def test_short_task_name_is_resolved(cluster):
         mute = json.loads(raftmq(cluster, f"warning mute {FAIL} 1h --task pay --json"))
         client.delete_queue("q")
     target = {"check": FAIL, "vhost": "/", "task": "shop.pay", "queue": ""}
-    target |= {"worker": "", "node": "", "limit": ""}
+    target |= {"worker": "", "node": "", "limit": "", "entry": ""}
     assert mute == {**target, "by": "ann", "until_ms": mute["until_ms"]}
     assert mute in json.loads(raftmq(cluster, "warning muted --json"))
     assert json.loads(raftmq(cluster, f"warning unmute {FAIL} --task pay --json")) == target

@@ -202,9 +202,9 @@ def test_mute_of_one_node_or_limit_leaves_the_other(status, signs, kind, index):
     assert [key.subject for key in seen.muted] == [name] and len(seen.warnings) == 2
 
 
-def test_failed_job_is_muted_by_task():
+def test_failed_job_is_muted_by_entry():
     check = "failed_schedules"
-    jobs = [ScheduleWarning(check=check, vhost="/", text=t, advice="", task=t) for t in "ab"]
-    status, measured = muted(HEALTHY, check, task="a"), DoctorMeasurements(schedules=jobs)
+    jobs = [ScheduleWarning(check=check, vhost="/", text=t, advice="", entry=t) for t in "ab"]
+    status, measured = muted(HEALTHY, check, entry="a"), DoctorMeasurements(schedules=jobs)
     (rest,) = run_health_checks(status, measured=measured)
-    assert rest.targets == [parse_target(check, "/", "b")]
+    assert rest.targets == [parse_target(check, "/", entry="b")]

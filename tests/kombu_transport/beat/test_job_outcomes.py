@@ -144,6 +144,22 @@ def test_ignore_fails_a_chord_and_cancels_a_chain_but_a_replacement_finishes(sho
             job.run(state)
 
 
+def test_failed_job_is_muted_by_its_entry(shop):
+    def run(*words):
+        done = CliRunner().invoke(cli, [*words, "--url", shop.url])
+        return f"{done.output}{done.exception}"
+
+    mute = ("warning", "mute", "failed_schedules", "1h")
+    with closing(Job(shop, "books", shop.part(how="fail"))) as job:
+        job.run("failed")
+        assert "only by entry" in run(*mute, "--task", "part")
+        assert "did you mean 'books'?" in run(*mute, "--entry", "book")
+        assert "warning: The scheduled job 'books'" in run("doctor")
+        assert "other entries" in run(*mute, "--entry", "books")
+        assert "warning: The scheduled job 'books'" not in run("doctor")
+        assert "unmuted" in run("warning", "unmute", "failed_schedules", "--entry", "books")
+
+
 def test_revoked_forced_retry_is_no_repair(shop):
     with closing(Job(shop, "forced", shop.part(how="fail"))) as job:
         job.run("failed")
