@@ -203,9 +203,10 @@ export function HealthSummary({ of, mutes, note, ...summary }) {
   const hasSummary = hasRuns && (summary.numbers.total.failed ? !isExplained : !ofTasks.length);
   const shared = { open, pauseButton };
   const tenant = others.find((each) => each.about?.key);
+  const job = others.find((each) => each.href);
   const clusterRows = (isCritical) => others.filter((each) => (each.severity === "critical") === isCritical).map((each) => ({
     // A tenant's remedies are on another page, so unfolding its warning would be a fourth click.
-    isPinned: isCritical || each === tenant,
+    isPinned: isCritical || each === tenant || each === job,
     row: html`<${ClusterFinding} key=${each.id ?? each.text} finding=${each} ...${shared} />`,
   }));
   const summaryRows = hasSummary ? [{ row: html`<${Summary} key="summary" ...${summary} first=${first} ...${shared} />` }] : [];

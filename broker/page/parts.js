@@ -180,7 +180,7 @@ export function Dialog({ title, close, children }) {
   useEffect(() => {
     const before = document.activeElement;
     place.current.showModal();
-    return () => before?.focus?.();
+    return () => queueMicrotask(() => before?.focus?.()); // the page is inert until the dialog is removed
   }, []);
   return html`<dialog ref=${place} onClose=${close} aria-label=${title}>
     <h2>${breakable(title)}</h2>

@@ -28,11 +28,12 @@ export function Schedule({ vhost }) {
     <${RequestStatus} fault=${fault} data=${data} />
     <ul class="findings" hidden=${!schedulers.length}>
       ${schedulers.map((each) => html`<li key=${each.name} class=${!each.active ? "critical" : each.overdue ? "warning" : "good"}>${breakable(each.sentence)}
+        ${!each.active && html` To start one, run <code>celery -A app beat -S raftmq</code>.`}
         ${each.can_be_forgotten && html` <button onClick=${() => setChange([ForgetSchedule, { scheduler: each.name }])}>Forget…</button>`}
       </li>`)}
     </ul>
     <${Gaps} of=${data.gaps} />
-    <section>
+    <section class="entries">
       <h2>Periodic tasks</h2>
       <div class="filters">
         <${Field} label="Name starts with" value=${prefix} change=${(text) => setFields({ prefix: text })} rest=${300} />
@@ -59,6 +60,8 @@ export function Schedule({ vhost }) {
 
 const DueTime = ({ ms, now }) => html`<span><${Time} ms=${ms} /> <span class="faint">${ms && `in ${span((ms - now) / 1000)}`}</span></span>`;
 
+const lastRunMs = (entry) => entry.runs?.[0]?.sent_ms ?? entry.last_ms;
+
 function entryColumns({ schedulers, now_ms: now }, vhost, open) {
   const next = (entry) => (entry.paused ? html`<span class="word warning">paused</span>` : entry.is_overdue
     ? html`<span class="word critical" title=${new Date(entry.next_ms).toString()}>overdue by ${span((now - entry.next_ms) / 1000)}</span>`
@@ -72,9 +75,9 @@ function entryColumns({ schedulers, now_ms: now }, vhost, open) {
     schedulers.length > 1 && { name: "Application", by: (entry) => entry.scheduler, rank: 3, cell: (entry) => html`<${Name} of=${entry.scheduler} />` },
     { name: "Schedule", rank: 2, cell: (entry) => html`<bdi class="words">${entry.schedule}</bdi>${entry.is_in_code && html`<span class="faint">from beat_schedule</span>`}` },
     { name: `Next run${clusterClock()}`, by: (entry) => entry.next_ms, cell: next },
-    { name: "Last run", by: (entry) => entry.last_ms, rank: 3, cell: (entry) => html`<${Time} ms=${entry.last_ms} />` },
+    { name: "Last run", by: lastRunMs, rank: 3, cell: (entry) => html`<${Time} ms=${lastRunMs(entry)} />` },
     { name: "Result", by: (entry) => resultOf(entry)[0], cell: (entry) => html`<${Result} entry=${entry} vhost=${vhost} />` },
-    { name: "", number: true, cell: (entry) => html`<${EntryButtons} entry=${entry} open=${open} />` },
+    { name: "", number: true, cell: (entry) => html`<${EntryButtons} entry=${entry} open=${open}>${failedStepLink(entry, vhost)}<//>` },
   ].filter(Boolean);
 }
 
@@ -90,6 +93,12 @@ const AFTER_SUCCESS = {
 };
 
 const runLink = (vhost, run) => (run.task_id ? taskLink(vhost, run.failure?.task_id ?? run.task_id) : undefined);
+
+/** The way to a retry, which unlike "Run now" repeats no finished step. */
+function failedStepLink({ runs = [] }, vhost) {
+  const run = runs.find((each) => each.failure || each.state === "finished");
+  return run?.failure && html`<a class="button main" href=${runLink(vhost, run)}>View failed step</a>`;
+}
 
 /** Return the state and explanation of an entry's last run, which its workflow or a retry may decide. */
 function resultOf({ last, fault, runs: [run] = [last] }) {

@@ -34,14 +34,14 @@ export function ForgetSchedule({ vhost, entry: { scheduler: app }, close }) {
   <//>`;
 }
 
-export function EntryButtons({ entry, open }) {
+export function EntryButtons({ entry, open, children }) {
   const buttons = [
     !entry.error && (entry.paused ? ["Resume", Resume] : ["Pause", Pause]),
     !entry.error && ["Run now", Run],
     !entry.is_in_code && ["Edit", EditEntry],
     !entry.is_in_code && ["Delete", Delete],
   ];
-  return html`<span class="buttons entry-buttons">${buttons.filter(Boolean).map(([label, dialog]) => html`<button
+  return html`<span class="buttons entry-buttons">${children}${buttons.filter(Boolean).map(([label, dialog]) => html`<button
     key=${label} class=${dialog === Delete ? "danger" : ""} onClick=${() => open([dialog, entry])}
   >${label}…</button>`)}</span>`;
 }

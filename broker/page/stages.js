@@ -9,9 +9,9 @@ import { taskLink } from "./scope.js";
 import { Gaps } from "./timeline.js";
 
 const KINDS = { group: "Group", chord_header: "Chord header" };
-const WORDS = new Map([["not_run", "did not run"], ["unknown", "not found"], ["retry", "retrying"], ["triggered", "triggered, no run recorded"]]);
+const WORDS = new Map([["not_run", "did not run"], ["unknown", "not found"], ["retry", "retrying"], ["triggered", "called, outcome not recorded"]]);
 const ABSENT = ["not_run", "not_sent", "unknown"];
-const SCANNED = 2000; // an incomplete search may have read this many messages of other workflows
+const SCANNED = 2000; // a search that is incomplete or rules out waiting steps may have read this many messages of other workflows
 const HEADLINE_ICONS = { stopped: "paused", unknown: "hung" };
 
 const word = (state) => WORDS.get(state) ?? wordOf(state);
@@ -23,7 +23,7 @@ export function intervalFor(workflow, tasksMin = 0) {
   return 3000 + thousands * (workflow?.state === "running" ? 2000 : 5000);
 }
 
-const pause = (workflow) => intervalFor(workflow, workflow?.gaps.length ? SCANNED : 0);
+const pause = (workflow) => intervalFor(workflow, workflow?.gaps.length || workflow?.state === "success" ? SCANNED : 0);
 
 /** Poll the workflow of a task or group, unless `id` is null. */
 export const useStages = (vhost, id) => useLive(id && pathOf(["tasks", id, "stages"], { vhost }), pause);

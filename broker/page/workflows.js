@@ -58,8 +58,10 @@ function WorkflowList({ vhost }) {
 }
 
 const failedColumns = (vhost) => [
-  { name: "Workflow", cell: ({ name, step }) => html`<${Name} of=${name} href=${taskLink(vhost, step.task_id)} />` },
-  { name: "Failed", rank: 2, cell: ({ step }) => html`<${Time} ms=${step.ended_ms} />` },
+  { name: "Workflow", cell: ({ id, name, step }) => html`<div class="workflow">
+    <${Name} of=${name} href=${taskLink(vhost, step.task_id)} /><span class="faint"><${Name} of=${id} /></span>
+  </div>` },
+  { name: "Failed", cell: ({ step }) => html`<${Time} ms=${step.ended_ms} />` },
   { name: "Step", rank: 2, cell: ({ step }) => html`<${Name} of=${step.task} />` },
   { name: "Error", wraps: true, cell: ({ step }) => html`<bdi class="error">${breakable(errorText(step))}</bdi>` },
 ];

@@ -48,14 +48,21 @@ def test_notification_leads_to_the_failed_step_and_its_repair(open_page, shop, t
             phone = open_page(place, phone=True)
             phone.get_by_role("row").filter(has_text="KeyError").wait_for()
             assert fits(phone) and phone.locator("main img").count() == 0
+            phone.screenshot(path=pictures / f"failed-job-{places.index(place)}.png")
+        expect(phone.get_by_role("link", name="View failed step")).to_be_in_viewport(ratio=1)
         assert accessibility_violations(page, places, False) == {}
 
         page.goto(event["url"])
-        page.get_by_role("link", name="failed", exact=True).click()
+        page.get_by_role("row").filter(has_text="KeyError").wait_for()
+        page.screenshot(path=pictures / "failed-job-schedule.png")
+        page.get_by_role("link", name="View failed step").click()
         page.get_by_text('raise KeyError("currency")').first.wait_for()
         before = Counter(run.task for run in shop.client.tasks.runs() if run.state == "success")
         (tmp_path / "fixed").touch()
-        page.get_by_role("button", name="Retry failed steps…").click()
+        (retry := page.get_by_role("button", name="Retry failed steps…")).click()
+        page.get_by_role("dialog").get_by_role("checkbox").press("Escape")
+        expect(retry).to_be_focused()
+        retry.click()
         page.get_by_role("dialog").get_by_role("checkbox").check()  # the errback has run
         page.get_by_role("dialog").get_by_role("button", name="Retry").click()
         page.get_by_text("The workflow succeeded after a retry of 1 failed step.").wait_for()

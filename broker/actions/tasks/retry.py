@@ -217,7 +217,8 @@ def _from_result(
         if past.end is not None:
             why = (
                 f"its state is {past.end.state}, and the history stores messages only for failed "
-                "tasks"
+                "tasks; to retry the failed tasks that it sent, run "
+                f"`{command_line('task retry', workflow=id)}`"
             )
         raise Refused(f"{error}; {why}", error.code) from error
     letters: set[Found] = set()

@@ -66,7 +66,7 @@ def entry_details_text(details: EntryDetails) -> str:
         ("task", entry.task),
         ("schedule", entry.schedule),
         ("next run", _next_run(entry, now_ms)),
-        ("last run", _from_now(entry.last_ms, now_ms)),
+        ("last run", _from_now(_last_run_ms(entry), now_ms)),
         ("result", _result(entry)),
         ("task ID", entry.last.task_id if entry.last else None),
     ]
@@ -82,6 +82,11 @@ def entry_details_text(details: EntryDetails) -> str:
         }
         lines += ["", format_item_table(entry.runs, columns, kept=len(columns))]
     return "\n".join(lines)
+
+
+def _last_run_ms(entry: EntryView) -> int | None:
+    """`last_ms` is a due time, which a manual run does not have."""
+    return entry.runs[0].sent_ms if entry.runs else entry.last_ms
 
 
 def _outcome(run: JobRun) -> str:
@@ -105,7 +110,7 @@ def _entry_columns(view: ScheduleView) -> Columns:
         "NEXT": lambda entry: _next_run(entry, view.now_ms),
         "SCHEDULE": lambda entry: entry.schedule,
         "TASK": lambda entry: entry.task,
-        "LAST": lambda entry: _from_now(entry.last_ms, view.now_ms),
+        "LAST": lambda entry: _from_now(_last_run_ms(entry), view.now_ms),
         "RESULT": _result,
         **(several if len(view.schedulers) > 1 else {}),
         "TASK ID": lambda entry: entry.last and entry.last.task_id,

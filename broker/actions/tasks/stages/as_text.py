@@ -17,7 +17,7 @@ _LABELS: Final = {
     views.SUCCESS: "succeeded",
     views.FAILURE: "failed",
     views.NOT_RUN: "did not run",
-    views.TRIGGERED: "triggered (no run recorded)",
+    views.TRIGGERED: "called (outcome not recorded)",
     "unknown": "not found",
     "retry": "retrying",
 }
