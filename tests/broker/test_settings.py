@@ -48,7 +48,7 @@ def test_check_validates_certificate(tmp_path: Path, check: Run) -> None:
     assert "reject it: CA cert does not include key usage extension" in done.out
     done = check(**settings_of(old))
     assert done.code == 2
-    assert done.err == f"raftmq: --tls-cert {old.cert} has expired: replace it\n"
+    assert done.err.startswith(f"raftmq: --tls-cert {old.cert} has expired: replace it, or the CA")
 
 
 LINES = "APP=Größe\nRAFTMQ_SHARDS=16\nRAFTMQ_CLUSTER_NAME='blue' # ours\n"

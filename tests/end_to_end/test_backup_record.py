@@ -66,7 +66,7 @@ def test_only_regular_backups_raise_and_clear_the_warning(tmp_path):
 
         back_up(cluster, file, "--every=1s")
         expect_warning(cluster, "is overdue")
-        run(cluster, "cluster", "unwatch-backups")
+        assert json.loads(run(cluster, "cluster", "unwatch-backups", "--json")) == {"done": 1}
         expect_warning(cluster, "")
         assert cluster.nodes[0].metric("raftmq_backup_last_success_timestamp_seconds") > 0
 

@@ -212,7 +212,14 @@ def test_cli_and_http_api_list_same_workflows(single: Cluster, shop: Shop, idle:
     status, answer = single.nodes[0].http(f"/workflows?vhost={shop.vhost}", 10)
     printed = CliRunner().invoke(cli, ["task", "workflows", "--json", "--url", shop.url]).output
     for shown in map(json.loads, (answer, printed)):
-        assert list(shown) == ["workflows", "has_more", "now_ms", "gaps"]
+        assert list(shown) == [
+            "workflows",
+            "has_more",
+            "now_ms",
+            "gaps",
+            "failed",
+            "has_more_failed",
+        ]
         assert (status, shown["workflows"][-1]["id"]) == (200, body.parent.id)
     assert single.nodes[0].http("/workflows?limit=201", 10)[0] == 400
 

@@ -20,6 +20,7 @@ from broker.actions.action import (
     ReadAction,
     Report,
 )
+from broker.actions.backups import RecordBackup
 from broker.actions.catalog import ALL, CLIENT_ACTIONS
 from broker.actions.fields import ONLY_COMMAND
 from broker.cli import action_commands, cli
@@ -160,7 +161,7 @@ def test_catalog_lists_every_action() -> None:
         left += kind.__subclasses__()
         if hasattr(kind, "command") and kind.__module__.startswith("broker."):
             found.add(kind)
-    assert found == set(ALL)
+    assert found == {*ALL, RecordBackup}  # which is only a route
 
 
 @pytest.mark.parametrize("action", CLIENT_ACTIONS)

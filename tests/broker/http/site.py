@@ -26,7 +26,15 @@ from tests.broker.auth_cluster import KEY, AuthCluster
 from tests.broker.http.fake_engine import View
 from tests.project.reference.pages import endpoints
 
-FILLED = {"shard": "1", "vhost": "shop", "name": "pay", "id": "1", "cache": "prices", "key": "tea"}
+FILLED = {
+    "app": "shop",
+    "shard": "1",
+    "vhost": "shop",
+    "name": "pay",
+    "id": "1",
+    "cache": "prices",
+    "key": "tea",
+}
 TABLE = routes(node_handlers.NodeHandlers(View()), ClusterHandlers(View()))
 DOCUMENT = msgspec.json.decode(msgspec.json.encode(document(endpoints())))
 SCHEMAS = DOCUMENT["components"]["schemas"]

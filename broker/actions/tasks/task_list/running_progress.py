@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from broker.actions.tasks.task_list.views import ListedProgress, ListedTask, TaskListPage
-from broker.client.session.checks import KEY_BYTES_MAX
 from broker.errors import RaftMQError
 from broker.task_model.progress import call_of, decode_checkpoint, progress_of
 from broker.task_model.status import is_custom
@@ -28,6 +27,8 @@ STATE_MAX: Final = 40
 
 def with_progress(client: Client, page: TaskListPage) -> TaskListPage:
     """Return the page with progress. The list stays available if the result store is not."""
+    from broker.client.session.checks import KEY_BYTES_MAX  # the client slows every command
+
     tasks: list[ListedTask] = []
     size, ends = 0, time.monotonic() + READ_S
     with suppress(RaftMQError):
