@@ -229,6 +229,8 @@ def _record_body(app: Any, body: Mapping[str, Any], error: BaseException) -> Non
     # Celery may give a body its header's group id, but a body is only part of an enclosing chord.
     group_id = options.get("group_id") if options.get("chord") else None
     headers |= {"task": body["task"], "id": options["task_id"], "group": group_id}
+    if not headers.get("root_id") and (last_part := app.current_task):
+        headers["root_id"] = last_part.request.root_id  # as Celery does when it sends the body
     try:
         end = build_run_record(headers, EndState.FAILURE, sent_ms=0)
         cause = redact(without_part_error(str(error)))

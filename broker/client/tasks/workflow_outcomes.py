@@ -1,4 +1,4 @@
-"""Finds out where workflows have stopped, for many at once and without reading their successes.
+"""Finds out where workflows have stopped, many per search and without reading their successes.
 
 A workflow is a root task with all of its descendants. Nothing is stored for this purpose: the
 history keeps each failure together with its retry and the later runs of its ID.

@@ -144,6 +144,20 @@ def test_ignore_fails_a_chord_and_cancels_a_chain_but_a_replacement_finishes(sho
             job.run(state)
 
 
+def test_warning_stays_if_a_retry_cannot_complete_the_chord(shop, tmp_path):
+    fixed, body = tmp_path / "fixed", shop.total().set(task_id="unrepaired")
+    revoked = shop.part("unconsumed").set(task_id="withdrawn")
+    workflow = chord([revoked, shop.part(fixed=str(fixed))], body, app=shop.app)
+    with closing(Job(shop, "unrepaired", workflow)) as job:
+        job.run("failed")
+        shop.app.control.revoke("withdrawn")
+        shop.app.control.add_consumer("unconsumed")
+        eventually(shop.app.AsyncResult("unrepaired").failed, 20, "the chord to fail")
+        fixed.touch()
+        retry_task(shop.client, job.warnings()[0].step_id, Again(), "test")
+        eventually(lambda: [e.step_id for e in job.warnings()] == ["unrepaired"], 20, "the body")
+
+
 def test_failed_job_is_muted_by_its_entry(shop):
     def run(*words):
         done = CliRunner().invoke(cli, [*words, "--url", shop.url])

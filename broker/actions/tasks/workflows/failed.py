@@ -43,21 +43,22 @@ def find_failed_workflows(client: Client, limit: int) -> tuple[list[FailedWorkfl
 def _failed_steps(client: Client, failures: list[Trace], limits: SearchBudget) -> Iterator[TaskRun]:
     roots = {_root_of(each): each.line.ended_ms or 0 for each in failures}  # the oldest one's time
     workflows = {_root_of(each) for each in failures if _is_step(each)}
-    # The parts of a group that no task has sent have separate roots, as does a chord's body.
+    # The parts of a group that no task has sent have separate roots.
     linked = {
         each.line.task_id: {each.line.group_id, *(id for f in each.followers for id in f.ids)}
         for each in failures
     }
-    with_failed_part = set().union(*linked.values())
     listed: set[str] = set()
     for batch in chunked(filter(workflows.__contains__, roots), ROOTS_PER_SEARCH):
         found = find_outcomes(client, {id: roots[id] for id in batch}, limits.search_deadline())
         if found.unchecked:
             limits.note_gap("The search timed out before checking every failed workflow.")
-        for step in filter(None, map(found.failed.get, batch)):
-            is_lone_body = is_failed_body(step.sent_ms, step.error) and step.root_id == step.task_id
-            ids = linked.get(step.task_id, set()) | linked.get(step.root_id, set())
-            if listed.isdisjoint(ids) and not (is_lone_body and step.task_id in with_failed_part):
+        steps = list(filter(None, map(found.failed.get, batch)))
+        with_failed_part = {id for each in steps for id in linked.get(each.task_id, ())}
+        for step in steps:
+            ids = {step.task_id, *linked.get(step.task_id, ()), *linked.get(step.root_id, ())}
+            is_body = is_failed_body(step.sent_ms, step.error)
+            if listed.isdisjoint(ids) and not (is_body and step.task_id in with_failed_part):
                 listed |= ids - {""}
                 yield step
 
