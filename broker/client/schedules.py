@@ -20,6 +20,7 @@ import msgspec
 
 from broker.client.results import Results
 from broker.client.session.checks import KEY_BYTES_MAX, decode_or_none, truncate_with_hash
+from broker.wire.task_ends import DESCRIPTION_KEY
 
 if TYPE_CHECKING:
     from broker.client.client import Client
@@ -172,7 +173,7 @@ def record_key(name: str, entry: str) -> str:
 
 
 def description_key(name: str) -> str:
-    return truncate_with_hash(f"celery-beat:entries:{name}", KEY_BYTES_MAX)
+    return truncate_with_hash(DESCRIPTION_KEY + name, KEY_BYTES_MAX)
 
 
 def _name_key(number: int) -> str:

@@ -32,7 +32,7 @@ from broker.wire.keys import PurgeStep
 from broker.wire.redaction import MASK
 from broker.wire.running_tasks import AUDIT_NAMES, CHANGES, INBOX_KEY, decode_request
 from broker.wire.secret_locks import masked_name
-from broker.wire.task_ends import RESULT_KEY
+from broker.wire.task_ends import DESCRIPTION_KEY, RESULT_KEY
 
 ADMIN_ACTIONS: Final[Mapping[type, str]] = {
     p.SetUser: "set user",
@@ -122,7 +122,9 @@ class AuditLog:
         if kind is p.PutCached:
             if operation.purpose is None or operation.purpose.verb not in SCHEDULE_ACTIONS:
                 return False
-        elif kind is not p.DeleteResult or not _forgets_task(operation):
+        elif kind is not p.DeleteResult or not (
+            _forgets_task(operation) or _forgets_schedule(operation)
+        ):
             return False
         session = self._cluster.registry.get(local.caller.session)
         return session is not None and session.client.get("name") == COMMAND_NAME
@@ -225,6 +227,10 @@ def _forgets_task(operation: p.DeleteResult) -> bool:
     return operation.key.startswith(RESULT_KEY) and not operation.is_erasure
 
 
+def _forgets_schedule(operation: object) -> bool:
+    return isinstance(operation, p.DeleteResult) and operation.key.startswith(DESCRIPTION_KEY)
+
+
 def _is_http_session(local: LocalSession) -> bool:
     """Return whether a session belongs to this node's HTTP server.
 
@@ -241,6 +247,8 @@ def _action_name(operation: Any) -> str:
         if request is None or (request.dry_run and request.verb in CHANGES):
             return ""
         return AUDIT_NAMES.get(request.verb, "")
+    if _forgets_schedule(operation):
+        return "forget schedule"
     return AUDITED.get(type(operation)) or SCHEDULE_ACTIONS[operation.purpose.verb]
 
 
@@ -263,7 +271,10 @@ def _fields(operation: msgspec.Struct) -> dict[str, Any]:
     if isinstance(operation, p.PurgeKey):
         return displayable_table({"queue": operation.queue, "key": operation.key})
     if isinstance(operation, p.DeleteResult):
-        return displayable_table({"id": operation.key.removeprefix(RESULT_KEY)})
+        name, prefix = (
+            ("app", DESCRIPTION_KEY) if _forgets_schedule(operation) else ("id", RESULT_KEY)
+        )
+        return displayable_table({name: operation.key.removeprefix(prefix)})
     if isinstance(operation, p.PutCached) and operation.purpose is not None:
         return displayable_table({"app": operation.purpose.app, "name": operation.purpose.name})
     fields: dict[str, Any] = {}

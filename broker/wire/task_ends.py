@@ -25,6 +25,8 @@ RESULT_KEY: Final = "celery-task-meta-"
 """Prefix that precedes the task id in a result key."""
 PROGRESS_KEY: Final = "raftmq-progress-"
 """The same for the checkpoint of a resumable task; see `task_model/progress.py`."""
+DESCRIPTION_KEY: Final = "celery-beat:entries:"
+"""Prefix of the result key for an application's published `beat_schedule`."""
 
 UNKNOWN: Final = -1
 """Placeholder for a duration if the task did not run or the duration is unknown."""

@@ -127,7 +127,7 @@ def test_documented_commands_run(cluster: Cluster, tmp_path: Path) -> None:
             line = re.sub(r"192\.0\.2\.\d+:\d+", lambda _: f"127.0.0.1:{free_port()}", line)
             line = line.replace("NUMBER", str(message.id)).replace("ID", "7")
             line = re.sub(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", "7", line)
-            line = line.replace("ann@example.org", "ann@localhost")
+            line = line.replace("ann@example.org", "ann@localhost").replace("/mnt/offsite/", "copy")
             assert "192.0.2" not in line and "example" not in line
             words = shlex.split(line.partition(" >/")[0], comments=True)
             here = {"RAFTMQ_URL": cluster.url, "RAFTMQ_HTTP_URL": address}

@@ -17,6 +17,7 @@ from broker.actions.action import ReadAction
 from broker.actions.catalog import CLIENT_ACTIONS
 from broker.cli import cli
 from broker.client import Client, TaskFilter
+from broker.client.schedules import Description, describe
 from broker.wire.task_ends import EndState, KeptMessage, TaskEnd, encode_end
 from tests.end_to_end.http_calls import call, done
 from tests.end_to_end.operations import audit_log, run
@@ -43,6 +44,7 @@ def test_every_mutating_cli_action_is_audited(cluster: Cluster) -> None:
 
         client.results.put("celery-task-meta-paid", b"{}")
         record_failures(cluster, "failing", [("pay", "timeout")])
+        describe(client.results, "shop", Description(1, []))
         fill(client, "q", {"k": 1})
         client.declare_exchange("e", "direct")
         client.add_user("ann", {"/": "app"}, "a long password")
@@ -80,6 +82,8 @@ def test_every_mutating_cli_action_is_audited(cluster: Cluster) -> None:
             "schedule resume": "report",
             "schedule run": "report",
             "schedule delete": "report --yes",
+            "schedule forget": "shop",
+            "cluster unwatch-backups": "",
             "cache flush": "--cache c --yes",
             "warning mute": "RaftMQTasksFail 1h",
             "warning unmute": "RaftMQTasksFail",

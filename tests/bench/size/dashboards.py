@@ -36,7 +36,7 @@ PAGES: dict[str, dict[str, float]] = {
     "": {
         "/overview": 2,
         _NUMBERS: 4,
-        "/schedule/overdue?vhost=%2F": 30,
+        "/schedule/warnings?vhost=%2F": 30,
         "/task-counts?vhost=%2F&since=1h": 2,
         "/history/failures?vhost=%2F&since={since_ms}": 5,
         "/history/queues?vhost=%2F&since=1h&step=10s": 5,
