@@ -110,7 +110,7 @@ def test_schedule_shows_results_and_overdue_entries(open_page: Open, shop: Shop)
     entry.get_by_text("KeyError: 'currency'").wait_for()
     assert page.get_by_text("at 07:30 on Monday to Friday (UTC)").is_visible()
     assert "in 59 min" in page.get_by_role("table", name="Scheduled tasks").inner_text()
-    entry.get_by_role("link", name="failed").click()
+    entry.get_by_role("link", name="failed", exact=True).click()
     page.get_by_role("region", name="Current state").get_by_text(
         "shop.part failed on w1@test"
     ).wait_for()
