@@ -1,4 +1,4 @@
-"""`make bench NAME=schedule_checks`: measures the CPU that the health checks of schedules use.
+"""`make bench NAME=schedule-checks`: measures the CPU that the health checks of schedules use.
 
 One node leads all shards and runs the checks. Its history is filled to the size limit with large
 records, of which one in 200 is a failure. The runs of the entries are spread over all of it.
