@@ -206,6 +206,14 @@ def _decide(request: Any, claim: outcome_claims.Claim | None) -> outcome_claims.
         return outcome_claims.decide(client, context, claim)
 
 
+def prepare_rejection(job: Finalization) -> Action:
+    """Deduplicate the errbacks here, because the pool process has only claimed the failure."""
+    if outcome_claims.is_contestable(task := job.request.task, context := job.request._context):
+        claim = outcome_claims.failure_claim(task, context, job.result)
+        outcome_claims.deduplicate_errbacks(context, claim, outcome_claims.STEP_WINDOW_S)
+    return Action.STORE
+
+
 def prepare_successors(job: Finalization) -> Action:
     """Arrange to send all of a run's successors. Queues drop those that they already have."""
     outcome_claims.deduplicate_successors(job.request._context, outcome_claims.KEEP_S)

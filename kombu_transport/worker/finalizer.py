@@ -157,7 +157,7 @@ class Reason(Enum):
         signal=Signal.FAILURE,
         check=evidence.check_sent_chain,
     )
-    REJECTED = _failed("rejected", signal=Signal.FAILURE)
+    REJECTED = _failed("rejected", signal=Signal.FAILURE, check=evidence.prepare_rejection)
     # Celery sends its own signals for these two when it discards the message.
     UNKNOWN = _failed("unknown", signal=Signal.NONE)
     UNREADABLE = _failed("unreadable", signal=Signal.NONE)
