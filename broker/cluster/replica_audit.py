@@ -114,6 +114,8 @@ class Auditor:
             peer = cluster.peers.get(cluster.names.get(member, ""))
             if peer is not None:
                 peer.records.append(record)
+        if any(other != own for other in audits.hashes.get(index, {}).values()):
+            yield True  # the peers need this hash to report why the node has stopped
         self._compare(shard, audits, index, shard.raft.id, own)
 
     def handle_state_hash(self, peer: RemoteNode, record: StateHash) -> None:

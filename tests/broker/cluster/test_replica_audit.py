@@ -110,7 +110,12 @@ def stops_alone(odd: str) -> None:
     three_nodes.run(2 * PERIOD)  # An audit without the stopped node must not clear the warning.
     for name in others:
         signs = three_nodes.engines[name].status().signs
-        assert signs.audits_different == audits(three_nodes, name)[2]
+        assert signs.audits_different == audits(three_nodes, name)[2] > 0
+
+
+def test_diverged_node_reports_its_hash_even_if_it_hashes_last() -> None:
+    for name in NODES:
+        stops_alone(name)
 
 
 def test_only_diverged_follower_stops() -> None:
