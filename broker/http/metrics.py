@@ -70,7 +70,7 @@ _HELP = {
     "scrub_passes": "Completed background scrubs of all records.",
     "snapshots_sent": "Snapshots successfully sent to replicas by this node as leader.",
     "snapshots_received": "Shard snapshots installed on this node.",
-    "snapshots_failed": "Snapshot transfers from this node that did not complete.",
+    "snapshots_failed": "Interruptions of snapshot transfers from this node.",
     "snapshot_bytes_sent": "Bytes of message bodies and state sent in snapshots.",
     "snapshot_bytes_received": "Bytes of message bodies and state received in snapshots.",
 }

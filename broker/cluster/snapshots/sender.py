@@ -29,7 +29,7 @@ class Offer:
     node: str
     index: int  #: index of the offered checkpoint
     pulled_ms: int  #: time of the last pull, or of the offer
-    begun: bool = False  #: the member has pulled at least one part
+    begun: bool = False  #: the member has pulled a part since its last interruption
 
 
 class SnapshotSender:
@@ -84,7 +84,11 @@ class SnapshotSender:
         shard = self._cluster.shards.get(number)
         if shard is not None and shard.raft.is_sending_snapshot(member):
             shard.raft.report_snapshot(member, ok=False)
-            self._cluster.counters.snapshots_failed += self._offers[number, member].begun
+            if self._offers[number, member].begun:
+                self._cluster.counters.snapshots_failed += 1
+                # One interruption, such as a restart, ends the transfers of all shards.
+                for (_, target), offer in self._offers.items():
+                    offer.begun &= target != member
         self._forget(number, member)
 
     def _forget(self, number: int, member: int) -> None:

@@ -7,7 +7,7 @@ import pytest
 
 from broker import protocol as p
 from broker.cluster.peers import RemoteNode
-from broker.cluster.snapshots.sender import SnapshotSender
+from broker.cluster.snapshots.sender import Offer, SnapshotSender
 from broker.config import Config
 from broker.wire.commands import Enqueue, decode, last_id
 from broker.wire.peers import Bodies, PullBodies, PullState, State
@@ -151,3 +151,12 @@ def test_checkpoint_is_retained_while_being_pulled() -> None:
     giver.node.engine.tick(giver.node.now_ms + 50)
     giver.pull(giver.shard.applied, 0)
     assert giver.shard.pulled_ms == giver.node.engine.now_ms
+
+
+def test_one_interruption_counts_once_for_all_shards(monkeypatch: pytest.MonkeyPatch) -> None:
+    giver = SnapshotSource()
+    monkeypatch.setattr(type(giver.shard.raft), "is_sending_snapshot", lambda *_: True)
+    for interruptions in (1, 2):
+        giver.sender._offers = {(shard, 2): Offer("n2", 1, 0, begun=True) for shard in (0, SHARD)}
+        giver.sender.fail_offers_to("n2")
+        assert giver.node.engine.counters.snapshots_failed == interruptions
