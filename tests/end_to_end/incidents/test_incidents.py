@@ -11,13 +11,15 @@ from pathlib import Path
 import pytest
 
 from broker.config import variable
+from broker.findings.observations import RULES_BY_NAME
+from broker.findings.sections import help_for
 from tests.end_to_end.incidents import channels
-from tests.end_to_end.incidents.deployment import Deployment
+from tests.end_to_end.incidents.deployment import WAIT_S, Deployment
 from tests.end_to_end.incidents.healthy_day import CHECK_MS, healthy_day
 from tests.end_to_end.incidents.table import INCIDENTS, REGULAR, Incident
 from tests.end_to_end.members import wait_settled
 from tests.support.celery_worker import WORKERS
-from tests.support.cluster import NODES, READY_S, ROOT, python_environment
+from tests.support.cluster import NODES, READY_S, ROOT, eventually, python_environment
 
 AT_ONCE = 4
 HEALTHY_DAY = Incident(healthy_day, size=3, settings={"webhook_check_ms": CHECK_MS})
@@ -55,11 +57,19 @@ def assert_reported(site: Deployment, row: Incident) -> None:
     if row.no_webhook:
         channels.wait_for_missed_heartbeats(site)
         used = (channels.dashboards, channels.doctor)
-    reports = channels.wait_reported(site, set(checks), set(row.optional.split()), used)
-    for place, found in reports if checks else ():
-        for each in found:
-            if each["check"] == checks[0] and "help" in each:
-                assert each["help"].endswith(f"#{row.link.lower().replace(' ', '-')}"), place
+    section = f"#{row.link.lower().replace(' ', '-')}"
+
+    def has_link(place, warning) -> bool:
+        if place == "the webhook":  # it keeps the first cause, such as a node that was starting
+            return warning["help"].endswith(help_for(RULES_BY_NAME[checks[0]], warning["text"]))
+        return warning.get("help", section).endswith(section)
+
+    def names_the_cause() -> bool:
+        reports = channels.wait_reported(site, set(checks), set(row.optional.split()), used)
+        own = [(place, e) for place, found in reports for e in found if e["check"] in checks[:1]]
+        return all(has_link(*each) for each in own)
+
+    eventually(names_the_cause, WAIT_S, f"a link to {section}")
 
 
 @pytest.fixture(scope="module")
