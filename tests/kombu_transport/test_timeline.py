@@ -24,6 +24,7 @@ from broker.wire.tasks import TaskFilter
 from tests.kombu_transport.shop import Shop
 from tests.support.cluster import Cluster, eventually
 from tests.support.entry_points import entry_points_installed
+from tests.support.full_history import enable_history
 
 pytestmark = pytest.mark.slow
 
@@ -213,7 +214,7 @@ def test_timeline_counts_parts_of_large_chord_and_finds_early_failure(
 
 
 def test_chord_progress_comes_from_result_backend_when_history_is_disabled(
-    shop: Shop, slow: str
+    single: Cluster, shop: Shop, slow: str
 ) -> None:
     shop.client.tasks.keep(keep_ms=0)
     try:
@@ -222,7 +223,7 @@ def test_chord_progress_comes_from_result_backend_when_history_is_disabled(
         assert story.gaps == ["Finished runs are not shown because the task history is disabled."]
         assert shop.story(body.parent[0].id, "succeeded").task.note == "from its stored result"
     finally:
-        shop.client.tasks.keep(keep_ms=3_600_000)
+        enable_history(single, 3_600_000)
 
 
 def test_chord_progress_is_shown_with_polling_result_backend(

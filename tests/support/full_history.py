@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import os
+from uuid import uuid4
 
 from broker.client import Client, Content
 from broker.protocol import encode_content
 from broker.wire.task_ends import EndState, KeptMessage, TaskEnd
-from broker.wire.tasks import HISTORY_BYTES_LEAST
-from tests.support.cluster import eventually
+from broker.wire.tasks import HISTORY_BYTES_LEAST, HISTORY_MS
+from tests.support.cluster import Cluster, eventually
 
 
 def record_run(
@@ -34,3 +35,15 @@ def fill_history(client: Client, queue: str, *, failures: bool) -> None:
         return bool(since_ms) and size.bytes < size.bytes_max
 
     eventually(has_deleted, 60, "the history to shrink")
+
+
+def enable_history(single: Cluster, keep_ms: int = HISTORY_MS) -> None:
+    """Enable a node's history, and wait for the next tick, when its shards record runs again."""
+    with Client(f"{single.url.rstrip('/')}/{uuid4().hex}") as client:
+        client.tasks.keep(keep_ms=keep_ms)
+
+        def is_recorded() -> bool:
+            record_run(client, "probe", "probe", uuid4().hex)
+            return bool(list(client.tasks.runs()))
+
+        eventually(is_recorded, 60, "the history to record a run")

@@ -22,9 +22,8 @@ from broker.errors import InvalidArgument, NotFound, PreconditionFailed
 from broker.tasks.blocks import decode_summary, seal_command
 from broker.tasks.filters import RowFilter
 from broker.wire.task_ends import FAILED, EndState, TaskEnd, encode_end
-from broker.wire.tasks import HISTORY_MS
 from tests.kombu_transport.beat.support import HOURLY, make_late, scheduler_of, store_in_the_past
-from tests.support.full_history import record_run
+from tests.support.full_history import enable_history, record_run
 
 ENTRY = {"task": "shop.total", "schedule": 3600}
 
@@ -79,7 +78,7 @@ def test_paused_entry_is_overdue_only_a_minute_after_it_is_resumed(url, client, 
     assert checks(client) == ["overdue_schedules"] * count
 
 
-def test_incomplete_check_says_so(client, monkeypatch):
+def test_incomplete_check_says_so(single, client, monkeypatch):
     store, now_us = ScheduleStore(client, "shop"), time.time_ns() // 1000
     store.set(dict.fromkeys("ab", HOURLY))
     store.save_records({name: Record(now_us, 1, task_id=name, sent_us=now_us) for name in "ab"})
@@ -95,7 +94,7 @@ def test_incomplete_check_says_so(client, monkeypatch):
     try:
         assert "history is disabled" in ListScheduleWarnings().act(client)[0].text
     finally:
-        client.tasks.keep(keep_ms=HISTORY_MS)
+        enable_history(single)
 
 
 @pytest.mark.parametrize(

@@ -10,10 +10,10 @@ from broker.errors import PreconditionFailed
 from broker.wire.live_tasks import LiveFilter, Stage
 from broker.wire.queues import FAILED_TASKS
 from broker.wire.task_ends import KEPT_BYTES_MAX
-from broker.wire.tasks import HISTORY_MS
 from kombu_transport import safe_defaults
 from tests.kombu_transport.lifecycle.support import WAIT_S, history_of
 from tests.support.cluster import eventually
+from tests.support.full_history import enable_history
 
 pytestmark = pytest.mark.slow
 
@@ -84,7 +84,7 @@ def retry(client, **options):
 
 
 @pytest.mark.parametrize("keeps_arguments", [True, False])
-def test_rebuilt_retry_needs_force_to_discard_chain(client, pay, fail, keeps_arguments):
+def test_rebuilt_retry_needs_force_to_discard_chain(single, client, pay, fail, keeps_arguments):
     pay.keep_arguments = keeps_arguments
     fail(pay.s(LARGE if keeps_arguments else 1).set(task_id="first") | pay.s())
     with pytest.raises(PreconditionFailed, match=f"queue redrive {FAILED_TASKS}"):
@@ -99,24 +99,24 @@ def test_rebuilt_retry_keeps_fairness_key(client, pay, fail):
     assert retry(client).key == "tenant"
 
 
-def delete_history(client):
+def delete_history(single, client):
     client.tasks.keep(keep_ms=0)
     try:
         eventually(lambda: client.tasks.size().oldest_ms is None, WAIT_S, "an empty history")
     finally:
-        client.tasks.keep(keep_ms=HISTORY_MS)
+        enable_history(single)
 
 
-def test_retry_of_task_deleted_from_history_removes_dead_letter(client, pay, fail):
+def test_retry_of_task_deleted_from_history_removes_dead_letter(single, client, pay, fail):
     fail(pay.s(1).set(task_id="first"))
-    delete_history(client)
+    delete_history(single, client)
     retry(client)
     assert not client.browse(FAILED_TASKS).messages
 
 
-def test_retry_of_task_deleted_from_history_needs_force_to_discard_chain(client, pay, fail):
+def test_retry_of_task_deleted_from_history_needs_force_to_discard_chain(single, client, pay, fail):
     fail(pay.s(1).set(task_id="first") | pay.s())
-    delete_history(client)
+    delete_history(single, client)
     with pytest.raises(PreconditionFailed, match=f"queue redrive {FAILED_TASKS}"):
         retry(client)
     retry(client, force=True)
