@@ -152,6 +152,11 @@ class Config:
         "rather than on the command line."
     )
     admin_password_file: str = common_setting("", "File containing the admin password.")
+    app_password_file: str = setting(
+        "",
+        "File containing the initial password of the user `app`, which a new cluster creates "
+        "together with the admin user. It has the app role in every virtual host.",
+    )
     require_security: bool = common_setting(
         False,
         "Require remote clients and peers to authenticate, even while security is off. Unless the "
@@ -176,6 +181,11 @@ class Config:
         False,
         "Never create a cluster: with an empty data directory, wait for the data or the other "
         "nodes. Set it after the first start, in case a volume is mounted late.",
+    )
+    first_start_file: str = setting(
+        "",
+        "File outside the data volume in which the node records its first start. Once it exists, "
+        "the node behaves as with --no-new-cluster.",
     )
     absent_ms: int = setting(
         900_000, "Time after which the replicas of an absent node are recreated on spare nodes."
@@ -433,6 +443,8 @@ class Config:
                 "dashes and underscores, starting with a letter or digit"
             )
 
+        if self.app_password_file and not self.has_secret("admin_password"):
+            raise ConfigError("--app-password-file requires --admin-password-file")
         for name in SECRETS:
             if getattr(self, name) and getattr(self, f"{name}_file"):
                 raise ConfigError(

@@ -163,7 +163,7 @@ def _secrets_in(text: str, place: str, least: int = 1, most: int = 1) -> tuple[b
     return found
 
 
-MIN_LENGTHS: Final = {"cluster_secret": 16, "admin_password": 8}
+MIN_LENGTHS: Final = {"cluster_secret": 16, "admin_password": 8, "app_password": 8}
 """Minimum length of each secret, in characters."""
 LINES_MAX: Final = 10
 
@@ -175,7 +175,7 @@ class Secret:
 
     def __init__(self, config: Config, name: str) -> None:
         """Read the secret for the `Config` field `name`. Raise `ConfigError` if it is invalid."""
-        self._name, self._value = name, getattr(config, name)
+        self._name, self._value = name, getattr(config, name) if name in SECRETS else ""
         self._path: str = getattr(config, f"{name}_file")
         self._files = WatchedFiles(self._path)
         #: The secrets, or empty if unset. The node sends the first and accepts any of them.
@@ -228,7 +228,7 @@ def node_hosts_from_environment() -> frozenset[str]:
 
 def check_secrets(config: Config) -> None:
     """Raise `ConfigError` if any secret in the settings is invalid."""
-    for name in SECRETS:
+    for name in MIN_LENGTHS:
         Secret(config, name)
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Final
 
 from broker.config import Config
-from broker.security.credentials import admin_password, hash_password
+from broker.security.credentials import Secret, admin_password, hash_password
 from broker.server.audit_writer import AuditWriter
 from broker.server.exposure import ADMIN_PASSWORD_OPTION, is_local
 from broker.server.net.router_socket import Port
@@ -32,6 +32,7 @@ def client_auth(
         origin=lambda identity: Origin(*clients.origin(identity)),
         own_key=secrets.token_bytes(OWN_KEY_BYTES),
         admin=hash_password(admin) if admin else None,
+        app=next(map(hash_password, Secret(config, "app_password").lines), None),
         is_safe=not config.missing_security,
         founds=founds and not config.missing_security,
         audit=audit.write,

@@ -15,6 +15,7 @@ from broker.http.aiohttp_version import aiohttp_warning
 from broker.server.bootstrap import with_callers
 from broker.server.data_directory import DataChanged, OpenFile
 from broker.server.file_limit import file_limit_warning, raise_limit
+from broker.server.first_start import record_start
 from broker.server.network_disk import remote_file_system
 from broker.server.node import Node
 from broker.server.sighup import install_startup_handler
@@ -101,6 +102,7 @@ async def _run(
         return 0
     if isinstance(node, Restart):
         return node
+    record_start(node.config)
     code = await node.run()
     return node.next_start() or code
 

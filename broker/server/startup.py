@@ -19,6 +19,7 @@ from broker.errors import ConfigError, ResourceUnusable, StateDiffered
 from broker.server.bootstrap import bootstrap_cluster, with_callers
 from broker.server.data_directory import DataChanged, examine, has_changed, wait_until_quiet
 from broker.server.exposure import check_exposure
+from broker.server.first_start import has_started
 from broker.server.joining import join, stored_owner, through_peers
 from broker.server.markers import Marker
 from broker.server.recovery.files import settle
@@ -141,6 +142,11 @@ async def _await_admission(
     config: Config, given: Collection[str], found: Contents, cause: Cause
 ) -> tuple[Config, ClusterIdentity]:
     """Obtain the identity for a new store, by founding a cluster or from the existing one."""
+    remedy = "start it without --no-new-cluster"
+    if has_started(config):
+        start = remedy if config.no_new_cluster else "restart it"
+        remedy = f"delete {config.first_start_file} and {start}"
+        config = replace(config, no_new_cluster=True)
     config = await with_callers(config)
     if not through_peers(config).join and (found.has_store or found.outdated):
         raise ConfigError(
@@ -149,9 +155,10 @@ async def _await_admission(
     if not through_peers(config).join and config.no_new_cluster:
         log.warning(
             "node %s is waiting for its data to appear in %s. Mount its volume, or restore a "
-            "backup there. To create a new cluster instead, start it without --no-new-cluster",
+            "backup there. To create a new cluster instead, %s",
             config.node_id,
             config.data_dir,
+            remedy,
         )
         while not (config := await with_callers(config)).join:  # noqa: ASYNC110 - it polls a port
             await asyncio.sleep(WATCH_S)

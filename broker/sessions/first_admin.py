@@ -1,4 +1,4 @@
-"""Creates a cluster's initial `admin` user and resets that user's password."""
+"""Creates a cluster's initial users, `admin` and `app`, and resets the admin password."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from broker.cluster.cluster import Cluster
 from broker.sessions.logins import ClientAuth
 from broker.sessions.topology_reads import TopologyReads
 from broker.shard.shard import Shard
-from broker.wire.access import NODE
+from broker.wire.access import ALL_VHOSTS, APP_NAME, NODE, Role, UserPut
 from broker.wire.commands import AccessFound, encode
 from broker.wire.plans import TOPOLOGY
 
@@ -88,8 +88,13 @@ class FirstAdmin:
         if admin is None:
             return
         self._leaves_open = not (on or again)
-        command = encode(AccessFound(admin, on, again))
-        if cluster.shard_zero.in_service:
-            cluster.shard_zero.inbox.add_first(command)
-        else:
-            cluster.submit(TOPOLOGY, command)
+        commands = [encode(AccessFound(admin, on, again))]
+        if self._auth.app is not None and not again:
+            # It must come second, because a cluster that has any user creates no admin.
+            grants = {ALL_VHOSTS: int(Role.APP)}
+            commands.append(encode(UserPut(0, 0, 0, APP_NAME, self._auth.app, 0, grants, new=True)))
+        for command in commands:
+            if cluster.shard_zero.in_service:
+                cluster.shard_zero.inbox.add_first(command)
+            else:
+                cluster.submit(TOPOLOGY, command)

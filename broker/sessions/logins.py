@@ -78,6 +78,7 @@ class ClientAuth(NamedTuple):
     origin: Callable[[bytes], Origin] = lambda identity: Origin()  #: by connection identity
     own_key: bytes = b""  #: see `OWN_KEY`; empty if there is none
     admin: PasswordHash | None = None  #: initial password of the admin user
+    app: PasswordHash | None = None  #: initial password of the application's user
     is_safe: bool = False  #: this node has all the settings required for network security
     founds: bool = False
     """Whether this node is new and expects to be part of a cluster that starts out secured."""

@@ -17,6 +17,8 @@ ALL_VHOSTS: Final = "*"
 """Wildcard in a grant that matches all virtual hosts."""
 ADMIN_NAME: Final = "admin"
 """Name of the user created in a new cluster whose nodes start with an admin password."""
+APP_NAME: Final = "app"
+"""Name of the user created together with it, if the nodes also have an application password."""
 GUEST: Final = "guest"
 """Default user for a client that does not specify a user name."""
 

@@ -221,11 +221,15 @@ def _directory(config: Config) -> str:
 
 def _first_start(config: Config) -> str:
     """Describe what a node does with an empty data directory."""
+    from broker.server.first_start import has_started
+
     plan = f"the node will create cluster {config.cluster_name!r}"
     if config.join:
         plan = f"the node will ask {config.join} to join the cluster"
     elif config.no_new_cluster:
         return "the node will wait for its data or the other nodes, because of --no-new-cluster"
+    elif has_started(config):
+        return "the node will wait for its data or the other nodes, because it has run before"
     elif len(config.cluster_nodes) > 1:
         plan += ", or join it if the other nodes are running it"
     else:

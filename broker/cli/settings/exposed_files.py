@@ -17,6 +17,7 @@ def exposed_files(config: Config, places: Mapping[str, str]) -> Iterator[str]:
         places: The location of each variable that was read from a file, such as `.env line 3`.
     """
     files = {"--tls-key": config.tls_key or config.tls_cert}
+    files["--app-password-file"] = config.app_password_file
     files |= {f"{option(name)}-file": getattr(config, f"{name}_file") for name in SECRETS}
     files |= {
         name: places[name].rpartition(" line ")[0]
