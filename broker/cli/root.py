@@ -19,6 +19,7 @@ from broker.cli.commands.definitions import definitions
 from broker.cli.commands.deploys import deploy
 from broker.cli.commands.doctor import doctor
 from broker.cli.commands.exchanges import exchange
+from broker.cli.commands.init import init
 from broker.cli.commands.keys import key
 from broker.cli.commands.locks import lock
 from broker.cli.commands.manual import manual
@@ -60,7 +61,7 @@ SECTIONS: Final[dict[str, tuple[click.Command, ...]]] = {
     "Tasks and workers": (task, worker, schedule, deploy),
     "Queues and messages": (queue, message, publish, get, exchange, key, policy, definitions),
     "Monitoring": (status, top, doctor, warning, webhook, session, bench),
-    "Cluster operations": (node, cluster, backup, restore),
+    "Cluster operations": (init, node, cluster, backup, restore),
     "Security": (user, security),
     "Locks and cache": (lock, cache),
 }

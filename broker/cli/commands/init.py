@@ -1,0 +1,141 @@
+"""The `raftmq init` command, which creates or extends a cluster file. It contacts no node."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+from msgspec.structs import replace
+
+from broker.cli.terminal import echo
+from broker.config import split_names
+from broker.errors import ConfigError
+
+if TYPE_CHECKING:
+    from broker.installation.cluster_file import ClusterFile, NodeEntry
+
+
+@click.command("init")
+@click.argument("hosts", metavar="HOST...", nargs=-1)
+@click.option(
+    "--file",
+    type=click.Path(dir_okay=False, path_type=Path),
+    default="raftmq.cluster",
+    show_default=True,
+    help="The cluster file. The cluster is named after it.",
+)
+@click.option(
+    "--alias",
+    "aliases",
+    metavar="NAME",
+    multiple=True,
+    help="Another name or address for the certificates, such as a load balancer's. Repeatable.",
+)
+@click.option("--no-resolve", is_flag=True, help="Accept hosts that this machine cannot resolve.")
+@click.option("--add", is_flag=True, help="Add the hosts or aliases to an existing file.")
+@click.option("--show-url", is_flag=True, help="Only print the application's URL again.")
+@click.option("--add-ca", is_flag=True, help="Add a new CA to an existing file, to rotate it.")
+@click.option("--remove-old-ca", is_flag=True, help="Finish that rotation.")
+def init(
+    hosts: tuple[str, ...], file: Path, aliases: tuple[str, ...], no_resolve: bool, **modes: bool
+) -> None:
+    """Create the file that defines a secured cluster, and print the application's URL.
+
+    Name one machine for a single server, or three for a cluster. Each HOST is a name or IP address
+    that the nodes and applications can reach. With HOST:PORT, the node uses that port and the next
+    two instead of 7650 to 7652.
+
+    Run this once, anywhere, and then `raftmq install` on each machine. The file contains the CA and
+    the first passwords, and is never overwritten. Only the URL goes to standard output.
+    """
+    from broker.installation import cluster_file
+    from broker.installation.hosts import parse_host
+
+    addresses = split_names(",".join(hosts))
+    mode = _select_mode(modes, has_hosts=bool(addresses), has_aliases=bool(aliases))
+    if not mode and os.path.lexists(file):
+        raise ConfigError(
+            f"{file} already exists, and has its cluster's secrets. Use --add to add nodes, "
+            "--show-url to print its URL, or another --file for a new cluster"
+        )
+    if mode:
+        cluster = cluster_file.add_nodes(cluster_file.read_cluster_file(file), addresses)
+    else:
+        cluster = cluster_file.create_cluster(file.stem, addresses)
+    added = cluster.nodes[len(cluster.nodes) - len(addresses) :]
+    if not no_resolve:
+        _check_resolvable(added)
+    names = dict.fromkeys([*cluster.aliases, *map(parse_host, split_names(",".join(aliases)))])
+    cluster = _rotate_ca(replace(cluster, aliases=tuple(names)), mode)
+    if mode == "show_url":
+        click.echo(cluster.application_url())
+        return
+    cluster_file.write_cluster_file(file, cluster)
+    echo(_next_steps(file, cluster, added, mode), err=True)
+    echo("\nUse this URL as Celery's broker and result backend. It has a password.\n", err=True)
+    click.echo(cluster.application_url())
+    echo(
+        "\nWith safe_defaults=1, the task of a crashed worker runs again, so tasks must be "
+        "idempotent.\nClients before 0.4.0 need a URL with ?ca=FILE: see `raftmq manual "
+        "reference/client#urls`.",
+        err=True,
+    )
+
+
+def _select_mode(modes: dict[str, bool], *, has_hosts: bool, has_aliases: bool) -> str:
+    """Return the name of the option that works on an existing file, or "" for a new one."""
+    mode, *others = [name for name, is_set in modes.items() if is_set] or [""]
+    if others:
+        raise click.UsageError("use only one of --add, --show-url, --add-ca and --remove-old-ca")
+    if mode not in ("", "add"):
+        if has_hosts or has_aliases:
+            raise click.UsageError(f"--{mode.replace('_', '-')} takes no host or alias")
+    elif not (has_hosts or (mode and has_aliases)):
+        raise click.UsageError("name the machines, as in `raftmq init mq1 mq2 mq3`")
+    return mode
+
+
+def _check_resolvable(nodes: tuple[NodeEntry, ...]) -> None:
+    from broker.installation.hosts import resolve
+
+    try:
+        for node in nodes:
+            resolve(node.host)
+    except ConfigError as error:
+        raise ConfigError(
+            f"{error}. Check its spelling, or pass --no-resolve if only other machines know it"
+        ) from error
+
+
+def _rotate_ca(cluster: ClusterFile, mode: str) -> ClusterFile:
+    from broker.installation.certificates import create_ca
+
+    if mode == "add_ca":
+        if len(cluster.cas) > 1:
+            raise ConfigError("the file already has a new CA: finish with --remove-old-ca first")
+        return replace(cluster, cas=(*cluster.cas, create_ca()))
+    if mode == "remove_old_ca":
+        if len(cluster.cas) == 1:
+            raise ConfigError("the file has only one CA: start a rotation with --add-ca")
+        return replace(cluster, cas=cluster.cas[-1:])
+    return cluster
+
+
+def _next_steps(file: Path, cluster: ClusterFile, added: tuple[NodeEntry, ...], mode: str) -> str:
+    flag = {"": " --new", "add": "" if added else " --renew"}.get(mode, "")
+    lines = [
+        f"{'Updated' if mode else 'Wrote'} {file} for cluster '{cluster.name}'.",
+        "Keep it secret and safe, because a restore needs it.",
+        f"Copy it to {', '.join(node.host for node in added or cluster.nodes)}, and run as root:",
+        f"\n    raftmq install {shlex.quote(file.name)}{flag}",
+    ]
+    if mode == "add" and added:
+        lines.append("\nThen do the same on the existing machines, to update their list of nodes.")
+    if mode == "add_ca":
+        lines.append("\nThen continue with `raftmq manual security#change-the-ca`.")
+    if len(cluster.nodes) == 2:
+        lines.append("\nwarning: two nodes tolerate no failure, because both must run: use three")
+    return "\n".join(lines)

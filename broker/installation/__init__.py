@@ -1,0 +1,1 @@
+"""Sets up secured nodes from a cluster file, by writing the settings that an operator would."""

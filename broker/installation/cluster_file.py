@@ -1,0 +1,200 @@
+"""The cluster file: the nodes and secrets from which every machine of a cluster is set up.
+
+It is JSON with a checksum of its values, so that damage to a password is noticed, while a change of
+encoding or line endings is harmless. An operator who edits the file removes the checksum.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+from collections.abc import Iterable, Sequence
+from hashlib import sha256
+from itertools import combinations, count
+from pathlib import Path
+from typing import Annotated, Final
+from urllib.parse import quote
+
+import msgspec
+from msgspec.structs import replace
+
+from broker.client.session.url import Address
+from broker.config import NODE_NAME, PORT, PORT_MAX, PORTS, is_local_host, join_address
+from broker.errors import ConfigError
+from broker.installation.atomic_files import write_file
+from broker.installation.certificates import KeyPair, create_ca, encode_ca_data, load_pair
+from broker.installation.hosts import parse_address, parse_host
+from broker.metadata.nodes import NODES_MAX
+from broker.security.credentials import MIN_LENGTHS, generate_password
+from broker.system.text_files import as_utf_8, read_limited
+from broker.wire.access import APP_NAME
+
+FORMAT: Final = 1
+CAS_MAX: Final = 2
+PORT_RANGE: Final = range(1024, PORT_MAX - len(PORTS) + 2)
+"""Valid client ports. The service has no privileges, and also uses the next two."""
+
+
+class NodeEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """One node of a cluster file."""
+
+    id: str
+    host: str
+    port: int = PORT
+    founder: bool = False  #: whether the cluster was created with this node
+
+    @property
+    def peer_port(self) -> int:
+        return self.port + 1
+
+    @property
+    def http_port(self) -> int:
+        return self.port + 2
+
+    @property
+    def address(self) -> str:
+        return join_address(self.host, self.port)
+
+    @property
+    def peer_address(self) -> str:
+        return join_address(self.host, self.peer_port)
+
+    def __str__(self) -> str:
+        return f"{self.id} ({self.host if self.port == PORT else self.address})"
+
+
+class ClusterFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The contents of a cluster file."""
+
+    format: int
+    checksum: str = ""
+    revision: int = 0  #: rises with each change, so that an outdated copy can be rejected
+    name: str  #: unique, so that `install` can recognize this cluster's data directories
+    nodes: tuple[NodeEntry, ...]
+    aliases: tuple[str, ...] = ()  #: further names in every certificate, such as a load balancer's
+    cluster_secret: str
+    admin_password: str
+    app_password: str
+    cas: Annotated[tuple[KeyPair, ...], msgspec.Meta(min_length=1, max_length=CAS_MAX)]
+    """All are trusted, and the last one issues certificates."""
+
+    def __repr__(self) -> str:
+        return f"<cluster file of {self.name}>"
+
+    def application_url(self, addresses: Sequence[str] = ()) -> str:
+        """Return the URL with the application's login. `addresses` replace those of the nodes."""
+        address = Address(
+            tuple(addresses or (node.address for node in self.nodes)),
+            tls=True,
+            ca_data=encode_ca_data(self.cas),
+            safe_defaults=True,
+        )
+        return address.url_with(f"{APP_NAME}:{quote(self.app_password, safe='')}@")
+
+    def shared_files(self) -> dict[str, str]:
+        """Return the contents of the files that are the same on every node, by name."""
+        return {
+            "ca.crt": "".join(ca.certificate for ca in self.cas),
+            "cluster.secret": f"{self.cluster_secret}\n",
+            "admin.password": f"{self.admin_password}\n",
+            "app.password": f"{self.app_password}\n",
+        }
+
+
+def create_cluster(label: str, addresses: Iterable[str]) -> ClusterFile:
+    """Return a cluster with new secrets, whose name starts with `label`."""
+    prefix = re.sub(r"[^A-Za-z0-9]+", "-", label).strip("-")[:40] or "raftmq"
+    empty = ClusterFile(
+        format=FORMAT,
+        name=f"{prefix}-{secrets.token_hex(3)}",
+        nodes=(),
+        cluster_secret=secrets.token_urlsafe(32),
+        admin_password=generate_password(),
+        app_password=generate_password(),
+        cas=(create_ca(),),
+    )
+    return add_nodes(empty, addresses)
+
+
+def add_nodes(cluster: ClusterFile, addresses: Iterable[str]) -> ClusterFile:
+    """Return the cluster with a node for each HOST or HOST:PORT. Raise `ConfigError`."""
+    numbers = [int(node.id[1:]) for node in cluster.nodes if re.fullmatch(r"n\d+", node.id)]
+    added = (
+        NodeEntry(f"n{number}", *parse_address(address), founder=not cluster.nodes)
+        for number, address in zip(count(max(numbers, default=0) + 1), addresses)
+    )
+    nodes = (*cluster.nodes, *added)
+    check_nodes(nodes)
+    return replace(cluster, nodes=nodes)
+
+
+def check_nodes(nodes: Sequence[NodeEntry]) -> None:
+    """Raise `ConfigError` unless the nodes can form a cluster."""
+    if not 1 <= len(nodes) <= NODES_MAX:
+        raise ConfigError(f"a cluster has 1 to {NODES_MAX} nodes, not {len(nodes)}")
+    for node in nodes:
+        if parse_host(node.host) != node.host:
+            raise ConfigError(f"write {node.host!r} as {parse_host(node.host)!r}")
+        if node.port not in PORT_RANGE:
+            raise ConfigError(f"{node}: use a port from {PORT_RANGE[0]} to {PORT_RANGE[-1]}")
+    for one, other in combinations(nodes, 2):
+        if one.id == other.id or one.host == other.host:
+            raise ConfigError(f"{one} and {other}: each node needs its own name and machine")
+        if is_local_host(one.host) != is_local_host(other.host):
+            raise ConfigError(
+                f"{one} and {other} could not reach each other at a loopback address. To change "
+                "that of an existing node, see `raftmq manual installation#edit-the-cluster-file`"
+            )
+
+
+def write_cluster_file(path: Path, cluster: ClusterFile) -> None:
+    """Create or replace a cluster file. Raise `ConfigError` if that fails."""
+    cluster = replace(cluster, revision=cluster.revision + 1)
+    encoded = msgspec.json.encode(replace(cluster, checksum=_checksum(cluster)))
+    try:
+        write_file(path, msgspec.json.format(encoded) + b"\n")
+    except OSError as error:
+        raise ConfigError(f"cannot write {path}: {error.strerror}") from error
+
+
+def read_cluster_file(path: Path) -> ClusterFile:
+    """Read and validate a cluster file. Raise `ConfigError`, without quoting any secret."""
+    try:
+        data = as_utf_8(read_limited(path))
+    except OSError as error:
+        raise ConfigError(f"cannot read the cluster file {path}: {error.strerror}") from error
+    try:
+        if (found := msgspec.json.decode(data, type=_Header).format) == FORMAT:
+            return _validate(msgspec.json.decode(data, type=ClusterFile))
+    except (msgspec.DecodeError, ValueError, ConfigError, RecursionError) as error:
+        raise ConfigError(
+            f"{path} is damaged, or is not a file from `raftmq init`: {error}"
+        ) from error
+    raise ConfigError(f"{path} has format {found}, but this version reads {FORMAT}: upgrade RaftMQ")
+
+
+class _Header(msgspec.Struct, frozen=True):
+    format: int
+
+
+def _validate(cluster: ClusterFile) -> ClusterFile:
+    if cluster.checksum not in ("", _checksum(cluster)):
+        raise ValueError(
+            "its checksum does not match. Copy it again, or, if you edited it, delete the "
+            '"checksum" line'
+        )
+    for name in (cluster.name, *(node.id for node in cluster.nodes)):
+        if not NODE_NAME.fullmatch(name):
+            raise ValueError(f"{name!r} is not a valid name")
+    for name, least in MIN_LENGTHS.items():
+        secret = getattr(cluster, name)
+        if len(secret) < least or not secret.isprintable() or secret != secret.strip():
+            raise ValueError(f"{name} must be one line of at least {least} characters")
+    check_nodes(cluster.nodes)
+    for ca in cluster.cas:
+        load_pair(ca)
+    return replace(cluster, aliases=tuple(map(parse_host, cluster.aliases)))
+
+
+def _checksum(cluster: ClusterFile) -> str:
+    return sha256(msgspec.json.encode(replace(cluster, checksum=""))).hexdigest()[:16]
