@@ -172,7 +172,7 @@ def _with_stored_settings(given: dict[str, Any]) -> dict[str, Any]:
             **given,
             "cluster_nodes": single_node_members(node_id, given.get("peer_port", PEER_PORT)),
         }
-    given = {**given, "join": ""}
+    given = {"shards": owner.charter.shards, **given, "join": ""}
     # The factor may have changed while the node was down, so the running node checks it.
     factor = given.pop("replication_factor", owner.charter.replication_factor)
     if all(peer.id != owner.node for peer in given.get("cluster_nodes", ())):
