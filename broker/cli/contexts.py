@@ -66,9 +66,9 @@ def file_path() -> Path:
     return Path(folder) / "raftmq" / "contexts.json"
 
 
-def read() -> Contexts:
+def read(path: Path | None = None) -> Contexts:
     """Read the contexts file. Raise `ConfigError` with the path and line if it is invalid."""
-    path = file_path()
+    path = path or file_path()
     try:
         data = read_limited(path)
     except (FileNotFoundError, NotADirectoryError):
@@ -126,9 +126,9 @@ def _validate(path: Path, text: str, said: object) -> Contexts:
     return Contexts(urls, current.strip())
 
 
-def write(contexts: Contexts) -> None:
+def write(contexts: Contexts, path: Path | None = None) -> None:
     """Write the contexts file atomically, and make it readable only by its owner."""
-    path = file_path()
+    path = path or file_path()
     if str(path).startswith("~"):
         raise ConfigError("there is no home directory: set XDG_CONFIG_HOME")
     path = path.resolve()  # may be a symlink into a directory under version control

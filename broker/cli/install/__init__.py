@@ -1,0 +1,1 @@
+"""The `raftmq install` command."""

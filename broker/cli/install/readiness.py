@@ -1,0 +1,157 @@
+"""Waits for an installed node, so that success means that it serves or only lacks its peers."""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from broker.actions.nodes import AddNode
+from broker.cli.http_client import error_text, fetch
+from broker.cli.node_requests import RESPONSE_TIMEOUT_S
+from broker.cli.progress import ProgressLine
+from broker.cli.terminal import echo
+from broker.config import WILDCARDS, join_address
+from broker.installation import layout, systemd
+from broker.installation.cluster_file import NodeEntry
+from broker.installation.plan import Plan
+from broker.installation.systemd import InstallationFailed
+from broker.security.credentials import read_password
+from broker.security.tls import TlsFiles
+from broker.wire.access import ADMIN_NAME
+from broker.wire.status import decode_cluster
+
+READY_S: Final = 120.0
+POLL_S: Final = 0.5
+CONNECT_S: Final = 3.0
+_TRUST: Final = TlsFiles(ca=f"/{layout.CA}")
+REJECTED_LOGINS_MAX: Final = 6
+"""A new node can be ready a moment before it has the cluster's users."""
+
+
+def listening(nodes: Sequence[NodeEntry]) -> list[NodeEntry]:
+    """Return the nodes whose peer ports accept a connection."""
+
+    def accepts(node: NodeEntry) -> bool:
+        with suppress(OSError), socket.create_connection((node.host, node.peer_port), CONNECT_S):
+            return True
+        return False
+
+    with ThreadPoolExecutor(len(nodes) or 1) as pool:
+        return [node for node, is_up in zip(nodes, pool.map(accepts, nodes), strict=True) if is_up]
+
+
+def await_node(plan: Plan, *, expects_others: bool) -> None:
+    """Wait until the node is a ready member, and report its state. Raise `InstallationFailed`.
+
+    With `expects_others`, it is enough that the node runs while others are not installed yet.
+    """
+    probe, deadline = _Probe(plan), time.monotonic() + READY_S
+    with ProgressLine() as say:
+        while why := probe.check():
+            say(f"waiting for node {plan.node.id}: {why}")
+            if not systemd.is_active():
+                raise InstallationFailed(f"the node has exited. Its log:\n{systemd.recent_log()}")
+            if expects_others and probe.lacks_peers():
+                break
+            if time.monotonic() > deadline:
+                raise InstallationFailed(
+                    f"the node keeps running, but after {READY_S:.0f} s, {why}. Its log:\n"
+                    f"{systemd.recent_log()}"
+                )
+            time.sleep(POLL_S)
+    if why:
+        echo("The node is running, and waits for the other nodes. The cluster is not ready yet.")
+    else:
+        dashboard = join_address(plan.node.host, plan.port("http_port"))
+        echo(
+            f"The node is ready. Try `raftmq status`, or https://{dashboard}/ as '{ADMIN_NAME}' "
+            f"with the password in /{layout.ADMIN_PASSWORD}."
+        )
+    running = listening(plan.others)
+    for node in (each for each in plan.others if each not in running):
+        echo(
+            f"{node} does not respond on port {node.peer_port}: install it, or check the firewall."
+        )
+
+
+class _Probe:
+    """Asks the node for its state, and registers it if it was added to the cluster file."""
+
+    def __init__(self, plan: Plan) -> None:
+        self._plan = plan
+        host = plan.setting("http_host").strip("[]")
+        self._own = join_address(
+            plan.own_host if host in WILDCARDS else host, plan.port("http_port")
+        )
+        self._login = ADMIN_NAME, read_password(f"/{layout.ADMIN_PASSWORD}", "the admin password")
+        self._rejected_logins = 0
+        self._is_up = False
+        self._may_be_unknown = not (plan.has_data or plan.founds)
+
+    def check(self) -> str:
+        """Return why the node is not a ready member yet, or ""."""
+        try:
+            code, _ = fetch(f"https://{self._own}", "/ready", trust=_TRUST, login=("", b""))
+            self._is_up = True
+            if code != 200:
+                return self._register() or "it is not ready"
+            members = decode_cluster(self._request(self._own, "/cluster/members"))
+        except OSError as error:
+            return self._register() or f"it does not respond ({error})"
+        own = next((each for each in members.nodes if each.node == self._plan.node.id), None)
+        is_member = own is not None and own.state == "member"
+        is_done = is_member and (members.settled or self._plan.has_data or self._plan.founds)
+        return "" if is_done else "it is still copying data; see `raftmq cluster members`"
+
+    def lacks_peers(self) -> bool:
+        """Return whether the node runs with data, and too many others do not run for a quorum."""
+        plan = self._plan
+        if not (self._is_up and (plan.root / layout.FIRST_START).exists()):
+            return False
+        others = [each for each in plan.others if each.founder or not plan.founds]
+        # With three replicas, any two missing nodes can be the majority of a shard.
+        return len(others) - len(listening(others)) > (1 if len(others) > 1 else 0)
+
+    def _register(self) -> str:
+        """Add the node to the cluster unless it is a member. Return why that has failed, or ""."""
+        node, why = self._plan.node, ""
+        for other in listening(self._plan.others) if self._may_be_unknown else ():
+            address = join_address(other.host, other.http_port)
+            try:
+                if fetch(f"https://{address}", "/ready", trust=_TRUST, login=("", b""))[0] != 200:
+                    why = "the other nodes are not ready. For a new cluster, add --new"
+                    continue
+                members = decode_cluster(self._request(address, "/cluster/members")).nodes
+                if not any(each.node == node.id and each.state != "removed" for each in members):
+                    change = AddNode(node=node.id, address=node.peer_address, promote=True)
+                    self._request(address, change.path, msgspec.json.encode(change.request()))
+            except OSError as error:
+                why = (
+                    f"it could not be registered at {address} ({error}). If it is new, run "
+                    f"`raftmq cluster add {node.id} {node.peer_address} --promote` on {other.host}"
+                )
+            else:
+                self._may_be_unknown = False
+                return ""
+        return why
+
+    def _request(self, address: str, path: str, body: bytes | None = None) -> bytes:
+        """Send a request as the admin. Raise `OSError` if a later one may succeed."""
+        url = f"https://{address}"
+        code, answer = fetch(url, path, RESPONSE_TIMEOUT_S, body, trust=_TRUST, login=self._login)
+        self._rejected_logins += code in (401, 403, 429)
+        if self._rejected_logins > REJECTED_LOGINS_MAX:
+            raise InstallationFailed(
+                f"the node is running, but the cluster rejects /{layout.ADMIN_PASSWORD}, which "
+                "backups and commands use. Write the current password of 'admin' to that file, or "
+                "see `raftmq manual security#change-a-password`"
+            )
+        if code != 200:
+            raise OSError(error_text(code, answer))
+        return answer

@@ -1,0 +1,92 @@
+"""`raftmq install --restore`, which runs `raftmq restore --paused` before the node's first start.
+
+Each restore gets a random cluster ID, so that no survivor of an earlier one can take part. The ID
+also identifies the backup, because every machine has its own files and all must use the same one.
+"""
+
+from __future__ import annotations
+
+import secrets
+import shlex
+import subprocess
+from hashlib import sha256
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from broker.backup.create import verify_backup
+from broker.backup.file_format import Backup
+from broker.cli.commands.restore import CLUSTER_ID_BYTES, PAUSED_SUFFIX
+from broker.cli.install.readiness import listening
+from broker.cli.progress import ProgressLine
+from broker.cli.terminal import echo
+from broker.config import Config, variable
+from broker.errors import ConfigError, RaftMQError
+from broker.installation import layout, systemd
+from broker.installation.plan import Plan
+
+RANDOM_DIGITS: Final = 10
+
+
+def plan_restore(plan: Plan, backup: Path, cluster_id: str | None) -> None:
+    """Verify the backup and add the restore to the plan. Raise `ConfigError`."""
+    try:
+        with ProgressLine() as say, Backup(backup) as opened:
+            verify_backup(backup, say)
+            header, taken_ms = opened.header, opened.end.until_ms
+    except RaftMQError as error:
+        raise ConfigError(f"{backup}: {error}") from error
+    earlier = plan.changes.record.restore_id
+    if cluster_id is not None and cluster_id != _complete_id(cluster_id, taken_ms):
+        raise ConfigError(
+            f"--cluster-id is mistyped, or {backup} is not the first machine's backup"
+        )
+    if plan.has_data:
+        if earlier != _complete_id(cluster_id or earlier, taken_ms):
+            raise ConfigError(
+                f"{plan.data_dir} already has data. To replace it, see `raftmq manual "
+                "backup#restore-a-backup`"
+            )
+        return
+    if cluster_id is None and (running := listening(plan.others)):
+        raise ConfigError(
+            f"{running[0]} is running. If it was just restored, pass the --cluster-id that it "
+            "printed. To copy the data from a working cluster, omit --restore. Otherwise, stop "
+            "all nodes first"
+        )
+    if header.cluster != plan.cluster.name:
+        echo(
+            f"warning: the backup has the passwords of another cluster, '{header.cluster}', so "
+            "those in the cluster file and its URL do not work",
+            err=True,
+        )
+    if str(header.shards) != (plan.setting("shards") or str(Config().shards)):
+        plan.changes.put_settings(layout.SETTINGS, {variable("shards"): str(header.shards)})
+    id = _complete_id(cluster_id or secrets.token_hex(CLUSTER_ID_BYTES), taken_ms)
+    plan.changes.record, plan.founds = replace(plan.changes.record, restore_id=id), False
+
+
+def restore_data(plan: Plan, program: str, file: Path, backup: Path) -> None:
+    """Write the data directory, with the installed settings."""
+    id = plan.changes.record.restore_id
+    if plan.has_data:
+        echo(f"{backup} has been restored here before, so the node keeps its current data.")
+    else:
+        command = [program, "restore", "--paused", f"--cluster-id={id}{PAUSED_SUFFIX}"]
+        settings = {"RAFTMQ_ENV_FILE": f"/{layout.SETTINGS}"}
+        if subprocess.call([*command, backup.absolute()], env=settings, umask=0o077):
+            raise systemd.InstallationFailed("the backup was not restored")
+    if not systemd.is_active():
+        systemd.run("chown", "-R", f"{layout.USER}:", f"{plan.data_dir}/")
+    running = listening(plan.others)
+    if missing := [each.host for each in plan.others if each not in running]:
+        command = ["raftmq", "install", file.name, "--restore", backup.name, "--cluster-id", id]
+        echo(
+            f"\nOn {', '.join(missing)}, with the same backup, run:\n\n    {shlex.join(command)}\n"
+        )
+
+
+def _complete_id(start: str, taken_ms: int) -> str:
+    random = start[:RANDOM_DIGITS]
+    return (random + sha256(f"{random}{taken_ms}".encode()).hexdigest())[: 2 * CLUSTER_ID_BYTES]

@@ -1,0 +1,153 @@
+"""The steps of an installation. Every check comes before the first change."""
+
+from __future__ import annotations
+
+import os
+import stat
+from contextlib import nullcontext
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from broker.cli import contexts
+from broker.cli.commands.manual import files as shipped_files
+from broker.cli.dev.local_cluster import port_is_free
+from broker.cli.install.readiness import await_node, listening
+from broker.cli.install.restore import plan_restore, restore_data
+from broker.cli.terminal import echo
+from broker.config import PORTS
+from broker.errors import ConfigError
+from broker.installation import layout, systemd
+from broker.installation.cluster_file import read_cluster_file
+from broker.installation.plan import EDIT_HOSTS, Plan, Request
+
+
+def install_node(
+    file: Path, request: Request, backup: Path | None, cluster_id: str | None, *, dry_run: bool
+) -> None:
+    """Install the node. Raise `ConfigError` if a check fails."""
+    cluster = read_cluster_file(file)
+    is_live = not (dry_run or request.root)
+    if is_live:
+        systemd.check_system()
+    with systemd.installation_lock() if is_live else nullcontext():
+        plan = Plan(cluster, request)
+        program = systemd.find_program(plan.root)
+        if backup:
+            plan_restore(plan, backup, cluster_id)
+        elif is_live and plan.founds and any(not each.founder for each in listening(plan.others)):
+            plan.founds = False  # the cluster has grown, and the founders alone would not notice it
+        shipped = shipped_files()
+        units = {name: shipped[f"deploy/{name}"].read_text("utf-8") for name in layout.UNITS}
+        plan.add_files(units, program)
+        if is_live:
+            systemd.check_program(program)
+            _check_ports(plan)
+            if not (backup or plan.founds or plan.has_data):
+                _check_cluster_exists(plan)
+        saved = None if dry_run else contexts.read(_contexts_path(plan))
+        for name in plan.changes.kept:
+            echo(f"Keeping this machine's own {name}.")
+        if saved is None:
+            _show(plan)
+            return
+        plan.changes.apply()
+        echo(f"Installed node {plan.node} of cluster '{cluster.name}' in {plan.root / 'etc'}.")
+        _save_context(plan, saved)
+        if not is_live:
+            start = ("systemctl enable --now", layout.SERVICE, layout.BACKUP_TIMER)
+            echo("To start it, run as root on that system:\n")
+            echo("\n".join(f"    {' '.join(each)}" for each in (*systemd.PREPARE, start)))
+            return
+        _start(plan, program, file, backup)
+        await_node(plan, expects_others=bool(request.new or backup or plan.founds))
+        _print_advice(plan, file)
+
+
+def _check_ports(plan: Plan) -> None:
+    if systemd.is_active():
+        if plan.is_first and not plan.has_data:
+            raise ConfigError(f"{layout.SERVICE} is already running, from another installation")
+        return
+    for field in PORTS:
+        host = plan.setting(field.replace("port", "host")).strip("[]") or "127.0.0.1"
+        if not port_is_free(host, port := plan.port(field)):
+            raise ConfigError(
+                f"port {port} is in use: stop the process that `ss -ltnp` shows. To give the node "
+                f"other ports instead, {EDIT_HOSTS}"
+            )
+
+
+def _check_cluster_exists(plan: Plan) -> None:
+    """Reject a node that would wait forever for its data."""
+    if listening(plan.others):
+        return
+    peers = ", ".join(each.peer_address for each in plan.others)
+    source = f"no other node responds at {peers}" if peers else "the cluster has no other node"
+    remedy = "For a new cluster, install its first nodes with --new"
+    if plan.has_started:
+        remedy = "This node has run before, so check that its volume is mounted"
+    raise ConfigError(
+        f"{plan.data_dir} has no data, and {source}. {remedy}. If all data is lost, use --restore"
+    )
+
+
+def _show(plan: Plan) -> None:
+    changes = plan.changes
+    for name, text in changes.files.items():
+        echo(f"--- {plan.root / name} (mode {changes.mode(name):o})")
+        if name in (layout.SETTINGS, layout.BACKUP_SETTINGS):  # local lines may have secrets
+            echo(changes.new_lines[name])
+        else:
+            echo("(secret)\n" if name in layout.PRIVATE_FILES else text)
+    echo(f"Would write {len(changes.files)} files for node {plan.node}; nothing was changed.")
+
+
+def _contexts_path(plan: Plan) -> Path:
+    """Return root's file, even if sudo has kept the caller's home directory."""
+    home = "root" if plan.request.root else os.path.expanduser("~root")
+    return plan.root / home / ".config" / "raftmq" / "contexts.json"
+
+
+def _save_context(plan: Plan, saved: contexts.Contexts) -> None:
+    name, record = plan.cluster.name, plan.changes.record
+    if saved.urls.get(name, "") in ("", record.context) and saved.urls.get(name) != plan.admin_url:
+        saved.urls[name], saved.current = plan.admin_url, saved.current or name
+        contexts.write(saved, _contexts_path(plan))
+    plan.changes.save_record(replace(record, context=plan.admin_url))
+    if saved.current != name:
+        echo(f"Commands use another context. To change that, run `raftmq context use {name}`.")
+
+
+def _start(plan: Plan, program: str, file: Path, backup: Path | None) -> None:
+    changes = plan.changes
+    for command in systemd.PREPARE:
+        systemd.run(*command)
+    if not plan.has_data:
+        systemd.run("systemctl", "stop", layout.SERVICE)  # it may wait with other settings
+    elif systemd.is_active() and any(
+        name == layout.SETTINGS or name.endswith(layout.SERVICE) for name in changes.files
+    ):
+        echo("The new settings apply at the next restart: `raftmq manual cluster#restart-nodes`.")
+    if backup:
+        restore_data(plan, program, file, backup)
+    if not (changes.record.is_enabled and plan.has_data):
+        systemd.run("systemctl", "enable", layout.SERVICE)
+    if not changes.record.is_enabled:
+        systemd.run("systemctl", "enable", "--now", layout.BACKUP_TIMER)
+        changes.save_record(replace(changes.record, is_enabled=True))
+    systemd.run("systemctl", "start", layout.SERVICE)
+
+
+def _print_advice(plan: Plan, file: Path) -> None:
+    if not systemd.is_active(layout.BACKUP_TIMER):
+        echo(f"warning: this machine takes no backups, because {layout.BACKUP_TIMER} is stopped")
+    elif "RAFTMQ_BACKUP_COPY_COMMAND" not in (plan.changes.read(layout.BACKUP_SETTINGS) or ""):
+        echo(
+            "Nightly backups go to /var/lib/raftmq-backup, and are lost with this machine until "
+            "you follow `raftmq manual backup#copy-backups-off-the-machines`."
+        )
+    if file.is_file():
+        if file.stat().st_mode & stat.S_IROTH:
+            echo(f"warning: the permissions of {file} let other users read it", err=True)
+        echo(f"Keep {file} safe elsewhere, and remove it from this machine: it has the CA's key.")
