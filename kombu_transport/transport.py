@@ -35,6 +35,7 @@ from kombu_transport.publishing.missing_queues import QueueMissing
 from kombu_transport.publishing.sending import IS_BEAT
 from kombu_transport.publishing.task_call import current_call
 from kombu_transport.reconnection import WORKER_MARK, Reconnection
+from kombu_transport.runtime.link import masked_url
 from kombu_transport.runtime.shutdown import abort_if_shutting_down
 from kombu_transport.runtime.which_broker import RaftMQTransport
 from kombu_transport.transport_patches import TRANSPORT_PATCHES
@@ -226,7 +227,7 @@ class Transport(base.Transport, RaftMQTransport):
         """Return a URL that lists all nodes, masking the password unless `include_password`."""
         if include_password:
             return url.render(url.address_of(self.client))
-        return url.render(url.address_of(self.client, password=mask), safe=mask)
+        return masked_url(url.address_of(self.client, password=mask), mask)
 
     @property
     def default_connection_params(self) -> dict[str, Any]:

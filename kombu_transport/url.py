@@ -1,6 +1,6 @@
 """Builds the client's URL from the attributes of a `kombu.Connection`.
 
-    raftmq://user:password@host1:port,host2:port/vhost       all nodes in one URL (usual)
+    raftmq://user:password@host1,host2/vhost                 all nodes in one URL (usual)
     raftmq://host1:port/vhost;raftmq://host2:port/vhost      Kombu alternates, one node each
 
 `broker/client/session/url.py` parses these URLs.
@@ -14,23 +14,20 @@ TLS is enabled by `raftmqs://` or by Kombu's `ssl` argument (`broker_use_ssl` in
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from contextlib import suppress
 from ipaddress import IPv6Address
 from typing import Any
-from urllib.parse import quote
 
 from msgspec import structs
 
-from broker.client.session.url import PORT, SCHEME, TLS_SCHEME, Address, parse_url
-from broker.errors import ConfigError
+from broker.client.session.url import PORT, SCHEME, TLS_SCHEME, Address, merge_urls, render, url_at
 from kombu_transport.config.checks import check_vhost
 from kombu_transport.config.findings import log_findings
 from kombu_transport.config.options import apply_tls_settings
 
 LOCAL = "127.0.0.1"
 
-__all__ = ["LOCAL", "PORT", "SCHEME", "address_of", "hide_login", "render", "tidy"]
+__all__ = ["LOCAL", "PORT", "SCHEME", "address_of", "hide_login", "merge_urls", "render", "tidy"]
 
 
 def address_of(connection: Any, *, password: str | None = None) -> Address:
@@ -71,40 +68,9 @@ def _with_port(host: str, port: int | None) -> str:
     return f"{host}:{port}" if port and ":" not in end else host
 
 
-def merge_urls(urls: Iterable[str]) -> Address:
-    """Merge URLs that Kombu split at ';' into one address that lists all of their nodes.
-
-    All other settings come from the first URL. Raises `ConfigError` if a URL is invalid, if the ';'
-    was part of a password, or if only some of the URLs use TLS.
-    """
-    first, *others = (url for url in urls if url.strip())
-    if "@" not in first and any("@" in other and "://" not in other for other in others):
-        text = "there is an '@' after the first ';'; in a password, write ';' as %3B"
-        raise ConfigError(f"URL user: {text}")
-    address = parse_url(first)
-    nodes = dict.fromkeys(address.nodes)
-    for other in others:
-        more = parse_url(other)
-        if "://" in other and more.tls != address.tls:
-            raise ConfigError("URL scheme: raftmq:// and raftmqs:// cannot be mixed: use one")
-        nodes.update(dict.fromkeys(more.nodes))
-    return structs.replace(address, nodes=tuple(nodes))
-
-
 def warn_of_vhost(vhost: str) -> None:
     """Warn if the virtual host looks like a Redis database number or a misplaced node list."""
     log_findings(check_vhost(vhost))
-
-
-def render(address: Address, *, safe: str = "") -> str:
-    """Format an address as a URL. `safe` lists password characters to leave unescaped."""
-    login = ""
-    if address.password or address.user != "guest":
-        login = quote(address.user, safe="")
-        if address.password:
-            login += f":{quote(address.password, safe=safe)}"
-        login += "@"
-    return address.url_with(login)
 
 
 def tidy(connection: Any) -> None:
@@ -118,7 +84,7 @@ def tidy(connection: Any) -> None:
     if connection.alt or ("://" in host and "@" in host):
         address, connection.password = _public_address(connection)
         connection.userid = address.user
-        connection.hostname = render(structs.replace(address, user="guest"))
+        connection.hostname = url_at(address, ",".join(address.nodes))
         connection.alt, connection.cycle = [], None
 
 

@@ -46,14 +46,15 @@ class NotReachable(Exception):
 
 
 def split_urls(texts: Iterable[str]) -> list[str]:
-    """Split strings into individual URLs. A `raftmq://` URL may list several nodes with commas.
+    """Split strings into individual URLs. A `raftmq://` URL may list nodes with ',' or ';'.
 
     Raises:
         ConfigError: If a scheme is not supported. The message omits the URL, which may contain a
             password.
     """
     urls: list[str] = []
-    for url in (part.strip(",") for text in texts for part in _NEXT_URL.split(text)):
+    text = ";".join(part.strip() for part in " ".join(texts).split(";"))
+    for url in (part.strip(",") for part in _NEXT_URL.split(text)):
         scheme, separator, rest = url.partition("://")
         if is_http_url(url):
             urls += [f"{scheme}://{part}" for part in rest.split(",") if part]
@@ -116,6 +117,7 @@ class NodeSearch:
 
     def endpoints(self) -> Iterator[HttpEndpoint]:
         """Yield the HTTP endpoint of each node, without connecting."""
+        from broker.client.session.ca_data import decode_ca_data
         from broker.client.session.login import PASSWORD_KEY, Login
         from broker.client.session.url import parse_url
 
@@ -126,7 +128,9 @@ class NodeSearch:
                 address = parse_url(url)
                 nodes, said = address.nodes, Login(address)()
                 login = said.user, said.credentials.get(PASSWORD_KEY, b"")
-                trust = TlsFiles(address.ca, address.cert, address.key) if address.tls else None
+                if address.tls:
+                    ca_data = decode_ca_data(address.ca_data)
+                    trust = TlsFiles(address.ca, address.cert, address.key, ca_data)
             for node in nodes:
                 yield HttpEndpoint(url, node, trust, login, self._told_s)
 
@@ -157,8 +161,8 @@ class NodeSearch:
 
 
 def without_login(url: str) -> str:
-    """Return a URL without its user name and password, for use in messages."""
-    return re.sub(r"//[^/]*@", "//", url)
+    """Return a URL without its logins and options, for use in messages."""
+    return re.sub(r"\?[^;]*", "", re.sub(r"(^|//;?|;)[^/]*@", r"\1", url))
 
 
 def _node_of(url: str) -> str:
@@ -236,10 +240,10 @@ def client_url(url: str) -> str:
 
 def with_nodes(url: str, nodes: str) -> str:
     """Replace the nodes in a `raftmq://` URL with a comma-separated list of host:port."""
-    scheme, _, rest = url.partition("://")
-    authority, slash, path = rest.partition("/")
-    login, at, _ = authority.rpartition("@")
-    return f"{scheme}://{login}{at}{nodes}{slash}{path}"
+    from broker.client.session.url import parse_nodes, parse_url, render
+
+    address = parse_url(split_urls([url])[0])
+    return render(msgspec.structs.replace(address, nodes=parse_nodes(nodes)))
 
 
 def http_ports(nodes: Iterable[str]) -> list[str]:

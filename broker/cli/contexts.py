@@ -148,8 +148,16 @@ def write(contexts: Contexts, path: Path | None = None) -> None:
 
 
 def without_password(url: str) -> str:
-    """Return a URL with its password masked, for use in messages."""
+    """Return a URL, valid or not, with its passwords masked and `ca_data` abbreviated."""
+    from broker.client.session.ca_data import abbreviate_ca_data
+
+    return abbreviate_ca_data(";".join(map(_mask_password, re.split(r";(?=\s*raftmqs?://)", url))))
+
+
+def _mask_password(url: str) -> str:
     scheme, separator, rest = url.partition("://")
+    if not separator or "@" in scheme:
+        scheme, separator, rest = "", "", url
     login, at, place = rest.rpartition("@")
     user, colon, _ = login.partition(":")
     return f"{scheme}{separator}{user}{colon and ':***'}{at}{place}"

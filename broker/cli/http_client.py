@@ -116,7 +116,7 @@ def fetch(
     except OSError as error:
         reason = getattr(error, "reason", error)
         if isinstance(reason, ssl.SSLError):
-            why = client_fault(fault_of(reason), host, ca=trust.ca if trust is not None else "")
+            why = client_fault(fault_of(reason), host, trust or TlsFiles())
             raise NoTls(f"{url} is {why}") from error
         # A node's client port closes the connection when it receives an HTTP request.
         if isinstance(reason, ConnectionResetError | BrokenPipeError):

@@ -74,7 +74,7 @@ class TlsFault(Exception):
 
 
 _VERIFY_FAULTS: Final = {
-    **dict.fromkeys((2, 18, 19, 20, 21, 27), Fault.UNKNOWN_CA),
+    **dict.fromkeys((2, 7, 18, 19, 20, 21, 27), Fault.UNKNOWN_CA),
     **dict.fromkeys((62, 64), Fault.WRONG_NAME),
     9: Fault.NOT_YET_VALID,
     10: Fault.EXPIRED,
@@ -226,6 +226,11 @@ class TlsFiles(NamedTuple):
     ca: str = ""  #: PEM file or directory of trusted CAs; "" for the system's CAs
     cert: str = ""  #: this side's certificate and its chain
     key: str = ""  #: the private key; "" if it is in the certificate file
+    ca_data: bytes = b""  #: trusted CAs in DER, which take precedence over `ca`
+
+    @property
+    def paths(self) -> tuple[str, str, str]:
+        return self.ca, self.cert, self.key
 
 
 def client_context(trust: TlsFiles, names: TlsFiles) -> ssl.SSLContext:
@@ -237,7 +242,9 @@ def client_context(trust: TlsFiles, names: TlsFiles) -> ssl.SSLContext:
     _set_up(context)
     # Corporate CA files often contain only the issuing CA and not its root.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-    if os.path.isdir(trust.ca):
+    if trust.ca_data:
+        context.load_verify_locations(cadata=trust.ca_data)
+    elif os.path.isdir(trust.ca):
         context.load_verify_locations(capath=trust.ca)
     elif trust.ca:
         _load_ca_file(context, trust.ca, names.ca)
@@ -350,8 +357,9 @@ def context_for(trust: TlsFiles) -> ssl.SSLContext:
     names = NAMES_IN_URL
     if not trust.ca and os.environ.get(CA_VARIABLE):
         trust, names = trust._replace(ca=os.environ[CA_VARIABLE]), names._replace(ca=CA_VARIABLE)
-    trust = TlsFiles(*map(expand_home, trust))
-    state = file_signature(trust)
+    ca, cert, key = map(expand_home, trust.paths)
+    trust = trust._replace(ca=ca, cert=cert, key=key)
+    state = file_signature(trust.paths)
     known = _contexts.get(trust)
     if known is not None and known[0] == state:
         return known[1]
@@ -434,7 +442,7 @@ _FOR_CLIENTS: Final = {
     ),
     Fault.UNKNOWN_CA: (
         "{unknown} that signed its certificate: specify the CA file with ?ca=FILE in the URL or "
-        "in {variable}"
+        "in {variable}, or check that the URL has not lost its ca_data"
     ),
     Fault.WRONG_NAME: (
         "its certificate is not valid for {host}: connect with a name that the certificate "
@@ -451,9 +459,17 @@ _FOR_CLIENTS: Final = {
 }
 
 
-def client_fault(fault: TlsFault, host: str, *, ca: str = "") -> str:
-    """Return a client's error message for a TLS failure. `ca` is the CA file that it trusts."""
-    ca = ca or os.environ.get(CA_VARIABLE, "")
+OTHER_CA_DATA: Final = (
+    "reachable, but ca_data in the URL does not contain the CA that signed its certificate: the "
+    "URL is damaged, outdated or for another cluster, so copy it again"
+)
+
+
+def client_fault(fault: TlsFault, host: str, trust: TlsFiles) -> str:
+    """Return a client's error message for a TLS failure."""
+    if trust.ca_data and fault.fault is Fault.UNKNOWN_CA and not fault.told:
+        return OTHER_CA_DATA
+    ca = trust.ca or os.environ.get(CA_VARIABLE, "")
     unknown = f"{ca} does not contain the CA" if ca else "this system does not trust the CA"
     text = fault_message(
         _FOR_CLIENTS, fault, told=False, host=host, unknown=unknown, variable=CA_VARIABLE

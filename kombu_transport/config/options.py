@@ -183,6 +183,8 @@ def apply_tls_settings(address: Address, wish: object) -> Address:
                 f"ssl (in Celery: broker_use_ssl): unknown key {name!r}; use ca_certs, "
                 f"certfile and keyfile, or True"
             )
+    if address.ca_data:
+        files["ca"] = ""
     return msgspec.structs.replace(address, tls=True, **files)
 
 

@@ -17,6 +17,7 @@ import msgspec
 
 from broker.client import Client
 from broker.client.session import proven_logins
+from broker.client.session.ca_data import abbreviate_ca_data
 from broker.client.session.url import TLS_SCHEME, Address
 from broker.system.at_exit import at_exit
 from broker.system.native_threads import after_fork
@@ -154,10 +155,9 @@ def ssl_of_broker(conf: Any) -> object:
 
 
 def masked_url(address: Address, mask: str = "**") -> str:
-    """Return a URL that lists all nodes, with the password masked."""
-    if not address.password:
-        return urls.render(address)
-    return urls.render(msgspec.structs.replace(address, password=mask), safe=mask)
+    """Return a URL that lists all nodes, with the password masked and `ca_data` abbreviated."""
+    masked = msgspec.structs.replace(address, password=address.password and mask)
+    return abbreviate_ca_data(urls.render(masked, safe=mask))
 
 
 def is_exiting() -> bool:

@@ -42,7 +42,7 @@ def test_celery_finds_transport_without_import() -> None:
         "import celery; app = celery.Celery(broker='raftmq://h:1,i:2//'); "
         "print(app.connection().transport.driver_name, app.connection().as_uri())"
     )
-    assert run(program) == "raftmq raftmq://h:1,i:2//"
+    assert run(program) == "raftmq raftmq://h:1//;raftmq://i:2//"
 
 
 @pytest.fixture
@@ -86,7 +86,7 @@ print(scheduler(lazy=True).info.split()[0])
 from importlib.metadata import entry_points
 print(len(entry_points(name="raftmq")))
 """
-    assert packed("-c", program).split() == ["raftmq://h:1,i:2//", ".", "0"]
+    assert packed("-c", program).split() == ["raftmq://h:1//;raftmq://i:2//", ".", "0"]
 
 
 @pytest.mark.slow

@@ -31,7 +31,7 @@ def nodes(connection: Connection) -> tuple[str, ...]:
 def test_url_may_list_several_nodes() -> None:
     connection = Connection("raftmq://a:1,b:2//")
     assert nodes(connection) == ("a:1", "b:2")
-    assert connection.as_uri() == "raftmq://a:1,b:2//"
+    assert connection.as_uri() == "raftmq://a:1//;raftmq://b:2//"
 
 
 def test_node_list_includes_alternate_urls_and_starts_with_current_one() -> None:
@@ -67,8 +67,10 @@ def test_virtual_host_may_be_passed_as_argument() -> None:
 
 def test_password_is_masked_in_uri_and_info() -> None:
     connection = Connection("raftmq://me:p%40ss@a:1,b:2/shop")
-    assert connection.as_uri() == "raftmq://me:**@a:1,b:2/shop"
-    assert connection.as_uri(include_password=True) == "raftmq://me:p%40ss@a:1,b:2/shop"
+    assert connection.as_uri() == "raftmq://me:**@a:1/shop;raftmq://b:2/shop"
+    assert (
+        connection.as_uri(include_password=True) == "raftmq://me:p%40ss@a:1/shop;raftmq://b:2/shop"
+    )
     shown = connection.info()
     assert shown.pop("password") == "p@ss"
     assert "p@ss" not in str(shown) and "p%40ss" not in str(shown)

@@ -7,7 +7,9 @@ authority.issue("n1", "127.0.0.1", "localhost") --> Trust(ca, cert, key)
 from __future__ import annotations
 
 import shutil
+import ssl
 import subprocess
+from base64 import urlsafe_b64encode
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -104,3 +106,9 @@ def secured_by(trust: TlsFiles) -> dict[str, str]:
         "RAFTMQ_CLUSTER_SECRET": "a-secret-of-the-nodes",
         "RAFTMQ_ADMIN_PASSWORD": PASSWORD,
     }
+
+
+def ca_data_of(*paths: str) -> str:
+    """Return the URL option `ca_data` for PEM files with one certificate each."""
+    data = b"".join(ssl.PEM_cert_to_DER_cert(Path(path).read_text()) for path in paths)
+    return urlsafe_b64encode(data).decode().rstrip("=")

@@ -10,7 +10,6 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
-from urllib.parse import quote
 
 import click
 import msgspec
@@ -360,9 +359,9 @@ def _set_schedule(client: Client, definition: ScheduleDefinition) -> None:
 
 def with_vhost(url: str, vhost: str) -> str:
     """Replace the virtual host in a `raftmq://` URL."""
-    scheme, _, rest = url.partition("://")
-    rest, mark, query = rest.partition("?")
-    return f"{scheme}://{rest.partition('/')[0]}/{quote(vhost, safe='')}{mark}{query}"
+    from broker.client.session.url import parse_url, render
+
+    return render(msgspec.structs.replace(parse_url(url), vhost=vhost))
 
 
 # --- reading definitions ------------------------------------------------------------------

@@ -23,6 +23,7 @@ from typing import Any, NamedTuple, TypeVar
 import zmq
 
 from broker.client.session import proven_logins
+from broker.client.session.ca_data import decode_ca_data
 from broker.client.session.calls import Call
 from broker.client.session.checks import check_sendable
 from broker.client.session.core import SessionCore
@@ -350,7 +351,7 @@ def link_factory(
     from broker.client.session.tls_link import TlsLink
     from broker.security.tls import TlsFiles, context_for
 
-    trust = TlsFiles(address.ca, address.cert, address.key)
+    trust = TlsFiles(address.ca, address.cert, address.key, decode_ca_data(address.ca_data))
     context_for(trust)
 
     def new_link(

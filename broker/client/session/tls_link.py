@@ -140,7 +140,7 @@ class TlsLink(Link):
         assert self._tls is not None
         with suppress(OSError):
             self._socket.send(self._tls.pending_output())
-        self._fail(client_fault(fault, self._host, ca=self._trust.ca))
+        self._fail(client_fault(fault, self._host, self._trust))
 
     def _connect(self, address: str) -> None:
         found = _socket.getaddrinfo(

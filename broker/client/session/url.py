@@ -1,8 +1,7 @@
 """Parses cluster URLs: `raftmq://[user[:password]@]host[:port][,host2[:port2]...][/[vhost]]`.
 
-The `raftmqs://` scheme enables TLS and accepts `?ca=FILE&cert=FILE&key=FILE` for the trusted CA,
-the client certificate and its private key. Both schemes accept `?password_file=FILE` instead of a
-password in the URL.
+docs/reference/client.md lists the options. Several URLs of one cluster can be joined with `;`, as
+in Celery.
 
 As in AMQP URLs, the path after the first slash is the virtual host: `raftmq://h//` and `raftmq://h`
 select "/", and `raftmq://h/shop` selects "shop". Trailing slashes are ignored, so
@@ -17,10 +16,12 @@ if the password contains an unescaped `/`.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from urllib.parse import quote, unquote
 
 import msgspec
 
+from broker.client.session.ca_data import abbreviate_ca_data, decode_ca_data
 from broker.errors import ConfigError
 from broker.wire.access import GUEST
 
@@ -28,6 +29,8 @@ PORT = 7650
 PORT_MAX = 65535
 _HOST = re.compile(r"[A-Za-z0-9_.-]+|\[[0-9A-Fa-f:.]+(?:%[A-Za-z0-9_.-]+)?\]")
 _PORT = re.compile(r":0*([0-9]{1,5})")
+_URL_LIST = re.compile(r";\s*[A-Za-z][A-Za-z0-9+.-]*://|//\s*;")
+"""Matches a list of URLs. In a single URL, a ';' may belong to the password or virtual host."""
 _ESCAPES = (
     "in a user name, password or virtual host, encode '/' as %2F, '@' as %40, '?' as %3F, "
     "'#' as %23, ';' as %3B"
@@ -36,8 +39,8 @@ _ESCAPES = (
 
 SCHEME = "raftmq"
 TLS_SCHEME = "raftmqs"
-TLS_OPTIONS = ("ca", "cert", "key")
-URL_OPTIONS = (*TLS_OPTIONS, "password_file")
+TLS_OPTIONS = ("ca", "ca_data", "cert", "key")
+URL_OPTIONS = (*TLS_OPTIONS, "password_file", "safe_defaults")
 
 
 class Address(msgspec.Struct, frozen=True):
@@ -52,22 +55,50 @@ class Address(msgspec.Struct, frozen=True):
     cert: str = ""  #: client certificate file
     key: str = ""  #: private key file; "" if the key is in `cert`
     password_file: str = ""  #: password file, reread at each login
+    ca_data: str = ""  #: trusted CAs instead of `ca`: DER certificates in unpadded base64url
+    safe_defaults: bool = False  #: whether a Celery application gets the safe default settings
 
     def as_url(self) -> str:
-        """Return the address as a URL with the password masked, for display and logging."""
+        """Return a URL for display, with the password masked and `ca_data` abbreviated."""
         user = f"{quote(self.user, safe='')}:**@" if self.password else ""
-        return self.url_with(user)
+        return abbreviate_ca_data(self.url_with(user))
 
     def url_with(self, login: str) -> str:
-        """Return the address as a URL with the given `login`, either "user:password@" or ""."""
-        given = [(name, getattr(self, name)) for name in URL_OPTIONS if getattr(self, name)]
-        options = "&".join(f"{name}={quote(value, safe='/')}" for name, value in given)
-        place = f"{','.join(self.nodes)}/{quoted_vhost(self.vhost)}"
-        scheme = TLS_SCHEME if self.tls else SCHEME
-        return f"{scheme}://{login}{place}{'?' if options else ''}{options}"
+        """Return the complete URL with the given `login`, either "user:password@" or "".
+
+        `urllib.parse` rejects a list of hosts with ports or IPv6 addresses, so such nodes get one
+        URL each, joined with ';'. Only the first has the login and the options, because other
+        libraries mask only the first password.
+        """
+        hosts = ",".join(node.removesuffix(f":{PORT}") for node in self.nodes)
+        first, *others = self.nodes if ":" in hosts or len(self.nodes) == 1 else (hosts,)
+        bare = Address((), self.vhost, tls=self.tls)
+        return ";".join([url_at(self, login + first), *(url_at(bare, each) for each in others)])
 
     def __repr__(self) -> str:
         return f"<{self.as_url()}>"
+
+
+def url_at(address: Address, authority: str) -> str:
+    """Return one URL with the address's scheme, path and options, for the given login and hosts."""
+    options = "&".join(
+        f"{name}={'1' if value is True else quote(value, safe='/')}"
+        for name in URL_OPTIONS
+        if (value := getattr(address, name))
+    )
+    scheme = TLS_SCHEME if address.tls else SCHEME
+    return f"{scheme}://{authority}/{quoted_vhost(address.vhost)}{'?' if options else ''}{options}"
+
+
+def render(address: Address, *, safe: str = "") -> str:
+    """Format an address as a URL. `safe` lists password characters to leave unescaped."""
+    login = ""
+    if address.password or address.user != GUEST:
+        login = quote(address.user, safe="")
+        if address.password:
+            login += f":{quote(address.password, safe=safe)}"
+        login += "@"
+    return address.url_with(login)
 
 
 def quoted_vhost(vhost: str) -> str:
@@ -77,14 +108,51 @@ def quoted_vhost(vhost: str) -> str:
 
 def parse_url(url: str) -> Address:
     """Parse a cluster URL. Raise `ConfigError`, without quoting the URL, if it is invalid."""
-    scheme, separator, rest = url.strip().partition("://")
+    return merge_urls(url.split(";") if _URL_LIST.search(url) else [url])
+
+
+def merge_urls(urls: Iterable[str]) -> Address:
+    """Parse the URLs of one cluster, split at ';', into an address that has all of their nodes.
+
+    Later URLs may omit the first one's scheme, login and virtual host, and an option in any URL
+    applies to all. Raise `ConfigError` if one is invalid or contradicts another.
+    """
+    urls = [url.strip() for url in urls if url.strip()] or [""]
+    if "@" not in urls[0] and any("@" in url and "://" not in url for url in urls):
+        text = "there is an '@' after the first ';'; in a password, write ';' as %3B"
+        raise ConfigError(f"URL user: {text}")
+    parsed = [_parse_one(url) for url in urls]
+    # After a failover, Kombu's first entry is a bare host.
+    first = next((parts for _, parts in parsed if parts), {})
+    merged = {"scheme": SCHEME, "user": GUEST, "password": "", "virtual host": "/", **first}
+    for name, value in (each for _, parts in parsed for each in parts.items()):
+        if merged.setdefault(name, value) == value:
+            continue
+        if name == "scheme":
+            raise ConfigError("URL scheme: raftmq:// and raftmqs:// cannot be mixed: use one")
+        raise ConfigError(
+            f"URL list: the URLs separated by ';' differ in their {name}; make it the same in "
+            "all of them, or specify it only in the first"
+        )
+    _check_options(merged)
+    return Address(
+        nodes=tuple(dict.fromkeys(node for nodes, _ in parsed for node in nodes)),
+        vhost=merged.pop("virtual host"),
+        tls=merged.pop("scheme") == TLS_SCHEME,
+        safe_defaults=merged.pop("safe_defaults", "") == "1",
+        **merged,
+    )
+
+
+def _parse_one(url: str) -> tuple[tuple[str, ...], dict[str, str]]:
+    """Return the nodes of a single URL, and the other parts that it specifies."""
+    scheme, separator, rest = url.partition("://")
     if not separator:
-        scheme, rest = SCHEME, url.strip()
-    if scheme.lower() not in (SCHEME, TLS_SCHEME):
+        scheme, rest = "", url
+    elif scheme.lower() not in (SCHEME, TLS_SCHEME):
         raise ConfigError("URL scheme: expected raftmq://host[:port]/vhost")
-    tls = scheme.lower() == TLS_SCHEME
     rest, _, query = rest.partition("?")
-    options = _options(query, tls=tls)
+    options = _options(query)
     if "#" in rest:
         text = "a URL cannot contain a '#'"
         raise ConfigError(f"URL query: {text}; {_ESCAPES}")
@@ -96,32 +164,45 @@ def parse_url(url: str) -> Address:
     if "@" in path:
         # If the password contains a '/', what looks like the host is really the user name.
         raise ConfigError(f"URL user: unexpected '@' after the first '/'; {_ESCAPES}")
-    if password and "password_file" in options:
-        raise ConfigError("URL query: password_file cannot be combined with a password in the URL")
-    return Address(
-        nodes=parse_nodes(hosts),
-        vhost=unquote(path.rstrip("/")) or "/",
-        user=unquote(user) or GUEST,
-        password=unquote(password),
-        tls=tls,
+    parts = {
+        "scheme": scheme.lower(),
+        "user": unquote(user),
+        "password": unquote(password),
+        "virtual host": path and (unquote(path.rstrip("/")) or "/"),
         **options,
-    )
+    }
+    return parse_nodes(hosts), {name: value for name, value in parts.items() if value}
 
 
-def _options(query: str, *, tls: bool) -> dict[str, str]:
-    """Parse and validate a URL's query string."""
+def _options(query: str) -> dict[str, str]:
+    """Parse a URL's query string."""
     found: dict[str, str] = {}
     for part in filter(None, query.split("&")):
         name, _, value = part.partition("=")
         if name not in URL_OPTIONS or not value:
-            text = "the supported options are ca=FILE, cert=FILE, key=FILE and password_file=FILE"
-            raise ConfigError(f"URL query: {text}; {_ESCAPES}")
-        if name in TLS_OPTIONS and not tls:
-            raise ConfigError("URL query: ca, cert and key require TLS; use raftmqs://")
+            raise ConfigError(
+                "URL query: an option is unknown or incomplete; the supported options are ca=FILE, "
+                "ca_data=BASE64, cert=FILE, key=FILE, password_file=FILE and safe_defaults=1; "
+                + _ESCAPES
+            )
+        if name in found and name in ("ca_data", "safe_defaults"):  # of the others, the last wins
+            raise ConfigError(f"URL query: {name} can be specified only once")
         found[name] = unquote(value)
-    if "key" in found and "cert" not in found:
-        raise ConfigError("URL query: key requires cert")
     return found
+
+
+def _check_options(parts: dict[str, str]) -> None:
+    if parts["scheme"] != TLS_SCHEME and any(name in parts for name in TLS_OPTIONS):
+        raise ConfigError("URL query: ca_data, ca, cert and key require TLS; use raftmqs://")
+    if "key" in parts and "cert" not in parts:
+        raise ConfigError("URL query: key requires cert")
+    if parts["password"] and "password_file" in parts:
+        raise ConfigError("URL query: password_file cannot be combined with a password in the URL")
+    if "ca" in parts and "ca_data" in parts:
+        raise ConfigError("URL query: ca cannot be combined with ca_data")
+    if parts.get("safe_defaults", "0") not in ("0", "1"):
+        raise ConfigError("URL query: safe_defaults must be 1 or 0")
+    decode_ca_data(parts.get("ca_data", ""))
 
 
 def parse_nodes(hosts: str) -> tuple[str, ...]:

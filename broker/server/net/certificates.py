@@ -59,7 +59,7 @@ class Certificates:
             (config.peer(config.node_id).host, "the name that peers use (--cluster-nodes)"),
         )
         self._warn_at = 0.0
-        self._files = WatchedFiles(*self._trust)
+        self._files = WatchedFiles(*self._trust.paths)
         self._load()
 
     def server(self) -> ssl.SSLContext:

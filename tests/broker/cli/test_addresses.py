@@ -286,5 +286,5 @@ def test_malformed_url_is_rejected_without_leaking_password(url: str) -> None:
 def test_url_hosts_can_be_replaced() -> None:
     url = "raftmqs://u:p@h1:1,h2:2/shop?ca=/x"
     assert with_nodes(url, "h3:3") == "raftmqs://u:p@h3:3/shop?ca=/x"
-    assert with_nodes("raftmq://h1", "h3:3,h4:4") == "raftmq://h3:3,h4:4"
+    assert with_nodes("raftmq://h1", "h3:3,h4:4") == "raftmq://h3:3//;raftmq://h4:4//"
     assert client_url("h1:1") == "raftmq://h1:1"

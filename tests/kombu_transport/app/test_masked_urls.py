@@ -9,8 +9,8 @@ from celery import Celery
 from kombu_transport.app.masked_urls import masking_all_nodes
 
 URLS = {
-    "raftmq://me:s3cret@h1:1,h2:2/shop": "raftmq://me:{}@h1:1,h2:2/shop",
-    "raftmq://me:s3cret@h1:1//;raftmq://me:s3cret@h2:2//": "raftmq://me:{}@h1:1,h2:2//",
+    "raftmq://me:s3cret@h1:1,h2:2/shop": "raftmq://me:{}@h1:1/shop;raftmq://h2:2/shop",
+    "raftmq://me:s3cret@h1:1//;raftmq://me:s3cret@h2:2//": "raftmq://me:{}@h1:1//;raftmq://h2:2//",
     "raftmq://h1:1//": "raftmq://h1:1//",
     "raftmq://me:s3cret@h1:port//": "raftmq://{}",
     "redis://:s3cret@h1/0": "of others",

@@ -146,8 +146,11 @@ def test_invalid_task_id_is_rejected(app: Celery, task_id: Any, text: str) -> No
 
 def test_backend_masks_password_in_uri_and_rejects_invalid_options(app: Celery) -> None:
     backend = backend_of(app, "raftmq://me:se%40cret@h1,h2:7000/shop")
-    assert backend.as_uri() == "raftmq://me:**@h1:7650,h2:7000/shop"
-    assert backend.as_uri(include_password=True) == "raftmq://me:se%40cret@h1:7650,h2:7000/shop"
+    assert backend.as_uri() == "raftmq://me:**@h1:7650/shop;raftmq://h2:7000/shop"
+    assert (
+        backend.as_uri(include_password=True)
+        == "raftmq://me:se%40cret@h1:7650/shop;raftmq://h2:7000/shop"
+    )
     both = backend_of(app, "raftmq://h1//;raftmq://h2//")
     assert both.link.address.nodes == ("h1:7650", "h2:7650")
     with pytest.raises(ConfigError, match="request_timeout"):
