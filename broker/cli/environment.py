@@ -14,7 +14,13 @@ from pathlib import Path
 
 import click
 
-from broker.cli.settings.env_file import NO_SETTING, EnvFile, IgnoredSetting, read_env_file
+from broker.cli.settings.env_file import (
+    COPY_COMMAND,
+    NO_SETTING,
+    EnvFile,
+    IgnoredSetting,
+    read_env_file,
+)
 from broker.cli.settings.names import (
     JOINING,
     NON_OPTION_VARIABLES,
@@ -55,6 +61,8 @@ class LoadedSettings:
     misread: list[tuple[IgnoredSetting, str]] = field(default_factory=list)
     #: variables that Kubernetes or Docker injected for a service
     of_services: list[str] = field(default_factory=list)
+    #: variables without the prefix in the file that RAFTMQ_ENV_FILE names, for a copy command
+    others: dict[str, str] = field(default_factory=dict)
 
     def check_permanent_settings(self, given: Mapping[str, object], data_dir: Path) -> None:
         """Raise `ConfigError` if the variable for a permanent setting appears to be misspelled.
@@ -98,14 +106,23 @@ def load_settings(root: click.Group, words: Sequence[str]) -> LoadedSettings:
         return LoadedSettings()
     of_services = _without_services(reads)
     found = _load()
+    backup_file = os.environ.get(FILE_NAME) if COPY_COMMAND in reads else None
     # Child processes inherit the settings, so they must not read the file again.
     os.environ[FILE_NAME] = ""
     settled = LoadedSettings(found.places, of_services=of_services)
+    if backup_file:
+        settled.others = found.others
+        found.misread += [
+            IgnoredSetting(name, backup_file, NO_SETTING)
+            for name in found.others
+            if nearest(name, reads).startswith(f"{PREFIX}BACKUP_")
+        ]
     for one in found.misread + _unknown(names_of(root) | NON_OPTION_VARIABLES, found):
         meant = nearest(one.name, names_of(root))
         # Warn about likely misspellings of this command's settings. Other unknown names matter only
-        # when starting a node, which reads all settings.
-        if meant in reads or (not meant and (not one.name or _NODE_ONLY_VARIABLE in reads)):
+        # when starting a node, which reads all settings, and in the settings of a backup job.
+        is_relevant = meant in reads if meant else not one.name or _NODE_ONLY_VARIABLE in reads
+        if is_relevant or backup_file:
             settled.misread.append((one, meant))
             _warn(warning_text(one, meant))
     _drop_empty(reads, found)

@@ -20,10 +20,12 @@ from broker.errors import ConfigError, ResourceUnusable
 from broker.system.text_files import decode_text, read_limited
 
 PREFIX = "RAFTMQ_"
+COPY_COMMAND = "RAFTMQ_BACKUP_COPY_COMMAND"
 _OURS = re.compile(r"(?<![A-Z0-9_])RAFT_?MQ[_-]?[A-Z0-9][A-Z0-9_-]*", re.IGNORECASE)
 _LINE_OF_OURS = re.compile(r"^[^\S\n]*(?:export\s+)?(RAFTMQ_\w+)[^\S\n]*=", re.MULTILINE)
 NO_SETTING = "is not a setting and is ignored"
 _NO_EQUALS = "is ignored; write it as NAME=value"
+_BAD_QUOTES = "is ignored; write it as NAME=command, without quotes around the command"
 _IN_SINGLE_QUOTES = re.compile(r"[^=]*(?:PASSWORD|SECRET)[^\S\r\n]*=[^\S\r\n]*'")
 _TYPOGRAPHIC = re.compile("[\u2018-\u201e\xab].*[\u2018-\u201e\xbb]", re.DOTALL)
 _PART_OF_VALUE = "has typographic quotes, which become part of its value; use straight ones"
@@ -46,6 +48,7 @@ class EnvFile:
     values: dict[str, str] = field(default_factory=dict)
     places: dict[str, str] = field(default_factory=dict)
     misread: list[IgnoredSetting] = field(default_factory=list)
+    others: dict[str, str] = field(default_factory=dict)  #: variables without the prefix
 
 
 def read_env_file(path: Path, environment: Mapping[str, str]) -> EnvFile:
@@ -77,18 +80,20 @@ def read_env_file(path: Path, environment: Mapping[str, str]) -> EnvFile:
             if _TYPOGRAPHIC.fullmatch(found.values[binding.key]):
                 found.misread.append(IgnoredSetting(binding.key, where, _PART_OF_VALUE))
         if binding.key is not None and binding.value is not None:
-            scope[binding.key] = "".join(atom.resolve(scope) for atom in _atoms(binding))
+            scope[binding.key] = value = "".join(atom.resolve(scope) for atom in _atoms(binding))
+            if not _OURS.match(binding.key):
+                found.others[binding.key] = value
     return found
 
 
 def _atoms(binding: Binding) -> list[Atom]:
     """Split a value into literals and variable references.
 
-    In a single-quoted secret, ${NAME} is literal, as in shells and Docker Compose. In all other
-    settings it is expanded.
+    In a single-quoted secret, ${NAME} is literal, as in shells and Docker Compose. In a shell
+    command, it is left to the shell. In all other settings it is expanded.
     """
     value = binding.value or ""
-    if _IN_SINGLE_QUOTES.match(binding.original.string):
+    if binding.key == COPY_COMMAND or _IN_SINGLE_QUOTES.match(binding.original.string):
         return [Literal(value)]
     return list(parse_variables(value))
 
@@ -118,6 +123,8 @@ def _ignored_settings(binding: Binding, where: str) -> list[IgnoredSetting]:
     if text.startswith(_COMMENTS):
         return []
     name = _OURS.search(text.partition("=")[0])
+    if name is not None and name[0] == COPY_COMMAND:
+        return [IgnoredSetting(name[0], where, _BAD_QUOTES)]
     if name is not None:
         sets = not binding.error and binding.value is not None
         return [IgnoredSetting(name[0], where, NO_SETTING if sets else _NO_EQUALS)]
