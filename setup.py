@@ -28,7 +28,8 @@ ROOT = Path(__file__).resolve().parent
 MANUAL = (
     "CHANGELOG.md",
     "docs/**/*.md",
-    "deploy/raftmq.service",
+    "deploy/*.service",
+    "deploy/*.timer",
     "deploy/certificates.sh",
     "deploy/alerts.yml",
     "deploy/kubernetes.yaml",

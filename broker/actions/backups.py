@@ -25,6 +25,8 @@ class RecordBackup(Action):
 
     every_ms: Annotated[int, Meta(description="The interval, or 0 for a one-off backup.")]
     failure: Annotated[str, Meta(description="Why a regular backup failed.")] = ""
+    job: Annotated[str, Meta(description="The name of the scheduled job.")] = ""
+    copies: Annotated[bool, Meta(description="Whether the job has a copy command.")] = False
 
     def __post_init__(self) -> None:
         if fault := wire.outcome_error(self._operation(0)):
@@ -35,7 +37,7 @@ class RecordBackup(Action):
         return DoneView()
 
     def _operation(self, seq: int) -> wire.RecordBackup:
-        return wire.RecordBackup(seq, self.every_ms, self.failure)
+        return wire.RecordBackup(seq, self.every_ms, self.failure, self.job, self.copies)
 
 
 class UnwatchBackups(Action):
@@ -51,12 +53,15 @@ class UnwatchBackups(Action):
     operation_name = "unwatchBackups"
     record = "unwatch backups"
 
+    job: Annotated[str | None, Meta(description="Only this job, instead of all jobs.")] = None
+
     def act(self, client: Client) -> DoneView:
-        client.call(wire.UnwatchBackups, None)
+        client.call(lambda seq: wire.UnwatchBackups(seq, self.job), None)
         return DoneView()
 
     def report(self, client: Client, answer: DoneView) -> Report:
-        text = "no regular backups are expected until the next `raftmq backup --every`"
+        scope = "" if self.job is None else f" of job {self.job!r}"
+        text = f"no regular backups{scope} are expected until the next `raftmq backup --every`"
         return Report(text, {"done": answer.done})
 
 

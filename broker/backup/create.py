@@ -78,6 +78,7 @@ def create_backup(
     *,
     losses: str = "",
     settled_ms: int | None = None,
+    before_writing: Callable[[], None] = lambda: None,
     before_verifying: Callable[[], None] = lambda: None,
 ) -> BackupSummary:
     """Create and verify a backup, and return its summary.
@@ -86,6 +87,7 @@ def create_backup(
         losses: A human-readable description of the data that may be missing.
         settled_ms: If the shards are of different ages, the time of the oldest. Transfers that
             were completed later are sent again on restore.
+        before_writing: Called for each part. It can raise an exception to abandon the backup.
 
     Raises:
         OSError: If the file cannot be written.
@@ -94,7 +96,12 @@ def create_backup(
     began_ms = time.time_ns() // 1_000_000
     header = BackupHeader(FORMAT, info.cluster, info.shards, info.version, began_ms, losses)
     with BackupWriter(file, header) as new:
-        end = fetch_parts(source, new.add, say, settled_ms)
+
+        def add(part: Any) -> None:
+            before_writing()
+            new.add(part)
+
+        end = fetch_parts(source, add, say, settled_ms)
 
         def verify(path: Path) -> BackupSummary:
             before_verifying()

@@ -89,7 +89,7 @@ class BackupWriter:
         if path.exists() and not _has_magic(path):
             raise ConfigError(f"{path} exists and is not a backup: choose another name")
         self.path = path
-        _remove_abandoned(path)
+        remove_abandoned(path.parent, escape(path.name))
         self.partial = path.with_name(f".{path.name}.{os.getpid()}.part")
         file = os.open(self.partial, os.O_CREAT | os.O_EXCL | os.O_WRONLY, MODE)
         _lock(file)
@@ -127,8 +127,8 @@ class BackupWriter:
         self.add(msgspec.structs.replace(end, digest=self._digest.digest()))
         self._file.flush()
         sync_file(self._file.fileno())
+        found = verify(self.partial)  # while it is locked, so that another run does not delete it
         self._file.close()
-        found = verify(self.partial)
         self.partial.replace(self.path)
         sync_directory(self.path.absolute().parent)
         return found
@@ -139,9 +139,9 @@ class BackupWriter:
         self.size += len(data)
 
 
-def _remove_abandoned(path: Path) -> None:
-    """Delete the temporary files that killed processes left while writing a backup to `path`."""
-    for partial in path.parent.glob(f".{escape(path.name)}.*.part"):
+def remove_abandoned(directory: Path, pattern: str) -> None:
+    """Delete the temporary files of killed processes, for backups whose names match a glob."""
+    for partial in directory.glob(f".{pattern}.*.part"):
         with suppress(OSError):
             file = os.open(partial, os.O_RDWR)
             try:

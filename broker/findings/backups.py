@@ -9,8 +9,9 @@ from broker.wire.status import duration_text, timestamp_text
 
 @rule(
     "operations/runbook.md#a-backup-failed-or-is-overdue",
-    "Check the backup job's log, and run the job again. If you stopped it on purpose, run "
-    "`raftmq cluster unwatch-backups`.",
+    "Check the backup job's log, and run the job again. If you removed the job, its machine or "
+    "its copy command on purpose, run `raftmq cluster unwatch-backups`, with `--job NAME` for a "
+    "named job.",
     "RaftMQBackupMissed",
     "max by (job) (raftmq_backup_missed)",
     "== 1",
@@ -21,20 +22,23 @@ def _check_backups(seen: CheckInput) -> CheckResults:
     backup = seen.status.backup
     if backup is None or seen.is_outdated:
         return
-    when = timestamp_text(backup.regular_ms)
-    if backup.failure:
-        last = timestamp_text(backup.last_ms) if backup.last_ms else "none recorded"
-        text = f"The regular backup failed at {when}: {backup.failure}. Last success: {last}."
-        yield WARNING, text, "/status"
-    elif backup.is_overdue:
-        every = duration_text(backup.every_ms / 1000)
-        text = f"The regular backup is overdue: it is expected every {every}, and last ran at"
-        yield WARNING, f"{text} {when}.", "/status"
+    for job in sorted(backup.jobs, key=lambda job: job.name):
+        subject = f"The regular backup job {job.name}" if job.name else "The regular backup"
+        when = timestamp_text(job.ran_ms)
+        if job.failure:
+            last = timestamp_text(backup.last_ms) if backup.last_ms else "none recorded"
+            scope = " of any job" if len(backup.jobs) > 1 else ""
+            text = f"{subject} failed at {when}: {job.failure}. Last success{scope}: {last}."
+            yield WARNING, text, "/status"
+        elif job.name in backup.overdue:
+            every = duration_text(job.every_ms / 1000)
+            text = f"{subject} is overdue: it is expected every {every}, and last ran at {when}."
+            yield WARNING, text, "/status"
 
 
 def backup_suggestions(backup: BackupStatus | None) -> list[str]:
     """Return a note for `raftmq doctor` if no regular backups are expected."""
-    if backup is None or backup.every_ms:
+    if backup is None or backup.jobs:
         return []
     text = "no backup has been recorded"
     if backup.last_ms:

@@ -261,7 +261,8 @@ def _backup_families(backup: BackupStatus) -> Iterator[Metric]:
     text = "Unix time of the last successful backup. Absent if none is recorded."
     yield _gauge("backup_last_success_timestamp_seconds", text, backup.last_ms / 1000 or None)
     text = "1 while a regular backup is overdue, or the last one has failed."
-    yield _gauge("backup_missed", text, backup.is_overdue or bool(backup.failure))
+    has_failed = any(job.failure for job in backup.jobs)
+    yield _gauge("backup_missed", text, has_failed or bool(backup.overdue))
 
 
 def _pressure_families(signs: Signs) -> Iterator[Metric]:

@@ -64,7 +64,7 @@ def test_only_regular_backups_raise_and_clear_the_warning(tmp_path):
         assert copy.read_bytes() == file.read_bytes()
         expect_warning(cluster, "")
 
-        back_up(cluster, file, "--every=1s")
+        back_up(cluster, file, "--every=1s", "--copy-command=true")
         expect_warning(cluster, "is overdue")
         assert json.loads(run(cluster, "cluster", "unwatch-backups", "--json")) == {"done": 1}
         expect_warning(cluster, "")
@@ -121,6 +121,9 @@ def test_warning_survives_failover_and_restart_but_not_a_restore(tmp_path):
         (["--every=367d"], "between 1 second and 366 days"),
         (["--every=daily"], "not a valid duration"),
         (["--copy-command= "], "must not be empty"),
+        (["--keep=3"], "needs an existing directory"),
+        (["--job=../n1"], "limited to 64 letters"),
+        (["--copy-timeout=5"], "needs a unit"),
         (["--verify", "--every=1d"], "cannot be combined"),
     ],
 )

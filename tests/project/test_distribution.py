@@ -110,9 +110,11 @@ def test_wheel_contains_no_files_from_previous_build(checkout: Path) -> None:
     assert {f"{package}/__init__.py" for package in PACKAGES} <= {*names}
     assert not (checkout / "build").exists()  # building an older version would reuse its files
 
-    assert {"broker/manual/docs/operations/runbook.md", "broker/manual/deploy/raftmq.service"} <= {
-        *names
-    }
+    units = ("raftmq.service", "raftmq-backup.service", "raftmq-backup.timer")
+    assert {
+        "broker/manual/docs/operations/runbook.md",
+        *(f"broker/manual/deploy/{unit}" for unit in units),
+    } <= {*names}
     text = metadata(second)
     assert "run `raftmq manual` to list its pages" in text
     assert not _RELATIVE_LINK.search(text)  # such links would be broken on a package index

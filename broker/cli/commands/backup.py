@@ -8,18 +8,25 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
+import time
+from collections.abc import Callable
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 import click
+from click.core import ParameterSource
 
 from broker.actions.backups import RecordBackup
 from broker.actions.times import parse_duration_ms
+from broker.cli.commands.backup_copy import copy_backup
+from broker.cli.environment import LoadedSettings
 from broker.cli.node_requests import url_option
 from broker.cli.progress import ProgressLine
+from broker.cli.settings.env_file import COPY_COMMAND
 from broker.errors import ConfigError, RaftMQError
-from broker.wire.backups import interval_error
+from broker.wire.backups import interval_error, job_error
+
+T = TypeVar("T")
 
 NICE: Final = 10
 """Nice value for verifying a backup, which is CPU-heavy and must not slow down local nodes.
@@ -27,10 +34,12 @@ NICE: Final = 10
 Fetching needs little CPU and runs at normal priority, because it would otherwise stall on a busy
 machine.
 """
+FIRST_RETRY_S: Final = 5
+_NOT_FOR_VERIFY: Final = ("every", "job", "keep", "copy_command", "copy_timeout", "wait", "retries")
 
 
 @click.command("backup")
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.argument("file", type=click.Path(path_type=Path))
 @click.option("--verify", is_flag=True, help="Verify an existing backup. No cluster is needed.")
 @click.option(
     "--every",
@@ -39,56 +48,153 @@ machine.
     "backup fails or is overdue.",
 )
 @click.option(
+    "--job",
+    metavar="NAME",
+    default="",
+    envvar="RAFTMQ_BACKUP_JOB",
+    show_envvar=True,
+    help="A name for the scheduled job, if there are several. The cluster tracks each separately, "
+    "and dated files start with the name.",
+)
+@click.option(
+    "--keep",
+    metavar="N",
+    type=click.IntRange(min=1),
+    default=7,
+    show_default=True,
+    envvar="RAFTMQ_BACKUP_KEEP",
+    show_envvar=True,
+    help="In a directory, keep the job's last N backups, and its first on each of the last N days.",
+)
+@click.option(
     "--copy-command",
     metavar="COMMAND",
+    envvar=COPY_COMMAND,
+    show_envvar=True,
     help="A shell command that copies $BACKUP_FILE elsewhere. If it fails, FILE is kept, but the "
     "backup counts as failed.",
 )
+@click.option(
+    "--copy-timeout",
+    metavar="DURATION",
+    default="1h",
+    show_default=True,
+    envvar="RAFTMQ_BACKUP_COPY_TIMEOUT",
+    show_envvar=True,
+    help="Time limit for each run of the copy command.",
+)
+@click.option("--wait", metavar="DURATION", help="Wait up to this long for a node to be ready.")
+@click.option(
+    "--retries",
+    metavar="N",
+    type=click.IntRange(0, 8),
+    default=0,
+    help="Retry a failed backup or copy up to N times, after 5 s, 15 s, 45 s and so on.",
+)
 @url_option
-def backup(file: Path, verify: bool, every: str | None, copy_command: str | None, url: str) -> None:
+def backup(
+    *,
+    file: Path,
+    verify: bool,
+    every: str | None,
+    job: str,
+    keep: int,
+    copy_command: str | None,
+    copy_timeout: str,
+    wait: str | None,
+    retries: int,
+    url: str,
+) -> None:
     """Back up a running cluster to FILE, or verify an existing backup.
 
     The cluster stays available during the backup. FILE is created or replaced only once the backup
     is complete and verified. If --url lists several nodes, the backup continues when one of them
     fails. With security enabled, the admin role is required.
 
+    If FILE is a directory, the command adds a dated file to it, and then deletes old ones.
+
     Use `raftmq restore` to create a new cluster from the file.
     """
-    if verify and (every, copy_command) != (None, None):
-        raise ConfigError("--verify cannot be combined with --every or --copy-command")
-    if copy_command is not None and not copy_command.strip():
-        raise ConfigError("--copy-command must not be empty")
-    every_ms = 0 if every is None else _parse_interval_ms(every)
+    _check_options(file, verify, job, copy_command)
+    every_ms = 0 if every is None else _parse_interval_ms("--every", every)
+    timeout_s = _parse_interval_ms("--copy-timeout", copy_timeout) / 1000
+    deadline = 0.0 if wait is None else time.monotonic() + _parse_interval_ms("--wait", wait) / 1000
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up as on Ctrl-C
     if verify:
         _create_or_verify(file, url, verify=True)
         return
+    settings = click.get_current_context().ensure_object(LoadedSettings)
     # Only the step is recorded, because a command or its errors can contain credentials.
     failure = "no file was written"
     try:
-        _create_or_verify(file, url, verify=False)
+        new = _retry(retries, lambda: _create(file, url, job, keep, deadline))
         if copy_command:
             failure = "the file was written, but its copy command failed"
-            _copy(file, copy_command)
-        failure = ""
-    finally:
-        if every_ms or not failure:
-            _record(url, RecordBackup(every_ms, failure))
+            _retry(retries, lambda: copy_backup(new, copy_command, settings.others, timeout_s))
+            click.echo(f"{new}: copied")
+        if every_ms and settings.misread:
+            # Checked last, because a backup with default settings is better than none.
+            failure = "the file was written, but one of the job's settings was ignored"
+            raise click.ClickException(f"{failure}: correct {settings.misread[0][0].where}")
+    except Exception:  # an interruption, as by a reboot, is not a failure
+        if every_ms:
+            _record(url, RecordBackup(every_ms, failure, job, bool(copy_command)))
+        raise
+    _record(url, RecordBackup(every_ms, "", job, bool(copy_command)))
 
 
-def _parse_interval_ms(every: str) -> int:
-    if every.strip()[-1:].isdigit():  # it would mean seconds
-        raise ConfigError("--every needs a unit, as in 6h or 1d")
-    every_ms = parse_duration_ms("--every", every)
-    if fault := interval_error(every_ms):
-        raise ConfigError(f"--every: {fault}")
-    return every_ms
+def _check_options(file: Path, verify: bool, job: str, copy_command: str | None) -> None:
+    source_of = click.get_current_context().get_parameter_source
+    typed = [name for name in _NOT_FOR_VERIFY if source_of(name) is ParameterSource.COMMANDLINE]
+    if verify and typed:
+        raise ConfigError(f"--verify cannot be combined with --{typed[0].replace('_', '-')}")
+    if "keep" in typed and not os.path.isdir(file):
+        raise ConfigError(f"--keep needs an existing directory, which {file} is not")
+    if copy_command is not None and not copy_command.strip():
+        raise ConfigError("--copy-command must not be empty")
+    if fault := job_error(job):
+        raise ConfigError(f"--job: {fault}")
 
 
-def _copy(file: Path, command: str) -> None:
-    environment = {**os.environ, "BACKUP_FILE": str(file.absolute())}
-    if code := subprocess.call(command, shell=True, env=environment):
-        raise click.ClickException(f"{file} is complete, but the copy command exited with {code}")
+def _parse_interval_ms(option: str, text: str) -> int:
+    if text.strip()[-1:].isdigit():  # it would mean seconds
+        raise ConfigError(f"{option} needs a unit, as in 6h or 1d")
+    interval_ms = parse_duration_ms(option, text)
+    if fault := interval_error(interval_ms):
+        raise ConfigError(f"{option}: {fault}")
+    return interval_ms
+
+
+def _retry(retries: int, step: Callable[[], T]) -> T:
+    for attempt in range(retries):
+        try:
+            return step()
+        except click.ClickException as error:
+            delay_s = FIRST_RETRY_S * 3**attempt
+            click.echo(f"{error.format_message()}; retrying in {delay_s} s", err=True)
+            time.sleep(delay_s)
+    return step()
+
+
+def _create(target: Path, url: str, job: str, keep: int, ready_deadline: float) -> Path:
+    """Write a backup to a file or into a directory, and return its path."""
+    from broker.backup.directory import BackupDirectory
+    from broker.cli.commands.backup_source import wait_until_ready
+
+    wait_until_ready(url, ready_deadline)
+    if not os.path.isdir(target):
+        _create_or_verify(target, url, verify=False)
+        return target
+    directory = BackupDirectory(target, job or "raftmq")
+    file = directory.next_file()
+    _create_or_verify(file, url, verify=False, check_space=directory.check_space)
+    try:
+        for old in reversed(directory.expired(file, keep)):
+            old.unlink(missing_ok=True)
+            click.echo(f"{old}: deleted")
+    except OSError as error:
+        click.echo(f"warning: cannot delete old backups: {error}", err=True)
+    return file
 
 
 def _record(url: str, outcome: RecordBackup) -> None:
@@ -99,7 +205,9 @@ def _record(url: str, outcome: RecordBackup) -> None:
         click.echo(f"warning: {what} was not recorded in the cluster: {why}", err=True)
 
 
-def _create_or_verify(file: Path, url: str, *, verify: bool) -> None:
+def _create_or_verify(
+    file: Path, url: str, *, verify: bool, check_space: Callable[[], None] = lambda: None
+) -> None:
     # Imported late, so that other commands start without loading the server.
     from broker.backup.create import create_backup, format_summary, verify_backup
     from broker.cli.commands.backup_source import NodeSource
@@ -110,7 +218,13 @@ def _create_or_verify(file: Path, url: str, *, verify: bool) -> None:
             _lower_priority()
             kept = verify_backup(file, say)
         else:
-            kept = create_backup(NodeSource(url), file, say, before_verifying=_lower_priority)
+            kept = create_backup(
+                NodeSource(url),
+                file,
+                say,
+                before_writing=check_space,
+                before_verifying=_lower_priority,
+            )
     except OSError as error:
         done = "cannot read" if verify else "no backup was made: cannot write"
         raise click.ClickException(f"{done} {file}: {error.strerror or error}") from error

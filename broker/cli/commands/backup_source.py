@@ -23,6 +23,7 @@ T = TypeVar("T")
 RETRY_TIMEOUT_S: Final = 30.0
 """How long to retry when no node responds. This is enough for elections and restarts."""
 RETRY_INTERVAL_S: Final = 0.2
+READY_INTERVAL_S: Final = 5.0
 BACKOFF_S_MAX: Final = 0.2
 TICKET_UNKNOWN: Final = 409
 TRANSIENT: Final = (TICKET_UNKNOWN, 500, 502, 503, 504)
@@ -78,6 +79,21 @@ class NodeSource:
             if time.monotonic() > ends:
                 raise NoResponse(f"no backup was made: {wrong}")
             time.sleep(RETRY_INTERVAL_S)
+
+
+def wait_until_ready(url: str, deadline: float) -> None:
+    """Wait until a node is ready, or until `deadline` on the monotonic clock."""
+    reported = ""
+    while (left_s := deadline - time.monotonic()) > 0:
+        search, why = NodeSearch([url]), ""
+        for code, _ in search.responses("/ready"):
+            if code not in TRANSIENT:
+                return
+            why = "no node is ready"
+        if (why := why or search.fault) != reported:
+            click.echo(f"waiting for the cluster: {why}", err=True)
+            reported = why
+        time.sleep(min(READY_INTERVAL_S, left_s))
 
 
 def record_outcome(url: str, outcome: RecordBackup) -> str:

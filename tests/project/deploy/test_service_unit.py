@@ -27,11 +27,13 @@ def test_unit_meets_systemd_security_threshold() -> None:
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd")
-def test_unit_passes_systemd_verify(tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", [UNIT.name, "raftmq-backup.service", "raftmq-backup.timer"])
+def test_unit_passes_systemd_verify(tmp_path: Path, name: str) -> None:
     # `systemd-analyze verify` requires the executables to exist.
-    text = re.sub(r"^(Exec\w+=)\S+", r"\1/bin/true", UNIT.read_text(), flags=re.MULTILINE)
-    unit = tmp_path / UNIT.name
-    unit.write_text(text)
+    for each in UNIT.parent.glob("raftmq*.*"):
+        text = re.sub(r"^(Exec\w+=)\S+", r"\1/bin/true", each.read_text(), flags=re.MULTILINE)
+        (tmp_path / each.name).write_text(text)
+    unit = tmp_path / name
     done = subprocess.run(
         ["systemd-analyze", "verify", "--man=no", str(unit)],
         capture_output=True,
@@ -39,7 +41,7 @@ def test_unit_passes_systemd_verify(tmp_path: Path) -> None:
         timeout=60,
         check=False,
     )
-    about_it = [line for line in done.stderr.splitlines() if UNIT.name in line]
+    about_it = [line for line in done.stderr.splitlines() if name in line]
     assert (done.returncode, about_it) == (0, [])
 
 

@@ -1,0 +1,52 @@
+"""Runs the command that copies a backup elsewhere, whose text may contain credentials."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import click
+
+from broker.cli.settings.env_file import COPY_COMMAND
+
+_SHELL: Final = "/bin/sh"
+_SCRIPT: Final = f'eval "unset {COPY_COMMAND}; ${COPY_COMMAND}"'
+"""Reads the command from the environment, because all users can see a process's arguments."""
+
+
+def copy_backup(file: Path, command: str, variables: Mapping[str, str], timeout_s: float) -> None:
+    """Run `command` with additional environment variables. Raise `ClickException` if it fails."""
+    own = {"BACKUP_FILE": str(file.absolute()), COPY_COMMAND: command}
+    try:
+        fault = _run(command, {**variables, **os.environ, **own}, timeout_s)
+    except subprocess.TimeoutExpired:
+        fault = f"was stopped after {timeout_s:g} s (see --copy-timeout)"
+    except OSError as error:
+        fault = f"could not be started: {error.strerror}"
+    if fault:
+        raise click.ClickException(f"{file} is complete, but the copy command {fault}")
+
+
+def _run(command: str, environment: Mapping[str, str], timeout_s: float) -> str:
+    if os.name == "nt":
+        code = subprocess.call(command, shell=True, env=environment, timeout=timeout_s)
+        return f"exited with {code}" if code else ""
+    # Checked separately, because bash prints the whole line with a syntax error.
+    text = os.fsencode(command)
+    if subprocess.run([_SHELL, "-n"], input=text, capture_output=True, check=False).returncode:
+        return "is not valid shell syntax: check its quotes"
+    with subprocess.Popen(
+        [_SHELL, "-ec", _SCRIPT], env=environment, stdin=subprocess.DEVNULL, start_new_session=True
+    ) as shell:
+        try:
+            code = shell.wait(timeout_s)
+        except BaseException:
+            with suppress(ProcessLookupError):
+                os.killpg(shell.pid, signal.SIGKILL)
+            raise
+    return f"exited with {code}" if code else ""

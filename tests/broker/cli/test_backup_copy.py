@@ -1,0 +1,62 @@
+"""Tests of a backup's copy command, from its settings file to the shell."""
+
+from __future__ import annotations
+
+import os
+import select
+
+import pytest
+from click import ClickException
+
+from broker.cli.commands.backup_copy import copy_backup
+from broker.cli.settings.env_file import COPY_COMMAND, read_env_file
+
+
+@pytest.fixture
+def file(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "file").write_text("data")
+    return tmp_path / "file"
+
+
+@pytest.mark.parametrize(
+    "written",
+    [
+        'cp "$BACKUP_FILE" copy',
+        'cp "${BACKUP_FILE}" "${TARGET}"  # nightly',
+        "'cp \"${BACKUP_FILE}\" copy'",
+        '"cp $BACKUP_FILE $TARGET"',
+        r'"cp \"$BACKUP_FILE\" copy"',
+        "A='b#c' cp ${BACKUP_FILE##*/} 'copy'",
+        "'true\n  cp $BACKUP_FILE \\\n  copy'",
+    ],
+)
+def test_command_survives_the_settings_file(file, written):
+    settings = file.with_name("backup.env")
+    settings.write_text(f"{COPY_COMMAND}={written}\nTARGET=copy\n")
+    found = read_env_file(settings, {})
+    copy_backup(file, found.values[COPY_COMMAND], found.others, 60)
+    assert file.with_name("copy").read_text() == "data" and not found.misread
+
+
+@pytest.mark.parametrize(
+    ("command", "error"),
+    [
+        ("cat /proc/$$/cmdline; env; false hunter2; true", "exited with 1"),
+        ("true hunter2 )", "not valid shell syntax"),
+    ],
+)
+def test_failing_command_is_not_revealed(file, capfd, command, error):
+    with pytest.raises(ClickException, match=error) as raised:
+        copy_backup(file, command, {}, 60)
+    output = [line for line in "".join(capfd.readouterr()).splitlines() if "PYTEST" not in line]
+    assert "hunter2" not in f"{raised.value}{output}"
+
+
+@pytest.mark.slow
+def test_timeout_kills_the_commands_children(file):
+    os.mkfifo("pipe")
+    with open(os.open("pipe", os.O_RDONLY | os.O_NONBLOCK)) as pipe:
+        with pytest.raises(ClickException, match="stopped after 2 s"):
+            copy_backup(file, "sleep 60 >pipe & wait", {}, 2)
+        assert select.select([pipe], [], [], 20)[0], "a writer is still running"
