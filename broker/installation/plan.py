@@ -94,7 +94,8 @@ class Plan:
             changes.put_file(path, text, replaces=False if path in layout.SHARED_SECRETS else None)
         self._add_certificate()
         changes.put_settings(layout.SETTINGS, settings)
-        changes.put_settings(layout.BACKUP_SETTINGS, {"RAFTMQ_URL": self.admin_url})
+        job = {"RAFTMQ_URL": self.admin_url, "RAFTMQ_BACKUP_JOB": self.node.id}
+        changes.put_settings(layout.BACKUP_SETTINGS, job)
         is_adopted = self.has_data and self.has_started  # only the record is missing
         for path, text in layout.system_files(units, program).items():
             changes.put_file(path, text)
