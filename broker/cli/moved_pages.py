@@ -50,7 +50,14 @@ MOVED: Final = {
     "runbook.md#workers-die": "operations/runbook.md#workers-are-lost",
     "runbook.md#writes-to-the-cache-are-slow": "operations/runbook.md#cache-writes-are-slow",
     "security.md": "operations/security.md",
+    "security.md#1-create-certificates-and-secrets": "reference/installation.md",
+    "security.md#2-configure-the-nodes": "reference/installation.md",
+    "security.md#3-add-users": "reference/installation.md",
+    "security.md#4-configure-the-clients": "reference/installation.md",
+    "security.md#5-turn-security-on": "reference/installation.md",
     "security.md#nodes-that-are-open-to-everybody": "operations/security.md#unsecured-nodes",
+    "single-server.md#schedule-backups": "operations/backup.md#backup-and-restore",
+    "single-server.md#the-systemd-unit": "reference/installation.md",
     "task-ends.md": "reference/task-lifecycle.md",
     "tasks.md": "guides/reliable-tasks.md",
     "workflows.md": "guides/debugging-failures.md",
@@ -71,8 +78,9 @@ def current_location(name: str, anchor: str) -> tuple[str, str]:
         anchor: The anchor of a section, or an empty string for the whole page.
     """
     page = name.removeprefix("docs/").removesuffix(".md") + ".md"
-    page = next((old for old in MOVED if f"/{old}".endswith(f"/{page}")), "")
-    if not page:
+    page = next((old for old in MOVED if f"/{old}".endswith(f"/{page}")), page)
+    section = MOVED.get(f"{page.removeprefix('operations/')}#{anchor}")
+    if not (location := section or MOVED.get(page)):
         return name, anchor
-    new_page, _, new_anchor = MOVED.get(f"{page}#{anchor}", MOVED[page]).partition("#")
+    new_page, _, new_anchor = location.partition("#")
     return f"docs/{new_page}", new_anchor or anchor

@@ -31,7 +31,7 @@ def test_client_of_first_node_fails_over_to_added_nodes(tmp_path: Path) -> None:
 
 @pytest.mark.smoke
 def test_cluster_grows_from_one_node_to_three_and_back_under_load(tmp_path: Path) -> None:
-    """Follow the steps in docs/operations/single-server.md and check that no message is lost."""
+    """Follow the steps in docs/reference/installation.md and check that no message is lost."""
     with Cluster(tmp_path, nodes=1, shards=3, grows=True) as cluster:
         cluster.wait_ready()
         with Publisher(cluster.url, "growing") as traffic:

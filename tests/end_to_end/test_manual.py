@@ -70,7 +70,7 @@ for number, block in enumerate(blocks):
         exec(compile(block, f"program {number}", "exec"), globals())
 """
 
-LONG = ("dev", "demo", "node")
+LONG = ("dev", "demo", "node", "init", "install")
 """Commands that run indefinitely or start their own cluster. They are tested separately."""
 
 CHANGES = tuple(["cluster", each] for each in ("add", "promote", "rebalance", "remove"))
@@ -90,7 +90,8 @@ def commands(page: Path) -> list[str]:
     [
         page
         for page in PAGES
-        if programs(page) and page.stem not in ("security", "django", "fastapi-and-flask", "outbox")
+        if programs(page)
+        and page.stem not in ("installation", "django", "fastapi-and-flask", "outbox")
     ],
     ids=lambda page: page.stem,
 )

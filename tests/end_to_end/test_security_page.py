@@ -1,4 +1,4 @@
-"""The steps in docs/operations/security.md, run as written, secure a new cluster."""
+"""The steps in docs/reference/installation.md, run as written, secure a new cluster."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 
 def test_documented_steps_secure_cluster(tmp_path: Path) -> None:
     """All nodes run on this machine, and n1's directory stands in for /etc/raftmq."""
-    blocks = BLOCK.findall((ROOT / "docs" / "operations" / "security.md").read_text())
+    blocks = BLOCK.findall((ROOT / "docs" / "reference" / "installation.md").read_text())
     shell = [block for kind, block in blocks if kind == "sh"]
     (settings,) = (block for kind, block in blocks if kind == "ini")
     program = next(block for kind, block in blocks if kind == "python")
