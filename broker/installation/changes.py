@@ -98,9 +98,7 @@ class Changes:
             self._hashes[key] = _hash(value.encode())
         if updates:
             self.new_lines[name] = self.new_lines.get(name, "") + "".join(updates.values())
-            text = "".join(
-                updates.get(line.key or "", line.original.string) for line in self._lines(name)
-            )
+            text = "".join(_updated_line(line, updates) for line in self._lines(name))
             text += "\n" if text and not text.endswith("\n") else ""
             self.files[name] = text + "".join(updates[key] for key in updates if key not in found)
 
@@ -135,6 +133,11 @@ class Changes:
     def _write(self, name: str, data: bytes, mode: int) -> None:
         (self.root / name).parent.mkdir(parents=True, exist_ok=True)
         write_file(self.root / name, data, mode)
+
+
+def _updated_line(line: Binding, updates: Mapping[str, str]) -> str:
+    text = line.original.string  # it includes the blank lines before it
+    return text.removesuffix(text.lstrip()) + updates.get(line.key or "", text.lstrip())
 
 
 def _encode(text: str) -> bytes:
