@@ -1,4 +1,4 @@
-"""The ports of a node that waits for a rebuild or a recovery, and so has no engine.
+"""The ports of a node that waits for its data, a rebuild or a recovery, and so has no engine.
 
     peer port      serves only `raftmq node recover --in-place`
     HTTP port      /health succeeds, and /ready and /status fail with the reason for the wait
@@ -74,17 +74,27 @@ def standby_ports(config: Config, handle: Handler, reason: str) -> Iterator[None
         opened.callback(peers.close)
         peers.listen(watch, lambda: _serve_peers(peers, handle))
         if reason:
-            clients = Port(
-                config.host,
-                config.port,
-                frames_max=FRAMES_MAX,
-                message_bytes_max=UNKNOWN_SENDER_BYTES_MAX,
-                tls=tls or (lambda: None),
-            )
-            opened.callback(clients.close)
-            clients.listen(watch, lambda: _serve_clients(clients, config, reason))
-            http = HttpPort(config.http_host, config.http_port, lambda: _Http(reason), tls)
-            opened.callback(http.close)
+            opened.enter_context(status_ports(config, reason))
+        yield
+
+
+@contextmanager
+def status_ports(config: Config, reason: str) -> Iterator[None]:
+    """Serve the client and HTTP ports during the block. Raise `OSError`."""
+    tls = Certificates(config).server if config.tls_cert else None
+    with ExitStack() as opened:
+        watch = opened.enter_context(closing(SocketWatcher(asyncio.get_running_loop())))
+        clients = Port(
+            config.host,
+            config.port,
+            frames_max=FRAMES_MAX,
+            message_bytes_max=UNKNOWN_SENDER_BYTES_MAX,
+            tls=tls or (lambda: None),
+        )
+        opened.callback(clients.close)
+        clients.listen(watch, lambda: _serve_clients(clients, config, reason))
+        http = HttpPort(config.http_host, config.http_port, lambda: _Http(reason), tls)
+        opened.callback(http.close)
         yield
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Mapping
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple, TypeVar
@@ -26,6 +27,7 @@ from broker.server.recovery.files import settle
 from broker.server.recovery.waiting import stay_reachable
 from broker.server.replaced_data import set_aside
 from broker.server.signals import STOP_SIGNALS, handling
+from broker.server.standby_ports import status_ports
 from broker.wire.peers import Cause
 from raftlog.store_errors import DiskFull, StoreCorrupt
 
@@ -35,6 +37,10 @@ REOPEN_S = 5.0
 """Pause between a write that failed on a full disk and the next attempt to open the store."""
 WATCH_S = 0.25
 """Interval at which a waiting node checks its data directory."""
+NO_DATA_REASON = (
+    "this node's data directory is empty, and it may not create a cluster. Mount its volume and "
+    "restart it, or restore a backup"
+)
 RESTARTABLE = (StoreCorrupt, StateDiffered, DiskFull)
 """The errors of a data directory that a restart or a rebuild can fix."""
 ServeRecovery = Callable[[Config], Awaitable[None]]
@@ -160,8 +166,7 @@ async def _await_admission(
             config.data_dir,
             remedy,
         )
-        while not (config := await with_callers(config)).join:  # noqa: ASYNC110 - it polls a port
-            await asyncio.sleep(WATCH_S)
+        config = await _await_callers(config)
     check_exposure(through_peers(config))
     may_found = not (found.has_store or found.outdated or config.join or config.no_new_cluster)
     if may_found and (founded := await bootstrap_cluster(config)) is not None:
@@ -170,6 +175,18 @@ async def _await_admission(
         given = set(given) - {"replication_factor"}  # a node with data only warns about it
     joining = join(through_peers(config), given, found, cause)
     return await stay_reachable(config, joining, is_outdated=bool(found.outdated))
+
+
+async def _await_callers(config: Config) -> Config:
+    """Wait until a peer contacts this node, and meanwhile explain the wait to `raftmq status`."""
+    with ExitStack() as opened:
+        try:
+            opened.enter_context(status_ports(config, NO_DATA_REASON))
+        except OSError as error:
+            log.warning("node %s cannot listen while it waits: %s", config.node_id, error)
+        while not (config := await with_callers(config)).join:  # noqa: ASYNC110 - it polls a port
+            await asyncio.sleep(WATCH_S)
+    return config
 
 
 async def _watching(work: Awaitable[T], is_changed: Callable[[], bool] = bool) -> T:

@@ -44,6 +44,11 @@ def test_installed_node_creates_its_users_and_its_cluster_only_once(tmp_path):
             install(tmp_path, root="other")
         cluster.restart(node)
         eventually(lambda: f"delete {root / layout.FIRST_START}" in node.log(), 60, "a warning")
+
+        def status():
+            return raftmq("status", cwd=tmp_path, RAFTMQ_URL=admin_url).stderr
+
+        eventually(lambda: "Mount its volume" in status(), 60, "the reason in the status")
         (tmp_path / "volume").rename(node.data_dir)
         cluster.wait_ready()
         with Client(admin_url) as admin:
