@@ -153,9 +153,9 @@ class Tasks:
         wanted: TaskFilter,
         after: Sequence[int] | None,
         limit: int,
-        tracebacks: bool,
-        messages: bool,
-        timeout: float | None,
+        tracebacks: bool = False,
+        messages: bool = False,
+        timeout: float | None = None,
     ) -> wire.FoundTasks:
         begin = tuple(after or ())
         value = self._call(

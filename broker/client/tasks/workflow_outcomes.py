@@ -10,11 +10,9 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final
 
-import msgspec
 from msgspec.structs import replace
 
 from broker.client.session.checks import chunked
@@ -31,7 +29,7 @@ from broker.wire.task_ends import (
     Follower,
     is_failed_body,
 )
-from broker.wire.tasks import ROOTS_MAX, FoundTasks, SearchHistory, TaskFilter
+from broker.wire.tasks import ROOTS_MAX, TaskFilter
 
 if TYPE_CHECKING:
     from broker.client.client import Client
@@ -151,10 +149,7 @@ class _Search:
                 self.found.unchecked.update(roots)
                 return
             wanted = replace(wanted, root_ids=tuple(roots), since_ms=max(0, min(roots.values())))
-            search = partial(
-                SearchHistory, filter=wanted, after=after, limit=PAGE, knows_expected=True
-            )
-            page = msgspec.convert(self._client.call(search, None), FoundTasks)
+            page = self._client.tasks._search_page(wanted, after, PAGE)
             after = page.next
             runs = ((to_task_run(row), row.end.followers) for row in page.rows)
             yield [(run, then) for run, then in runs if run.ended_ms >= roots.get(run.root_id, inf)]

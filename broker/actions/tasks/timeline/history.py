@@ -6,15 +6,13 @@ import time
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-import msgspec
-
 from broker.actions.tasks.history_as_text import missing_runs_text
 from broker.actions.tasks.timeline.traces import Trace, trace_of_result, trace_of_row
 from broker.client import Client
 from broker.client.session.checks import KEY_BYTES_MAX, chunked
 from broker.client.tasks.gaps import find_gap
 from broker.wire.task_ends import RESULT_KEY
-from broker.wire.tasks import FoundTasks, GoneWorker, SearchHistory, TaskFilter
+from broker.wire.tasks import FoundTasks, GoneWorker, TaskFilter
 
 SEARCH_S: Final = 1.5
 """Time limit for one search."""
@@ -96,11 +94,7 @@ class HistoryReader:
     def _step(
         self, wanted: TaskFilter, after: tuple[int, ...], limit: int, tracebacks: bool
     ) -> FoundTasks:
-        value = self._client.call(
-            lambda seq: SearchHistory(seq, wanted, after, limit, tracebacks, knows_expected=True),
-            None,
-        )
-        return msgspec.convert(value, FoundTasks)
+        return self._client.tasks._search_page(wanted, after, limit, tracebacks)
 
     def gone_workers(self) -> list[GoneWorker]:
         """Return the workers that disconnected in the last day."""
