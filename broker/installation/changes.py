@@ -30,7 +30,11 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     node: str
     revision: int = 0  #: of the cluster file
     may_found: bool = False
+    was_ready: bool = False
+    address: str = ""
+    certificate_days: int | None = None
     restore_id: str = ""
+    is_restored: bool = False  #: that restore has finished
     context: str = ""  #: the URL that was saved for root's commands
     is_enabled: bool = False  #: the units were enabled, so disabling one is a local edit
     written: dict[str, str] = {}  #: hashes, by path or variable
@@ -54,7 +58,7 @@ class Changes:
         self.root, self.record = root, record
         self.files: dict[str, str] = {}  #: new contents, by path
         self.new_lines: dict[str, str] = {}  #: the changed part of each settings file
-        self.kept: list[str] = []  #: the paths and variables that keep a local value
+        self.kept: dict[str, str] = {}  #: edited paths, and edited variables with their due values
         self._hashes: dict[str, str] = {}
 
     def read(self, name: str) -> str | None:
@@ -78,7 +82,7 @@ class Changes:
         path = self.root / name
         if not path.exists() or read_limited(path) != text.encode():
             if path.exists() and (self.is_edited(name) if replaces is None else not replaces):
-                self.kept.append(f"/{name}")
+                self.kept[f"/{name}"] = ""
                 return
             self.files[name] = text
         self._hashes[name] = _hash(text.encode())
@@ -92,7 +96,7 @@ class Changes:
             is_new = key not in found and (is_missing or key not in self.record.written)
             if current != value:
                 if not (is_new or self._is_installed(key, _encode(current))):
-                    self.kept.append(key)
+                    self.kept[key] = value
                     continue
                 updates[key] = f"{key}={value}\n" if value else ""
             self._hashes[key] = _hash(value.encode())

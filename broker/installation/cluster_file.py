@@ -81,6 +81,11 @@ class ClusterFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     def __repr__(self) -> str:
         return f"<cluster file of {self.name}>"
 
+    @property
+    def has_grown(self) -> bool:
+        """Whether nodes were added. The cluster then exists, even if its founders are lost."""
+        return not all(node.founder for node in self.nodes)
+
     def application_url(self, addresses: Sequence[str] = ()) -> str:
         """Return the URL with the application's login. `addresses` replace those of the nodes."""
         address = Address(
@@ -181,7 +186,7 @@ def _validate(cluster: ClusterFile) -> ClusterFile:
     if cluster.checksum not in ("", _checksum(cluster)):
         raise ValueError(
             "its checksum does not match. Copy it again, or, if you edited it, delete the "
-            '"checksum" line'
+            '"checksum" line and increase "revision"'
         )
     for name in (cluster.name, *(node.id for node in cluster.nodes)):
         if not NODE_NAME.fullmatch(name):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Final
 
 from broker.client.session.url import Address
@@ -41,19 +41,14 @@ IDENTITY: Final = tuple(
 
 
 def node_settings(
-    cluster: ClusterFile,
-    node: NodeEntry,
-    members: Sequence[NodeEntry],
-    *,
-    has_ipv6: bool,
-    may_found: bool,
+    cluster: ClusterFile, node: NodeEntry, *, has_ipv6: bool, may_found: bool
 ) -> dict[str, str]:
     """Return the variables of the node's settings file. An empty value means no line."""
     listen = node.host if is_local_host(node.host) else "::" if has_ipv6 else "0.0.0.0"
     settings = {
         "node_id": node.id,
         "cluster_name": cluster.name,
-        "cluster_nodes": ",".join(f"{each.id}:{each.peer_address}" for each in members),
+        "cluster_nodes": ",".join(f"{each.id}:{each.peer_address}" for each in cluster.nodes),
         "join": "",
         "data_dir": f"/{DATA}",
         "host": listen,

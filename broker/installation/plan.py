@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import socket
+import stat
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -38,6 +40,8 @@ class Request:
     new: bool = False
     renew: bool = False
     certificate_days: int | None = None
+    backup: Path | None = None
+    cluster_id: str | None = None
 
 
 class Plan:
@@ -55,17 +59,19 @@ class Plan:
         self.others = [each for each in cluster.nodes if each != node]
         self.has_started = (self.root / layout.FIRST_START).exists()
         record = record or Record(cluster=cluster.name, node=node.id)
-        self.changes = Changes(self.root, replace(record, revision=cluster.revision))
+        self.has_moved = record.address not in ("", node.address)
+        record = replace(record, revision=cluster.revision, address=node.address)
+        self.changes = Changes(self.root, record)
         #: Behind NAT, a machine may not reach the address by which others know it.
         self.own_host = node.host if request.root or self._is_own(node) else "127.0.0.1"
         self.admin_url = layout.admin_url(cluster, node, self.own_host)
         self.data_dir = self.root / (self.setting("data_dir") or layout.DATA).lstrip("/")
         self.has_data = not is_new(self.data_dir)
         self._check_data()
+        self._check_readable()
+        exists = self.has_data or self.has_started or request.backup or cluster.has_grown
         #: Whether the node may create the cluster when it starts.
-        self.founds = (request.new or record.may_found) and not (self.has_data or self.has_started)
-        if self.founds and not node.founder:
-            raise ConfigError(f"{node} was added to an existing cluster: omit --new")
+        self.founds = (request.new or record.may_found) and not exists
 
     def setting(self, field: str) -> str:
         """Return one of the node's settings, including any local edit."""
@@ -83,12 +89,9 @@ class Plan:
         cluster, changes = self.cluster, self.changes
         may_found = changes.record.may_found if self.has_started else self.founds
         changes.record = replace(changes.record, may_found=may_found)
-        # The founders' names determine the cluster's ID, so they must all list the same ones.
-        members = [each for each in cluster.nodes if each.founder or not self.founds]
-        has_ipv6 = any(":" in each for each in [self.node.host, *self._addresses[self.node.id]])
-        settings = layout.node_settings(
-            cluster, self.node, members, has_ipv6=has_ipv6, may_found=may_found
-        )
+        addresses = (each for found in self._addresses.values() for each in found)
+        has_ipv6 = any(":" in each for each in addresses) and socket.has_dualstack_ipv6()
+        settings = layout.node_settings(cluster, self.node, has_ipv6=has_ipv6, may_found=may_found)
         for name, text in cluster.shared_files().items():
             path = f"{layout.DIRECTORY}/{name}"
             changes.put_file(path, text, replaces=False if path in layout.SHARED_SECRETS else None)
@@ -97,9 +100,11 @@ class Plan:
         job = {"RAFTMQ_URL": self.admin_url, "RAFTMQ_BACKUP_JOB": self.node.id}
         changes.put_settings(layout.BACKUP_SETTINGS, job)
         is_adopted = self.has_data and self.has_started  # only the record is missing
-        for path, text in layout.system_files(units, program).items():
+        system = layout.system_files(units, program)
+        for path, text in system.items():
             changes.put_file(path, text)
-        foreign = [each for each in changes.kept if each in layout.IDENTITY or each[0] == "/"]
+        identity = (*layout.IDENTITY, *(f"/{path}" for path in (*layout.SHARED_SECRETS, *system)))
+        foreign = [each for each in changes.kept if each in identity]
         if self.is_first and foreign and not is_adopted:
             raise ConfigError(
                 f"this machine has another installation, which differs in {', '.join(foreign)}. "
@@ -107,22 +112,28 @@ class Plan:
             )
 
     def _add_certificate(self) -> None:
-        changes, names = self.changes, [self.node.host, *self.cluster.aliases]
-        days = self.request.certificate_days
-        if not self.request.renew or self.is_first:
-            if changes.is_edited(layout.CERTIFICATE) or changes.is_edited(layout.KEY):
-                changes.kept.append(f"/{layout.CERTIFICATE}")
-                return
-            pair = KeyPair(changes.read(layout.CERTIFICATE) or "", changes.read(layout.KEY) or "")
-            if _is_complete(pair) and days is None:
-                if why := certificate_fault(pair.certificate.encode(), self.cluster.cas, names):
-                    raise ConfigError(
-                        f"the certificate must be replaced, because {why}: add --renew"
-                    )
-                changes.put_file(layout.KEY, pair.key)
-                changes.put_file(layout.CERTIFICATE, pair.certificate)
-                return
-        pair = issue_certificate(self.cluster.cas[-1], names, days)
+        changes, cas = self.changes, self.cluster.cas
+        names = [self.node.host, *self.cluster.aliases]
+        days = self.request.certificate_days or changes.record.certificate_days
+        pair = KeyPair(changes.read(layout.CERTIFICATE) or "", changes.read(layout.KEY) or "")
+        is_complete = _is_complete(pair)
+        why = certificate_fault(pair.certificate.encode(), cas, names) if is_complete else "missing"
+        is_edited = changes.is_edited(layout.CERTIFICATE) or changes.is_edited(layout.KEY)
+        if self.request.renew or not (is_complete or is_edited):
+            if cas[-1].certificate not in (changes.read(layout.CA) or ""):
+                raise ConfigError(
+                    f"/{layout.CA} does not have the cluster file's CA, so a certificate from it "
+                    "would be rejected. See `raftmq manual security#use-your-own-ca`"
+                )
+            pair = issue_certificate(cas[-1], names, days)
+        elif days != changes.record.certificate_days:
+            raise ConfigError("the node has a certificate: to change its lifetime, add --renew")
+        elif why and is_edited:
+            changes.kept[f"/{layout.CERTIFICATE}"] = ""
+            return
+        elif why:
+            raise ConfigError(f"the certificate must be replaced, because {why}: add --renew")
+        changes.record = replace(changes.record, certificate_days=days)
         changes.put_file(layout.KEY, pair.key, replaces=True)
         changes.put_file(layout.CERTIFICATE, pair.certificate, replaces=True)
 
@@ -173,6 +184,17 @@ class Plan:
                 f"this copy of the cluster file has revision {self.cluster.revision}, but the "
                 f"machine was installed from revision {record.revision}: use the latest copy"
             )
+
+    def _check_readable(self) -> None:
+        """Reject what the operator has prepared, if the service's new user could not read it."""
+        for name in (layout.SETTINGS, layout.DIRECTORY, layout.CA, layout.CERTIFICATE):
+            path = self.root / name
+            is_prepared = self.is_first and not self.has_started and path.exists()
+            if is_prepared and not path.stat().st_mode & stat.S_IROTH:
+                raise ConfigError(
+                    f"the node could not read {path}. Unless it has another installation's "
+                    f"secrets, run `chmod a+rX {path}`"
+                )
 
     def _check_data(self) -> None:
         """Reject data, unless it is this node's, as on a volume that has outlived its machine."""

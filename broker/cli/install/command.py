@@ -46,9 +46,7 @@ from broker.errors import ConfigError, RaftMQError
     type=click.Path(file_okay=False, resolve_path=True, path_type=Path),
     help="Only write the files, below DIR. This needs neither root nor systemd.",
 )
-def install(
-    file: Path, backup: Path | None, cluster_id: str | None, dry_run: bool, **options: Any
-) -> None:
+def install(file: Path, dry_run: bool, **options: Any) -> None:
     """Set up this machine as a node, with TLS, logins and nightly backups.
 
     FILE is the cluster file from `raftmq init`. Run this as root on each machine. It writes the
@@ -59,16 +57,16 @@ def install(
     data.
     """
     reject_windows()
-    if backup and (options["new"] or options["root"]):
+    if options["backup"] and (options["new"] or options["root"]):
         raise click.UsageError("--restore cannot be combined with --new or --root")
-    if cluster_id is not None and not backup:
+    if options["cluster_id"] is not None and not options["backup"]:
         raise click.UsageError("--cluster-id requires --restore")
     from broker.cli.install.steps import install_node
     from broker.installation.plan import Request
 
     umask = os.umask(0o022)  # the service must be able to enter the directories
     try:
-        install_node(file, Request(**options), backup, cluster_id, dry_run=dry_run)
+        install_node(file, Request(**options), dry_run=dry_run)
     except ConfigError:
         raise
     except (OSError, RaftMQError) as error:

@@ -10,11 +10,12 @@ from contextlib import suppress
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from broker.actions.nodes import AddNode
 from broker.cli.http_client import error_text, fetch
 from broker.cli.node_requests import RESPONSE_TIMEOUT_S
-from broker.cli.progress import ProgressLine
+from broker.cli.progress import ProgressLine, progress_hidden
 from broker.cli.terminal import echo
 from broker.config import WILDCARDS, join_address
 from broker.installation import layout, systemd
@@ -23,7 +24,7 @@ from broker.installation.plan import Plan
 from broker.installation.systemd import InstallationFailed
 from broker.security.credentials import read_password
 from broker.security.tls import TlsFiles
-from broker.wire.access import ADMIN_NAME
+from broker.wire.access import ADMIN_NAME, APP_NAME
 from broker.wire.status import decode_cluster
 
 READY_S: Final = 120.0
@@ -68,6 +69,13 @@ def await_node(plan: Plan, *, expects_others: bool) -> None:
     if why:
         echo("The node is running, and waits for the other nodes. The cluster is not ready yet.")
     else:
+        plan.changes.save_record(replace(plan.changes.record, was_ready=True))
+        if not plan.has_data and probe.rejects_application():
+            echo(
+                "warning: the cluster rejects the login in the cluster file's URL. To set its "
+                f"password again, see `raftmq user password {APP_NAME} --help`",
+                err=True,
+            )
         dashboard = join_address(plan.node.host, plan.port("http_port"))
         echo(
             f"The node is ready. Try `raftmq status`, or https://{dashboard}/ as '{ADMIN_NAME}' "
@@ -114,9 +122,14 @@ class _Probe:
         plan = self._plan
         if not (self._is_up and (plan.root / layout.FIRST_START).exists()):
             return False
-        others = [each for each in plan.others if each.founder or not plan.founds]
+        others = plan.others
         # With three replicas, any two missing nodes can be the majority of a shard.
         return len(others) - len(listening(others)) > (1 if len(others) > 1 else 0)
+
+    def rejects_application(self) -> bool:
+        login = APP_NAME, self._plan.cluster.app_password.encode()
+        url = f"https://{self._own}"
+        return fetch(url, "/me", RESPONSE_TIMEOUT_S, trust=_TRUST, login=login)[0] == 401
 
     def _register(self) -> str:
         """Add the node to the cluster unless it is a member. Return why that has failed, or ""."""
@@ -131,6 +144,8 @@ class _Probe:
                 if not any(each.node == node.id and each.state != "removed" for each in members):
                     change = AddNode(node=node.id, address=node.peer_address, promote=True)
                     self._request(address, change.path, msgspec.json.encode(change.request()))
+                    with progress_hidden():
+                        echo(f"Added {node} to the cluster's members.")
             except OSError as error:
                 why = (
                     f"it could not be registered at {address} ({error}). If it is new, run "

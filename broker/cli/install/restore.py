@@ -49,11 +49,18 @@ def plan_restore(plan: Plan, backup: Path, cluster_id: str | None) -> None:
                 "backup#restore-a-backup`"
             )
         return
+    if cluster_id == earlier and plan.changes.record.is_restored:
+        raise ConfigError(
+            f"this node was restored with that ID before, but {plan.data_dir} has no data. Mount "
+            "its volume, or omit --restore to copy the current data from the other nodes"
+        )
+    first = plan.cluster.nodes[0]
+    if cluster_id is None and plan.node != first:  # or parallel runs would each draw an ID
+        raise ConfigError(f"restore {first} first, and pass the --cluster-id that it prints")
     if cluster_id is None and (running := listening(plan.others)):
         raise ConfigError(
-            f"{running[0]} is running. If it was just restored, pass the --cluster-id that it "
-            "printed. To copy the data from a working cluster, omit --restore. Otherwise, stop "
-            "all nodes first"
+            f"{running[0]} is running. To copy the data from a working cluster, omit --restore. "
+            "Otherwise, stop all nodes first"
         )
     if header.cluster != plan.cluster.name:
         echo(
@@ -64,7 +71,9 @@ def plan_restore(plan: Plan, backup: Path, cluster_id: str | None) -> None:
     if str(header.shards) != (plan.setting("shards") or str(Config().shards)):
         plan.changes.put_settings(layout.SETTINGS, {variable("shards"): str(header.shards)})
     id = _complete_id(cluster_id or secrets.token_hex(CLUSTER_ID_BYTES), taken_ms)
-    plan.changes.record, plan.founds = replace(plan.changes.record, restore_id=id), False
+    plan.changes.record = replace(
+        plan.changes.record, restore_id=id, is_restored=False, was_ready=False
+    )
 
 
 def restore_data(plan: Plan, program: str, file: Path, backup: Path) -> None:
@@ -79,12 +88,10 @@ def restore_data(plan: Plan, program: str, file: Path, backup: Path) -> None:
             raise systemd.InstallationFailed("the backup was not restored")
     if not systemd.is_active():
         systemd.run("chown", "-R", f"{layout.USER}:", f"{plan.data_dir}/")
-    running = listening(plan.others)
-    if missing := [each.host for each in plan.others if each not in running]:
+    plan.changes.save_record(replace(plan.changes.record, is_restored=True))
+    if plan.request.cluster_id is None and (others := [each.host for each in plan.others]):
         command = ["raftmq", "install", file.name, "--restore", backup.name, "--cluster-id", id]
-        echo(
-            f"\nOn {', '.join(missing)}, with the same backup, run:\n\n    {shlex.join(command)}\n"
-        )
+        echo(f"\nOn {', '.join(others)}, with the same backup, run:\n\n    {shlex.join(command)}\n")
 
 
 def _complete_id(start: str, taken_ms: int) -> str:

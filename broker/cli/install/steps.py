@@ -22,11 +22,9 @@ from broker.installation.cluster_file import read_cluster_file
 from broker.installation.plan import EDIT_HOSTS, Plan, Request
 
 
-def install_node(
-    file: Path, request: Request, backup: Path | None, cluster_id: str | None, *, dry_run: bool
-) -> None:
+def install_node(file: Path, request: Request, *, dry_run: bool) -> None:
     """Install the node. Raise `ConfigError` if a check fails."""
-    cluster = read_cluster_file(file)
+    cluster, backup = read_cluster_file(file), request.backup
     is_live = not (dry_run or request.root)
     if is_live:
         systemd.check_system()
@@ -34,9 +32,7 @@ def install_node(
         plan = Plan(cluster, request)
         program = systemd.find_program(plan.root)
         if backup:
-            plan_restore(plan, backup, cluster_id)
-        elif is_live and plan.founds and any(not each.founder for each in listening(plan.others)):
-            plan.founds = False  # the cluster has grown, and the founders alone would not notice it
+            plan_restore(plan, backup, request.cluster_id)
         shipped = shipped_files()
         units = {name: shipped[f"deploy/{name}"].read_text("utf-8") for name in layout.UNITS}
         plan.add_files(units, program)
@@ -46,13 +42,16 @@ def install_node(
             if not (backup or plan.founds or plan.has_data):
                 _check_cluster_exists(plan)
         saved = None if dry_run else contexts.read(_contexts_path(plan))
-        for name in plan.changes.kept:
-            echo(f"Keeping this machine's own {name}.")
+        for name, value in plan.changes.kept.items():
+            echo(f"Keeping this machine's own {name}{value and f', instead of {value}'}.")
+        if request.new and not (plan.founds or plan.has_data):
+            echo("The cluster has existed before, so despite --new, the node only joins it.")
         if saved is None:
             _show(plan)
             return
         plan.changes.apply()
-        echo(f"Installed node {plan.node} of cluster '{cluster.name}' in {plan.root / 'etc'}.")
+        done = "Installed" if plan.changes.files else "No file has changed for"
+        echo(f"{done} node {plan.node} of cluster '{cluster.name}' in {plan.root / 'etc'}.")
         _save_context(plan, saved)
         if not is_live:
             start = ("systemctl enable --now", layout.SERVICE, layout.BACKUP_TIMER)
@@ -60,7 +59,8 @@ def install_node(
             echo("\n".join(f"    {' '.join(each)}" for each in (*systemd.PREPARE, start)))
             return
         _start(plan, program, file, backup)
-        await_node(plan, expects_others=bool(request.new or backup or plan.founds))
+        is_forming = bool(request.new or backup or plan.founds)
+        await_node(plan, expects_others=is_forming and not plan.changes.record.was_ready)
         _print_advice(plan, file)
 
 
@@ -68,6 +68,11 @@ def _check_ports(plan: Plan) -> None:
     if systemd.is_active():
         if plan.is_first and not plan.has_data:
             raise ConfigError(f"{layout.SERVICE} is already running, from another installation")
+        if plan.has_moved:
+            raise ConfigError(
+                "the node's address has changed, so run `systemctl stop raftmq` first. In a "
+                f"cluster, check that with `raftmq cluster check-stop {plan.node.id}`"
+            )
         return
     for field in PORTS:
         host = plan.setting(field.replace("port", "host")).strip("[]") or "127.0.0.1"
@@ -82,13 +87,19 @@ def _check_cluster_exists(plan: Plan) -> None:
     """Reject a node that would wait forever for its data."""
     if listening(plan.others):
         return
-    peers = ", ".join(each.peer_address for each in plan.others)
-    source = f"no other node responds at {peers}" if peers else "the cluster has no other node"
-    remedy = "For a new cluster, install its first nodes with --new"
+    why = "the cluster has no other node"
+    if peers := ", ".join(each.peer_address for each in plan.others):
+        why = f"no other node responds at {peers}: check those nodes and the firewall"
     if plan.has_started:
-        remedy = "This node has run before, so check that its volume is mounted"
+        why += ". This node has run before, so check that its volume is mounted"
+        new = "see `raftmq manual installation#uninstall-a-node`"
+    elif plan.cluster.has_grown:
+        new = "use --new with a new file from `raftmq init`, because this one has added nodes"
+    else:
+        new = "add --new"
     raise ConfigError(
-        f"{plan.data_dir} has no data, and {source}. {remedy}. If all data is lost, use --restore"
+        f"{plan.data_dir} has no data, and {why}. If all data is lost, use --restore. To create an "
+        f"empty cluster, {new}"
     )
 
 

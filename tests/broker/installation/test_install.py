@@ -11,7 +11,7 @@ from dotenv import dotenv_values
 
 from broker.errors import ConfigError
 from broker.installation import changes, layout
-from broker.installation.certificates import KeyPair, load_pair
+from broker.installation.certificates import KeyPair, create_ca, issue_certificate, load_pair
 from broker.server.net.certificate_chain import handshake_in_memory
 from tests.broker.installation.commands import HOSTS, init, install, invoke, snapshot
 
@@ -56,7 +56,10 @@ def test_certificate_passes_strict_checks_for_each_name(tmp_path):
     first = certificate(tmp_path)
     assert first.not_valid_after_utc == load_pair(ca)[0].not_valid_after_utc
     assert (first.not_valid_after_utc - first.not_valid_before_utc).days >= 3649
+    assert_rejected(tmp_path, "add --renew", "--certificate-days", 825)
     install(tmp_path, "--renew", "--certificate-days", 825)
+    assert "No file has changed" in install(tmp_path, "--certificate-days", 825)
+    install(tmp_path, "--renew")
     short = certificate(tmp_path)
     assert timedelta(824) < short.not_valid_after_utc - short.not_valid_before_utc < timedelta(825)
 
@@ -82,15 +85,32 @@ def test_second_run_keeps_local_edits_and_updates_the_rest(tmp_path):
         assert HOSTS[1] in (root / name).read_text()
 
 
-def test_only_founders_with_new_may_create_the_cluster(tmp_path):
+def test_only_new_with_the_original_nodes_may_create_the_cluster(tmp_path):
     init(tmp_path, HOSTS[0])
-    init(tmp_path, "--add", HOSTS[1])
-    assert_rejected(tmp_path, "omit --new", "--new", node="n2")
     install(tmp_path)
     assert settings(tmp_path)["RAFTMQ_NO_NEW_CLUSTER"] == "1"
     install(tmp_path, "--new")
     assert "RAFTMQ_NO_NEW_CLUSTER" not in settings(tmp_path)
-    assert settings(tmp_path)["RAFTMQ_CLUSTER_NODES"] == "n1:127.0.0.1:7651"
+    init(tmp_path, "--add", *HOSTS[1:])
+    shutil.rmtree(tmp_path / "root")
+    assert "despite --new" in install(tmp_path, "--new")
+    assert settings(tmp_path)["RAFTMQ_NO_NEW_CLUSTER"] == "1"
+
+
+def test_certificate_of_own_ca_is_kept_and_never_renewed(tmp_path):
+    init(tmp_path, *HOSTS)
+    ca, root = create_ca(), tmp_path / "root"
+    own = issue_certificate(ca, HOSTS)
+    (root / layout.DIRECTORY).mkdir(0o700, parents=True)
+    files = {layout.CA: ca.certificate, layout.CERTIFICATE: own.certificate, layout.KEY: own.key}
+    for name, text in files.items():
+        (root / name).write_text(text)
+        (root / name).chmod(0o644)
+    assert_rejected(tmp_path, "could not read")
+    (root / layout.DIRECTORY).chmod(0o755)
+    install(tmp_path)
+    assert {name: (root / name).read_text() for name in files} == files
+    assert_rejected(tmp_path, "would be rejected", "--renew")
 
 
 def test_other_installation_is_left_alone(tmp_path):
@@ -98,6 +118,7 @@ def test_other_installation_is_left_alone(tmp_path):
     file = tmp_path / "root" / layout.SETTINGS
     file.parent.mkdir(parents=True)
     file.write_text("RAFTMQ_DATA_DIR=/srv/mq")
+    file.chmod(0o644)
     assert_rejected(tmp_path, "differs in RAFTMQ_DATA_DIR")
     file.write_text("RAFTMQ_SHARDS=4")
     assert_rejected(tmp_path, "no node 'n4'", node="n4")
