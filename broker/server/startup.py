@@ -24,7 +24,7 @@ from broker.server.first_start import has_started
 from broker.server.joining import join, stored_owner, through_peers
 from broker.server.markers import Marker
 from broker.server.recovery.files import settle
-from broker.server.recovery.waiting import stay_reachable
+from broker.server.recovery.waiting import OUTDATED_REASON, stay_reachable
 from broker.server.replaced_data import set_aside
 from broker.server.signals import STOP_SIGNALS, handling
 from broker.server.standby_ports import status_ports
@@ -39,7 +39,7 @@ WATCH_S = 0.25
 """Interval at which a waiting node checks its data directory."""
 NO_DATA_REASON = (
     "this node's data directory is empty, and it may not create a cluster. Mount its volume and "
-    "restart it, or restore a backup"
+    "restart it. If the data is lost, any working majority rebuilds it; otherwise, restore a backup"
 )
 RESTARTABLE = (StoreCorrupt, StateDiffered, DiskFull)
 """The errors of a data directory that a restart or a rebuild can fix."""
@@ -173,8 +173,12 @@ async def _await_admission(
         return founded
     if found.has_store and cause is not Cause.EMPTY:
         given = set(given) - {"replication_factor"}  # a node with data only warns about it
+    reason = OUTDATED_REASON if found.outdated else ""
+    if not (reason or found.has_store) and has_started(config):
+        reason = NO_DATA_REASON
+        log.warning("%s: %s", config.data_dir, reason)
     joining = join(through_peers(config), given, found, cause)
-    return await stay_reachable(config, joining, is_outdated=bool(found.outdated))
+    return await stay_reachable(config, joining, reason)
 
 
 async def _await_callers(config: Config) -> Config:

@@ -13,11 +13,12 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.actions.nodes import AddNode
-from broker.cli.http_client import error_text, fetch
+from broker.cli.http_client import error_text, fetch, waiting_reason
 from broker.cli.node_requests import RESPONSE_TIMEOUT_S
 from broker.cli.progress import ProgressLine, progress_hidden
 from broker.cli.terminal import echo
 from broker.config import WILDCARDS, join_address
+from broker.errors import ConfigError
 from broker.installation import layout, systemd
 from broker.installation.cluster_file import NodeEntry
 from broker.installation.plan import Plan
@@ -45,6 +46,14 @@ def listening(nodes: Sequence[NodeEntry]) -> list[NodeEntry]:
 
     with ThreadPoolExecutor(len(nodes) or 1) as pool:
         return [node for node, is_up in zip(nodes, pool.map(accepts, nodes), strict=True) if is_up]
+
+
+def is_waiting(node: NodeEntry) -> bool:
+    """Return whether a node reports that it has no usable data."""
+    with suppress(OSError, ConfigError):
+        url = f"https://{join_address(node.host, node.http_port)}"
+        return bool(waiting_reason(*fetch(url, "/status", trust=_TRUST, login=("", b""))))
+    return False
 
 
 def await_node(plan: Plan, *, expects_others: bool) -> None:
@@ -138,7 +147,8 @@ class _Probe:
             address = join_address(other.host, other.http_port)
             try:
                 if fetch(f"https://{address}", "/ready", trust=_TRUST, login=("", b""))[0] != 200:
-                    why = "the other nodes are not ready. For a new cluster, add --new"
+                    why = "the other nodes are not ready"
+                    why += "" if self._plan.request.new else ". For a new cluster, add --new"
                     continue
                 members = decode_cluster(self._request(address, "/cluster/members")).nodes
                 if not any(each.node == node.id and each.state != "removed" for each in members):

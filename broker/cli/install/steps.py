@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from broker.cli import contexts
 from broker.cli.commands.manual import files as shipped_files
 from broker.cli.dev.local_cluster import port_is_free
-from broker.cli.install.readiness import await_node, listening
+from broker.cli.install.readiness import await_node, is_waiting, listening
 from broker.cli.install.restore import plan_restore, restore_data
 from broker.cli.terminal import echo
 from broker.config import PORTS
@@ -59,7 +59,7 @@ def install_node(file: Path, request: Request, *, dry_run: bool) -> None:
             echo("\n".join(f"    {' '.join(each)}" for each in (*systemd.PREPARE, start)))
             return
         _start(plan, program, file, backup)
-        is_forming = bool(request.new or backup or plan.founds)
+        is_forming = bool(backup or plan.founds or (request.new and plan.has_data))
         await_node(plan, expects_others=is_forming and not plan.changes.record.was_ready)
         _print_advice(plan, file)
 
@@ -85,11 +85,12 @@ def _check_ports(plan: Plan) -> None:
 
 def _check_cluster_exists(plan: Plan) -> None:
     """Reject a node that would wait forever for its data."""
-    if listening(plan.others):
+    # Machines that have booted without their volumes listen too.
+    if any(not (plan.has_started and is_waiting(each)) for each in listening(plan.others)):
         return
     why = "the cluster has no other node"
     if peers := ", ".join(each.peer_address for each in plan.others):
-        why = f"no other node responds at {peers}: check those nodes and the firewall"
+        why = f"no node at {peers} can provide it: check those nodes and the firewall"
     if plan.has_started:
         why += ". This node has run before, so check that its volume is mounted"
         new = "see `raftmq manual installation#uninstall-a-node`"

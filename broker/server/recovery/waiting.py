@@ -28,8 +28,8 @@ T = TypeVar("T")
 log = logging.getLogger("raftmq.node")
 
 
-async def stay_reachable(config: Config, wait: Awaitable[T], *, is_outdated: bool) -> T:
-    """Await `wait`, and meanwhile serve the standby ports."""
+async def stay_reachable(config: Config, wait: Awaitable[T], reason: str) -> T:
+    """Await `wait`, and meanwhile serve the standby ports, which report any `reason`."""
 
     def report() -> NodeReport:
         return replace(report_directory(Path(config.data_dir)), can_vote=False)
@@ -38,7 +38,6 @@ async def stay_reachable(config: Config, wait: Awaitable[T], *, is_outdated: boo
         send(respond(request, config, report))
 
     def open_ports() -> None:
-        reason = OUTDATED_REASON if is_outdated else ""
         try:
             opened.enter_context(standby_ports(config, handle, reason))
         except (OSError, ConfigError) as error:  # a rebuild needs no port until it is granted
