@@ -67,6 +67,8 @@ class Fault(Enum):
 class TlsFault(Exception):
     """A TLS handshake failed, or the received data is not valid TLS."""
 
+    verify_code = 0  #: OpenSSL's reason for rejecting a certificate
+
     def __init__(self, fault: Fault, text: str, *, told: bool = False) -> None:
         """Create the error. `told` is true if the other side reported it in a TLS alert."""
         super().__init__(text)
@@ -74,12 +76,15 @@ class TlsFault(Exception):
 
 
 _VERIFY_FAULTS: Final = {
-    **dict.fromkeys((2, 7, 18, 19, 20, 21, 27), Fault.UNKNOWN_CA),
+    **dict.fromkeys((2, 18, 19, 20, 21, 27), Fault.UNKNOWN_CA),
     **dict.fromkeys((62, 64), Fault.WRONG_NAME),
     9: Fault.NOT_YET_VALID,
     10: Fault.EXPIRED,
 }
 """Maps OpenSSL's X509_V_ERR_* codes to the reasons why this side rejected a certificate."""
+
+_DAMAGED_CA: Final = (6, 7, 13, 14, 24, 32, 34, 79)
+"""The codes that result from a changed byte in the key, dates or extensions of a trusted CA."""
 
 _ALERT_FAULTS: Final = {
     "UNKNOWN_CA": Fault.UNKNOWN_CA,
@@ -96,7 +101,9 @@ _NO_TLS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH
 def fault_of(error: ssl.SSLError) -> TlsFault:
     """Convert an `ssl.SSLError` to a `TlsFault`."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return TlsFault(_VERIFY_FAULTS.get(error.verify_code, Fault.OTHER), error.verify_message)
+        fault = TlsFault(_VERIFY_FAULTS.get(error.verify_code, Fault.OTHER), error.verify_message)
+        fault.verify_code = error.verify_code
+        return fault
     reason = error.reason or str(error)
     if reason in _NO_TLS:
         return TlsFault(Fault.CLEAR_TEXT, "the other side does not use TLS")
@@ -467,7 +474,8 @@ OTHER_CA_DATA: Final = (
 
 def client_fault(fault: TlsFault, host: str, trust: TlsFiles) -> str:
     """Return a client's error message for a TLS failure."""
-    if trust.ca_data and fault.fault is Fault.UNKNOWN_CA and not fault.told:
+    is_untrusted = fault.fault is Fault.UNKNOWN_CA or fault.verify_code in _DAMAGED_CA
+    if trust.ca_data and is_untrusted and not fault.told:
         return OTHER_CA_DATA
     ca = trust.ca or os.environ.get(CA_VARIABLE, "")
     unknown = f"{ca} does not contain the CA" if ca else "this system does not trust the CA"

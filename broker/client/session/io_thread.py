@@ -45,6 +45,7 @@ from broker.client.session.wake_signal import WakeSignal
 from broker.errors import (
     ClientClosed,
     Code,
+    ConfigError,
     ConnectFailed,
     ConnectStage,
     DeadlineExceeded,
@@ -185,6 +186,7 @@ class IoThread:
         self._last_failure = "no node was tried"
         self._last_stage: ConnectStage = "dial"
         self._refused_only = True
+        self._other_ca: dict[str, str] = {}  #: the error for each node that `ca_data` does not fit
         now = _now_ms()
         self._first_tried = now
         self._give_up_at = now + connect_ms
@@ -543,6 +545,8 @@ class IoThread:
             self._give_up_at = max(self._give_up_at, now + EXTENSION_MS)
 
     def _dial(self, now: int) -> None:
+        if self._has_wrong_ca_data():
+            raise ConfigError(next(iter(self._other_ca.values())))
         if now >= self._give_up_at or self._is_refused(now):
             what = "reconnect" if self.core.session else "connect"
             nodes = ", ".join(self._dialer.nodes)
@@ -573,6 +577,16 @@ class IoThread:
             self._link.close()
         self._link, self._hello_sent = link, False
         self._attempt_ends = now + CONNECT_MS
+
+    def _has_wrong_ca_data(self) -> bool:
+        """Unlike a file, a URL cannot be corrected while the client retries.
+
+        But if it has worked before, or fails for only a minority, the mistake is on the nodes.
+        """
+        dialer = self._dialer
+        return len(self._other_ca) * 2 > len(dialer.nodes) and not (
+            dialer.has_untried or dialer.last_working or self._proven_login()
+        )
 
     def _is_refused(self, now: int) -> bool:
         return (
@@ -616,6 +630,8 @@ class IoThread:
             self._drop_link(now, why, is_rejected=is_rejected)
         elif link.down:
             self._refused_only = self._refused_only and link.refused
+            if link.has_other_ca:
+                self._other_ca[link.node] = f"{link.node} is {link.fault}"
             self._drop_link(now, f"{link.node} is {link.fault}")
         elif core.in_service:
             self._check_link_health(link, now)

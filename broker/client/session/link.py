@@ -64,6 +64,7 @@ class Link:
         self.served = False  #: set by the caller once the node has accepted the session
         self.fault = NOT_REACHABLE  #: reason for failure before the session was accepted
         self.is_reached = False  #: whether `fault` occurred after the connection was accepted
+        self.has_other_ca = False  #: whether the URL's `ca_data` lacks the node's CA
         self.refused = True  #: true if the host refused the connection, false if none responded
         host, _, port = node.rpartition(":")
         self._host = host.removeprefix("[").removesuffix("]")

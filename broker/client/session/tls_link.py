@@ -26,7 +26,15 @@ import zmq
 
 from broker.client.session.link import CLOSED_EARLY, NOT_A_CLIENT_PORT, READY, Link
 from broker.client.session.wake_signal import WakeSignal
-from broker.security.tls import Tls, TlsFault, TlsFiles, client_fault, context_for, expected_name
+from broker.security.tls import (
+    OTHER_CA_DATA,
+    Tls,
+    TlsFault,
+    TlsFiles,
+    client_fault,
+    context_for,
+    expected_name,
+)
 from broker.system.host_names import RESOLVER, Resolver
 from broker.wire.zmtp import (
     ZmtpDecoder,
@@ -140,7 +148,9 @@ class TlsLink(Link):
         assert self._tls is not None
         with suppress(OSError):
             self._socket.send(self._tls.pending_output())
-        self._fail(client_fault(fault, self._host, self._trust))
+        why = client_fault(fault, self._host, self._trust)
+        self.has_other_ca = why is OTHER_CA_DATA
+        self._fail(why)
 
     def _connect(self, address: str) -> None:
         found = _socket.getaddrinfo(
