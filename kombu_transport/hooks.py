@@ -11,6 +11,7 @@ from typing import Any
 
 from celery import signals
 
+from kombu_transport.config.safe_settings import SETTINGS_PATCHES
 from kombu_transport.patching import install
 from kombu_transport.publishing.celery_wrappers import FIRST_APP_PATCHES
 from kombu_transport.publishing.sending import IS_BEAT
@@ -19,7 +20,7 @@ from kombu_transport.publishing.sending import IS_BEAT
 @cache
 def install_hooks() -> None:
     """Patch how tasks are sent, and hook into workers that this process starts later."""
-    install(FIRST_APP_PATCHES)
+    install((*FIRST_APP_PATCHES, *SETTINGS_PATCHES))
     signals.worker_init.connect(_on_worker_init, weak=False)
     signals.worker_process_init.connect(_on_pool_process_init, weak=False)
     signals.beat_init.connect(_on_beat_init, weak=False)

@@ -86,6 +86,12 @@ LATE_SUBSCRIPTION: Final = Feature(
     names=("consumer:on_ready",),
     requires=TRACKING,
 )
+SAFE_OPTION: Final = Feature(
+    "safe_defaults in URLs",
+    "`safe_defaults=1` changes no Celery setting, so a worker's crash can lose tasks.",
+    patches=("celery.app.utils:Settings.__getitem__",),
+    names=("celery.utils.collections:ConfigurationView()._keys",),
+)
 HEARTBEAT_PACING: Final = Feature(
     "heartbeat pacing",
     "In a large fleet, gossip can overload the broker.",
@@ -396,6 +402,7 @@ FEATURES: Final = (
         module="kombu_transport.aio",
     ),
     # --- configuration and tools ----------------------------------------------------------
+    SAFE_OPTION,
     Feature(
         "safe_defaults",
         "`safe_defaults` raises an error.",
@@ -425,6 +432,17 @@ FEATURES: Final = (
         "`celery report` fails for a URL with several nodes.",
         patches=("celery.app.utils:maybe_sanitize_url",),
         before=(5, 7),
+    ),
+    Feature(
+        "masked URLs in settings",
+        "`celery report` and `celery inspect conf` show the password of a namespaced broker URL.",
+        patches=("celery.app.utils:filter_hidden_settings",),
+    ),
+    Feature(
+        "short URLs in celery report",
+        "`celery report` prints the result backend's `ca_data` in full.",
+        patches=("celery.app.utils:sanitize_url",),
+        since=(5, 7),
     ),
     Feature(
         "queues in Flower",

@@ -1,7 +1,7 @@
-"""Password masking for `celery report` and `celery inspect report` before Celery 5.7.
+"""Masks RaftMQ URLs in `celery report`, `celery inspect report` and `celery inspect conf`.
 
-These versions use Kombu's URL parser, which raises `ValueError` for a URL with several nodes and
-masks only the first password in a list of URLs. Celery 5.7 has its own masking function.
+Before 5.7, Celery uses Kombu's URL parser, which raises `ValueError` for a URL with several nodes
+and masks only the first password in a list of URLs.
 """
 
 from __future__ import annotations
@@ -17,11 +17,12 @@ SCHEMES = ("raftmq", "raftmqs")
 def masking_all_nodes(others: Callable[..., Any], _: object) -> Callable[..., Any]:
     """Wrap Celery's URL sanitizer so that it supports multi-node RaftMQ URLs."""
 
-    def shown(url: Any, mask: str = "**", *args: Any, **options: Any) -> Any:
+    def shown(url: Any, *args: Any, **options: Any) -> Any:
         scheme, _, rest = url.partition("://") if isinstance(url, str) else ("", "", "")
         scheme = scheme.rpartition("+")[2]
         if not rest or scheme not in SCHEMES:
-            return others(url, mask, *args, **options)
+            return others(url, *args, **options)
+        mask = args[0] if args else options.get("mask", "**")
         # Imported lazily because every Celery command loads this module (see `plugin`).
         import kombu_transport.require_broker  # noqa: F401
         from broker.errors import ConfigError
@@ -35,7 +36,32 @@ def masking_all_nodes(others: Callable[..., Any], _: object) -> Callable[..., An
     return shown
 
 
+def masking_all_settings(filter_settings: Callable[..., Any], _: object) -> Callable[..., Any]:
+    """Wrap Celery's filter so that it masks a RaftMQ URL whatever the name of its setting."""
+    mask = masking_all_nodes(lambda value, _: value, None)
+
+    def shown(settings: Any) -> Any:
+        return {
+            name: mask(value, "*" * 8)
+            if isinstance(value, str) and value == settings[name]
+            else value
+            for name, value in filter_settings(settings).items()
+        }
+
+    return shown
+
+
 COMMAND_LINE_PATCHES: Final = (
+    Patch(
+        "celery.app.utils:filter_hidden_settings",
+        masking_all_settings,
+        "Celery does not recognize a URL in a setting such as `CELERY_BROKER_URL`.",
+    ),
+    Patch(
+        "celery.app.utils:sanitize_url",
+        masking_all_nodes,
+        "`celery report` would print all of `ca_data`.",
+    ),
     Patch(
         "celery.app.utils:maybe_sanitize_url",
         masking_all_nodes,

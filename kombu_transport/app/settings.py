@@ -9,18 +9,10 @@ import logging
 from typing import Any
 
 from kombu_transport.config.celery_settings import assign_setting
-from kombu_transport.config.options import SAFE_TASK_WAIT_S
+from kombu_transport.config.safe_settings import SAFE_SETTINGS
 from kombu_transport.worker.cancellation import add_is_cancelled_method
 
 logger = logging.getLogger(__name__)
-
-SAFE_SETTINGS: dict[str, Any] = {
-    "task_acks_late": True,
-    "task_reject_on_worker_lost": True,
-    "worker_prefetch_multiplier": 1,
-    "task_publish_retry": True,
-}
-"""Celery settings applied by `safe_defaults`, which also enables `confirm_publish`."""
 
 _OPTIONS = "broker_transport_options"
 _UNSET = object()
@@ -50,8 +42,8 @@ def safe_defaults(app: Any, *, keep_failed: bool = False) -> None:
     def apply(**_: Any) -> None:
         _apply_defaults(app.conf, defaults)
 
-    # Kept apart from the transport options, which applications often replace after this call.
-    app.raftmq_default_task_wait = SAFE_TASK_WAIT_S
+    # For `unknown_task_wait`, because applications often replace the transport options later.
+    app.raftmq_safe_defaults = True
     app.conf.finalize()
     apply()
     # A later `config_from_object` call rebuilds the configuration.

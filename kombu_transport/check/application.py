@@ -13,6 +13,7 @@ from broker.client.session.url import SCHEME, TLS_SCHEME, parse_url
 from broker.errors import ConfigError
 from kombu_transport.check.batches import check_batches
 from kombu_transport.check.routing import check_routing
+from kombu_transport.check.safe_option import check_safe_option
 from kombu_transport.config.checks import (
     BACKEND_OPTIONS,
     BROKER_OPTIONS,
@@ -79,6 +80,7 @@ def _check_celery(app: Any) -> Iterator[Finding]:
             )
     yield from check_routing(app, uses_redis=broker in _REDIS_SCHEMES)
     yield from _check_own_names(conf)
+    yield from check_safe_option(app)
     yield from report_invalid("raftmq_scope", scope_function, app)
     yield from report_invalid(SCOPE_CONTEXT, scope_context, app)
     if uses_schemas() and not conf.get("raftmq_scope"):

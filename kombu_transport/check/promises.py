@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from itertools import takewhile
 from typing import Any, Final, NamedTuple
-
-from celery.app.annotations import resolve_all
 
 from broker.wire.status import excerpt
 from kombu_transport.check.application import is_own_url
+from kombu_transport.check.task_options import declares, is_annotated, own_tasks
 from kombu_transport.config.checks import BACKEND_OPTIONS, BROKER_OPTIONS
 from kombu_transport.config.findings import SUBJECT_CHARS_MAX
 from kombu_transport.config.options import (
@@ -20,6 +18,7 @@ from kombu_transport.config.options import (
     parse,
     parse_struct,
 )
+from kombu_transport.config.safe_settings import uses_safe_defaults
 from kombu_transport.runtime.link import LinkOptions
 
 _URL: Final = "raftmq://HOST1,HOST2,HOST3//"
@@ -101,51 +100,32 @@ def _check_interruptions(app: Any) -> Iterator[str]:
 def _check_redelivery(app: Any, options: Options) -> Iterator[str]:
     if not options.crash_limit:
         yield _assign_option(app.conf, "crash_limit", Options().crash_limit)
-    tasks, overrides = _own_tasks(app), []
+    tasks, overrides = own_tasks(app), []
     for option in ("acks_late", "reject_on_worker_lost"):
         is_set = app.conf[f"task_{option}"]
         unsafe = [task for task in tasks if not getattr(task, option)]
         if not is_set and (unsafe or not tasks):
             yield f"{_assign(app.conf, f'task_{option}', True)}  # tasks must be idempotent"
-        overrides += [_override(t, option) for t in unsafe if is_set or _declares(t, option)]
+        overrides += [_override(t, option) for t in unsafe if is_set or declares(t, option)]
     yield from overrides
 
 
 def _check_deploys(app: Any, options: Options) -> Iterator[str]:
     is_unset = (app.conf[BROKER_OPTIONS] or {}).get("unknown_task_wait") is None
-    if not (options.unknown_task_wait or (is_unset and hasattr(app, "raftmq_default_task_wait"))):
+    if not (options.unknown_task_wait or (is_unset and uses_safe_defaults(app))):
         yield _assign_option(app.conf, "unknown_task_wait", int(SAFE_TASK_WAIT_S))
 
 
 def _check_triage(app: Any, options: Options) -> Iterator[str]:
     if not options.keep_arguments:
         yield f"{_assign_option(app.conf, 'keep_arguments', True)}  # can store personal data"
-    for task in _own_tasks(app):
+    for task in own_tasks(app):
         if getattr(task, "keep_arguments", None) is False:
             yield _override(task, "keep_arguments")
 
 
-def _own_tasks(app: Any) -> list[Any]:
-    return [task for name, task in sorted(app.tasks.items()) if not name.startswith("celery.")]
-
-
-def _declares(task: Any, option: str) -> bool:
-    """Return whether a task has its own value for an option, which a setting would not change."""
-    # Binding adds `__bound__` to a class, and then the values that it copies from the settings.
-    return _is_annotated(task, option) or any(
-        name == option and vars(kind)[name] is not None
-        for kind in type(task).__mro__
-        for name in takewhile(lambda name: name != "__bound__", vars(kind))
-        if kind.__module__ != "celery.app.task"
-    )
-
-
-def _is_annotated(task: Any, option: str) -> bool:
-    return any(option in each for each in resolve_all(task.app.annotations, task))
-
-
 def _override(task: Any, option: str) -> str:
-    where = "task_annotations" if _is_annotated(task, option) else "the options"
+    where = "task_annotations" if is_annotated(task, option) else "the options"
     return f"{option}=True  # in {where} of task {excerpt(task.name, SUBJECT_CHARS_MAX)!r}"
 
 

@@ -59,9 +59,33 @@ class Rule(Enum):
     )
     URL_QUERY = Difference(
         Level.WARNING,
-        "RaftMQ's URLs accept only the parameters `ca`, `cert`, `key` and `password_file`. Use "
-        "transport options for anything else.",
+        "RaftMQ's URLs accept only the parameters `ca`, `ca_data`, `cert`, `key`, "
+        "`password_file` and `safe_defaults`. Use transport options for anything else.",
         case="a query string in another broker's URL",
+    )
+    SAFE_APPLIED = Difference(
+        Level.NOTE,
+        "Set by `safe_defaults=1` in the broker URL. A task that is acknowledged late can run "
+        "twice, so it must be idempotent.",
+        case="a setting that `safe_defaults=1` provides",
+    )
+    SAFE_OVERRIDDEN = Difference(
+        Level.WARNING,
+        "The application turns this off, which takes precedence over `safe_defaults=1`, so a crash "
+        "can lose a running task. Set it to `True`, or remove the option from the URL.",
+        case="`safe_defaults=1` with `task_acks_late` or `task_reject_on_worker_lost` turned off",
+    )
+    SAFE_TOO_LATE = Difference(
+        Level.WARNING,
+        "`safe_defaults=1` does not apply to a task that was used before the broker URL was set, "
+        "so a crash can lose it. Also put the URL in the environment variable `CELERY_BROKER_URL`.",
+        case="a task that is bound before the URL with `safe_defaults=1` is set",
+    )
+    SAFE_IGNORED = Difference(
+        Level.WARNING,
+        "`safe_defaults=1` has no effect. It must be in the URL of the broker that workers consume "
+        "from, and needs a supported version of Celery.",
+        case="`safe_defaults=1` only in `result_backend` or `broker_write_url`",
     )
     OTHER_BROKER = Difference(
         Level.ERROR,
@@ -72,7 +96,7 @@ class Rule(Enum):
     FAILOVER = Difference(
         Level.NOTE,
         "The client fails over by itself. List all nodes in the URL instead: "
-        "`raftmq://HOST1:PORT,HOST2:PORT,HOST3:PORT//`.",
+        "`raftmq://HOST1,HOST2,HOST3//`.",
         settings="broker_failover_strategy broker_port redis_host redis_port",
         options="host master_name min_other_sentinels sentinel_kwargs",
         case="`sentinel://`",

@@ -8,7 +8,8 @@ from typing import Any, Final
 from celery.concurrency import solo, thread
 
 from broker.wire.task_ends import EndState
-from kombu_transport.config.options import parse
+from kombu_transport.config.options import SAFE_TASK_WAIT_S, parse
+from kombu_transport.config.safe_settings import uses_safe_defaults
 from kombu_transport.message import RunId
 from kombu_transport.worker.crash_limit import CrashCounter
 from kombu_transport.worker.finalizer import Finalizer
@@ -26,8 +27,8 @@ class Lifecycle:
         self.consumer, pool = consumer, consumer.pool
         self.finalizer = Finalizer()
         given = dict(consumer.app.conf.broker_transport_options or {})
-        if given.get("unknown_task_wait") is None:  # `safe_defaults` sets another default
-            given["unknown_task_wait"] = getattr(consumer.app, "raftmq_default_task_wait", None)
+        if given.get("unknown_task_wait") is None and uses_safe_defaults(consumer.app):
+            given["unknown_task_wait"] = SAFE_TASK_WAIT_S
         options = parse(given)
         self.crashes = CrashCounter(options.crash_limit)
         self.unknown_task_wait = options.unknown_task_wait

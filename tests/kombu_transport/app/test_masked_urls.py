@@ -29,3 +29,10 @@ def test_bugreport_lists_all_nodes_without_password(url: str) -> None:
         report = app.bugreport()
     assert "s3cret" not in report
     assert "h1:1" in report and "h2:2" in report
+
+
+def test_bugreport_masks_namespaced_broker_url() -> None:
+    settings = {"CELERY_BROKER_URL": list(URLS)[1]}
+    with Celery(config_source=settings, namespace="CELERY", set_as_current=False) as app:
+        report = app.bugreport()
+    assert "h2:2" in report and "s3cret" not in report
