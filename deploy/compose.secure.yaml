@@ -7,7 +7,8 @@
 #     cd ../..
 #     docker compose -f deploy/compose.secure.yaml up --build --detach
 #
-# Clients connect to raftmqs://PUBLIC_HOST:7650,PUBLIC_HOST:7660,PUBLIC_HOST:7670// with the CA in
+# Clients connect to
+# raftmqs://PUBLIC_HOST:7650//;raftmqs://PUBLIC_HOST:7660//;raftmqs://PUBLIC_HOST:7670// with the CA in
 # deploy/secrets/ca.crt. The password of the first user, admin, is in deploy/secrets/admin.password.
 #
 # To use an image from a registry, `docker pull` it, set RAFTMQ_IMAGE to its name and omit `--build`.

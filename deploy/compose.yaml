@@ -87,7 +87,7 @@ services:
       - --loglevel=info
       - --concurrency=${CELERY_CONCURRENCY:-2}
     environment:
-      RAFTMQ_URL: raftmq://n1:7650,n2:7650,n3:7650//
+      RAFTMQ_URL: raftmq://n1,n2,n3//
       TALLY_FILE: /var/lib/raftmq/tally
     # The image's health check probes a node, so it does not apply to a worker.
     healthcheck:

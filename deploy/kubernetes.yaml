@@ -164,7 +164,7 @@ spec:
                   - >-
                     RAFTMQ_CA=/etc/raftmq/ca.crt
                     raftmq cluster check-stop $RAFTMQ_NODE_ID --wait 60s
-                    --url "raftmqs://$RAFTMQ_NODE_ID.raftmq-nodes:7650,raftmq-0.raftmq-nodes:7650,raftmq-1.raftmq-nodes:7650"
+                    --url "raftmqs://$RAFTMQ_NODE_ID.raftmq-nodes,raftmq-0.raftmq-nodes,raftmq-1.raftmq-nodes"
           resources:
             requests: {cpu: "1", memory: 1Gi}
             limits: {memory: 2Gi}

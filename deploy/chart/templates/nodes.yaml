@@ -109,7 +109,7 @@ spec:
                   - >-
                     RAFTMQ_CA=/etc/raftmq/ca.crt
                     raftmq cluster check-stop $RAFTMQ_NODE_ID --wait 60s
-                    --url "raftmqs://$RAFTMQ_NODE_ID.{{ $name }}-nodes:7650,{{ $name }}-0.{{ $name }}-nodes:7650,{{ $name }}-1.{{ $name }}-nodes:7650"
+                    --url "raftmqs://$RAFTMQ_NODE_ID.{{ $name }}-nodes,{{ $name }}-0.{{ $name }}-nodes,{{ $name }}-1.{{ $name }}-nodes"
           resources: {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/raftmq}
