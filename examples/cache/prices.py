@@ -15,7 +15,9 @@ from multiprocessing.connection import Connection
 
 from raftmq import Client
 
-URL = os.environ.get("RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//")
+URL = os.environ.get(
+    "RAFTMQ_URL", "raftmq://127.0.0.1:7650//;raftmq://127.0.0.1:7651//;raftmq://127.0.0.1:7652//"
+)
 NAME = "example prices"
 READS = 10_000
 

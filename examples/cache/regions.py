@@ -15,7 +15,9 @@ from dogpile.cache import make_region
 
 from raftmq.dogpile_cache import SharedInvalidation
 
-URL = os.environ.get("RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//")
+URL = os.environ.get(
+    "RAFTMQ_URL", "raftmq://127.0.0.1:7650//;raftmq://127.0.0.1:7651//;raftmq://127.0.0.1:7652//"
+)
 
 region = make_region("reports")
 region.configure(

@@ -15,7 +15,9 @@ import os
 from raftmq import Client, Delivery
 from raftmq.errors import NoRoute
 
-URL = os.environ.get("RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//")
+URL = os.environ.get(
+    "RAFTMQ_URL", "raftmq://127.0.0.1:7650//;raftmq://127.0.0.1:7651//;raftmq://127.0.0.1:7652//"
+)
 QUEUE = "client-api-orders"
 COUNT = 100
 

@@ -22,7 +22,9 @@ from kombu import Exchange, Queue
 
 from raftmq import safe_defaults
 
-URL = os.environ.get("RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//")
+URL = os.environ.get(
+    "RAFTMQ_URL", "raftmq://127.0.0.1:7650//;raftmq://127.0.0.1:7651//;raftmq://127.0.0.1:7652//"
+)
 SUPPLIER = Path(os.environ.get("SUPPLIER_FILE", "/tmp/supplier-is-back"))
 
 app = Celery("dead_letters", broker=URL, backend=URL)

@@ -16,7 +16,9 @@ DATABASES = {
 }
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 
-RAFTMQ_URL = os.environ.get("RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//")
+RAFTMQ_URL = os.environ.get(
+    "RAFTMQ_URL", "raftmq://127.0.0.1:7650//;raftmq://127.0.0.1:7651//;raftmq://127.0.0.1:7652//"
+)
 CELERY_BROKER_URL = RAFTMQ_URL
 CELERY_RESULT_BACKEND = RAFTMQ_URL
 CELERY_TASK_DEFAULT_QUEUE = "tenants"

@@ -15,7 +15,9 @@ import raftmq
 
 raftmq.register()  # adds raftmq:// to Kombu; Celery does this automatically
 
-URL = os.environ.get("RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//")
+URL = os.environ.get(
+    "RAFTMQ_URL", "raftmq://127.0.0.1:7650//;raftmq://127.0.0.1:7651//;raftmq://127.0.0.1:7652//"
+)
 ORDERS = Queue("orders", Exchange("shop", type="topic", durable=True), routing_key="order.#")
 SILENCE_S = 2.0
 

@@ -17,7 +17,9 @@ from concurrent.futures import ThreadPoolExecutor
 from raftmq import Client, Lock
 from raftmq.errors import LockLost
 
-URL = os.environ.get("RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//")
+URL = os.environ.get(
+    "RAFTMQ_URL", "raftmq://127.0.0.1:7650//;raftmq://127.0.0.1:7651//;raftmq://127.0.0.1:7652//"
+)
 NAME = "stock/17"
 THREADS, TURNS = 4, 10
 

@@ -16,7 +16,9 @@ import time
 from raftmq import Client, Leadership
 from raftmq.errors import LockLost
 
-URL = os.environ.get("RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//")
+URL = os.environ.get(
+    "RAFTMQ_URL", "raftmq://127.0.0.1:7650//;raftmq://127.0.0.1:7651//;raftmq://127.0.0.1:7652//"
+)
 TTL_S = 2.0
 ROUND_S = 0.2
 

@@ -24,7 +24,9 @@ from kombu.exceptions import OperationalError
 
 from raftmq import publish_together, safe_defaults
 
-URL = os.environ.get("RAFTMQ_URL", "raftmq://127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652//")
+URL = os.environ.get(
+    "RAFTMQ_URL", "raftmq://127.0.0.1:7650//;raftmq://127.0.0.1:7651//;raftmq://127.0.0.1:7652//"
+)
 BODY_BYTES_MAX = 1 << 20
 
 app = Celery("web_producer", broker=URL, backend=URL)

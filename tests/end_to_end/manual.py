@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 BLOCK = re.compile(r"^```python\n(.*?)^```", re.MULTILINE | re.DOTALL)
-URL = re.compile(r"raftmqs?://[\w.,:]+//(\?[^\"\s]*)?")
+URL = re.compile(r"raftmqs?://[\w.,:]+//(?:;raftmqs?://[\w.:]+//)*(\?[^\"\s]*)?")
 
 
 def programs(page: Path) -> list[str]:

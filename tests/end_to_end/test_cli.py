@@ -221,9 +221,9 @@ def test_dev_cluster_serves_until_interrupted(tmp_path: Path) -> None:
         try:
             assert dev.stdout is not None
             line = dev.stdout.readline()
-            hosts = ",".join(f"127.0.0.1:{port + n}" for n in range(3))
-            assert line == f"ready raftmq://{hosts}//\n", (tmp_path / "dev.err").read_text()
-            publish(f"raftmq://{hosts}//", "work", range(3))
+            url = ";".join(f"raftmq://127.0.0.1:{port + n}//" for n in range(3))
+            assert line == f"ready {url}\n", (tmp_path / "dev.err").read_text()
+            publish(url, "work", range(3))
             _kill_and_start_again(dev, tmp_path / "dev.err", f"http://127.0.0.1:{port + 200}")
             dev.send_signal(signal.SIGINT)
             assert dev.wait(LIMIT_S) == 0

@@ -94,7 +94,7 @@ class LocalCluster:
     @property
     def url(self) -> str:
         """The broker URL that lists all nodes."""
-        return f"raftmq://{','.join(f'{HOST}:{node.port}' for node in self.nodes)}//"
+        return ";".join(f"raftmq://{HOST}:{node.port}//" for node in self.nodes)
 
     @property
     def running(self) -> list[LocalNode]:
