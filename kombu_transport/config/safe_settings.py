@@ -44,8 +44,8 @@ def own_settings(conf: Any) -> Any:
 
 def _has_defaults(conf: Any) -> bool:
     """Return False for a view without Celery's defaults, such as that of `celery report`."""
-    last = ConfigurationView({}, conf.maps[-1:], conf._keys)
-    return all(name in last for name in ("worker_agent", "worker_timer"))  # which nothing else sets
+    # Only the defaults set this to None. Before Celery 5.7, `in` would miss its legacy name.
+    return ConfigurationView({}, conf.maps[-1:], conf._keys).get("worker_agent", ...) is None
 
 
 def defaulting_to_safe(get_setting: Callable[..., Any], _: object) -> Callable[..., Any]:
