@@ -11,10 +11,10 @@ from typing import Any
 
 from celery import signals
 
-from kombu_transport.config.safe_settings import SETTINGS_PATCHES
 from kombu_transport.patching import install
 from kombu_transport.publishing.celery_wrappers import FIRST_APP_PATCHES
 from kombu_transport.publishing.sending import IS_BEAT
+from kombu_transport.runtime.safe_settings import SETTINGS_PATCHES
 
 
 @cache

@@ -9,7 +9,7 @@ import logging
 from typing import Any
 
 from kombu_transport.config.celery_settings import assign_setting
-from kombu_transport.config.safe_settings import SAFE_SETTINGS
+from kombu_transport.runtime.safe_settings import SAFE_SETTINGS
 from kombu_transport.worker.cancellation import add_is_cancelled_method
 
 logger = logging.getLogger(__name__)

@@ -18,8 +18,8 @@ from kombu_transport.config.options import (
     parse,
     parse_struct,
 )
-from kombu_transport.config.safe_settings import uses_safe_defaults
 from kombu_transport.runtime.link import LinkOptions
+from kombu_transport.runtime.safe_settings import uses_safe_defaults
 
 _URL: Final = "raftmq://HOST1,HOST2,HOST3//"
 

@@ -8,9 +8,9 @@ from typing import Any
 from kombu_transport.check.task_options import declares, own_tasks
 from kombu_transport.config.findings import Finding, report
 from kombu_transport.config.rules import Rule
-from kombu_transport.config.safe_settings import SAFE_SETTINGS, has_safe_option, own_settings
 from kombu_transport.internals import SAFE_OPTION
 from kombu_transport.patching import missing_names
+from kombu_transport.runtime.safe_settings import SAFE_SETTINGS, has_safe_option, own_settings
 
 
 def check_safe_option(app: Any) -> Iterator[Finding]:

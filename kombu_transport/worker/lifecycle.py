@@ -9,8 +9,8 @@ from celery.concurrency import solo, thread
 
 from broker.wire.task_ends import EndState
 from kombu_transport.config.options import SAFE_TASK_WAIT_S, parse
-from kombu_transport.config.safe_settings import uses_safe_defaults
 from kombu_transport.message import RunId
+from kombu_transport.runtime.safe_settings import uses_safe_defaults
 from kombu_transport.worker.crash_limit import CrashCounter
 from kombu_transport.worker.finalizer import Finalizer
 from kombu_transport.worker.settlement import report
