@@ -116,7 +116,9 @@ def main():
         if type(each) is FunctionType:
             FUNCTIONS[each.__globals__.get("__name__")].append(each)
     gc.freeze()
-    print(json.dumps({target: in_child(target) for target in ("", *TARGETS)}))
+    # Celery itself cannot read a setting without this operator.
+    removable = [each for each in TARGETS if not each.endswith(":Settings.__getitem__")]
+    print(json.dumps({target: in_child(target) for target in ("", *removable)}))
 
 
 if __name__ == "__main__":

@@ -34,6 +34,7 @@ EXAMPLE_FILES = {
     *("wire/counters.py", "counters/machine.py", "counters/service.py", "client/counters/"),
     # The projects that the guides create.
     *("web.py", "shop/settings.py", "shop/celery.py", "shop/__init__.py", "orders/tasks.py"),
+    "superset_config.py",
 }
 
 

@@ -94,7 +94,8 @@ class LocalCluster:
     @property
     def url(self) -> str:
         """The broker URL that lists all nodes."""
-        return ";".join(f"raftmq://{HOST}:{node.port}//" for node in self.nodes)
+        ports = (node.port for node in self.nodes)
+        return ";".join(f"raftmq://{HOST}:{port}//" for port in ports)
 
     @property
     def running(self) -> list[LocalNode]:
