@@ -315,6 +315,8 @@ class Authenticator:
 
         The HTTP server checks a password only after it has decided that a login is required.
         """
+        if self.auth.founds and not self.has_users and attempt.password and attempt.origin.is_safe:
+            return True  # an anonymous session would be closed as soon as security is on
         return attempt.vhost is None or self.is_required(is_remote=attempt.origin.is_remote)
 
     def _evaluate(self, attempt: LoginAttempt, *, fresh: bool) -> None:

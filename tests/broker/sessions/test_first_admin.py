@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from broker import protocol as p
-from broker.sessions.first_admin import START_MS
+from broker.sessions.first_admin import START_MS, FirstAdmin
 from broker.sessions.logins import ClientAuth
 from broker.wire.access import NODE
-from tests.broker.auth_cluster import ADMIN
+from tests.broker.auth_cluster import ADMIN, AuthCluster
 from tests.broker.three_nodes import NODES, ThreeNodes
 
 WITH_PASSWORD = ClientAuth(admin=ADMIN, is_safe=True, founds=True)
@@ -58,3 +58,13 @@ def test_existing_cluster_gets_admin_user_without_enabling_security() -> None:
     three_nodes.run_until(lambda: three_nodes.engines["n1"].user("admin") is not None)
     three_nodes.run(TICKS)
     assert not secured(three_nodes)
+
+
+def test_login_before_first_user_is_not_taken_for_anonymous(monkeypatch) -> None:
+    with monkeypatch.context() as delayed:
+        delayed.setattr(FirstAdmin, "_create_admin", lambda *_, **__: None)
+        cluster = AuthCluster(admin=ADMIN, app=ADMIN, is_safe=True, founds=True)
+        assert "try again" in cluster.login(b"early", "app", b"of the admin").text
+    cluster.run(TICKS)
+    assert secured(cluster)
+    assert isinstance(cluster.login(b"again", "app", b"of the admin"), p.Welcome)
