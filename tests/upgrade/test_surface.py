@@ -120,7 +120,7 @@ def test_surface_covers_modules_named_in_manual(today: set[str]) -> None:
     known = {re.split(r"[ (]", line, maxsplit=2)[1] for line in today}
     known |= {name.rpartition(".")[0] for name in known}
     assert "raftmq.django_middleware" in named
-    assert named - known <= {"raftmq.audit"}  # a logger
+    assert named - known <= {"raftmq.audit", "raftmq.cluster"}  # a logger and a file
 
 
 def test_surface_covers_imports_in_docs_and_examples(today: set[str]) -> None:

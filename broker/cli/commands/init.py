@@ -75,7 +75,7 @@ def init(
         return
     cluster_file.write_cluster_file(file, cluster)
     echo(_next_steps(file, cluster, added, mode), err=True)
-    echo("\nUse this URL as Celery's broker and result backend. It has a password.\n", err=True)
+    echo("\nUse this secret URL, in quotes, as Celery's broker and result backend:\n", err=True)
     click.echo(cluster.application_url())
     echo(
         "\nWith safe_defaults=1, the task of a crashed worker runs again, so tasks must be "

@@ -40,7 +40,8 @@ _ESCAPES = (
 SCHEME = "raftmq"
 TLS_SCHEME = "raftmqs"
 TLS_OPTIONS = ("ca", "ca_data", "cert", "key")
-URL_OPTIONS = (*TLS_OPTIONS, "password_file", "safe_defaults")
+# In this order, a URL that a shell cuts at "&" fails instead of silently losing its safe defaults.
+URL_OPTIONS = ("safe_defaults", *TLS_OPTIONS, "password_file")
 
 
 class Address(msgspec.Struct, frozen=True):

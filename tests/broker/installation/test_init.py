@@ -25,6 +25,7 @@ def test_init_writes_private_file_and_prints_only_the_url(tmp_path):
     assert (address.user, address.password) == ("app", cluster.app_password)
     assert address.tls and address.safe_defaults and address.ca_data
     assert (urlsplit(done.stdout).hostname, urlsplit(done.stdout).port) == (",".join(HOSTS), None)
+    assert not parse_url(done.stdout.partition("&")[0]).ca_data  # an unquoted URL must not work
     assert "idempotent" in done.stderr and cluster.admin_password not in done.stderr
     assert raftmq("init", "--show-url", cwd=tmp_path).stdout == done.stdout
 
