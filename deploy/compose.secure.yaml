@@ -1,15 +1,12 @@
 # Three nodes that accept remote connections, secured with TLS, users and a cluster secret.
 #
 #     export PUBLIC_HOST=mq.example.com      # the name that clients use for this machine
-#     mkdir deploy/secrets && cd deploy/secrets
-#     ../certificates.sh n1,$PUBLIC_HOST n2,$PUBLIC_HOST n3,$PUBLIC_HOST
-#     sudo chown -R 10001 n1 n2 n3           # the containers' UID
-#     cd ../..
+#     raftmq init $PUBLIC_HOST --file ~/raftmq.cluster
+#     sudo "$(command -v raftmq)" secrets compose ~/raftmq.cluster deploy/secrets
 #     docker compose -f deploy/compose.secure.yaml up --build --detach
 #
-# Clients connect to
-# raftmqs://PUBLIC_HOST:7650//;raftmqs://PUBLIC_HOST:7660//;raftmqs://PUBLIC_HOST:7670// with the CA in
-# deploy/secrets/ca.crt. The password of the first user, admin, is in deploy/secrets/admin.password.
+# `secrets compose` prints the application's URL. The password of the user admin is in
+# deploy/secrets/n1/admin.password. Directories from certificates.sh work too, if user 10001 owns them.
 #
 # To use an image from a registry, `docker pull` it, set RAFTMQ_IMAGE to its name and omit `--build`.
 #
@@ -27,6 +24,8 @@ x-node: &node
   tmpfs: [/tmp]
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
+  # The node reads further settings from the file .env among its secrets, if there is one.
+  working_dir: /etc/raftmq
 
 x-node-environment: &node-environment
   RAFTMQ_CLUSTER_NAME: ${RAFTMQ_CLUSTER_NAME:-raftmq}

@@ -1,16 +1,13 @@
 # Three nodes on Kubernetes, secured with TLS, users and a cluster secret. The Helm chart in
 # deploy/chart creates the same resources, and also checks upgrades, scales and takes backups.
 #
-#     mkdir -p ~/raftmq-secrets && cd ~/raftmq-secrets
-#     .../deploy/certificates.sh raftmq,raftmq-0.raftmq-nodes,raftmq-1.raftmq-nodes,raftmq-2.raftmq-nodes
-#     kubectl create secret generic raftmq --from-file=raftmq/
-#     kubectl create configmap raftmq-ca --from-file=raftmq/ca.crt
-#     kubectl apply -f .../deploy/kubernetes.yaml
+#     raftmq init raftmq --no-resolve --file ~/raftmq.cluster
+#     raftmq secrets helm ~/raftmq.cluster | kubectl apply -f -
+#     kubectl apply -f deploy/kubernetes.yaml
 #
-# Clients in the same namespace connect to raftmqs://raftmq and mount the raftmq-ca ConfigMap, which
-# contains only the CA. Do not give clients the Secret, because it grants full access. The password
-# of the first user, admin, is in admin.password. For clients in other namespaces, use qualified names
-# (raftmq-0.raftmq-nodes.NAMESPACE.svc) both here and in the certificate.
+# The Secret raftmq-app has the application's `url` and `ca.crt`. Do not give clients the Secret
+# raftmq, because it grants full access. For clients in other namespaces, and for your own
+# certificates, see docs/operations/kubernetes.md.
 #
 # Build the image from deploy/Dockerfile and set its name below. Each node needs a fast local disk.
 #
@@ -22,7 +19,7 @@
 #     scrape_configs:
 #       - job_name: raftmq
 #         scheme: https
-#         tls_config: {ca_file: /etc/raftmq-ca/ca.crt, server_name: raftmq}
+#         tls_config: {ca_file: /etc/raftmq-user/ca.crt, server_name: raftmq}
 #         basic_auth: {username: prometheus, password_file: /etc/raftmq-user/password}
 #         dns_sd_configs:
 #           - {names: [raftmq-nodes], type: A, port: 7652}
@@ -134,6 +131,10 @@ spec:
             - {name: RAFTMQ_TLS_CA, value: /etc/raftmq/ca.crt}
             - {name: RAFTMQ_CLUSTER_SECRET_FILE, value: /etc/raftmq/cluster.secret}
             - {name: RAFTMQ_ADMIN_PASSWORD_FILE, value: /etc/raftmq/admin.password}
+            # Set only by a Secret that has a password for the user `app`.
+            - name: RAFTMQ_APP_PASSWORD_FILE
+              valueFrom:
+                secretKeyRef: {name: raftmq, key: RAFTMQ_APP_PASSWORD_FILE, optional: true}
           ports:
             - {name: clients, containerPort: 7650}
             - {name: peers, containerPort: 7651}

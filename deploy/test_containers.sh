@@ -7,7 +7,7 @@
 #        --> send tasks, kill the queue's leader midway --> did each task run once?
 #        --> restart it --> caught up? --> scraped by Prometheus? --> clean shutdown
 #        --> under load: held upgrade from the previous release, rollback, upgrade, finalize
-#        --> with TLS: add a user --> its tasks run once --> others are rejected --> clean up
+#        --> with TLS: tasks run once with the printed URL --> others are rejected --> clean up
 #
 # Requires Python 3, Docker and Compose on Debian or Ubuntu, and the full git history. A step that
 # cannot run is an error. Missing system packages are installed only with INSTALL=yes or after an
@@ -51,7 +51,7 @@ finish() {
     fi
     remove_containers
   fi
-  [ -n "$secrets" ] && own_secrets "$(id -u)"
+  [ -n "$secrets" ] && as_root chown -R "$(id -u)" .
   [ "${#images[@]}" = 0 ] || docker rmi --force "${images[@]}" >/dev/null 2>&1
   [ -n "$engine_pid" ] && stop_engine
   rm -rf "$WORK"
@@ -495,33 +495,29 @@ remove_containers
 say "three nodes with TLS and users"
 compose_folder=$WORK/secured
 mkdir -p "$compose_folder/secrets"
-(cd "$compose_folder/secrets" && "$ROOT/deploy/certificates.sh" n1,localhost n2,localhost n3,localhost) >/dev/null
 # Publish the ports on localhost only.
 sed -E -e 's/"([0-9]+:[0-9]+)"/"127.0.0.1:\1"/g' -e "s|context: |&$ROOT/deploy/|" \
   "$ROOT/deploy/compose.secure.yaml" >"$compose_folder/compose.yaml"
 compose_files=("$compose_folder/compose.yaml")
-own_secrets() { # own_secrets USER: chown the secrets, so that containers can read them or we can delete them
-  docker run --rm --network none --user 0 --entrypoint chown --volume "$secrets:/secrets" \
-    "$IMAGE" -R "$1" /secrets/n1 /secrets/n2 /secrets/n3
+as_root() { # as_root PROGRAM ARGUMENT...: run a program of the image in the directory of the secrets
+  docker run --rm --network none --user 0 --volume "$secrets:/secrets" --workdir /secrets \
+    --entrypoint "$1" "$IMAGE" "${@:2}"
 }
 secrets=$compose_folder/secrets
-own_secrets 10001
+as_root raftmq init localhost >"$WORK/init.log" 2>&1 || { cat "$WORK/init.log"; fail "raftmq init"; }
+url=$(as_root raftmq secrets compose raftmq.cluster .)
 compose_image=$IMAGE-secure # Compose would not try to pull an image that exists
 images+=("$compose_image")
 up 1 --build --detach
 for node in n1 n2 n3; do wait_for "$node healthy" is_healthy "$node"; done
 
-as_admin() {
+has_app_user() {
   docker exec --env RAFTMQ_URL=raftmqs://localhost --env RAFTMQ_CA=/etc/raftmq/ca.crt --env RAFTMQ_USER=admin \
-    --env RAFTMQ_PASSWORD_FILE=/etc/raftmq/admin.password "$(container n1)" raftmq "$@"
+    --env RAFTMQ_PASSWORD_FILE=/etc/raftmq/admin.password "$(container n1)" raftmq user show app >/dev/null 2>&1
 }
-add_user() { as_admin user add shop >"$WORK/password" 2>"$WORK/add.log"; }
-wait_for "a new user" add_user
-nodes=localhost:7650,localhost:7660,localhost:7670
-program=$(docker run --detach --network host --read-only --tmpfs /tmp --no-healthcheck \
-  --volume "$compose_folder/secrets/ca.crt:/ca.crt:ro" --entrypoint celery \
-  --env "RAFTMQ_URL=raftmqs://shop:$(tail -n 1 "$WORK/password")@$nodes//?ca=/ca.crt" \
-  "$IMAGE" --app=examples.tally worker --concurrency=2)
+wait_for "the user app" has_app_user
+program=$(RAFTMQ_URL=$url docker run --detach --network host --read-only --tmpfs /tmp --no-healthcheck \
+  --env RAFTMQ_URL --entrypoint celery "$IMAGE" --app=examples.tally worker --concurrency=2)
 docker exec "$program" python -m examples.tally send 300 >"$WORK/send.log" 2>&1 || { tail "$WORK/send.log"; fail "the user cannot send"; }
 docker exec "$program" python -m examples.tally count 300 --timeout-s 60 || { docker logs --tail 30 "$program"; fail "not every task ran exactly once"; }
 
@@ -529,9 +525,9 @@ refused() { # refused URL TEXT: check that a client with this URL fails with an 
   ! docker exec --env "RAFTMQ_URL=$1" "$program" timeout 60 python -m examples.tally send 1 >"$WORK/refused.log" 2>&1 &&
     grep --quiet "$2" "$WORK/refused.log" || { tail -n 5 "$WORK/refused.log"; fail "$1 was not rejected"; }
 }
-refused "raftmq://$nodes//" "requires TLS"
-refused "raftmqs://$nodes//?ca=/ca.crt" "requires a user"
-refused "raftmqs://shop:wrong@$nodes//?ca=/ca.crt" "password is wrong"
+refused "raftmq://localhost//" "requires TLS"
+refused "raftmqs://${url#*@}" "requires a user"
+refused "raftmqs://app:wrong@${url#*@}" "password is wrong"
 echo "rejected clients: without TLS, without a user, with an incorrect password"
 
 good=1

@@ -29,6 +29,7 @@ from broker.cli.commands.publishing import get, publish
 from broker.cli.commands.queues import message, queue
 from broker.cli.commands.restore import restore
 from broker.cli.commands.schedules import schedule
+from broker.cli.commands.secrets import secrets
 from broker.cli.commands.security import security
 from broker.cli.commands.sessions import session
 from broker.cli.commands.status import status
@@ -63,7 +64,7 @@ SECTIONS: Final[dict[str, tuple[click.Command, ...]]] = {
     "Queues and messages": (queue, message, publish, get, exchange, key, policy, definitions),
     "Monitoring": (status, top, doctor, warning, webhook, session, bench),
     "Cluster operations": (init, install, node, cluster, backup, restore),
-    "Security": (user, security),
+    "Security": (user, security, secrets),
     "Locks and cache": (lock, cache),
 }
 """The top-level commands, by their heading in `raftmq --help`."""

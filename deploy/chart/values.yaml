@@ -36,7 +36,7 @@ affinity: {}
 podAnnotations: {}
 
 # The Secret that contains ca.crt, tls.crt, tls.key, cluster.secret and admin.password.
-# Defaults to the release name.
+# Defaults to the release name, which is the Secret that `raftmq secrets helm` prints.
 secret: ""
 
 # Users to create, each with a Secret that holds its password under the key `password`. The chart never

@@ -478,7 +478,6 @@ def test_kubernetes_manifest_settings_pass_check(tmp_path: Path, run: Run) -> No
     names = ",".join(["raftmq", *(f"raftmq-{n}.raftmq-nodes" for n in range(pods["replicas"]))])
     require_openssl()
     script = ROOT / "deploy" / "certificates.sh"
-    assert names in (ROOT / "deploy" / "kubernetes.yaml").read_text()
     subprocess.run([script, names], cwd=tmp_path, check=True, timeout=60)
     for number in range(pods["replicas"]):
         given = {
@@ -486,6 +485,7 @@ def test_kubernetes_manifest_settings_pass_check(tmp_path: Path, run: Run) -> No
                 "/etc/raftmq", str(tmp_path / "raftmq")
             )
             for each in container["env"]
+            if not each.get("valueFrom", {}).get("secretKeyRef", {}).get("optional")
         }
         given |= {"RAFTMQ_HOST": "0.0.0.0", "RAFTMQ_PEER_HOST": "0.0.0.0"}
         # The manifest's ports are the defaults, which a developer's own node may be using.

@@ -4,9 +4,11 @@ import json
 import re
 from contextlib import contextmanager
 
-from tests.kubernetes.namespace import PAGE, poll
+import yaml
 
-URL = re.search(r"`(raftmqs://shop@.*?)`", PAGE)[1]
+from tests.kubernetes.namespace import documented, poll
+
+(ENV,) = documented("Connect an application")
 PRODUCER = """
 import os, time
 from examples.tally import mark
@@ -27,11 +29,12 @@ def start_pod(space, name, *command, release="raftmq"):
         "name": name,
         "image": space.image,
         "command": command,
-        "env": [{"name": "RAFTMQ_URL", "value": URL.replace("@raftmq", f"@{release}")}],
+        **yaml.safe_load(ENV.replace("raftmq-app", f"{release}-app")),
         "resources": {"requests": {"cpu": "100m"}},
         "volumeMounts": [{"name": "shop", "mountPath": "/etc/shop"}],
     }
-    volume = {"name": "shop", "secret": {"secretName": "shop"}}
+    # Only a release that was installed without a cluster file has this Secret.
+    volume = {"name": "shop", "secret": {"secretName": "shop", "optional": True}}
     spec = {"restartPolicy": "Never", "containers": [container], "volumes": [volume]}
     pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}
     space.run("kubectl create -f -", input=json.dumps(pod))

@@ -4,6 +4,7 @@ import json
 import os
 import re
 import subprocess
+import sys
 import textwrap
 import time
 import uuid
@@ -31,7 +32,6 @@ class Namespace:
         self._config.touch(0o600)
         view = ["kubectl", "config", "view", "--minify", "--flatten", "--context", context]
         self._config.write_bytes(subprocess.check_output(view))
-        (home / "raftmq-secrets").mkdir()
         self.run(f"kubectl config set-context --current --namespace {self.name}")
         self.run(f"kubectl create namespace {self.name}")
 
@@ -49,7 +49,7 @@ class Namespace:
             self.run(f"kubectl delete namespace {self.name} --wait=false")
             self._config.unlink()
 
-    def attempt(self, script, cwd=None, input=""):
+    def attempt(self, script, cwd=ROOT, input=""):
         script = script.replace("~/", f"{self.home}/").replace(SAMPLE_IMAGE, self.image)
         script = script.replace(
             "helm install", f"helm install --set {ONE_MACHINE},storage.size=2Gi"
@@ -58,10 +58,11 @@ class Namespace:
         names = [
             name for name in os.environ if not name.startswith(("HELM_KUBE", "HELM_NAMESPACE"))
         ]
-        own = {"KUBECONFIG": str(self._config), "DEPLOY": str(ROOT / "deploy")}
+        path = os.pathsep.join([os.path.dirname(sys.executable), os.environ["PATH"]])
+        own = {"KUBECONFIG": str(self._config), "PATH": path}
         return subprocess.run(
             ["bash", "-ec", script],
-            cwd=cwd or self.home / "raftmq-secrets",
+            cwd=cwd,
             env={name: os.environ[name] for name in names} | own,
             input=input,
             capture_output=True,

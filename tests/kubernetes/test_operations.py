@@ -14,13 +14,23 @@ from tests.kubernetes.application import (
     under_load,
     wait_for_runs,
 )
-from tests.kubernetes.namespace import Namespace, documented, poll
+from tests.kubernetes.namespace import SAMPLE_IMAGE, Namespace, documented, poll
 from tests.support.cluster import ROOT
 from tests.upgrade.earlier import LATEST
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1500)]
 
-UPGRADE = 'helm upgrade raftmq "$DEPLOY/chart" --reuse-values --set'
+UPGRADE = "helm upgrade raftmq deploy/chart --reuse-values --set"
+CERTIFY = "deploy/certificates.sh raftmq$(printf ',raftmq-%s.raftmq-nodes' $(seq 0 {last}))"
+INSTALL_WITHOUT_CLUSTER_FILE = f"""
+{CERTIFY.format(last=2)}
+kubectl create secret generic raftmq --from-file=raftmq/
+helm install raftmq deploy/chart --wait --set image={SAMPLE_IMAGE}
+kubectl create secret generic shop --from-file=ca.crt --from-literal=password=shop-password
+{UPGRADE} users.shop.secret=shop
+kubectl create secret generic raftmq-app \\
+  --from-literal=url='raftmqs://shop@raftmq//?ca=/etc/shop/ca.crt&password_file=/etc/shop/password'
+"""
 
 
 @pytest.fixture
@@ -31,9 +41,8 @@ def space(tmp_path):
         yield namespace
 
 
-def install(space, clone=ROOT, certified_pods=9):
-    script = "".join(documented("Install the Helm chart") + documented("Connect an application"))
-    space.run(script.replace("seq 0 8", f"seq 0 {certified_pods - 1}"), cwd=clone)
+def install(space):
+    space.run("".join(documented("Install the Helm chart")))
 
 
 def take_down(space, *numbers):
@@ -54,6 +63,7 @@ def assert_refused(space, values, reason):
 def test_deleted_pod_and_lost_volume_are_replaced(space):
     install(space)
     with under_load(space):
+        space.run(documented("Renew the certificate")[0])
         space.run("kubectl delete pod raftmq-0")
         assert space.wait_until_whole(3)["raftmq-0"]["incarnation"] == 0
         space.run(*documented("Replace a volume"))
@@ -87,17 +97,18 @@ def test_helm_alone_scales_without_restarting_pods(space):
 def test_previous_release_upgrades_and_rolls_back(space):
     space.run(f'git -C "{ROOT}" archive {LATEST} deploy broker/version.py | tar -x', cwd=space.home)
     image, space.image = space.image, os.environ["TEST_KUBE_PREVIOUS_IMAGE"]
-    install(space, clone=space.home, certified_pods=3)
+    space.run(INSTALL_WITHOUT_CLUSTER_FILE, cwd=space.home)
     version = runpy.run_path(str(space.home / "broker" / "version.py"))["NUMBER"]
     assert version in space.run("kubectl exec raftmq-0 -- raftmq --version")
     with under_load(space):
         assert_refused(space, "nodes=5", "is not valid for raftmq-3.raftmq-nodes")
-        space.run(*documented("Renew the certificate"))
+        space.run(CERTIFY.format(last=8), cwd=space.home)
+        space.run(documented("Renew the certificate")[1], cwd=space.home)
         previous, space.image = space.image, image
         upgrade = documented("Upgrade")[0].strip()
         for command, expected in (
             (f"{upgrade} --set settings.RAFTMQ_HOLD_UPGRADES=true", image),
-            ("helm rollback raftmq 2 --wait", previous),  # the last revision that `install` created
+            ("helm rollback raftmq 2 --wait", previous),  # the last revision of the installation
             (upgrade, image),
         ):
             space.run(command)
@@ -130,7 +141,7 @@ def test_unsafe_upgrades_are_refused_and_repair_stops_no_pod(space):
 
 def test_installation_that_never_started_is_repaired(space):
     script = documented("Install the Helm chart")[0]
-    space.run(script.replace("--wait", "--set settings.RAFTMQ_LOG_LEVEL=debgu"), cwd=ROOT)
+    space.run(script.replace("--wait", "--set settings.RAFTMQ_LOG_LEVEL=debgu"))
     fix = "repair=true,settings.RAFTMQ_LOG_LEVEL=info"
     assert_refused(space, f"{fix},nodes=7", "Changing `nodes` needs a working cluster")
     space.run(f"{UPGRADE} {fix}; kubectl delete pods --selector app=raftmq --now")

@@ -103,7 +103,7 @@ class DeployedCluster(MixedVersionCluster):
         }
         if node.id in self.earlier:
             return settings
-        pod = {each["name"]: each.get("value", "") for each in self._container["env"]}
+        pod = {each["name"]: each["value"] for each in self._container["env"] if "value" in each}
         return {n: v.replace(SECRETS, self._secrets) for n, v in pod.items()} | settings
 
     def _spawn(self, node: ClusterNode) -> None:

@@ -83,6 +83,11 @@ spec:
           {{- include "raftmq.container" . | nindent 10 }}
           envFrom: [configMapRef: {name: {{ $name }}-nodes}]
           env: {{- include "raftmq.env" . | trim | nindent 12 }}
+            {{- if not (hasKey (.Values.settings | default dict) "RAFTMQ_APP_PASSWORD_FILE") }}
+            - name: RAFTMQ_APP_PASSWORD_FILE
+              valueFrom:
+                secretKeyRef: {name: {{ .Values.secret | default $name }}, key: RAFTMQ_APP_PASSWORD_FILE, optional: true}
+            {{- end }}
           ports:
             - {name: clients, containerPort: 7650}
             - {name: peers, containerPort: 7651}

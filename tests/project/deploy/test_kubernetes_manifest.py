@@ -21,13 +21,7 @@ def test_prometheus_example_uses_tls_instead_of_annotations() -> None:
     services = {each["metadata"]["name"]: each for each in documents if each["kind"] == "Service"}
     (found,) = job["dns_sd_configs"]
     assert services[found["names"][0]]["spec"]["clusterIP"] == "None", "it has each node's address"
-    names = re.search(r"certificates\.sh (\S+)", TEXT)
-    assert names is not None
-    assert job["tls_config"]["server_name"] in names[1].split(",")
-
-
-def test_ca_certificate_is_shared_with_clients_through_configmap() -> None:
-    assert "create configmap raftmq-ca --from-file=raftmq/ca.crt\n" in TEXT
+    assert job["tls_config"]["server_name"] == "raftmq", "the name that clients verify"
 
 
 def stateful_set() -> dict[str, Any]:
