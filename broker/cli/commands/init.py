@@ -132,6 +132,8 @@ def _next_steps(file: Path, cluster: ClusterFile, added: tuple[NodeEntry, ...], 
         f"Copy it to {', '.join(node.host for node in added or cluster.nodes)}, and run as root:",
         f"\n    raftmq install {shlex.quote(file.name)}{flag}",
     ]
+    if not mode and len(added) == 1:
+        lines.append("\nFor Compose or Helm, run `raftmq secrets` instead.")
     if mode == "add" and added:
         lines.append("\nThen do the same on the existing machines, to update their list of nodes.")
     if mode == "add_ca":
