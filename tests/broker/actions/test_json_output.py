@@ -27,7 +27,7 @@ from broker.wire.queue_history import QueueHistory
 from broker.wire.queues import MessageView
 from broker.wire.status import ExchangeStatus, PolicyStatus, QueueStatus, SessionStatus
 from broker.wire.task_ends import EndState, TaskEnd
-from broker.wire.tasks import Deploy, EndedTask, GoneWorker, HistorySize
+from broker.wire.tasks import Deploy, EndedTask, FoundTasks, GoneWorker, HistorySize
 
 QUEUE = QueueStatus(
     vhost="/",
@@ -277,6 +277,7 @@ class Cluster:
         get=lambda key: b"{}", get_many=lambda keys: [], delete=lambda key: True
     )
     tasks = SimpleNamespace(
+        _search_page=lambda *search: FoundTasks([], None),
         history=lambda wanted, **how: RunPage(runs=[], next=None),
         kept=lambda wanted, **how: [],
         runs=lambda wanted, **how: [],
