@@ -13,8 +13,8 @@ from click.testing import CliRunner
 from broker.backup import directory
 from broker.cli import cli
 from broker.wire.backups import JOBS_MAX
+from tests.end_to_end.backup_warning import expect_warning, run
 from tests.end_to_end.http_calls import done
-from tests.end_to_end.test_backup_record import expect_warning, run
 from tests.support.cluster import ROOT, Cluster
 
 pytestmark = pytest.mark.slow

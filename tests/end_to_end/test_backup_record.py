@@ -8,38 +8,20 @@ import pytest
 from click.testing import CliRunner
 
 from broker.cli import cli
+from tests.end_to_end.backup_warning import CHECK, expect_warning, run
 from tests.end_to_end.disks import restored
-from tests.end_to_end.http_calls import ADMIN, ask, basic, client_of, done
+from tests.end_to_end.http_calls import ADMIN, ask, basic, client_of
 from tests.support.certificates import Authority, secured_by
 from tests.support.cluster import Cluster, eventually
 from tests.support.commands import raftmq
 from tests.support.receiver import Receiver
 
-CHECK = "RaftMQBackupMissed"
 FAST = {"RAFTMQ_WEBHOOK_CHECK_MS": "30", "no_proxy": "*"}
-
-
-def run(cluster, *words, input=None):
-    return CliRunner().invoke(cli, [*words, "--url", cluster.url], input=input).stdout
 
 
 def back_up(cluster, file, *options):
     cwd = cluster.nodes[0].data_dir.parent
     return raftmq("backup", file, *options, "--url", cluster.url, cwd=cwd, timeout_s=60.0)
-
-
-def expect_warning(cluster, text):
-    """Wait until all interfaces report a warning with this text or, for "", no warning."""
-    node = cluster.running[0]
-
-    def agrees(answer):
-        found = "".join(each["text"] for each in answer["findings"] if each["check"] == CHECK)
-        return text in found if text else not found
-
-    eventually(lambda: agrees(done(node, "GET", "/overview")), 20, f"the warning {text!r}")
-    eventually(lambda: node.metric("raftmq_backup_missed") == bool(text), 20, "the metric")
-    eventually(lambda: agrees(json.loads(run(cluster, "doctor", "--json"))), 20, "doctor")
-    assert ("regular backup" in run(cluster, "status")) == bool(text)
 
 
 @pytest.mark.slow

@@ -29,6 +29,7 @@ PAGES = [
 OTHER_VARIABLES = {
     *("CA", "CONTEXT", "ENV_FILE", "HTTP_URL", "IMAGE", "LOG_LEVEL", "URL"),
     *("PASSWORD", "PASSWORD_FILE", "USER"),
+    *("BACKUP_COPY_COMMAND", "BACKUP_COPY_TIMEOUT", "BACKUP_JOB", "BACKUP_KEEP"),
 }
 """Environment variables that have no corresponding option of `raftmq node`."""
 SAMPLES = {"NUMBER": "1", "NUMBER...": "1", "ID": "1", "...": ""}
