@@ -15,7 +15,7 @@ from broker.cli import cli
 from broker.wire.backups import JOBS_MAX
 from tests.end_to_end.backup_warning import expect_warning, run
 from tests.end_to_end.http_calls import done
-from tests.support.cluster import ROOT, Cluster
+from tests.support.cluster import ROOT, Cluster, eventually
 
 pytestmark = pytest.mark.slow
 COPY = "RAFTMQ_BACKUP_COPY_COMMAND"
@@ -60,6 +60,18 @@ def test_job_waits_for_the_cluster_and_retries_only_the_copy(cluster, start_job,
     assert job.wait(120) == 0
     assert os.listdir(old.parent) == os.listdir(tmp_path / "out") != [old.name]
     expect_warning(cluster, "")
+
+
+def test_success_is_recorded_after_a_node_restart(cluster, start_job, tmp_path):
+    job = start_job("n1", f"{COPY}=echo >&2; until [ -e down ]; do sleep 0.1; done", "--retries=3")
+    job.stderr.readline()
+    (node,) = cluster.nodes
+    cluster.terminate(node)
+    (tmp_path / "down").touch()
+    assert "was not recorded" in job.stderr.readline()
+    cluster.restart(node)
+    assert job.wait(120) == 0
+    eventually(lambda: node.metric("raftmq_backup_last_success_timestamp_seconds"), 20, "a record")
 
 
 def test_success_does_not_hide_a_failed_or_lost_copy(cluster, start_job):

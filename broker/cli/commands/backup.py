@@ -140,7 +140,7 @@ def backup(
         if every_ms:
             _record(url, RecordBackup(every_ms, failure, job, bool(copy_command)))
         raise
-    _record(url, RecordBackup(every_ms, "", job, bool(copy_command)))
+    _record(url, RecordBackup(every_ms, "", job, bool(copy_command)), retries)
 
 
 def _check_options(file: Path, verify: bool, job: str, copy_command: str | None) -> None:
@@ -197,12 +197,18 @@ def _create(target: Path, url: str, job: str, keep: int, ready_deadline: float) 
     return file
 
 
-def _record(url: str, outcome: RecordBackup) -> None:
+def _record(url: str, outcome: RecordBackup, retries: int = 0) -> None:
     from broker.cli.commands.backup_source import record_outcome
 
-    if why := record_outcome(url, outcome):
-        what = "the failure" if outcome.failure else "the backup is complete, but it"
-        click.echo(f"warning: {what} was not recorded in the cluster: {why}", err=True)
+    def send() -> None:
+        if why := record_outcome(url, outcome):
+            what = "the failure" if outcome.failure else "the backup is complete, but it"
+            raise click.ClickException(f"warning: {what} was not recorded in the cluster: {why}")
+
+    try:
+        _retry(retries, send)
+    except click.ClickException as error:
+        click.echo(error.message, err=True)
 
 
 def _create_or_verify(
