@@ -29,6 +29,7 @@ help-all: help
 	@echo "make test-stale        whether mutants, generated pages and API listings still fit the code"
 	@echo "make test-lowest       the lowest versions that setup.cfg allows"
 	@echo "make test-long         the tests that take minutes each"
+	@echo "make test-systemd      raftmq init and install under real systemd; needs root"
 	@echo "make test-containers   a cluster in containers; needs a container engine"
 	@echo "make test-kubernetes CONTEXT=... IMAGE=... PREVIOUS_IMAGE=...  the chart on a real cluster"
 	@echo "make matrix CELLS=...  the task lifecycle in every pool, backend and version of Celery"
@@ -176,6 +177,11 @@ test-page: $(DEV_TOOLS) $(if $(TESTS),,site)
 
 test-long: $(DEV_TOOLS)
 	$(BIN)/python $(PYTEST) -m long $(TESTS)
+
+# Needs root on Debian, and the packages systemd-container, debootstrap and iproute2.
+.PHONY: test-systemd
+test-systemd: $(TEST_TOOLS)
+	TEST_SYSTEMD=1 $(BIN)/python $(PYTEST) $(or $(TESTS),tests/systemd)
 
 # Needs only Python, but uses the development environment if it exists.
 test-containers:
