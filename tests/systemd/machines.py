@@ -44,6 +44,7 @@ echo "$hosts" > root/etc/hosts
 systemd-id128 new > root/etc/machine-id
 rm -f root/etc/systemd/system/timers.target.wants/*
 ip netns add $name
+ip -n $name link set lo up
 ip link add name to-$name master switch up type veth peer name eth0 netns $name
 ip -n $name address add $address/24 dev eth0
 # A replacement keeps the hardware address, which the other machines have cached.

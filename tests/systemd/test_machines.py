@@ -34,3 +34,4 @@ def test_killed_run_leaves_nothing_and_spares_other_runs(image, network):
     poll(lambda: not any(each.is_running() for each in processes), "the processes to exit")
     assert not cgroup.exists()
     assert a.run("ip route | cut -d ' ' -f 1") == "192.0.2.0/24"
+    a.run("ip address show lo up | grep 127.0.0.1")
