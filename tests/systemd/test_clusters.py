@@ -10,6 +10,7 @@ from tests.systemd.leaks import RECORD_COMMANDS, assert_no_leaks
 from tests.systemd.machines import ADDRESSES, poll, power_on
 from tests.systemd.operations import (
     FILE,
+    INSTALL,
     backups,
     copy_file,
     create_cluster,
@@ -35,7 +36,7 @@ def assert_requires_tls_and_login(client, url, host):
         assert re.search(error, client.attempt("python -", program.format(rejected)).stderr)
     request = f"""import json, ssl, urllib.request
 context = ssl.create_default_context(cadata=json.load(open('{FILE}'))['cas'][0]['certificate'])
-urllib.request.urlopen('https://{host}:7652/api/v1/queues', context=context)"""
+urllib.request.urlopen('https://{host}:7652/cluster/members', context=context)"""
     assert "HTTP Error 401" in client.attempt("python -", request).stderr
 
 
@@ -86,9 +87,9 @@ def test_late_founder_and_replaced_machine_join(network):
     a.shut_down()  # must not use up the permission to found a cluster
     power_on(a)
     install(b, "--new")
+    task = application.send()
     install(c, "--new")
     wait_until_whole(a, b, c)
-    task = application.send()
 
     [a] = network.boot("a")
     copy_file(client, a)
@@ -128,10 +129,10 @@ def test_cluster_file_and_backup_restore_lost_cluster(network, names):
     copy_file(client, *nodes, name="last.backup")
     output = install(first, "--restore last.backup")
     for node in others:
-        install(node, "--restore last.backup " + re.search(r"--cluster-id [\w-]+", output)[0])
+        install(node, re.search(f"{INSTALL} (--restore .*)", output)[1])
     wait_until_whole(*nodes)
     assert "cluster resume" in first.run("raftmq status 2>&1")
-    first.run("raftmq --yes cluster resume")
+    first.run("raftmq cluster resume")
     application.assert_runs(task)
     assert_requires_tls_and_login(client, client.run("raftmq init --show-url"), "a")
     first.run("systemctl start raftmq-backup")

@@ -3,6 +3,7 @@
 import json
 import ssl
 import time
+from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import urlsplit
 
 import pytest
@@ -13,6 +14,7 @@ from tests.systemd.machines import poll, power_on
 from tests.systemd.operations import (
     INSTALL,
     create_cluster,
+    init,
     install,
     unit_property,
     wait_until_whole,
@@ -77,15 +79,16 @@ def test_missing_volume_founds_no_second_cluster(network, names):
     for node in nodes:
         node.shut_down()
     power_on(*nodes)
-    for node in nodes:
-        done = node.attempt(f"{INSTALL} --new 2>&1")
+    with ThreadPoolExecutor() as pool:
+        attempts = list(pool.map(lambda node: node.attempt(f"{INSTALL} --new 2>&1"), nodes))
+    for done in attempts:
         print(done.stdout)
-        assert "volume" in done.stdout and "Traceback" not in done.stdout
+        assert done.returncode and "volume" in done.stdout and "Traceback" not in done.stdout
     for node in nodes:
         node.run("systemctl restart raftmq")
     for node in nodes:
         log = f"journalctl _SYSTEMD_INVOCATION_ID={unit_property(node, 'raftmq', 'InvocationID')}"
-        poll(lambda node=node, log=log: "volume" in node.run(log), "the node to ask for its data")
+        poll(lambda node=node, log=log: "volume" in node.run(log), "the node to wait")
     for node in nodes:
         assert node.run("find /var/lib/raftmq -name '*.mdb'") == ""
     for node in nodes:
@@ -96,10 +99,10 @@ def test_missing_volume_founds_no_second_cluster(network, names):
     application.assert_runs(task)
 
 
-def install_until(machine, call, number, options="--new"):
+def install_until(machine, call, number):
     """Run `install`, kill it before its nth such system call, and return whether it got there."""
     kill = f"strace -o /dev/null -e trace=/{call} -e inject=/{call}:signal=KILL:when={number}"
-    done = machine.attempt(f"{kill} {INSTALL} {options} || exit $?")
+    done = machine.attempt(f"{kill} {INSTALL} --new || exit $?")
     assert done.returncode in (0, 137), done.stdout + done.stderr
     return done.returncode == 137
 
