@@ -9,7 +9,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 CACHE = Path("/var/cache/raftmq-test-systemd")
@@ -49,7 +49,7 @@ def built_image(checkout):
     """Yield a root file system with the checkout's code, including uncommitted changes."""
     check_prerequisites()
     CACHE.mkdir(mode=0o700, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="run-", dir=CACHE) as directory:
+    with _run_directory() as directory:
         wheel = _build_wheel(checkout, Path(directory))
         release = platform.freedesktop_os_release()["VERSION_CODENAME"]
         base = _cached("base", release + PACKAGES, lambda root: _bootstrap(release, root))
@@ -62,6 +62,20 @@ def built_image(checkout):
         run_on_host("cp", "--archive", "--link", dependencies, root)
         _install(wheel, root)
         yield root
+
+
+@contextmanager
+def _run_directory():
+    """Yield a temporary directory. If no other run is active, delete those of killed runs."""
+    runs = CACHE / "runs"
+    with runs.with_suffix(".lock").open("w") as lock:
+        with suppress(BlockingIOError):
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            shutil.rmtree(runs, ignore_errors=True)
+        fcntl.flock(lock, fcntl.LOCK_SH)
+        runs.mkdir(exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=runs) as directory:
+            yield directory
 
 
 def _cached(kind, inputs, build):
