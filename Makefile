@@ -181,7 +181,9 @@ test-long: $(DEV_TOOLS)
 # Needs root on Debian, and the packages systemd-container, debootstrap and iproute2.
 .PHONY: test-systemd
 test-systemd: $(TEST_TOOLS)
-	TEST_SYSTEMD=1 $(BIN)/python $(PYTEST) $(or $(TESTS),tests/systemd)
+	@$(BIN)/python -m tests.systemd.image
+	TEST_SYSTEMD=1 $(BIN)/python $(PYTEST) -n $(subst auto,3,$(AT_ONCE)) --maxschedchunk 1 \
+		$(or $(TESTS),tests/systemd)
 
 # Needs only Python, but uses the development environment if it exists.
 test-containers:

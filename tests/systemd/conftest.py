@@ -22,7 +22,7 @@ def image():
             with closing(Network(root)) as trial:
                 trial.boot("a")
         except SetupError as error:
-            pytest.exit(str(error), returncode=1)
+            raise pytest.fail.Exception(str(error), pytrace=False) from None
         yield root
 
 

@@ -138,3 +138,10 @@ def _install(wheel, root):
 
 def _run_in(root, *command):
     return run_on_host("chroot", root, "/usr/bin/env", "-i", "PATH=/usr/bin", *command)
+
+
+if __name__ == "__main__":
+    try:
+        check_prerequisites()
+    except SetupError as error:
+        sys.exit(f"error: {error}")
