@@ -80,7 +80,7 @@ def test_existing_data_is_not_replaced(machine):
 
 def test_lack_of_root_is_rejected(machine):
     machine.run(f"useradd -m alice; install -o alice -m 600 {FILE} ~alice")
-    assert_rejected(machine, f"cd ~alice; runuser -u alice -- {NEW}", "as root")
+    assert_rejected(machine, f"cd ~alice; runuser -u alice -- {NEW}", "requires root", "sudo")
 
 
 def test_lack_of_systemd_is_rejected(machine):
