@@ -165,7 +165,7 @@ test-stale: $(DEV_TOOLS)
 # Uses Python 3.10 if it is installed. The lowest versions have wheels for Python up to 3.12.
 test-lowest: $(TEST_TOOLS)
 	test -x $(LOWEST)/bin/python || $(OLDEST) -m venv $(LOWEST) 2>/dev/null || $(PYTHON) -m venv $(LOWEST)
-	$(BIN)/python tests/support/lowest_versions.py django dogpile sqlalchemy > $(LOWEST)/versions.txt
+	$(BIN)/python tests/support/lowest_versions.py server django dogpile sqlalchemy > $(LOWEST)/versions.txt
 	$(LOWEST)/bin/python $(PIP) --editable . --no-compile --requirement $(LOWEST)/versions.txt \
 		pytest pytest-timeout pytest-xdist hypothesis gevent psutil pyyaml time-machine
 	$(call suite,$(LOWEST),lowest)

@@ -29,7 +29,10 @@ def main(extras: list[str]) -> None:
     wanted = setup["options"]["install_requires"]
     wanted += "".join(setup["options.extras_require"][extra] for extra in extras)
     lines = [line for line in wanted.splitlines() if line and not line.startswith("#")]
-    print("\n".join(lowest(line) for line in lines))
+    pins = {}
+    for line in lines:  # an extra can raise the bound of a plain install, which must work too
+        pins.setdefault((Requirement(line).name, Requirement(line).marker), lowest(line))
+    print("\n".join(pins.values()))
 
 
 if __name__ == "__main__":

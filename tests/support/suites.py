@@ -22,7 +22,7 @@ TESTS = Path(__file__).resolve().parents[1]
 LOWEST = (
     *("kombu_transport", "broker/cli", "broker/http/test_app.py", "raftmq"),
     *("broker/server/test_router_socket.py", "broker/backup", "broker/definitions"),
-    *("broker/system", "broker/testing/test_changing_brokers.py"),
+    *("broker/installation", "broker/system", "broker/testing/test_changing_brokers.py"),
 )
 """The fast tests in these paths also run with the lowest supported versions."""
 LOWEST_WITH_SLOW = (
