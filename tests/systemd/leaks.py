@@ -29,7 +29,7 @@ def _private_part(pem):
 
 def _files_with(machine, strings, condition=""):
     """Search the files that are not part of the image."""
-    script = f"find / /run /tmp /dev/shm -xdev -type f -cnewer /etc/hostname {condition}"
+    script = f"find / /run /tmp /dev/shm -xdev -type f -newer /etc/hostname {condition}"
     found = []
     for name in machine.run(f"{script} -ignore_readdir_race").splitlines():
         try:
