@@ -40,12 +40,21 @@ def masking_all_settings(filter_settings: Callable[..., Any], _: object) -> Call
     """Wrap Celery's filter so that it masks a RaftMQ URL whatever the name of its setting."""
     mask = masking_all_nodes(lambda value, _: value, None)
 
-    def shown(settings: Any) -> Any:
+    def masked(value: Any) -> Any:
+        if type(value) in (list, tuple):
+            return type(value)(map(masked, value))
+        if type(value) is dict:
+            return {name: masked(each) for name, each in value.items()}
+        return mask(value, "*" * 8)
+
+    def shown(settings: Any, *args: Any, **options: Any) -> Any:
+        # Celery filters a nested dictionary through this function, but does not enter lists.
         return {
-            name: mask(value, "*" * 8)
-            if isinstance(value, str) and value == settings[name]
+            name: masked(value)
+            if isinstance(value, list | tuple)
+            or (isinstance(value, str) and value == settings[name])
             else value
-            for name, value in filter_settings(settings).items()
+            for name, value in filter_settings(settings, *args, **options).items()
         }
 
     return shown

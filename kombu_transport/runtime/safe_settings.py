@@ -49,8 +49,8 @@ def _has_defaults(conf: Any) -> bool:
 
 
 def defaulting_to_safe(get_setting: Callable[..., Any], _: object) -> Callable[..., Any]:
-    def get_or_safe(conf: Any, name: Any) -> Any:
-        value = get_setting(conf, name)  # loads the configuration
+    def get_or_safe(conf: Any, name: Any, *args: Any, **options: Any) -> Any:
+        value = get_setting(conf, name, *args, **options)  # loads the configuration
         if name in SAFE_SETTINGS and has_safe_option(conf.broker_read_url) and _has_defaults(conf):
             return own_settings(conf).get(name, SAFE_SETTINGS[name])
         return value

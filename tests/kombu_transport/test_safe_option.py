@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import pytest
 from celery import Celery
+from celery.app import utils
 
 from kombu_transport import safe_defaults
+from kombu_transport.app.masked_urls import COMMAND_LINE_PATCHES
 from kombu_transport.check.application import check_app
 from kombu_transport.check.promises import check_promises
 from kombu_transport.config.rules import Rule
+from kombu_transport.patching import install
 
 URL = "raftmq://127.0.0.1:1//?safe_defaults=1;raftmq://127.0.0.1:2//"
 SOURCES = {
@@ -24,7 +27,7 @@ SOURCES = {
 def create(**settings):
     app = Celery(set_as_current=False, **settings)
 
-    @app.task(name="work", shared=False)
+    @app.task(name="a.work", shared=False)
     def work(): ...
 
     return app, work
@@ -48,7 +51,7 @@ def test_option_applies_however_url_arrives(source, is_loaded, monkeypatch) -> N
     assert app.conf.worker_prefetch_multiplier == 1
     assert task.acks_late and task.reject_on_worker_lost
     assert len(reported(app, Rule.SAFE_APPLIED)) == 4
-    assert not needed(app, "deploys") and "'work'" not in needed(app, "redelivery")
+    assert not needed(app, "deploys") and "'a.work'" not in needed(app, "redelivery")
 
 
 @pytest.mark.parametrize(
@@ -73,8 +76,8 @@ def test_task_bound_before_url_is_reported() -> None:
     app.finalize()
     app.conf.broker_url = URL
     assert not task.acks_late
-    assert "task 'work'" in reported(app, Rule.SAFE_TOO_LATE)
-    assert "'work'" in needed(app, "redelivery")
+    assert "task 'a.work'" in reported(app, Rule.SAFE_TOO_LATE)
+    assert "'a.work'" in needed(app, "redelivery")
 
 
 @pytest.mark.parametrize("broker", ["memory://?safe_defaults=1", URL.replace("=1", "=0")])
@@ -88,3 +91,10 @@ def test_function_can_be_combined_with_option() -> None:
     app, task = create(config_source={"broker_url": URL, "worker_prefetch_multiplier": 8})
     safe_defaults(app)
     assert task.acks_late and app.conf.worker_prefetch_multiplier == 8
+
+
+def test_report_masks_urls_in_lists() -> None:
+    install(COMMAND_LINE_PATCHES)
+    url = "raftmq://ann:hunter2@a//"
+    shown = str(utils.filter_hidden_settings({"CELERY_BROKER_URL": [url], "SITES": [{"at": url}]}))
+    assert "hunter2" not in shown and shown.count("raftmq://ann:") == 2

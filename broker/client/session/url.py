@@ -15,8 +15,10 @@ if the password contains an unescaped `/`.
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Iterable
+from functools import cache
 from urllib.parse import quote, unquote
 
 import msgspec
@@ -29,7 +31,7 @@ PORT = 7650
 PORT_MAX = 65535
 _HOST = re.compile(r"[A-Za-z0-9_.-]+|\[[0-9A-Fa-f:.]+(?:%[A-Za-z0-9_.-]+)?\]")
 _PORT = re.compile(r":0*([0-9]{1,5})")
-_URL_LIST = re.compile(r";\s*[A-Za-z][A-Za-z0-9+.-]*://|//\s*;")
+_URL_LIST = re.compile(r";\s*[A-Za-z][A-Za-z0-9+.-]*://|//\s*;|;\s*$|;[^;@/]+:[0-9]+\s*$")
 """Matches a list of URLs. In a single URL, a ';' may belong to the password or virtual host."""
 _ESCAPES = (
     "in a user name, password or virtual host, encode '/' as %2F, '@' as %40, '?' as %3F, "
@@ -116,7 +118,8 @@ def merge_urls(urls: Iterable[str]) -> Address:
     """Parse the URLs of one cluster, split at ';', into an address that has all of their nodes.
 
     Later URLs may omit the first one's scheme, login and virtual host, and an option in any URL
-    applies to all. Raise `ConfigError` if one is invalid or contradicts another.
+    applies to all. If they contradict each other, the first one counts. Raise `ConfigError` if one
+    is invalid.
     """
     urls = [url.strip() for url in urls if url.strip()] or [""]
     if "@" not in urls[0] and any("@" in url and "://" not in url for url in urls):
@@ -131,10 +134,7 @@ def merge_urls(urls: Iterable[str]) -> Address:
             continue
         if name == "scheme":
             raise ConfigError("URL scheme: raftmq:// and raftmqs:// cannot be mixed: use one")
-        raise ConfigError(
-            f"URL list: the URLs separated by ';' differ in their {name}; make it the same in "
-            "all of them, or specify it only in the first"
-        )
+        _warn_about_conflict(name)
     _check_options(merged)
     return Address(
         nodes=tuple(dict.fromkeys(node for nodes, _ in parsed for node in nodes)),
@@ -142,6 +142,14 @@ def merge_urls(urls: Iterable[str]) -> Address:
         tls=merged.pop("scheme") == TLS_SCHEME,
         safe_defaults=merged.pop("safe_defaults", "") == "1",
         **merged,
+    )
+
+
+@cache
+def _warn_about_conflict(part: str) -> None:
+    """Warn once. It is not an error, because Celery applications already run with such lists."""
+    logging.getLogger("raftmq.client").warning(
+        "the URLs separated by ';' differ in their %s, so that of the first one is used", part
     )
 
 

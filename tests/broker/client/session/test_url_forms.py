@@ -11,7 +11,7 @@ from kombu.utils.url import sanitize_url
 from broker.cli.addresses import split_urls, without_login
 from broker.cli.contexts import without_password
 from broker.client.session.ca_data import CHARS_MAX
-from broker.client.session.url import Address, parse_nodes, parse_url, render
+from broker.client.session.url import Address, _warn_about_conflict, parse_nodes, parse_url, render
 from broker.errors import ConfigError
 from kombu_transport.runtime import link
 from kombu_transport.url import address_of
@@ -72,10 +72,6 @@ def test_list_equals_comma_form(parse, url: str) -> None:
     [
         (";raftmq://b/v", "cannot be mixed"),
         (";redis://b/v", "URL scheme"),
-        (";raftmqs://b//", "their virtual host"),
-        (";raftmqs://other@b/v", "their user"),
-        (";raftmqs://u:secret2@b/v", "their password"),
-        ("?ca=x;raftmqs://b/v?ca=y", "their ca"),
         ("?ca=x&ca_data=AAAA", "cannot be combined"),
         ("?ca_data=AAAA&ca_data=AAAA", "only once"),
         ("?ca_data=MIIB...", "abbreviated"),
@@ -119,3 +115,25 @@ def test_displayed_urls_have_all_nodes_but_no_password_or_ca_data(ca: str) -> No
     for show in (parse_url, Connection, without_login, without_password):
         shown = repr(show(url))
         assert "a:1" in shown and "b:2" in shown and "secret" not in shown and len(shown) < 150
+
+
+@each_parser
+@pytest.mark.parametrize(
+    ("rest", "warning"),
+    [
+        (";raftmqs://b//", "their virtual host"),
+        (";raftmqs://other@b/v", "their user"),
+        (";raftmqs://u:secret2@b/v", "their password"),
+        ("?ca=x;raftmqs://b/v?ca=y", "their ca"),
+    ],
+)
+def test_first_url_wins_a_conflict_with_a_warning(parse, rest: str, warning: str, caplog) -> None:
+    _warn_about_conflict.cache_clear()
+    address = parse(f"raftmqs://u:secret@a/v{rest}")
+    assert (address.user, address.password, address.vhost) == ("u", "secret", "v")
+    assert address.ca != "y" and warning in caplog.text and "secret" not in caplog.text
+
+
+@pytest.mark.parametrize("url", ["raftmq://a:1/v;b:2", "raftmq://a/v;", "raftmqs://a//?ca=/x;b:2"])
+def test_client_splits_short_lists_as_celery_does(url: str) -> None:
+    assert parse_url(url) == address_of(Connection(url))
