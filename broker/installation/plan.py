@@ -120,11 +120,7 @@ class Plan:
         why = certificate_fault(pair.certificate.encode(), cas, names) if is_complete else "missing"
         is_edited = changes.is_edited(layout.CERTIFICATE) or changes.is_edited(layout.KEY)
         if self.request.renew or not (is_complete or is_edited):
-            if cas[-1].certificate not in (changes.read(layout.CA) or ""):
-                raise ConfigError(
-                    f"/{layout.CA} does not have the cluster file's CA, so a certificate from it "
-                    "would be rejected. See `raftmq manual security#use-your-own-ca`"
-                )
+            self._check_trusted(cas[-1])
             pair = issue_certificate(cas[-1], names, days)
         elif days != changes.record.certificate_days:
             raise ConfigError("the node has a certificate: to change its lifetime, add --renew")
@@ -136,6 +132,21 @@ class Plan:
         changes.record = replace(changes.record, certificate_days=days)
         changes.put_file(layout.KEY, pair.key, replaces=True)
         changes.put_file(layout.CERTIFICATE, pair.certificate, replaces=True)
+
+    def _check_trusted(self, ca: KeyPair) -> None:
+        """Reject a CA that this machine, and so probably its peers, does not trust yet."""
+        if ca.certificate not in (self.changes.read(layout.CA) or ""):
+            raise ConfigError(
+                f"/{layout.CA} does not have the cluster file's CA, so a certificate from it "
+                "would be rejected. See `raftmq manual security#use-your-own-ca`"
+            )
+        installed = self.root / layout.CA
+        if installed.exists() and ca.certificate.encode() not in installed.read_bytes():
+            raise ConfigError(
+                "the new CA has not been distributed: follow `raftmq manual "
+                "security#change-the-ca`. To switch anyway, with an outage until all nodes and "
+                f"URLs have it, delete /{layout.CA}"
+            )
 
     def _resolve_hosts(self) -> dict[str, list[str]]:
         """Return each node's addresses. With --node-id, another machine's name may be unknown."""

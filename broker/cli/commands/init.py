@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 from msgspec.structs import replace
 
+from broker.actions.shell_words import quoted
 from broker.cli.terminal import echo
 from broker.config import split_names
 from broker.errors import ConfigError
@@ -130,7 +130,7 @@ def _next_steps(file: Path, cluster: ClusterFile, added: tuple[NodeEntry, ...], 
         f"{'Updated' if mode else 'Wrote'} {file} for cluster '{cluster.name}'.",
         "Keep it secret and safe, because a restore needs it.",
         f"Copy it to {', '.join(node.host for node in added or cluster.nodes)}, and run as root:",
-        f"\n    raftmq install {shlex.quote(file.name)}{flag}",
+        f"\n    raftmq install {quoted(file.name)}{flag}",
     ]
     if not mode and len(added) == 1:
         lines.append("\nFor Compose or Helm, run `raftmq secrets` instead.")

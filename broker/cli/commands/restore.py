@@ -89,7 +89,8 @@ def restore(file: Path, cluster_id: str, paused: bool, **settings: Any) -> None:
     if paused or restored.is_paused:
         click.echo(
             "Delivery is paused. After starting the nodes, remove the tasks that must not run "
-            "again, then run `raftmq cluster resume`."
+            "again, then run `raftmq cluster resume`. Commands show one virtual host at a time: "
+            "see `raftmq manual backup#resume-delivery`."
         )
     else:
         click.echo(

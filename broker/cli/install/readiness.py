@@ -5,8 +5,8 @@ from __future__ import annotations
 import socket
 import time
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -25,6 +25,7 @@ from broker.installation.plan import Plan
 from broker.installation.systemd import InstallationFailed
 from broker.security.credentials import read_password
 from broker.security.tls import TlsFiles
+from broker.system.futures import call_in_thread
 from broker.wire.access import ADMIN_NAME, APP_NAME
 from broker.wire.status import decode_cluster
 
@@ -44,8 +45,8 @@ def listening(nodes: Sequence[NodeEntry]) -> list[NodeEntry]:
             return True
         return False
 
-    with ThreadPoolExecutor(len(nodes) or 1) as pool:
-        return [node for node, is_up in zip(nodes, pool.map(accepts, nodes), strict=True) if is_up]
+    probes = {node: call_in_thread(partial(accepts, node), "raftmq-probe") for node in nodes}
+    return [node for node in nodes if probes[node].result()]
 
 
 def is_waiting(node: NodeEntry) -> bool:
@@ -172,10 +173,12 @@ class _Probe:
         code, answer = fetch(url, path, RESPONSE_TIMEOUT_S, body, trust=_TRUST, login=self._login)
         self._rejected_logins += code in (401, 403, 429)
         if self._rejected_logins > REJECTED_LOGINS_MAX:
+            which = "backup's" if self._plan.request.backup else "current"
             raise InstallationFailed(
                 f"the node is running, but the cluster rejects /{layout.ADMIN_PASSWORD}, which "
-                "backups and commands use. Write the current password of 'admin' to that file, or "
-                "see `raftmq manual security#change-a-password`"
+                f"backups and commands use. Write the {which} password of 'admin' to that file. "
+                "Or, to make the file's password valid, add RAFTMQ_RESET_ADMIN=1 to "
+                f"/{layout.SETTINGS}, restart the node, and remove that line."
             )
         if code != 200:
             raise OSError(error_text(code, answer))

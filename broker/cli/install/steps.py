@@ -52,6 +52,8 @@ def install_node(file: Path, request: Request, *, dry_run: bool) -> None:
         plan.changes.apply()
         done = "Installed" if plan.changes.files else "No file has changed for"
         echo(f"{done} node {plan.node} of cluster '{cluster.name}' in {plan.root / 'etc'}.")
+        if plan.changes.files and not plan.is_first:
+            echo(f"Updated {', '.join(f'/{name}' for name in plan.changes.files)}.")
         _save_context(plan, saved)
         if not is_live:
             start = ("systemctl enable --now", layout.SERVICE, layout.BACKUP_TIMER)
@@ -123,8 +125,11 @@ def _contexts_path(plan: Plan) -> Path:
 
 def _save_context(plan: Plan, saved: contexts.Contexts) -> None:
     name, record = plan.cluster.name, plan.changes.record
-    if saved.urls.get(name, "") in ("", record.context) and saved.urls.get(name) != plan.admin_url:
-        saved.urls[name], saved.current = plan.admin_url, saved.current or name
+    # An uninstalled node's context would lead a restore drill to the nodes of production.
+    is_ours = not record.context or saved.urls.get(name, "") in ("", record.context)
+    if is_ours and saved.urls.get(name) != plan.admin_url:
+        saved.urls[name] = plan.admin_url
+        saved.current = (record.context and saved.current) or name
         contexts.write(saved, _contexts_path(plan))
     plan.changes.save_record(replace(record, context=plan.admin_url))
     if saved.current != name:

@@ -9,6 +9,7 @@ from datetime import timedelta
 import pytest
 from dotenv import dotenv_values
 
+from broker.cli import contexts
 from broker.errors import ConfigError
 from broker.installation import changes, layout
 from broker.installation.certificates import KeyPair, create_ca, issue_certificate, load_pair
@@ -145,6 +146,7 @@ def test_ca_rotation_keeps_the_certificate_trusted_at_each_step(tmp_path):
     outdated = file.read_text()
     install(tmp_path)
     old, new = init(tmp_path, "--add-ca").cas
+    assert_rejected(tmp_path, "not been distributed", "--renew")
     install(tmp_path)
     assert trusted.read_text() == old.certificate + new.certificate
     certificate(tmp_path).verify_directly_issued_by(load_pair(old)[0])
@@ -187,3 +189,12 @@ def test_installation_interrupted_at_any_write_can_be_run_again(tmp_path, monkey
             install(tmp_path, "--renew" if is_renewal else "--new")
         assert "Keeping" not in install(tmp_path, "--new")
         assert stable_files() == expected, limit
+
+
+def test_first_installation_replaces_context_of_uninstalled_node(tmp_path):
+    name = init(tmp_path, HOSTS[0]).name
+    file = tmp_path / "root/root/.config/raftmq/contexts.json"
+    contexts.write(contexts.Contexts(dict.fromkeys((name, "old"), "raftmq://old"), "old"), file)
+    install(tmp_path)
+    saved = contexts.read(file)
+    assert HOSTS[0] in saved.urls[saved.current] and saved.urls["old"] == "raftmq://old"
