@@ -16,7 +16,7 @@ from typing import Final
 from broker.config import PORT, join_address
 from broker.errors import ConfigError
 from broker.installation.atomic_files import PRIVATE, PUBLIC, is_root, write_file
-from broker.installation.certificates import issue_certificate
+from broker.installation.certificates import KeyPair, issue_certificate
 from broker.installation.cluster_file import ClusterFile
 
 CONTAINER_USER: Final = 10001
@@ -28,7 +28,19 @@ RELEASE_LENGTH_MAX: Final = 53
 NAMESPACE_LENGTH_MAX: Final = 63
 
 
-def write_compose_secrets(cluster: ClusterFile, directory: Path, days: int | None) -> str:
+def select_ca(cluster: ClusterFile, *, new: bool) -> KeyPair:
+    """Return the CA that signs: the old one, until everyone trusts the new. Raise `ConfigError`."""
+    if new and len(cluster.cas) == 1:
+        raise ConfigError(
+            "the cluster file has only one CA: omit --new-ca, or see "
+            "`raftmq manual kubernetes#change-the-ca`"
+        )
+    return cluster.cas[-1 if new else 0]
+
+
+def write_compose_secrets(
+    cluster: ClusterFile, ca: KeyPair, directory: Path, days: int | None
+) -> str:
     """Write a directory for each node, and return the application's URL. Raise `ConfigError`."""
     if [node.port for node in cluster.nodes] != [PORT]:
         raise ConfigError(
@@ -45,7 +57,7 @@ def write_compose_secrets(cluster: ClusterFile, directory: Path, days: int | Non
         for node in COMPOSE_PORTS:
             _check_same_ca(cluster, directory / node / "ca.crt")
         for node in COMPOSE_PORTS:
-            _write_directory(directory / node, _node_files(cluster, [node], days) | settings)
+            _write_directory(directory / node, _node_files(cluster, ca, [node], days) | settings)
     except OSError as error:
         raise ConfigError(f"cannot write to {directory}: {error.strerror}") from error
     host = cluster.nodes[0].host
@@ -74,7 +86,12 @@ def _write_directory(directory: Path, files: Mapping[str, str]) -> None:
 
 
 def build_helm_secrets(
-    cluster: ClusterFile, release: str, namespace: str | None, nodes: int, days: int | None
+    cluster: ClusterFile,
+    ca: KeyPair,
+    release: str,
+    namespace: str | None,
+    nodes: int,
+    days: int | None,
 ) -> dict[str, object]:
     """Return a Kubernetes list of the nodes' Secret and the application's. Raise `ConfigError`."""
     _check_name("release", release, RELEASE_LENGTH_MAX)
@@ -84,22 +101,22 @@ def build_helm_secrets(
         service, place = f"{release}.{namespace}.svc", {"namespace": namespace}
         domains += [f".{namespace}{end}" for end in ("", ".svc", ".svc.cluster.local")]
     hosts = [release, *(f"{release}-{number}.{release}-nodes" for number in range(nodes))]
-    files = _node_files(cluster, [host + domain for host in hosts for domain in domains], days)
+    files = _node_files(cluster, ca, [host + domain for host in hosts for domain in domains], days)
     url = cluster.application_url([join_address(service, PORT)])
 
-    def secret(name: str, kind: str, values: Mapping[str, str]) -> dict[str, object]:
+    def secret(name: str, values: Mapping[str, str]) -> dict[str, object]:
         return {
             "apiVersion": "v1",
             "kind": "Secret",
             "metadata": {"name": name} | place,
-            "type": kind,
+            # A Secret's type cannot change, so this never replaces that of another cluster.
+            "type": f"raftmq/{cluster.name}",
             "data": {key: b64encode(value.encode()).decode() for key, value in values.items()},
         }
 
     items = [
-        # A Secret's type cannot change, so this never replaces a generic one that has another CA.
-        secret(release, "kubernetes.io/tls", files | {APP_SETTING: APP_PASSWORD_PATH}),
-        secret(f"{release}-app", "Opaque", {"url": url, "ca.crt": files["ca.crt"]}),
+        secret(release, files | {APP_SETTING: APP_PASSWORD_PATH}),
+        secret(f"{release}-app", {"url": url, "ca.crt": files["ca.crt"]}),
     ]
     return {"apiVersion": "v1", "kind": "List", "items": items}
 
@@ -112,8 +129,9 @@ def _check_name(what: str, name: str, length_max: int) -> None:
         )
 
 
-def _node_files(cluster: ClusterFile, names: Iterable[str], days: int | None) -> dict[str, str]:
+def _node_files(
+    cluster: ClusterFile, ca: KeyPair, names: Iterable[str], days: int | None
+) -> dict[str, str]:
     hosts = [*names, *(node.host for node in cluster.nodes), *cluster.aliases]
-    # During a rotation, the old CA keeps signing, because clients may not have the new one yet.
-    pair = issue_certificate(cluster.cas[0], hosts, days)
+    pair = issue_certificate(ca, hosts, days)
     return cluster.shared_files() | {"tls.key": pair.key, "tls.crt": pair.certificate}

@@ -19,6 +19,11 @@ _days = click.option(
     metavar="DAYS",
     help="Lifetime of the certificates. By default, they last as long as the CA.",
 )
+_new_ca = click.option(
+    "--new-ca",
+    is_flag=True,
+    help="Sign with the CA from `raftmq init --add-ca`, once all nodes and clients trust it.",
+)
 
 
 @click.group("secrets", cls=Group)
@@ -30,17 +35,18 @@ def secrets() -> None:
 @_file
 @click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
 @_days
-def compose(file: Path, directory: Path, days: int | None) -> None:
+@_new_ca
+def compose(file: Path, directory: Path, days: int | None, new_ca: bool) -> None:
     """Write the secrets of compose.secure.yaml, and print the application's URL.
 
     FILE comes from `raftmq init HOST`, and DIRECTORY is `secrets` next to the Compose file. Run
     this as root. Running it again renews the certificates, and keeps the other files.
     """
     from broker.installation.cluster_file import read_cluster_file
-    from broker.installation.containers import write_compose_secrets
+    from broker.installation.containers import select_ca, write_compose_secrets
 
     cluster = read_cluster_file(file)
-    url = write_compose_secrets(cluster, directory, days)
+    url = write_compose_secrets(cluster, select_ca(cluster, new=new_ca), directory, days)
     echo(f"Wrote the secrets. Run Compose with PUBLIC_HOST={cluster.nodes[0].host}.", err=True)
     echo("Use this URL as Celery's broker and result backend. It has a password.\n", err=True)
     click.echo(url)
@@ -66,14 +72,19 @@ def compose(file: Path, directory: Path, days: int | None) -> None:
     help="The number of pods that the certificate covers.",
 )
 @_days
-def helm(file: Path, release: str, namespace: str | None, nodes: int, days: int | None) -> None:
+@_new_ca
+def helm(
+    file: Path, release: str, namespace: str | None, nodes: int, days: int | None, new_ca: bool
+) -> None:
     """Print the Secrets of a Helm release, for `kubectl apply -f -`.
 
     FILE comes from `raftmq init`. The Secret RELEASE is for the nodes, and RELEASE-app has the
     application's URL under the key `url`. Applying them again renews the certificate.
     """
     from broker.installation.cluster_file import read_cluster_file
-    from broker.installation.containers import build_helm_secrets
+    from broker.installation.containers import build_helm_secrets, select_ca
 
-    manifest = build_helm_secrets(read_cluster_file(file), release, namespace, nodes, days)
+    cluster = read_cluster_file(file)
+    ca = select_ca(cluster, new=new_ca)
+    manifest = build_helm_secrets(cluster, ca, release, namespace, nodes, days)
     click.echo(json.dumps(manifest, indent=2))

@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import socket
 import sys
 from base64 import b64decode
 from urllib.parse import urlsplit
@@ -48,6 +49,11 @@ def run(tmp_path, host):
 @pytest.fixture
 def start(tmp_path, host):
     """Start a node on `host` with a container's settings, and with `files` as /etc/raftmq."""
+    for port in (*containers.COMPOSE_PORTS.values(), 7651):
+        try:
+            socket.create_server((host, port)).close()
+        except OSError as error:
+            pytest.skip(f"needs the fixed port {host}:{port}: {error.strerror}")
     processes = []
 
     def start(settings, files, cwd):
@@ -138,8 +144,9 @@ def test_compose_leaves_files_of_another_ca_unchanged(tmp_path, run):
 )
 def test_compose_writes_nothing_if_it_cannot_work(tmp_path, monkeypatch, hosts, reason):
     monkeypatch.setattr(containers, "is_root", lambda: False)
+    cluster = create_cluster("mq", hosts)
     with pytest.raises(ConfigError, match=reason):
-        containers.write_compose_secrets(create_cluster("mq", hosts), tmp_path, None)
+        containers.write_compose_secrets(cluster, cluster.cas[0], tmp_path, None)
     assert not any(tmp_path.iterdir())
 
 
@@ -171,15 +178,39 @@ def test_helm_certificate_covers_release_in_namespace(tmp_path, run):
     assert key not in "".join(secrets["mq"].values())
 
 
-def test_old_ca_signs_until_it_is_removed(run):
-    def issuer():
-        return certificate_of(decode_secrets(run(*HELM))["raftmq"]).issuer
+def test_immutable_types_change_only_with_cluster(tmp_path, host, run):
+    def types():
+        return {item["type"] for item in json.loads(run(*HELM))["items"]}
 
-    old = issuer()
+    first = types()
     run("init", "--add-ca")
-    assert issuer() == old
     run("init", "--remove-old-ca")
-    assert issuer() != old
+    assert types() == first
+    write_cluster_file(tmp_path / "raftmq.cluster", create_cluster("raftmq", [host]))
+    assert types().isdisjoint(first)
+
+
+@pytest.mark.parametrize("command", [HELM, pytest.param(COMPOSE, marks=needs_root)])
+def test_nodes_one_step_apart_trust_each_other_while_ca_changes(tmp_path, run, command):
+    def issuer_and_trusted(*options):
+        output = run(*command, *options)
+        if command == HELM:
+            files = decode_secrets(output)["raftmq"]
+        else:
+            files = {path.name: text for path, text in files_in(tmp_path / "secrets/n3").items()}
+        cas = x509.load_pem_x509_certificates(files["ca.crt"].encode())
+        return certificate_of(files).issuer, {ca.subject for ca in cas}
+
+    assert_refused(raftmq(*command, "--new-ca", cwd=tmp_path), "only one CA")
+    assert not (tmp_path / "secrets").exists()
+    old, _ = issuer_and_trusted()
+    run("init", "--add-ca")
+    issuer, both = issuer_and_trusted()
+    (new,) = both - {old}
+    assert (issuer, both) == (old, {old, new})
+    assert issuer_and_trusted("--new-ca") == (new, both)
+    run("init", "--remove-old-ca")
+    assert issuer_and_trusted() == (new, {new})
 
 
 @pytest.mark.parametrize("option", ["--release=My.mq", "--release=" + "a" * 54, "--namespace=-"])
