@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from broker.findings.rules import WARNING, CheckInput, CheckResults, rule
-from broker.wire.backups import BackupStatus
+from broker.wire.backups import NO_COPY, BackupStatus
 from broker.wire.status import duration_text, timestamp_text
 
 
 @rule(
     "operations/runbook.md#a-backup-failed-or-is-overdue",
-    "Check the backup job's log, and run the job again. If you removed the job, its machine or "
-    "its copy command on purpose, run `raftmq cluster unwatch-backups`, with `--job NAME` for a "
-    "named job.",
+    "Check the backup job's log and settings, and run the job again. If you removed the job, its "
+    "machine or its copy command on purpose, run `raftmq cluster unwatch-backups`, with "
+    "`--job NAME` for a named job.",
     "RaftMQBackupMissed",
     "max by (job) (raftmq_backup_missed)",
     "== 1",
@@ -25,7 +25,13 @@ def _check_backups(seen: CheckInput) -> CheckResults:
     for job in sorted(backup.jobs, key=lambda job: job.name):
         subject = f"The regular backup job {job.name}" if job.name else "The regular backup"
         when = timestamp_text(job.ran_ms)
-        if job.failure:
+        if job.failure == NO_COPY:
+            text = (
+                f"{subject} no longer has a copy command, so its file of {when} was not copied, "
+                "although its log shows no error. Set RAFTMQ_BACKUP_COPY_COMMAND again."
+            )
+            yield WARNING, text, "/status"
+        elif job.failure:
             last = timestamp_text(backup.last_ms) if backup.last_ms else "none recorded"
             scope = " of any job" if len(backup.jobs) > 1 else ""
             text = f"{subject} failed at {when}: {job.failure}. Last success{scope}: {last}."
@@ -37,10 +43,20 @@ def _check_backups(seen: CheckInput) -> CheckResults:
 
 
 def backup_suggestions(backup: BackupStatus | None) -> list[str]:
-    """Return a note for `raftmq doctor` if no regular backups are expected."""
-    if backup is None or backup.jobs:
+    """Return a note for `raftmq doctor` if no regular backups are expected, or none is copied."""
+    if backup is None or any(job.copies for job in backup.jobs):
         return []
-    text = "no backup has been recorded"
+    if backup.jobs:
+        text = (
+            "no backup job has a copy command: set RAFTMQ_BACKUP_COPY_COMMAND, unless the files "
+            "are already stored off the nodes' machines, as on a network volume"
+        )
+        return [text]
+    text = "no backup has been recorded yet"
     if backup.last_ms:
-        text = f"the last backup was at {timestamp_text(backup.last_ms)}, and no other is expected"
-    return [f"{text}: schedule `raftmq backup FILE --every 1d` to be warned when one is missed"]
+        text = f"the last backup was at {timestamp_text(backup.last_ms)}, but no job is tracked"
+    advice = (
+        "`raftmq install` schedules one for about a minute after the installation, and then daily; "
+        "if you have no such job, schedule `raftmq backup DIRECTORY --every 1d`"
+    )
+    return [f"{text}: {advice}"]

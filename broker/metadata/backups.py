@@ -15,6 +15,7 @@ from broker.errors import Code
 from broker.shard.contract import Context, Refusal
 from broker.wire.backups import (
     JOBS_MAX,
+    NO_COPY,
     BackupFinish,
     BackupJob,
     BackupRecord,
@@ -25,7 +26,6 @@ from broker.wire.base import convert_struct
 
 OVERDUE_INTERVALS: Final = 1.5
 """Intervals after which a backup is overdue. The margin allows for a slow or delayed one."""
-NO_COPY: Final = "the file was written, but the job no longer has a copy command"
 
 
 class Backups:

@@ -13,6 +13,7 @@ EVERY_DAYS_MAX: Final = 366
 FAILURE_LENGTH_MAX: Final = 200
 JOBS_MAX: Final = 100
 """Maximum number of tracked jobs. A further one replaces the job that ran longest ago."""
+NO_COPY: Final = "the file was written, but the job no longer has a copy command"
 
 
 class BackupJob(msgspec.Struct, frozen=True):

@@ -12,6 +12,7 @@ from click.testing import CliRunner
 
 from broker.backup import directory
 from broker.cli import cli
+from broker.findings.backups import backup_suggestions
 from broker.wire.backups import JOBS_MAX
 from tests.end_to_end.backup_warning import expect_warning, run
 from tests.end_to_end.http_calls import done
@@ -78,14 +79,16 @@ def test_success_does_not_hide_a_failed_or_lost_copy(cluster, start_job):
     assert start_job("n1", f"{COPY}=false").wait(60) == 1
     assert start_job("n2").wait(60) == 0
     expect_warning(cluster, "job n1 failed")
+    assert not backup_suggestions(cluster.status(cluster.nodes[0]).backup)
     start_job("n1").wait(60)
-    expect_warning(cluster, "no longer has a copy command")
+    expect_warning(cluster, "job n1 no longer has a copy command")
     done(cluster.nodes[0], "POST", "/cluster/backup/record", {"every_ms": 1000, "job": "n3"})
     assert not run(cluster, "cluster", "unwatch-backups", "--job=typo")
     run(cluster, "cluster", "unwatch-backups", "--job=n1")
     expect_warning(cluster, "job n3 is overdue")
     run(cluster, "cluster", "unwatch-backups", "--job=n3")
     expect_warning(cluster, "")
+    assert "no backup job has a copy command" in run(cluster, "doctor")
 
 
 def test_job_beyond_the_limit_replaces_the_oldest(cluster):
@@ -106,6 +109,19 @@ def test_ignored_settings_fail_the_job_after_its_backup(cluster, start_job, tmp_
     _, log = start_job("n1", "\n".join(lines)).communicate(timeout=60)
     assert all(f": {name} is " in log for name in (*names, COPY)) and "hunter2" not in log
     assert os.listdir(tmp_path / "backups")
+    expect_warning(cluster, "settings was ignored")
+
+
+@pytest.mark.parametrize(
+    "setting", ["KEPP=30", "KEEP=30d", "COPY_TIMEOUT=7200", "JOB=a/b", "COPY_COMMAND=' '"]
+)
+def test_bad_setting_is_recorded_and_deletes_nothing(cluster, start_job, tmp_path, setting):
+    for day in range(10, 20):
+        (tmp_path / "backups" / f"raftmq-202001{day}T030000Z.backup").touch()
+    job = start_job("raftmq", f"RAFTMQ_BACKUP_{setting}")
+    _, log = job.communicate(timeout=60)
+    assert job.returncode == 1 and f"line 3: RAFTMQ_BACKUP_{setting.split('=')[0]} is" in log
+    assert len(os.listdir(tmp_path / "backups")) == 11
     expect_warning(cluster, "settings was ignored")
 
 

@@ -106,6 +106,7 @@ def test_warning_survives_failover_and_restart_but_not_a_restore(tmp_path):
         (["--keep=3"], "needs an existing directory"),
         (["--job=../n1"], "limited to 64 letters"),
         (["--copy-timeout=5"], "needs a unit"),
+        (["--every=1d", "--copy-timeout=5"], "needs a unit"),
         (["--verify", "--every=1d"], "cannot be combined"),
     ],
 )

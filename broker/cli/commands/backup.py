@@ -10,6 +10,7 @@ import os
 import signal
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -19,10 +20,10 @@ from click.core import ParameterSource
 from broker.actions.backups import RecordBackup
 from broker.actions.times import parse_duration_ms
 from broker.cli.commands.backup_copy import copy_backup
-from broker.cli.environment import LoadedSettings
+from broker.cli.environment import LoadedSettings, warning_text
 from broker.cli.node_requests import url_option
 from broker.cli.progress import ProgressLine
-from broker.cli.settings.env_file import COPY_COMMAND
+from broker.cli.settings.env_file import COPY_COMMAND, IgnoredSetting
 from broker.errors import ConfigError, RaftMQError
 from broker.wire.backups import interval_error, job_error
 
@@ -35,6 +36,7 @@ Fetching needs little CPU and runs at normal priority, because it would otherwis
 machine.
 """
 FIRST_RETRY_S: Final = 5
+COPY_TIMEOUT_H: Final = 1
 _NOT_FOR_VERIFY: Final = ("every", "job", "keep", "copy_command", "copy_timeout", "wait", "retries")
 
 
@@ -59,8 +61,7 @@ _NOT_FOR_VERIFY: Final = ("every", "job", "keep", "copy_command", "copy_timeout"
 @click.option(
     "--keep",
     metavar="N",
-    type=click.IntRange(min=1),
-    default=7,
+    default="7",
     show_default=True,
     envvar="RAFTMQ_BACKUP_KEEP",
     show_envvar=True,
@@ -77,7 +78,7 @@ _NOT_FOR_VERIFY: Final = ("every", "job", "keep", "copy_command", "copy_timeout"
 @click.option(
     "--copy-timeout",
     metavar="DURATION",
-    default="1h",
+    default=f"{COPY_TIMEOUT_H}h",
     show_default=True,
     envvar="RAFTMQ_BACKUP_COPY_TIMEOUT",
     show_envvar=True,
@@ -98,7 +99,7 @@ def backup(
     verify: bool,
     every: str | None,
     job: str,
-    keep: int,
+    keep: str,
     copy_command: str | None,
     copy_timeout: str,
     wait: str | None,
@@ -115,19 +116,25 @@ def backup(
 
     Use `raftmq restore` to create a new cluster from the file.
     """
-    _check_options(file, verify, job, copy_command)
+    _check_options(file, verify)
     every_ms = 0 if every is None else _parse_interval_ms("--every", every)
-    timeout_s = _parse_interval_ms("--copy-timeout", copy_timeout) / 1000
+    job = _setting("job", job, _parse_job) or ""
+    count = _setting("keep", keep, _parse_count)
+    copy_command = _setting("copy_command", copy_command, _parse_command)
+    timeout_ms = _setting("copy_timeout", copy_timeout, _parse_interval_ms)
+    timeout_s = timeout_ms / 1000 if timeout_ms else COPY_TIMEOUT_H * 3600
     deadline = 0.0 if wait is None else time.monotonic() + _parse_interval_ms("--wait", wait) / 1000
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up as on Ctrl-C
     if verify:
         _create_or_verify(file, url, verify=True)
         return
     settings = click.get_current_context().ensure_object(LoadedSettings)
+    if settings.misread:
+        count = None  # the ignored setting may have been meant to keep more
     # Only the step is recorded, because a command or its errors can contain credentials.
     failure = "no file was written"
     try:
-        new = _retry(retries, lambda: _create(file, url, job, keep, deadline))
+        new = _retry(retries, lambda: _create(file, url, job, count, deadline))
         if copy_command:
             failure = "the file was written, but its copy command failed"
             _retry(retries, lambda: copy_backup(new, copy_command, settings.others, timeout_s))
@@ -143,17 +150,51 @@ def backup(
     _record(url, RecordBackup(every_ms, "", job, bool(copy_command)), retries)
 
 
-def _check_options(file: Path, verify: bool, job: str, copy_command: str | None) -> None:
+def _check_options(file: Path, verify: bool) -> None:
     source_of = click.get_current_context().get_parameter_source
     typed = [name for name in _NOT_FOR_VERIFY if source_of(name) is ParameterSource.COMMANDLINE]
     if verify and typed:
         raise ConfigError(f"--verify cannot be combined with --{typed[0].replace('_', '-')}")
     if "keep" in typed and not os.path.isdir(file):
         raise ConfigError(f"--keep needs an existing directory, which {file} is not")
-    if copy_command is not None and not copy_command.strip():
-        raise ConfigError("--copy-command must not be empty")
-    if fault := job_error(job):
-        raise ConfigError(f"--job: {fault}")
+
+
+def _setting(name: str, text: str | None, parse: Callable[[str, str], T]) -> T | None:
+    """Parse an option. A regular backup ignores an invalid variable, and fails only at its end."""
+    context = click.get_current_context()
+    try:
+        return None if text is None else parse(f"--{name.replace('_', '-')}", text)
+    except ConfigError as error:
+        if context.get_parameter_source(name) is not ParameterSource.ENVIRONMENT:
+            raise
+        settings = context.ensure_object(LoadedSettings)
+        variable = f"RAFTMQ_BACKUP_{name.upper()}"
+        where = settings.places.get(variable, "environment")
+        if context.params["every"] is None:
+            raise ConfigError(f"{where}: {variable} is invalid: {error}") from error
+        ignored = IgnoredSetting(variable, where, f"is ignored: {error}")
+        settings.misread.append((ignored, ""))
+        click.echo(f"raftmq: {warning_text(ignored, '')}", err=True)
+        return None
+
+
+def _parse_job(option: str, text: str) -> str:
+    if fault := job_error(text):
+        raise ConfigError(f"{option}: {fault}")
+    return text
+
+
+def _parse_count(option: str, text: str) -> int:
+    with suppress(ValueError):
+        if (count := int(text)) > 0:
+            return count
+    raise ConfigError(f"{option} must be a whole number of at least 1, without a unit")
+
+
+def _parse_command(option: str, text: str) -> str:
+    if not text.strip():
+        raise ConfigError(f"{option} must not be empty")
+    return text
 
 
 def _parse_interval_ms(option: str, text: str) -> int:
@@ -176,7 +217,7 @@ def _retry(retries: int, step: Callable[[], T]) -> T:
     return step()
 
 
-def _create(target: Path, url: str, job: str, keep: int, ready_deadline: float) -> Path:
+def _create(target: Path, url: str, job: str, keep: int | None, ready_deadline: float) -> Path:
     """Write a backup to a file or into a directory, and return its path."""
     from broker.backup.directory import BackupDirectory
     from broker.cli.commands.backup_source import wait_until_ready
@@ -188,6 +229,9 @@ def _create(target: Path, url: str, job: str, keep: int, ready_deadline: float) 
     directory = BackupDirectory(target, job or "raftmq")
     file = directory.next_file()
     _create_or_verify(file, url, verify=False, check_space=directory.check_space)
+    if keep is None:
+        click.echo("warning: no old backups were deleted, because a setting was ignored", err=True)
+        return file
     try:
         for old in reversed(directory.expired(file, keep)):
             old.unlink(missing_ok=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 from collections.abc import Mapping
@@ -23,7 +24,7 @@ def copy_backup(file: Path, command: str, variables: Mapping[str, str], timeout_
     """Run `command` with additional environment variables. Raise `ClickException` if it fails."""
     own = {"BACKUP_FILE": str(file.absolute()), COPY_COMMAND: command}
     try:
-        fault = _run(command, {**variables, **os.environ, **own}, timeout_s)
+        fault = _run(command, {**os.environ, **variables, **own}, timeout_s)
     except subprocess.TimeoutExpired:
         fault = f"was stopped after {timeout_s:g} s (see --copy-timeout)"
     except OSError as error:
@@ -32,16 +33,29 @@ def copy_backup(file: Path, command: str, variables: Mapping[str, str], timeout_
         raise click.ClickException(f"{file} is complete, but the copy command {fault}")
 
 
+def _shell_with_pipefail() -> list[str] | None:
+    """Return the arguments for a shell in which a pipeline fails if any of its commands does."""
+    for shell in filter(None, (_SHELL, shutil.which("bash"))):
+        words = [shell, "-o", "pipefail"]
+        if not subprocess.run([*words, "-c", ":"], capture_output=True, check=False).returncode:
+            return words
+    return None
+
+
 def _run(command: str, environment: Mapping[str, str], timeout_s: float) -> str:
     if os.name == "nt":
         code = subprocess.call(command, shell=True, env=environment, timeout=timeout_s)
         return f"exited with {code}" if code else ""
+    words = _shell_with_pipefail()
+    if not words and "|" in command.replace("||", ""):
+        return f"has a pipe, in which {_SHELL} cannot detect a failure: install bash"
+    words = words or [_SHELL]
     # Checked separately, because bash prints the whole line with a syntax error.
     text = os.fsencode(command)
-    if subprocess.run([_SHELL, "-n"], input=text, capture_output=True, check=False).returncode:
+    if subprocess.run([*words, "-n"], input=text, capture_output=True, check=False).returncode:
         return "is not valid shell syntax: check its quotes"
     with subprocess.Popen(
-        [_SHELL, "-ec", _SCRIPT], env=environment, stdin=subprocess.DEVNULL, start_new_session=True
+        [*words, "-ec", _SCRIPT], env=environment, stdin=subprocess.DEVNULL, start_new_session=True
     ) as shell:
         try:
             code = shell.wait(timeout_s)

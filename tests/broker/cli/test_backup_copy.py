@@ -43,6 +43,7 @@ def test_command_survives_the_settings_file(file, written):
     ("command", "error"),
     [
         ("cat /proc/$$/cmdline; env; false hunter2; true", "exited with 1"),
+        ("nosuchgpg hunter2 <$BACKUP_FILE | cat >copy", "exited with 127"),
         ("true hunter2 )", "not valid shell syntax"),
     ],
 )
@@ -51,6 +52,18 @@ def test_failing_command_is_not_revealed(file, capfd, command, error):
         copy_backup(file, command, {}, 60)
     output = [line for line in "".join(capfd.readouterr()).splitlines() if "PYTEST" not in line]
     assert "hunter2" not in f"{raised.value}{output}"
+
+
+def test_variables_from_the_file_override_the_environment(file):
+    copy_backup(file, 'echo "$HOME $PATH" >seen', {"HOME": "/a", "PATH": "/b"}, 60)
+    assert file.with_name("seen").read_text() == "/a /b\n"
+
+
+def test_only_pipes_need_a_shell_with_pipefail(file, monkeypatch):
+    monkeypatch.setattr("broker.cli.commands.backup_copy._shell_with_pipefail", lambda: None)
+    copy_backup(file, "false || true", {}, 60)
+    with pytest.raises(ClickException, match="install bash"):
+        copy_backup(file, "false | true", {}, 60)
 
 
 @pytest.mark.slow
