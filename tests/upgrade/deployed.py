@@ -149,8 +149,8 @@ class DeployedCluster(MixedVersionCluster):
             (SECRETS, self._secrets),
             (" raftmq ", f" sh {program} "),
             ("$RAFTMQ_NODE_ID.raftmq-nodes", self.host_of(node)),
-            (",raftmq-0.raftmq-nodes:", f",{self.host_of(self.nodes[0])}:"),
-            (",raftmq-1.raftmq-nodes:", f",{self.host_of(self.nodes[1])}:"),
+            (",raftmq-0.raftmq-nodes", f",{self.host_of(self.nodes[0])}"),
+            (",raftmq-1.raftmq-nodes", f",{self.host_of(self.nodes[1])}"),
         ):
             assert there in script
             script = script.replace(there, here)
