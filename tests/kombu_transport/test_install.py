@@ -18,7 +18,8 @@ import sys
 from celery import Celery
 Celery(broker="memory://").WorkController(pool="solo", hostname="w1@test")
 from kombu_transport import hooks, patching
-print(patching._installed == {patch.target for patch in hooks.FIRST_APP_PATCHES})
+shared = (*hooks.FIRST_APP_PATCHES, *hooks.SETTINGS_PATCHES)
+print(patching._installed == {patch.target for patch in shared})
 print("broker" in sys.modules)
 """
 
