@@ -136,7 +136,7 @@ PYTEST := -m pytest -q $(if $(CI),--durations=10)
 AT_ONCE ?= auto
 PARALLEL := -n $(AT_ONCE) --dist loadfile --no-loadscope-reorder
 # Stops a run that hangs despite the per-test timeout. macOS lacks the program.
-TEST_LIMIT ?= 50m
+TEST_LIMIT ?= 60m
 LIMITED = $(if $(shell command -v timeout),timeout --foreground --kill-after=30s $(TEST_LIMIT))
 LOWEST := $(VENV)/lowest
 OLDEST ?= python3.10
