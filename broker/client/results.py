@@ -118,12 +118,16 @@ class Results:
         final: bool = False,
         unless_final: bool = True,
         timeout: float | None = None,
+        _after: Asked[Any] | None = None,  # an earlier write of this session; see `PutResult`
+        _fencing: tuple[int, int, int] = (0, 0, 0),  # the message, token and fence
     ) -> _Request[bool]:
         check_key("key", key)
         self._check_value(value, timeout)
-        ttl_ms = ttl_in_ms(ttl)
+        fields = key, value, ttl_in_ms(ttl), bool(final), bool(unless_final)
+        if _after is not None and (_after.done or _after._io is not self._session.io_thread()):
+            _after = None
         return _Request(
-            lambda seq: p.PutResult(seq, key, value, ttl_ms, bool(final), bool(unless_final)),
+            lambda seq: p.PutResult(seq, *fields, 0 if _after is None else _after.seq, *_fencing),
             bool,
             timeout,
         )

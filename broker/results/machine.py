@@ -57,7 +57,7 @@ from broker.structures.sorted_ids import SortedIds, pack_numbers
 from broker.wire import commands as c
 from broker.wire.base import Command
 from broker.wire.effects import Reply, ValueStored
-from broker.wire.features import Feature
+from broker.wire.features import Feature, Release
 from broker.wire.pressure import CHORDS, RESULTS
 
 Progress: TypeAlias = "tuple[int, int | None, bool, bool]"
@@ -85,6 +85,8 @@ WIDTH_MAX = 1 << 16
 """Maximum time span in milliseconds of a bucket, which groups results that expire together."""
 ENDED_MS = 86_400_000
 """Milliseconds for which an ended chord without a TTL is remembered."""
+FENCE_MS = 86_400_000
+"""Milliseconds for which the late states of a killed or lost run are discarded."""
 NUMBER_MAX = (1 << 63) - 1
 RECORD_MEMORY_BYTES = 300
 CHORD_MEMORY_BYTES = 100
@@ -267,6 +269,10 @@ class ResultMachine(Machine):
         record = self._get(command.key)
         if record is not None and record.flags & FINAL and command.unless_final:
             return False
+        if command.fence_key and self._context.features >= Release.V0_4:
+            if not self._pass_fence(command):
+                return False
+            record = self._get(command.key)  # a new fence may have evicted it
         if record is None and (refusal := self._make_space(is_evictable=command.is_of_task)):
             return refusal
         flags = FINAL if command.final else 0
@@ -274,6 +280,16 @@ class ResultMachine(Machine):
             flags |= EVICTABLE if command.is_of_task else PROTECTED
         self._set(command.key, self._context.id, flags, self._expiry(command.ttl_ms))
         self._context.effects.append(ValueStored(command.key, self._context.id, None))
+        return True
+
+    def _pass_fence(self, command: c.ResultPut) -> bool:
+        """Return whether a write may proceed, and raise the fence if the store has space for it."""
+        record = self._get(command.fence_key)
+        fence = 0 if record is None else record.place
+        if 0 < command.token < fence:
+            return False
+        if command.fence > fence and (record is not None or not self._make_space()):
+            self._set(command.fence_key, command.fence, COUNTER | PROTECTED, self._expiry(FENCE_MS))
         return True
 
     def _increment(self, command: c.ResultIncrement) -> int | Refusal:

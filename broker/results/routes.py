@@ -48,6 +48,7 @@ BOUNDS: Final = (
     ("index", -1, INDEX_MAX),
     ("start", 0, INDEX_MAX),
     ("by", -NUMBER_MAX, NUMBER_MAX),
+    ("fence", 0, NUMBER_MAX),
 )
 _FIELDS: Final = {
     kind: (
@@ -107,6 +108,10 @@ def group_digest(vhost: str, group: str) -> bytes:
     return blake2b(text, digest_size=KEY_BYTES, person=b"chord").digest()
 
 
+def fence_digest(key: bytes, message: int) -> bytes:
+    return blake2b(b"%b%d" % (key, message), digest_size=KEY_BYTES, person=b"fence").digest()
+
+
 def part_digest(part: str) -> bytes:
     return blake2b(part.encode(), digest_size=KEY_BYTES, person=b"part").digest()
 
@@ -156,6 +161,8 @@ def result_plan(
         case p.PutResult():  # first, because nearly every task sends one
             name = operation.key
             fields = {"key": key_digest(vhost, name), "is_of_task": _is_task_key(name)}
+            if operation.token or operation.fence:
+                fields["fence_key"] = fence_digest(fields["key"], operation.message)
         case p.GetChordValues(group=name, start=start, progress=progress):
             question = ChordQuestion(group_digest(vhost, name), start, progress)
             return plans.make_query(result_shard(vhost, name, config), CHORD_VALUES, question)

@@ -403,6 +403,7 @@ class Handshakes:
             nodes=nodes,
             feature=NEWEST,
             arrival=local.arrival,
+            enabled=cluster.shard_zero.machine.features,
         )
         local.respond(welcome)
 

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec.structs import replace
+
 from broker import protocol as p
 from broker.cluster.cluster import Cluster
 from broker.sessions.affinity import Affinity
@@ -67,7 +69,11 @@ class Heartbeats:
         cluster = self._cluster
         serving = cluster.serving()
         why = "" if serving else cluster.why_not_serving()
-        return p.Beat(serving, why=why, draining=cluster.should_offload(cluster.node))
+        draining, enabled = (
+            cluster.should_offload(cluster.node),
+            cluster.shard_zero.machine.features,
+        )
+        return p.Beat(serving, why=why, draining=draining, enabled=enabled)
 
     def _send_next(self, count: int) -> None:
         self._sent_ms = self._cluster.now_ms
@@ -82,6 +88,6 @@ class Heartbeats:
             nearer = "" if local.link.is_own else self._affinity.find_better_node(local)
             news = addresses.take_update(local.link, known)
             if nearer or news:
-                local.respond(p.Beat(beat.serving, nearer, beat.why, tuple(news), beat.draining))
+                local.respond(replace(beat, nearer=nearer, nodes=tuple(news)))
             else:
                 local.respond_encoded((common,))

@@ -57,6 +57,7 @@ from broker.wire.base import (
 from broker.wire.commands import SAID_GOODBYE, AnyCommand, command_id, index_of
 from broker.wire.effects import Confirm, Effect, MessageFetched, Misrouted, Refuse, Reply
 from broker.wire.features import NEWEST, Feature, Release
+from broker.wire.results import ResultPut
 
 MISROUTED: Final = Misrouted(0, 0)
 """The result of an operation on a queue that is not, or is no longer, in this shard."""
@@ -397,6 +398,8 @@ class ShardMachine:
             session.advance(command.floor)
         if seq < session.floor:
             return
+        if type(command) is ResultPut and command.after and self._is_early(command, session):
+            return  # the client retries both operations, in order
         if len(session.done) >= self._context.limits.remembered_per_session_max:
             text = (
                 f"the session has reached its limit of {len(session.done)} "
@@ -416,6 +419,14 @@ class ShardMachine:
                 effects.insert(at, confirm)
         else:
             _record_response(session, seq, answer, at, effects)
+
+    def _is_early(self, command: ResultPut, session: AppliedOperations) -> bool:
+        """Return whether a write has overtaken the one that it must follow."""
+        return (
+            session.floor <= command.after < command.seq
+            and command.after not in session.done
+            and self.features >= Release.V0_4
+        )
 
     def _add_session(self, id: int, seq: int, effects: list[Effect]) -> AppliedOperations | None:
         """Create and return the state for a session that is new to this shard.

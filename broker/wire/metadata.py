@@ -62,6 +62,7 @@ class Welcome(Answer, frozen=True, tag=1):
     #: epoch since which this node has hosted the session; 0: not sent. An attempt that the client
     #: abandoned may have moved the session away in between.
     arrival: int = 0
+    enabled: int = 0  #: the feature level that the cluster has enabled; 0: not sent
 
 
 class Denied(Answer, frozen=True, tag=2):
@@ -141,6 +142,7 @@ class Beat(Answer, frozen=True, tag=10):
             it in a `Welcome` or `Beat`.
         draining: Whether the node is moving its clients to other nodes. It cannot move a client
             whose exclusive queues have unacknowledged messages.
+        enabled: As in `Welcome`, because an upgrade can be finalized during a session.
     """
 
     serving: bool
@@ -148,6 +150,7 @@ class Beat(Answer, frozen=True, tag=10):
     why: str = ""
     nodes: tuple[str, ...] = ()
     draining: bool = False
+    enabled: int = 0
 
 
 class Describe(ClientOperation, frozen=True, tag=28):

@@ -28,7 +28,18 @@ class ToResults(Command, frozen=True):
 
 
 class PutResult(OnResult, frozen=True, tag=30):
-    """Store a value under a key. Reply: True, or False if an existing final value was kept."""
+    """Store a value under a key. Reply: True, or False if the existing value was kept.
+
+    The last four fields keep an earlier state of a task from replacing a later one. They have no
+    effect until the cluster has enabled `Release.V0_4`.
+
+    Attributes:
+        after: The seq of an earlier write to the key. While the client may still retry that write,
+            and it has not been applied, this one gets no response and must be retried too.
+        message: The ID of the message whose run writes. Each key and message has its own fence.
+        token: The fencing token of that run's delivery. Below the fence, nothing is stored.
+        fence: Raises the fence to this value for a day.
+    """
 
     carries: ClassVar[bool] = True
     key: str
@@ -36,10 +47,14 @@ class PutResult(OnResult, frozen=True, tag=30):
     ttl_ms: int = 0
     final: bool = False
     unless_final: bool = True  #: False: overwrite even a final value
+    after: int = 0
+    message: int = 0
+    token: int = 0
+    fence: int = 0
 
 
 class ResultPut(ToResults, ClientCommand, frozen=True, tag=110):
-    """Store a value under a key. Returns True, or False if an existing final value was kept."""
+    """Store a value under a key. Returns True, or False if the existing value was kept."""
 
     carries: ClassVar[bool] = True
     key: bytes
@@ -48,6 +63,10 @@ class ResultPut(ToResults, ClientCommand, frozen=True, tag=110):
     unless_final: bool  #: whether to keep an existing final value
     value: bytes  #: opaque to the broker
     is_of_task: bool = False  #: a task result, which a full store may evict
+    after: int = 0  #: see `PutResult` for this field and the following ones
+    fence_key: bytes = b""  #: the counter that holds the fence
+    token: int = 0
+    fence: int = 0
 
 
 class DeleteResult(OnResult, frozen=True, tag=31):

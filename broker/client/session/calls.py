@@ -51,7 +51,7 @@ class Call:
         self.done = False
         self.error: RaftMQError | None = None
         self.group = group
-        self.seq = 0  #: the sequence number of a publish, once it has one
+        self.seq = 0  #: the sequence number of its operation, once it has one
         self.value: Any = None
         self.waiters: list[CallWaiter] = []
 

@@ -167,6 +167,7 @@ class SessionCore:
 
         Sending the node an operation from a higher level would end the session.
         """
+        self.enabled = 0  #: the feature level that the whole cluster has enabled, if it is known
         self.in_service = False  #: the node has accepted the session on this link
         #: set if the node rejected this link, in which case another node should be tried
         self.denied: Denied | None = None
@@ -245,7 +246,7 @@ class SessionCore:
         """Send a request and complete `call` with its response."""
         for part in self._before_request:
             part.before_request()
-        self.sender.send(build, call=call)
+        call.seq = self.sender.send(build, call=call)
 
     def flush(self, call: Call, group: PublishGroup) -> None:
         """Resolve `call` once all earlier publishes in `group` are confirmed or rejected."""
@@ -359,6 +360,7 @@ class SessionCore:
     def _on_heartbeat(self, answer: Beat) -> None:
         self.serving, self.nearer, self.why = answer.serving, answer.nearer, answer.why
         self.sender.is_node_draining = answer.draining
+        self.enabled = max(self.enabled, answer.enabled)
         if answer.nodes:
             self.nodes = list(answer.nodes)
 
@@ -380,6 +382,7 @@ class SessionCore:
         self.node, self.boot, self.shards = answer.node, answer.boot, answer.shards
         self.nodes, self.body_bytes_max = answer.nodes, answer.body_bytes_max
         self.header_bytes_max, self.feature = answer.header_bytes_max, answer.feature
+        self.enabled = max(self.enabled, answer.enabled)
         self.in_service, self.why = True, ""
         self._repeat_all = resumed
         for part in self.parts:

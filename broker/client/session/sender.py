@@ -164,14 +164,14 @@ class Sender:
 
         `now_ms` may come from any monotonic clock.
         """
-        sent = self._sent
+        sent, due = self._sent, []
         while sent and sent[0][0] <= now_ms:
-            due = [seq for seq in heappop(sent)[1] if seq in self._unanswered]
-            if due:
-                self._record_resends(due)
-                again = [self._unanswered[seq][0] for seq in due]
-                self._unsent_bytes += sum(map(_payload_size, again))
-                self._unsent[:0] = again
+            due += [seq for seq in heappop(sent)[1] if seq in self._unanswered]
+        if due:
+            self._record_resends(due)
+            again = [self._unanswered[seq][0] for seq in sorted(due)]
+            self._unsent_bytes += sum(map(_payload_size, again))
+            self._unsent[:0] = again
         fresh = self._unsent
         if not fresh:
             return []

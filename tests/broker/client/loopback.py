@@ -62,6 +62,7 @@ class Loopback:
         self.refused_watches = 0  #: number of upcoming watch requests to reject
         self.watched: list[str] = []
         self.stored: dict[str, list[bytes]] = {}  #: all values stored under each key
+        self.enabled = 0  #: the feature level that it reports for its cluster
         self.refused_puts = 0  #: number of upcoming result writes to reject
         self._context = zmq.Context()
         self._socket: Any = self._context.socket(zmq.ROUTER)
@@ -120,7 +121,7 @@ class Loopback:
                 # Like a real node, return the same session to a client that repeats its Hello.
                 session = op.session or self._by_token.setdefault(op.token, self.sessions + 1)
                 answers.append(Welcome(session, op.token, 1, "loop", 1, 5000, 1 << 20, []))
-                answers.append(Beat(True))
+                answers.append(Beat(True, enabled=self.enabled))
             case Goodbye():
                 self.goodbyes += 1
             case Publish() if op.routing_key in self.refuse:
