@@ -11,6 +11,7 @@ from functools import wraps
 from typing import Any, Final
 
 from kombu_transport.publishing.router_headers import keeping_route_headers
+from kombu_transport.runtime.progress import confirm_progress
 
 SENDING: Final[ContextVar[Sending | None]] = ContextVar("raftmq_sending", default=None)
 
@@ -40,6 +41,7 @@ def sending_once(send_task: Callable[..., Any], _: object) -> Callable[..., Any]
     def send_in_one_call(self: Any, /, *args: Any, **options: Any) -> Any:
         if "x-unique-task" in (options.get("headers") or ()):  # the route may name its tenant
             options = keeping_route_headers(self, options)
+        confirm_progress()
         with Sending(self, options):
             return send_task(self, *args, **options)
 

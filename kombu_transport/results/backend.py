@@ -63,13 +63,24 @@ from kombu_transport.runtime.link import (
     masked_url,
     ssl_of_broker,
 )
+from kombu_transport.runtime.progress import (
+    confirm_progress,
+    latest_progress,
+    track_progress,
+    untrack_progress,
+)
 from kombu_transport.runtime.retry_policy import SpaceWait, pause_s
 from kombu_transport.runtime.task_threads import acts_for_task
 from kombu_transport.runtime.thread_state import as_current_task
+from kombu_transport.worker.fences import fencing_of
+from kombu_transport.worker.pending_results import result_slot
 
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
+
+_HAS_RETURNED = "raftmq_has_returned"
+"""The request attribute that distinguishes a task's result from its progress."""
 
 
 def _is_for_task() -> bool:
@@ -386,11 +397,17 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
     def _put_state(self, name: str, meta: dict[str, Any], state: str, request: Any) -> None:
         """Write a state. A failure that is too large is reduced, because callers wait for it."""
         data: bytes = str_to_bytes(self.encode(meta))
-        how = {"ttl": float(self._expires_of(state) or 0), "final": state == states.SUCCESS}
+        how: dict[str, Any] = {"ttl": float(self._expires_of(state) or 0)}
+        if state == states.SUCCESS:
+            how["final"] = True
+        elif RUN_FIELD in meta:
+            how["_fencing"] = fencing_of(request, state)
         try:
-            if self.goes_ahead(request, state):
+            if self.goes_ahead(request, state) and request.id == meta["task_id"]:
                 self._send(name, data, how, request)
             else:
+                if (progress := untrack_progress()) is not None:
+                    progress.settle()
                 self.unconfirmed.settle_keys((name,))  # an earlier state must not arrive later
                 self._writer.put(name, data, how)
         except BackendStoreError as error:
@@ -411,20 +428,35 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         return not self.link.options.confirm_results and may_skip_confirm(request, state)
 
     def _send(self, key: str, data: bytes, how: dict[str, Any], request: Any) -> None:
-        task = get_current_worker_task()
+        """Write a state of the running task after its earlier ones, without waiting for either."""
+        task, is_result, after = get_current_worker_task(), _HAS_RETURNED in vars(request), None
 
         def on_refusal(error: BackendStoreError) -> None:
             logger.error("cannot store the result of task %s: %s", request.id, error)
             with as_current_task(task, request):  # errbacks inherit its fairness key
                 self.mark_as_failure(request.id, error, request=request)
 
-        self.unconfirmed.send(
+        if (previous := latest_progress()) is not None and previous.key == key:
+            previous.supersede()
+            after = previous.asked
+        write = self.unconfirmed.send(
             key,
             len(data),
-            lambda results: results.put_nowait(key, data, **how),
+            lambda results: results.put_nowait(key, data, **how, _after=after),
             lambda results: results.put(key, data, **how),
-            on_refusal=None if task.acks_late else on_refusal,
+            on_refusal=on_refusal if is_result and not task.acks_late else None,
+            slot=result_slot(request) if is_result else None,
         )
+        if is_result:
+            untrack_progress()
+        else:
+            track_progress(write)
+            self.unconfirmed.wait_until_sent()  # the task may go on to hold the GIL, or crash
+
+    def process_cleanup(self, *args: Any, **options: Any) -> None:
+        """Wait for the progress of a run that has stored no result. Celery calls this last."""
+        confirm_progress()
+        super().process_cleanup(*args, **options)
 
     def mark_as_done(
         self,
@@ -442,7 +474,10 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         cluster confirms it. With late acknowledgment, it does not wait at all, because the task
         would run again if the data were lost.
         """
+        if not store_result:
+            confirm_progress()
         if self.goes_ahead(request, state):
+            setattr(request, _HAS_RETURNED, True)
             super().mark_as_done(task_id, result, request, store_result, state, *args, **options)
             if not get_current_worker_task().acks_late:
                 self.unconfirmed.wait_until_sent()

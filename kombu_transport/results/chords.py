@@ -42,6 +42,7 @@ from kombu_transport.results.unconfirmed import UnconfirmedWrites
 from kombu_transport.runtime.retry_policy import SpaceWait
 from kombu_transport.runtime.thread_state import as_current_task
 from kombu_transport.worker.follow_ups import send_follow_up
+from kombu_transport.worker.pending_results import result_slot
 from kombu_transport.worker.workflows import MAY_WAIT_FOR_CHORD, ChordClaimed
 
 logger = logging.getLogger(__name__)
@@ -197,6 +198,11 @@ class ChordMixin:
                 go_on(progress)
             return
         task = get_current_worker_task()  # another thread sends the body, with this as its parent
+
+        def go_on_after_result(progress: Any) -> None:
+            self.unconfirmed.settle_keys((self.get_key_for_task(task_id),))
+            go_on(progress)
+
         self.unconfirmed.send(
             f"{key}/{part}",
             len(data),
@@ -204,10 +210,11 @@ class ChordMixin:
             report_part,
             on_refusal=as_current_task(task, request)(on_late_refusal),
             go_on=lambda progress: (
-                partial(as_current_task(task, request)(go_on), progress)
+                partial(as_current_task(task, request)(go_on_after_result), progress)
                 if progress.claimed or _is_stuck(progress)
                 else None
             ),
+            slot=result_slot(request),
         )
 
     def _abort(self, key: str, part: str, body: Any, cause: BackendStoreError) -> None:

@@ -34,6 +34,7 @@ from broker.system.at_exit import at_exit
 from broker.system.background import reporting_failure
 from broker.system.native_threads import after_fork
 from broker.system.native_threads import lock as native_lock
+from broker.wire.features import Release
 from kombu_transport.errors import ResultsUnavailable
 from kombu_transport.results.receivers import has_result_receivers
 from kombu_transport.results.states import to_store_error
@@ -66,7 +67,7 @@ FollowUp = Callable[[Any], "Callable[[], None] | None"]
 
 
 def may_skip_confirm(request: Any, state: str) -> bool:
-    """Return whether a worker may take its next task before this task state is confirmed.
+    """Return whether a worker may continue before this task state is confirmed.
 
     Only the worker that runs the task may continue. A late acknowledgment must wait until the
     result is durable, which the main process ensures for runs that it has given a slot. Failures
@@ -75,22 +76,18 @@ def may_skip_confirm(request: Any, state: str) -> bool:
     processes to read the result, or if another thread would send its chord body or errbacks without
     the state that the application's hooks read, such as the current tenant.
     """
-    if request is None or state not in _ASYNC_STATES:
+    if request is None or state in states.EXCEPTION_STATES:
         return False
     task = get_current_worker_task()
     if task is None or task.request is not request or request.is_eager:
         return False
-    # Only a single write can be checked after a crash, which a chord's part and body are not.
-    if task.acks_late and (
-        result_slot(request) is None or state != states.SUCCESS or request.chord
-    ):
+    if state != states.SUCCESS:
+        return True
+    if task.acks_late and result_slot(request) is None:
         return False
     if (request.chord or request.errbacks) and _has_sending_hooks(task.app):
-        return bool(state == states.STARTED)
-    return state == states.STARTED or not (has_result_receivers(task) or _has_handler(type(task)))
-
-
-_ASYNC_STATES = frozenset({states.STARTED, states.SUCCESS})
+        return False
+    return not (has_result_receivers(task) or _has_handler(type(task)))
 
 
 def _has_handler(kind: Any) -> bool:
@@ -111,10 +108,14 @@ def _has_sending_hooks(app: Any) -> bool:
     return bool(vars(app)["_raftmq_hooks"] or before_task_publish.receivers or scope_function(app))
 
 
+def _skip(_: object) -> None:
+    """Replace the retry of a write that was superseded or interrupted."""
+
+
 class PendingWrite(Call):
     """A pending write. It is done once its response and any follow-up work have been handled."""
 
-    __slots__ = ("_asked", "_owner", "act", "go_on", "key", "on_refusal", "place", "size")
+    __slots__ = ("_owner", "act", "asked", "go_on", "key", "on_refusal", "place", "size")
 
     def __init__(
         self,
@@ -124,18 +125,40 @@ class PendingWrite(Call):
         act: Act,
         on_refusal: OnRefusal | None,
         go_on: FollowUp | None,
+        place: int | None,
     ) -> None:
         super().__init__()
         self._owner, self.key, self.size, self.act = owner, key, size, act
         self.on_refusal, self.go_on = on_refusal, go_on
-        self._asked: Asked[Any] | None = None
-        task = get_current_worker_task()
-        #: the task's slot in shared memory
-        self.place = None if task is None else result_slot(task.request)
+        self.asked: Asked[Any] | None = None
+        self.place = place  #: the task's slot in shared memory
+
+    @property
+    def has_failed(self) -> bool:
+        return self.is_done() and self.value is not WriteOutcome.STORED
+
+    def settle(self) -> None:
+        self._owner._wait_for([self])
+
+    def confirm(self) -> None:
+        """Wait for the write. If it has failed, repeat it here so that its error is raised."""
+        self.settle()
+        if self.has_failed:
+            self._owner._ensured(self.act, may_wait=False)
+
+    def supersede(self) -> None:
+        """Prepare for a later write of the same key, which this one must not overwrite."""
+        if self.has_failed:
+            self.confirm()
+        self.act = _skip
+        asked = self.asked
+        is_ordered = asked is not None and asked._io.core.enabled >= Release.V0_4
+        if not is_ordered or self._owner._lost:  # a retry may have started already
+            self.settle()
 
     def subscribe_to_response(self, asked: Asked[Any]) -> None:
         """Arrange for the client's I/O thread to call `set` when the response arrives."""
-        self._asked = asked
+        self.asked = asked
         asked.waiters.append(self)
         if asked.is_done():
             try:
@@ -146,7 +169,7 @@ class PendingWrite(Call):
 
     def set(self) -> None:
         """Handle the response. This runs in the client's I/O thread and must not block."""
-        asked = self._asked
+        asked = self.asked
         assert asked is not None
         if asked.error is None:
             self._owner.on_confirmed(self, asked.answer)
@@ -193,7 +216,8 @@ class UnconfirmedWrites:
         *,
         on_refusal: OnRefusal | None,
         go_on: FollowUp | None = None,
-    ) -> None:
+        slot: int | None = None,
+    ) -> PendingWrite:
         """Start an idempotent operation, and retry it until it is confirmed or rejected.
 
         Args:
@@ -205,6 +229,7 @@ class UnconfirmedWrites:
                 client-side rejection is raised directly instead. With None, the worker's main
                 process fails the task.
             go_on: Takes the response and returns follow-up work, or None. Must not block.
+            slot: The slot through which the main process waits for the operation.
         """
         if self._platform is None:
             platform = Platform()
@@ -212,20 +237,20 @@ class UnconfirmedWrites:
             self._platform = platform  # assign last, because other threads check this attribute
         while self._is_full(size):
             self._wait_for(list(self._pending)[:1])
-        sent = PendingWrite(self, key, size, act, on_refusal, go_on)
-        self._count(sent, 1)
+        sent = PendingWrite(self, key, size, act, on_refusal, go_on, slot)
         try:
-            asked = ask(self._link.client().results)
+            self._count(sent, 1)
+            sent.subscribe_to_response(ask(self._link.client().results))
         except Unavailable:
             self.on_lost(sent)
         except Refused as error:
             self._finish(sent)
             raise to_store_error(error) from error
-        except BaseException:
+        except BaseException:  # a soft time limit can interrupt any step
+            sent.act = _skip
             self._finish(sent)
             raise
-        else:
-            sent.subscribe_to_response(asked)
+        return sent
 
     def wait_until_sent(self) -> None:
         """Wait until all pending writes have left this process.
@@ -309,12 +334,14 @@ class UnconfirmedWrites:
         sent.key = ""  # Clear the key, or follow-up work that reads it would wait for itself.
 
         def run() -> None:
+            outcome = WriteOutcome.UNKNOWN
             try:
                 work()
+                outcome = WriteOutcome.STORED
             except Exception:
                 logger.exception("error while handling the response to a result write")
             finally:
-                self._finish(sent)
+                self._finish(sent, outcome)
 
         self._spawn(run)
 
@@ -361,7 +388,7 @@ class UnconfirmedWrites:
 
     def _finish(self, sent: PendingWrite, outcome: WriteOutcome = WriteOutcome.STORED) -> None:
         self._count(sent, -1, outcome)
-        sent.resolve()
+        sent.resolve(outcome)
 
     def _count(
         self, sent: PendingWrite, by: int, outcome: WriteOutcome = WriteOutcome.STORED
@@ -369,8 +396,10 @@ class UnconfirmedWrites:
         with self._counting:
             if by > 0:
                 self._pending[sent] = None
-            else:
+            elif sent in self._pending:
                 del self._pending[sent]
+            else:
+                return
             self._bytes += by * sent.size
         with _marking:
             mark(sent.place, by, outcome)

@@ -34,6 +34,7 @@ from kombu_transport.worker import evidence, merged_calls
 from kombu_transport.worker.checkpoints import discard_checkpoint
 from kombu_transport.worker.dead_letters import keep, keeps_failed, publish_dead_letter
 from kombu_transport.worker.delayed_calls import DelayedCalls
+from kombu_transport.worker.fences import fence_run
 from kombu_transport.worker.finalization import (
     Action,
     Finalization,
@@ -223,6 +224,8 @@ class Finalizer:
         explanation: str = "",
     ) -> None:
         rule, message = reason.value, request.message
+        if rule.outcome is EndState.LOST or reason is Reason.TERMINATED:
+            fence_run(request._context)
         if error is None:
             is_removed, detail = message.ending >= REMOVED, message.delivery.message.detail
             error = rule.error(removal_reason(message.ending, detail) if is_removed else rule.text)

@@ -24,6 +24,7 @@ from broker.wire.task_ends import WORKER_LOST_TEXT, EndState
 from kombu_transport.errors import MaybeQueued, NotQueued
 from kombu_transport.message import FENCING_TOKEN, QUEUE_PROPERTY, RUN_PROPERTY
 from kombu_transport.publishing.celery_wrappers import RETRY_HOOK
+from kombu_transport.runtime.progress import confirm_progress
 from kombu_transport.runtime.thread_state import as_current_task
 from kombu_transport.worker import outcome_claims as claims
 from kombu_transport.worker.broker_requests import with_broker
@@ -86,11 +87,15 @@ def _guarded(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
         if ON_TRIAL in (context.properties or ()):
             call, args, kwargs = run_trial, (task, run, args, kwargs), {}
         try:
-            if (around := AROUND_FUNCTION.get()) is None:
-                value = call(*args, **kwargs)
-            else:
-                with around():
+            try:
+                if (around := AROUND_FUNCTION.get()) is None:
                     value = call(*args, **kwargs)
+                else:
+                    with around():
+                        value = call(*args, **kwargs)
+            except Ignore:
+                confirm_progress()  # its last state is its outcome
+                raise
         except Exception as error:
             claim_error(task, error)
             raise

@@ -53,6 +53,7 @@ from kombu_transport.worker.evidence import (
     is_result_of,
     own_result,
 )
+from kombu_transport.worker.fences import fence_run
 from kombu_transport.worker.finalization import exception_info, task_context
 from kombu_transport.worker.finalizer import Reason
 from kombu_transport.worker.hold import Hold
@@ -291,6 +292,7 @@ class TrackedRequest(Request):
             return False
         if has_returned:
             return report(message, Event.RETURN)
+        fence_run(self._context)
         is_killed = isinstance(error, (*_CRASHES, TimeLimitExceeded))
         return report(message, Event.KILLED) and not (
             is_killed and self._hand_over_if_claimed(error)
@@ -486,7 +488,8 @@ class TrackedRequest(Request):
 
     def _ask_for_result(self) -> None:
         """Ask the cluster, because a process cannot report a confirm while a task holds the GIL."""
-        if self.message.run_state.phase is Phase.AWAITING_RESULT:
+        # A stored result does not prove that the task was counted in its chord.
+        if self.message.run_state.phase is Phase.AWAITING_RESULT and not self.chord:
             with suppress(ResultsUnavailable):
                 if (own_result(self) or {}).get("status") == states.SUCCESS:
                     report(self.message, Event.WRITE_STORED)
@@ -501,7 +504,10 @@ class TrackedRequest(Request):
         elif outcome is WriteOutcome.REJECTED:
             self._finalize(Reason.RESULT_REJECTED)
         elif self._read_final_result() is not None:
-            report(message, Event.WRITE_STORED)
+            if self.chord:
+                self._finalize(Reason.RESULT_LOST)  # counts it, and sends the body if that is due
+            else:
+                report(message, Event.WRITE_STORED)
         # A release is not counted, because another task may have crashed the process.
         elif report(message, Event.RELEASE):
             logger.warning("Task %s[%s] will run again: its result was lost", self.name, self.id)

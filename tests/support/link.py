@@ -13,6 +13,7 @@ import contextlib
 import socket
 import struct
 import threading
+from collections.abc import Iterator
 from types import TracebackType
 
 PROXY_HOST = "127.0.0.2"
@@ -68,6 +69,17 @@ class Link:
         for is_stalled, flows in ((requests, self._to_target), (responses, self._from_target)):
             if is_stalled:
                 flows.clear()
+
+    @contextlib.contextmanager
+    def delaying_open_connections(self) -> Iterator[None]:
+        """Hold back the requests of the current connections, but not those of new ones."""
+        delayed, self._to_target = self._to_target, threading.Event()
+        self._to_target.set()
+        delayed.clear()
+        try:
+            yield
+        finally:
+            delayed.set()
 
     def restore(self) -> None:
         """Accept new connections again, and pass on what was held back."""

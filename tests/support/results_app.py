@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import json
 import os
 import signal
@@ -138,3 +139,22 @@ def hold_again(self: Any, path: str) -> None:
     if not self.request.retries:
         raise self.retry(countdown=0)
     time.sleep(600)
+
+
+@app.task(bind=True)  # type: ignore[untyped-decorator]
+def report(self: Any, path: str, steps: int, gate: str = "/", then: str = "return") -> Any:
+    """Once the file `gate` exists, store progress, record a line, and end as `then` specifies."""
+    self.update_state(state="WAITING")
+    while not os.path.exists(gate):
+        time.sleep(0.02)
+    for step in range(steps):
+        self.update_state(state="PROGRESS", meta=step)
+    if path:
+        append(path, self.request.id, os.getpid())
+    if then == "raise":
+        raise OwnError("after its progress", 7)
+    if then == "hang":
+        time.sleep(600)
+    if then == "hold the GIL":
+        ctypes.PyDLL(None).sleep(600)
+    return steps

@@ -9,8 +9,9 @@ from contextlib import contextmanager
 
 import psutil
 import pytest
-from celery import Celery, group
+from celery import Celery, chord, group
 from celery.exceptions import BackendStoreError
+from celery.exceptions import TimeoutError as ResultTimeout
 
 from broker.client import Client
 from broker.errors import ResourceExhausted
@@ -18,6 +19,7 @@ from broker.testing.celery_worker import running_worker
 from broker.wire.task_ends import EndState
 from kombu_transport.message import Message
 from kombu_transport.worker import finalizer
+from kombu_transport.worker.pending_results import LIVENESS_CHECK_S
 from raftmq import safe_defaults
 from tests.kombu_transport.results.support import app_on_cluster, worker_of
 from tests.support import results_app as tasks
@@ -149,6 +151,38 @@ def test_task_of_failed_process_runs_again_only_if_result_was_lost(
         link.restore()
         assert result.get(timeout=60) == 7
         eventually(lambda: not unsettled(single, queue), 30, "the acknowledgment")
+        assert len(lines_of(path)) == (1 if is_stored else 2)
+        worker.kill()
+
+
+@pytest.mark.parametrize("is_stored", [pytest.param(False, marks=pytest.mark.long), True])
+def test_chord_completes_if_process_dies_with_last_part_unconfirmed(
+    single, link, tmp_path, is_stored
+):
+    path, settings = tmp_path / "lines", {"result_backend": f"raftmq://{link.address}//"}
+    settings["result_backend_transport_options"] = {"session_grace": 1}
+    options = {"application": "tests.kombu_transport.results.busy_app", "configuration": settings}
+    with (
+        app_on_cluster(single.url) as app,
+        worker_of(single.url, tmp_path, queue := app.conf.task_default_queue, **options) as worker,
+    ):
+        assert tasks.add.delay(1, 1).get(timeout=60) == 2  # opens the process's session
+        eventually(lambda: not unsettled(single, queue), 30, "the first acknowledgment")
+        link.stall(requests=not is_stored)
+        result = chord([tasks.begin.s(str(path), 7)])(tasks.total.s())
+        (part,) = result.parent.results
+        eventually(lambda: f"[{part.id}] succeeded" in worker.log(), 30, "the success")
+        (child,) = psutil.Process(worker.process.pid).children()
+        eventually(lambda: child.status() == psutil.STATUS_SLEEPING, 20, "an idle process")
+        eventually(lambda: part.ready() == is_stored, 30, "the write")
+        child.suspend()
+        link.cut()
+        link.restore()
+        with pytest.raises(ResultTimeout):  # meanwhile, the worker finds the write overdue
+            result.get(timeout=1.5 * LIVENESS_CHECK_S)
+        assert unsettled(single, queue) == 1
+        child.kill()
+        assert result.get(timeout=60) == 7
         assert len(lines_of(path)) == (1 if is_stored else 2)
         worker.kill()
 
