@@ -39,6 +39,7 @@ from kombu_transport.publishing.revocation import is_control, revoked_tasks
 from kombu_transport.publishing.stream import BLOCK, PublishPipeline
 from kombu_transport.publishing.task_call import SentMessage, TaskCall, current_call
 from kombu_transport.reconnection import Reconnection, waiting_until_stopping
+from kombu_transport.runtime.progress import confirm_progress
 
 logger = logging.getLogger(__name__)
 
@@ -73,6 +74,9 @@ class ChannelConnection(Protocol):
     @property
     def connected(self) -> bool:
         """Whether the connection is usable."""
+
+    def _awaits_confirm(self, exchange: str, routing_key: str) -> bool:
+        """Return whether a publish waits for its confirm."""
 
     def publish_async(
         self,
@@ -163,10 +167,11 @@ class Channel(StdChannel):
         connection = self.connection
         if connection is None:
             raise BrokerUnavailable("basic_publish: the channel is closed")
+        confirm_progress()
         priority, options, payload = encode_message(message, connection.eta_lead_ms)
         is_task, call = needs_queue(exchange, options), current_call()
         try:
-            if not (connection.options.confirm_publish or mandatory):
+            if not (mandatory or connection._awaits_confirm(exchange, routing_key or "")):
                 connection.publish_async(
                     payload, exchange, routing_key or "", priority, options, mandatory=is_task
                 )

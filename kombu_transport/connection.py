@@ -110,6 +110,7 @@ class Connection:
         """Whether the worker cancelled a consumer during a cold shutdown. No more messages may be
         dispatched, because the solo pool would run the task inside the cancel call.
         """
+        self._event_exchange: str | None = None  #: set on a worker's event connection
         self._pipeline = broker.pipeline()
         self._last_pending: Pending | None = None
         self._first_publish_lock = threading.Lock()
@@ -219,6 +220,11 @@ class Connection:
             self.client.declared_entities.clear()
 
     # --- asynchronous publishing ----------------------------------------------------------
+
+    def _awaits_confirm(self, exchange: str, routing_key: str) -> bool:
+        """A worker's task events do not, because its main loop would start no task meanwhile."""
+        is_task_event = exchange == self._event_exchange and routing_key.startswith("task.")
+        return self.options.confirm_publish and not is_task_event
 
     def publish_async(
         self,

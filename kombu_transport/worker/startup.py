@@ -175,6 +175,8 @@ class ExtendWorker(bootsteps.StartStopStep):
 
         connection = connection_of(consumer)
         connection.is_worker = True
+        if (events := consumer.event_dispatcher) and (for_events := connection_of(events)):
+            for_events._event_exchange = events.exchange.name
         if not missing_names(HEARTBEAT_PACING):
             pace_heartbeats(consumer)
         try:
