@@ -192,7 +192,7 @@ class Message(KombuMessage):
     def _is_read_ahead(self) -> bool:
         """Whether the message's channel is currently reading ahead of short tasks."""
         ahead = self.delivery.consumer.window.ahead
-        return ahead.short is not None and ahead.extra > 0
+        return ahead.is_pool and ahead.extra > 0
 
     def _delete_when_settled(self, key: str) -> None:
         """Delete a key from the result store once the broker has removed this message."""

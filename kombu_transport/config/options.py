@@ -68,9 +68,8 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     read_ahead: bool = False
-    """Whether to prefetch 32 extra messages while a consumer takes under 3 ms per message. Celery
-    workers enable this if `worker_prefetch_multiplier` is greater than 1. If it is 1 and this
-    option is unset, prefork workers read ahead by up to two short tasks per process.
+    """Whether to prefetch up to 64 extra messages, for at most 50 ms each, while a fast consumer
+    has a backlog. If this option is unset, Celery workers choose automatically.
     """
 
     batch_groups: bool = True

@@ -11,7 +11,6 @@ from broker.client.queues.consuming import ConsumerManager
 from broker.client.queues.deliveries import FETCH_CONSUMER_ID, Consumer, Delivery
 from broker.client.queues.keys import checked_hold_ms
 from broker.client.queues.prefetch import ChannelWindow
-from broker.client.queues.read_ahead import ShortTasks
 from broker.client.session.calls import Call
 from broker.client.session.checks import (
     check_name,
@@ -60,9 +59,9 @@ class Channel:
 
         Args:
             count: The limit, or 0 for no limit.
-            read_ahead: Buffer 32 messages beyond the limit while the channel has a single consumer
-                that takes less than 3 ms per message. The buffered messages are returned to the
-                queue if the consumer slows down.
+            read_ahead: Buffer up to 64 messages beyond a limit of less than 32, while the channel's
+                only consumer has a backlog and settles most messages within 40 ms. The buffered
+                messages return to the queue if one of them has waited for 50 ms.
         """
         count = plain(count)
         if type(count) is not int or count < 0:
@@ -73,8 +72,8 @@ class Channel:
         io.submit(self._consuming.set_prefetch, self._window, count, read_ahead)
 
     def _read_ahead_of_short_tasks(self) -> None:
-        """Read ahead by the rules of `ShortTasks`. Call this before starting any consumer."""
-        self._window.ahead.short = ShortTasks()
+        """Read ahead of a pool with one slot per process. Call this before starting a consumer."""
+        self._window.ahead.is_pool = True
 
     def _drain_in_order(self) -> None:
         """Prefer the queues of earlier consumers. Call this before starting any consumer."""
@@ -175,14 +174,13 @@ class Channel:
         This method is thread-safe and does not block. The client resends the settlement until the
         broker confirms it. Deliveries that are already settled are ignored.
         """
-        io, ahead = self._checked_io(), self._window.ahead
-        is_fast = ahead.kept and ahead.short is None
-        if not is_fast or len(self._consuming.events.queue) <= self._window.limit // 2:
+        io, window = self._checked_io(), self._window
+        if not window.batches_acks or len(self._consuming.events.queue) <= window.limit // 2:
             io.submit(self._consuming.settle, tuple(deliveries), int(outcome))
             return
         # A fast consumer will settle its next message shortly, so batch the two.
         io.submit_later(self._consuming.settle, tuple(deliveries), int(outcome))
-        if not ahead.kept:
+        if not window.batches_acks:
             io.wake_up()  # the I/O thread may have started a longer sleep in the meantime
 
     def begin(self, delivery: Delivery) -> None:

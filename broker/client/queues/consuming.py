@@ -145,10 +145,10 @@ class ConsumerManager(SessionComponent):
 
     def set_prefetch(self, window: ChannelWindow, count: int, reads_ahead: bool = False) -> None:
         """Set a channel's prefetch limit (0 for none) and update its running consumers."""
-        if window.ahead.allowed and not reads_ahead:
-            self.handover.stop_read_ahead(window)
         window.ahead.allowed = reads_ahead
         self._send_windows(window.resize(count))
+        if not window.may_read_ahead:
+            self.handover.stop_read_ahead(window)
 
     def settle(self, deliveries: Iterable[Delivery], outcome: int) -> None:
         """Queue a settlement with the given `outcome` for each of the deliveries.
@@ -556,10 +556,12 @@ class ConsumerManager(SessionComponent):
         ids: tuple[int, ...],
     ) -> Callable[[object], None]:
         """Return the callback that handles the broker's response to a settlement."""
+        sent_ms = self._sender.lease_clock()
 
         def on_response(_: object) -> None:
             if consumer is not None and consumer.credit is not None:
                 consumer.window.settle_confirmed(consumer.credit, len(ids))
+                consumer.window.ahead.round_trips_ms.append(self._sender.lease_clock() - sent_ms)
             if checkouts.lost:
                 return
             for id in ids if self._afterward and outcome != _BEGUN else ():

@@ -23,8 +23,6 @@ COMPLETION_DELAY_MS = 10
 """Maximum delay, for batching, in reporting that an early-acknowledged task has finished."""
 AUTO_ACK_DELAY_MS = 1_000
 """Maximum delay, for batching, in acknowledging a `no_ack` message from an exclusive queue."""
-AHEAD_BYTES_MAX = 16 << 10
-"""Maximum size of a message that the client may buffer beyond the prefetch limit."""
 
 NO_ACK_WINDOW = 1_000
 """Prefetch window of a `no_ack` consumer."""

@@ -11,18 +11,17 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from broker.client.queues.deliveries import (
-    ACK_DELAY_MS,
-    AHEAD_BYTES_MAX,
-    Consumer,
-    Delivery,
-    ShardViews,
-)
+from broker.client.queues.deliveries import ACK_DELAY_MS, Consumer, Delivery, ShardViews
 from broker.client.queues.events import Events
 from broker.client.queues.prefetch import ChannelWindow, ConsumerCredit
-from broker.client.queues.read_ahead import READ_AHEAD_MESSAGES, SHORT_PAUSE_MS, ShortTasks
+from broker.client.queues.read_ahead import BYTES_MAX, EXTRA_MAX, WAIT_MS_MAX
 from broker.protocol import MEMORY_SHARD, MessageDelivery
 from broker.wire.commands import Outcome
+
+PAUSE_MS = 50
+"""Time without read-ahead in which a released message that may not be buffered can return."""
+FAST_MS = 3
+"""Time per message below which an application that enabled read-ahead buffers any message."""
 
 
 @dataclass(slots=True, eq=False)
@@ -38,20 +37,15 @@ class Handover:
 
     def note_arrival(self, window: ChannelWindow, message: MessageDelivery) -> None:
         """Update read-ahead for a message that is about to be admitted."""
-        ahead = window.ahead
-        if ahead.short is not None:
-            if not _may_wait_behind_task(message):
-                ahead.short.paused_until_ms = self.clock() + SHORT_PAUSE_MS
-                self.stop_read_ahead(window)
-            elif message.has_backlog or window.unsettled >= window.limit:
-                # A small backlog, such as that of a few chains, fits into the window entirely.
-                ahead.short.backlog_ms = self.clock()
-        elif ahead.allowed:
-            if _is_urgent_or_large(message):
-                self.stop_read_ahead(window)
-                ahead.restart_measurement(window.settled + window.unsettled)
-            if not window.unsettled:
-                ahead.begin(self.clock())
+        if not window.may_read_ahead:
+            return
+        ahead, size = window.ahead, len(message.payload)
+        # A small backlog, such as that of a few chains, fits into the window entirely.
+        is_extra = ahead.extra > 0 and window.unsettled >= window.limit
+        ahead.record_arrival(size, has_backlog=message.has_backlog or is_extra)
+        if size * ahead.extra > BYTES_MAX or not _may_buffer(window, message):
+            ahead.backlog, ahead.paused_until_ms = 0, self.clock() + PAUSE_MS
+            self.stop_read_ahead(window)
 
     def offer(self, delivery: Delivery) -> None:
         """Pass a delivery to the application, or buffer it until a slot is free."""
@@ -69,40 +63,46 @@ class Handover:
         if not delivery._has_slot:
             return
         delivery._has_slot = False
-        window, message = delivery.consumer.window, delivery.message
+        window = delivery.consumer.window
         window.active -= 1
         window.dirty = True
         credit = delivery.consumer.credit
         if credit is not None and delivery in credit.begun:
             self.send_windows(window.end_begun(credit, delivery))
-        if (short := window.ahead.short) is not None:
-            assert isinstance(message, MessageDelivery)
-            if has_run and _may_wait_behind_task(message):
-                short.record_run(delivery._since_ms, self.clock(), had_backlog=message.has_backlog)
-            else:
-                short.restart()
+        if window.ahead.is_pool and not has_run:
+            window.ahead.backlog = 0  # the process may still be busy
+        elif window.may_read_ahead:
+            window.ahead.record_run(delivery._since_ms, self.clock())
 
     def advance(self, window: ChannelWindow, in_service: bool) -> None:
-        """Fill free slots from the buffer, and start or stop read-ahead."""
-        if window.ahead.short is not None:
-            if in_service:  # otherwise, revocations of buffered tasks would not arrive
-                self._advance_short(window, window.ahead.short)
-        elif window.ahead.allowed:
-            self._advance_fast(window, in_service)
+        """Fill free slots from the buffer, and start, extend or stop read-ahead."""
+        # While disconnected, revocations of buffered tasks would not arrive.
+        if not (in_service and window.may_read_ahead):
+            return
+        ahead, now_ms = window.ahead, self.clock()
+        if ahead.extra and (due_ms := _deadline_ms(window)) is not None and now_ms >= due_ms:
+            if self._may_release(window):
+                self.stop_read_ahead(window)
+            return
+        while ahead.kept and not window.is_full:
+            self._activate(window, ahead.kept.popleft())
+        wanted = ahead.wanted(window.limit, now_ms) if ahead.extra < EXTRA_MAX else 0
+        if wanted > ahead.extra and (ahead.extra or self._may_start(window)):
+            ahead.progress_ms = now_ms
+            self.send_windows(window.extend(wanted))
 
     def due_ms(self, window: ChannelWindow) -> int | None:
         """Return when `advance` must run for a channel that is reading ahead."""
-        ahead, now_ms = window.ahead, self.clock()
-        if ahead.short is None:
-            return now_ms + ACK_DELAY_MS if ahead.kept else None
-        deadline_ms = _deadline_ms(window, ahead.short)
-        return deadline_ms if deadline_ms > now_ms else now_ms + ACK_DELAY_MS  # delayed by a gap
+        deadline_ms, now_ms = _deadline_ms(window), self.clock()
+        if deadline_ms is None:
+            return None
+        if deadline_ms <= now_ms:
+            return now_ms + ACK_DELAY_MS  # delayed by a gap
+        return min(deadline_ms, now_ms + ACK_DELAY_MS) if window.batches_acks else deadline_ms
 
     def stop_read_ahead(self, window: ChannelWindow) -> None:
         """Stop reading ahead and release the buffered messages."""
         ahead = window.ahead
-        if ahead.short is not None:
-            ahead.short.restart()
         if not ahead.extra:
             return
         kept = list(ahead.kept)
@@ -114,41 +114,11 @@ class Handover:
         # the released messages would come straight back.
         self.release(kept)
         self.send_windows(window.retract())
-        ahead.restart_measurement(window.settled)
-
-    def _advance_short(self, window: ChannelWindow, short: ShortTasks) -> None:
-        extra, now_ms = window.ahead.extra, self.clock()
-        if extra and now_ms >= _deadline_ms(window, short):
-            if self._may_release(window):
-                self.stop_read_ahead(window)
-            return
-        self._fill_slots(window)
-        wanted = short.wanted(window.limit) if now_ms >= short.paused_until_ms else 0
-        if wanted > extra and (extra or self._may_start(window)):
-            short.backlog_ms = now_ms
-            self.send_windows(window.extend(wanted))
-
-    def _advance_fast(self, window: ChannelWindow, in_service: bool) -> None:
-        ahead = window.ahead
-        self._fill_slots(window)
-        if ahead.extra and not (in_service and self._may_release(window)):
-            return
-        is_fast = ahead.is_fast(window.settled, self.clock(), has_more=window.unsettled > 0)
-        if not (is_fast and window.may_read_ahead):
-            self.stop_read_ahead(window)
-        elif not ahead.extra and self._may_start(window):
-            self.send_windows(window.extend(READ_AHEAD_MESSAGES))
-
-    def _fill_slots(self, window: ChannelWindow) -> None:
-        kept = window.ahead.kept
-        while kept and not window.is_full:
-            self._activate(window, kept.popleft())
 
     def _activate(self, window: ChannelWindow, delivery: Delivery) -> None:
         window.active += 1
         delivery._has_slot = True
-        if window.ahead.short is not None:
-            delivery._since_ms = self.clock()
+        delivery._since_ms = window.ahead.progress_ms = self.clock()
         self.events.add(delivery)
 
     def _consumers_of(self, window: ChannelWindow) -> list[Consumer]:
@@ -182,20 +152,27 @@ class Handover:
         )
 
 
-def _deadline_ms(window: ChannelWindow, short: ShortTasks) -> int:
-    kept = window.ahead.kept
-    return short.deadline_ms(kept[0]._since_ms if kept else None)
+def _deadline_ms(window: ChannelWindow) -> int | None:
+    """Return when read-ahead must stop, or None while a free slot is waiting for the broker."""
+    ahead = window.ahead
+    if ahead.kept:
+        buffered_ms: int = ahead.kept[0]._since_ms
+        return min(buffered_ms, ahead.progress_ms) + WAIT_MS_MAX
+    if not ahead.backlog:
+        return 0
+    is_pending = window.unsettled > window.active or any(each.settling for each in window.credits)
+    return None if is_pending and not window.is_full else ahead.progress_ms + WAIT_MS_MAX
 
 
-def _is_urgent_or_large(message: MessageDelivery) -> bool:
-    return message.priority > 0 or len(message.payload) > AHEAD_BYTES_MAX
-
-
-def _may_wait_behind_task(message: MessageDelivery) -> bool:
-    """Return whether a message may be buffered under a prefetch limit of one task per process.
-
-    A buffered unique task would stop absorbing new calls, and a redelivered one may be poison.
-    """
-    return message.may_buffer and not (
-        message.is_unique or message.ending or message.count > 1 or _is_urgent_or_large(message)
-    )
+def _may_buffer(window: ChannelWindow, message: MessageDelivery) -> bool:
+    """Return whether a message may wait at the end of the buffer."""
+    ahead = window.ahead
+    if message.priority and any(
+        each.priority < message.priority and each.consumer.id == message.consumer
+        for each in ahead.kept
+    ):
+        return False  # only the shard can order them, as that depends on the queue's settings
+    # A buffered unique task would stop absorbing new calls, and a redelivered one may be poison.
+    if message.may_buffer and not (message.is_unique or message.ending or message.count > 1):
+        return True
+    return ahead.allowed and ahead.run_ms < FAST_MS * window.limit

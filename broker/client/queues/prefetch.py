@@ -47,10 +47,12 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Any
 
-from broker.client.queues.read_ahead import READ_AHEAD_MESSAGES, ReadAhead
+from broker.client.queues.read_ahead import ReadAhead
 
 UNLIMITED = 10_000
 """Effective limit for prefetch 0. AMQP treats 0 as unlimited, but client memory must be bounded."""
+AMPLE_LIMIT = 32
+"""Prefetch limit from which a consumer has enough messages without reading ahead."""
 
 
 @dataclass(slots=True, eq=False)
@@ -80,7 +82,6 @@ class ChannelWindow:
     limit: int = UNLIMITED
     unsettled: int = 0
     active: int = 0  #: unsettled messages that the application has received and not finished
-    settled: int = 0  #: total number of messages settled
     ahead: ReadAhead[Any] = field(default_factory=ReadAhead)
     """Read-ahead state. `Any` avoids a circular import of `Delivery`."""
     credits: list[ConsumerCredit] = field(default_factory=list)
@@ -102,8 +103,15 @@ class ChannelWindow:
 
     @property
     def may_read_ahead(self) -> bool:
-        """Whether the channel has a single consumer and a limit small enough for read-ahead."""
-        return len(self.credits) == 1 and self.limit < READ_AHEAD_MESSAGES
+        """Whether read-ahead is enabled, for a pool or for a single consumer with a small limit."""
+        return self.ahead.is_pool or (
+            self.ahead.allowed and len(self.credits) == 1 and self.limit < AMPLE_LIMIT
+        )
+
+    @property
+    def batches_acks(self) -> bool:
+        """Whether the I/O thread polls for settlements, so that they need not wake it up."""
+        return self.ahead.allowed and bool(self.ahead.kept)
 
     @property
     def is_ordered(self) -> bool:
@@ -141,7 +149,6 @@ class ChannelWindow:
         """Record that the application has settled one of this consumer's messages."""
         assert credit.held > 0 and self.unsettled > 0
         self.unsettled -= 1
-        self.settled += 1
         credit.held -= 1
         credit.settling += 1
         self.dirty = True

@@ -1,13 +1,8 @@
-"""Read-ahead, which buffers extra messages so that a fast consumer never waits for the broker.
+"""Decides how many messages a channel receives beyond its prefetch limit while it has a backlog.
 
-A consumer counts as fast once it settles `FAST_MESSAGES` messages within `FAST_MS`. The shard then
-sends `READ_AHEAD_MESSAGES` extra messages, which the client buffers. The consumer counts as slow
-again when it drops below that rate, or settles nothing for `BUFFERED_MS_MAX`.
-
-A worker that prefetches one task per process uses the more cautious rules of `ShortTasks` instead.
-
-The application still sees no more than its prefetch limit. When the consumer slows down, the client
-releases the buffered messages to their queue positions so that other consumers can receive them.
+The amount is what the application finishes in one round trip to the broker plus `WAIT_MS`, which is
+therefore a buffered message's expected wait. Durations are medians and outlast a release of the
+buffer, so a single long task or a stall does not change the amount.
 """
 
 from __future__ import annotations
@@ -18,105 +13,63 @@ from typing import Generic, TypeVar
 
 DeliveryT = TypeVar("DeliveryT")
 
-
-READ_AHEAD_MESSAGES = 32
-FAST_MESSAGES = 16
-FAST_MS = 40
-"""A consumer is fast if it processes `FAST_MESSAGES` within this time, not counting idle time."""
-BUFFERED_MS_MAX = 20
-"""Maximum time for which messages stay buffered behind an unexpectedly slow task."""
-
-SHORT_RUN_MS = 40
-SHORT_RUNS = 8
-"""Number of consecutive runs under `SHORT_RUN_MS`, from a backlog, that start read-ahead."""
-SHORT_WAIT_MS_MAX = 50
-"""Maximum time for which `ShortTasks` lets a task stay buffered."""
-SHORT_EXTRA_MAX = 64
-SHORT_PAUSE_MS = 50
-"""Time without read-ahead in which a bounced message that may not be buffered can return."""
-
-
-@dataclass(slots=True, eq=False)
-class ShortTasks:
-    """Decides how far to read ahead of a pool that is draining a backlog of short tasks.
-
-    The amount is the number of runs that finish within half of `SHORT_WAIT_MS_MAX`, so processes
-    that are busy with long tasks add nothing. It is at most two for each process: the next task,
-    and the previous one, whose result and acknowledgement are being replicated.
-    """
-
-    backlog_ms: int = 0  #: time of the last sign of a backlog
-    paused_until_ms: int = 0
-    _streak: int = 0
-    _finished_ms: deque[int] = field(default_factory=lambda: deque(maxlen=SHORT_EXTRA_MAX))
-
-    def record_run(self, started_ms: int, now_ms: int, *, had_backlog: bool) -> None:
-        """Count a finished run for or against reading ahead."""
-        if now_ms - started_ms >= SHORT_RUN_MS:
-            self.restart()
-            return
-        # A run without a backlog does not reset the count, as it may be from a second, quiet queue.
-        self._streak = max(0, min(SHORT_RUNS, self._streak + (1 if had_backlog else -1)))
-        finished = self._finished_ms
-        finished.append(now_ms)
-        while now_ms - finished[0] >= SHORT_WAIT_MS_MAX // 2:
-            finished.popleft()
-
-    def restart(self) -> None:
-        """Require `SHORT_RUNS` new runs before read-ahead starts or grows."""
-        self._streak = 0
-
-    def wanted(self, limit: int) -> int:
-        """Return the number of extra messages that the latest runs justify."""
-        return min(len(self._finished_ms), 2 * limit) if self._streak == SHORT_RUNS else 0
-
-    def deadline_ms(self, buffered_ms: int | None) -> int:
-        """Return when read-ahead must stop, given the arrival of the oldest buffered task."""
-        since_ms = self.backlog_ms if buffered_ms is None else buffered_ms
-        return min(since_ms, self._finished_ms[-1]) + SHORT_WAIT_MS_MAX
+WAIT_MS = 20
+WAIT_MS_MAX = 50
+"""Time after which buffered messages return to their queues, where other consumers can get them."""
+RUN_MS_MAX = 40
+"""Time by which a typical run may exceed a round trip. It may include one, to store its result."""
+ROUND_TRIP_MS_MAX = 100
+EXTRA_MAX = 64
+BYTES_MAX = 4 << 20
+SAMPLES = 15
+BACKLOG_SIGNS = 8
+"""Lead of arrivals with a backlog over those without one at which read-ahead starts."""
 
 
 @dataclass(slots=True, eq=False)
 class ReadAhead(Generic[DeliveryT]):
-    """A channel's read-ahead buffer and the speed measurement that controls it."""
+    """A channel's read-ahead buffer and the measurements that size it."""
 
     allowed: bool = False  #: enabled by the application
-    short: ShortTasks | None = None  #: if set, it replaces `allowed` and the speed measurement
+    is_pool: bool = False  #: enabled by a worker in which each prefetch slot is a process
     extra: int = 0  #: number of messages that the shards may send beyond the limit
     kept: deque[DeliveryT] = field(default_factory=deque)
-    _settled: int = 0
-    _settled_ms: int = 0  #: time of the last settlement
-    _since: int = 0  #: settlement count at the start of the current measurement
-    _spent_ms: int = 0  #: busy time in the current measurement
-    _begun_ms: int | None = None  #: start of the current busy period, or None if idle
+    backlog: int = 0  #: from 0 to `BACKLOG_SIGNS`
+    paused_until_ms: int = 0
+    progress_ms: int = 0  #: when a slot was last filled
+    round_trips_ms: deque[int] = field(default_factory=lambda: deque([0] * SAMPLES, SAMPLES))
+    _runs_ms: deque[int] = field(default_factory=lambda: deque([1000] * SAMPLES, SAMPLES))
+    _finished_ms: deque[int] = field(default_factory=lambda: deque(maxlen=EXTRA_MAX))
+    _sizes: deque[int] = field(default_factory=lambda: deque(maxlen=EXTRA_MAX))
 
-    def begin(self, now_ms: int) -> None:
-        """Start timing the consumer's work, unless it is already being timed."""
-        if self._begun_ms is None:
-            self._begun_ms = self._settled_ms = now_ms
+    @property
+    def run_ms(self) -> int:
+        """Typical time for which a message occupies a slot. It is long until measured."""
+        return _median(self._runs_ms)
 
-    def restart_measurement(self, number: int) -> None:
-        """Restart the measurement of the consumer's speed.
+    def record_arrival(self, size: int, *, has_backlog: bool) -> None:
+        self._sizes.append(size)
+        # An arrival without a backlog may be from a second, quiet queue.
+        self.backlog = max(0, min(BACKLOG_SIGNS, self.backlog + (1 if has_backlog else -1)))
 
-        The new measurement begins when the total count of settled messages reaches `number`. This
-        is called when a message arrives that cannot be buffered.
-        """
-        self._since, self._spent_ms = number, 0
+    def record_run(self, started_ms: int, now_ms: int) -> None:
+        self._runs_ms.append(now_ms - started_ms)
+        self._finished_ms.append(now_ms)
 
-    def is_fast(self, settled: int, now_ms: int, *, has_more: bool) -> bool:
-        """Update the speed measurement and return whether to read ahead.
+    def wanted(self, limit: int, now_ms: int) -> int:
+        """Return the number of extra messages that a channel with `limit` slots should receive."""
+        if self.backlog < BACKLOG_SIGNS or now_ms < self.paused_until_ms:
+            return 0
+        run_ms, trip_ms = self.run_ms, min(_median(self.round_trips_ms), ROUND_TRIP_MS_MAX)
+        if run_ms - trip_ms >= RUN_MS_MAX:
+            return 0
+        span_ms, finished = trip_ms + WAIT_MS, self._finished_ms
+        while finished and now_ms - finished[0] >= span_ms:
+            finished.popleft()
+        # The estimate alone would count slots that long tasks occupy, and `finished` has bursts.
+        estimate = max(1, limit * span_ms // run_ms) if run_ms else EXTRA_MAX
+        return min(estimate, len(finished), BYTES_MAX // max(1, *self._sizes))
 
-        Args:
-            settled: Total number of messages that the application has settled.
-            now_ms: The current time.
-            has_more: Whether the application still has unsettled messages.
-        """
-        if self._begun_ms is not None:
-            self._spent_ms += now_ms - self._begun_ms
-            self._begun_ms = now_ms if has_more else None
-        if settled != self._settled:
-            self._settled, self._settled_ms = settled, now_ms
-            if settled - self._since >= FAST_MESSAGES:
-                spent_ms, self._since, self._spent_ms = self._spent_ms, settled, 0
-                return spent_ms <= FAST_MS
-        return self.extra > 0 and not (self.kept and now_ms - self._settled_ms >= BUFFERED_MS_MAX)
+
+def _median(samples: deque[int]) -> int:
+    return sorted(samples)[SAMPLES // 2]

@@ -28,7 +28,7 @@ def _is_first(path):
     return True
 
 
-def run(self, path, name, seconds=0.005, then=None):
+def run(self, path, name, seconds=0.005, then=None, padding=""):
     """Record the start. The first task to be read ahead also performs the action `then`."""
     append(path, name, self.request.is_read_ahead, time.time())
     client = app.backend.client
@@ -41,6 +41,8 @@ def run(self, path, name, seconds=0.005, then=None):
             client.revoke_tasks([f"{os.path.basename(path)}-{name + 2}"])
         elif then == "pause":
             client.pause_queue(self.request.delivery_info["routing_key"])
+        elif then == "send urgent":
+            work.apply_async((path, "urgent"), queue=os.path.basename(path), priority=9)
         else:
             time.sleep(60)
 

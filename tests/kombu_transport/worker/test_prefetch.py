@@ -21,6 +21,7 @@ pytestmark = pytest.mark.slow
 
 COUNT = 50
 SOON_S = 20
+BUFFERED_MAX = 10  #: tasks of 5 ms that can start within 50 ms
 
 
 @pytest.fixture(scope="module")
@@ -52,7 +53,7 @@ def running(cluster, folder, queue, settings=SAFE_SETTINGS, **options):
 @pytest.fixture(scope="module")
 def worker(single, client, tmp_path_factory):
     """A worker with one process, and a queue for each test."""
-    queues = "plain,keys,chains,unique,urgent,key-limit,running,rate,delivery-limit"
+    queues = "plain,keys,chains,unique,urgent,large,key-limit,running,rate,delivery-limit"
     with running(single, tmp_path_factory.mktemp("worker"), f"{queues},hold,pause,revoke"):
         yield
 
@@ -114,11 +115,18 @@ class TestReadAhead:
         fill(client, tmp_path / "unique", tasks.unique_work)
         assert not was_read_ahead(tmp_path / "unique")
 
-    def test_urgent_tasks_are_not_read_ahead(self, client, tmp_path):
-        fill(client, tmp_path / "urgent", priority=1)
-        assert not was_read_ahead(tmp_path / "urgent")
+    def test_prioritized_tasks_are_read_ahead_and_overtaken(self, client, tmp_path):
+        path = tmp_path / "urgent"
+        fill(client, path, kwargs={"then": "send urgent"}, priority=1)
+        names = [line[0] for line in wait_for_runs(path, COUNT + 1)]
+        assert names.index("urgent") <= acting_task(path) + 1 + BUFFERED_MAX
+        assert [int(name) for name in names if name != "urgent"] == list(range(COUNT))
 
-    @pytest.mark.parametrize(("action", "further_max"), [("hold", 0), ("pause", 2)])
+    def test_tasks_with_large_arguments_are_read_ahead(self, client, tmp_path):
+        fill(client, tmp_path / "large", kwargs={"padding": "x" * 200_000})
+        assert was_read_ahead(tmp_path / "large")
+
+    @pytest.mark.parametrize(("action", "further_max"), [("hold", 0), ("pause", BUFFERED_MAX)])
     def test_hold_and_pause_stop_backlog(self, single, client, tmp_path, action, further_max):
         path = tmp_path / action
         fill(client, path, kwargs={"then": action}, headers={"x-key": "a"})

@@ -6,10 +6,9 @@ from collections import deque
 
 import pytest
 
-from broker.client.queues import handover
 from broker.client.queues.deliveries import Delivery
 from broker.client.queues.prefetch import ChannelWindow
-from broker.client.queues.read_ahead import ShortTasks
+from broker.client.queues.read_ahead import BYTES_MAX, EXTRA_MAX
 from broker.client.session.calls import Call
 from broker.queues.machine import QueueMachine
 from broker.wire import commands as cmd
@@ -25,7 +24,7 @@ class Pool(Broker):
 
     def __init__(self, processes: int, *backlogs: int, is_ordered: bool = False) -> None:
         super().__init__(len(backlogs), processes)
-        self.window.ahead.short = ShortTasks()
+        self.window.ahead.is_pool = True
         self.window.ranks = {} if is_ordered else None
         self.run_ms = lambda number: 10
         self.result_ms = COMMIT_MS
@@ -159,13 +158,12 @@ def test_redelivered_tasks_are_not_read_ahead() -> None:
     assert pool.extra_max == 0
 
 
-def test_large_task_of_second_queue_interrupts_read_ahead_once(monkeypatch) -> None:
-    monkeypatch.setattr(handover, "AHEAD_BYTES_MAX", 4)
+def test_large_task_of_second_queue_interrupts_read_ahead_once() -> None:
     pool = Pool(32, 1000, 0)
     pool.run_ms = lambda number: 8 + number % 5
     pool.run(80)
     assert pool.window.ahead.extra
-    pool.core.publish(Call(), "", "q1", False, 0, None, b"large")
+    pool.core.publish(Call(), "", "q1", False, 0, None, bytes(BYTES_MAX // 8))
     pool.turn()
     assert "q1" in pool.run(3 * COMMIT_MS)
     pool.run(90)
@@ -211,7 +209,7 @@ def test_finished_tasks_with_stuck_results_are_bounded() -> None:
 
 
 @pytest.mark.parametrize(
-    ("run_ms", "acks_early", "expected"), [(39, False, True), (40, False, False), (9, True, False)]
+    ("run_ms", "acks_early", "expected"), [(39, False, True), (45, False, False), (9, True, False)]
 )
 def test_only_short_late_acknowledged_tasks_are_read_ahead(run_ms, acks_early, expected) -> None:
     pool = Pool(2, 50)

@@ -6,9 +6,8 @@ import random
 
 import pytest
 
-from broker.client.queues import handover
 from broker.client.queues.deliveries import Consumer
-from broker.client.queues.read_ahead import BUFFERED_MS_MAX
+from broker.client.queues.read_ahead import WAIT_MS_MAX
 from broker.client.session.calls import Call
 from broker.wire.commands import Outcome
 from tests.broker.client.model import Broker
@@ -47,7 +46,7 @@ def check_all_come(broker: Broker) -> None:
         exchange(broker)
         broker.now_ms += 1
     broker.settle_down()
-    assert len(broker.seen) == MESSAGES
+    assert set(map(int, broker.seen)) >= set(range(MESSAGES))
 
 
 def test_buffered_messages_arrive_after_read_ahead_is_disabled() -> None:
@@ -109,7 +108,7 @@ def test_order_survives_failovers_reconnects_and_pace_changes() -> None:
                 case "moment":
                     broker.now_ms += 2
                 case "pause":
-                    broker.now_ms += BUFFERED_MS_MAX
+                    broker.now_ms += WAIT_MS_MAX
                 case "leader":
                     broker.lose_leader(0)
                 case "link":
@@ -138,7 +137,7 @@ def test_nothing_is_buffered_for_canceled_consumer() -> None:
 
 def test_large_messages_are_not_read_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
     """They would be delivered and requeued repeatedly."""
-    monkeypatch.setattr(handover, "AHEAD_BYTES_MAX", 0)
+    monkeypatch.setattr("broker.client.queues.read_ahead.BYTES_MAX", 0)
     broker = begun()
     broker.consume(0)
     for _ in range(MESSAGES):

@@ -13,7 +13,7 @@ import random
 import pytest
 
 from broker.client.queues import handover
-from broker.client.queues.read_ahead import BUFFERED_MS_MAX, ShortTasks
+from broker.client.queues.read_ahead import WAIT_MS_MAX
 from broker.queues.machine import QueueMachine
 from broker.wire.commands import Outcome
 from tests.broker.client.model import Broker
@@ -69,7 +69,7 @@ def step(broker: Broker, what: str, chance: random.Random) -> None:
         case "moment":
             broker.now_ms += 2
         case "pause":
-            broker.now_ms += BUFFERED_MS_MAX
+            broker.now_ms += WAIT_MS_MAX
         case "lose leader":
             broker.lose_leader(number)
         case "lose commands":
@@ -103,7 +103,7 @@ def test_read_ahead_respects_prefetch_limit() -> None:
 
 
 def test_read_ahead_of_short_tasks_delivers_every_message_once(monkeypatch) -> None:
-    monkeypatch.setattr(handover, "SHORT_PAUSE_MS", 0)  # little time passes between requeues
+    monkeypatch.setattr(handover, "PAUSE_MS", 0)  # little time passes between requeues
     kept = [run(seed, fast=True, short=True) for seed in range(15)]
     assert sum(map(bool, kept)) > 7
 
@@ -114,7 +114,7 @@ def run(seed: int, *, fast: bool = False, short: bool = False) -> int:
     shards = 1 if fast and not short else chance.randrange(1, 4)
     broker = Broker(shards, prefetch=chance.randrange(1, 6))
     broker.window.ahead.allowed = fast and not short
-    broker.window.ahead.short = ShortTasks() if short else None
+    broker.window.ahead.is_pool = short
     for number in range(shards):
         broker.consume(number)
     for number in range(500 if fast else 0):
