@@ -170,10 +170,10 @@ class Broker:
         if self.consumers:
             self.core.consuming.cancel(Call(), self.consumers[which % len(self.consumers)])
 
-    def publish(self, number: int) -> None:
-        call, payload = Call(), b"%d" % self.published
+    def publish(self, number: int, priority: int = 0, size: int = 0) -> None:
+        call, payload = Call(), (b"%d" % self.published).ljust(size)
         self.published += 1
-        self.core.publish(call, "", f"q{number}", False, 0, None, payload)
+        self.core.publish(call, "", f"q{number}", False, priority, None, payload)
         self.confirmed.append((payload, call))
 
     def take_events(self) -> None:
@@ -217,7 +217,7 @@ class Broker:
                 number = int(op.routing_key[1:])
                 uids = (self.uid(number),)
                 command = cmd.Enqueue(
-                    SESSION, op.seq, floor, uids, "", op.routing_key, 0, None, op.payload
+                    SESSION, op.seq, floor, uids, "", op.routing_key, op.priority, None, op.payload
                 )
             case Consume():
                 number = int(op.queue[1:])

@@ -9,7 +9,6 @@ import pytest
 from broker.client.queues.deliveries import Delivery
 from broker.client.queues.prefetch import ChannelWindow
 from broker.client.queues.read_ahead import BYTES_MAX, EXTRA_MAX
-from broker.client.session.calls import Call
 from broker.queues.machine import QueueMachine
 from broker.wire import commands as cmd
 from broker.wire.commands import Outcome
@@ -27,7 +26,7 @@ class Pool(Broker):
         self.window.ahead.is_pool = True
         self.window.ranks = {} if is_ordered else None
         self.run_ms = lambda number: 10
-        self.result_ms = COMMIT_MS
+        self.commit_ms = self.result_ms = COMMIT_MS
         self.acks_early = self.sends_successors = False
         self.started: list[Delivery] = []
         self.running: dict[Delivery, int] = {}
@@ -39,9 +38,9 @@ class Pool(Broker):
             self.consume(number)
         self.turn()
 
-    def fill(self, number: int, count: int) -> None:
+    def fill(self, number: int, count: int, priority: int = 0, size: int = 0) -> None:
         for _ in range(count):
-            self.publish(number)
+            self.publish(number, priority, size)
         self.turn()
 
     def in_flight(self) -> int:
@@ -56,7 +55,7 @@ class Pool(Broker):
             if due_ms is not None and due_ms <= self.now_ms:
                 self.turn()
             for shard in self.shards:
-                if (self.now_ms + shard.number) % COMMIT_MS == 0 and shard.to:
+                if (self.now_ms + shard.number) % self.commit_ms == 0 and shard.to:
                     shard.apply(10_000)
                     self.deliver_replies(shard.number, 10_000)
                     self.turn()
@@ -144,6 +143,104 @@ def test_idle_worker_gets_tasks_that_were_buffered_behind_long_one() -> None:
     assert taken == [(b"20", 1), (b"21", 1)]
 
 
+@pytest.mark.parametrize(("priority", "size"), [(5, 0), (0, 20_000)])
+def test_processes_do_not_wait_between_prioritized_or_large_tasks(priority, size) -> None:
+    pool = Pool(2, 0)
+    pool.fill(0, 100, priority, size)
+    pool.run(200)
+    assert len(pool.run(200)) == 40
+
+
+def test_buffer_stays_within_budget_of_bytes() -> None:
+    pool, peak = Pool(4, 100), 0
+    pool.fill(0, 80, size=BYTES_MAX // 5)
+    for _ in range(700):
+        pool.run(1)
+        peak = max(peak, sum(len(each.payload) for each in pool.window.ahead.kept))
+    assert BYTES_MAX // 2 < peak <= BYTES_MAX
+    assert [int(each.payload) for each in pool.started] == list(range(180))
+
+
+@pytest.mark.parametrize("priority", [0, 5])
+def test_urgent_task_overtakes_buffered_ones(priority) -> None:
+    pool = Pool(1, 0)
+    pool.run_ms = lambda number: 2
+    pool.fill(0, 200, priority)
+    pool.run(200)
+    assert len(pool.window.ahead.kept) > 6
+    before = len(pool.started)
+    pool.fill(0, 1, priority + 1)
+    pool.run(600)
+    order = [int(each.payload) for each in pool.started]
+    assert order.index(200) <= before + 3
+    assert [number for number in order if number != 200] == list(range(200))
+
+
+@pytest.mark.parametrize(("processes", "extra"), [(2, 46), (20, EXTRA_MAX)])
+def test_buffer_grows_with_speed_and_bounds_finished_tasks(processes, extra) -> None:
+    pool = Pool(processes, 2000)
+    pool.run_ms = lambda number: 1
+    pool.run(100)
+    assert len(pool.run(20)) >= 40
+    pool.result_ms = LONG_MS
+    pool.run(200)
+    assert extra - 2 <= len(pool.finished) - processes <= extra
+
+
+def test_read_ahead_resumes_right_after_long_task() -> None:
+    pool = Pool(1, 100)
+    pool.run_ms = lambda number: 200 if number == 19 else 10
+    while len(pool.started) <= 20:
+        pool.run(1)
+    assert pool.window.ahead.extra
+    assert len(pool.run(100)) >= 9
+
+
+def test_read_ahead_continues_while_broker_stalls() -> None:
+    pool = Pool(2, 200)
+    pool.run(200)
+    pool.commit_ms = LONG_MS
+    pool.run(300)
+    assert pool.window.ahead.extra
+    assert not pool.window.ahead.kept
+
+
+def test_read_ahead_resumes_right_after_worker_stalls() -> None:
+    pool = Pool(2, 200)
+    pool.run(200)
+    pool.now_ms += 100
+    pool.run(30)
+    assert len(pool.run(100)) == 20
+
+
+def test_read_ahead_starts_although_runs_wait_for_slow_commits() -> None:
+    pool = Pool(2, 400)
+    pool.commit_ms, pool.result_ms = 45, 0
+    pool.run_ms = lambda number: 10 if pool.window.ahead.extra else 55
+    pool.run(1200)
+    assert len(pool.run(450)) >= 80
+
+
+def test_read_ahead_ends_when_steady_arrivals_follow_backlog() -> None:
+    pool = Pool(4, 100)
+    for _ in range(60):
+        pool.fill(0, 1)
+        pool.run(10)
+    assert pool.extra_max
+    assert not pool.window.ahead.extra
+
+
+@pytest.mark.parametrize(("run_ms", "expected"), [(2, True), (3, False)])
+def test_only_fast_application_buffers_limited_messages(monkeypatch, run_ms, expected) -> None:
+    pool = Pool(1, 100)
+    view = pool.shards[0].machine[QueueMachine].view
+    monkeypatch.setattr(type(view), "read_ahead_hints", lambda *_: (True, False))
+    pool.window.ahead.is_pool, pool.window.ahead.allowed = False, True
+    pool.run_ms = lambda number: run_ms
+    pool.run(500)
+    assert bool(pool.extra_max) == expected
+
+
 def test_redelivered_tasks_are_not_read_ahead() -> None:
     pool = Pool(2, 100)
     pool.deliveries = 2
@@ -163,8 +260,7 @@ def test_large_task_of_second_queue_interrupts_read_ahead_once() -> None:
     pool.run_ms = lambda number: 8 + number % 5
     pool.run(80)
     assert pool.window.ahead.extra
-    pool.core.publish(Call(), "", "q1", False, 0, None, bytes(BYTES_MAX // 8))
-    pool.turn()
+    pool.fill(1, 1, size=BYTES_MAX // 8)
     assert "q1" in pool.run(3 * COMMIT_MS)
     pool.run(90)
     assert len(pool.run(50)) >= 155  # of about 160, so read-ahead has resumed

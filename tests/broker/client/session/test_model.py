@@ -51,7 +51,7 @@ def step(broker: Broker, what: str, chance: random.Random) -> None:
     amount = chance.choice((1, 2, 100))
     match what:
         case "publish":
-            broker.publish(number)
+            broker.publish(number, priority=amount % 2)
         case "turn":
             broker.turn()
         case "apply":
