@@ -14,6 +14,8 @@ from tests.support.cluster import ROOT
 PAGE = ROOT / "docs" / "reference" / "benchmarks.md"
 CHART_PREFIX = "../performance"
 """Start of the path of each chart, relative to `PAGE`."""
+WRITERS = {"shapes": "bench-shapes"}
+"""The make targets of the blocks that `bench-report` does not write."""
 
 
 class NoBlock(Exception):
@@ -22,7 +24,8 @@ class NoBlock(Exception):
 
 def markers(name: str) -> tuple[str, str]:
     """Return the block's start and end markers."""
-    return f"<!-- {name}: written by `make bench-report` -->", f"<!-- end of {name} -->"
+    target = WRITERS.get(name, "bench-report")
+    return f"<!-- {name}: written by `make {target}` -->", f"<!-- end of {name} -->"
 
 
 def around(page: Path, name: str) -> tuple[str, str]:

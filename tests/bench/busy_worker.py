@@ -81,12 +81,16 @@ class Contestant:
 
     def publish(self, tasks: int) -> float:
         """Publish a backlog, and return the time of its last confirm."""
+        (self.folder / busy_app.RUNS).write_text("")
+        return self.request(str(tasks))
+
+    def request(self, command: str) -> float:
+        """Send a line to the producer, and return the number with which it responds."""
         requests, output = self.producer.stdin, self.producer.stdout
         assert requests is not None
         assert output is not None
-        (self.folder / busy_app.RUNS).write_text("")
         if self.producer.poll() is None:
-            os.write(requests.fileno(), b"%d\n" % tasks)
+            os.write(requests.fileno(), f"{command}\n".encode())
         line = output.readline() if select.select([output], [], [], START_S)[0] else b""
         if not line:
             logs = "\n".join(log.read_text() for log in self.folder.glob("*.log"))
@@ -112,9 +116,11 @@ class Contestant:
 
 
 @contextmanager
-def deployed(brokers: Sequence[Peer], folder: Path, workload: str) -> Iterator[list[Contestant]]:
-    """Start and warm up a worker and a producer for each broker."""
-    command = ["-m", "celery", "-A", APPLICATION.stem, "worker", "--without-mingle"]
+def started(
+    brokers: Sequence[Peer], folder: Path, workload: str, application: Path
+) -> Iterator[list[Contestant]]:
+    """Start the application's worker and producer for each broker."""
+    command = ["-m", "celery", "-A", application.stem, "worker", "--without-mingle"]
     command += ["--concurrency", str(PROCESSES), "--hostname", workload, "--loglevel", "WARNING"]
     with ExitStack() as stack:
 
@@ -125,12 +131,19 @@ def deployed(brokers: Sequence[Peer], folder: Path, workload: str) -> Iterator[l
         for number, broker in enumerate(brokers):
             place = folder / f"{workload}-{number}"
             place.mkdir()
-            shutil.copy(APPLICATION, place)
+            shutil.copy(application, place)
             workers[place / "worker.log"] = start(broker, place / "worker.log", *command)
-            producer = start(broker, place / "producer.log", APPLICATION.name)
+            producer = start(broker, place / "producer.log", application.name)
             contestants.append(Contestant(broker.name, place, producer))
         for log, worker in workers.items():
             pids_when_ready(worker, log)
+        yield contestants
+
+
+@contextmanager
+def deployed(brokers: Sequence[Peer], folder: Path, workload: str) -> Iterator[list[Contestant]]:
+    """Start and warm up a worker and a producer for each broker."""
+    with started(brokers, folder, workload, APPLICATION) as contestants:
         for each in contestants:
             each.publish(0)  # waits for the producer's own check, whose task must not be counted
             each.publish(WARM_UP_TASKS)
@@ -140,7 +153,7 @@ def deployed(brokers: Sequence[Peer], folder: Path, workload: str) -> Iterator[l
 
 
 @contextmanager
-def _cloud_disks(brokers: Sequence[Peer], folder: Path) -> Iterator[None]:
+def cloud_disks(brokers: Sequence[Peer], folder: Path) -> Iterator[None]:
     """Delay the servers' fsyncs through the library that they have preloaded."""
     with ExitStack() as stack:
         for pid in (pid for broker in brokers for pid in broker.target.pids):
@@ -152,11 +165,16 @@ def _cloud_disks(brokers: Sequence[Peer], folder: Path) -> Iterator[None]:
         yield
 
 
+def rotated(contestants: list[Contestant], round_number: int) -> list[Contestant]:
+    """Return the order for a round, so that no broker is always the first."""
+    first = round_number % len(contestants)
+    return contestants[first:] + contestants[:first]
+
+
 def _alternate(row: str, contestants: list[Contestant], rounds: int, tasks: int) -> Results:
     drains: dict[str, list[Drain]] = {each.name: [] for each in contestants}
     for number in range(rounds):
-        first = number % len(contestants)  # rotate, so that no broker is always the first
-        for each in contestants[first:] + contestants[:first]:
+        for each in rotated(contestants, number):
             drains[each.name].append(drain := each.measure(tasks))
             print(f"{row}, round {number + 1}: {each.name}: {drain}", flush=True)
     return {row: drains}
@@ -188,7 +206,7 @@ def measure(given: argparse.Namespace, folder: Path) -> Results:
             with deployed(brokers, folder, workload) as contestants:
                 for condition in given.conditions:
                     with (
-                        _cloud_disks(brokers, folder) if "cloud" in condition else nullcontext(),
+                        cloud_disks(brokers, folder) if "cloud" in condition else nullcontext(),
                         network.delayed() if network and "network" in condition else nullcontext(),
                     ):
                         row = f"{workload}, {condition}"

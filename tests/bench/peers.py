@@ -6,7 +6,7 @@ import signal
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from tests.bench.alternation import redis_client
@@ -37,6 +37,7 @@ class Peer:
     result_pids: Sequence[int] = ()  #: the result backend's processes, if it is a separate server
     nodes: Sequence[ClusterNode] = ()  #: RaftMQ's nodes, for their metrics
     code: Path = ROOT  #: checkout that the nodes run, and that the clients should run
+    settings: Mapping[str, str] = field(default_factory=dict)  #: the clients' environment
 
 
 def installed() -> list[str]:

@@ -142,7 +142,7 @@ def python_process(
     broker: Peer, log: Path, *words: str, **settings: str
 ) -> Iterator[subprocess.Popen[bytes]]:
     """Run Python with the broker's checkout, and kill it and its children on exit."""
-    settings |= {BROKER: broker.target.url, RESULTS: broker.results}
+    settings |= {BROKER: broker.target.url, RESULTS: broker.results, **broker.settings}
     with (
         log.open("wb") as file,
         subprocess.Popen(

@@ -1,0 +1,114 @@
+"""`make bench-shapes`: compares common Celery workloads on three nodes and on Redis.
+
+    python -m tests.bench.shapes --only chain-50,forget-group --rounds 5
+    python -m tests.bench.shapes --write
+
+RaftMQ has the recommended configuration and 2 ms more per fsync. Redis persists nothing, and runs
+with the same Celery settings and with Celery's defaults. Needs Redis, a C compiler and `ss`.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shutil
+import sys
+import tempfile
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import patch
+
+from tests.bench import blocks, peers, shapes_app, shapes_report
+from tests.bench.busy_worker import Contestant, cloud_disks, rotated, started
+from tests.bench.io_totals import DiskTotals, traffic_bytes
+from tests.bench.optimized_python import run_optimized
+from tests.bench.peers import Peer
+from tests.bench.production_load import count, some_of
+from tests.bench.redis_server import redis_is_installed
+from tests.bench.shapes_app import CELERY_DEFAULTS, SHAPES
+from tests.bench.shapes_report import Cost, Results
+from tests.end_to_end.stalls import c_compiler
+from tests.support.cluster import ROOT
+
+APPLICATION = Path(shapes_app.__file__)
+WARM_UP = ("round-trip", "drain-10ms")
+"""Untimed shapes, during which clients connect and move to their leaders."""
+
+
+def _run(contestant: Contestant, name: str, totals: Callable[[], Sequence[int]] = tuple) -> Cost:
+    contestant.request(name)  # prepares
+    before = totals()
+    seconds = contestant.request(name)
+    counted = [now - then for now, then in zip(totals(), before, strict=True)]
+    contestant.request(name)  # cleans up
+    return Cost(*(total / SHAPES[name].units for total in (seconds, *counted)))
+
+
+def _start_brokers(stack: ExitStack, folder: Path, disk: DiskTotals) -> list[Peer]:
+    def start(kind: str) -> Peer:
+        place = Path(tempfile.mkdtemp(dir=folder))
+        return stack.enter_context(peers.running(place, {}, 0, 0, [kind]))[0]
+
+    with patch.dict(os.environ, disk.environment):
+        raftmq = start("raftmq-3")
+    stack.enter_context(cloud_disks([raftmq], folder))
+    redis = start("redis")
+    name = f"{redis.name}, Celery's defaults"
+    return [raftmq, redis, replace(start("redis"), name=name, settings={CELERY_DEFAULTS: "1"})]
+
+
+def measure(names: Sequence[str], rounds: int, folder: Path) -> Results:
+    """Run each shape once per round, so that a disturbance affects only one of its rounds."""
+    disk = DiskTotals(folder)
+    with ExitStack() as stack:
+        brokers = _start_brokers(stack, folder, disk)
+        contestants = stack.enter_context(started(brokers, folder, "shapes", APPLICATION))
+        raftmq = contestants[0]
+
+        def totals() -> list[int]:
+            return [*disk.read(), traffic_bytes(node.peer_port for node in brokers[0].nodes)]
+
+        for name in WARM_UP:
+            for each in contestants:
+                _run(each, name)
+        results: Results = {name: {each.name: [] for each in contestants} for name in names}
+        for number in range(rounds):
+            for name in names:
+                print(f"round {number + 1} of {rounds}: {name}", flush=True)
+                for each in [raftmq] if SHAPES[name].is_paced else rotated(contestants, number):
+                    cost = _run(each, name, totals) if each is raftmq else _run(each, name)
+                    results[name][each.name].append(cost)
+    return results
+
+
+def arguments(words: list[str]) -> argparse.Namespace:
+    """Return the options, exiting immediately if they are invalid."""
+    parser = argparse.ArgumentParser(prog="python -m tests.bench.shapes", description=__doc__)
+    parser.formatter_class = argparse.RawDescriptionHelpFormatter
+    parser.add_argument("--rounds", type=count, default=3, help="default: %(default)s")
+    scope = parser.add_mutually_exclusive_group()
+    scope.add_argument("--only", type=some_of(SHAPES), default=list(SHAPES), help=", ".join(SHAPES))
+    scope.add_argument("--write", action="store_true", help="update the documentation's tables")
+    given = parser.parse_args(words)
+    if not (redis_is_installed() and c_compiler() and shutil.which("ss")):
+        parser.error("this benchmark needs redis-server, the redis package, a C compiler and ss")
+    return given
+
+
+def main() -> None:
+    """Run the benchmark and print the results."""
+    given = arguments(sys.argv[1:])
+    run_optimized()
+    peers.clean_up_on_sigterm()
+    with tempfile.TemporaryDirectory(prefix="raftmq-shapes-") as name:
+        results = measure(given.only, given.rounds, Path(name))
+    tables = shapes_report.times(results, given.only), shapes_report.counters(results, given.only)
+    print(f"\nOn {blocks.machine()}:", *tables, sep="\n\n")
+    if given.write:
+        shapes_report.write(results, given.rounds, ROOT)
+
+
+if __name__ == "__main__":
+    main()
