@@ -390,6 +390,13 @@ FEATURES: Final = (
         names=(f"{_RESULT}()._cache",),
     ),
     Feature(
+        "forgetting groups in bulk",
+        "A group's `forget()` waits for a commit per task.",
+        patches=("celery.result:ResultSet.forget",),
+        names=("celery.backends.base:BaseKeyValueStoreBackend._forget",),
+        module="kombu_transport.results.backend",
+    ),
+    Feature(
         "awaiting results",
         "`raftmq.aio` raises an error.",
         names=(

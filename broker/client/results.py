@@ -20,6 +20,7 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from broker import protocol as p
@@ -30,6 +31,7 @@ from broker.client.session.checks import (
     check_number,
     check_sendable,
     checked_keys,
+    chunked,
     signature_of,
     ttl_in_ms,
 )
@@ -45,6 +47,8 @@ PENDING_REQUESTS_MAX = 1_000
 
 Further calls block until the oldest operation completes.
 """
+WRITES_PER_BATCH = 256
+"""Maximum number of unconfirmed writes of a bulk call, which a node may handle in one iteration."""
 
 T = TypeVar("T")
 
@@ -194,6 +198,13 @@ class Results:
         """Delete a key, even if its value is final. Return whether the key existed."""
         check_key("key", key)
         return bool(self._call(lambda seq: p.DeleteResult(seq, key), timeout))
+
+    def _delete_many(self, keys: Iterable[str]) -> None:
+        """Delete keys, waiting once per batch. After an error, any of them may remain."""
+        for batch in chunked(checked_keys(keys), WRITES_PER_BATCH):
+            requests = (_Request(partial(p.DeleteResult, key=key), bool, None) for key in batch)
+            for deletion in [self._submit(request) for request in requests]:
+                deletion.wait()
 
     def erase_nowait(self, key: str) -> Asked[bool]:
         """Start a `delete` that is part of an erasure, and return a future for its result."""

@@ -47,8 +47,10 @@ from kombu_transport.config.options import apply_tls_settings, limits_reconnecti
 from kombu_transport.errors import ChordNotQueued, NotQueued, ResultsUnavailable
 from kombu_transport.hooks import install_hooks
 from kombu_transport.message import RUN_PROPERTY
+from kombu_transport.patching import install
 from kombu_transport.publishing.hidden_arguments import REPR_HEADERS
 from kombu_transport.publishing.task_call import TaskCall
+from kombu_transport.results.bulk_forget import RESULT_PATCHES, delete_with_group, inherits
 from kombu_transport.results.chords import CHORD_OPTIONS, ChordMixin
 from kombu_transport.results.consumer import ResultConsumer, shared_consumer
 from kombu_transport.results.member_states import MemberStates
@@ -155,6 +157,7 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         """Create the backend without connecting. Raises `ConfigError` for a bad URL or option."""
         super().__init__(app, expires_type=int, url=url, **kwargs)
         install_hooks()  # must run before the first chord header is published
+        install(RESULT_PATCHES)
         # Otherwise Celery creates one backend per thread, and a thread cannot wait for a group that
         # another thread sent.
         self.thread_safe = True
@@ -540,6 +543,14 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         super().forget(task_id, *args, **options)
         self._member_states.discard(task_id)
         self.result_consumer.cancel_for(task_id)
+
+    def _forget(self, task_id: Any, *args: Any, **options: Any) -> None:
+        if not delete_with_group(self, self.get_key_for_task(task_id)):
+            super()._forget(task_id, *args, **options)
+
+    @property
+    def _forgets_in_bulk(self) -> bool:
+        return all(inherits(self, RaftMQBackend, name) for name in ("forget", "_forget", "delete"))
 
     # --- waiting --------------------------------------------------------------------------
 

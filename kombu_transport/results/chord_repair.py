@@ -19,6 +19,7 @@ from typing import Any, Final
 from celery import states
 from kombu.utils.encoding import str_to_bytes
 
+from broker.client.results import WRITES_PER_BATCH
 from broker.client.session.checks import chunked
 from broker.errors import PreconditionFailed
 from broker.task_model.chord_keys import BODY, CHORD_KEY, KEY_FIELD, OFFER, PREFIXED, REPAIR
@@ -28,8 +29,6 @@ KEEP_S: Final = 86_400.0
 
 If results do expire, their TTL is used instead.
 """
-WRITES_PER_BATCH: Final = 256
-"""Maximum number of unconfirmed writes, which a node may have to handle in one loop iteration."""
 
 
 class ChordRepair:
@@ -109,8 +108,8 @@ class ChordRepair:
         return {id: part for id, part in zip(part_ids, found, strict=True) if part is not None}
 
     def withdraw(self, part_ids: list[str]) -> None:
-        for key in map(self._offer_key, part_ids):
-            self._backend.ensured(lambda results, key=key: results.delete(key))
+        if keys := [self._offer_key(id) for id in part_ids]:
+            self._backend.ensured(lambda results: results._delete_many(keys))
 
     def gap_of(self, part_id: str) -> list[int]:
         """Return the positions in the chord header that are waiting for this part's result."""

@@ -29,7 +29,7 @@ CLASSES = {
     "consumer:pool.": "celery.concurrency.prefork:TaskPool.",
     "consumer:": "celery.worker.consumer:Consumer.",
 }
-NOT_BY_WORKER = ("COMMAND_LINE", "FLOWER", "OUTBOX", "DJANGO_OUTBOX", "SQLALCHEMY")
+NOT_BY_WORKER = ("COMMAND_LINE", "FLOWER", "OUTBOX", "DJANGO_OUTBOX", "SQLALCHEMY", "RESULT")
 TARGETS = sorted({target for each in FEATURES for target in (*each.patches, *each.names)})
 
 
