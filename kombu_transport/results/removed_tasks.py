@@ -172,8 +172,9 @@ class RemovedTaskCheck:
         ids = [*self._suspects, *(self._unchecked.popleft() for _ in range(count))]
         try:
             removed = find_removed_tasks(backend.client, ids)
-            for id in removed.keys() & self._suspects.keys():
-                backend.store_result(id, TaskRevokedError(removed[id]), states.REVOKED)
+            with backend._writer:
+                for id in removed.keys() & self._suspects.keys():
+                    backend.store_result(id, TaskRevokedError(removed[id]), states.REVOKED)
         except _CHECK_ERRORS as error:
             logger.debug("cannot check whether awaited tasks were removed: %s", error)
         else:
