@@ -34,6 +34,7 @@ from kombu_transport.batch import PublishBatch
 from kombu_transport.config.options import BEYOND_GRACE_S, Options
 from kombu_transport.errors import BrokerRefused, BrokerUnavailable, refusal, translate_error
 from kombu_transport.message import Message, encode_message, to_content
+from kombu_transport.publishing.loop_hint import count_single_publish
 from kombu_transport.publishing.missing_queues import MissingQueues, needs_queue
 from kombu_transport.publishing.revocation import is_control, revoked_tasks
 from kombu_transport.publishing.stream import BLOCK, PublishPipeline
@@ -225,6 +226,7 @@ class Channel(StdChannel):
             connection.reconnection.holds_s = connection.options.silence_grace
             stream.add(call, sent, pending)
             return
+        count_single_publish()
         try:
             call.confirm(sent, pending)
         except NoRoute:
