@@ -14,6 +14,7 @@ from broker.cli.commands.manual import files as shipped_files
 from broker.cli.dev.local_cluster import port_is_free
 from broker.cli.install.readiness import await_node, is_waiting, listening
 from broker.cli.install.restore import plan_restore, restore_data
+from broker.cli.settings.env_file import COPY_COMMAND
 from broker.cli.terminal import echo
 from broker.config import PORTS
 from broker.errors import ConfigError
@@ -159,7 +160,7 @@ def _start(plan: Plan, program: str, file: Path, backup: Path | None) -> None:
 def _print_advice(plan: Plan, file: Path) -> None:
     if not systemd.is_active(layout.BACKUP_TIMER):
         echo(f"warning: this machine takes no backups, because {layout.BACKUP_TIMER} is stopped")
-    elif "RAFTMQ_BACKUP_COPY_COMMAND" not in (plan.changes.read(layout.BACKUP_SETTINGS) or ""):
+    elif not plan.changes.read_settings(layout.BACKUP_SETTINGS).get(COPY_COMMAND):
         echo(
             "Nightly backups go to /var/lib/raftmq-backup, and are lost with this machine until "
             "you follow `raftmq manual backup#copy-backups-off-the-machines`."

@@ -10,9 +10,11 @@ import pytest
 from dotenv import dotenv_values
 
 from broker.cli import contexts
+from broker.cli.install.steps import _print_advice
 from broker.errors import ConfigError
-from broker.installation import changes, layout
+from broker.installation import changes, layout, systemd
 from broker.installation.certificates import KeyPair, create_ca, issue_certificate, load_pair
+from broker.installation.plan import Plan, Request
 from broker.server.net.certificate_chain import handshake_in_memory
 from tests.broker.installation.commands import HOSTS, init, install, invoke, snapshot
 
@@ -43,6 +45,20 @@ def test_secrets_are_private_and_ca_key_is_not_stored(tmp_path):
         assert [mode & 0o777 for mode, text in files if secret in text] == [0o600]
         assert secret not in output
     assert not any(cluster.cas[0].key in text for _, text in files)
+
+
+@pytest.mark.parametrize(("line", "is_shown"), [("{}=cp", False), ("# {}=cp", True), ("{}=", True)])
+def test_backup_reminder_is_shown_without_copy_command(
+    tmp_path, monkeypatch, capsys, line, is_shown
+):
+    cluster = init(tmp_path, *HOSTS)
+    install(tmp_path, "--new")
+    (tmp_path / "root" / layout.BACKUP_SETTINGS).write_text(
+        line.format("RAFTMQ_BACKUP_COPY_COMMAND")
+    )
+    monkeypatch.setattr(systemd, "is_active", lambda _unit: True)
+    _print_advice(Plan(cluster, Request(tmp_path / "root", "n1")), tmp_path / "raftmq.cluster")
+    assert ("lost with this machine" in capsys.readouterr().out) == is_shown
 
 
 def test_certificate_passes_strict_checks_for_each_name(tmp_path):
