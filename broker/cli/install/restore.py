@@ -7,7 +7,6 @@ also identifies the backup, because every machine has its own files and all must
 from __future__ import annotations
 
 import secrets
-import shlex
 import subprocess
 from hashlib import sha256
 from pathlib import Path
@@ -15,6 +14,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from broker.actions.shell_words import quoted
 from broker.backup.create import verify_backup
 from broker.backup.file_format import Backup
 from broker.cli.commands.restore import CLUSTER_ID_BYTES, PAUSED_SUFFIX
@@ -91,7 +91,8 @@ def restore_data(plan: Plan, program: str, file: Path, backup: Path) -> None:
     plan.changes.save_record(replace(plan.changes.record, is_restored=True))
     if plan.request.cluster_id is None and (others := [each.host for each in plan.others]):
         command = ["raftmq", "install", file.name, "--restore", backup.name, "--cluster-id", id]
-        echo(f"\nOn {', '.join(others)}, with the same backup, run:\n\n    {shlex.join(command)}\n")
+        line = " ".join(map(quoted, command))
+        echo(f"\nOn {', '.join(others)}, with the same backup, run:\n\n    {line}\n")
 
 
 def _complete_id(start: str, taken_ms: int) -> str:
