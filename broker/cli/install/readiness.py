@@ -52,9 +52,13 @@ def listening(nodes: Sequence[NodeEntry]) -> list[NodeEntry]:
 def is_waiting(node: NodeEntry) -> bool:
     """Return whether a node reports that it has no usable data."""
     with suppress(OSError, ConfigError):
-        url = f"https://{join_address(node.host, node.http_port)}"
-        return bool(waiting_reason(*fetch(url, "/status", trust=_TRUST, login=("", b""))))
+        address = join_address(node.host, node.http_port)
+        return bool(waiting_reason(*_fetch_anonymously(address, "/status")))
     return False
+
+
+def _fetch_anonymously(address: str, path: str) -> tuple[int, bytes]:
+    return fetch(f"https://{address}", path, trust=_TRUST, login=("", b""))
 
 
 def await_node(plan: Plan, *, expects_others: bool) -> None:
@@ -115,7 +119,7 @@ class _Probe:
     def check(self) -> str:
         """Return why the node is not a ready member yet, or ""."""
         try:
-            code, _ = fetch(f"https://{self._own}", "/ready", trust=_TRUST, login=("", b""))
+            code, _ = _fetch_anonymously(self._own, "/ready")
             self._is_up = True
             if code != 200:
                 return self._register() or "it is not ready"
@@ -147,7 +151,7 @@ class _Probe:
         for other in listening(self._plan.others) if self._may_be_unknown else ():
             address = join_address(other.host, other.http_port)
             try:
-                if fetch(f"https://{address}", "/ready", trust=_TRUST, login=("", b""))[0] != 200:
+                if _fetch_anonymously(address, "/ready")[0] != 200:
                     why = "the other nodes are not ready"
                     why += "" if self._plan.request.new else ". For a new cluster, add --new"
                     continue
