@@ -11,11 +11,13 @@ from broker.cli.output import Group
 from broker.cli.terminal import echo
 from broker.metadata.nodes import NODES_MAX
 
+CERTIFICATE_DAYS = click.IntRange(30, 3650)
+
 _file = click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
 _days = click.option(
     "--certificate-days",
     "days",
-    type=click.IntRange(30, 3650),
+    type=CERTIFICATE_DAYS,
     metavar="DAYS",
     help="Lifetime of the certificates. By default, they last as long as the CA.",
 )

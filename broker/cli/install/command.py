@@ -8,6 +8,7 @@ from typing import Any
 
 import click
 
+from broker.cli.commands.secrets import CERTIFICATE_DAYS
 from broker.cli.node.platform_check import reject_windows
 from broker.errors import ConfigError, RaftMQError
 
@@ -34,7 +35,7 @@ from broker.errors import ConfigError, RaftMQError
 @click.option(
     "--certificate-days",
     metavar="DAYS",
-    type=click.IntRange(30, 3650),
+    type=CERTIFICATE_DAYS,
     help="Issue a certificate that expires before the CA. Apple's systems accept up to 825 days.",
 )
 @click.option(
