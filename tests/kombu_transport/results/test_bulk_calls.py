@@ -161,7 +161,7 @@ def test_forget_survives_loss_of_leader(tmp_path, monkeypatch):
 
             monkeypatch.setattr(Results, "_submit", submit_and_kill)
             group.forget()
-            assert not leader.running
+            assert all(each.done for each in sent) and not leader.running
             for node in cluster.running:
                 cluster.kill(node)
             for node in cluster.nodes:
@@ -178,6 +178,7 @@ def test_forget_raises_in_outage(tmp_path):
             cluster.kill(cluster.nodes[0])
             with pytest.raises(ResultsUnavailable):
                 ResultSet([app.AsyncResult(str(n)) for n in range(2000)]).forget()
+            cluster.restart(cluster.nodes[0])  # or else closing the client waits for it
 
 
 def test_chord_repair_withdraws_offers_in_one_batch(app):
