@@ -60,7 +60,7 @@ class Channel:
         Args:
             count: The limit, or 0 for no limit.
             read_ahead: Buffer up to 64 messages beyond a limit of less than 32, while the channel's
-                only consumer has a backlog and settles most messages within 40 ms. The buffered
+                only consumer has a backlog and takes less than 3 ms per message. The buffered
                 messages return to the queue if one of them has waited for 50 ms.
         """
         count = plain(count)

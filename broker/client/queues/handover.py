@@ -20,8 +20,6 @@ from broker.wire.commands import Outcome
 
 PAUSE_MS = 50
 """Time without read-ahead in which a released message that may not be buffered can return."""
-FAST_MS = 3
-"""Time per message below which an application that enabled read-ahead buffers any message."""
 
 
 @dataclass(slots=True, eq=False)
@@ -173,6 +171,6 @@ def _may_buffer(window: ChannelWindow, message: MessageDelivery) -> bool:
     ):
         return False  # only the shard can order them, as that depends on the queue's settings
     # A buffered unique task would stop absorbing new calls, and a redelivered one may be poison.
-    if message.may_buffer and not (message.is_unique or message.ending or message.count > 1):
-        return True
-    return ahead.allowed and ahead.run_ms < FAST_MS * window.limit
+    return ahead.allowed or (
+        message.may_buffer and not (message.is_unique or message.ending or message.count > 1)
+    )

@@ -18,6 +18,8 @@ WAIT_MS_MAX = 50
 """Time after which buffered messages return to their queues, where other consumers can get them."""
 RUN_MS_MAX = 40
 """Time by which a typical run may exceed a round trip. It may include one, to store its result."""
+FAST_MS = 3
+"""Time per message from which a consumer other than a pool relies on its prefetch limit alone."""
 ROUND_TRIP_MS_MAX = 100
 EXTRA_MAX = 64
 BYTES_MAX = 4 << 20
@@ -30,7 +32,7 @@ BACKLOG_SIGNS = 8
 class ReadAhead(Generic[DeliveryT]):
     """A channel's read-ahead buffer and the measurements that size it."""
 
-    allowed: bool = False  #: enabled by the application
+    allowed: bool = False  #: enabled by the application, even for messages under a limit
     is_pool: bool = False  #: enabled by a worker in which each prefetch slot is a process
     extra: int = 0  #: number of messages that the shards may send beyond the limit
     kept: deque[DeliveryT] = field(default_factory=deque)
@@ -39,13 +41,9 @@ class ReadAhead(Generic[DeliveryT]):
     progress_ms: int = 0  #: when a slot was last filled
     round_trips_ms: deque[int] = field(default_factory=lambda: deque([0] * SAMPLES, SAMPLES))
     _runs_ms: deque[int] = field(default_factory=lambda: deque([1000] * SAMPLES, SAMPLES))
+    """Times for which messages occupied a slot. They count as long until they are measured."""
     _finished_ms: deque[int] = field(default_factory=lambda: deque(maxlen=EXTRA_MAX))
     _sizes: deque[int] = field(default_factory=lambda: deque(maxlen=EXTRA_MAX))
-
-    @property
-    def run_ms(self) -> int:
-        """Typical time for which a message occupies a slot. It is long until measured."""
-        return _median(self._runs_ms)
 
     def record_arrival(self, size: int, *, has_backlog: bool) -> None:
         self._sizes.append(size)
@@ -60,8 +58,11 @@ class ReadAhead(Generic[DeliveryT]):
         """Return the number of extra messages that a channel with `limit` slots should receive."""
         if self.backlog < BACKLOG_SIGNS or now_ms < self.paused_until_ms:
             return 0
-        run_ms, trip_ms = self.run_ms, min(_median(self.round_trips_ms), ROUND_TRIP_MS_MAX)
-        if run_ms - trip_ms >= RUN_MS_MAX:
+        run_ms, trip_ms = (
+            _median(self._runs_ms),
+            min(_median(self.round_trips_ms), ROUND_TRIP_MS_MAX),
+        )
+        if run_ms >= (RUN_MS_MAX + trip_ms if self.is_pool else FAST_MS * limit):
             return 0
         span_ms, finished = trip_ms + WAIT_MS, self._finished_ms
         while finished and now_ms - finished[0] >= span_ms:
