@@ -180,7 +180,7 @@ class Channel:
             return
         # A fast consumer will settle its next message shortly, so batch the two.
         io.submit_later(self._consuming.settle, tuple(deliveries), int(outcome))
-        if not window.batches_acks:
+        if not window.ahead.kept:
             io.wake_up()  # the I/O thread may have started a longer sleep in the meantime
 
     def begin(self, delivery: Delivery) -> None:
