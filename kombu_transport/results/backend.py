@@ -51,6 +51,7 @@ from kombu_transport.patching import install
 from kombu_transport.publishing.hidden_arguments import REPR_HEADERS
 from kombu_transport.publishing.task_call import TaskCall
 from kombu_transport.results.bulk_forget import RESULT_PATCHES, delete_with_group, inherits
+from kombu_transport.results.bulk_revoke import Revocation, current_revocation
 from kombu_transport.results.chords import CHORD_OPTIONS, ChordMixin
 from kombu_transport.results.consumer import ResultConsumer, shared_consumer
 from kombu_transport.results.member_states import MemberStates
@@ -514,6 +515,22 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         if getattr(request, "is_retry_stored", False):
             return None
         return super().mark_as_retry(task_id, exc, traceback, request, *args, **options)
+
+    def _revoking(self, task_ids: Iterable[Any]) -> Revocation:
+        return Revocation(self, task_ids)
+
+    def get_state(self, task_id: Any, *args: Any, **options: Any) -> Any:
+        if (revocation := current_revocation(self)) and (state := revocation.take_state(task_id)):
+            return state
+        return super().get_state(task_id, *args, **options)
+
+    def mark_as_revoked(self, task_id: Any, *args: Any, **options: Any) -> None:
+        write = partial(super().mark_as_revoked, task_id, *args, **options)
+        # With a request, its message is settled next, so the write cannot wait.
+        if (revocation := current_revocation(self)) and not (args or "request" in options):
+            revocation.defer(write)
+        else:
+            write()
 
     def _get_task_meta_for(self, task_id: Any, *args: Any, **options: Any) -> Any:
         meta = self._read_task_meta(task_id, *args, **options)

@@ -13,6 +13,7 @@ from __future__ import annotations
 import functools
 import itertools
 from collections.abc import Callable, Iterable
+from contextlib import nullcontext
 from typing import Any, Final
 from uuid import UUID
 
@@ -38,7 +39,7 @@ _places = itertools.count()
 
 
 def noting_revocations(revoke: Callable[..., Any], _: object) -> Callable[..., Any]:
-    """Wrap the worker's `revoke` control command so that it also updates shared memory."""
+    """Wrap the worker's `revoke` control command to update shared memory and batch its writes."""
 
     @functools.wraps(revoke)
     def note_and_revoke(state: Any, task_id: Any, *args: Any, **kwargs: Any) -> Any:
@@ -51,7 +52,9 @@ def noting_revocations(revoke: Callable[..., Any], _: object) -> Callable[..., A
         ):
             # RaftMQ delivers a UUID in a task's headers as a string.
             task_id = [str(each) if isinstance(each, UUID) else each for each in ids]
-        return revoke(state, task_id, *args, **kwargs)
+        in_bulk = getattr(state.app.backend, "_revoking", None) if len(ids) > 1 else None
+        with nullcontext() if in_bulk is None else in_bulk(task_id):
+            return revoke(state, task_id, *args, **kwargs)
 
     return note_and_revoke
 

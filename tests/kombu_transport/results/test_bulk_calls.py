@@ -5,16 +5,20 @@ from __future__ import annotations
 import uuid
 from contextlib import closing, contextmanager
 from itertools import groupby
+from types import SimpleNamespace
 
 import pytest
-from celery import Celery, states
+from celery import VERSION, Celery, states
 from celery.result import AsyncResult, EagerResult, GroupResult, ResultSet
+from celery.worker import control
 
 from broker.client.results import WRITES_PER_BATCH, Asked, Results
 from kombu_transport.errors import ResultsUnavailable
 from kombu_transport.results import removed_tasks
 from kombu_transport.results.backend import RaftMQBackend
+from kombu_transport.results.bulk_revoke import TASKS_PER_BATCH
 from kombu_transport.results.chord_repair import ChordRepair
+from kombu_transport.worker.cancellation import noting_revocations
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.slow
@@ -198,3 +202,16 @@ def test_wait_for_revoked_group_stores_states_in_one_batch(app, monkeypatch):
     check(app.backend, group)
     assert batches_of(lambda: check(app.backend, group)) == [5]
     assert stored(app, group) == group.results
+
+
+@pytest.mark.skipif(VERSION < (5, 7), reason="earlier versions do not read the states")
+@pytest.mark.parametrize("invalid", [[], ["x" * 1000]])
+def test_worker_revokes_list_in_batches_and_keeps_other_states(app, invalid):
+    ids = [uuid.uuid4().hex for _ in range(4 * TASKS_PER_BATCH)]
+    app.backend.mark_as_failure(ids[0], ValueError())
+    app.backend.store_result(ids[1], None, "PROGRESS")
+    revoke = noting_revocations(control.revoke, None)
+    batches = batches_of(lambda: revoke(SimpleNamespace(app=app), ids + invalid))
+    assert invalid or len(batches) == 4
+    found = [app.backend.get_state(id) for id in ids]
+    assert found == [states.FAILURE, "PROGRESS", *[states.REVOKED] * (len(ids) - 2)]
