@@ -10,7 +10,7 @@ from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.base import UpgradeFinalize
 from broker.wire.features import Release
-from tests.broker.results.test_eviction import Store
+from tests.broker.results.twin_store import Store
 
 KEY = key_digest("/", "task")
 

@@ -76,3 +76,8 @@ def app_at(port: int, **options: Any) -> Celery:
     app = Celery(uuid.uuid4().hex, backend=url, set_as_current=False)
     app.conf.result_backend_transport_options = options
     return app
+
+
+def unsettled(cluster, name):
+    queue = cluster.queue(name)
+    return queue.ready + queue.checked_out

@@ -14,6 +14,7 @@ from celery.exceptions import BackendStoreError
 from celery.exceptions import TimeoutError as ResultTimeout
 
 from broker.client import Client
+from broker.client.queues.read_ahead import EXTRA_MAX
 from broker.errors import ResourceExhausted
 from broker.testing.celery_worker import running_worker
 from broker.wire.task_ends import EndState
@@ -21,7 +22,7 @@ from kombu_transport.message import Message
 from kombu_transport.worker import finalizer
 from kombu_transport.worker.pending_results import LIVENESS_CHECK_S
 from raftmq import safe_defaults
-from tests.kombu_transport.results.support import app_on_cluster, worker_of
+from tests.kombu_transport.results.support import app_on_cluster, unsettled, worker_of
 from tests.support import results_app as tasks
 from tests.support.celery_worker import lines_of
 from tests.support.cluster import Cluster, eventually
@@ -35,11 +36,6 @@ pytestmark = pytest.mark.slow
 def link(single):
     with Link(single.nodes[0].address) as link:
         yield link
-
-
-def unsettled(cluster, name):
-    queue = cluster.queue(name)
-    return queue.ready + queue.checked_out
 
 
 @contextmanager
@@ -211,4 +207,4 @@ def test_faults_during_backlog_lose_no_result(tmp_path, victim):
             assert results.get(timeout=120) == list(range(count))
             eventually(lambda: not unsettled(cluster, queue), 120, "an empty queue")
         repeats = sum(runs - 1 for runs in Counter(line[0] for line in lines_of(path)).values())
-        assert repeats <= (faults * 6 if victim in ("process", "worker") else 0)
+        assert repeats <= (faults * (2 + EXTRA_MAX) if victim in ("process", "worker") else 0)

@@ -4,6 +4,7 @@ import json
 import threading
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
+from urllib.parse import urlsplit
 
 import pytest
 from celery.app.trace import build_tracer
@@ -15,8 +16,10 @@ from kombu_transport.results import unconfirmed
 from kombu_transport.runtime import task_threads
 from kombu_transport.worker.late_runs import guard_tracers
 from tests.broker.client.loopback import Loopback
-from tests.kombu_transport.results.test_unconfirmed import BLOCKED_S, application
+from tests.kombu_transport.results.support import app_at
 from tests.support.cluster import eventually
+
+BLOCKED_S = 0.2
 
 
 @pytest.fixture
@@ -29,7 +32,8 @@ def node():
 @contextmanager
 def running(node, function, options=None, **settings):
     """Yield the future of a traced run, while the node does not respond."""
-    app = application(node, **(options or {}))
+    app = app_at(urlsplit(node.url).port, **(options or {}))
+    app.backend.client.open()
     task = app.task(name="task", bind=True, shared=False, lazy=False, **settings)(function)
     task.__trace__ = build_tracer("task", task, app=app)
     guard_tracers(app)

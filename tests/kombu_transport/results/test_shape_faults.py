@@ -8,8 +8,7 @@ import psutil
 import pytest
 from celery import chain, chord, group, states
 
-from tests.kombu_transport.results.support import app_on_cluster, worker_of
-from tests.kombu_transport.results.test_late_acknowledgment import unsettled
+from tests.kombu_transport.results.support import app_on_cluster, unsettled, worker_of
 from tests.support import results_app as tasks
 from tests.support.celery_worker import lines_of
 from tests.support.cluster import Cluster, eventually
