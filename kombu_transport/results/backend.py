@@ -11,9 +11,10 @@ A backend is thread-safe, and all backends in a process share one session (see
 from __future__ import annotations
 
 import logging
+import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
@@ -55,9 +56,15 @@ from kombu_transport.results.bulk_revoke import Revocation, current_revocation
 from kombu_transport.results.chords import CHORD_OPTIONS, ChordMixin
 from kombu_transport.results.consumer import ResultConsumer, shared_consumer
 from kombu_transport.results.member_states import MemberStates
+from kombu_transport.results.progress_writes import ProgressWrite
 from kombu_transport.results.removed_tasks import PolledTasks
 from kombu_transport.results.states import to_store_error
-from kombu_transport.results.unconfirmed import UnconfirmedWrites, may_skip_confirm
+from kombu_transport.results.unconfirmed import (
+    GOES_AHEAD,
+    OnRefusal,
+    UnconfirmedWrites,
+    may_skip_confirm,
+)
 from kombu_transport.runtime.link import (
     LinkOptions,
     SharedClient,
@@ -67,23 +74,20 @@ from kombu_transport.runtime.link import (
     ssl_of_broker,
 )
 from kombu_transport.runtime.progress import (
+    abandon_progress,
     confirm_progress,
+    is_current_run,
     latest_progress,
     track_progress,
-    untrack_progress,
 )
 from kombu_transport.runtime.retry_policy import SpaceWait, pause_s
 from kombu_transport.runtime.task_threads import acts_for_task
 from kombu_transport.runtime.thread_state import as_current_task
 from kombu_transport.worker.fences import fencing_of
-from kombu_transport.worker.pending_results import result_slot
 
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
-
-_HAS_RETURNED = "raftmq_has_returned"
-"""The request attribute that distinguishes a task's result from its progress."""
 
 
 def _is_for_task() -> bool:
@@ -310,14 +314,14 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
 
     def get(self, key: str) -> bytes | None:
         """Return the value of a key, or None if it does not exist."""
-        self.unconfirmed.settle_keys((key,))
+        self._settle_keys((key,))
         value: bytes | None = self.asked(lambda results: results.get(key), key)
         return value
 
     def mget(self, keys: Iterable[str]) -> list[bytes | None]:
         """Return the values of several keys, in order, using one round trip."""
         wanted = list(keys)
-        self.unconfirmed.settle_keys(wanted)
+        self._settle_keys(wanted)
         values: list[bytes | None] = self.asked(lambda results: results.get_many(wanted))
         return values
 
@@ -329,7 +333,7 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
 
     def delete(self, key: str) -> bool:
         """Delete a key and return whether it existed."""
-        self.unconfirmed.settle_keys((key,))
+        self._settle_keys((key,))
         return bool(self.asked(lambda results: results.delete(key), key))
 
     def incr(self, key: str) -> int:
@@ -406,14 +410,9 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
             how["final"] = True
         elif RUN_FIELD in meta:
             how["_fencing"] = fencing_of(request, state)
+        is_own = is_current_run(request) and request.id == meta["task_id"]
         try:
-            if self.goes_ahead(request, state) and request.id == meta["task_id"]:
-                self._send(name, data, how, request)
-            else:
-                if (progress := untrack_progress()) is not None:
-                    progress.settle()
-                self.unconfirmed.settle_keys((name,))  # an earlier state must not arrive later
-                self._writer.put(name, data, how)
+            self._write_state(name, data, how, state, request if is_own else None)
         except BackendStoreError as error:
             if not (
                 state in states.EXCEPTION_STATES and isinstance(error.__cause__, ContentTooLarge)
@@ -427,40 +426,68 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
                 meta = {**meta, "result": self.encode_result(error, state), "traceback": None}
                 self._writer.put(name, str_to_bytes(self.encode(meta)), how)
 
-    def goes_ahead(self, request: Any, state: str) -> bool:
-        """Return whether the worker may continue before this task state is confirmed."""
-        return not self.link.options.confirm_results and may_skip_confirm(request, state)
+    def _write_state(
+        self, key: str, data: bytes, how: dict[str, Any], state: str, run: Any
+    ) -> None:
+        """Write a state after earlier ones. `run` is the task's request if it writes its own."""
+        previous, after = latest_progress(), None
+        may_continue = not (self.link.options.confirm_results or state in states.EXCEPTION_STATES)
+        if previous is not None and previous.key == key:
+            previous.supersede()
+            after, may_continue = previous.asked, may_continue and not previous.has_failed
+        elif previous is not None:
+            confirm_progress()
 
-    def _send(self, key: str, data: bytes, how: dict[str, Any], request: Any) -> None:
-        """Write a state of the running task after its earlier ones, without waiting for either."""
-        task, is_result, after = get_current_worker_task(), _HAS_RETURNED in vars(request), None
+        def ask(results: Any) -> Any:
+            return results.put_nowait(key, data, **how, _after=after)
+
+        def act(results: Any) -> Any:
+            return results.put(key, data, **how)
+
+        if run is not None and may_continue and state != states.SUCCESS:
+            write = ProgressWrite(self.unconfirmed, key, len(data), act)
+            self.unconfirmed.start(write, ask)
+            track_progress(write)
+            if not write.wait_until_sent():  # the task may go on to hold the GIL, or crash
+                confirm_progress()
+        elif may_continue and hasattr(run, GOES_AHEAD):
+            self.unconfirmed.send(key, len(data), ask, act, on_refusal=self._on_refusal(run))
+            abandon_progress()
+        else:
+            self.unconfirmed.settle_keys((key,))  # an earlier state must not arrive later
+            abandon_progress()
+            self._writer.put(key, data, how)
+
+    def goes_ahead(self, request: Any, state: str) -> bool:
+        """Return whether the worker may take its next task before this result is confirmed."""
+        if self.link.options.confirm_results or not may_skip_confirm(request, state):
+            return False
+        return not (
+            request.chord and get_current_worker_task().acks_late and self._may_end(request)
+        )
+
+    def _on_refusal(self, request: Any) -> OnRefusal | None:
+        task = get_current_worker_task()
 
         def on_refusal(error: BackendStoreError) -> None:
             logger.error("cannot store the result of task %s: %s", request.id, error)
             with as_current_task(task, request):  # errbacks inherit its fairness key
                 self.mark_as_failure(request.id, error, request=request)
 
-        if (previous := latest_progress()) is not None and previous.key == key:
-            previous.supersede()
-            after = previous.asked
-        write = self.unconfirmed.send(
-            key,
-            len(data),
-            lambda results: results.put_nowait(key, data, **how, _after=after),
-            lambda results: results.put(key, data, **how),
-            on_refusal=on_refusal if is_result and not task.acks_late else None,
-            slot=result_slot(request) if is_result else None,
-        )
-        if is_result:
-            untrack_progress()
-        else:
-            track_progress(write)
-            self.unconfirmed.wait_until_sent()  # the task may go on to hold the GIL, or crash
+        return None if task.acks_late else on_refusal
 
     def process_cleanup(self, *args: Any, **options: Any) -> None:
-        """Wait for the progress of a run that has stored no result. Celery calls this last."""
-        confirm_progress()
+        """Wait for the progress of a run that has stored no result, unless it is being killed."""
+        if isinstance(sys.exc_info()[1], Exception | None):
+            confirm_progress()
+        abandon_progress()
         super().process_cleanup(*args, **options)
+
+    def _settle_keys(self, keys: Collection[str]) -> None:
+        """Wait for this process's writes of the given keys, so that a task reads its own."""
+        if (own := latest_progress()) is not None and own.key in keys:
+            confirm_progress()
+        self.unconfirmed.settle_keys(keys)
 
     def mark_as_done(
         self,
@@ -481,7 +508,7 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         if not store_result:
             confirm_progress()
         if self.goes_ahead(request, state):
-            setattr(request, _HAS_RETURNED, True)
+            setattr(request, GOES_AHEAD, True)
             super().mark_as_done(task_id, result, request, store_result, state, *args, **options)
             if not get_current_worker_task().acks_late:
                 self.unconfirmed.wait_until_sent()

@@ -33,8 +33,8 @@ def delete_with_group(backend: Any, key: str) -> bool:
     if (deletion := _deletion_of(backend, key)) is None:
         return False
     if not deletion.is_done:
-        backend.unconfirmed.settle_keys(deletion.keys)
-        backend.asked(lambda results: results._delete_many(deletion.keys), key)
+        backend._settle_keys(deletion.keys)
+        backend.asked(lambda results: results._delete_many(deletion.keys))
         deletion.is_done = True
     return True
 

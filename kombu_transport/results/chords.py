@@ -38,11 +38,10 @@ from kombu_transport.config.options import BEYOND_GRACE_S
 from kombu_transport.results.chord_repair import KEEP_S, ChordRepair
 from kombu_transport.results.consumer import leaf_results
 from kombu_transport.results.states import StoredState
-from kombu_transport.results.unconfirmed import UnconfirmedWrites
+from kombu_transport.results.unconfirmed import GOES_AHEAD, UnconfirmedWrites
 from kombu_transport.runtime.retry_policy import SpaceWait
 from kombu_transport.runtime.thread_state import as_current_task
 from kombu_transport.worker.follow_ups import send_follow_up
-from kombu_transport.worker.pending_results import result_slot
 from kombu_transport.worker.workflows import MAY_WAIT_FOR_CHORD, ChordClaimed
 
 logger = logging.getLogger(__name__)
@@ -52,6 +51,10 @@ CLAIM_RETRY_S = 0.5
 
 CLAIM_BEYOND_S = BEYOND_GRACE_S
 """Seconds beyond the session grace period for which a crashed worker may still claim a chord."""
+
+LAST_PARTS = 64
+FAR_FROM_END_S = 0.05
+"""Seconds in which a chord that lacks more than `LAST_PARTS` parts is assumed not to end."""
 
 CHORD_OPTIONS: ContextVar[dict[str, Any]] = ContextVar("raftmq_chord_options")
 """The options of the chord being sent, such as its retry policy. `set_chord_size` receives none."""
@@ -68,6 +71,7 @@ class ChordMixin:
     """Mixin that implements the result backend's chord methods."""
 
     counts_parts_once = True  #: reporting a part is idempotent
+    _far_from_end: tuple[Any, float] = (None, 0)  #: a chord's ID, and until when that holds
 
     if TYPE_CHECKING:
         app: Any
@@ -84,7 +88,6 @@ class ChordMixin:
         get_key_for_task: Callable[..., str]
         prepare_expires: Callable[..., float | None]
         settle: Callable[[], None]
-        goes_ahead: Callable[[Any, str], bool]
         unconfirmed: UnconfirmedWrites
 
         def ensured(self, act: Callable[[Any], T]) -> T: ...
@@ -184,7 +187,7 @@ class ChordMixin:
                 return self._abort(key, part, request.chord, error)
             return on_refusal(error)
 
-        if not self.goes_ahead(request, state):
+        if state != states.SUCCESS or not hasattr(request, GOES_AHEAD):
             try:
                 progress = self.ensured(report_part)
             except BackendStoreError as error:
@@ -194,6 +197,7 @@ class ChordMixin:
                     raise  # the task fails, and its failure is then counted
                 on_refusal(error)
             else:
+                self._note_progress(group_id, progress)
                 self.settle()
                 go_on(progress)
             return
@@ -203,19 +207,32 @@ class ChordMixin:
             self.unconfirmed.settle_keys((self.get_key_for_task(task_id),))
             go_on(progress)
 
+        def on_counted(progress: Any) -> Callable[[], None] | None:
+            self._note_progress(group_id, progress)
+            if progress.claimed or _is_stuck(progress):
+                return partial(as_current_task(task, request)(go_on_after_result), progress)
+            return None
+
         self.unconfirmed.send(
             f"{key}/{part}",
             len(data),
             lambda results: results.chord_part_nowait(key, part, data, index=index, ttl=ttl),
             report_part,
             on_refusal=as_current_task(task, request)(on_late_refusal),
-            go_on=lambda progress: (
-                partial(as_current_task(task, request)(go_on_after_result), progress)
-                if progress.claimed or _is_stuck(progress)
-                else None
-            ),
-            slot=result_slot(request),
+            go_on=on_counted,
         )
+
+    def _note_progress(self, group_id: Any, progress: Any) -> None:
+        is_far = (progress.size or 0) - progress.count > LAST_PARTS
+        self._far_from_end = (group_id, time.monotonic() + FAR_FROM_END_S) if is_far else (None, 0)
+
+    def _may_end(self, request: Any) -> bool:
+        """Return whether a task could be its chord's last, judging by the previous part's response.
+
+        That task should send the body itself, since the next one may hold the GIL or crash.
+        """
+        group_id, until = self._far_from_end
+        return group_id != request.group or time.monotonic() >= until
 
     def _abort(self, key: str, part: str, body: Any, cause: BackendStoreError) -> None:
         """Fail a chord that cannot count all of its parts.

@@ -34,11 +34,11 @@ from broker.system.at_exit import at_exit
 from broker.system.background import reporting_failure
 from broker.system.native_threads import after_fork
 from broker.system.native_threads import lock as native_lock
-from broker.wire.features import Release
 from kombu_transport.errors import ResultsUnavailable
 from kombu_transport.results.receivers import has_result_receivers
 from kombu_transport.results.states import to_store_error
 from kombu_transport.runtime.link import SharedClient
+from kombu_transport.runtime.progress import is_current_run
 from kombu_transport.runtime.tenants import scope_function
 from kombu_transport.runtime.thread_state import renewed_connections
 from kombu_transport.worker.pending_results import WriteOutcome, mark, result_slot
@@ -61,13 +61,16 @@ DEFERRED_POLL_S = 1.0
 Work is deferred when no new thread can be started to run it.
 """
 
+GOES_AHEAD = "raftmq_goes_ahead"
+"""The request attribute of a run that has succeeded, and need not wait for its result or part."""
+
 Act = Callable[[Any], Any]
 OnRefusal = Callable[[BackendStoreError], None]
 FollowUp = Callable[[Any], "Callable[[], None] | None"]
 
 
 def may_skip_confirm(request: Any, state: str) -> bool:
-    """Return whether a worker may continue before this task state is confirmed.
+    """Return whether a worker may take its next task before this task state is confirmed.
 
     Only the worker that runs the task may continue. A late acknowledgment must wait until the
     result is durable, which the main process ensures for runs that it has given a slot. Failures
@@ -76,13 +79,9 @@ def may_skip_confirm(request: Any, state: str) -> bool:
     processes to read the result, or if another thread would send its chord body or errbacks without
     the state that the application's hooks read, such as the current tenant.
     """
-    if request is None or state in states.EXCEPTION_STATES:
+    if state != states.SUCCESS or not is_current_run(request):
         return False
     task = get_current_worker_task()
-    if task is None or task.request is not request or request.is_eager:
-        return False
-    if state != states.SUCCESS:
-        return True
     if task.acks_late and result_slot(request) is None:
         return False
     if (request.chord or request.errbacks) and _has_sending_hooks(task.app):
@@ -108,10 +107,6 @@ def _has_sending_hooks(app: Any) -> bool:
     return bool(vars(app)["_raftmq_hooks"] or before_task_publish.receivers or scope_function(app))
 
 
-def _skip(_: object) -> None:
-    """Replace the retry of a write that was superseded or interrupted."""
-
-
 class PendingWrite(Call):
     """A pending write. It is done once its response and any follow-up work have been handled."""
 
@@ -123,38 +118,15 @@ class PendingWrite(Call):
         key: str,
         size: int,
         act: Act,
-        on_refusal: OnRefusal | None,
-        go_on: FollowUp | None,
-        place: int | None,
+        on_refusal: OnRefusal | None = None,
+        go_on: FollowUp | None = None,
+        place: int | None = None,
     ) -> None:
         super().__init__()
         self._owner, self.key, self.size, self.act = owner, key, size, act
         self.on_refusal, self.go_on = on_refusal, go_on
         self.asked: Asked[Any] | None = None
         self.place = place  #: the task's slot in shared memory
-
-    @property
-    def has_failed(self) -> bool:
-        return self.is_done() and self.value is not WriteOutcome.STORED
-
-    def settle(self) -> None:
-        self._owner._wait_for([self])
-
-    def confirm(self) -> None:
-        """Wait for the write. If it has failed, repeat it here so that its error is raised."""
-        self.settle()
-        if self.has_failed:
-            self._owner._ensured(self.act, may_wait=False)
-
-    def supersede(self) -> None:
-        """Prepare for a later write of the same key, which this one must not overwrite."""
-        if self.has_failed:
-            self.confirm()
-        self.act = _skip
-        asked = self.asked
-        is_ordered = asked is not None and asked._io.core.enabled >= Release.V0_4
-        if not is_ordered or self._owner._lost:  # a retry may have started already
-            self.settle()
 
     def subscribe_to_response(self, asked: Asked[Any]) -> None:
         """Arrange for the client's I/O thread to call `set` when the response arrives."""
@@ -174,9 +146,15 @@ class PendingWrite(Call):
         if asked.error is None:
             self._owner.on_confirmed(self, asked.answer)
         elif isinstance(asked.error, Refused) and not isinstance(asked.error, StorageFull):
-            self._owner.on_rejected(self, asked.error)
+            self.on_rejected(asked.error)
         else:
-            self._owner.on_lost(self)
+            self.on_lost()
+
+    def on_rejected(self, error: Refused) -> None:
+        self._owner.on_rejected(self, error)
+
+    def on_lost(self) -> None:
+        self._owner.on_lost(self)
 
 
 class UnconfirmedWrites:
@@ -216,8 +194,7 @@ class UnconfirmedWrites:
         *,
         on_refusal: OnRefusal | None,
         go_on: FollowUp | None = None,
-        slot: int | None = None,
-    ) -> PendingWrite:
+    ) -> None:
         """Start an idempotent operation, and retry it until it is confirmed or rejected.
 
         Args:
@@ -229,28 +206,30 @@ class UnconfirmedWrites:
                 client-side rejection is raised directly instead. With None, the worker's main
                 process fails the task.
             go_on: Takes the response and returns follow-up work, or None. Must not block.
-            slot: The slot through which the main process waits for the operation.
         """
+        task = get_current_worker_task()
+        slot = None if task is None else result_slot(task.request)
+        self.start(PendingWrite(self, key, size, act, on_refusal, go_on, slot), ask)
+
+    def start(self, sent: PendingWrite, ask: Callable[[Any], Asked[Any]]) -> None:
+        """Start a write, as soon as the limits allow."""
         if self._platform is None:
             platform = Platform()
             self._start = platform.background_runner("raftmq-results")
             self._platform = platform  # assign last, because other threads check this attribute
-        while self._is_full(size):
+        while self._is_full(sent.size):
             self._wait_for(list(self._pending)[:1])
-        sent = PendingWrite(self, key, size, act, on_refusal, go_on, slot)
         try:
             self._count(sent, 1)
             sent.subscribe_to_response(ask(self._link.client().results))
         except Unavailable:
-            self.on_lost(sent)
+            sent.on_lost()
         except Refused as error:
             self._finish(sent)
             raise to_store_error(error) from error
         except BaseException:  # a soft time limit can interrupt any step
-            sent.act = _skip
             self._finish(sent)
             raise
-        return sent
 
     def wait_until_sent(self) -> None:
         """Wait until all pending writes have left this process.

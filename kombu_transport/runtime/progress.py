@@ -7,6 +7,7 @@ state. Applications on other brokers use this module too, so it must not import 
 from __future__ import annotations
 
 import os
+import threading
 from typing import Any, Final, Protocol
 
 from celery._state import get_current_worker_task
@@ -19,15 +20,25 @@ class PendingState(Protocol):
     def settle(self) -> None:
         """Wait until the write has succeeded or failed."""
 
-    def confirm(self) -> None:
-        """Wait until the state is stored, or raise as a synchronous write would."""
+    def repeat_if_failed(self) -> None:
+        """Store the state synchronously, unless the settled write has stored it."""
 
+    def abandon(self) -> None:
+        """Never retry the write in another session."""
+
+
+_IS_FORKED: Final = "raftmq_is_forked"
 
 _latest: Final[dict[Any, PendingState]] = {}
 """Keyed by thread or greenlet. A run's states are stored in order, so the latest is enough."""
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_latest.clear)
+
+def is_current_run(request: Any) -> bool:
+    """Return whether a worker is running this request in the current thread and process."""
+    task = get_current_worker_task()
+    if task is None or task.request is not request:
+        return False
+    return not (request.is_eager or hasattr(request, _IS_FORKED))
 
 
 def track_progress(write: PendingState) -> None:
@@ -39,16 +50,36 @@ def latest_progress() -> Any:
     return _latest.get(get_ident())
 
 
-def untrack_progress() -> PendingState | None:
-    return _latest.pop(get_ident(), None)
+def abandon_progress() -> None:
+    """Stop tracking the current task's latest write, because another state replaces it."""
+    if (own := _latest.pop(get_ident(), None)) is not None:
+        own.abandon()
 
 
 def confirm_progress() -> None:
     """Wait until the current task's states are stored. Raises the result backend's errors."""
     if not _latest:
         return
-    if (own := untrack_progress()) is not None:
-        own.confirm()
-    elif get_current_worker_task() is None and acts_for_task():  # but for which task is unknown
-        for write in list(_latest.values()):
+    if (own := latest_progress()) is not None:
+        own.settle()
+        abandon_progress()  # only now, because a soft time limit can interrupt the wait
+        own.repeat_if_failed()
+    elif get_current_worker_task() is None and acts_for_task() and not _is_own_thread():
+        for write in list(_latest.values()):  # it is unknown which task the thread works for
             write.settle()
+
+
+def _is_own_thread() -> bool:
+    """A log handler can publish in one of RaftMQ's threads, on which the writes depend."""
+    return threading.current_thread().name.startswith("raftmq")
+
+
+def _after_fork() -> None:
+    """A task's child process inherits its request, but can exit without waiting for any write."""
+    _latest.clear()
+    if (task := get_current_worker_task()) is not None:
+        setattr(task.request, _IS_FORKED, True)
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_after_fork)

@@ -15,10 +15,12 @@ from celery.exceptions import TimeoutError as ResultTimeout
 
 from broker.client import Client
 from broker.client.queues.read_ahead import EXTRA_MAX
+from broker.client.results import Results
 from broker.errors import ResourceExhausted
 from broker.testing.celery_worker import running_worker
 from broker.wire.task_ends import EndState
 from kombu_transport.message import Message
+from kombu_transport.results import chords, unconfirmed
 from kombu_transport.worker import finalizer
 from kombu_transport.worker.pending_results import LIVENESS_CHECK_S
 from raftmq import safe_defaults
@@ -92,6 +94,24 @@ def test_worker_without_prefetch_continues_while_result_is_unconfirmed(single, l
         finally:
             link.restore()
         assert [result.get(timeout=30) for result in results] == [1, 2]
+
+
+def test_only_last_members_of_chord_wait_for_their_results(single, monkeypatch):
+    def chord_part(*args, index, **options):
+        waited.append(index)
+        return original(*args, index=index, **options)
+
+    waited, original = [], Results.chord_part
+    monkeypatch.setattr(Results, "chord_part", chord_part)
+    monkeypatch.setattr(chords, "FAR_FROM_END_S", 60)
+    monkeypatch.setattr(unconfirmed, "_has_sending_hooks", lambda _: False)  # of other tests
+    settings = {"task_default_queue": "chord", "broker_transport_options": {"read_ahead": False}}
+    with embedded(monkeypatch, single.url, single.url, **settings) as (echo, _):
+        header = [echo.s(number).set(queue="later") for number in range(100)]
+        result = chord(header, app=echo.app)(echo.s())
+        echo.app.control.add_consumer("later")
+        assert result.get(timeout=60) == list(range(100))
+    assert set(range(60, 100)) <= set(waited) and not set(range(1, 30)) & set(waited)
 
 
 def test_rejected_result_fails_task_and_keeps_it(tmp_path, monkeypatch, caplog):

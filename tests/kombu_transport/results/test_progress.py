@@ -1,6 +1,8 @@
 """Tests when a task waits for the states that it stores, with a node that delays its responses."""
 
 import json
+import logging
+import os
 import threading
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
@@ -14,6 +16,7 @@ from broker.wire.features import Release
 from kombu_transport.publishing.sending import sending_once
 from kombu_transport.results import unconfirmed
 from kombu_transport.runtime import task_threads
+from kombu_transport.runtime.progress import is_current_run
 from kombu_transport.worker.late_runs import guard_tracers
 from tests.broker.client.loopback import Loopback
 from tests.kombu_transport.results.support import app_at
@@ -33,7 +36,7 @@ def node():
 def running(node, function, options=None, **settings):
     """Yield the future of a traced run, while the node does not respond."""
     app = app_at(urlsplit(node.url).port, **(options or {}))
-    app.backend.client.open()
+    app.backend.client.open(30)
     task = app.task(name="task", bind=True, shared=False, lazy=False, **settings)(function)
     task.__trace__ = build_tracer("task", task, app=app)
     guard_tracers(app)
@@ -141,6 +144,7 @@ def test_new_session_stores_only_latest_of_lost_states(node):
     def function(task):
         report(task)
         task.backend.client.collect()
+        read(task)
         raise ValueError
 
     sessions = node.sessions + 2
@@ -148,3 +152,87 @@ def test_new_session_stores_only_latest_of_lost_states(node):
         assert is_blocked(run)
     assert node.sessions == sessions
     assert states(node)[-2:] == ["C", "FAILURE"] and states(node).count("A") <= 1
+
+
+def test_lost_state_is_stored_while_task_continues(node):
+    def function(task):
+        report(task)
+        task.backend.client.collect()
+        node.still = False
+        eventually(
+            lambda: node.sessions == sessions and not task.backend.unconfirmed, 30, "a retry"
+        )
+        return states(node)[-1]
+
+    sessions = node.sessions + 2
+    with running(node, function) as run:
+        assert run.result(60).retval == "C"
+
+
+def test_rejected_state_does_not_fail_task_with_result(node):
+    def function(task):
+        task.update_state(state="A")
+        task.backend.unconfirmed.settle()
+
+    node.refused_puts = 1
+    with running(node, function):
+        pass
+    assert states(node) == ["SUCCESS"]
+
+
+def test_custom_result_state_is_stored_before_run_ends(node):
+    def function(task):
+        task.backend.mark_as_done("id", 1, task.request, state="PARTIAL")
+        raise Ignore
+
+    with running(node, function, acks_late=True) as run:
+        assert is_blocked(run)
+    assert states(node) == ["PARTIAL"]
+
+
+def test_killed_run_does_not_wait_for_its_progress(node):
+    def function(task):
+        report(task)
+        raise SystemExit
+
+    with running(node, function) as run:
+        assert isinstance(run.exception(10), SystemExit)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_child_process_of_task_is_not_its_run(node):
+    def function(task):
+        if not (pid := os.fork()):
+            os._exit(is_current_run(task.request))
+        return is_current_run(task.request), os.waitpid(pid, 0)[1]
+
+    with running(node, function) as run:
+        assert run.result(30).retval == (True, 0)
+
+
+def test_kombu_message_is_published_after_progress(node, connection):
+    def function(task):
+        report(task)
+        connection.Producer().publish("news", routing_key="nowhere")
+        return states(node)
+
+    with running(node, function) as run:
+        assert is_blocked(run)
+    assert run.result().retval == ["A", "B", "C"]
+
+
+def test_log_handler_can_publish_while_state_is_retried(node, monkeypatch):
+    class Mailing(logging.Handler):
+        def emit(self, record):
+            sending_once(lambda *_: None, None)(None)
+
+    def function(task):
+        report(task)
+        task.backend.client.collect()
+        logging.getLogger("kombu_transport").error("mailed while the handler's lock is held")
+        return states(node)[-1]
+
+    monkeypatch.setattr(logging.getLogger("kombu_transport"), "handlers", [Mailing()])
+    with running(node, function, {"connect_timeout": 0.1}) as run:
+        assert not wait([run], 1).done
+    assert run.result().retval == "C"

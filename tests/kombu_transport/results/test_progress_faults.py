@@ -74,7 +74,9 @@ def test_late_progress_of_killed_run_does_not_replace_final_state(single, tmp_pa
                     worker.kill()
                     worker.start()
                 result.get(timeout=60, propagate=False)
-            assert tasks.add.delay(1, 1).get(timeout=60) == 2  # commits after the delayed writes
+            key = app.backend.get_key_for_task(result.id)
+            for _ in range(20):  # commits on the same shard, which the delayed writes join
+                app.backend.expire(key, 3600)
             final = states.REVOKED if fault == "revocation" else states.FAILURE
             assert app.backend.get_task_meta(result.id, cache=False)["status"] == final
 

@@ -15,7 +15,7 @@ from tests.support.cluster import Cluster, eventually
 
 pytestmark = pytest.mark.long
 
-ROUNDS, FAULTS = 60, 6
+ROUNDS, FAULTS = 30, 6
 SETTINGS = {
     "task_track_started": True,
     "worker_send_task_events": True,
@@ -30,7 +30,7 @@ def send_round(path):
         return tasks.report.si(path, steps, **arguments)
 
     members = group(report(steps).set(priority=5) for steps in range(4)).delay().results
-    body = chord(report(steps) for steps in range(8))(tasks.total.s())
+    body = chord(report(steps) for steps in range(8))(tasks.begin.si(f"{path}-bodies", 28))
     guarded = chord([report(1), report(2)], tasks.total.s().on_error(tasks.add.si(0, 0))).delay()
     return [
         *((member, steps) for steps, member in enumerate(members)),
@@ -62,7 +62,9 @@ def test_faults_lose_no_result_chord_or_final_state(tmp_path, victim, is_late):
     with Cluster(tmp_path / "cluster") as cluster, app_on_cluster(cluster.url) as app:
         cluster.wait_ready()
         queue, backend = app.conf.task_default_queue, app.backend
-        expected = [each for _ in range(ROUNDS) for each in send_round(str(path))]
+        large = [tasks.report.si(str(path), 1) for _ in range(600)]  # whose members do not wait
+        expected = [(chord(large)(tasks.total.s()), 600)]
+        expected += [each for _ in range(ROUNDS) for each in send_round(str(path))]
         watcher = backend.client.results.watcher()
         watcher.add(backend.get_key_for_task(result.id) for result, _ in expected)
         options = {"concurrency": 2, "configuration": {**SETTINGS, "task_acks_late": is_late}}
@@ -92,3 +94,6 @@ def test_faults_lose_no_result_chord_or_final_state(tmp_path, victim, is_late):
             else:  # a failed task starts again if its acknowledgment was lost
                 assert meta["task_id"] not in finished or runs[meta["task_id"]] > 1
         assert len(finished) == len(expected)
+        if victim == "node":
+            assert max(runs.values()) == 1
+            assert len(lines_of(tmp_path / "lines-bodies")) == ROUNDS
