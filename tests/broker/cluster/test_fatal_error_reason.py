@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from broker import protocol as p
+from broker.wire.features import NEWEST
 from tests.broker.three_nodes import ThreeNodes, hello
 
 WHY = "the disk under data is full"
@@ -26,4 +27,4 @@ def test_clients_receive_reason_for_lost_quorum() -> None:
         assert beats[-1].why.count(WHY) == 2
 
     three_nodes.start("n2")
-    three_nodes.run_until(lambda: p.Beat(True) in three_nodes.told)
+    three_nodes.run_until(lambda: p.Beat(True, enabled=NEWEST) in three_nodes.told)

@@ -17,6 +17,7 @@ from broker.sessions.grace_clock import STORM_CLIENTS
 from broker.sessions.handshake import RETRY_MS
 from broker.sessions.heartbeats import BEATS_PER_TICK
 from broker.sessions.logins import ClientAuth
+from broker.wire.features import NEWEST
 from broker.wire.locks import LockOutcome
 from kombu_transport.channel import LOCKED_S
 from kombu_transport.options import Options
@@ -281,7 +282,7 @@ def test_client_is_asked_to_wait_only_while_others_are_admitted() -> None:
     assert cluster.heard[unlucky] == []
     cluster.hello(cluster.near)
     cluster.run(45)
-    assert cluster.heard[unlucky] == [p.Beat(True)]
+    assert cluster.heard[unlucky] == [p.Beat(True, enabled=NEWEST)]
     near.submit = submit  # type: ignore[method-assign]
     cluster.run((RETRY_MS + 350) // 50)
     assert cluster.got(unlucky, p.Welcome)

@@ -22,7 +22,9 @@ NAMES = {"queue", "key", "group", "part"}
 def test_command_fields_come_from_operation_or_session(operation, command) -> None:
     mine, given = {*operation.__struct_fields__}, {"session", "floor", "vhost"}
     wanted = (
-        {*command.__struct_fields__} - {"crowded", "has_limits", "is_of_task"} - ({"by"} - mine)
+        {*command.__struct_fields__}
+        - {"crowded", "has_limits", "is_of_task", "fence_key"}
+        - ({"by"} - mine)
     )  # added by the node
     assert wanted <= mine | given | NAMES
     # The remaining fields select the shard, are part of an ID or digest, or are audited.
@@ -31,6 +33,7 @@ def test_command_fields_come_from_operation_or_session(operation, command) -> No
         "cache",
         "domain",
         "name",
+        "message",
         "purpose",
         "is_erasure",
         "is_secret",

@@ -92,7 +92,7 @@ def test_error_names_unknown_frame_version() -> None:
 
 
 def test_unknown_trailing_fields_are_ignored() -> None:
-    newer = [10, True, "", "", [], False, "a field of a later version"]
+    newer = [10, True, "", "", [], False, 0, "a field of a later version"]
     frame = b"\x01" + msgspec.msgpack.encode([newer])
     assert decode_answers(frame) == [Beat(True)]
 
