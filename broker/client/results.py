@@ -373,8 +373,8 @@ class Results:
             while under_way and under_way[0].done:
                 with suppress(IndexError):  # another thread removed it first
                     under_way.popleft()
-        under_way.append(asked)
         io.submit(io.core.request, asked, build)
+        under_way.append(asked)  # only now, or a signal could leave a call that never completes
         return asked
 
     def _deadline(self, timeout: float | None) -> float:

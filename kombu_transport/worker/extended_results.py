@@ -7,6 +7,7 @@ from functools import wraps
 from typing import Any
 
 from celery.app.task import Context
+from celery.exceptions import SoftTimeLimitExceeded
 from kombu.exceptions import EncodeError
 
 from kombu_transport.runtime.which_broker import is_raftmq_app
@@ -19,8 +20,12 @@ def omitting_unserializable_arguments(store_result: Any, _module: Any) -> Any:
     def wrapper(backend: Any, *args: Any, **options: Any) -> Any:
         try:
             return store_result(backend, *args, **options)
-        except EncodeError:
-            is_extended = backend.app.conf.result_extended and is_raftmq_app(backend.app)
+        except EncodeError as error:
+            if not is_raftmq_app(backend.app):
+                raise
+            if error.args and isinstance(cause := error.args[0], SoftTimeLimitExceeded):
+                raise cause from None  # Kombu wraps any exception that interrupts a serializer
+            is_extended = backend.app.conf.result_extended
             if not (is_extended and isinstance(options.get("request"), Context)):
                 raise
         request = options["request"] = copy(options["request"])

@@ -9,14 +9,16 @@ from contextlib import contextmanager
 from urllib.parse import urlsplit
 
 import pytest
+from celery.app.task import Context
 from celery.app.trace import build_tracer
-from celery.exceptions import BackendStoreError, Ignore, Reject
+from celery.exceptions import BackendStoreError, Ignore, Reject, SoftTimeLimitExceeded
 
 from broker.wire.features import Release
 from kombu_transport.publishing.sending import sending_once
 from kombu_transport.results import unconfirmed
 from kombu_transport.runtime import task_threads
 from kombu_transport.runtime.progress import is_current_run
+from kombu_transport.worker.extended_results import omitting_unserializable_arguments
 from kombu_transport.worker.late_runs import guard_tracers
 from tests.broker.client.loopback import Loopback
 from tests.kombu_transport.results.support import app_at
@@ -236,3 +238,16 @@ def test_log_handler_can_publish_while_state_is_retried(node, monkeypatch):
     with running(node, function, {"connect_timeout": 0.1}) as run:
         assert not wait([run], 1).done
     assert run.result().retval == "C"
+
+
+@pytest.mark.parametrize("is_extended", [False, True])
+def test_soft_time_limit_during_serialization_reaches_task(is_extended):
+    class Interrupted:
+        def __json__(self):
+            raise SoftTimeLimitExceeded
+
+    app = app_at(1)
+    app.conf.update(broker_url="raftmq://127.0.0.1:1//", result_extended=is_extended)
+    store_result = omitting_unserializable_arguments(type(app.backend).store_result, None)
+    with pytest.raises(SoftTimeLimitExceeded):
+        store_result(app.backend, "id", Interrupted(), "PROGRESS", request=Context())

@@ -5,6 +5,7 @@ import signal
 
 import pytest
 from celery import states
+from celery.exceptions import SoftTimeLimitExceeded
 
 from tests.kombu_transport.results.support import EARLY, app_on_cluster, worker_of
 from tests.support import results_app as tasks
@@ -90,7 +91,8 @@ def test_soft_time_limit_can_interrupt_progress_anywhere(single, tmp_path):
         assert tasks.add.delay(1, 1).get(timeout=60) == 2  # opens the process's session
         for number in range(200):
             result = tasks.report.apply_async(("", 10**9), soft_time_limit=0.05 + number / 10**4)
-            result.get(timeout=30, propagate=False)
+            with pytest.raises(SoftTimeLimitExceeded):
+                result.get(timeout=30)
             assert app.backend.get_task_meta(result.id, cache=False)["status"] == states.FAILURE
 
 
