@@ -7,6 +7,7 @@ it reads a shape's name per line, runs that shape's next phase, and responds wit
 from __future__ import annotations
 
 import fcntl
+import gc
 import os
 import secrets
 import sys
@@ -197,6 +198,12 @@ SHAPES = {
 }
 
 
+def _release_results() -> None:
+    """Have Redis's client unsubscribe and read its pending messages before the next shape."""
+    gc.collect()
+    empty.delay().get()
+
+
 def main() -> None:
     """Run the phases that standard input requests."""
     phases = None
@@ -209,6 +216,7 @@ def main() -> None:
             next(phases)
         except StopIteration:
             phases = None
+            _release_results()
         print(time.perf_counter() - start, flush=True)
 
 
