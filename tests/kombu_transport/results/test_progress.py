@@ -251,3 +251,15 @@ def test_soft_time_limit_during_serialization_reaches_task(is_extended):
     store_result = omitting_unserializable_arguments(type(app.backend).store_result, None)
     with pytest.raises(SoftTimeLimitExceeded):
         store_result(app.backend, "id", Interrupted(), "PROGRESS", request=Context())
+
+
+def test_each_pending_state_names_its_predecessor(node):
+    def function(task):
+        report(task)
+        pending.extend(task.backend.client.io_thread().core.sender.operations())
+
+    pending = []
+    with running(node, function) as run:
+        run.result(30)
+    first, second, third = pending
+    assert (first.after, second.after, third.after) == (0, first.seq, second.seq)
