@@ -142,7 +142,7 @@ class World:
             count=2,
             end=b"",
             consumer=SimpleNamespace(
-                channel=self, window=SimpleNamespace(ahead=SimpleNamespace(short=None))
+                channel=self, window=SimpleNamespace(ahead=SimpleNamespace(is_pool=False))
             ),
         )
         finalizer = Finalizer()
