@@ -235,7 +235,7 @@ mutants: $(TEST_TOOLS)
 
 chaos: $(DEV_TOOLS)
 	$(call one_of,$(CHOSEN),$(CHAOS_RUNS))
-	$(BIN)/python -m tests.chaos $(CHOSEN) --seconds $(CHAOS_S) $(if $(CHAOS_CLIENTS),--clients $(CHAOS_CLIENTS))
+	$(BIN)/python -m tests.chaos $(CHOSEN) --seconds $(CHAOS_S) $(if $(CHAOS_CLIENTS),--clients $(CHAOS_CLIENTS)) $(ARGS)
 
 # HISTORIES=FOLDER saves the cache's operation histories for external checkers.
 evidence: $(DEV_TOOLS)

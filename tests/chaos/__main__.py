@@ -35,9 +35,12 @@ def main() -> int:
     )
     parser.add_argument("--rate", type=float, default=10.0, help="tasks per second")
     parser.add_argument("--nodes", type=int, default=3, help="nodes for combined and interruptions")
+    parser.add_argument("--waiting", type=int, default=0, help="queued tasks for combined")
     parser.add_argument("--seed", type=int, default=1, help="seed for the workload and faults")
     parser.add_argument("--keep", type=Path, help="directory in which to keep the logs")
     given = parser.parse_args()
+    if given.waiting and given.what != "combined":
+        parser.error("--waiting applies only to combined")
     with tempfile.TemporaryDirectory(prefix="raftmq-chaos-") as scratch:
         directory = given.keep or Path(scratch)
         use_fixed_readings(directory)
@@ -54,7 +57,12 @@ def _run(
         return run_tasks(directory, seconds=seconds, per_s=given.rate, seed=seed)
     if given.what == "combined":
         return run_combined(
-            directory, seconds=seconds, per_s=given.rate, seed=seed, nodes=given.nodes
+            directory,
+            seconds=seconds,
+            per_s=given.rate,
+            seed=seed,
+            nodes=given.nodes,
+            waiting=given.waiting,
         )
     if given.what == "interruptions":
         return run_interruptions(

@@ -16,9 +16,10 @@ CHUNK = bytes(1 << 20)
 class SmallDisk:
     """A tmpfs that stays mounted until `stack` closes. Without root, `mounted` is false."""
 
-    def __init__(self, folder: Path, stack: ExitStack) -> None:
+    def __init__(self, folder: Path, stack: ExitStack, size: int = DISK_BYTES) -> None:
+        self.size = size
         folder.mkdir(parents=True)
-        command = ["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", str(folder)]
+        command = ["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", str(folder)]
         self.mounted = (
             os.geteuid() == 0
             and subprocess.run(command, capture_output=True, check=False).returncode == 0

@@ -73,14 +73,14 @@ def send_all(address: str, operations: Iterable[Operation]) -> None:
         clients.run_until(lambda: not sender.pending, "confirms", WAIT_S)
 
 
-def publish(queue: str, id: str, key: str = "") -> Operation:
+def publish(queue: str, id: str, key: str = "", **options: int) -> Operation:
     """Return the operation that `delay()` sends."""
     payload = id.encode().join(_PAYLOAD)
     if key:
         plain = p.decode_content(payload)
         headers = {**plain.headers, KEY: key}
         payload = p.encode_content(Content(plain.properties, headers, plain.body))
-    options = {"key": p.task_key(id)}
+    options["key"] = p.task_key(id)
     return lambda seq: p.Publish(seq, "", queue, True, 0, options, payload)
 
 

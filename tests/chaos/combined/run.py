@@ -19,13 +19,23 @@ from kombu_transport import schedules
 from kombu_transport.outbox import outbox_table
 from kombu_transport.runtime.locks import get_app_link
 from tests.chaos.combined import resumptions
-from tests.chaos.combined.app import API, HANDED_OVER, QUEUES, RUNS, STEPS, create_app, database_url
+from tests.chaos.combined.app import (
+    API,
+    HANDED_OVER,
+    MAIN,
+    QUEUES,
+    RUNS,
+    STEPS,
+    create_app,
+    database_url,
+)
+from tests.chaos.combined.backlog import DISK_BYTES_PER_TASK, Backlog
 from tests.chaos.combined.faults import CombinedFaults, DeployedWorkers, pause_tasks
 from tests.chaos.combined.invariants import PERIOD_S, RATE, Call, Outcome, Run, violations
 from tests.chaos.combined.producer import Producer
 from tests.chaos.log import now_ms
 from tests.chaos.report import counts
-from tests.chaos.small_disk import SmallDisk
+from tests.chaos.small_disk import DISK_BYTES, SmallDisk
 from tests.chaos.tasks.run import states_in_history
 from tests.support.celery_worker import lines_of
 from tests.support.cluster import Cluster, ClusterError, eventually
@@ -61,18 +71,21 @@ class CombinedReport:
 
 
 def run(
-    directory: Path, *, seconds: float, per_s: float, seed: int, nodes: int = 3
+    directory: Path, *, seconds: float, per_s: float, seed: int, nodes: int = 3, waiting: int = 0
 ) -> CombinedReport:
-    """Send about `per_s` tasks per second under faults, and return the report."""
+    """Send about `per_s` tasks per second under faults, on top of `waiting` queued tasks."""
     directory.mkdir(parents=True, exist_ok=True)
     source = random.Random(seed)
     with ExitStack() as stack:
-        settings = {"RAFTMQ_REPLAY_COMMANDS_MAX": "2000", "RAFTMQ_ADVERTISE_HOST": PROXY_HOST}
+        replay = str(max(2000, waiting // 100))  # frequent shard checkpoints, whose cost grows
+        settings = {"RAFTMQ_REPLAY_COMMANDS_MAX": replay, "RAFTMQ_ADVERTISE_HOST": PROXY_HOST}
         cluster = Cluster(directory, nodes, settings=settings)
-        disks = [SmallDisk(node.directory / "disk", stack) for node in cluster.nodes]
+        size, backlog = DISK_BYTES + waiting * DISK_BYTES_PER_TASK, Backlog(waiting)
+        disks = [SmallDisk(node.directory / "disk", stack, size) for node in cluster.nodes]
         for node in cluster.nodes:
             node.data_dir = node.directory / "disk" / "data"
         stack.enter_context(cluster).wait_ready()
+        backlog.send(cluster.nodes[0].address)
         links = [stack.enter_context(Link(n.address, PROXY_HOST, n.port)) for n in cluster.nodes]
         url = f"raftmq://{','.join(link.address for link in links)}//"
         app, engine = _set_up(url, directory, stack)
@@ -101,12 +114,13 @@ def run(
         sending.result()
         pauses, calls = pausing.result(), producer.calls
         cluster.wait_ready(DRAIN_S)
-        found = faults.violations + _drain(cluster, app, engine, workers, calls, DRAIN_S + seconds)
-        found += workers.unexpected_exits()
+        found = _drain(cluster, app, engine, workers, calls, backlog, DRAIN_S + seconds)
+        found += faults.violations + workers.unexpected_exits()
         found += [f"node {n.id} crashed" for n in cluster.nodes if "internal error" in n.log()]
         runs = _read_runs(directory)
         with Client(cluster.url) as client:
             found += violations(calls, runs, pauses, states_in_history(client))
+            found += backlog.violations(client)
     attempts, unsaved = _read_attempts(directory), workers.denied_checkpoints()
     exported = {call.id for call in calls if call.task == "export" and call.result}
     found += resumptions.violations(attempts, exported, unsaved)
@@ -154,6 +168,7 @@ def _drain(
     engine: Engine,
     workers: DeployedWorkers,
     calls: list[Call],
+    backlog: Backlog,
     timeout_s: float,
 ) -> list[str]:
     """Wait for all work to finish, record the results in `calls`, and return what remains."""
@@ -173,6 +188,7 @@ def _drain(
             rows = connection.scalar(text("SELECT count(*) FROM raftmq_outbox"))
         return not rows and not any(
             each.ready + each.checked_out + each.scheduled + each.parked + each.unfinalized
+            > (len(backlog.scheduled) if each.name == MAIN else 0)
             for each in map(cluster.queue, QUEUES * 2)  # a task may send another meanwhile
         )
 

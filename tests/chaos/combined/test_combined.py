@@ -6,7 +6,10 @@ from random import Random
 
 import pytest
 
+from broker.client import Client
 from tests.chaos.combined import resumptions
+from tests.chaos.combined.app import MAIN
+from tests.chaos.combined.backlog import Backlog
 from tests.chaos.combined.faults import CombinedFaults
 from tests.chaos.combined.invariants import Call, Outcome, Pause, Run, violations
 from tests.chaos.combined.run import run
@@ -16,7 +19,7 @@ from tests.support.cluster import Cluster, ClusterError
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_features_keep_their_promises_together_under_faults(tmp_path) -> None:
-    report = run(tmp_path, seconds=90, per_s=8, seed=1)
+    report = run(tmp_path, seconds=90, per_s=8, seed=1, waiting=10_000)
     assert report.violations == []
     assert len(report.runs) == 13, "every task has run"
     assert report.faults["rolling deploys"] and report.faults["tasks paused"]
@@ -118,3 +121,19 @@ def test_node_that_does_not_recover_is_a_violation(tmp_path, monkeypatch) -> Non
         faults._wipe_disk()
     assert ["full redundancy" in each for each in faults.violations] == [True]
     assert faults.counts["disks wiped"] == 0
+
+
+@pytest.mark.slow
+def test_lost_and_duplicated_waiting_tasks_are_violations(tmp_path) -> None:
+    backlog = Backlog(2000)
+    with Cluster(tmp_path, 1) as cluster:
+        cluster.wait_ready()
+        with Client(cluster.url) as client:
+            backlog.send(cluster.nodes[0].address)
+            assert [*backlog.violations(client)] == []
+            client.remove_messages(MAIN, [client.browse(MAIN, "scheduled").messages[0].id])
+            Backlog(3).send(cluster.nodes[0].address)
+            assert [each.partition(",")[0] for each in backlog.violations(client)] == [
+                "main has 1 missing scheduled tasks",
+                "imports has 3 extra ready tasks",
+            ]
