@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final, TypeAlias
 
@@ -22,6 +22,7 @@ import msgspec
 from msgspec import Raw
 from msgspec.structs import replace
 
+from broker.client.cache.calls import UNKNOWN
 from broker.client.schedules import (
     ENTRY_NAME_BYTES_MAX,
     Entry,
@@ -139,14 +140,13 @@ class ScheduleStore:
 
     def entries(self, prefix: str = "") -> Iterator[tuple[str, Stored]]:
         """Yield the entries whose names start with `prefix`, in no particular order."""
-        for key, data in self._read_buckets():
+        for key, data in self._read_buckets(self._keys):
             for name, raw in self._bucket(key, data).items():
                 if name.startswith(prefix):
                     yield name, _parse_entry(raw)
 
-    def _read_buckets(self) -> Iterator[tuple[str, bytes | None]]:
-        for at in range(0, BUCKETS, _BUCKETS_PER_READ):
-            keys = self._keys[at : at + _BUCKETS_PER_READ]
+    def _read_buckets(self, wanted: Sequence[str]) -> Iterator[tuple[str, bytes | None]]:
+        for keys in chunked(wanted, _BUCKETS_PER_READ):
             found = self._entries.get_many(keys)
             yield from ((key, found.get(key)) for key in keys)
 
@@ -158,13 +158,14 @@ class ScheduleStore:
         if not self._seen:
             if self.application not in _names(self._entries.get(APPLICATIONS_KEY)):
                 return {}
-            for _ in self._read_buckets():
-                pass  # fills the local cache in bulk
             self._seen = [None] * BUCKETS
-        current = list(map(self._entries.get, self._keys))
+        current = list(map(self._entries.held, self._keys))
         if current == self._seen:
             return {}
-        return {at: data for at, data in enumerate(current) if data != self._seen[at]}
+        # Read in bulk, because a leader change drops all copies from its shard.
+        buckets = dict(zip(self._keys, current, strict=True))
+        buckets.update(self._read_buckets([key for key in buckets if buckets[key] is UNKNOWN]))
+        return {at: data for at, data in enumerate(buckets.values()) if data != self._seen[at]}
 
     def acknowledge(self, bucket: int, data: bytes | None) -> None:
         self._seen[bucket] = data

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import json
+
 from tests.end_to_end.incidents.channels import notifications, wait_for_heartbeats, wait_reported
 from tests.end_to_end.incidents.deployment import WAIT_S, Deployment
+from tests.support.cluster import eventually
 
 CHECK_MS = 4000
 """Shortens the webhook's delays only so far that a busy machine can restart a node within them."""
@@ -17,11 +20,26 @@ def healthy_day(site: Deployment):
         for note, total in wanted.items():
             site.wait_for(note, total)
         site.skip(20)  # the skips add up, so that an entry which is no longer sent becomes late
-        site.wait_for("kept", site.count("kept") + 1)
+        _wait_for_scheduler(site)
     wait_reported(site)
     wait_for_heartbeats(site, 2)
     yield
     assert [each for each in notifications(site) if each["name"] != "file_limit"] == []
+
+
+def _wait_for_scheduler(site: Deployment) -> None:
+    """Wait until it has sent the skipped runs. Otherwise the skips would make it really late."""
+
+    def listing() -> dict:
+        code, body = site.nodes[0].http("/schedule", WAIT_S)
+        return json.loads(body) if code == 200 else {}
+
+    def has_caught_up() -> bool:
+        entries = listing().get("entries", ())
+        return any(each["name"] == "kept" and each["next_ms"] > now_ms for each in entries)
+
+    now_ms = eventually(listing, WAIT_S, "the schedule")["now_ms"]
+    eventually(has_caught_up, WAIT_S, "the scheduler to catch up")
 
 
 def _routine_events(site: Deployment):

@@ -12,6 +12,7 @@ from celery.result import AsyncResult
 from celery.schedules import crontab
 from msgspec.structs import replace
 
+from broker.client import Client
 from broker.client.schedule_store import ScheduleStore, bucket_of
 from broker.client.schedules import Entry
 from broker.errors import ConfigError, NotFound, PreconditionFailed
@@ -23,6 +24,7 @@ from kombu_transport.beat.sender import WINDOW_MARGIN
 from kombu_transport.beat.validation import build_entry
 from kombu_transport.envelope import DEDUPLICATION_WINDOW
 from tests.kombu_transport.beat.simulated_beat import SimulatedBeat
+from tests.support.cluster import Cluster, eventually
 
 START = datetime(2027, 3, 1, 5, 0, tzinfo=timezone.utc)
 SECOND, MINUTE, HOUR, DAY = (timedelta(seconds=each) for each in (1, 60, 3600, 86_400))
@@ -304,6 +306,31 @@ def test_loading_yields_between_buckets(beat, stored, monkeypatch):
         monkeypatch.setattr(agenda, "time", clock)
         loading.refresh()
     assert loaded == [0, 0, 1, 2]  # while parsing, then while scheduling
+
+
+@pytest.mark.slow
+def test_buckets_are_read_again_in_bulk_after_a_leader_change(tmp_path, monkeypatch):
+    with Cluster(tmp_path, 1) as cluster:
+        cluster.wait_ready()
+        with (
+            SimulatedBeat(cluster.url, START, {}) as beat,
+            Client(beat.url, grace=120, reconnect=120, timeout=120) as client,
+        ):
+            loading = agenda.Agenda(ScheduleStore(client, "simulated", watches=True))
+            schedules(beat.app).set("a", HOUR, "a")
+            loading.refresh()
+            cache, reads = loading.store._entries, []
+            cluster.kill("n1")
+            cluster.restart("n1")
+            eventually(
+                lambda: cache.get_many(map(str, range(100))) or cache.stats().keys <= 100,
+                120,
+                "dropped copies",
+            )
+            read = type(cache).read_entries
+            monkeypatch.setattr(type(cache), "read_entries", lambda *a: reads.append(1) or read(*a))
+            assert loading.store.changed_buckets() == {}
+    assert len(reads) == 16
 
 
 def test_expression_is_parsed_once_for_all_time_zones(monkeypatch):
