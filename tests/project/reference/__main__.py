@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from tests.project.reference.alerts import FILES
-from tests.project.reference.pages import FOLDER, PAGES
+from tests.project.reference.pages import FOLDER, NUMBERS, PAGES, numbers
 
 FOLDER.mkdir(exist_ok=True)
 for name, page in PAGES.items():
     (FOLDER / name).write_text(page())
+NUMBERS.write_text(numbers())
 for path, text in FILES.items():
     path.write_text(text())

@@ -1,4 +1,6 @@
-"""Generates `docs/reference/protocol-numbers.md` from the wire and log structs.
+"""Generates `protocol-numbers.md` from the wire and log structs.
+
+The listing is committed, so that a changed number or field fails a test and appears in the diff.
 
 Each row has the first sentence of a struct's docstring. An operation's response is taken from the
 sentence that starts with "Reply:", "Answer:" or "Confirmed".

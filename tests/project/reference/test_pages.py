@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from pathlib import Path
 from typing import get_args
 
@@ -11,7 +12,7 @@ import pytest
 from broker.protocol import AnyOperation
 from tests.project.reference.alerts import FILES
 from tests.project.reference.numbers import answer
-from tests.project.reference.pages import FOLDER, PAGES
+from tests.project.reference.pages import FOLDER, NUMBERS, PAGES, numbers
 
 
 @pytest.mark.parametrize("name", PAGES)
@@ -24,9 +25,13 @@ def test_generated_monitoring_file_is_up_to_date(path: Path) -> None:
     assert path.read_text() == FILES[path](), "run make docs"
 
 
-@pytest.mark.parametrize("name", PAGES)
-def test_every_table_row_has_description(name: str) -> None:
-    rows = [line for line in PAGES[name]().splitlines() if re.match(r"\| [`\d]", line)]
+def test_protocol_numbers_match_their_listing() -> None:
+    assert NUMBERS.read_text() == numbers(), "if the change is compatible, run make docs"
+
+
+@pytest.mark.parametrize("page", [*PAGES.values(), numbers])
+def test_every_table_row_has_description(page: Callable[[], str]) -> None:
+    rows = [line for line in page().splitlines() if re.match(r"\| [`\d]", line)]
     assert len(rows) > 20
     assert [row for row in rows if row.endswith("| |")] == []
 
