@@ -72,7 +72,9 @@ def manual(page: str | None) -> None:
     if anchor:
         text = "".join(section(text, anchor))
         if not text:
-            raise click.ClickException(f"{name} has no heading #{anchor}")
+            raise click.ClickException(
+                f"{name} has no heading #{anchor}; run `raftmq manual {name}` for the whole page"
+            )
     if sys.stdout.isatty():
         click.echo_via_pager(text)
     else:

@@ -60,6 +60,11 @@ def test_every_health_check_links_to_existing_section() -> None:
     assert all(shown(f"docs/{alert.help}") for alert in ALERTS)
 
 
+def test_missing_heading_of_moved_page_suggests_its_successor() -> None:
+    done = CliRunner().invoke(manual, ["operate#nothing"])
+    assert "run `raftmq manual docs/operations/cluster.md`" in done.output
+
+
 def test_missing_page_or_heading_is_reported() -> None:
     for words, text in ((("nothing",), "no page 'nothing'"), (("http#x",), "no heading #x")):
         done = CliRunner().invoke(manual, words)
