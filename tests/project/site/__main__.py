@@ -10,6 +10,7 @@ from sphinx.cmd.build import build_main
 
 from tests.project.site.api import api_pages
 from tests.project.site.manual import IMAGES, ROOT, SITE, manual_pages
+from tests.project.site.search import scorer
 
 
 def main() -> int:
@@ -18,6 +19,7 @@ def main() -> int:
     shutil.rmtree(SITE, ignore_errors=True)
     with TemporaryDirectory(prefix="raftmq-site-") as sources:
         files = {name: text.encode() for name, text in (manual_pages() | api_pages()).items()}
+        files["scorer.js"] = scorer().encode()
         for image in ROOT.glob("docs/**/*"):
             if image.suffix in IMAGES:
                 files[str(image.relative_to(ROOT))] = image.read_bytes()
@@ -25,7 +27,8 @@ def main() -> int:
             Path(sources, name).parent.mkdir(parents=True, exist_ok=True)
             Path(sources, name).write_bytes(content)
         folders = [f"--conf-dir={Path(__file__).parent}", f"--doctree-dir={sources}/.doctrees"]
-        status: int = build_main(["--quiet", "--fail-on-warning", *folders, sources, str(SITE)])
+        options = ["--quiet", "--fail-on-warning", f"-Dhtml_search_scorer={sources}/scorer.js"]
+        status: int = build_main([*options, *folders, sources, str(SITE)])
     return status
 
 

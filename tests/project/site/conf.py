@@ -10,7 +10,13 @@ import raftmq.errors
 
 project = "RaftMQ"
 release = raftmq.__version__.partition("+")[0]
-extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.autosummary", "sphinx.ext.napoleon"]
+extensions = [
+    "myst_parser",
+    "sphinx.ext.autodoc",
+    "sphinx.ext.autosummary",
+    "sphinx.ext.napoleon",
+    "sphinx_copybutton",
+]
 
 myst_heading_anchors = 6
 myst_ref_domains = ["std"]  # a broken link must not resolve to a Python name
@@ -23,9 +29,15 @@ autosummary_generate = False
 maximum_signature_line_length = 88
 toc_object_entries_show_parents = "hide"
 
+# From a terminal session, copy only the commands, without prompts or output.
+copybutton_prompt_text = "$ "
+copybutton_line_continuation_character = "\\"
+copybutton_exclude = ".gp, .go"  # the same for `console` blocks, whose prompt can be #
+
 html_theme = "furo"
 html_title = f"{project} {release}"
-html_static_path = ["site.css"]
+html_static_path = ["site.css", "redirect.js"]
+html_js_files = ["redirect.js"]
 html_css_files = ["site.css"]
 html_use_index = html_domain_indices = False
 html_copy_source = False

@@ -1,9 +1,11 @@
-"""Adapts the Markdown pages to Sphinx: adds the navigation, and a page for each linked file."""
+"""Adapts the Markdown pages to Sphinx: adds navigation, redirects and pages for linked files."""
 
 import os
 import re
 from functools import partial
 from pathlib import Path
+
+from broker.cli.moved_pages import MOVED
 
 ROOT = Path(__file__).resolve().parents[3]
 SITE = ROOT / "build" / "site"
@@ -12,6 +14,7 @@ LANGUAGES = {".py": "python", ".json": "json", ".sh": "sh", ".yaml": "yaml", ".y
 """The page of a directory shows only these kinds of files, which excludes keys and databases."""
 PROJECT_PAGES = ("examples/README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md")
 
+_UNLISTED = "---\norphan: true\nnosearch: true\n---\n"
 _LINK_PATH = re.compile(r"(?<=\]\()[\w./-]+(?=[#)])")
 
 
@@ -33,11 +36,38 @@ def manual_pages() -> dict[str, str]:
         for file in ROOT.glob(pattern):
             text = file.read_text("utf-8")
             pages[_page_name(file)] = _LINK_PATH.sub(partial(link_to_page, file.parent), text)
-    pages["index.md"] += _navigation(pages["index.md"])
+    pages["index.md"] = _home_page(pages["index.md"]) + _navigation(pages["index.md"])
     pages["docs/reference/python.md"] += "\n## Classes and functions\n" + _toctree(
         ":glob:", ":maxdepth: 1", "/api/*"
     )
+    _add_redirects(pages)
     return pages
+
+
+def _home_page(readme: str) -> str:
+    """Rearrange the README for a visitor without a clone: the product first, and `make` later."""
+    (picture,) = re.findall(r"^!\[The dashboard.*", readme, re.MULTILINE)
+    (configuration,) = re.findall(r"```python\n.*?\nsafe_defaults[^\n]*", readme, re.DOTALL)
+    opening, *sections = readme.replace(f":\n\n{picture}", ".").split("\n## ")
+    title, summary, demo = opening.split("\n\n", 2)
+    (reasons,) = (section for section in sections if section.startswith("Why choose"))
+    sections.remove(reasons)
+    top = f"{title}\n\n{summary}\n\n{configuration}\n```\n\n{picture}\n"
+    return "\n## ".join([top, reasons, f"Try the demo\n{demo}", *sections])
+
+
+def _add_redirects(pages: dict[str, str]) -> None:
+    """Leave a link where a page or section was, which Sphinx checks and `redirect.js` follows."""
+    for old, new in sorted(MOVED.items()):
+        page, _, anchor = old.partition("#")
+        if "/" not in page:  # these names are older than the site
+            continue
+        if anchor:
+            link = f'<div data-moved="{anchor}" hidden>\n\n[→](/docs/{new})\n\n</div>'
+            pages[f"docs/{page}"] += f"\n{link}\n"
+        else:
+            link = f'<div data-moved="">\n\nSee [](/docs/{new}).\n\n</div>'
+            pages[f"docs/{page}"] = f"{_UNLISTED}# This page has moved\n{link}\n"
 
 
 def _page_name(path: Path) -> str:
@@ -47,7 +77,7 @@ def _page_name(path: Path) -> str:
 
 def _listing(path: Path) -> str:
     """Return a page that shows a file, or the source files in a directory."""
-    text = f"---\norphan: true\nnosearch: true\n---\n# `{path.relative_to(ROOT)}`\n"
+    text = f"{_UNLISTED}# `{path.relative_to(ROOT)}`\n"
     if path.is_file():
         return text + _code_block(path)
     for file in sorted(path.rglob("*")):
