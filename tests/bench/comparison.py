@@ -20,6 +20,10 @@ The first three parts start RaftMQ (with three nodes and with one), Redis and a 
 cluster on this machine. Every broker runs the same workloads in each round. Redis needs
 `redis-server` on the PATH and the `redis` package; RabbitMQ needs `rabbitmq-server` and `epmd`.
 Brokers that are not installed are skipped.
+
+In the comparison, confirmed publishes and locks are timed after a warm-up. "Tasks per second" is
+the rate at which a worker drains a full queue, and `delay().get()` is the median latency of one
+task at a time.
 """
 
 from __future__ import annotations

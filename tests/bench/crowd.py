@@ -5,6 +5,8 @@
 The killed node leads shard 0, so the other two must also elect a leader. The clients are real, use
 the default timeouts and run in a few processes. With `--tls`, security is enabled and each client
 logs in with a user name and password.
+
+On two cores, some runs with 2,000 clients stall, probably because each process then has 500.
 """
 
 from __future__ import annotations

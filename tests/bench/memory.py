@@ -5,6 +5,7 @@
     python -m tests.bench.memory --folder DIR     keep the nodes' logs and readings in DIR
 
 The nodes have small caches and short retention periods, so they reach their limits within minutes.
+The `solo` worker acknowledges late, without `safe_defaults`.
 
 Each reading separates the log entry cache, Python objects, free memory retained by the C library,
 and mapped file pages. To find the code that allocates objects, set PYTHONTRACEMALLOC=1 and compare
@@ -123,6 +124,18 @@ def measure(minutes: int, folder: Path | None = None, nodes: int = 3) -> MemoryR
 
 
 def block(course: MemoryRun, command: str, machine: str) -> str:
+    """Return the block for the benchmarks page, which follows the node that ends up largest."""
+    sizes = max(zip(*course.readings, strict=True), key=lambda node: node[-1].anonymous)
+    minutes = len(sizes) - 1
+    first, middle, last = (sizes[minute].anonymous for minute in (0, minutes // 2, minutes))
+    return (
+        f"{blocks.measured_with(command, machine)} The largest node's private memory was "
+        f"{first:.1f} MiB at the start, {middle:.1f} MiB after {minutes // 2} minutes and "
+        f"{last:.1f} MiB after {minutes}."
+    )
+
+
+def report(course: MemoryRun, command: str, machine: str) -> str:
     """Return the method and results as Markdown."""
     readings, minutes = course.readings, len(course.readings) - 1
     most = max(range(len(readings[-1])), key=lambda node: readings[-1][node].anonymous)
@@ -160,7 +173,7 @@ def main() -> None:
     command = "make bench-memory"
     if (given.minutes, given.nodes) != (MINUTES, 3):
         command = f"{parser.prog} --minutes {given.minutes} --nodes {given.nodes}"
-    print(block(course, command, blocks.machine()))
+    print(report(course, command, blocks.machine()))
 
 
 if __name__ == "__main__":

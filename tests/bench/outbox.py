@@ -4,7 +4,8 @@
 
 Several processes commit Django transactions on PostgreSQL at a fixed total rate. Each transaction
 inserts an order and sends `--tasks` tasks to one local node, while a sweeper runs. A shorter run
-without tasks comes first, to show the latency that the outbox adds.
+without tasks comes first, to show the latency that the outbox adds. PostgreSQL has `fsync` off, and
+the application has Celery's default settings and no workers.
 """
 
 from __future__ import annotations

@@ -8,6 +8,10 @@ acknowledgement and a prefetch multiplier of 1 run a 10 ms task and store its re
 alternate, and get the same arrival times. This command only prints the figures and their ratios;
 `make bench-report ONLY=steady` writes them to the documentation.
 
+The time to start is counted from the call of `delay()`. Server CPU covers all nodes, and the Redis
+that stores RabbitMQ's results. Idle usage, measured with the workers connected, is subtracted from
+the CPU time per task. RabbitMQ uses a quorum queue and publisher confirms.
+
 With --other, each selected RaftMQ cluster also runs with the nodes, workers and producer of
 another checkout.
 """

@@ -5,7 +5,7 @@ from __future__ import annotations
 import statistics
 
 from tests.bench import blocks, plots
-from tests.bench.figures import FSYNCS, ITERATIONS, Figures, SteadyLoad
+from tests.bench.figures import FSYNCS, ITERATIONS, PRODUCER_CPU, WORKER_CPU, Figures, SteadyLoad
 
 CORNER = "Lower is better"
 
@@ -48,12 +48,12 @@ def summary(seen: SteadyLoad) -> str:
 
 
 def block(seen: SteadyLoad, command: str, machine: str) -> str:
-    """Return the block for the benchmarks page, which omits the nodes' internal counters."""
+    """Return the block for the benchmarks page, without internal counters and the clients' CPU."""
     method = f"{blocks.measured_with(command, machine)} {_samples(seen)}"
     if seen.busy:
         method += " **The machine was busy**, which inflates the latencies."
-    internal = (ITERATIONS, FSYNCS)
-    rows = {row: each for row, each in seen.figures().items() if not row.endswith(internal)}
+    omitted = (ITERATIONS, FSYNCS, WORKER_CPU, PRODUCER_CPU)
+    rows = {row: each for row, each in seen.figures().items() if not row.endswith(omitted)}
     return f"{method}\n\n{table(rows, seen.brokers)}"
 
 

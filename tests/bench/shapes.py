@@ -5,6 +5,9 @@
 
 RaftMQ has the recommended configuration and 2 ms more per fsync. Redis persists nothing, and runs
 with the same Celery settings and with Celery's defaults. Needs Redis, a C compiler and `ss`.
+
+One client and one prefork worker with two processes run each workload, without a network delay.
+A backlog is queued while both processes are occupied, and only its draining is timed.
 """
 
 from __future__ import annotations

@@ -123,8 +123,16 @@ def _ask_health(node: ClusterNode) -> None:
 
 
 def block(seen: SlowDisk, command: str, machine: str) -> str:
-    """Return the method and results as Markdown."""
-    lines = [
+    """Return the block for the benchmarks page."""
+    return (
+        f"{blocks.measured_with(command, machine)} One of three disks starts to take {SYNC_MS} ms "
+        "more per fsync. Each row shows the worst queue.\n\n"
+        f"{blocks.markdown(_queue_lines(seen))}"
+    )
+
+
+def _queue_lines(seen: SlowDisk) -> list[list[str]]:
+    return [
         [
             "Latency in ms (median, maximum)",
             "Healthy",
@@ -133,6 +141,13 @@ def block(seen: SlowDisk, command: str, machine: str) -> str:
         ],
         _line("Publish to a queue that the slow node led", seen.led_there),
         _line("Publish to another queue", seen.led_elsewhere),
+    ]
+
+
+def report(seen: SlowDisk, command: str, machine: str) -> str:
+    """Return the method and all results as Markdown."""
+    lines = [
+        *_queue_lines(seen),
         _line("Publish to another queue through the slow node", [seen.through]),
         _line("`/health` on the slow node", [seen.health]),
     ]
@@ -162,7 +177,7 @@ def main() -> None:
     if not can_run():
         raise SystemExit("the slow disk needs a C compiler: install cc or gcc")
     run_optimized()
-    print(block(measure(), "make bench-slow-disk", blocks.machine()))
+    print(report(measure(), "make bench-slow-disk", blocks.machine()))
 
 
 if __name__ == "__main__":

@@ -197,11 +197,13 @@ def test_readme_repeats_the_figures_of_the_benchmarks_page():
 def test_slow_disk_report_shows_worst_queue() -> None:
     quick = slow_disk.Times([1.0, 2.0, 3.0], [2.0] * 50, [2.0] * 50)
     slow = slow_disk.Times([2.0], [500.0, 600.0, 900.0], [8.0])
-    text = slow_disk.block(slow_disk.SlowDisk([quick, slow], [quick], slow, quick), "", "")
+    text = slow_disk.report(slow_disk.SlowDisk([quick, slow], [quick], slow, quick), "", "")
     assert "the slow node led | 2, 3 | 600, 900 | 8, 8 |" in text
     assert "at most 4.00 times" in text
-    text = slow_disk.block(slow_disk.SlowDisk([quick], [quick], slow, slow), "", "")
+    text = slow_disk.report(slow_disk.SlowDisk([quick], [quick], slow, slow), "", "")
     assert "at most 1.00 times" in text
+    text = slow_disk.block(slow_disk.SlowDisk([quick, slow], [quick], slow, slow), "", "")
+    assert text.endswith("600, 900 | 8, 8 |\n| Publish to another queue | 2, 3 | 2, 2 | 2, 2 |")
 
 
 def test_memory_report_shows_largest_node_and_growth_in_second_half_of_run() -> None:
@@ -209,9 +211,11 @@ def test_memory_report_shows_largest_node_and_growth_in_second_half_of_run() -> 
         [Reading(50.0 + node * minute, 20.0, 10.0, 0, 1000 + node * minute, 0.0) for node in (0, 1)]
         for minute in range(61)
     ]
-    text = memory.block(memory.MemoryRun(readings, 1000, 0.2), "", "")
+    text = memory.report(memory.MemoryRun(readings, 1000, 0.2), "", "")
     assert "| 12 | 62.0 | 20.0 |" in text and "| 60 | 110.0 |" in text
     assert "minute 30 to 60" in text and "+0.0, +30.0 MiB" in text
+    text = memory.block(memory.MemoryRun(readings, 1000, 0.2), "", "")
+    assert "50.0 MiB at the start, 80.0 MiB after 30 minutes and 110.0 MiB after 60." in text
 
 
 @pytest.mark.parametrize(

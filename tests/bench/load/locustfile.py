@@ -14,6 +14,8 @@ Locust reports these latencies, in ms:
     publish     confirmed   from the call until the message is stored on a majority
     consume     end to end  from just before the publish until a consumer receives the message
 
+Without --rate, the end-to-end latency is mostly time in the queue.
+
 Everything is in one file because Locust sends only this file to its workers. There are as many
 publishers as consumers. Each message carries its send time, so the clocks of all participating
 machines must be synchronized. Locust runs users as greenlets, so this also exercises the transport

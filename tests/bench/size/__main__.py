@@ -4,6 +4,15 @@ One real node is filled to each size in turn. Give a list for the dimensions tha
 as `--waiting 1000,1000000`, and one number for those that should not. Without any list, all
 dimensions that are not given grow tenfold, except the failures.
 
+At each size, the benchmark runs the common Celery calls and commands, and every read route in the
+OpenAPI document. It reports the node's median CPU time for each, its ratio to the first size, and
+the longest loop iteration in CPU time, which includes HTTP handlers and is overstated by at most
+4 ms. --dashboards replays the requests of five pages at their real intervals, and compares an
+application's latency without and with them.
+
+For the memory per waiting task, use `--only none` and two large sizes, because the node's caches
+fill up first.
+
 The exit code is 1 if an operation failed.
 """
 
