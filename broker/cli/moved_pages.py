@@ -95,6 +95,16 @@ MOVED: Final = {
     "reference/protocol-numbers.md#error-codes": "reference/client.md#client-errors",
     "reference/roles.md": "reference/commands.md#required-roles",
     "release.md": "internals/releasing.md",
+    "reference/benchmarks.md#idle-and-large-clusters": (
+        "reference/benchmarks.md#cost-of-optional-settings"
+    ),
+    "reference/benchmarks.md#paused-tasks": "reference/benchmarks.md#large-backlogs",
+    "reference/benchmarks.md#rebuilds": "reference/benchmarks.md#large-backlogs",
+    "reference/benchmarks.md#stored-schedules": "reference/benchmarks.md#cost-of-optional-settings",
+    "reference/benchmarks.md#task-list": "reference/benchmarks.md#task-history",
+    "reference/benchmarks.md#transactional-outbox": (
+        "reference/benchmarks.md#cost-of-optional-settings"
+    ),
     "results.md": "reference/celery.md",
     "runbook.md": "operations/runbook.md",
     "runbook.md#a-queue-grows": "operations/runbook.md#a-queue-is-growing",
