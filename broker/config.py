@@ -367,12 +367,12 @@ class Config:
     replay_commands_max: int = setting(
         200_000,
         "Maximum number of commands, across all shards, to replay on restart. Exceeding this "
-        "limit triggers a checkpoint.",
+        "limit triggers a shard checkpoint.",
     )
     log_bytes_max: int = setting(
         64 << 20,
         "Maximum growth of a shard's log since its last checkpoint. Exceeding this limit triggers "
-        "a checkpoint.",
+        "a shard checkpoint.",
     )
     sweep_entries_max: int = setting(
         512, "Maximum number of records that each shard scans per tick to reclaim space."

@@ -56,7 +56,7 @@ class ListKeys(ReadAction):
     """List a queue's fairness keys, ordered by the number of ready messages.
 
     The fairness key is the value of a message's x-key header. RUNNING includes prefetched tasks.
-    BLOCKED BY names the limit or hold that is delaying the key's ready messages.
+    BLOCKED BY names the limit or key hold that is delaying the key's ready messages.
     """
 
     command = "queue keys"

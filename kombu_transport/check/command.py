@@ -31,7 +31,7 @@ def check(context: click.Context, as_json: bool, **_: Any) -> None:
     Run it before you migrate, while the URLs still point to Redis or RabbitMQ. It connects to no
     broker. Exits with 1 if there is an error or a warning, and with 0 if there are only notes.
 
-    It also lists which of RaftMQ's promises hold for the application, and the settings that the
+    It also lists which of RaftMQ's promises apply to the application, and the settings that the
     others need. They do not affect the exit code.
     """
     from kombu_transport.check.application import check_app

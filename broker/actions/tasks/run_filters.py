@@ -64,7 +64,7 @@ class RunFilters(Action, kw_only=True):
         Meta(
             description=f"Comma-separated states: {', '.join(STATE_NAMES)}. Use failed for "
             "failure, rejected and lost together, crashed for retries caused by a process "
-            "crash, or interrupted for runs that stopped at a checkpoint."
+            "crash, or interrupted for runs that stopped at a task checkpoint."
         ),
         InCommand(metavar="STATES"),
     ] = ""
