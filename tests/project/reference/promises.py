@@ -478,7 +478,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         "the `delay` of a lost lock |": [
             "tests/broker/test_failure_guarantees.py::test_correcting_leader_clock_extends_delay_of_lost_lock",
         ],
-        "Rate limits, gradual resumes and holds, except that": [
+        "Rate limits, gradual resumes and key holds, except that": [
             "tests/broker/shard/test_rate_clock.py::test_rate_continues_while_time_is_stopped",
             "tests/broker/shard/test_rate_clock.py::test_restart_loses_at_most_ten_seconds_of_a_window",
         ],
