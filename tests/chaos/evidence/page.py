@@ -80,7 +80,7 @@ def _remarks(found: dict[str, Results]) -> str:
         f"In the first workload, {tasks.repeated:,} tasks were redelivered and ran again, "
         f"and {tasks.unconfirmed:,} calls to `delay()` raised an error. "
         f"In the Celery features, {resumable['tasks']:,} resumable tasks continued from a "
-        f"checkpoint {resumable['resumptions']:,} times and repeated "
+        f"task checkpoint {resumable['resumptions']:,} times and repeated "
         f"{resumable['repeated items']:,} items. A full cluster rejected checkpoints of "
         f"{resumable['denied a checkpoint']:,} of these tasks."
     )
