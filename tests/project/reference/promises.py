@@ -34,7 +34,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         "upgrade without downtime": [
             "tests/upgrade/test_rolling.py::test_tasks_keep_running_during_upgrade_with_deploy_files",
         ],
-        "continue from a checkpoint after a deploy": [
+        "continue from a task checkpoint after a deploy": [
             "tests/kombu_transport/app/test_resumable.py::test_interruption_is_recorded_and_uses_up_no_limit",
             "tests/kombu_transport/app/test_resumable.py::test_chord_part_survives_five_deploys_a_kill_and_a_leader_change",
         ],
@@ -57,6 +57,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/broker/cluster/test_idle.py::test_silent_leader_in_idle_cluster_is_replaced",
         ],
         "no confirmed task or result is lost": [
+            "tests/chaos/combined/test_combined.py::test_features_keep_their_promises_together_under_faults",
             "tests/kombu_transport/results/test_failover.py::test_get_and_chord_survive_node_failures",
             "tests/end_to_end/test_failures.py::test_killed_node_causes_no_loss_or_duplicates",
             "tests/end_to_end/test_results.py::test_final_results_persist_and_reach_watchers_while_nodes_are_killed",
@@ -79,6 +80,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/chaos/test_chaos.py::test_every_task_is_finalized_while_workers_and_nodes_are_killed",
         ],
         "`get()` returns, errbacks run and chords do not hang": [
+            "tests/chaos/combined/test_combined.py::test_features_keep_their_promises_together_under_faults",
             "tests/kombu_transport/lifecycle/test_matrix.py::test_failed_and_crashed_tasks_reach_final_state",
             "tests/kombu_transport/lifecycle/test_matrix.py::test_matrix_cell_satisfies_task_lifecycle_invariants",
         ],
@@ -113,6 +115,8 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/kombu_transport/outbox/test_outbox.py::test_outbox_passes_checks",
         ],
         "goes to a worker that has it": [
+            "tests/kombu_transport/lifecycle/test_combined_features.py::test_safe_defaults_lets_unknown_task_wait_unless_set",
+            "tests/chaos/combined/test_combined.py::test_features_keep_their_promises_together_under_faults",
             "tests/kombu_transport/worker/test_declining.py::test_deploy_and_rollback_with_web_tier_ahead_fail_no_task",
         ],
         "resume it gradually": [
