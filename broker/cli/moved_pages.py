@@ -92,7 +92,7 @@ MOVED: Final = {
         "reference/benchmarks.md#comparison-with-rabbitmq-and-redis"
     ),
     "reference/protocol-numbers.md": "internals/protocol.md#protocol",
-    "reference/protocol-numbers.md#error-codes": "reference/client.md#client-errors",
+    "reference/protocol-numbers.md#error-codes": "reference/celery.md#errors",
     "reference/roles.md": "reference/commands.md#required-roles",
     "release.md": "internals/releasing.md",
     "reference/benchmarks.md#idle-and-large-clusters": (

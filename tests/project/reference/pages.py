@@ -252,6 +252,8 @@ def _roles() -> str:
         "Commands and clients use either [HTTP routes](http.md), which are listed with their "
         "roles, or the following operations, whose names appear in permission errors.\n\n"
         f"{_table('role | operation | meaning', rows)}\n"
+        "`Inspect` requires `admin` for users, security and webhooks, and a role in `*` for the "
+        "cluster's status.\n\n"
         "The `app` role covers the other operations on messages, queues, exchanges, tasks, "
         f"results, locks and caches: {', '.join(others)}.\n"
     )
