@@ -153,7 +153,7 @@ class ScheduleStore:
     def changed_buckets(self) -> dict[int, bytes | None]:
         """Return the buckets that differ from those last passed to `acknowledge`.
 
-        If none has changed, this makes no network call.
+        This makes no network call while the local copies are valid.
         """
         if not self._seen:
             if self.application not in _names(self._entries.get(APPLICATIONS_KEY)):

@@ -17,6 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from celery import chord
 
 from kombu_transport.errors import MaybeQueued, NotQueued
+from kombu_transport.runtime.safe_settings import SAFE_SETTINGS
 from tests.chaos.combined.invariants import Outcome
 from tests.chaos.combined.run import CombinedReport
 from tests.kombu_transport.interruptions.app import SINGLETON
@@ -37,6 +38,7 @@ def run(directory, *, seconds, per_s, seed, nodes=3):
             site.worker(pool, proxied=True, pool=pool, concurrency=6, arguments=("-E",))
             for pool in ("prefork", "threads", "gevent")
         ]
+        workers.append(site.worker("safe", proxied=True, concurrency=6, settings=SAFE_SETTINGS))
         senders = [
             threads.submit(_send, app, f"{seed}.{n}", per_s / SENDERS, stopping)
             for n in range(SENDERS)

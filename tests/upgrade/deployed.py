@@ -134,9 +134,15 @@ class DeployedCluster(MixedVersionCluster):
             eventually(lambda path=path: node.http(path)[0] == 200, READY_S, f"{node.id} {path}")
 
     def start_worker(self, log: Path) -> Process | subprocess.Popen[bytes]:
-        """Start a Celery worker of the earlier version for `tests.support.celery_app`."""
+        """Start a Celery worker of the earlier version, with the recommended configuration."""
         shutil.copy(celery_app.__file__, self._code / "tests" / "support")
-        words = ["-m", "celery", "-A", "tests.support.celery_app", "-b", self.url, "worker"]
+        (self._code / "recommended.py").write_text(
+            "from kombu_transport import safe_defaults\n"
+            "from tests.support.celery_app import app\n"
+            f"app.conf.update(result_backend={self.url!r}, task_ignore_result=False)\n"
+            "safe_defaults(app)\n"
+        )
+        words = ["-m", "celery", "-A", "recommended", "-b", self.url, "worker"]
         with log.open("wb") as output:
             return self.run_earlier([sys.executable, *words, "-l", "INFO"], self._code, output)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import sys
 import time
@@ -164,7 +165,8 @@ class TaskSender(Publisher):
         self._busy_until = 0.0
 
     def _publish(self, producer: Producer) -> None:
-        record.apply_async((self._name, self.confirmed), producer=producer)
+        options = {"task_id": f"task-{self.confirmed}", "ignore_result": False}
+        record.apply_async((self._name, self.confirmed), producer=producer, **options)
 
 
 @pytest.mark.slow
@@ -199,6 +201,11 @@ def test_tasks_keep_running_during_upgrade_with_deploy_files(tmp_path: Path, rel
         eventually(lambda: len(lines_of(done)) >= sender.confirmed, READY_S, "the last task")
         worker.terminate()
         assert worker.wait(READY_S) == 0
+        with Client(cluster.url) as client:
+            keys = (f"celery-task-meta-task-{n}" for n in range(sender.confirmed))
+            assert {json.loads(each)["status"] for each in client.results.get_many(keys)} == {
+                "SUCCESS"
+            }
     assert sorted(int(number) for number, _ in lines_of(done)) == list(range(sender.confirmed))
     log = (tmp_path / "worker.log").read_text()
     assert not re.findall(r".*(?:ERROR|CRITICAL|Traceback).*", log)

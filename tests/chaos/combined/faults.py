@@ -14,7 +14,7 @@ from typing import TypeVar
 from broker.client import Client
 from broker.config import Config
 from broker.errors import Unavailable
-from broker.server.resources import DISK_SHARE
+from broker.server.resources import _reserve
 from broker.wire.status import decode_cluster
 from tests.chaos.combined import app
 from tests.chaos.combined.invariants import Pause
@@ -166,7 +166,7 @@ class CombinedFaults(Faults):
     def _fill_one_disk(self) -> None:
         node, disk = self._random.choice([*zip(self._cluster.nodes, self._disks, strict=True)])
         self._await_redundancy(node, "full redundancy before a full disk")
-        disk.fill(leaving=self._random.choice((0, _reserve(disk))))
+        disk.fill(leaving=self._random.choice((0, _reserve(Config(), disk.size))))
         self.counts[FULL_DISKS] += 1
         try:
             self._expect(lambda: node.http("/ready")[0] != 200, f"{node.id} to stand aside")
@@ -199,7 +199,7 @@ class CombinedFaults(Faults):
     def _fill_reserves(self) -> None:
         """Make all nodes reject new tasks, and kill a leader in that state."""
         for disk in self._disks:
-            disk.fill(leaving=int(0.7 * _reserve(disk)))
+            disk.fill(leaving=int(0.7 * _reserve(Config(), disk.size)))
         self.counts[FULL_CLUSTERS] += 1
         try:
             self._pass(FULL_S)
@@ -207,10 +207,6 @@ class CombinedFaults(Faults):
         finally:
             for disk in self._disks:
                 disk.free()
-
-
-def _reserve(disk: SmallDisk) -> int:
-    return min(Config().spare_bytes, disk.size // DISK_SHARE)
 
 
 def pause_tasks(url: str, seed: int, stopping: threading.Event) -> list[Pause]:

@@ -54,7 +54,7 @@ def test_report_sums_workload_results() -> None:
     assert "| simulation | 2.0 hours (simulated) | 89 calls | 0 |" in text
     assert "| nodes killed | 3 |" in text
     assert "| disks wiped | 0 |" in text
-    assert "9 resumable tasks continued from a checkpoint 4 times" in text
+    assert "9 resumable tasks continued from a task checkpoint 4 times" in text
     assert "It injected 5 faults" in text
     assert "The real processes used seeds 1-3, 7." in text
     assert "The simulation used seeds 8-9 at every level." in text

@@ -21,6 +21,7 @@ def healthy_day(site: Deployment):
             site.wait_for(note, total)
         site.skip(20)  # the skips add up, so that an entry which is no longer sent becomes late
         _wait_for_scheduler(site)
+        site.wait_for("kept", site.count("kept") + 1)
     wait_reported(site)
     wait_for_heartbeats(site, 2)
     yield

@@ -1,4 +1,4 @@
-"""Interrupts real workers and nodes, with default settings, while every kind of task is running."""
+"""Interrupts real workers and nodes, with default timeouts, while every kind of task is running."""
 
 import os
 import signal
@@ -7,9 +7,10 @@ from collections import Counter
 from contextlib import contextmanager
 
 import pytest
-from celery import chord
+from celery import chord, group
 
 from broker.wire.unique import UNIQUE
+from kombu_transport.runtime.safe_settings import SAFE_SETTINGS
 from tests.kombu_transport.interruptions.app import SINGLETON
 from tests.kombu_transport.interruptions.site import WAIT_S, call, order
 
@@ -101,6 +102,31 @@ def test_interruption_only_delays_tasks(site, what, how, seconds, nodes, link, p
     assert site.runs() == Counter([*first, *sent, "sends-child", "retries"])
     assert before["id"] in [each["id"] for each in site.client.inspect("sessions")]
     assert app.control.ping(["w1@test"], timeout=WAIT_S)
+
+
+@pytest.mark.parametrize(
+    ("what", "how", "seconds"),
+    [
+        ("worker", "drop", 11),
+        long("worker", "drop-in", 60),
+        long("worker", "reset", 1),
+        long("worker", "suspend", 20),
+        long("majority", "restart", 20),
+    ],
+)
+def test_busy_worker_with_recommended_settings_repeats_no_task(site, what, how, seconds):
+    app = site.start(3).producer()
+    # One task waits, so that work remains even if the interruption starts late.
+    gates = {str(n): "during" if n == 100 else 0.01 for n in range(400)}
+    sent = group([call(app, "late", *each) for each in gates.items()], app=app).delay()
+    worker = site.worker(proxied=what == "worker", concurrency=2, settings=SAFE_SETTINGS)
+    site.wait_for("100")
+    with interruption(site, worker, what, how):
+        site.release("during")
+        time.sleep(seconds)
+    site.wait_drained()
+    assert sent.get(timeout=WAIT_S) == list(gates)
+    assert site.runs() == Counter(list(gates))
 
 
 @pytest.mark.smoke

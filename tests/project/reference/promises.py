@@ -12,6 +12,17 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         "fails no running task and repeats none": [
             "tests/kombu_transport/interruptions/test_matrix.py::test_silent_worker_outlasts_session_grace",
             "tests/kombu_transport/interruptions/test_matrix.py::test_interruption_only_delays_tasks",
+            "tests/kombu_transport/interruptions/test_matrix.py::test_busy_worker_with_recommended_settings_repeats_no_task",
+        ],
+        "after 15 s without the cluster, it raises an error": [
+            "tests/kombu_transport/publishing/test_deadlines.py::test_deadline_follows_explicit_settings",
+            "tests/kombu_transport/interruptions/test_producers.py::test_calls_fail_fast_after_first_deadline_and_recover",
+        ],
+        "two commands start a cluster with TLS, logins and nightly backups": [
+            "tests/systemd/test_clusters.py::test_two_commands_give_secured_cluster_that_survives_reboot",
+        ],
+        "that are overdue or have failed": [
+            "tests/end_to_end/incidents/test_incidents.py::test_incident_is_reported_until_it_is_fixed",
         ],
         "A `delay()` that returns has queued its task once": [
             "tests/kombu_transport/interruptions/test_producers.py::test_call_that_outlives_its_session_queues_once"
@@ -162,6 +173,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         "fails no running task and repeats none": [
             "tests/kombu_transport/interruptions/test_matrix.py::test_silent_worker_outlasts_session_grace",
             "tests/kombu_transport/interruptions/test_matrix.py::test_interruption_only_delays_tasks",
+            "tests/kombu_transport/interruptions/test_matrix.py::test_busy_worker_with_recommended_settings_repeats_no_task",
         ],
         "A `delay()` that returns has queued its task once": [
             "tests/kombu_transport/interruptions/test_producers.py::test_call_that_outlives_its_session_queues_once"

@@ -32,8 +32,13 @@ def test_fast_suite_checks_every_promise_of_readme() -> None:
         for quotation, tests in PROMISES["README.md"].items()
         if not any("pytest.mark.smoke" in find_tests(id.partition("::")[0])[id] for id in tests)
     ]
-    # These need the git history and downloads.
-    assert unchecked == ["upgrade without downtime", "uvx --from git+URL raftmq demo"]
+    assert unchecked == [
+        "after 15 s without the cluster, it raises an error",  # timed with real nodes
+        "two commands start a cluster with TLS, logins and nightly backups",  # needs root
+        "that are overdue or have failed",  # takes minutes
+        "upgrade without downtime",  # needs the git history
+        "uvx --from git+URL raftmq demo",  # downloads packages
+    ]
 
 
 @pytest.mark.parametrize("page", PROMISES)
