@@ -45,6 +45,10 @@ deleting a large backlog has fragmented the free list, each scan takes 100 ms or
 (docs/internals/decisions.md), whereas a single free page is found immediately.
 """
 
+_PAGE_BYTES = 4096
+_NODE_BYTES = 10
+"""LMDB's header and pointer for each key in a page."""
+
 LISTED_PARTS_MAX = 4096
 """Number of record parts after which a listing of retained entries or bodies is cut off.
 
@@ -152,6 +156,19 @@ def split_record(key: bytes, record: bytes) -> Iterator[tuple[bytes, bytes | mem
     view = memoryview(record)
     for number, at in enumerate(range(PART_BYTES, len(record), PART_BYTES), 1):
         yield key + part_number(number), view[at : at + PART_BYTES]
+
+
+def body_disk_bytes(size: int) -> int:
+    """Return about how much disk space each of many bodies of this size takes.
+
+    A page split leaves the old page little more than half full, and never as full as it was. A
+    body of which only two would fit in a page therefore takes a whole one.
+    """
+    parts, rest = divmod(size + SEAL_BYTES, PART_BYTES)
+    overhead = KEY_BYTES + _PART.size + _NODE_BYTES
+    fitting = PART_BYTES // (rest + overhead)
+    per_page = max(1, min(fitting - 1, (fitting + 3) // 2))
+    return parts * (_PAGE_BYTES + 2 * overhead) + _PAGE_BYTES // per_page
 
 
 def count_parts(record_bytes: int) -> int:

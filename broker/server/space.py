@@ -19,7 +19,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from broker.cluster.pressure import HYSTERESIS, scarcity
-from broker.cluster.snapshots.copy_size import copied_bytes
+from broker.cluster.snapshots.copy_size import replica_disk_bytes
 from broker.cluster.space_quorum import binds
 from broker.queues.machine import QueueMachine
 from broker.results.machine import ResultMachine
@@ -192,8 +192,7 @@ class SpaceService(Service):
         for number, (_, usage) in estimates.items():
             if self._cluster.peers and (led := self._cluster.led_shard(number)):
                 with suppress(CorruptRecord, BatchError, IndexError):  # left to the scrubber
-                    # `usage` omits the log, but samples bodies of mixed sizes more evenly.
-                    stored = max(copied_bytes(led), sum(each.bytes for each in usage))
+                    stored = replica_disk_bytes(led, usage)
                     size = ShardSize(stored, sum(each.memory for each in usage))
                     self._cluster.shard_sizes[number] = size
                 yield COST_PER_TICK // 4

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from broker.client import Client
+from broker.cluster.standing_aside import REBUILD_AFTER_MS
 from broker.errors import StorageFull
 from tests.end_to_end.celery_load import celery_load
 from tests.end_to_end.disks import damage_the_state, fill_disk, small
@@ -16,6 +18,7 @@ from tests.end_to_end.rebuilds import wait_logged, wait_rebuilt
 from tests.support.certificates import PASSWORD, Authority, secured_by
 from tests.support.cluster import READY_S, Cluster, ClusterNode, eventually
 from tests.support.commands import raftmq
+from tests.support.lost_disk import empty
 
 pytestmark = pytest.mark.slow
 
@@ -123,6 +126,30 @@ def test_rebuild_that_does_not_fit_is_repeated_after_purge(tmp_path: Path, disk:
         wait_aside(node)
         assert not (disk / "replaced").exists()
         client.purge_queue("large")
+        wait_rebuilt(cluster, node, incarnation=2, timeout_s=REBUILD_S)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_rebuild_is_not_repeated_while_small_messages_do_not_fit(
+    tmp_path: Path, disk: Path
+) -> None:
+    """The messages amount to 40% of the disk, but a new replica needs a page for each."""
+    with running(tmp_path) as (cluster, url), Client(url, timeout=REBUILD_S) as client:
+        node = cluster.node("n3")
+        client.declare_queue("small")
+        cluster.terminate(node)
+        for _ in range(28_000):
+            client.publish_nowait(bytes(1500), "", "small")
+        for _ in range(OVERSIZED):  # compacts the log
+            client.publish(BODY, "", "small", options={"ttl_ms": 0})
+        client.flush()
+        empty(node)
+        cluster.restart(node)
+        wait_logged(node, "stands aside")
+        time.sleep(4 * REBUILD_AFTER_MS / 1000)
+        assert node.log().count("is being rebuilt") == 1
+        client.purge_queue("small")
         wait_rebuilt(cluster, node, incarnation=2, timeout_s=REBUILD_S)
 
 

@@ -14,6 +14,8 @@ from broker.wire.pressure import MEMORY, bytes_text, resource_text
 
 SIZE_MARGIN: Final = 2
 """Sizes are estimates, and shards grow while they are copied."""
+DISK_MARGIN: Final = 1.25
+"""Smaller, because the estimate of disk space includes the unused parts of pages."""
 
 
 def change_in_progress(cluster: Cluster) -> str:
@@ -79,7 +81,8 @@ def space_error(cluster: Cluster, name: str, shards: Collection[int]) -> str:
     sizes = [cluster.shard_sizes[number] for number in shards]
     for gauge in gauges:
         size = sum(each.memory if gauge.resource == MEMORY else each.bytes for each in sizes)
-        needed = SIZE_MARGIN * size + max(int(low_mark(gauge)), free_at(gauge, SHORT))
+        margin = SIZE_MARGIN if gauge.resource == MEMORY else DISK_MARGIN
+        needed = int(margin * size) + max(int(low_mark(gauge)), free_at(gauge, SHORT))
         if gauge.free < needed:
             return (
                 f"{name} needs {bytes_text(needed)} of free {resource_text(gauge.resource)} for "

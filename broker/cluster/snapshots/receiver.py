@@ -13,6 +13,7 @@ from broker.shard.machine import FORMAT, format_of
 from broker.shard.shard import Shard
 from broker.wire.peers import Bodies, State
 from raftlog.messages import SnapshotRequest
+from raftlog.record import body_disk_bytes
 from raftlog.write import GroupWrite
 
 CONCURRENT_TRANSFERS_MAX = 2
@@ -73,7 +74,9 @@ class SnapshotReceiver:
                 f"it has format {format}, but this version only supports formats up to {FORMAT}",
             )
             return
-        if self._cluster.is_out or not self._cluster.budget.take(record.group, size):
+        bodies = record.bodies if isinstance(record, Bodies) else ()
+        stored = max(size, sum([body_disk_bytes(len(body)) for _, body in bodies]))
+        if self._cluster.is_out or not self._cluster.budget.take(record.group, stored):
             return
         if transfer.accept_part(record, self._cluster.now_ms):
             self._allowance.take(size)

@@ -54,7 +54,7 @@ def test_factor_that_the_nodes_cannot_hold_is_rejected():
     assert {nodes.set_replicas(count)[0] for count in (-1, 0, 65)} == {Code.INVALID_ARGUMENT}
     assert "add nodes first" in refusal(nodes, 5)
     nodes.outgrow(spare)
-    assert f"{spare} needs 6.1 MiB of free disk space" in refusal(nodes, 4)
+    assert f"{spare} needs 5.3 MiB of free disk space" in refusal(nodes, 4)
     del nodes.view.shard_sizes[1]
     assert "size of shard 1 is not known" in ask(nodes, "replicas", "", at="n1", replicas=4)[1]
     nodes.stop(spare)
