@@ -13,7 +13,7 @@ from broker.findings.observations import observe
 from broker.results.machine import ResultMachine
 from broker.wire.features import Release
 from broker.wire.peers import Cause, Groups, RaftRecord, decode_peer_frame, encode_peer_frame
-from broker.wire.pressure import MEMORY, STORE, Gauge
+from broker.wire.pressure import DISK, MEMORY, STORE, Gauge
 from raftlog.messages import AppendRequest, Entry
 from tests.broker.cluster.membership import ask
 from tests.broker.cluster.rebuilding import (
@@ -286,6 +286,21 @@ def test_snapshot_is_not_loaded_without_the_memory_for_it():
     cluster.heal()
     wait_until_aside(cluster, "n3")
     assert engine.counters.snapshot_bytes_received and not engine.counters.snapshots_received
+
+
+@pytest.mark.slow
+def test_snapshot_is_refused_if_its_bodies_fit_but_their_pages_do_not():
+    cluster, client = started(replay_commands_max=100, log_bytes_max=1 << 16)
+    del cluster.engines["n3"]
+    cluster.run(4 * TICKS_PER_S)
+    client.send(*(publish(body=bytes(1400))(client.next()) for _ in range(300)))
+    cluster.run(4 * TICKS_PER_S)
+    cluster.start("n1"), cluster.start("n2")  # so that the compacted entries are not in memory
+    cluster.run(4 * TICKS_PER_S)
+    cluster.more_gauges["n3"] = [Gauge(resource=DISK, capacity=MIB, free=MIB, reserve=1000)]
+    engine = cluster.start("n3")
+    wait_until_aside(cluster, "n3")
+    assert not engine.counters.snapshots_received
 
 
 def edit_announcements(cluster, edit):
