@@ -2,9 +2,9 @@
 
 Log entries stay on disk after compaction because they contain message bodies. The sweeper deletes
 such a *retained entry* once it has no live messages. If less than half of its bytes are live, the
-sweeper copies out the live bodies and then deletes the entry. A copied body is called a *survivor*,
-and is deleted when its message is gone. The messages of removed tasks are trimmed wherever they are
-stored; see `trimming.py`.
+sweeper copies out the live bodies and then deletes the entry, unless the copies would take more
+space. A copied body is called a *survivor*, and is deleted when its message is gone. The messages
+of removed tasks are trimmed wherever they are stored; see `trimming.py`.
 
 After each compaction, the sweeper scans the newly compacted entries. Once enough messages have been
 deleted, it runs a full scan of all retained entries and then all survivors.
@@ -29,6 +29,7 @@ from broker.shard.contract import RELEASED_MAX
 from broker.shard.shard import Shard
 from broker.shard.trimming import SMALL_BYTES, Trimmer
 from broker.wire import commands as c
+from raftlog.record import body_disk_bytes
 
 BUSY_SCAN_DIVISOR = 4
 """Under load, a full scan starts once 1/`BUSY_SCAN_DIVISOR` of the messages are gone."""
@@ -66,6 +67,17 @@ class SweepWrite(NamedTuple):
     drop_entries: list[int]
     bodies: list[tuple[int, bytes]]
     drop_bodies: list[int]
+
+
+def _saves_space(size: int, kept: list[int], trimmed: int) -> bool:
+    """Return whether to replace an entry with bodies of the sizes `kept`, and `trimmed` others.
+
+    Separate bodies fill their pages poorly. If that were ignored, deleting just over half of a
+    backlog could overflow a full disk.
+    """
+    return 2 * sum(kept) < size and (
+        sum(map(body_disk_bytes, kept)) + trimmed * SMALL_BYTES <= body_disk_bytes(size)
+    )
 
 
 class Sweeper:
@@ -201,12 +213,12 @@ class Sweeper:
             if copied > copy_max or weighed == MEASURED_ENTRIES_MAX:
                 self._stride = min(self._entries_max, MEASURED_ENTRIES_MAX)
                 return index
-            size, living, trimmable = self._measure_entry(index, ids[at:end], removed)
+            size, kept, trimmable = self._measure_entry(index, ids[at:end], removed)
             weighed += 1
-            kept = living - trimmable
-            if 2 * kept < size and not (self.is_critical and kept > copy_max):
+            is_too_large = self.is_critical and sum(kept) > copy_max
+            if not is_too_large and _saves_space(size, kept, len(trimmable)):
                 self._copy_out(index, ids[at:end], removed, swept)
-                copied += living
+                copied += sum(kept) + sum(trimmable)
             at = end
         if weighed < len(indices) // 2:
             self._stride = self._entries_max
@@ -214,10 +226,10 @@ class Sweeper:
 
     def _measure_entry(
         self, index: int, ids: array[int], removed: set[int]
-    ) -> tuple[int, int, int]:
-        """Return an entry's total size, its live size and the size of its large removed tasks.
+    ) -> tuple[int, list[int], list[int]]:
+        """Return the sizes of an entry, of its bodies to keep whole and of its large removed tasks.
 
-        All sizes are in bytes.
+        All sizes are in bytes. An entry that is entirely live counts as one body.
         """
         storage = self._shard.storage
         head = storage.entry_bytes(index, HEAD_BYTES)
@@ -231,11 +243,13 @@ class Sweeper:
         ends = c.command_ends(head)
         size = start + (ends[-1] if ends else 0)
         if len(ids) == len(ends) and not removed:
-            return size, size, 0
+            return size, [size], []
         sizes = [ends[at] - (ends[at - 1] if at else 0) for at in map(c.offset_of, ids)]
-        large = (each for id, each in zip(ids, sizes, strict=True) if id in removed)
-        living = size if len(ids) == len(ends) else sum(sizes)
-        return size, living, sum(each for each in large if each > SMALL_BYTES)
+        kept: list[int] = []
+        trimmable: list[int] = []
+        for id, each in zip(ids, sizes, strict=True):
+            (trimmable if each > SMALL_BYTES and id in removed else kept).append(each)
+        return size, kept, trimmable
 
     def _copy_out(
         self, index: int, ids: array[int], removed: Container[int], swept: SweepWrite

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
@@ -69,6 +70,25 @@ def test_compaction_needs_space_only_for_live_data(disk_of_one: Path, kept: int)
     else:
         with pytest.raises(StoreFailed, match="free some space first"):
             compact_directory(disk_of_one)
+
+
+@pytest.mark.long
+def test_purging_half_of_each_batch_does_not_overflow_disk(tmp_path, disk_of_one) -> None:
+    with Cluster(tmp_path, 1, shards=2) as cluster:
+        cluster.wait_ready()
+        with Client(cluster.url, timeout=60) as client:
+            for name in ("kept", "purged"):
+                client.declare_queue(name)
+            with suppress(StorageFull):
+                while True:
+                    for name in (["kept"] * 4 + ["purged"] * 5) * 10:
+                        client.publish_nowait(bytes(1400), "", name)
+                    client.flush()
+        with Client(cluster.url, timeout=60) as client:
+            assert client.purge_queue("purged")
+            time.sleep(8)  # for the sweep, which leaves no trace if it copies nothing
+            assert cluster.nodes[0].running
+            assert client.purge_queue("kept")
 
 
 def test_full_disk_without_reserve_stops_only_its_node(tmp_path: Path, small_disk: Path) -> None:

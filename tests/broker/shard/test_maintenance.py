@@ -79,6 +79,19 @@ def test_body_copied_out_of_entry_survives_sweeps_when_adjacent_entries_are_kept
     group.prove_bodies()
 
 
+@pytest.mark.parametrize(
+    ("size", "live", "copied"), [(1400, 40, 0), (1400, 25, 25), (9000, 40, 40)]
+)
+def test_bodies_are_copied_out_only_if_that_saves_pages(group, size, live, copied) -> None:
+    group.entry(*(group.enqueue(queue=1 if n < live else 2, size=size) for n in range(90)))
+    group.seq += 1
+    group.entry(c.Purge(7, group.seq, 0, 2))
+    group.compact()
+    group.sweep(Sweeper(group.shard, entries_max=100))
+    assert len(group.bodies()) == copied
+    group.prove_bodies()
+
+
 def test_body_ahead_of_applied_index_is_kept(group: Group) -> None:
     """Such a body belongs to a snapshot that is still being received."""
     ahead = command_id(group.shard.applied + 3, 0)
