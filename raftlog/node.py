@@ -172,7 +172,10 @@ class RawNode:
     @property
     def unstable_bytes(self) -> int:
         """Total size of the entries that are not yet durable on this node."""
-        return sum(len(entry.data) for entry in self._raft.log.unstable())
+        return sum(self._unstable_sizes())
+
+    def _unstable_sizes(self) -> list[int]:
+        return [len(entry.data) for entry in self._raft.log.unstable()]
 
     @property
     def membership(self) -> Membership:

@@ -159,7 +159,7 @@ def split_record(key: bytes, record: bytes) -> Iterator[tuple[bytes, bytes | mem
 
 
 def body_disk_bytes(size: int) -> int:
-    """Return about how much disk space each of many bodies of this size takes.
+    """Return about how much disk space each of many bodies or entries of this size takes.
 
     A page split leaves the old page little more than half full, and never as full as it was. A
     body of which only two would fit in a page therefore takes a whole one.

@@ -13,6 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftlog.messages import AppendRequest
+from raftlog.record import body_disk_bytes
 
 REFUSAL_MS: Final = 2000
 """How long a refusal counts. Refused data is sent again sooner than that."""
@@ -55,11 +56,12 @@ class WriteBudget:
         return True
 
     def take_prefix(self, shard: int, append: AppendRequest) -> AppendRequest | None:
-        """Charge and return the start of an append that is too large, or None if no entry fits."""
-        sizes = list(accumulate(len(entry.data) for entry in append.entries))
+        """Charge and return as much of an append as fits, or None if no entry does."""
+        sizes = list(accumulate(body_disk_bytes(len(entry.data)) for entry in append.entries))
         count = max(1, bisect_right(sizes, self.left))
-        fits = self.take(shard, sizes[count - 1])
-        return replace(append, entries=append.entries[:count]) if fits else None
+        if not self.take(shard, sizes[count - 1]):
+            return None
+        return append if count == len(sizes) else replace(append, entries=append.entries[:count])
 
     def refuse(self, shard: int) -> None:
         first_ms, _ = self._refused.get(shard, (self._now_ms, 0))

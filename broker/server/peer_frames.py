@@ -288,9 +288,7 @@ class PeerDispatcher:
             cluster.idle = False
             self.receiver.handle_offer(peer, shard, opened)
         else:
-            has_entries = type(opened) is AppendRequest and opened.entries
-            if has_entries and not cluster.budget.take(group, len(message)):
-                assert isinstance(opened, AppendRequest)
+            if type(opened) is AppendRequest and opened.entries:
                 if (prefix := cluster.budget.take_prefix(group, opened)) is None:
                     return
                 opened = prefix

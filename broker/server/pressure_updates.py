@@ -20,6 +20,7 @@ from broker.sessions.admission import MEMORY_COPIES
 from broker.shard.maintenance import Maintenance, Urgency
 from broker.wire.features import Release
 from broker.wire.pressure import MEMORY, REMOVED, STORE, Gauge, Level
+from raftlog.record import body_disk_bytes
 
 LOGS_SHARE: Final = 0.75
 """Fraction of a small disk or data file that must be free to avoid early checkpoints."""
@@ -113,7 +114,8 @@ class PressureUpdater:
             else:
                 beyond_limit = cluster.config.spare_bytes if gauge.resource == STORE else 0
                 left = min(left, gauge.free + beyond_limit)
-        unstable = sum(shard.raft.unstable_bytes for shard in cluster.shards.values())
+        sizes = (size for shard in cluster.shards.values() for size in shard.raft._unstable_sizes())
+        unstable = sum(map(body_disk_bytes, sizes))
         cluster.budget.reset(cluster.now_ms, left - unstable, snapshot_bytes)
 
     def _weigh_shortages(self, nodes: list[str]) -> None:

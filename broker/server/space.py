@@ -19,13 +19,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from broker.cluster.pressure import HYSTERESIS, scarcity
-from broker.cluster.snapshots.copy_size import replica_disk_bytes
+from broker.cluster.snapshots.copy_size import copied_bytes
 from broker.cluster.space_quorum import binds
 from broker.queues.machine import QueueMachine
 from broker.results.machine import ResultMachine
 from broker.sessions.service import Host, Service
 from broker.shard.shard import Shard
-from broker.shard.usage import estimate_usage
+from broker.shard.usage import ShardUsage, estimate_usage
 from broker.tasks.maintenance import trim
 from broker.wire.commands import BatchError, EndsForget, ResultsEvict
 from broker.wire.pressure import (
@@ -41,6 +41,7 @@ from broker.wire.pressure import (
     resource_text,
 )
 from broker.wire.status import percent_text
+from raftlog.record import body_disk_bytes
 from raftlog.store_errors import CorruptRecord
 
 COST_PER_TICK: Final = 1000
@@ -120,7 +121,7 @@ class SpaceService(Service):
         self._finished_ms = self._cluster.now_ms
         self._spared_ms = -math.inf  #: when shedding removed tasks was last postponed
         self._free = 0  #: free amount of the scarcest resource when the last estimate started
-        self._estimates: dict[int, tuple[int, list[Usage]]] = {}  #: shard -> (applied index, usage)
+        self._estimates: dict[int, tuple[int, ShardUsage]] = {}  #: shard -> (applied index, usage)
         self._evictions: dict[int, int] = {}  #: shard -> number of results still to evict
 
     def tick(self) -> None:
@@ -187,13 +188,14 @@ class SpaceService(Service):
                 estimates[number] = index, done.value
         for number in estimates.keys() - shards.keys():
             del estimates[number]
-        parts = [part for _, of_shard in estimates.values() for part in of_shard]
+        parts = [part for _, of_shard in estimates.values() for part in of_shard.owners]
         self._cluster.pressure.usage = _merged(parts)
         for number, (_, usage) in estimates.items():
             if self._cluster.peers and (led := self._cluster.led_shard(number)):
                 with suppress(CorruptRecord, BatchError, IndexError):  # left to the scrubber
-                    stored = replica_disk_bytes(led, usage)
-                    size = ShardSize(stored, sum(each.memory for each in usage))
+                    # `usage` omits the log, but samples bodies of mixed sizes more evenly.
+                    stored = max(copied_bytes(led, body_disk_bytes), usage.copy_bytes)
+                    size = ShardSize(stored, sum(each.memory for each in usage.owners))
                     self._cluster.shard_sizes[number] = size
                 yield COST_PER_TICK // 4
 

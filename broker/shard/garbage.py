@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left
-from collections.abc import Container
+from collections.abc import Container, Iterable
 from typing import NamedTuple
 
 from broker.shard.contract import RELEASED_MAX
@@ -69,15 +69,13 @@ class SweepWrite(NamedTuple):
     drop_bodies: list[int]
 
 
-def _saves_space(size: int, kept: list[int], trimmed: int) -> bool:
-    """Return whether to replace an entry with bodies of the sizes `kept`, and `trimmed` others.
+def _fit_in_entry(sizes: Iterable[int], entry_size: int) -> bool:
+    """Return whether separate bodies of these sizes take no more disk space than their entry.
 
-    Separate bodies fill their pages poorly. If that were ignored, deleting just over half of a
-    backlog could overflow a full disk.
+    They fill their pages poorly. If that were ignored, deleting just over half of a backlog could
+    overflow a full disk.
     """
-    return 2 * sum(kept) < size and (
-        sum(map(body_disk_bytes, kept)) + trimmed * SMALL_BYTES <= body_disk_bytes(size)
-    )
+    return sum(map(body_disk_bytes, sizes)) <= body_disk_bytes(entry_size)
 
 
 class Sweeper:
@@ -216,7 +214,7 @@ class Sweeper:
             size, kept, trimmable = self._measure_entry(index, ids[at:end], removed)
             weighed += 1
             is_too_large = self.is_critical and sum(kept) > copy_max
-            if not is_too_large and _saves_space(size, kept, len(trimmable)):
+            if 2 * sum(kept) < size and not is_too_large and _fit_in_entry(kept, size):
                 self._copy_out(index, ids[at:end], removed, swept)
                 copied += sum(kept) + sum(trimmable)
             at = end
@@ -256,11 +254,15 @@ class Sweeper:
     ) -> None:
         # Read the entry with verification, because the copies get new checksums that would mask
         # corruption.
-        batch = c.Batch(self._shard.storage.entry(index).data)
+        data = self._shard.storage.entry(index).data
+        batch, copies = c.Batch(data), []
         for id in ids:
             body = bytes(batch.command(c.offset_of(id)))
-            swept.bodies.append((id, self._trimmer.trim(id, body) if id in removed else body))
-        swept.drop_entries.append(index)
+            copies.append((id, self._trimmer.trim(id, body) if id in removed else body))
+        # Trimming may have left the removed tasks whole.
+        if _fit_in_entry((len(body) for _, body in copies), len(data)):
+            swept.bodies.extend(copies)
+            swept.drop_entries.append(index)
 
     # --- survivors ------------------------------------------------------------------------
 

@@ -7,7 +7,7 @@ use. The estimate is the number of IDs times the mean size of an evenly spaced s
 from __future__ import annotations
 
 from collections.abc import Generator
-from typing import Final
+from typing import Final, NamedTuple
 
 from broker.shard.contract import SpaceOwner
 from broker.shard.shard import Shard
@@ -15,6 +15,7 @@ from broker.wire import commands as c
 from broker.wire.base import convert_struct
 from broker.wire.pressure import Usage
 from raftlog.errors import Compacted
+from raftlog.record import body_disk_bytes
 from raftlog.store_errors import CorruptRecord
 
 SAMPLES: Final = 8
@@ -23,13 +24,18 @@ IDS_PER_COST: Final = 2000
 """Number of IDs that can be counted in one of the work units that `estimate_usage` yields."""
 
 
-def estimate_usage(shard: Shard) -> Generator[int, None, list[Usage]]:
+class ShardUsage(NamedTuple):
+    owners: list[Usage]
+    copy_bytes: int  #: disk space of all bodies in a new replica, which stores each separately
+
+
+def estimate_usage(shard: Shard) -> Generator[int, None, ShardUsage]:
     """Estimate the space that each queue or other owner uses, in small steps.
 
     The generator yields the approximate work done in each step, so that the caller can spread it
-    over time. Log entries may be applied between steps. The return value is the list of estimates.
+    over time. Log entries may be applied between steps.
     """
-    found = []
+    found, copy_bytes = [], 0
     for owner in shard.machine.owners():
         count = owner.count_between(0, c.last_id(shard.applied))
         yield (cost := 1 + count // IDS_PER_COST)
@@ -44,7 +50,8 @@ def estimate_usage(shard: Shard) -> Generator[int, None, list[Usage]]:
         if sizes or memory:
             size = count * sum(sizes) // (len(sizes) or 1)
             found.append(convert_struct(Usage, owner, count=items, bytes=size, memory=memory))
-    return found
+            copy_bytes += count * sum(map(body_disk_bytes, sizes)) // (len(sizes) or 1)
+    return ShardUsage(found, copy_bytes)
 
 
 def _find(shard: Shard, owner: SpaceOwner, rank: int, cost: int) -> Generator[int, None, int]:

@@ -102,13 +102,7 @@ def write_read_before_its_end(patch: pytest.MonkeyPatch) -> None:
 @mutant(CLUSTER)
 def sweep_drops_living_bodies(patch: pytest.MonkeyPatch) -> None:
     """The sweeper drops mostly dead entries without copying out their live bodies."""
-    edit(
-        patch,
-        Sweeper,
-        "_copy_out",
-        "swept.bodies.append((id, self._trimmer.trim(id, body) if id in removed else body))",
-        "pass",
-    )
+    edit(patch, Sweeper, "_copy_out", "swept.bodies.extend(copies)", "pass")
 
 
 @mutant(CLUSTER)

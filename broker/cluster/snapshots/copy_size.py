@@ -2,37 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 from broker.cluster.snapshots.living_bodies import LiveBodyReader
 from broker.shard.shard import Shard
 from broker.wire.commands import last_id
-from broker.wire.pressure import QUEUE, Usage
-from raftlog.record import body_disk_bytes
 
 SAMPLES = 3
 SAMPLE_BYTES = 1 << 16
-
-
-def replica_disk_bytes(shard: Shard, usage: Sequence[Usage]) -> int:
-    """Return the approximate disk space that a new replica needs.
-
-    It stores each body separately, which can take several times the space of the leader's log.
-    """
-    # `usage` omits the log, but samples bodies of mixed sizes more evenly.
-    by_owner = sum(
-        each.count * body_disk_bytes(each.bytes // each.count)
-        if each.kind == QUEUE and each.count
-        else each.bytes
-        for each in usage
-    )
-    return max(copied_bytes(shard, body_disk_bytes), by_owner)
 
 
 def copied_bytes(shard: Shard, body_cost: Callable[[int], int] = int) -> int:
     """Return the approximate size of a shard's state, bodies and log.
 
     The size of the bodies is exact if there are few. Otherwise it is extrapolated from samples.
+    `body_cost` converts a body's length to the bytes that it counts for.
     """
     storage, before = shard.storage, last_id(shard.storage.first_index() - 1)
     mark = storage.checkpoint

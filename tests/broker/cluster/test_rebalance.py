@@ -6,8 +6,7 @@ import pytest
 
 from broker import protocol as p
 from broker.cluster.members.changes import OK
-from broker.cluster.snapshots.copy_size import copied_bytes, replica_disk_bytes
-from broker.wire.pressure import QUEUE, Usage
+from broker.cluster.snapshots.copy_size import copied_bytes
 from tests.broker.cluster.membership import ask, leader, promote, settled, start_new
 from tests.broker.three_nodes import NODES, ThreeNodes, hello, write_older_logs
 
@@ -115,5 +114,3 @@ def test_replica_size_reflects_live_message_bodies() -> None:
     three_nodes.run(400)
     assert shard.storage.first_index() > 1, "all bodies are in the log"
     assert 400_000 < copied_bytes(shard) - empty < 600_000
-    assert 800_000 < replica_disk_bytes(shard, []) - empty < 1_000_000
-    assert replica_disk_bytes(shard, [Usage(kind=QUEUE, count=1000, bytes=1_400_000)]) == 4_096_000

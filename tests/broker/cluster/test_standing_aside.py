@@ -303,6 +303,15 @@ def test_snapshot_is_refused_if_its_bodies_fit_but_their_pages_do_not():
     assert not engine.counters.snapshots_received
 
 
+@pytest.mark.slow
+def test_size_of_new_replica_counts_whole_pages():
+    cluster, client = started()
+    client.send(*(publish(body=bytes(1400))(client.next()) for _ in range(512)))
+    fill_n3(cluster)
+    cluster.run(20 * TICKS_PER_S)
+    assert "the live data (2 MiB)" in cluster.engines["n3"].pressure.aside_text
+
+
 def edit_announcements(cluster, edit):
     def on_frame(source, target, data):
         frame = decode_peer_frame(data)
@@ -368,14 +377,14 @@ def test_node_drops_replicas_that_move_away_while_it_stands_aside():
     cluster.run_until(lambda: list(engine.shards) == [0])
 
 
-@pytest.mark.parametrize(("left", "count"), [(9, 0), (10, 1), (29, 2), (30, 3)])
+@pytest.mark.parametrize(("left", "count"), [(4095, 0), (4096, 1), (12_287, 2), (12_288, 3)])
 def test_append_is_cut_to_the_entries_that_fit(left, count):
-    entries = tuple(Entry(index, 1, 0, bytes(10)) for index in (1, 2, 3))
+    entries = tuple(Entry(index, 1, 0, bytes(1400)) for index in (1, 2, 3))
     budget = WriteBudget()
     budget.reset(0, left, 0)
     prefix = budget.take_prefix(1, AppendRequest(1, 2, 1, 0, 0, 3, entries))
     assert (prefix.entries if prefix else ()) == entries[:count]
-    assert (budget.left, budget.is_refusing) == (left - 10 * count, not count)
+    assert (budget.left, budget.is_refusing) == (left - 4096 * count, not count)
 
 
 @pytest.mark.slow

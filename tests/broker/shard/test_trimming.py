@@ -85,6 +85,16 @@ def test_task_copied_out_of_its_entry_is_trimmed():
     assert p.decode_content(tasks.shard.message(ids[0]).payload).body == TRIMMED
 
 
+@pytest.mark.parametrize(("content_type", "copied"), [(JSON, 30), (PICKLE, 0)])
+def test_removed_tasks_are_copied_out_only_if_trimming_saves_pages(content_type, copied):
+    tasks = Tasks(budget_bytes=1 << 20)
+    body = b'[["%b"], {}, %b]' % (b"x" * 6200, CALLBACKS)
+    ids = tasks.send(*[body] * 30, content_type=content_type)
+    tasks.purge(ids)
+    assert tasks.stored(ids) == [TRIMMED if copied else body] * 30
+    assert len(tasks.bodies()) == copied
+
+
 def test_message_is_not_trimmed_while_in_another_queue():
     tasks = Tasks()
     ids = tasks.send(LARGE, queues=(1, 2))
