@@ -33,6 +33,8 @@ ANNOUNCE_SHARE: Final = 8
 """Peers are notified immediately if free space changes by 1/`ANNOUNCE_SHARE` of the reserve."""
 STARTUP_MS: Final = 1000
 """How long a starting node protects its reserve while it waits for its peers' reports."""
+ERROR_SHARE: Final = 1 / 4
+"""Share of the remaining reserve that no single burst may use, because its size is an estimate."""
 PAUSE_RESERVES: Final = 1 / 4
 """Below this multiple of the reserve, a node that stands aside writes nothing."""
 
@@ -113,7 +115,8 @@ class PressureUpdater:
                 left = min(left, gauge.free - gauge.reserve)
             else:
                 beyond_limit = cluster.config.spare_bytes if gauge.resource == STORE else 0
-                left = min(left, gauge.free + beyond_limit)
+                margin = ERROR_SHARE * min(gauge.free, gauge.reserve)
+                left = min(left, gauge.free - margin + beyond_limit)
         sizes = (size for shard in cluster.shards.values() for size in shard.raft._unstable_sizes())
         unstable = sum(map(body_disk_bytes, sizes))
         cluster.budget.reset(cluster.now_ms, left - unstable, snapshot_bytes)

@@ -312,6 +312,18 @@ def test_size_of_new_replica_counts_whole_pages():
     assert "the live data (2 MiB)" in cluster.engines["n3"].pressure.aside_text
 
 
+@pytest.mark.slow
+def test_node_that_is_needed_keeps_a_margin_in_each_burst(monkeypatch):
+    cluster, _ = started()
+    del cluster.engines["n2"]
+    cluster.run(4 * TICKS_PER_S)
+    cluster.more_gauges["n3"] = [Gauge(resource=DISK, capacity=MIB, free=8000, reserve=9000)]
+    budgets = []
+    monkeypatch.setattr(WriteBudget, "reset", lambda _, now_ms, left, size: budgets.append(left))
+    cluster.run(2)
+    assert min(budgets) == 6000
+
+
 def edit_announcements(cluster, edit):
     def on_frame(source, target, data):
         frame = decode_peer_frame(data)
