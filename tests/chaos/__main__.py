@@ -45,6 +45,8 @@ def main() -> int:
         directory = given.keep or Path(scratch)
         use_fixed_readings(directory)
         report = _run(given, directory)
+        # The printed report has only the first ones.
+        (directory / "violations.txt").write_text("\n".join(report.violations))
     print("\n".join(report.lines()))
     return 1 if report.violations else 0
 

@@ -11,6 +11,7 @@ from tests.bench.size.contents import BACKLOG, WAIT_S, WAITING, declare, publish
 from tests.chaos.combined.app import MAIN
 
 DISK_BYTES_PER_TASK = 2000
+CHECKPOINT_BYTES_PER_TASK = 42
 TENANTS = 1000
 DELAY_MS = 7 * 86_400_000
 

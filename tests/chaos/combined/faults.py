@@ -17,6 +17,7 @@ from broker.errors import Unavailable
 from broker.server.resources import _reserve
 from broker.wire.status import decode_cluster
 from tests.chaos.combined import app
+from tests.chaos.combined.backlog import CHECKPOINT_BYTES_PER_TASK
 from tests.chaos.combined.invariants import Pause
 from tests.chaos.faults import Fault, Faults
 from tests.chaos.small_disk import SmallDisk
@@ -93,9 +94,12 @@ class DeployedWorkers(Workers):
 class CombinedFaults(Faults):
     """A fault injector that also interrupts clients, wipes disks, and fills them if mounted."""
 
-    def __init__(self, *args, disks: list[SmallDisk], links: list[Link], longest_s: float) -> None:
+    def __init__(
+        self, *args, disks: list[SmallDisk], links: list[Link], longest_s: float, waiting: int = 0
+    ) -> None:
         """`longest_s` limits an interruption, so that a short run has time for other faults."""
         super().__init__(*args)
+        self._checkpoint_bytes = waiting * CHECKPOINT_BYTES_PER_TASK
         self._disks, self._links, self._longest_s = disks, links, longest_s
         self.violations: list[str] = []
         self.counts.update(dict.fromkeys(ALWAYS_REPORTED, 0))
@@ -199,7 +203,8 @@ class CombinedFaults(Faults):
     def _fill_reserves(self) -> None:
         """Make all nodes reject new tasks, and kill a leader in that state."""
         for disk in self._disks:
-            disk.fill(leaving=int(0.7 * _reserve(Config(), disk.size)))
+            # Without space for a shard checkpoint, nodes would evict the results to be checked.
+            disk.fill(leaving=int(0.7 * _reserve(Config(), disk.size)) + self._checkpoint_bytes)
         self.counts[FULL_CLUSTERS] += 1
         try:
             self._pass(FULL_S)

@@ -102,6 +102,7 @@ def run(
             disks=disks,
             links=links,
             longest_s=seconds / 5,
+            waiting=waiting,
         )
         producer = Producer(app, engine, lambda: workers.version, seed)
         with ThreadPoolExecutor(2) as threads:
@@ -119,8 +120,8 @@ def run(
         found += [f"node {n.id} crashed" for n in cluster.nodes if "internal error" in n.log()]
         runs = _read_runs(directory)
         with Client(cluster.url) as client:
-            found += violations(calls, runs, pauses, states_in_history(client))
             found += backlog.violations(client)
+            found += violations(calls, runs, pauses, states_in_history(client))
     attempts, unsaved = _read_attempts(directory), workers.denied_checkpoints()
     exported = {call.id for call in calls if call.task == "export" and call.result}
     found += resumptions.violations(attempts, exported, unsaved)
