@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from celery import maybe_signature, states
 from celery._state import get_current_worker_task
-from celery.exceptions import BackendStoreError, ChordError
+from celery.exceptions import BackendStoreError, ChordError, Reject
 from celery.result import GroupResult, allow_join_result, result_from_tuple
 from kombu.utils.encoding import str_to_bytes
 
@@ -35,11 +35,13 @@ from broker.task_model.links import REPAIRS_PART
 from broker.task_model.workflows import tasks_in
 from broker.wire.queues import DEATHS
 from kombu_transport.config.options import BEYOND_GRACE_S
+from kombu_transport.errors import ResultsUnavailable
 from kombu_transport.results.chord_repair import KEEP_S, ChordRepair
 from kombu_transport.results.consumer import leaf_results
 from kombu_transport.results.states import StoredState
 from kombu_transport.results.unconfirmed import GOES_AHEAD, UnconfirmedWrites
 from kombu_transport.runtime.retry_policy import SpaceWait
+from kombu_transport.runtime.shutdown import is_stopping
 from kombu_transport.runtime.thread_state import as_current_task
 from kombu_transport.worker.follow_ups import send_follow_up
 from kombu_transport.worker.workflows import MAY_WAIT_FOR_CHORD, ChordClaimed
@@ -50,7 +52,7 @@ CLAIM_RETRY_S = 0.5
 """Seconds between attempts to take over the completion of a chord from a crashed worker."""
 
 CLAIM_BEYOND_S = BEYOND_GRACE_S
-"""Seconds beyond the session grace period for which a crashed worker may still claim a chord."""
+"""Seconds beyond the session grace period after which a crashed worker's claim is overdue."""
 
 LAST_PARTS = 64
 FAR_FROM_END_S = 0.05
@@ -296,15 +298,20 @@ class ChordMixin:
     ) -> None:
         """Finish the chord if this worker holds the claim.
 
-        The worker can also take over the claim from a worker that has crashed.
+        The worker can also take over the claim from a worker that has crashed. Outages extend that
+        worker's session without limit, and no other task would send the body, so this never returns
+        while the chord is claimed by another.
         """
         options = self.link.options
         ends = time.monotonic() + max(options.session_grace, options.silence_grace) + CLAIM_BEYOND_S
-        while not progress.claimed and _is_stuck(progress) and time.monotonic() < ends:
+        while not progress.claimed and _is_stuck(progress):
             # All parts had already been counted. Either the claim holder is sending the body now,
             # or it crashed and its task was redelivered to this worker.
             if not MAY_WAIT_FOR_CHORD.get():
                 raise ChordClaimed(f"another process has claimed chord {group_id}")
+            if time.monotonic() >= ends:
+                _raise_unless_task_can_wait(group_id)
+                ends = time.monotonic() + CLAIM_BEYOND_S
             time.sleep(CLAIM_RETRY_S)
             progress = self.ensured(report_part)
         if progress.claimed:
@@ -318,6 +325,8 @@ class ChordMixin:
             logger.exception("chord %r: a header task failed", group_id)
             self.chord_error_from_stack(body, error)
         except Exception as error:
+            if isinstance(error, Reject) and isinstance(error.reason, ResultsUnavailable):
+                raise  # an outage during shutdown; the requeued task finishes the chord
             logger.exception("chord %r: cannot collect the results of its header", group_id)
             self.chord_error_from_stack(body, ChordError(f"Join error: {error!r}"))
         else:
@@ -395,6 +404,18 @@ class ChordMixin:
         if expires is not None:
             expires = self.prepare_expires(expires, type=int)
         return float((self.expires if expires is None else expires) or 0)
+
+
+def _raise_unless_task_can_wait(group_id: Any) -> None:
+    """Log an overdue claim, or end the wait for it outside a task or in a stopping worker."""
+    task = get_current_worker_task()
+    error = ChordClaimed(f"another process has claimed chord {group_id}")
+    if task is not None and not is_stopping():
+        logger.warning("%s; waiting until it sends the body or its session ends", error)
+    elif task is not None and task.acks_late:
+        raise Reject(error, requeue=True)
+    else:
+        raise error
 
 
 def _is_shard_full(error: BackendStoreError) -> bool:

@@ -1,0 +1,59 @@
+"""Tests that a chord is finished although its claim outlasts the usual wait, as after outages."""
+
+from collections import Counter
+
+import pytest
+from celery import chord
+from celery.exceptions import Reject
+
+from broker.client import Client
+from kombu_transport.errors import ResultsUnavailable
+from tests.kombu_transport.interruptions.site import WAIT_S, call
+from tests.support.cluster import eventually
+
+pytestmark = pytest.mark.slow
+
+
+def send_chord(site):
+    app = site.start().producer()
+    body = call(app, "early", "body").on_error(call(app, "early", "undo"))
+    return app, chord([call(app, "late", "part")], body, app=app).delay()
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(
+    ("pool", "stops"),
+    [
+        ("prefork", False),
+        pytest.param("prefork", True, marks=pytest.mark.long),
+        pytest.param("threads", True, marks=pytest.mark.long),
+    ],
+)
+def test_part_is_not_acknowledged_while_another_session_has_the_claim(site, pool, stops):
+    app, result = send_chord(site)
+    key, id = app.backend.get_key_for_chord(result.parent.id), result.parent[0].id
+    with Client(site.url()) as crashed:
+        value = app.backend.encode([1, id, "SUCCESS", "part"]).encode()
+        assert crashed.results.chord_part(key, f"{id}:0", value, index=0).claimed
+        worker = site.worker(pool=pool, options={"session_grace": 1, "silence_grace": 1})
+        site.wait_for("part")
+        if stops:
+            assert worker.stop(WAIT_S) == 0
+            site.worker("w2")
+        else:
+            eventually(lambda: "has claimed chord" in worker.log(), WAIT_S, "the warning")
+    assert result.get(timeout=WAIT_S) == "body"
+    site.wait_drained()
+    assert site.runs() == Counter(part=1 + stops, body=1)
+
+
+def test_outage_during_shutdown_requeues_last_part_without_failing_chord(site, monkeypatch):
+    def give_up(*_):
+        raise Reject(ResultsUnavailable("outage"), requeue=True)
+
+    app, result = send_chord(site)
+    key = app.backend.get_key_for_chord(result.parent.id)
+    monkeypatch.setattr(app.backend, "_header_values", give_up)
+    with pytest.raises(Reject):
+        app.backend._finish(result.parent.id, key, call(app, "early").set(task_id=result.id))
+    assert result.state == "PENDING" and not site.client.results.chord_progress(key).ended
