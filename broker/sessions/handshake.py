@@ -369,6 +369,7 @@ class Handshakes:
             self._sessions.by_session[moved.session] = local
         elif local.link is not link:
             local.since = moved.epoch
+            local.rejected.clear()  # on the same link, the client would still read the rejections
             if local.link is not None:
                 self._sessions.drop_link(local.link, now_ms)
         local.epoch = moved.epoch
@@ -376,7 +377,6 @@ class Handshakes:
         if link is not None:
             link.session, local.others = moved.session, link.others
             local.is_remote = link.is_remote
-            local.rejected.clear()
         local.lost_ms = now_ms
         self._update_role(local)
         return local

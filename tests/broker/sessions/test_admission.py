@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from broker import protocol as p
 from broker.cluster.forecast import Forecast
 from broker.cluster.pressure import level_of
+from broker.wire.commands import SessionResume
 from broker.wire.peers import Leads
 from broker.wire.pressure import DISK, MEMORY, Gauge, Level
 from tests.broker.lock_cluster import SHARD
@@ -228,6 +229,21 @@ def test_retry_of_rejected_publish_is_still_rejected_after_space_is_freed():
     cluster.leave_all_free(5)
     assert rejection(client, lambda _: operation)
     assert cluster.engines["n1"].status().queues[0].ready == 0
+
+
+def test_rejection_outlasts_a_session_request_that_is_applied_twice():
+    cluster = SmallDisks()
+    client, engine = producer(cluster), cluster.engines["n1"]
+    cluster.leave_all_free(0.9)
+    operation = publish(body=b"")(client.next())
+    client.send(operation)
+    local = engine._clients.handshake._sessions.by_session[client.session]
+    token, boot = client.identity.ljust(16, b"!"), engine._cluster.boot
+    engine.submit_metadata(SessionResume(client.session, token, "n1", boot, local.link.number))
+    cluster.run_until(lambda: local.epoch == 2)
+    client.answers.clear()
+    assert rejection(client, lambda _: operation)
+    assert engine.status().queues[0].ready == 0
 
 
 def test_pressure_level_falls_with_hysteresis():
