@@ -560,6 +560,8 @@ class TrackedRequest(Request):
             count_in_chord(self, meta)
         except ChordClaimed:
             raise
+        except ResultsUnavailable as error:  # the finalizer retries this in the same way
+            raise ChordClaimed(str(error)) from error
         except Exception:  # from the result backend; the task must not fail
             logger.exception(
                 "Cannot record the completion of task %s[%s] in its chord", self.name, self.id

@@ -57,3 +57,12 @@ def test_outage_during_shutdown_requeues_last_part_without_failing_chord(site, m
     with pytest.raises(Reject):
         app.backend._finish(result.parent.id, key, call(app, "early").set(task_id=result.id))
     assert result.state == "PENDING" and not site.client.results.chord_progress(key).ended
+
+
+@pytest.mark.long
+def test_part_of_crashed_process_is_counted_after_an_outage(site):
+    _, result = send_chord(site)
+    site.worker(settings={"imports": [f"{__package__}.uncounted_part"], "worker_lost_wait": 0.1})
+    assert result.get(timeout=30) == "body"
+    site.wait_drained()
+    assert site.runs() == Counter(part=1, body=1)
