@@ -33,8 +33,11 @@ ANNOUNCE_SHARE: Final = 8
 """Peers are notified immediately if free space changes by 1/`ANNOUNCE_SHARE` of the reserve."""
 STARTUP_MS: Final = 1000
 """How long a starting node protects its reserve while it waits for its peers' reports."""
-ERROR_SHARE: Final = 1 / 4
-"""Share of the remaining reserve that no single burst may use, because its size is an estimate."""
+ERROR_SHARE: Final = 1 / 16
+"""Share of the remaining reserve that no single burst may use, because its size is an estimate.
+
+It must be below every admission floor, or an admitted entry could block its shard.
+"""
 PAUSE_RESERVES: Final = 1 / 4
 """Below this multiple of the reserve, a node that stands aside writes nothing."""
 

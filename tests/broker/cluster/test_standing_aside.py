@@ -321,7 +321,7 @@ def test_node_that_is_needed_keeps_a_margin_in_each_burst(monkeypatch):
     budgets = []
     monkeypatch.setattr(WriteBudget, "reset", lambda _, now_ms, left, size: budgets.append(left))
     cluster.run(2)
-    assert min(budgets) == 6000
+    assert min(budgets) == 7500
 
 
 def edit_announcements(cluster, edit):
