@@ -41,7 +41,7 @@ from kombu_transport.results.consumer import leaf_results
 from kombu_transport.results.states import StoredState
 from kombu_transport.results.unconfirmed import GOES_AHEAD, UnconfirmedWrites
 from kombu_transport.runtime.retry_policy import SpaceWait
-from kombu_transport.runtime.shutdown import is_stopping
+from kombu_transport.runtime.shutdown import is_draining
 from kombu_transport.runtime.thread_state import as_current_task
 from kombu_transport.worker.follow_ups import send_follow_up
 from kombu_transport.worker.workflows import MAY_WAIT_FOR_CHORD, ChordClaimed
@@ -130,12 +130,23 @@ class ChordMixin:
         """
         key = self.get_key_for_chord(group_id)
         progress = self._while_sending(key, lambda results: results.chord_progress(key))
-        if progress is not None and progress.ended:
+        if progress is not None and (progress.ended or self._end_if_abandoned(key, progress)):
             ChordRepair(self, group_id).cancel()
             self._while_sending(key, lambda results: results.delete(key + _ABORTED))
             self._while_sending(
                 key, lambda results: results.chord_start(key, None, self._chord_ttl())
             )
+
+    def _end_if_abandoned(self, key: str, progress: Any) -> bool:
+        """End a complete chord that no worker has claimed, and return whether it was one.
+
+        `set_chord_size` would otherwise get the claim, and the new parts would wait for it.
+        """
+        claim = methodcaller("chord_start", key, None, self._chord_ttl())
+        if not (_is_stuck(progress) and self._while_sending(key, claim).claimed):
+            return False
+        self._while_sending(key, methodcaller("chord_end", key))
+        return True
 
     # --- finished parts -------------------------------------------------------------------
 
@@ -410,7 +421,7 @@ def _raise_unless_task_can_wait(group_id: Any) -> None:
     """Log an overdue claim, or end the wait for it outside a task or in a stopping worker."""
     task = get_current_worker_task()
     error = ChordClaimed(f"another process has claimed chord {group_id}")
-    if task is not None and not is_stopping():
+    if task is not None and not is_draining():
         logger.warning("%s; waiting until it sends the body or its session ends", error)
     elif task is not None and task.acks_late:
         raise Reject(error, requeue=True)

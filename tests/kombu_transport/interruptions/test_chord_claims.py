@@ -35,7 +35,8 @@ def test_part_is_not_acknowledged_while_another_session_has_the_claim(site, pool
     with Client(site.url()) as crashed:
         value = app.backend.encode([1, id, "SUCCESS", "part"]).encode()
         assert crashed.results.chord_part(key, f"{id}:0", value, index=0).claimed
-        worker = site.worker(pool=pool, options={"session_grace": 1, "silence_grace": 1})
+        short = {"session_grace": 1, "silence_grace": 1}
+        worker = site.worker(pool=pool, settings={"result_backend_transport_options": short})
         site.wait_for("part")
         if stops:
             assert worker.stop(WAIT_S) == 0
@@ -63,6 +64,21 @@ def test_outage_during_shutdown_requeues_last_part_without_failing_chord(site, m
 def test_part_of_crashed_process_is_counted_after_an_outage(site):
     _, result = send_chord(site)
     site.worker(settings={"imports": [f"{__package__}.uncounted_part"], "worker_lost_wait": 0.1})
-    assert result.get(timeout=30) == "body"
+    assert result.get(timeout=WAIT_S) == "body"
     site.wait_drained()
     assert site.runs() == Counter(part=1, body=1)
+
+
+def test_sender_does_not_keep_the_claim_of_an_abandoned_chord_that_it_sends_again(site):
+    app, result = send_chord(site)
+    key, results = app.backend.get_key_for_chord(result.parent.id), site.client.results
+    with Client(site.url()) as crashed:
+        assert crashed.results.chord_part(key, "part", b"", index=0).claimed
+
+    def restart():  # the shard releases the claim shortly after the session has ended
+        app.backend.apply_chord((result.parent.id, []), None)
+        return results.chord_progress(key).count == 0
+
+    eventually(restart, WAIT_S, "the chord to restart")
+    app.backend.set_chord_size(result.parent.id, 1)
+    assert results.chord_part(key, "part", b"", index=0).claimed
