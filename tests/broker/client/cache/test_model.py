@@ -424,7 +424,9 @@ class Sources:
 def test_computation_never_stores_outdated_value(seed: int) -> None:
     world = World(seed)
     sources, chance = Sources(world), world.chance
-    for _ in range(2_500):
+    for step in range(5_000):
+        if step >= 2_500 and sources.stored > 5:  # the faults of some seeds permit few stores
+            break
         client, key = chance.choice(world.clients), chance.choice(KEYS)
         dice = chance.random()
         if world.now_ms < client.stands_until:
