@@ -15,7 +15,7 @@ from broker.wire.pressure import MEMORY, bytes_text, resource_text
 SIZE_MARGIN: Final = 2
 """Sizes are estimates, and shards grow while they are copied."""
 DISK_MARGIN: Final = 1.25
-"""Smaller, because the estimate of disk space includes the unused parts of pages."""
+"""Smaller, because from 0.4.0 the estimate of disk space includes the unused parts of pages."""
 
 
 def change_in_progress(cluster: Cluster) -> str:
@@ -79,9 +79,10 @@ def space_error(cluster: Cluster, name: str, shards: Collection[int]) -> str:
     if unknown := set(shards).difference(cluster.shard_sizes):
         return f"the size of shard {min(unknown)} is not known yet: try again in a moment"
     sizes = [cluster.shard_sizes[number] for number in shards]
+    disk_margin = SIZE_MARGIN if cluster.lacks(Release.V0_4) else DISK_MARGIN
     for gauge in gauges:
         size = sum(each.memory if gauge.resource == MEMORY else each.bytes for each in sizes)
-        margin = SIZE_MARGIN if gauge.resource == MEMORY else DISK_MARGIN
+        margin = SIZE_MARGIN if gauge.resource == MEMORY else disk_margin
         needed = int(margin * size) + max(int(low_mark(gauge)), free_at(gauge, SHORT))
         if gauge.free < needed:
             return (

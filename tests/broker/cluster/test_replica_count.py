@@ -62,6 +62,13 @@ def test_factor_that_the_nodes_cannot_hold_is_rejected():
     assert f"{spare} is unavailable" in refusal(nodes, 4)
 
 
+def test_sizes_that_older_nodes_may_have_reported_get_a_larger_margin():
+    nodes = SpareNodes(4, older={"n1": Release.V0_3})
+    (spare,) = nodes.spares
+    nodes.outgrow(spare)
+    assert f"{spare} needs 6.1 MiB of free disk space" in refusal(nodes, 4)
+
+
 @pytest.mark.slow
 def test_raise_that_waits_for_a_dead_node_can_be_undone():
     nodes = stuck_raise()
