@@ -87,7 +87,9 @@ MOVED: Final = {
     "promises.md": "reference/compatibility.md",
     "protocol.md": "internals/protocol.md",
     "queues.md": "guides/queues.md",
+    "reference/benchmarks.md#a-large-backlog": "reference/benchmarks.md#large-backlogs",
     "reference/benchmarks.md#celery-results": "reference/benchmarks.md#common-workloads",
+    "reference/benchmarks.md#cost-by-size": "reference/benchmarks.md#large-backlogs",
     "reference/benchmarks.md#cost-of-a-confirmed-publish": (
         "reference/benchmarks.md#comparison-with-rabbitmq-and-redis"
     ),
@@ -98,6 +100,7 @@ MOVED: Final = {
     "reference/benchmarks.md#idle-and-large-clusters": (
         "reference/benchmarks.md#cost-of-optional-settings"
     ),
+    "reference/benchmarks.md#large-chords": "reference/benchmarks.md#common-workloads",
     "reference/benchmarks.md#paused-tasks": "reference/benchmarks.md#large-backlogs",
     "reference/benchmarks.md#rebuilds": "reference/benchmarks.md#large-backlogs",
     "reference/benchmarks.md#stored-schedules": "reference/benchmarks.md#cost-of-optional-settings",
