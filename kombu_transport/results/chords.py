@@ -29,13 +29,14 @@ from kombu.utils.encoding import str_to_bytes
 
 from broker.client.result_watches import KEYS_PER_OPERATION
 from broker.client.session.checks import chunked
-from broker.errors import ContentTooLarge, ResourceExhausted, StorageFull
+from broker.errors import ContentTooLarge, ResourceExhausted, StorageFull, Unavailable
 from broker.task_model.chord_keys import KEY_FIELD
 from broker.task_model.links import REPAIRS_PART
 from broker.task_model.workflows import tasks_in
 from broker.wire.queues import DEATHS
+from kombu_transport import errors
 from kombu_transport.config.options import BEYOND_GRACE_S
-from kombu_transport.errors import ResultsUnavailable
+from kombu_transport.publishing.retries import is_temporary
 from kombu_transport.results.chord_repair import KEEP_S, ChordRepair
 from kombu_transport.results.consumer import leaf_results
 from kombu_transport.results.states import StoredState
@@ -336,14 +337,17 @@ class ChordMixin:
             logger.exception("chord %r: a header task failed", group_id)
             self.chord_error_from_stack(body, error)
         except Exception as error:
-            if isinstance(error, Reject) and isinstance(error.reason, ResultsUnavailable):
-                raise  # an outage during shutdown; the requeued task finishes the chord
+            # The type does not suffice, because a join raises the stored errors of the header.
+            if isinstance(error.__cause__, Unavailable):
+                _raise_if_part_can_return(error)
             logger.exception("chord %r: cannot collect the results of its header", group_id)
             self.chord_error_from_stack(body, ChordError(f"Join error: {error!r}"))
         else:
             try:
                 send_follow_up(self.app, body.delay, values)
             except Exception as error:
+                if is_temporary(self.app, error) and not isinstance(error, errors.StorageFull):
+                    _raise_if_part_can_return(error)
                 logger.exception("chord %r: cannot send its body", group_id)
                 self.chord_error_from_stack(body, ChordError(f"Callback error: {error!r}"))
         # If the process is killed before this point, the claim expires with its session.
@@ -427,6 +431,17 @@ def _raise_unless_task_can_wait(group_id: Any) -> None:
         raise Reject(error, requeue=True)
     else:
         raise error
+
+
+def _raise_if_part_can_return(outage: Exception) -> None:
+    """Leave a chord open after an outage, if the finalizer or a redelivery can still finish it."""
+    if not MAY_WAIT_FOR_CHORD.get():
+        raise ChordClaimed(str(outage)) from outage
+    if isinstance(outage, Reject):
+        raise outage
+    task = get_current_worker_task()
+    if task is not None and task.acks_late and is_draining():
+        raise Reject(outage, requeue=True) from outage
 
 
 def _is_shard_full(error: BackendStoreError) -> bool:

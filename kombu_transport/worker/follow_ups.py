@@ -7,7 +7,7 @@ kind of message:
 - For a retry or a replacement task, the running task is requeued if it uses `acks_late`. After a
   permanent rejection it fails, because the next run would be rejected too.
 - For the next task of a chain, a callback, a chord body or an errback, the whole chain or chord
-  fails.
+  fails. `results.chords` instead leaves a chord open if its last part can be reported again.
 """
 
 from __future__ import annotations

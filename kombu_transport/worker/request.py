@@ -27,7 +27,7 @@ from celery.worker.request import Request
 
 from broker.errors import RaftMQError
 from broker.wire.task_ends import CRASH_ERROR, INTERRUPTION_ERROR, EndState
-from kombu_transport.errors import BrokerUnavailable, ResultsUnavailable
+from kombu_transport.errors import BrokerUnavailable, ResultsUnavailable, is_permanent
 from kombu_transport.publishing.argument_policy import redact_headers
 from kombu_transport.runtime.run_states import Event, Phase, Settlement
 from kombu_transport.runtime.shutdown import is_shutting_down
@@ -560,9 +560,9 @@ class TrackedRequest(Request):
             count_in_chord(self, meta)
         except ChordClaimed:
             raise
-        except ResultsUnavailable as error:  # the finalizer retries this in the same way
-            raise ChordClaimed(str(error)) from error
-        except Exception:  # from the result backend; the task must not fail
+        except Exception as error:  # from the result backend; the task must not fail
+            if not is_permanent(error):  # the finalizer retries this in the same way
+                raise ChordClaimed(str(error)) from error
             logger.exception(
                 "Cannot record the completion of task %s[%s] in its chord", self.name, self.id
             )

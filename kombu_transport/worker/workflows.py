@@ -50,7 +50,7 @@ has yet to kill, or whose session has yet to expire.
 
 
 class ChordClaimed(ConnectionError):
-    """Another process is finishing a chord, or has died while doing so. Try again later."""
+    """A chord cannot be finished yet, usually because another process has claimed it."""
 
 
 @contextmanager

@@ -7,17 +7,19 @@ from celery import chord
 from celery.exceptions import Reject
 
 from broker.client import Client
+from broker.errors import DeadlineExceeded
 from kombu_transport.errors import ResultsUnavailable
 from tests.kombu_transport.interruptions.site import WAIT_S, call
+from tests.kombu_transport.interruptions.uncounted_part import FAULTS
 from tests.support.cluster import eventually
 
 pytestmark = pytest.mark.slow
 
 
-def send_chord(site):
+def send_chord(site, part="part"):
     app = site.start().producer()
     body = call(app, "early", "body").on_error(call(app, "early", "undo"))
-    return app, chord([call(app, "late", "part")], body, app=app).delay()
+    return app, chord([call(app, "late", part)], body, app=app).delay()
 
 
 @pytest.mark.timeout(300)
@@ -50,7 +52,7 @@ def test_part_is_not_acknowledged_while_another_session_has_the_claim(site, pool
 
 def test_outage_during_shutdown_requeues_last_part_without_failing_chord(site, monkeypatch):
     def give_up(*_):
-        raise Reject(ResultsUnavailable("outage"), requeue=True)
+        raise Reject(ResultsUnavailable("outage"), requeue=True) from DeadlineExceeded("outage")
 
     app, result = send_chord(site)
     key = app.backend.get_key_for_chord(result.parent.id)
@@ -61,12 +63,35 @@ def test_outage_during_shutdown_requeues_last_part_without_failing_chord(site, m
 
 
 @pytest.mark.long
-def test_part_of_crashed_process_is_counted_after_an_outage(site):
+def test_body_that_a_stopping_worker_cannot_send_is_sent_by_the_next(site):
     _, result = send_chord(site)
-    site.worker(settings={"imports": [f"{__package__}.uncounted_part"], "worker_lost_wait": 0.1})
+    site.release("hang-before-early")
+    worker = site.worker(proxied=True, options={"session_grace": 1, "silence_grace": 1})
+    site.wait_for("hanging")
+    site.cut()
+    worker.process.terminate()
+    eventually(lambda: "Warm shutdown" in worker.log(), WAIT_S, "the shutdown")
+    site.release("never")
+    worker.process.wait(2 * WAIT_S)
+    site.worker("w2")
     assert result.get(timeout=WAIT_S) == "body"
     site.wait_drained()
-    assert site.runs() == Counter(part=1, body=1)
+    assert site.runs() == Counter(part=2, hanging=1, body=1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("fault", FAULTS)
+def test_chord_of_crashed_process_is_finished_after_a_temporary_error(site, fault):
+    _, result = send_chord(site, fault)
+    settings = {
+        "imports": [f"{__package__}.uncounted_part"],
+        "worker_lost_wait": 0.1,
+        "result_backend_transport_options": {"retry_policy": {"max_retries": 0}},
+    }
+    site.worker(settings=settings)
+    assert result.get(timeout=WAIT_S) == "body"
+    site.wait_drained()
+    assert site.runs() == Counter([fault, "body"])
 
 
 def test_sender_does_not_keep_the_claim_of_an_abandoned_chord_that_it_sends_again(site):

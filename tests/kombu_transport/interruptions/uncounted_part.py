@@ -1,26 +1,42 @@
-"""Makes a pool process crash before it counts a chord's part, and its worker fail to, once."""
+"""Makes a pool process crash before it counts a chord's part, and its worker fail to, once.
+
+The part's name selects the worker's failure in `FAULTS`.
+"""
 
 import os
 import signal
 
-from kombu_transport.errors import ResultsUnavailable
+from broker.client.results import Results
+from broker.errors import DeadlineExceeded, ResourceExhausted
 from kombu_transport.results.chords import ChordMixin
 from tests.kombu_transport.interruptions.app import FOLDER
 
-_count_part, _main_pid, _errors = (
-    ChordMixin._count_part,
-    os.getpid(),
-    [ResultsUnavailable("outage")],
-)
+FAULTS = {
+    "outage-while-counting": ("chord_part", DeadlineExceeded("outage")),
+    "full-shard": ("chord_part", ResourceExhausted("too many chords")),
+    "outage-while-collecting": ("chord_values", DeadlineExceeded("outage")),
+}
+
+_count_part, _main_pid = ChordMixin._count_part, os.getpid()
 
 
-def count_part(backend, *args):
+def fail_once(method, error):
+    original = getattr(Results, method)
+
+    def fail(*_, **__):
+        setattr(Results, method, original)
+        raise error
+
+    setattr(Results, method, fail)
+
+
+def count_part(backend, request, state, result):
     if os.getpid() != _main_pid:
         backend.settle()
         os.kill(os.getpid(), signal.SIGKILL)
-    if _errors:
-        raise _errors.pop()
-    _count_part(backend, *args)
+    if fault := FAULTS.pop(result, None):
+        fail_once(*fault)
+    _count_part(backend, request, state, result)
 
 
 if FOLDER in os.environ:
