@@ -54,6 +54,10 @@ sys.dont_write_bytecode = False
 # A shell's background job ignores SIGINT, and the processes that tests start would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
+# `raftmq backup` lowers its priority permanently. Called in this process, it would starve all later
+# tests and the nodes that they start.
+os.nice = lambda _: os.getpriority(os.PRIO_PROCESS, 0)
+
 
 @pytest.fixture(autouse=True)
 def log_settings() -> Iterator[None]:
