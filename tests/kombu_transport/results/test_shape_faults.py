@@ -86,13 +86,17 @@ def test_faults_lose_no_result_chord_or_final_state(tmp_path, victim, is_late):
                 assert isinstance(meta["result"], tasks.OwnError)
             else:
                 assert (meta["status"], meta["result"]) == (states.SUCCESS, value)
-        runs, finished = Counter(id for id, _ in lines_of(path)), set()
+        runs, finished, lost = Counter(id for id, _ in lines_of(path)), set(), set()
         while (event := watcher.next(0)) is not None:
             meta = json.loads(event[1])
             if meta["status"] in states.READY_STATES:
                 finished.add(meta["task_id"])
+                if not is_late and victim != "node" and "WorkerLostError" in repr(meta["result"]):
+                    lost.add(
+                        meta["task_id"]
+                    )  # a chain continues if its lost step had sent the next
             else:  # a failed task starts again if its acknowledgment was lost
-                assert meta["task_id"] not in finished or runs[meta["task_id"]] > 1
+                assert meta["task_id"] not in finished - lost or runs[meta["task_id"]] > 1
         assert len(finished) == len(expected)
         if victim == "node":
             assert max(runs.values()) == 1
