@@ -7,7 +7,7 @@ one has left, so other queues pay no overhead. `calls.py` defines *copy* and *an
    or redriven message join as the oldest call, unless the newest is an even older repeat. A call
    with its caller's own ETA joins only when it is due, and replaces only earlier calls' arguments.
 2. The copy has the position and fairness key of its anchor, and the earliest due time, the highest
-   priority and the latest expiry of its calls.
+   priority and the latest expiry of its calls. Its delivery count is that of its newest call.
 3. A copy that is due is *held* while another message with its ID is in flight. It is then stored as
    a message scheduled for `HELD_MS`, so it uses no prefetch slot and counts toward no limit.
 4. When the copy is delivered, dead-lettered or moved, its newest call takes the anchor's place and
@@ -34,6 +34,7 @@ from broker.queues.ready_ids import ReadyIds
 from broker.queues.set_aside.waits import ASIDE_MS
 from broker.queues.unique.calls import Calls, UniqueCalls
 from broker.queues.waiting import WithdrawnMessage as Placement
+from broker.wire.features import Release
 from broker.wire.keys import DEFAULT_KEY_SETTINGS
 from broker.wire.queues import Ending, Reason
 from broker.wire.unique import HELD_MS, SUPERSEDED, CallKind, UniqueCall
@@ -196,6 +197,8 @@ class UniqueQueue(KeyedQueue):
         if self.attributes is not None:
             self.attributes.forget_size(id)  # a copy has the size of its first call
         is_newest = is_newest or calls.is_newer(id, hash, anchor, id_shows_age=id_shows_age)
+        if self._counts_newest_call:
+            combined = combined._replace(deliveries=(new if is_newest else old).deliveries)
         successor = calls.join(hash, id, is_newest=is_newest)
         if successor != anchor or combined[:3] != old[:3]:
             self._replace(anchor, successor, combined, may_deliver=may_deliver)
@@ -205,6 +208,11 @@ class UniqueQueue(KeyedQueue):
             expiries.remove(anchor)
             if combined.expires_ms is not None:
                 expiries.add(anchor, combined.expires_ms)
+
+    @property
+    def _counts_newest_call(self) -> bool:
+        """Whether a copy has its newest call's delivery count, which older logs can reset."""
+        return self.context.features >= Release.V0_4
 
     def _combine(
         self, hash: int, old: Placement, new: Placement, deadline: int | None
@@ -247,7 +255,9 @@ class UniqueQueue(KeyedQueue):
         if attributes is not None and (scheduled := attributes.due_of(anchor)) is not None:
             # A copy that is set aside counts as ready, so that further calls leave it there.
             due = scheduled[1] if scheduled[1] < ASIDE_MS else None
-            return Placement(scheduled[0], 0, due, expires)
+            aside = self.aside if self._counts_newest_call else None
+            deliveries = 0 if aside is None else aside.deliveries.get(anchor, 0)
+            return Placement(scheduled[0], deliveries, due, expires)
         priority = next(p for p, ids in enumerate(self.by_priority) if ids and anchor in ids)
         return Placement(priority, self.counts.get(anchor, 0), None, expires)
 
@@ -306,7 +316,7 @@ class UniqueQueue(KeyedQueue):
         if copy is None:
             return id, count
         newest = self.calls.running[copy[0]] = self._collapse(id)
-        return newest, count if newest == id else 1
+        return newest, count if newest == id or self._counts_newest_call else 1
 
     def _collapse(self, id: int) -> int:
         """If a withdrawn message is an anchor, merge its copy into the newest call.
@@ -387,9 +397,11 @@ class UniqueQueue(KeyedQueue):
             calls.close(hash)
             calls.forget(id)
             return id
+        counted = next(reversed(calls.copies[hash])) if self._counts_newest_call else anchor
         placement, successor = self._placement_of(anchor), calls.remove(hash, id)
-        if successor != anchor:
-            self._replace(anchor, successor, placement._replace(deliveries=0))
+        rest = placement._replace(deliveries=0) if id == counted else placement
+        if successor != anchor or rest != placement:
+            self._replace(anchor, successor, rest)
         self._place(id, Placement(placement.priority, 0, self.context.now_ms))
         return id
 

@@ -29,12 +29,12 @@ class UniqueShard:
     The task ID and the task key of a call are its message ID.
     """
 
-    def __init__(self, **settings: Any) -> None:
+    def __init__(self, level: int = NEWEST, **settings: Any) -> None:
         self.shard, self.now_ms, self._seqs = machine(), 1000, count(1)
         self.out: list[e.Deliver] = []
         self.effects: list[Any] = []  #: of the latest entry
         self.apply(
-            c.FeaturesReach(int(NEWEST)),
+            c.FeaturesReach(int(level)),
             c.EndsBegin(),
             c.QueueCreate(QUEUE, 0, None, QueueSettings(**settings)),
         )
