@@ -354,7 +354,8 @@ class UniqueQueue(KeyedQueue):
 
     def _dead_letter(self, id: int, priority: int, deliveries: int, reason: Reason) -> None:
         newest = self._collapse(id)
-        super()._dead_letter(newest, priority, deliveries if newest == id else 0, reason)
+        is_own_count = newest == id or self._counts_newest_call
+        super()._dead_letter(newest, priority, deliveries if is_own_count else 0, reason)
 
     def _transfer(
         self, id: int, gone: Placement, reason: Reason, exchange: str, key: str | None

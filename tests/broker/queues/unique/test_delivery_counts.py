@@ -71,3 +71,15 @@ def test_count_of_a_declined_call_stays_with_it_when_another_joins(is_newer, cou
     queue.wait(0 if is_newer else 50)
     queue.worker(NEW)
     assert [(each.id, each.count) for each in queue.out] == [(newest, count)]
+
+
+@pytest.mark.parametrize(("level", "count"), [(Release.V0_4, 1), (Release.V0_3, 0)])
+def test_dead_letter_keeps_its_count_after_an_older_call_joins(level, count):
+    queue = UniqueShard(level, dead_exchange="dead", ttl_ms=1000)
+    queue.subscribe(1)
+    _, requeued = call_in(queue, 50, 1), call_in(queue, 0, 2)
+    queue.wait(50)
+    lose_worker(queue)
+    queue.wait(2000)
+    (dead,) = queue.queues.pending_transfers(0, 10)
+    assert (dead.id, dead.count) == (requeued, count)
