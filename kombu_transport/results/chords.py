@@ -45,7 +45,7 @@ from kombu_transport.runtime.retry_policy import SpaceWait
 from kombu_transport.runtime.shutdown import is_draining
 from kombu_transport.runtime.thread_state import as_current_task
 from kombu_transport.worker.follow_ups import send_follow_up
-from kombu_transport.worker.workflows import MAY_WAIT_FOR_CHORD, ChordClaimed
+from kombu_transport.worker.workflows import MAY_WAIT_FOR_CHORD, ChordBlocked
 
 logger = logging.getLogger(__name__)
 
@@ -320,7 +320,7 @@ class ChordMixin:
             # All parts had already been counted. Either the claim holder is sending the body now,
             # or it crashed and its task was redelivered to this worker.
             if not MAY_WAIT_FOR_CHORD.get():
-                raise ChordClaimed(f"another process has claimed chord {group_id}")
+                raise ChordBlocked(f"another process has claimed chord {group_id}")
             if time.monotonic() >= ends:
                 _raise_unless_task_can_wait(group_id)
                 ends = time.monotonic() + CLAIM_BEYOND_S
@@ -423,25 +423,27 @@ class ChordMixin:
 
 def _raise_unless_task_can_wait(group_id: Any) -> None:
     """Log an overdue claim, or end the wait for it outside a task or in a stopping worker."""
-    task = get_current_worker_task()
-    error = ChordClaimed(f"another process has claimed chord {group_id}")
-    if task is not None and not is_draining():
-        logger.warning("%s; waiting until it sends the body or its session ends", error)
-    elif task is not None and task.acks_late:
-        raise Reject(error, requeue=True)
-    else:
+    error = ChordBlocked(f"another process has claimed chord {group_id}")
+    _requeue_if_worker_is_stopping(error)
+    if get_current_worker_task() is None or is_draining():
         raise error
+    logger.warning("%s; waiting until it sends the body or its session ends", error)
 
 
 def _raise_if_part_can_return(outage: Exception) -> None:
     """Leave a chord open after an outage, if the finalizer or a redelivery can still finish it."""
     if not MAY_WAIT_FOR_CHORD.get():
-        raise ChordClaimed(str(outage)) from outage
+        raise ChordBlocked(str(outage)) from outage
     if isinstance(outage, Reject):
         raise outage
+    _requeue_if_worker_is_stopping(outage)
+
+
+def _requeue_if_worker_is_stopping(cause: Exception) -> None:
+    """Leave the chord to the next worker, if the running part is still unacknowledged."""
     task = get_current_worker_task()
     if task is not None and task.acks_late and is_draining():
-        raise Reject(outage, requeue=True) from outage
+        raise Reject(cause, requeue=True) from cause
 
 
 def _is_shard_full(error: BackendStoreError) -> bool:

@@ -46,7 +46,7 @@ from kombu_transport.worker.late_runs import is_interruption
 from kombu_transport.worker.records import record_run
 from kombu_transport.worker.settlement import report
 from kombu_transport.worker.workflows import (
-    ChordClaimed,
+    ChordBlocked,
     has_many_followers,
     without_waiting_for_chords,
 )
@@ -144,7 +144,7 @@ class Reason(Enum):
     # Celery already tried to store a state, in the main process or in its tracer.
     FAILURE_UNSTORED = _unstored("not stored", check=evidence.check_unstored_failure)
     TRACER_ERROR = _unstored("not stored", check=evidence.check_tracer_error)
-    CHORD_CLAIMED = _unstored("not counted", check=evidence.check_claimed_chord)
+    CHORD_BLOCKED = _unstored("not counted", check=evidence.check_claimed_chord)
     RESULT_REJECTED = _failed(
         "The task has run, but the cluster rejected its result: see the worker's log.",
         error=BackendStoreError,
@@ -282,7 +282,8 @@ class Finalizer:
                     return
                 has_time = message.ending < REMOVED or time.monotonic() < deadline
                 if has_time and not _is_hopeless(error):
-                    log = logger.info if isinstance(error, ChordClaimed) else logger.exception
+                    is_claimed = isinstance(error, ChordBlocked) and error.__cause__ is None
+                    log = logger.info if is_claimed else logger.exception
                     log("Cannot finalize task %s[%s] yet: %s", request.name, request.id, error)
                     delay = RETRY_DELAYS_S[min(failures, len(RETRY_DELAYS_S) - 1)]
                     self._defer(delay, job, reason, failures + 1, deadline)

@@ -76,7 +76,7 @@ from kombu_transport.worker.records import (
 from kombu_transport.worker.revocations import adopt_revocation, is_revoked
 from kombu_transport.worker.settlement import report
 from kombu_transport.worker.trial_runs import FailedTrial, record_failed_trial
-from kombu_transport.worker.workflows import ChordClaimed, without_waiting_for_chords
+from kombu_transport.worker.workflows import ChordBlocked, without_waiting_for_chords
 
 logger = logging.getLogger(__name__)
 
@@ -381,8 +381,8 @@ class TrackedRequest(Request):
                 handle()
         except MemoryError:
             raise
-        except ChordClaimed:
-            self._finalize(Reason.CHORD_CLAIMED, error)
+        except ChordBlocked:
+            self._finalize(Reason.CHORD_BLOCKED, error)
         except Exception:
             logger.exception("Cannot handle the failure of task %s[%s]", self.name, self.id)
             self._finalize(Reason.FAILURE_UNSTORED, error)
@@ -558,11 +558,11 @@ class TrackedRequest(Request):
         record_run(self, EndState.SUCCESS)
         try:
             count_in_chord(self, meta)
-        except ChordClaimed:
+        except ChordBlocked:
             raise
         except Exception as error:  # from the result backend; the task must not fail
             if not is_permanent(error):  # the finalizer retries this in the same way
-                raise ChordClaimed(str(error)) from error
+                raise ChordBlocked(str(error)) from error
             logger.exception(
                 "Cannot record the completion of task %s[%s] in its chord", self.name, self.id
             )

@@ -49,13 +49,16 @@ has yet to kill, or whose session has yet to expire.
 """
 
 
-class ChordClaimed(ConnectionError):
-    """A chord cannot be finished yet, usually because another process has claimed it."""
+class ChordBlocked(ConnectionError):
+    """A chord cannot be finished yet.
+
+    `__cause__` is the error that prevents it, or `None` if another process has the claim.
+    """
 
 
 @contextmanager
 def without_waiting_for_chords() -> Iterator[None]:
-    """Have RaftMQ's result backend raise `ChordClaimed` instead of waiting for the claim."""
+    """Have RaftMQ's result backend raise `ChordBlocked` instead of waiting for the claim."""
     token = MAY_WAIT_FOR_CHORD.set(False)
     try:
         yield

@@ -1,5 +1,6 @@
 """Tests that a chord is finished although its claim outlasts the usual wait, as after outages."""
 
+import re
 from collections import Counter
 
 import pytest
@@ -88,8 +89,9 @@ def test_chord_of_crashed_process_is_finished_after_a_temporary_error(site, faul
         "worker_lost_wait": 0.1,
         "result_backend_transport_options": {"retry_policy": {"max_retries": 0}},
     }
-    site.worker(settings=settings)
+    worker = site.worker(settings=settings)
     assert result.get(timeout=WAIT_S) == "body"
+    assert re.search(r"ERROR.*Cannot finalize task", worker.log())
     site.wait_drained()
     assert site.runs() == Counter([fault, "body"])
 

@@ -1,6 +1,6 @@
-"""Makes a pool process crash before it counts a chord's part, and its worker fail to, once.
+"""Makes a pool process crash before it counts a chord's part, and its worker fail to, twice.
 
-The part's name selects the worker's failure in `FAULTS`.
+The part's name selects the worker's failure in `FAULTS`. The second one reaches the finalizer.
 """
 
 import os
@@ -20,13 +20,14 @@ FAULTS = {
 _count_part, _main_pid = ChordMixin._count_part, os.getpid()
 
 
-def fail_once(method, error):
+def fail_twice(method, error):
     original = getattr(Results, method)
 
     def fail(*_, **__):
-        setattr(Results, method, original)
+        setattr(Results, method, following.pop(0))
         raise error
 
+    following = [fail, original]
     setattr(Results, method, fail)
 
 
@@ -35,7 +36,7 @@ def count_part(backend, request, state, result):
         backend.settle()
         os.kill(os.getpid(), signal.SIGKILL)
     if fault := FAULTS.pop(result, None):
-        fail_once(*fault)
+        fail_twice(*fault)
     _count_part(backend, request, state, result)
 
 
