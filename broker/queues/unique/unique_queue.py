@@ -199,6 +199,8 @@ class UniqueQueue(KeyedQueue):
         is_newest = is_newest or calls.is_newer(id, hash, anchor, id_shows_age=id_shows_age)
         if self._counts_newest_call:
             combined = combined._replace(deliveries=(new if is_newest else old).deliveries)
+            if self.aside is not None and is_newest and self.aside.deliveries.pop(anchor, 0):
+                old = old._replace(deliveries=0)  # replacing the anchor would make it ready
         successor = calls.join(hash, id, is_newest=is_newest)
         if successor != anchor or combined[:3] != old[:3]:
             self._replace(anchor, successor, combined, may_deliver=may_deliver)

@@ -70,6 +70,7 @@ def test_count_of_a_declined_call_stays_with_it_when_another_joins(is_newer, cou
     newest = queue.call(called_ms=3) if is_newer else declined
     queue.wait(0 if is_newer else 50)
     queue.worker(NEW)
+    queue.wait(0)
     assert [(each.id, each.count) for each in queue.out] == [(newest, count)]
 
 
@@ -83,3 +84,16 @@ def test_dead_letter_keeps_its_count_after_an_older_call_joins(level, count):
     queue.wait(2000)
     (dead,) = queue.queues.pending_transfers(0, 10)
     assert (dead.id, dead.count) == (requeued, count)
+
+
+def test_declined_copy_stays_aside_when_its_count_changes():
+    queue = AsideShard()
+    queue.subscribe(1)
+    queue.call(called_ms=1)
+    lose_worker(queue)
+    queue.worker(OLD)
+    queue.decline(OLD, 1000)
+    newest = queue.call(called_ms=2)
+    assert sum(queue.waiting.values()) == 1 and not queue.out
+    queue.worker(NEW)
+    assert [(each.id, each.count) for each in queue.out] == [(newest, 1)]
