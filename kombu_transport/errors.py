@@ -145,6 +145,11 @@ def is_access_refused(error: BaseException) -> bool:
     return isinstance(_deciding_error(error), AccessRefused | amqp.AccessRefused)
 
 
+def is_exhausted(error: BaseException) -> bool:
+    """Return whether an error is, or wraps, a rejection by a full queue, shard or node."""
+    return isinstance(_deciding_error(error), ResourceExhausted)
+
+
 def _deciding_error(error: BaseException | None) -> BaseException | None:
     """Return the first error of RaftMQ or its transport in a chain of causes."""
     seen = set()

@@ -83,4 +83,4 @@ def _pause_s(app: Any, error: Exception, lost: int) -> float:
         endless = not getattr(backend, "has_own_limit", True)
         return pause_s(backend.retry_policy, error, lost, "the broker", endless=endless)
     except ResultsUnavailable:
-        raise error from None
+        raise error from error.__cause__

@@ -346,7 +346,7 @@ class ChordMixin:
             try:
                 send_follow_up(self.app, body.delay, values)
             except Exception as error:
-                if is_temporary(self.app, error) and not isinstance(error, errors.StorageFull):
+                if is_temporary(self.app, error) and not errors.is_exhausted(error):
                     _raise_if_part_can_return(error)
                 logger.exception("chord %r: cannot send its body", group_id)
                 self.chord_error_from_stack(body, ChordError(f"Callback error: {error!r}"))

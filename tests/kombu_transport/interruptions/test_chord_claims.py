@@ -10,11 +10,14 @@ from celery.exceptions import Reject
 from broker.client import Client
 from broker.errors import DeadlineExceeded
 from kombu_transport.errors import ResultsUnavailable
+from kombu_transport.worker.workflows import without_waiting_for_chords
 from tests.kombu_transport.interruptions.site import WAIT_S, call
 from tests.kombu_transport.interruptions.uncounted_part import FAULTS
 from tests.support.cluster import eventually
 
 pytestmark = pytest.mark.slow
+
+NO_RETRIES = {"retry_policy": {"max_retries": 0}}
 
 
 def send_chord(site, part="part"):
@@ -63,6 +66,19 @@ def test_outage_during_shutdown_requeues_last_part_without_failing_chord(site, m
     assert result.state == "PENDING" and not site.client.results.chord_progress(key).ended
 
 
+def test_finalizer_fails_a_chord_whose_body_a_full_queue_rejects(site):
+    app = site.start().producer(result_backend_transport_options=NO_RETRIES)
+    site.client.set_policy("full", "^full$", {"max-length": 0, "overflow": "reject-publish"})
+    body = call(app, "early", "body").set(queue="full")
+    result = chord([call(app, "late", "part")], body, app=app).delay()
+    key, id = app.backend.get_key_for_chord(result.parent.id), result.parent[0].id
+    value = app.backend.encode([1, id, "SUCCESS", "part"]).encode()
+    assert app.backend.ensured(lambda r: r.chord_part(key, f"{id}:0", value, index=0)).claimed
+    with without_waiting_for_chords():
+        app.backend._finish(result.parent.id, key, body.set(task_id=result.id))
+    assert result.state == "FAILURE" and site.client.results.chord_progress(key).ended
+
+
 @pytest.mark.long
 def test_body_that_a_stopping_worker_cannot_send_is_sent_by_the_next(site):
     _, result = send_chord(site)
@@ -87,7 +103,7 @@ def test_chord_of_crashed_process_is_finished_after_a_temporary_error(site, faul
     settings = {
         "imports": [f"{__package__}.uncounted_part"],
         "worker_lost_wait": 0.1,
-        "result_backend_transport_options": {"retry_policy": {"max_retries": 0}},
+        "result_backend_transport_options": NO_RETRIES,
     }
     worker = site.worker(settings=settings)
     assert result.get(timeout=WAIT_S) == "body"

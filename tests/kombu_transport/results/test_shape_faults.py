@@ -92,9 +92,8 @@ def test_faults_lose_no_result_chord_or_final_state(tmp_path, victim, is_late):
             if meta["status"] in states.READY_STATES:
                 finished.add(meta["task_id"])
                 if not is_late and victim != "node" and "WorkerLostError" in repr(meta["result"]):
-                    lost.add(
-                        meta["task_id"]
-                    )  # a chain continues if its lost step had sent the next
+                    # A chain continues if its lost step had sent the next.
+                    lost.add(meta["task_id"])
             else:  # a failed task starts again if its acknowledgment was lost
                 assert meta["task_id"] not in finished - lost or runs[meta["task_id"]] > 1
         assert len(finished) == len(expected)
