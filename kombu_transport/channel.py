@@ -69,6 +69,7 @@ class ChannelConnection(Protocol):
     eta_lead_ms: int
     channels: dict[int, Any]
     has_consumed: bool
+    _acknowledges: bool
     is_worker: bool
     finalizes_tasks: bool
 
@@ -494,6 +495,7 @@ class Channel(StdChannel):
         connection = self._require_connection()
         connection.has_consumed = True
         if not no_ack:
+            connection._acknowledges = True
             connection.reconnection.holds_s = connection.options.silence_grace
 
         def subscribe() -> None:

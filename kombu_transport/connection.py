@@ -97,6 +97,7 @@ class Connection:
         #: would delay the shutdown of a Celery worker that runs in a thread, as in tests.
         self.heartbeat: float = 0
         self.has_consumed = False  #: whether any channel has ever had a consumer
+        self._acknowledges = False  #: whether such a consumer needed acknowledgements
         self._channel_ids = itertools.count(1)
         self._pid = os.getpid()
         self._closed = False
@@ -317,7 +318,7 @@ class Connection:
         if self._closed:
             return
         # Kombu's pool closes a connection after a failed publish, which must not take any longer.
-        is_idle = not (self.has_consumed or self._last_pending)
+        is_idle = not (self._acknowledges or self._last_pending)
         if self._pid != os.getpid() or (is_idle and outages.find(self.broker, "")):
             self.collect()
             return

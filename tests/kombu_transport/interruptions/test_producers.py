@@ -147,6 +147,18 @@ def test_calls_fail_fast_after_first_deadline_and_recover(site, fault):
 
 
 @pytest.mark.timing
+def test_call_keeps_its_deadline_on_a_connection_that_has_pinged_workers(site):
+    app = site.start().producer(broker_transport_options={"publish_timeout": DEADLINE_S})
+    app.control.ping(timeout=0.1)
+    app.send_task("early")
+    site.cluster.kill("n1")
+    began = time.monotonic()
+    with pytest.raises((MaybeQueued, NotQueued)):
+        app.send_task("early")
+    assert time.monotonic() - began < DEADLINE_S + 4
+
+
+@pytest.mark.timing
 def test_unavailable_shard_does_not_fail_other_queues(site):
     site.start(5, shards=6)
     app = site.producer(broker_transport_options={"publish_timeout": DEADLINE_S})
