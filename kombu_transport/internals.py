@@ -203,7 +203,7 @@ FEATURES: Final = (
     Feature(
         "reliable retries",
         "A retry may fail during an outage, and may reveal hidden arguments.",
-        patches=(f"{_TASK}.retry", f"{_TASK}.signature_from_request"),
+        patches=(f"{_TASK}.retry", f"{_TASK}.signature_from_request", f"{_BACKEND}.mark_as_retry"),
         names=(_SENDER,),
     ),
     Feature(

@@ -27,6 +27,7 @@ from kombu_transport.worker.follow_ups import (
 )
 from kombu_transport.worker.late_runs import failing_unless_claimed
 from kombu_transport.worker.report import uses_raftmq
+from kombu_transport.worker.retry_state import skipping_stored_retry
 from kombu_transport.worker.time_limits import postponing_in_outage
 from kombu_transport.worker.workflows import failing_whole_body
 
@@ -99,6 +100,11 @@ WORKER_PATCHES: Final = (
         only_with_raftmq(retrying_reliably),
         "A retry must survive a temporary broker outage, and a late RETRY state must not overwrite "
         "its outcome.",
+    ),
+    Patch(
+        "celery.backends.base:Backend.mark_as_retry",
+        skipping_stored_retry,
+        "A RETRY state that was stored before the retry was sent must not be stored again.",
     ),
     Patch(
         "app:amqp._retry_publish",

@@ -1,12 +1,13 @@
 """Stores a task's `RETRY` state before its retry is published.
 
-Celery publishes first. If the retry fails before that write arrives, `RETRY` overwrites its
-`FAILURE`, and the task never reaches a final state. Other result backends keep Celery's order,
-because a write from inside the task could become part of the task's database transaction.
+Celery publishes first. If the retry finishes before that write arrives, `RETRY` overwrites its
+outcome, and the task never reaches a final state. A countdown does not prevent this, because it can
+pass while an outage delays the publish.
 """
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import logging
 import traceback
@@ -16,7 +17,9 @@ from typing import Any
 
 from celery.exceptions import Retry
 
+from kombu_transport.runtime.transactions import open_transactions
 from kombu_transport.worker.ignored_results import is_result_ignored
+from kombu_transport.worker.workflows import is_readable
 
 logger = logging.getLogger(__name__)
 
@@ -37,6 +40,18 @@ def storing_state_first(retry: Callable[..., Any]) -> Callable[..., Any]:
     return store_and_retry
 
 
+def skipping_stored_retry(mark_as_retry: Callable[..., Any], _: object) -> Callable[..., Any]:
+    """Wrap `Backend.mark_as_retry`, which Celery calls after the retry has been published."""
+
+    @wraps(mark_as_retry)
+    def mark_unless_stored(self: Any, /, *args: Any, **options: Any) -> Any:
+        if getattr(options.get("request"), "is_retry_stored", False):
+            return None
+        return mark_as_retry(self, *args, **options)
+
+    return mark_unless_stored
+
+
 def has_retries_left(task: Any, max_retries: int | None) -> bool:
     """Return whether the running task may retry, given the argument of `Task.retry`."""
     limit = task.max_retries if max_retries is None else max_retries
@@ -49,14 +64,35 @@ def _will_store_retry(task: Any, max_retries: int | None) -> bool:
         not (request.called_directly or request.is_eager)
         and has_retries_left(task, max_retries)
         and (task.store_errors_even_if_ignored or not is_result_ignored(task))
-        and hasattr(task.backend, "mark_as_retry_early")
+        and _can_write_inside_task(task.backend)
     )
+
+
+def _can_write_inside_task(backend: Any) -> bool:
+    """Return whether a write can neither join the task's transaction nor wait for its locks."""
+    match type(backend).__module__.partition(".")[0]:
+        case "celery":  # these have connections of their own, but SQLite locks the whole file
+            return is_readable(backend) and not str(backend.url).startswith("sqlite")
+        case "django_celery_results":  # Django rejects queries inside an event loop
+            return not open_transactions() and not _is_in_event_loop()
+    return hasattr(backend, "mark_as_retry_early")
+
+
+def _is_in_event_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
 
 
 def _store(task: Any, cause: Any) -> None:
     is_error = isinstance(cause, BaseException)
     lines = traceback.format_exception(cause) if is_error else traceback.format_stack()
+    request, error = task.request, Retry(exc=cause).exc
     try:
-        task.backend.mark_as_retry_early(task.request, Retry(exc=cause).exc, "".join(lines))
+        task.backend.mark_as_retry(request.id, error, "".join(lines), request=request)
     except Exception:  # the retry must still be sent, and Celery then repeats the write
-        logger.exception("cannot store the RETRY state of task %s", task.request.id)
+        logger.exception("cannot store the RETRY state of task %s", request.id)
+    else:
+        request.is_retry_stored = True

@@ -55,7 +55,7 @@ def after(value):
 def then(self, name, gate, action):
     run(name, gate)
     if action == "retry" and not self.request.retries:
-        raise self.retry(countdown=1)  # in Redis, `RETRY` can overwrite an immediate success
+        raise self.retry(countdown=1)
     if action == "replace":
         return self.replace(app.signature("early", (f"{name}-replacement",)))
     if action == "send":

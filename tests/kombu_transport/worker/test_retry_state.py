@@ -1,0 +1,123 @@
+"""Tests that `RETRY` does not overwrite the outcome of the retry in other result backends."""
+
+import json
+import subprocess
+import sys
+import uuid
+from contextlib import ExitStack
+
+import pytest
+
+from tests.kombu_transport.lifecycle.backends import backend_settings, postgresql
+from tests.support.cluster import python_environment
+
+pytestmark = pytest.mark.slow
+
+PROGRAM = """
+import asyncio, json, logging, sqlite3, sys, threading
+import celery, django
+from celery.exceptions import Retry
+from django.conf import settings
+from django.core.management import call_command
+from django.db import transaction
+from broker.testing.celery_worker import running_worker
+
+broker, backend, database, scenario = sys.argv[1:]
+if backend == "django-db":
+    databases = {"default": json.loads(database)}
+    settings.configure(INSTALLED_APPS=["django_celery_results"], DATABASES=databases)
+    django.setup()
+    call_command("migrate", verbosity=0)
+app = celery.Celery("shop", broker=broker, backend=backend)
+app.conf.worker_hijack_root_logger = False
+logging.basicConfig(level="WARNING")
+first_ended, retry_ended = threading.Event(), threading.Event()
+
+@celery.signals.task_postrun.connect
+def note_end(task, **_):
+    (retry_ended if task.request.retries else first_ended).set()
+
+@app.task(bind=True)
+def overtaken(self):
+    if self.request.retries:
+        raise KeyError("last")
+    try:
+        raise self.retry(countdown=0)
+    except Retry:
+        assert retry_ended.wait(20)
+        raise
+
+@app.task(bind=True)
+def in_transaction(self):
+    with transaction.atomic():
+        raise self.retry(exc=KeyError("first"), countdown=600)
+
+@app.task(bind=True)
+def in_event_loop(self):
+    async def run():
+        raise self.retry(exc=KeyError("first"), countdown=600)
+    asyncio.run(run())
+
+@app.task(bind=True)
+def with_file_locked(self):
+    connection = sqlite3.connect(backend.removeprefix("db+sqlite:///"))
+    with connection:
+        connection.execute("BEGIN IMMEDIATE")
+        raise self.retry(exc=KeyError("first"), countdown=600)
+
+app.backend.get_task_meta("creates the tables")
+with running_worker(app, pool="threads", concurrency=2):
+    id = globals()[scenario].delay().id
+    assert first_ended.wait(60)
+meta = app.backend.get_task_meta(id, cache=False)
+print(meta["status"], repr(meta["result"]))
+"""
+
+
+@pytest.fixture(scope="module")
+def database(tmp_path_factory):
+    with postgresql(tmp_path_factory.mktemp("postgresql")) as database:
+        yield database
+
+
+@pytest.fixture
+def run(single, database, tmp_path):
+    """A function that runs one of the program's tasks, and returns the finished process."""
+    broker = f"raftmq://{single.nodes[0].address}/test-{uuid.uuid4().hex[:8]}"
+    urls = {
+        "django": "django-db",
+        "sqlalchemy": "db+postgresql+psycopg://{USER}@{HOST}:{PORT}/{NAME}".format(**database),
+        "sqlite": f"db+sqlite:///{tmp_path}/shop.db",
+    }
+
+    def run(backend, task):
+        with ExitStack() as stack:
+            if backend == "redis":
+                settings = stack.enter_context(backend_settings("redis", broker, tmp_path))
+                urls[backend] = settings["result_backend"]
+            arguments = [broker, urls[backend], json.dumps(database), task]
+            return subprocess.run(
+                [sys.executable, "-c", PROGRAM, *arguments],
+                env=python_environment(),
+                capture_output=True,
+                text=True,
+                timeout=100,
+            )
+
+    return run
+
+
+@pytest.mark.parametrize("backend", ["redis", "sqlalchemy", "django"])
+def test_outcome_of_retry_survives_slower_first_run(run, backend):
+    done = run(backend, "overtaken")
+    assert done.stdout == "FAILURE KeyError('last')\n", done.stderr
+
+
+@pytest.mark.parametrize(
+    ("backend", "task"),
+    [("django", "in_transaction"), ("django", "in_event_loop"), ("sqlite", "with_file_locked")],
+)
+def test_state_is_stored_afterward_if_task_cannot_store_it(run, backend, task):
+    done = run(backend, task)
+    assert done.stdout == "RETRY KeyError('first')\n", done.stderr
+    assert "cannot store" not in done.stderr
