@@ -9,10 +9,11 @@ from typing import Any
 from celery import Celery
 from kombu.pools import reset
 
+from broker.client import Client
 from kombu_transport.results.backend import RaftMQBackend
 from tests.support import results_app as tasks
 from tests.support.celery_worker import Worker
-from tests.support.cluster import Cluster
+from tests.support.cluster import Cluster, eventually
 from tests.support.entry_points import python_path
 
 EARLY = {"task_acks_late": False, "worker_prefetch_multiplier": 4}
@@ -81,3 +82,14 @@ def app_at(port: int, **options: Any) -> Celery:
 def unsettled(cluster, name):
     queue = cluster.queue(name)
     return queue.ready + queue.checked_out
+
+
+def wait_for_start_marks(cluster, queue):
+    """Wait until a kill would lose the queue's tasks in flight instead of redelivering them."""
+    with Client(cluster.url) as client:
+
+        def are_marked():
+            held = client.browse(queue, state="checked_out").messages
+            return held and all(each.running for each in held)
+
+        eventually(are_marked, 20, "the start marks")

@@ -7,7 +7,12 @@ import pytest
 from celery import states
 from celery.exceptions import SoftTimeLimitExceeded
 
-from tests.kombu_transport.results.support import EARLY, app_on_cluster, worker_of
+from tests.kombu_transport.results.support import (
+    EARLY,
+    app_on_cluster,
+    wait_for_start_marks,
+    worker_of,
+)
 from tests.support import results_app as tasks
 from tests.support.celery_worker import lines_of
 from tests.support.cluster import Cluster, eventually
@@ -64,6 +69,7 @@ def test_late_progress_of_killed_run_does_not_replace_final_state(single, tmp_pa
         with worker_of(single.url, tmp_path, queue, configuration=settings) as worker:
             result = tasks.report.apply_async((str(path), 5, str(gate), "hang"), time_limit=limit)
             eventually(lambda: result.state != states.PENDING, 30, "the start")
+            wait_for_start_marks(single, queue)
             with link.delaying_open_connections():
                 gate.touch()
                 ((_, pid),) = eventually(lambda: lines_of(path), 30, "the progress")

@@ -13,7 +13,13 @@ from billiard.exceptions import WorkerLostError
 from celery import Celery
 
 from broker.client import Client
-from tests.kombu_transport.results.support import EARLY, app_on_cluster, early_ack_worker, worker_of
+from tests.kombu_transport.results.support import (
+    EARLY,
+    app_on_cluster,
+    early_ack_worker,
+    wait_for_start_marks,
+    worker_of,
+)
 from tests.support import results_app as tasks
 from tests.support.celery_worker import lines_of
 from tests.support.cluster import Cluster, eventually
@@ -72,6 +78,7 @@ def test_retry_whose_worker_is_killed_raises_worker_lost_error(
         worker.wait_ready()
         result = tasks.hold_again.delay(str(path))
         eventually(lambda: lines_of(path) == [["0"], ["1"]], 20, "the second attempt")
+        wait_for_start_marks(single, queue)
         worker.kill()
     (tmp_path / "heir").mkdir()
     with early_ack_worker(single, tmp_path / "heir", app, queue) as heir:
