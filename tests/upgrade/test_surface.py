@@ -85,7 +85,8 @@ def imported(path: str) -> object:
 def test_undocumented_names_of_public_modules_are_importable() -> None:
     paths = re.findall(r"^importable (\S+)$", listing_of(LATEST), re.MULTILINE)
     assert paths
-    assert [path for path in paths if isinstance(imported(path), Exception)] == []
+    # `isinstance` would look up a shared task in the current application, which may be closed.
+    assert [path for path in paths if issubclass(type(imported(path)), Exception)] == []
 
 
 def test_public_names_import_from_their_released_modules() -> None:
