@@ -147,9 +147,13 @@ def test_calls_fail_fast_after_first_deadline_and_recover(site, fault):
 
 
 @pytest.mark.timing
-def test_call_keeps_its_deadline_on_a_connection_that_has_pinged_workers(site):
+@pytest.mark.parametrize("inspects", [False, True])
+def test_call_keeps_its_deadline_on_a_connection_that_has_pinged_workers(site, inspects):
     app = site.start().producer(broker_transport_options={"publish_timeout": DEADLINE_S})
-    app.control.ping(timeout=0.1)
+    if inspects:
+        app.control.inspect(timeout=0.1).active()
+    else:
+        app.control.ping(timeout=0.1)
     app.send_task("early")
     site.cluster.kill("n1")
     began = time.monotonic()
