@@ -73,6 +73,7 @@ from kombu_transport.worker.records import (
     record_run,
     unwrap_error,
 )
+from kombu_transport.worker.retry_state import store_retry
 from kombu_transport.worker.revocations import adopt_revocation, is_revoked
 from kombu_transport.worker.settlement import report
 from kombu_transport.worker.trial_runs import FailedTrial, record_failed_trial
@@ -568,9 +569,13 @@ class TrackedRequest(Request):
             )
         return meta
 
-    def _retry_worker_lost(self, exc: BaseException, *args: Any, **kwargs: Any) -> Any:
+    def _retry_worker_lost(
+        self, exc: BaseException, exc_info: Any, *args: Any, **kwargs: Any
+    ) -> Any:
         record_run(self, EndState.RETRY, error=exc)
-        if not (is_retried := super()._retry_worker_lost(exc, *args, **kwargs)):
+        if self.store_errors:
+            store_retry(self.task, self._context, exc, exc_info.traceback)
+        if not (is_retried := super()._retry_worker_lost(exc, exc_info, *args, **kwargs)):
             record_run(self, EndState.LOST, error=exc)
         return is_retried
 

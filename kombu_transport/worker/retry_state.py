@@ -10,16 +10,16 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import sys
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import wraps
 from typing import Any
 
 from celery.exceptions import Retry
 
-from kombu_transport.runtime.transactions import open_transactions
+from kombu_transport.runtime.thread_state import django_connections
 from kombu_transport.worker.ignored_results import is_result_ignored
-from kombu_transport.worker.workflows import is_readable
 
 logger = logging.getLogger(__name__)
 
@@ -34,10 +34,21 @@ def storing_state_first(retry: Callable[..., Any]) -> Callable[..., Any]:
         # With `throw=False`, the task may still succeed, and must then be able to store that.
         may_store = given.get("throw", True) or not is_result_ignored(self)
         if may_store and _will_store_retry(self, given.get("max_retries")):
-            _store(self, given.get("exc"))
+            reason = _reason_of(self, given)
+            store_retry(self, self.request, reason.exc, _traceback_of(reason, given.get("exc")))
         return retry(self, *args, **options)
 
     return store_and_retry
+
+
+def store_retry(task: Any, request: Any, error: Any, error_traceback: str) -> None:
+    """Store `RETRY` for a retry that is about to be published, in place of Celery's later write."""
+    try:
+        task.backend.mark_as_retry(request.id, error, error_traceback, request=request)
+    except Exception:  # the retry must still be sent, and Celery then repeats the write
+        logger.exception("cannot store the RETRY state of task %s", request.id)
+    else:
+        request.is_retry_stored = True
 
 
 def skipping_stored_retry(mark_as_retry: Callable[..., Any], _: object) -> Callable[..., Any]:
@@ -72,10 +83,14 @@ def _can_write_inside_task(backend: Any) -> bool:
     """Return whether a write can neither join the task's transaction nor wait for its locks."""
     match type(backend).__module__.partition(".")[0]:
         case "celery":  # these have connections of their own, but SQLite locks the whole file
-            return is_readable(backend) and not str(backend.url).startswith("sqlite")
+            return not str(backend.url).startswith("sqlite")
         case "django_celery_results":  # Django rejects queries inside an event loop
-            return not open_transactions() and not _is_in_event_loop()
+            return not _is_in_django_transaction() and not _is_in_event_loop()
     return hasattr(backend, "mark_as_retry_early")
+
+
+def _is_in_django_transaction() -> bool:
+    return any(each.connection is not None and not each.autocommit for each in django_connections())
 
 
 def _is_in_event_loop() -> bool:
@@ -86,13 +101,24 @@ def _is_in_event_loop() -> bool:
     return True
 
 
-def _store(task: Any, cause: Any) -> None:
-    is_error = isinstance(cause, BaseException)
-    lines = traceback.format_exception(cause) if is_error else traceback.format_stack()
-    request, error = task.request, Retry(exc=cause).exc
-    try:
-        task.backend.mark_as_retry(request.id, error, "".join(lines), request=request)
-    except Exception:  # the retry must still be sent, and Celery then repeats the write
-        logger.exception("cannot store the RETRY state of task %s", request.id)
-    else:
-        request.is_retry_stored = True
+def _reason_of(task: Any, given: Mapping[str, Any]) -> Any:
+    """Return the exception that `Task.retry` is going to raise, given its arguments."""
+    countdown = given.get("countdown")
+    delay = task.default_retry_delay if countdown is None else countdown
+    return Retry(exc=given.get("exc"), when=given.get("eta") or delay)
+
+
+def _traceback_of(reason: Any, cause: Any) -> str:
+    """Format `reason` as if the task had raised it, after the error that led to the retry."""
+    was_raised = isinstance(cause, BaseException) and cause.__traceback__ is not None
+    reason.__context__ = cause if was_raised else sys.exc_info()[1]
+    frames = []
+    for frame, line in traceback.walk_stack(inspect.currentframe()):
+        module = frame.f_globals.get("__name__", "")
+        if module == "celery.app.trace":
+            break
+        if not module.startswith("kombu_transport."):
+            frames.append((frame, line))
+    summary = traceback.TracebackException.from_exception(reason)
+    summary.stack = traceback.StackSummary.extract(reversed(frames))
+    return "".join(summary.format())

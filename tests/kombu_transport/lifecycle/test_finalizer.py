@@ -116,6 +116,31 @@ def test_retry_on_worker_lost_applies_to_lost_worker(app, url, client, start_wor
     assert history_of(client, result.id, 2) == ["crashed", "success"]
 
 
+@pytest.mark.skipif(not hasattr(Task, "retry_on_worker_lost"), reason="needs Celery 5.7")
+@pytest.mark.parametrize("backend", ["raftmq", "file"])
+def test_retry_of_lost_task_keeps_its_outcome_if_it_finishes_first(
+    app, url, start_worker, backend, tmp_path
+):
+    if backend == "file":
+        app.conf.result_backend = f"file://{tmp_path}"
+    has_retried, states = threading.Event(), []
+    work = define(app, retry_on_worker_lost=True, on_retry=lambda *_: has_retried.set())
+    result = work.delay()
+    lose_next_task(url)
+
+    def fail_in_other_worker(**_):  # this worker runs no task while it sends the retry
+        states.append(result.state)
+        app.backend.mark_as_failure(result.id, KeyError("last"))
+
+    signals.after_task_publish.connect(fail_in_other_worker)
+    try:
+        start_worker()
+        assert has_retried.wait(WAIT_S)
+    finally:
+        signals.after_task_publish.disconnect(fail_in_other_worker)
+    assert [*states, result.state] == ["RETRY", "FAILURE"]
+
+
 def test_errback_that_raises_does_not_repeat_finalization(app, start_worker, alert, alerts):
     def broken(request, error, traceback):
         alerts.append("broken")

@@ -1,6 +1,7 @@
 """Tests that `RETRY` does not overwrite the outcome of the retry in other result backends."""
 
 import json
+import re
 import subprocess
 import sys
 import uuid
@@ -48,6 +49,26 @@ def overtaken(self):
         raise
 
 @app.task(bind=True)
+def after_error(self):
+    try:
+        {}["first"]
+    except KeyError:
+        raise self.retry(countdown=600)
+
+@app.task(bind=True)
+def with_new_error(self):
+    raise self.retry(exc=KeyError("first"))
+
+@app.task(bind=True)
+def without_autocommit(self):
+    transaction.set_autocommit(False)
+    try:
+        raise self.retry(exc=KeyError("first"), countdown=600)
+    finally:
+        transaction.rollback()
+        transaction.set_autocommit(True)
+
+@app.task(bind=True)
 def in_transaction(self):
     with transaction.atomic():
         raise self.retry(exc=KeyError("first"), countdown=600)
@@ -69,8 +90,9 @@ app.backend.get_task_meta("creates the tables")
 with running_worker(app, pool="threads", concurrency=2):
     id = globals()[scenario].delay().id
     assert first_ended.wait(60)
-meta = app.backend.get_task_meta(id, cache=False)
+meta = app.backend.get_task_meta(id)
 print(meta["status"], repr(meta["result"]))
+print(meta["traceback"], end="", file=sys.stderr)
 """
 
 
@@ -85,6 +107,8 @@ def run(single, database, tmp_path):
     """A function that runs one of the program's tasks, and returns the finished process."""
     broker = f"raftmq://{single.nodes[0].address}/test-{uuid.uuid4().hex[:8]}"
     urls = {
+        "raftmq": broker,
+        "rpc": "rpc://",
         "django": "django-db",
         "sqlalchemy": "db+postgresql+psycopg://{USER}@{HOST}:{PORT}/{NAME}".format(**database),
         "sqlite": f"db+sqlite:///{tmp_path}/shop.db",
@@ -107,15 +131,40 @@ def run(single, database, tmp_path):
     return run
 
 
-@pytest.mark.parametrize("backend", ["redis", "sqlalchemy", "django"])
+@pytest.mark.parametrize("backend", ["redis", "rpc", "sqlalchemy", "django"])
 def test_outcome_of_retry_survives_slower_first_run(run, backend):
     done = run(backend, "overtaken")
     assert done.stdout == "FAILURE KeyError('last')\n", done.stderr
 
 
+def outline(traceback):
+    """The names of the functions in a traceback, and its errors."""
+    return re.findall(r"(?m)(?<=, in )\S+$|^\S*(?:Error|Retry): .*", traceback)
+
+
+@pytest.mark.parametrize("backend", ["raftmq", "redis"])
+def test_traceback_shows_error_that_task_was_handling(run, backend):
+    done = run(backend, "after_error")
+    assert done.stdout == "RETRY None\n", done.stderr
+    retry = "celery.exceptions.Retry: Retry in 600s"
+    assert outline(done.stderr) == ["after_error", "KeyError: 'first'", "after_error", retry]
+
+
+def test_traceback_shows_call_if_error_was_never_raised(run):
+    done = run("redis", "with_new_error")
+    assert done.stdout == "RETRY KeyError('first')\n", done.stderr
+    retry = "celery.exceptions.Retry: Retry in 180s: KeyError('first')"
+    assert outline(done.stderr) == ["with_new_error", retry]
+
+
 @pytest.mark.parametrize(
     ("backend", "task"),
-    [("django", "in_transaction"), ("django", "in_event_loop"), ("sqlite", "with_file_locked")],
+    [
+        ("django", "in_transaction"),
+        ("django", "without_autocommit"),
+        ("django", "in_event_loop"),
+        ("sqlite", "with_file_locked"),
+    ],
 )
 def test_state_is_stored_afterward_if_task_cannot_store_it(run, backend, task):
     done = run(backend, task)
