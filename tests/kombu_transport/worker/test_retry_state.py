@@ -56,6 +56,14 @@ def after_error(self):
         raise self.retry(countdown=600)
 
 @app.task(bind=True)
+def with_saved_error(self):
+    try:
+        {}["first"]
+    except KeyError as error:
+        saved = error
+    raise self.retry(exc=saved, countdown=600)
+
+@app.task(bind=True)
 def with_new_error(self):
     raise self.retry(exc=KeyError("first"))
 
@@ -148,6 +156,13 @@ def test_traceback_shows_error_that_task_was_handling(run, backend):
     assert done.stdout == "RETRY None\n", done.stderr
     retry = "celery.exceptions.Retry: Retry in 600s"
     assert outline(done.stderr) == ["after_error", "KeyError: 'first'", "after_error", retry]
+
+
+def test_traceback_shows_error_that_task_had_saved(run):
+    done = run("redis", task := "with_saved_error")
+    assert done.stdout == "RETRY KeyError('first')\n", done.stderr
+    retry = "celery.exceptions.Retry: Retry in 600s: KeyError('first')"
+    assert outline(done.stderr) == [task, "KeyError: 'first'", task, retry]
 
 
 def test_traceback_shows_call_if_error_was_never_raised(run):
