@@ -14,7 +14,7 @@ import sys
 import traceback
 from collections.abc import Callable, Mapping
 from functools import wraps
-from typing import Any
+from typing import Any, Final
 
 from celery.exceptions import Retry
 
@@ -22,6 +22,9 @@ from kombu_transport.runtime.thread_state import django_connections
 from kombu_transport.worker.ignored_results import is_result_ignored
 
 logger = logging.getLogger(__name__)
+
+_BACKEND_PACKAGES: Final = ("celery.backends.", "django_celery_results.")
+_ABSTRACT_BACKENDS: Final = ("celery.backends.base", "celery.backends.asynchronous")
 
 
 def storing_state_first(retry: Callable[..., Any]) -> Callable[..., Any]:
@@ -81,12 +84,25 @@ def _will_store_retry(task: Any, max_retries: int | None) -> bool:
 
 def _can_write_inside_task(backend: Any) -> bool:
     """Return whether a write can neither join the task's transaction nor wait for its locks."""
-    match type(backend).__module__.partition(".")[0]:
-        case "celery":  # these have connections of their own, but SQLite locks the whole file
-            return not str(backend.url).startswith("sqlite")
-        case "django_celery_results":  # Django rejects queries inside an event loop
-            return not _is_in_django_transaction() and not _is_in_event_loop()
-    return hasattr(backend, "mark_as_retry_early")
+    if hasattr(backend, "mark_as_retry_early"):
+        return True
+    if not _is_known(type(backend)) or str(backend.url).startswith("sqlite"):  # locks the file
+        return False
+    if type(backend).__module__.startswith("celery."):  # these have connections of their own
+        return True
+    # A subclass may use Django's ORM too, which rejects queries inside an event loop.
+    return not _is_in_django_transaction() and not _is_in_event_loop()
+
+
+def _is_known(backend: type) -> bool:
+    """Return whether the class inherits its storage from Celery or django-celery-results."""
+    for each in backend.__mro__:
+        if "mark_as_retry" in vars(each):  # Celery's later call would run an override again
+            return False
+        module = each.__module__
+        if module.startswith(_BACKEND_PACKAGES) and module not in _ABSTRACT_BACKENDS:
+            return True
+    return False
 
 
 def _is_in_django_transaction() -> bool:

@@ -17,19 +17,43 @@ pytestmark = pytest.mark.slow
 PROGRAM = """
 import asyncio, json, logging, sqlite3, sys, threading
 import celery, django
+from celery.app.backends import by_url
+from celery.backends.base import KeyValueStoreBackend
 from celery.exceptions import Retry
 from django.conf import settings
 from django.core.management import call_command
 from django.db import transaction
 from broker.testing.celery_worker import running_worker
 
-broker, backend, database, scenario = sys.argv[1:]
+broker, backend, database, scenario, backend_class = sys.argv[1:]
 if backend == "django-db":
     databases = {"default": json.loads(database)}
     settings.configure(INSTALLED_APPS=["django_celery_results"], DATABASES=databases)
     django.setup()
     call_command("migrate", verbosity=0)
 app = celery.Celery("shop", broker=broker, backend=backend)
+base, url = by_url(backend, app.loader)
+
+class Subclass(base):
+    pass
+
+class Notifying(base):
+    def mark_as_retry(self, *args, **options):
+        print("notified")
+        return super().mark_as_retry(*args, **options)
+
+class InSession(KeyValueStoreBackend):
+    # Shares a session with the task, as a backend on the application's ORM does.
+    committed, pending = {}, None
+
+    def get(self, key):
+        return self.committed.get(key)
+
+    def set(self, key, value):
+        (self.committed if InSession.pending is None else InSession.pending)[key] = value
+
+if backend_class:
+    app._get_backend = lambda: globals()[backend_class](app=app, url=url)
 app.conf.worker_hijack_root_logger = False
 logging.basicConfig(level="WARNING")
 first_ended, retry_ended = threading.Event(), threading.Event()
@@ -94,6 +118,28 @@ def with_file_locked(self):
         connection.execute("BEGIN IMMEDIATE")
         raise self.retry(exc=KeyError("first"), countdown=600)
 
+@app.task(bind=True)
+def in_session(self):
+    InSession.pending = {}
+    try:
+        raise self.retry(exc=KeyError("first"), countdown=600)
+    finally:
+        InSession.pending = None
+
+@app.task(bind=True)
+def without_throwing(self):
+    self.retry(exc=KeyError("first"), countdown=600, throw=False)
+    return self.backend.get_state(self.request.id)
+
+@app.task(bind=True)
+def with_child(self):
+    with_new_error.apply_async(task_id="child", countdown=600)
+    try:
+        raise self.retry(countdown=600)
+    finally:
+        children = self.backend.get_children(self.request.id)
+        print([celery.result.result_from_tuple(child).id for child in children])
+
 app.backend.get_task_meta("creates the tables")
 with running_worker(app, pool="threads", concurrency=2):
     id = globals()[scenario].delay().id
@@ -122,12 +168,12 @@ def run(single, database, tmp_path):
         "sqlite": f"db+sqlite:///{tmp_path}/shop.db",
     }
 
-    def run(backend, task):
+    def run(backend, task, backend_class=""):
         with ExitStack() as stack:
             if backend == "redis":
                 settings = stack.enter_context(backend_settings("redis", broker, tmp_path))
                 urls[backend] = settings["result_backend"]
-            arguments = [broker, urls[backend], json.dumps(database), task]
+            arguments = [broker, urls[backend], json.dumps(database), task, backend_class]
             return subprocess.run(
                 [sys.executable, "-c", PROGRAM, *arguments],
                 env=python_environment(),
@@ -143,6 +189,28 @@ def run(single, database, tmp_path):
 def test_outcome_of_retry_survives_slower_first_run(run, backend):
     done = run(backend, "overtaken")
     assert done.stdout == "FAILURE KeyError('last')\n", done.stderr
+
+
+@pytest.mark.parametrize("backend", ["redis", "django"])
+def test_outcome_of_retry_survives_with_subclass_of_backend(run, backend):
+    done = run(backend, "overtaken", "Subclass")
+    assert done.stdout == "FAILURE KeyError('last')\n", done.stderr
+
+
+def test_override_of_mark_as_retry_runs_once(run):
+    done = run("redis", "with_new_error", "Notifying")
+    assert done.stdout == "notified\nRETRY KeyError('first')\n", done.stderr
+
+
+@pytest.mark.parametrize("backend", ["raftmq", "redis"])
+def test_task_that_continues_after_retry_sees_state_and_succeeds(run, backend):
+    done = run(backend, "without_throwing")
+    assert done.stdout == "SUCCESS 'RETRY'\n", done.stderr
+
+
+def test_children_include_earlier_subtask_but_not_retry(run):
+    done = run("redis", "with_child")
+    assert done.stdout == "['child']\nRETRY None\n", done.stderr
 
 
 def outline(traceback):
@@ -173,15 +241,18 @@ def test_traceback_shows_call_if_error_was_never_raised(run):
 
 
 @pytest.mark.parametrize(
-    ("backend", "task"),
+    ("backend", "task", "backend_class"),
     [
-        ("django", "in_transaction"),
-        ("django", "without_autocommit"),
-        ("django", "in_event_loop"),
-        ("sqlite", "with_file_locked"),
+        ("django", "in_transaction", ""),
+        ("django", "in_transaction", "Subclass"),
+        ("django", "without_autocommit", ""),
+        ("django", "in_event_loop", ""),
+        ("sqlite", "with_file_locked", ""),
+        ("sqlite", "with_file_locked", "Subclass"),
+        ("rpc", "in_session", "InSession"),
     ],
 )
-def test_state_is_stored_afterward_if_task_cannot_store_it(run, backend, task):
-    done = run(backend, task)
+def test_state_is_stored_afterward_if_task_cannot_store_it(run, backend, task, backend_class):
+    done = run(backend, task, backend_class)
     assert done.stdout == "RETRY KeyError('first')\n", done.stderr
     assert "cannot store" not in done.stderr
