@@ -47,7 +47,10 @@ def storing_state_first(retry: Callable[..., Any]) -> Callable[..., Any]:
 def store_retry(task: Any, request: Any, error: Any, error_traceback: str) -> None:
     """Store `RETRY` for a retry that is about to be published, in place of Celery's later write."""
     try:
-        task.backend.mark_as_retry(request.id, error, error_traceback, request=request)
+        if hasattr(backend := task.backend, "mark_as_retry_early"):
+            backend.mark_as_retry_early(request, error, error_traceback)
+        else:
+            backend.mark_as_retry(request.id, error, error_traceback, request=request)
     except Exception:  # the retry must still be sent, and Celery then repeats the write
         logger.exception("cannot store the RETRY state of task %s", request.id)
     else:
@@ -127,7 +130,8 @@ def _reason_of(task: Any, given: Mapping[str, Any]) -> Any:
 def _traceback_of(reason: Any, cause: Any) -> str:
     """Format `reason` as if the task had raised it, after the error that led to the retry."""
     was_raised = isinstance(cause, BaseException) and cause.__traceback__ is not None
-    reason.__context__ = cause if was_raised else sys.exc_info()[1]
+    handled = sys.exc_info()[1]
+    reason.__context__ = cause if handled is None and was_raised else handled
     frames = []
     for frame, line in traceback.walk_stack(inspect.currentframe()):
         module = frame.f_globals.get("__name__", "")

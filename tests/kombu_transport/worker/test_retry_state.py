@@ -42,6 +42,19 @@ class Notifying(base):
         print("notified")
         return super().mark_as_retry(*args, **options)
 
+class NotifyingEarly(base):
+    def mark_as_retry_early(self, *args):
+        print("notified")
+        return super().mark_as_retry_early(*args)
+
+class FailingOnce(base):
+    errors = [ConnectionError("down")]
+
+    def store_result(self, *args, **options):
+        if self.errors:
+            raise self.errors.pop()
+        return super().store_result(*args, **options)
+
 class InSession(KeyValueStoreBackend):
     # Shares a session with the task, as a backend on the application's ORM does.
     committed, pending = {}, None
@@ -86,6 +99,30 @@ def with_saved_error(self):
     except KeyError as error:
         saved = error
     raise self.retry(exc=saved, countdown=600)
+
+@app.task(bind=True)
+def with_two_errors(self):
+    try:
+        {}["first"]
+    except KeyError as error:
+        saved = error
+    try:
+        [][0]
+    except IndexError:
+        raise self.retry(exc=saved, countdown=600)
+
+@app.task(bind=True)
+def with_later_state(self):
+    try:
+        raise self.retry(countdown=600)
+    finally:
+        self.update_state(state="CLEANUP")
+
+@app.task(bind=True)
+def until_retried(self):
+    if not self.request.retries:
+        raise self.retry(countdown=0)
+    print("retried")
 
 @app.task(bind=True)
 def with_new_error(self):
@@ -144,6 +181,7 @@ app.backend.get_task_meta("creates the tables")
 with running_worker(app, pool="threads", concurrency=2):
     id = globals()[scenario].delay().id
     assert first_ended.wait(60)
+    assert scenario != "until_retried" or retry_ended.wait(60)
 meta = app.backend.get_task_meta(id)
 print(meta["status"], repr(meta["result"]))
 print(meta["traceback"], end="", file=sys.stderr)
@@ -197,8 +235,27 @@ def test_outcome_of_retry_survives_with_subclass_of_backend(run, backend):
     assert done.stdout == "FAILURE KeyError('last')\n", done.stderr
 
 
-def test_override_of_mark_as_retry_runs_once(run):
-    done = run("redis", "with_new_error", "Notifying")
+def test_retry_is_sent_if_state_cannot_be_stored(run):
+    done = run("redis", "until_retried", "FailingOnce")
+    assert done.stdout == "retried\nSUCCESS None\n", done.stderr
+    assert "cannot store the RETRY state" in done.stderr
+
+
+def test_state_is_stored_afterward_if_first_write_fails(run):
+    done = run("redis", "with_new_error", "FailingOnce")
+    assert done.stdout == "RETRY KeyError('first')\n", done.stderr
+
+
+def test_state_that_task_stores_after_retry_is_kept(run):
+    done = run("redis", "with_later_state")
+    assert done.stdout == "CLEANUP None\n", done.stderr
+
+
+@pytest.mark.parametrize(
+    ("backend", "subclass"), [("redis", "Notifying"), ("raftmq", "NotifyingEarly")]
+)
+def test_override_that_stores_state_runs_once(run, backend, subclass):
+    done = run(backend, "with_new_error", subclass)
     assert done.stdout == "notified\nRETRY KeyError('first')\n", done.stderr
 
 
@@ -231,6 +288,11 @@ def test_traceback_shows_error_that_task_had_saved(run):
     assert done.stdout == "RETRY KeyError('first')\n", done.stderr
     retry = "celery.exceptions.Retry: Retry in 600s: KeyError('first')"
     assert outline(done.stderr) == [task, "KeyError: 'first'", task, retry]
+
+
+def test_traceback_prefers_handled_error_to_saved_one(run):
+    done = run("redis", "with_two_errors")
+    assert outline(done.stderr)[1] == "IndexError: list index out of range"
 
 
 def test_traceback_shows_call_if_error_was_never_raised(run):
