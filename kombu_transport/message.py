@@ -13,7 +13,7 @@ import contextlib
 import functools
 import logging
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from kombu.compression import decompress
@@ -194,12 +194,17 @@ class Message(KombuMessage):
         ahead = self.delivery.consumer.window.ahead
         return ahead.is_pool and ahead.extra > 0
 
-    def _delete_when_settled(self, key: str) -> None:
-        """Delete a key from the result store once the broker has removed this message."""
+    def _delete_when_settled(self, key: str, instead: Callable[[int], Any] | None = None) -> None:
+        """Delete a key from the result store once the broker has removed this message.
+
+        With `instead`, the key is deleted only if the broker rejects that operation.
+        """
+        delete = functools.partial(DeleteResult, key=key)
+        operations = (delete,) if instead is None else (instead, delete)
         with contextlib.suppress(RaftMQError, BrokerUnavailable):
             io = self.client.io_thread()
             send_after = io.part(ConsumerManager).send_after_settlement
-            io.submit_later(send_after, self.delivery, lambda seq: DeleteResult(seq, key))
+            io.submit_later(send_after, self.delivery, *operations)
 
     def is_redelivered_as(self, again: Message) -> bool:
         """Return whether `again` is a redelivery of this running task after a lost session."""

@@ -110,10 +110,8 @@ def check_lost_run(job: Finalization) -> Action:
 
 def is_decided(request: Any) -> bool:
     """Return whether an earlier delivery has claimed an outcome, so that a task must not run."""
-    if (winner := _decide(request, None)) is None or winner.is_lost:
-        return False
-    # Only another run can provide a value that the claim could not hold.
-    return not (winner.is_success and winner.value is None)
+    winner = _decide(request, None)
+    return winner is not None and not (winner.is_lost or winner.needs_run)
 
 
 def check_decided_run(job: Finalization) -> Action:
@@ -178,7 +176,7 @@ def _prepare_failure(job: Finalization, claim: outcome_claims.Claim) -> Action:
     job.claimed = outcome_of_result(task, {"status": states.FAILURE, "result": job.result})
     if isinstance(job.result, Reject) or drops_on_failure(task):
         job.discard = request._drop
-    request.release_claim()
+    request.release_claim(has_failed=True)
     outcome_claims.deduplicate_errbacks(context, claim, outcome_claims.KEEP_S)
     return Action.FAIL
 
@@ -193,7 +191,7 @@ def earlier_claim(request: Any, error: BaseException | None = None) -> outcome_c
         claim = outcome_claims.failure_claim(request.task, context, error)
     winner = _decide(request, claim)
     if winner == claim and error is not None:
-        request.release_claim()
+        request.release_claim(has_failed=True)
         outcome_claims.deduplicate_errbacks(context, claim, outcome_claims.STEP_WINDOW_S)
     return None if winner is None or winner == claim or winner.is_lost else winner
 

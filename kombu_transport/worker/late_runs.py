@@ -41,6 +41,8 @@ FINISHED_LATE: Final = (
     "To run it again and continue, use `raftmq task retry --force`."
 )
 
+SUPERSEDED: Final = "The task was redelivered and has ended elsewhere, so this run is discarded."
+
 AROUND_FUNCTION: Final[ContextVar[Callable[[], AbstractContextManager[None]] | None]] = ContextVar(
     "raftmq_around_function", default=None
 )
@@ -134,8 +136,7 @@ def _claim(task: Any, outcome: EndState, value: Any) -> bool:
     is_first = not hasattr(context, _HAS_CLAIMED)  # a task can continue after `retry(throw=False)`
     setattr(context, _HAS_CLAIMED, True)
     winner = with_broker(task.app, lambda client: claims.decide(client, context, claim))
-    if winner is not None and not winner.is_success and _is_earlier(winner, context):
-        raise claims.AlreadyDecided
+    _defer_to(winner, task)
     if is_first:
         claims.deduplicate_successors(context, claims.STEP_WINDOW_S)
     return winner is None or winner.is_success
@@ -230,6 +231,7 @@ def claim_error(task: Any, error: Exception) -> None:
         return
     if _is_earlier(winner, context):
         raise claims.AlreadyDecided
+    _defer_to(winner, task)
     if winner.is_lost or winner.token != claim.token:
         _abort(task)
     if not winner.is_success:  # otherwise, this run has failed after sending a retry
@@ -241,16 +243,26 @@ def _is_earlier(claim: claims.Claim, context: Any) -> bool:
     return bool(claim.token < context.get(FENCING_TOKEN))
 
 
+def _defer_to(winner: claims.Claim | None, task: Any) -> None:
+    """Stop the current run if it must complete an earlier claim, or a later one has succeeded."""
+    if winner is None or winner.token == task.request.get(FENCING_TOKEN):
+        return
+    if not _is_earlier(winner, task.request):
+        if winner.has_continued:
+            _abort(task, SUPERSEDED)
+    elif not winner.needs_run:
+        raise claims.AlreadyDecided
+
+
 def _abort_if_lost(task: Any) -> None:
-    """Raise `Ignore` if the current run has been finalized as lost, or another has failed."""
+    """Raise `Ignore` if the current run has been finalized as lost, or another has ended."""
     if claims.is_contestable(task, context := task.request):
         winner = with_broker(task.app, lambda client: claims.decide(client, context, None))
+        _defer_to(winner, task)
         if winner is not None and not winner.is_success:
-            if _is_earlier(winner, context):
-                raise claims.AlreadyDecided
             _abort(task)
 
 
-def _abort(task: Any) -> NoReturn:
-    logger.warning("Task %s[%s]: %s", task.name, task.request.id, FINISHED_LATE)
-    raise Ignore(FINISHED_LATE)
+def _abort(task: Any, reason: str = FINISHED_LATE) -> NoReturn:
+    logger.warning("Task %s[%s]: %s", task.name, task.request.id, reason)
+    raise Ignore(reason)

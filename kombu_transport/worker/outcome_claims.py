@@ -7,6 +7,7 @@ successors if the worker cannot. A retry or a replacement is claimed in the same
 
 So is a failure, with its exception. If the process dies after a claim, a late-acknowledged task is
 redelivered, and its second run could end differently. The worker completes the first one instead.
+If it was only cut off, both runs continue, and the one that claims second stops there.
 
 Claims are final values in the broker's result store, whichever result backend the application uses.
 """
@@ -29,8 +30,9 @@ from kombu.utils.encoding import str_to_bytes
 from broker.client import Client
 from broker.errors import Refused
 from broker.wire.deduplication import id_digest
+from broker.wire.results import PutResult
 from broker.wire.task_ends import EndState
-from kombu_transport.message import FENCING_TOKEN, QUEUE_PROPERTY, RUN_PROPERTY
+from kombu_transport.message import FENCING_TOKEN, QUEUE_PROPERTY, RUN_PROPERTY, Message
 from kombu_transport.publishing.task_call import STEP_NAMER
 from kombu_transport.worker.workflows import has_errbacks
 
@@ -44,6 +46,11 @@ STEP_WINDOW_S: Final = 600
 KEEP_S: Final = 7 * 86_400
 """Time for which a claim is kept. Only that of a lost run outlasts its message's settlement."""
 
+RELEASED_MS: Final = 86_400_000
+"""Time for which a redelivered message leaves a released claim. Voluntary requeues leave one too,
+so these must not outnumber the results, which Celery keeps for a day.
+"""
+
 
 class Claim(msgspec.Struct, frozen=True, array_like=True):
     """A claim on the outcome of a run."""
@@ -52,7 +59,7 @@ class Claim(msgspec.Struct, frozen=True, array_like=True):
     token: int  #: the fencing token of the claimant's delivery
     value: tuple[bytes, str, str] | None = None  #: (data, content type, encoding), if it was kept
     #: `RETRY` or `IGNORED` if `value` is the signature of a retry or replacement, and `FAILURE` if
-    #: it is an exception
+    #: it is an exception. `IGNORED` without `is_success` is a released claim of success.
     outcome: EndState = EndState.SUCCESS
     cleared: tuple[str, ...] = ()  #: the successors that are absent, or that the task has removed
 
@@ -60,6 +67,16 @@ class Claim(msgspec.Struct, frozen=True, array_like=True):
     def is_lost(self) -> bool:
         """Whether the run was given up without an outcome, so that a later delivery may run."""
         return not self.is_success and self.outcome is not EndState.FAILURE
+
+    @property
+    def needs_run(self) -> bool:
+        """Whether only another run can provide a value that the claim could not hold."""
+        return self.is_success and self.value is None
+
+    @property
+    def has_continued(self) -> bool:
+        """Whether the workflow has continued, even if the claim has been released since."""
+        return self.is_success or self.outcome is EndState.IGNORED
 
 
 class AlreadyDecided(Ignore):
@@ -138,6 +155,24 @@ def _store(client: Client, key: str, claim: Claim) -> bool:
         # Waiting for space would stop the workers that free it.
         logger.warning("Cannot claim the outcome of a run; continuing without: %s", error)
         return False
+
+
+def release(message: Message, context: Any, *, has_failed: bool) -> None:
+    """Have a claim removed once its message is settled, so that a redriven one can run.
+
+    The run of an earlier delivery may not have ended yet. A claim without a value is left to stop
+    it, which later deliveries skip like that of a lost run.
+    """
+    key, envelope = claim_key(context), message.delivery.message
+    if envelope.count <= 1:
+        message._delete_when_settled(key)
+        return
+    token = envelope.token
+    claim = Claim(False, token) if has_failed else Claim(False, token, outcome=EndState.IGNORED)
+    rest = msgspec.msgpack.encode(claim)
+    message._delete_when_settled(
+        key, lambda seq: PutResult(seq, key, rest, RELEASED_MS, final=True, unless_final=False)
+    )
 
 
 def deduplicate_successors(context: Any, window_s: int) -> None:

@@ -21,7 +21,14 @@ from billiard.einfo import ExceptionInfo
 from billiard.exceptions import Terminated, WorkerLostError
 from celery import states
 from celery._state import get_current_worker_task
-from celery.exceptions import Reject, TaskRevokedError, TimeLimitExceeded, WorkerTerminate
+from celery.exceptions import (
+    Ignore,
+    Reject,
+    Retry,
+    TaskRevokedError,
+    TimeLimitExceeded,
+    WorkerTerminate,
+)
 from celery.worker import state as worker_state
 from celery.worker.request import Request
 
@@ -58,7 +65,7 @@ from kombu_transport.worker.finalization import exception_info, task_context
 from kombu_transport.worker.finalizer import Reason
 from kombu_transport.worker.hold import Hold
 from kombu_transport.worker.lifecycle import Lifecycle
-from kombu_transport.worker.outcome_claims import AlreadyDecided, claim_key, is_contestable
+from kombu_transport.worker.outcome_claims import AlreadyDecided, is_contestable, release
 from kombu_transport.worker.pending_results import (
     SLOT_PROPERTY,
     WriteOutcome,
@@ -232,12 +239,12 @@ class TrackedRequest(Request):
                 worker_state.task_ready(self)
                 self._finalize(Reason.DECIDED)
 
-    def release_claim(self) -> None:
-        """Have the claim of this run's outcome deleted once no finalizer can need it."""
+    def release_claim(self, *, has_failed: bool = False) -> None:
+        """Have the claim of this run's outcome released once no finalizer can need it."""
         links = self._payload[2]
         has_links = isinstance(links, dict) and any(links.values())  # cheaper than `_context`
         if has_links and is_contestable(self.task, self._context):
-            self.message._delete_when_settled(claim_key(self._context))
+            release(self.message, self._context, has_failed=has_failed)
 
     def _hand_over_if_claimed(self, error: BaseException) -> bool:
         """Pass a killed run to the finalizer if it has claimed an outcome. Return whether so."""
@@ -323,7 +330,7 @@ class TrackedRequest(Request):
             worker_state.task_ready(self)
             return self._finalize(Reason.DECIDED)
         if return_ok or has_failed_permanently(self.task, self.message, error):
-            self.release_claim()
+            self.release_claim(has_failed=not isinstance(error, Retry | Ignore))
         if isinstance(error, Reject) and not (error.requeue and self.task.acks_late):
             worker_state.task_ready(self)
             return self._finalize(Reason.REJECTED, error, self._drop)

@@ -47,7 +47,7 @@ from broker.client.queues.handover import Handover
 from broker.client.queues.prefetch import ChannelWindow, ConsumerCredit
 from broker.client.session.calls import Barrier, Call
 from broker.client.session.core import MessageHandlers, SessionComponent
-from broker.client.session.sender import Build, Sender
+from broker.client.session.sender import Build, Refused, Sender
 from broker.errors import RaftMQError
 from broker.protocol import MEMORY_SHARD
 from broker.wire.commands import Outcome
@@ -79,7 +79,7 @@ class ConsumerManager(SessionComponent):
         #: `TaskEnd` records for `_settling`
         self._ends: dict[tuple[QueueCheckouts, int], bytes] = {}
         #: operations to send once a message's final settlement is confirmed
-        self._afterward: dict[tuple[QueueCheckouts, int], list[Build]] = {}
+        self._afterward: dict[tuple[QueueCheckouts, int], list[tuple[Build, Refused]]] = {}
         self._flush_at_ms: int | None = None  #: deadline for sending delayed settlements
         #: prefetch windows of the channels that have consumers
         self._windows: dict[ChannelWindow, None] = {}
@@ -196,10 +196,19 @@ class ConsumerManager(SessionComponent):
                 self._ends[checkouts, id] = delivery.end
 
     def send_after_settlement(
-        self, delivery: Delivery, operation: Callable[[int], p.AnyOperation]
+        self, delivery: Delivery, operation: Build, fallback: Build | None = None
     ) -> None:
-        """Send an operation once the broker has confirmed a message's final settlement."""
-        self._afterward.setdefault((delivery.checkouts, delivery.message.id), []).append(operation)
+        """Send an operation once the broker has confirmed a message's final settlement.
+
+        `fallback` is sent if the broker rejects the operation.
+        """
+
+        def refused(_: Exception) -> None:
+            if fallback is not None:
+                self._sender.send(fallback)
+
+        key = delivery.checkouts, delivery.message.id
+        self._afterward.setdefault(key, []).append((operation, refused))
 
     def start(self, delivery: Delivery) -> None:
         """Report that work on a message has started, for rate limiting."""
@@ -565,9 +574,9 @@ class ConsumerManager(SessionComponent):
             if checkouts.lost:
                 return
             for id in ids if self._afterward and outcome != _BEGUN else ():
-                for operation in self._afterward.pop((checkouts, id), ()):
+                for operation, refused in self._afterward.pop((checkouts, id), ()):
                     if outcome in (_ACK, _ENDED, Outcome.DROP):
-                        self._sender.send(operation)
+                        self._sender.send(operation, refused=refused)
             settling = checkouts.settling
             for id in ids:
                 mark = settling.get(id)

@@ -74,6 +74,29 @@ def then(self, name, gate, action):
     return name
 
 
+@app.task(name="contested", shared=False, bind=True, acks_late=True)
+def contested(self, name, original, redelivery):
+    """End each delivery in its own way, once the gate of that name opens. A retry fails."""
+    if self.request.retries:
+        raise ValueError(run(f"retry-{name}"))
+    gate = "redelivery" if self.request.delivery_info["redelivered"] else "original"
+    run(f"{gate}-{name}", gate)
+    match redelivery if gate == "redelivery" else original:
+        case "raise":
+            raise ValueError(name)
+        case "retry":
+            raise self.retry(countdown=0)
+        case "replace":
+            return self.replace(app.signature("early", (name,)))
+    return name
+
+
+@signals.task_postrun.connect
+def note_end(task, args, **_):
+    if task.name == "contested" and not task.request.retries:
+        append(str(Path(os.environ[FOLDER]) / "ends"), args[0])
+
+
 @app.task(name="charge", shared=False, acks_late=True, reject_on_worker_lost=True)
 def charge(name, *outcomes):
     """End each run in the next of the given ways."""

@@ -2,6 +2,7 @@
 
 import time
 from collections import Counter
+from itertools import product
 
 import pytest
 from celery import VERSION, chord
@@ -10,6 +11,7 @@ from broker.actions.tasks.retry_many import ACTIONS
 from broker.client import TaskFilter
 from kombu_transport.worker.late_runs import FINISHED_LATE
 from tests.kombu_transport.interruptions.site import WAIT_S, call, order
+from tests.support.celery_worker import lines_of
 from tests.support.cluster import eventually
 
 pytestmark = pytest.mark.slow
@@ -48,6 +50,85 @@ def test_run_that_was_reported_lost_sends_no_successor(site, pool, results):
     assert runs[0].message == FINISHED_LATE
     retried = ACTIONS[0](state="lost", dry_run=True).act(site.client)
     assert retried.succeeded == 2
+
+
+#: for each way in which a `contested` task can end: the runs that follow, and its final state
+FOLLOWING = {
+    "return": (["after-{}"], "SUCCESS"),
+    "raise": (["undo-{}"], "FAILURE"),
+    "retry": (["retry-{}", "undo-{}"], "FAILURE"),
+    "replace": (["{}", "after-{}"], "SUCCESS"),
+}
+
+
+def start_twice(site, endings, pool, **options):
+    """Run each task in a worker that loses its session, and then also in another worker."""
+    app = site.start().producer()
+    size = len(endings) + 1
+    site.worker(proxied=True, pool=pool, concurrency=size, options=SHORT)
+    results = {}
+    for name, actions in endings.items():
+        first = call(app, "contested", name, *actions).on_error(call(app, "undo", name))
+        results[name] = (first.set(**options) | app.signature("after")).delay().parent
+    site.wait_for(*(f"original-{name}" for name in endings))
+    site.worker("w2", pool="threads", concurrency=size)
+    site.stall()
+    site.wait_for(*(f"redelivery-{name}" for name in endings))
+    site.restore()
+    return results
+
+
+@pytest.mark.parametrize(
+    ("first", "pool", "results"),
+    [
+        ("redelivery", "prefork", "raftmq"),
+        ("redelivery", "threads", "redis"),
+        ("original", "threads", "raftmq"),
+        ("original", "gevent", "redis"),
+    ],
+    indirect=["results"],
+)
+def test_first_of_two_concurrent_runs_decides(site, first, pool, results):
+    endings = {f"{a}+{b}": (a, b) for a, b in product(FOLLOWING, repeat=2)}
+    results = start_twice(site, endings, pool)
+    runs, states = Counter(), {}
+    for name, (original, redelivery) in endings.items():
+        following, states[name] = FOLLOWING[original if first == "original" else redelivery]
+        runs.update(each.format(name) for each in ["original-{}", "redelivery-{}", *following])
+
+    def read_states():
+        return {name: each.backend.get_state(each.id) for name, each in results.items()}
+
+    def history(name):
+        return site.client.tasks.history(TaskFilter(task_id=results[name].id)).runs
+
+    site.release(first)
+    site.wait_for(*(name for name in runs if name.startswith(("after", "undo"))))
+    eventually(lambda: read_states() == states, WAIT_S, "the final states")
+    if first == "redelivery":
+        site.wait_drained()
+    site.release("original" if first == "redelivery" else "redelivery")
+    ends = lambda: len(lines_of(site.folder / "ends"))  # noqa: E731
+    eventually(lambda: ends() == 2 * len(endings), WAIT_S, "both runs of each task")
+    site.wait_drained()
+
+    assert (site.runs() - runs, runs - site.runs()) == ({}, {})
+    assert read_states() == states
+    if first == "redelivery":
+        assert history("return+raise")[0].message == FINISHED_LATE
+    assert [run.state for run in history("return+return")] == ["success"]
+
+
+def test_time_limit_of_cut_off_run_calls_no_errback_after_redelivery_succeeded(site):
+    (result,) = start_twice(site, {"x": ("return", "return")}, "prefork", time_limit=15).values()
+    site.release("redelivery")
+    site.wait_for("after-x")
+    log = site.folder / "proxied" / "worker-w1.log"
+    eventually(lambda: "TimeLimitExceeded" in log.read_text(), WAIT_S, "the time limit")
+    assert call(result.app, "early", "later").delay().get(timeout=WAIT_S) == "later"
+    site.wait_drained()
+    assert site.runs() == Counter(["original-x", "redelivery-x", "after-x", "later"])
+    assert result.backend.get_state(result.id) == "SUCCESS"
 
 
 @pytest.mark.parametrize(

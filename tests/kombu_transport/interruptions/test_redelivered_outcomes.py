@@ -2,19 +2,22 @@
 
 from collections import Counter
 from contextlib import suppress
+from functools import partial
 
 import pytest
 from billiard.exceptions import WorkerLostError
 from celery import chord
 from celery.app.task import Context
 from celery.exceptions import TimeLimitExceeded
+from kombu import Connection
 
 from broker.client.queues.selection import redrive
 from broker.errors import NotFound
+from broker.wire.results import PutResult
 from broker.wire.task_ends import is_derived_id
 from kombu_transport.message import QUEUE_PROPERTY as QUEUE
 from kombu_transport.message import RUN_PROPERTY as RUN
-from kombu_transport.worker.outcome_claims import claim_key
+from kombu_transport.worker.outcome_claims import decide
 from tests.kombu_transport.interruptions.app import LARGE_BYTES, no_scope
 from tests.kombu_transport.interruptions.site import WAIT_S, call
 from tests.kombu_transport.lifecycle.support import history_of
@@ -202,14 +205,27 @@ def test_requeued_redriven_and_repeated_tasks_run_again(site):
     for failures in (1, 2):
         eventually(lambda n=failures: site.runs()["undo-x"] == n, WAIT_S, "the errback")
         parked = eventually(lambda: site.client.browse("first", "parked").messages, WAIT_S, "it")
-        run = Context(id=result.parent.id, properties={QUEUE: "first", RUN: (0, parked[0].id)})
-        eventually(lambda r=run: site.client.results.get(claim_key(r)) is None, WAIT_S, "no claim")
+        properties = {QUEUE: "first", RUN: (0, parked[0].id)}
+        run = Context(id=result.parent.id, properties=properties, fencing_token=2**62)
+        eventually(lambda r=run: decide(site.client, r, None) is None, WAIT_S, "no claim")
         redrive(site.client, "first")(parked)
     site.wait_for("after-x")
     wait_until_idle(site)
     order(app, *outcomes, task_id=result.parent.id).delay()
     eventually(lambda: site.runs()["undo-x"] == 3, WAIT_S, "the last failure")
     assert site.runs() == Counter({"x": 5, "undo-x": 3, "after-x": 1})
+
+
+def test_claim_is_deleted_if_cluster_rejects_its_replacement(site):
+    site.start(settings={"RAFTMQ_BODY_BYTES_MAX": str(LARGE_BYTES // 2)})
+    site.client.results.put("claim", b"failed", final=True)
+    with Connection(site.url()) as connection, connection.SimpleQueue("q") as queue:
+        queue.put("task")
+        message = queue.get(timeout=WAIT_S)
+        too_large = partial(PutResult, key="claim", value=bytes(LARGE_BYTES), unless_final=False)
+        message._delete_when_settled("claim", too_large)
+        message.ack()
+        eventually(lambda: site.client.results.get("claim") is None, WAIT_S, "the deletion")
 
 
 @pytest.mark.parametrize("end", ["crash", pytest.param("time limit", marks=pytest.mark.long)])
