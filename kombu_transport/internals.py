@@ -226,6 +226,11 @@ FEATURES: Final = (
         names=(_SENDER,),
     ),
     Feature(
+        "final states of tasks that run twice",
+        "The progress of a cut-off run may overwrite the final state of its redelivery.",
+        patches=(f"{_TASK}.update_state",),
+    ),
+    Feature(
         "final states in failed chains",
         "The later steps of a failed chain may stay pending.",
         patches=(f"{_BACKEND}.mark_as_failure",),

@@ -19,15 +19,17 @@ from celery.exceptions import Reject
 from kombu.exceptions import KombuError
 
 from broker.client import Client
-from broker.errors import InvalidArgument
+from broker.errors import InvalidArgument, RaftMQError
 from broker.task_model.dead_letters import is_dead_place
 from broker.task_model.status import RUN_FIELD, SLACK_MS, result_time_ms
 from broker.wire.queues import DEAD_LETTER, DEATHS
 from broker.wire.task_ends import EndState
-from kombu_transport.message import Message
+from kombu_transport.errors import BrokerUnavailable
+from kombu_transport.message import FENCING_TOKEN, Message
 from kombu_transport.reconnection import waiting_until_stopping
 from kombu_transport.worker import outcome_claims
 from kombu_transport.worker.dead_letters import drops_on_failure, retries_on_worker_lost
+from kombu_transport.worker.django_chords import has_counted_stored_parts
 from kombu_transport.worker.finalization import Action, Finalization, Signal, exception_info
 from kombu_transport.worker.follow_ups import send_follow_up, successor_senders
 from kombu_transport.worker.records import outcome_of_result, record_run
@@ -114,16 +116,39 @@ def is_decided(request: Any) -> bool:
     return winner is not None and not (winner.is_lost or winner.needs_run)
 
 
+def has_claimed(request: Any) -> bool:
+    """Return whether a redelivered run has claimed an outcome, which a plain `Ignore` does not."""
+    if request.message.delivery.message.count > 1:
+        with suppress(RaftMQError, BrokerUnavailable):
+            winner = _decide(request, None)
+            return winner is not None and winner.token == request._context.get(FENCING_TOKEN)
+    return False
+
+
 def check_decided_run(job: Finalization) -> Action:
     """Decide how to finalize a redelivered task whose outcome an earlier delivery has claimed."""
     request = job.request
+    backend, context = request.task.backend, request._context
     # A stored result does not prove that the task was counted in its chord.
-    must_count = request._context.chord and not counts_parts_once(request.task.backend)
-    if not must_count and (action := _check_earlier_outcome(job)) is not Action.STORE:
-        return action
+    must_count = context.chord and not counts_parts_once(backend)
+    is_counted = must_count and _is_counted(request)
     winner = _decide(request, None)
-    # It was deleted in the meantime if the earlier run had asked to be requeued.
-    return Action.REQUEUE if winner is None else _follow_claim(job, winner)
+    if not must_count and (action := _check_earlier_outcome(job)) is not Action.STORE:
+        if winner is not None and winner.is_success and winner.outcome is EndState.IGNORED:
+            record_run(request, EndState.IGNORED)  # it was replaced, and not lost
+        return action
+    if winner is None:  # deleted in the meantime, because the earlier run asked to be requeued
+        return Action.REQUEUE
+    action = _follow_claim(job, winner)
+    if is_counted:
+        context.update(chord=None)
+    return action
+
+
+def _is_counted(request: Any) -> bool:
+    meta = own_result(request)
+    is_stored = meta is not None and meta["status"] in states.READY_STATES
+    return is_stored and has_counted_stored_parts(request.task.backend, request._context.group)
 
 
 def _check_earlier_outcome(job: Finalization) -> Action:
@@ -176,7 +201,7 @@ def _prepare_failure(job: Finalization, claim: outcome_claims.Claim) -> Action:
     job.claimed = outcome_of_result(task, {"status": states.FAILURE, "result": job.result})
     if isinstance(job.result, Reject) or drops_on_failure(task):
         job.discard = request._drop
-    request.release_claim(has_failed=True)
+    request.release_claim()
     outcome_claims.deduplicate_errbacks(context, claim, outcome_claims.KEEP_S)
     return Action.FAIL
 
@@ -191,7 +216,7 @@ def earlier_claim(request: Any, error: BaseException | None = None) -> outcome_c
         claim = outcome_claims.failure_claim(request.task, context, error)
     winner = _decide(request, claim)
     if winner == claim and error is not None:
-        request.release_claim(has_failed=True)
+        request.release_claim()
         outcome_claims.deduplicate_errbacks(context, claim, outcome_claims.STEP_WINDOW_S)
     return None if winner is None or winner == claim or winner.is_lost else winner
 

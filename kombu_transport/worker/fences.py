@@ -28,6 +28,7 @@ def fencing_of(context: Any, state: str) -> tuple[int, int, int]:
         return 0, 0, 0
     if hasattr(context, _IS_KILLED):
         return message, 0, token + 1
-    if state not in states.READY_STATES:
-        return message, token, 0
-    return message, 0, token if (context.delivery_info or {}).get("redelivered") else 0
+    fence = token if (context.delivery_info or {}).get("redelivered") else 0
+    if state in states.READY_STATES:
+        return message, 0, fence
+    return message, token, fence if state == states.RETRY else 0

@@ -32,7 +32,7 @@ from kombu_transport.worker.degradation import note_unguarded_tracer
 from kombu_transport.worker.ignored_results import is_result_ignored
 from kombu_transport.worker.retry_state import has_retries_left
 from kombu_transport.worker.trial_runs import ON_TRIAL, run_trial
-from kombu_transport.worker.workflows import failing_rest_of_chain, needs_value
+from kombu_transport.worker.workflows import failing_rest_of_chain, is_readable, needs_value
 
 logger = logging.getLogger(__name__)
 
@@ -179,6 +179,32 @@ def claiming_replacement(on_replace: Callable[..., Any]) -> Callable[..., Any]:
     return claim_and_replace
 
 
+def keeping_final_state(update_state: Callable[..., Any], _: object) -> Callable[..., Any]:
+    """Wrap `Task.update_state`. A run that is going to be stopped could not undo its write."""
+
+    @wraps(update_state)
+    def update_unless_decided(task: Any, /, task_id: Any = None, *args: Any, **options: Any) -> Any:
+        if task_id in (None, task.request.id) and _has_other_final_state(task):
+            return None
+        return update_state(task, task_id, *args, **options)
+
+    return update_unless_decided
+
+
+def _has_other_final_state(task: Any) -> bool:
+    backend, context = task.backend, task.request
+    # RaftMQ's backend fences a first delivery, whose progress then needs no round trip.
+    is_first = not (context.delivery_info or {}).get("redelivered")
+    if (is_first and hasattr(backend, "mark_as_retry_early")) or not is_readable(backend):
+        return False
+    if not _must_claim(task):
+        return False
+    if backend.get_task_meta(context.id, cache=False)["status"] not in states.READY_STATES:
+        return False
+    winner = with_broker(task.app, lambda client: claims.decide(client, context, None))
+    return not (winner is None or winner.needs_run or winner.token == context.get(FENCING_TOKEN))
+
+
 def is_interruption(backend: Any, error: BaseException) -> bool:
     """Return whether an error may not recur when the finalizer completes the run."""
     own = (SoftTimeLimitExceeded, WorkerLostError, NotQueued, MaybeQueued, OSError)
@@ -244,11 +270,11 @@ def _is_earlier(claim: claims.Claim, context: Any) -> bool:
 
 
 def _defer_to(winner: claims.Claim | None, task: Any) -> None:
-    """Stop the current run if it must complete an earlier claim, or a later one has succeeded."""
+    """Stop the current run if it must complete an earlier claim, or a later run has ended."""
     if winner is None or winner.token == task.request.get(FENCING_TOKEN):
         return
     if not _is_earlier(winner, task.request):
-        if winner.has_continued:
+        if winner.has_outcome:
             _abort(task, SUPERSEDED)
     elif not winner.needs_run:
         raise claims.AlreadyDecided

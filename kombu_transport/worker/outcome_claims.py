@@ -44,7 +44,7 @@ STEP_WINDOW_S: Final = 600
 """Time for which a queue recognizes a successor, in case the finalizer sends it again."""
 
 KEEP_S: Final = 7 * 86_400
-"""Time for which a claim is kept. Only that of a lost run outlasts its message's settlement."""
+"""Time for which a claim is kept. That of a lost run outlasts its message's settlement."""
 
 RELEASED_MS: Final = 86_400_000
 """Time for which a redelivered message leaves a released claim. Voluntary requeues leave one too,
@@ -59,7 +59,7 @@ class Claim(msgspec.Struct, frozen=True, array_like=True):
     token: int  #: the fencing token of the claimant's delivery
     value: tuple[bytes, str, str] | None = None  #: (data, content type, encoding), if it was kept
     #: `RETRY` or `IGNORED` if `value` is the signature of a retry or replacement, and `FAILURE` if
-    #: it is an exception. `IGNORED` without `is_success` is a released claim of success.
+    #: it is an exception. `IGNORED` without `is_success` marks a released claim.
     outcome: EndState = EndState.SUCCESS
     cleared: tuple[str, ...] = ()  #: the successors that are absent, or that the task has removed
 
@@ -74,9 +74,9 @@ class Claim(msgspec.Struct, frozen=True, array_like=True):
         return self.is_success and self.value is None
 
     @property
-    def has_continued(self) -> bool:
-        """Whether the workflow has continued, even if the claim has been released since."""
-        return self.is_success or self.outcome is EndState.IGNORED
+    def has_outcome(self) -> bool:
+        """Whether the claimant's run has ended, even if the claim has been released since."""
+        return not self.is_lost or self.outcome is EndState.IGNORED
 
 
 class AlreadyDecided(Ignore):
@@ -157,19 +157,17 @@ def _store(client: Client, key: str, claim: Claim) -> bool:
         return False
 
 
-def release(message: Message, context: Any, *, has_failed: bool) -> None:
+def release(message: Message, context: Any, *, has_outcome: bool) -> None:
     """Have a claim removed once its message is settled, so that a redriven one can run.
 
-    The run of an earlier delivery may not have ended yet. A claim without a value is left to stop
-    it, which later deliveries skip like that of a lost run.
+    The run of an earlier delivery may not have ended yet. If this one has an outcome, a claim
+    without a value is left to stop that run. Later deliveries skip it like that of a lost run.
     """
     key, envelope = claim_key(context), message.delivery.message
-    if envelope.count <= 1:
+    if envelope.count <= 1 or not has_outcome:
         message._delete_when_settled(key)
         return
-    token = envelope.token
-    claim = Claim(False, token) if has_failed else Claim(False, token, outcome=EndState.IGNORED)
-    rest = msgspec.msgpack.encode(claim)
+    rest = msgspec.msgpack.encode(Claim(False, envelope.token, outcome=EndState.IGNORED))
     message._delete_when_settled(
         key, lambda seq: PutResult(seq, key, rest, RELEASED_MS, final=True, unless_final=False)
     )

@@ -25,7 +25,7 @@ from kombu_transport.worker.follow_ups import (
     retrying_reliably,
     retrying_until_sent,
 )
-from kombu_transport.worker.late_runs import failing_unless_claimed
+from kombu_transport.worker.late_runs import failing_unless_claimed, keeping_final_state
 from kombu_transport.worker.report import uses_raftmq
 from kombu_transport.worker.retry_state import skipping_stored_retry
 from kombu_transport.worker.time_limits import postponing_in_outage
@@ -100,6 +100,11 @@ WORKER_PATCHES: Final = (
         only_with_raftmq(retrying_reliably),
         "A retry must survive a temporary broker outage, and a late RETRY state must not overwrite "
         "its outcome.",
+    ),
+    Patch(
+        "celery.app.task:Task.update_state",
+        only_with_raftmq(keeping_final_state),
+        "A run's progress must not overwrite the final state of a concurrent run that ended first.",
     ),
     Patch(
         "celery.backends.base:Backend.mark_as_retry",

@@ -56,6 +56,7 @@ from kombu_transport.worker.evidence import (
     can_read_result,
     count_in_chord,
     earlier_claim,
+    has_claimed,
     is_decided,
     is_result_of,
     own_result,
@@ -239,12 +240,12 @@ class TrackedRequest(Request):
                 worker_state.task_ready(self)
                 self._finalize(Reason.DECIDED)
 
-    def release_claim(self, *, has_failed: bool = False) -> None:
+    def release_claim(self, *, has_outcome: bool = True) -> None:
         """Have the claim of this run's outcome released once no finalizer can need it."""
         links = self._payload[2]
         has_links = isinstance(links, dict) and any(links.values())  # cheaper than `_context`
         if has_links and is_contestable(self.task, self._context):
-            release(self.message, self._context, has_failed=has_failed)
+            release(self.message, self._context, has_outcome=has_outcome)
 
     def _hand_over_if_claimed(self, error: BaseException) -> bool:
         """Pass a killed run to the finalizer if it has claimed an outcome. Return whether so."""
@@ -330,7 +331,9 @@ class TrackedRequest(Request):
             worker_state.task_ready(self)
             return self._finalize(Reason.DECIDED)
         if return_ok or has_failed_permanently(self.task, self.message, error):
-            self.release_claim(has_failed=not isinstance(error, Retry | Ignore))
+            self.release_claim(
+                has_outcome=not isinstance(error, Retry | Ignore) or has_claimed(self)
+            )
         if isinstance(error, Reject) and not (error.requeue and self.task.acks_late):
             worker_state.task_ready(self)
             return self._finalize(Reason.REJECTED, error, self._drop)

@@ -9,8 +9,8 @@ from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 
-from celery import Celery, signals
-from celery.exceptions import Reject
+from celery import Celery, chord, signals
+from celery.exceptions import Ignore, Reject
 from celery.worker import state as worker_state
 from celery.worker.request import Request
 
@@ -20,8 +20,16 @@ from tests.support.celery_app import CONFIGURATION, URL, append
 FOLDER = "RAFTMQ_TEST_FOLDER"
 LARGE_BYTES = 100_000
 
+SETTINGS = json.loads(os.environ.get(CONFIGURATION, "{}"))
+if database := SETTINGS.pop("database", None):
+    import django
+
+    INSTALLED_APPS, DATABASES, USE_TZ = ["django_celery_results"], {"default": database}, True
+    os.environ["DJANGO_SETTINGS_MODULE"] = __name__
+    django.setup()
+
 app = Celery("interruptions", broker=os.environ.get(URL), set_as_current=FOLDER in os.environ)
-app.conf.update(json.loads(os.environ.get(CONFIGURATION, "{}")))
+app.conf.update(SETTINGS)
 
 
 def run(name, gate=""):
@@ -81,7 +89,10 @@ def contested(self, name, original, redelivery):
         raise ValueError(run(f"retry-{name}"))
     gate = "redelivery" if self.request.delivery_info["redelivered"] else "original"
     run(f"{gate}-{name}", gate)
+    self.update_state(state="PROGRESS")
     match redelivery if gate == "redelivery" else original:
+        case "ignore":
+            raise Ignore()
         case "raise":
             raise ValueError(name)
         case "retry":
@@ -89,6 +100,16 @@ def contested(self, name, original, redelivery):
         case "replace":
             return self.replace(app.signature("early", (name,)))
     return name
+
+
+@app.task(name="send chord", shared=False)
+def send_chord(*endings):
+    """Create Django's tables and send a chord, which keeps Django out of the test's process."""
+    from django.core.management import call_command
+
+    call_command("migrate", verbosity=0)
+    last = app.signature("late", ("last", "last"), queue="last")
+    chord([contested.si("x", *endings), last])(undo.si("body").on_error(undo.si("chord")))
 
 
 @signals.task_postrun.connect

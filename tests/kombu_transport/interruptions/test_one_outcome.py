@@ -2,6 +2,7 @@
 
 import time
 from collections import Counter
+from functools import partial
 from itertools import product
 
 import pytest
@@ -11,6 +12,7 @@ from broker.actions.tasks.retry_many import ACTIONS
 from broker.client import TaskFilter
 from kombu_transport.worker.late_runs import FINISHED_LATE
 from tests.kombu_transport.interruptions.site import WAIT_S, call, order
+from tests.kombu_transport.lifecycle.backends import postgresql
 from tests.support.celery_worker import lines_of
 from tests.support.cluster import eventually
 
@@ -114,9 +116,46 @@ def test_first_of_two_concurrent_runs_decides(site, first, pool, results):
 
     assert (site.runs() - runs, runs - site.runs()) == ({}, {})
     assert read_states() == states
-    if first == "redelivery":
-        assert history("return+raise")[0].message == FINISHED_LATE
+    failed = "return+raise" if first == "redelivery" else "raise+return"
+    assert [run.state for run in history(failed)] == ["failure"]
     assert [run.state for run in history("return+return")] == ["success"]
+    assert {run.state for run in history("replace+replace")} == {"ignored", "success"}
+
+
+@pytest.mark.parametrize("ending", ["return", "raise"])
+def test_run_continues_if_its_redelivery_was_ignored(site, ending):
+    (result,) = start_twice(site, {"x": (ending, "ignore")}, "threads").values()
+    site.release("redelivery")
+    site.wait_drained()
+    site.release("original")
+    (following,), state = FOLLOWING[ending]
+    site.wait_for(following.format("x"))
+    eventually(lambda: result.state == state, WAIT_S, "the final state")
+
+
+@pytest.mark.parametrize(
+    ("endings", "expected"),
+    [(("return", "raise"), "undo-body"), (("raise", "return"), "undo-chord")],
+)
+def test_django_chord_counts_part_that_ran_twice_once(site, tmp_path, endings, expected):
+    site.start()
+    database = site.enter_context(postgresql(tmp_path))
+    settings = {"result_backend": "django-db", "database": database}
+    worker = partial(site.worker, pool="threads", concurrency=2, settings=settings)
+    worker(proxied=True, options=SHORT)
+    site.producer().send_task("send chord", endings)
+    site.wait_for("original-x")
+    worker("w2", queue="celery,last")
+    site.stall()
+    site.wait_for("redelivery-x")
+    site.restore()
+    site.release("original")
+    eventually(lambda: lines_of(site.folder / "ends"), WAIT_S, "the first run")
+    site.release("redelivery")
+    site.wait_drained()
+    site.release("last")
+    site.wait_for(expected)
+    assert site.runs() == Counter(["original-x", "redelivery-x", "last", expected])
 
 
 def test_time_limit_of_cut_off_run_calls_no_errback_after_redelivery_succeeded(site):
