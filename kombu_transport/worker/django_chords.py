@@ -16,12 +16,18 @@ from celery.result import ResultSet
 _IDS_PER_QUERY: Final = 500
 
 
+def is_django_backend(backend: Any) -> bool:
+    module = sys.modules.get("django_celery_results.backends.database")
+    return module is not None and isinstance(backend, module.DatabaseBackend)
+
+
 def has_counted_stored_parts(backend: Any, group_id: str) -> bool:
     """Return whether the chord waits only for unfinished parts. False for other backends."""
-    module = sys.modules.get("django_celery_results.backends.database")
-    if module is None or not isinstance(backend, module.DatabaseBackend):
+    if not is_django_backend(backend):
         return False
-    if (counter := module.ChordCounter.objects.filter(group_id=group_id).first()) is None:
+    from django_celery_results.models import ChordCounter
+
+    if (counter := ChordCounter.objects.filter(group_id=group_id).first()) is None:
         return True
     ids = list(_task_ids(counter.group_result(app=backend.app)))
     finished = backend.TaskModel._default_manager.filter(status__in=states.READY_STATES)

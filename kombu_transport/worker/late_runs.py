@@ -197,12 +197,19 @@ def _has_other_final_state(task: Any) -> bool:
     is_first = not (context.delivery_info or {}).get("redelivered")
     if (is_first and hasattr(backend, "mark_as_retry_early")) or not is_readable(backend):
         return False
-    if not _must_claim(task):
-        return False
-    if backend.get_task_meta(context.id, cache=False)["status"] not in states.READY_STATES:
+    if not (_must_claim(task) and _may_be_final(backend, context.id)):
         return False
     winner = with_broker(task.app, lambda client: claims.decide(client, context, None))
     return not (winner is None or winner.needs_run or winner.token == context.get(FENCING_TOKEN))
+
+
+def _may_be_final(backend: Any, task_id: str) -> bool:
+    try:
+        return backend.get_task_meta(task_id, cache=False)["status"] in states.READY_STATES
+    except SoftTimeLimitExceeded:
+        raise
+    except Exception:  # noqa: BLE001  Celery cannot decode a FAILURE or RETRY with custom data
+        return True
 
 
 def is_interruption(backend: Any, error: BaseException) -> bool:

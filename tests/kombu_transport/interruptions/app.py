@@ -102,14 +102,22 @@ def contested(self, name, original, redelivery):
     return name
 
 
+@app.task(name="custom retry state", shared=False, bind=True)
+def custom_retry_state(self, name):
+    self.update_state(state="RETRY", meta={"attempt": 1})
+    self.update_state(state="PROGRESS")
+    return f"{name}-{self.backend.get_state(self.request.id)}"
+
+
 @app.task(name="send chord", shared=False)
-def send_chord(*endings):
+def send_chord(endings, has_errback):
     """Create Django's tables and send a chord, which keeps Django out of the test's process."""
     from django.core.management import call_command
 
     call_command("migrate", verbosity=0)
     last = app.signature("late", ("last", "last"), queue="last")
-    chord([contested.si("x", *endings), last])(undo.si("body").on_error(undo.si("chord")))
+    body = undo.si("body").on_error(undo.si("chord")) if has_errback else undo.si("body")
+    chord([contested.si("x", *endings), last])(body)
 
 
 @signals.task_postrun.connect

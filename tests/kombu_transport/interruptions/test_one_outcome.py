@@ -134,28 +134,42 @@ def test_run_continues_if_its_redelivery_was_ignored(site, ending):
 
 
 @pytest.mark.parametrize(
-    ("endings", "expected"),
-    [(("return", "raise"), "undo-body"), (("raise", "return"), "undo-chord")],
+    ("first", "endings", "has_errback", "expected"),
+    [
+        ("original", ("return", "raise"), True, "undo-body"),
+        ("original", ("raise", "return"), True, "undo-chord"),
+        ("original", ("return", "return"), False, "undo-body"),
+        ("redelivery", ("return", "return"), False, "undo-body"),
+    ],
 )
-def test_django_chord_counts_part_that_ran_twice_once(site, tmp_path, endings, expected):
+def test_django_chord_counts_part_that_ran_twice_once(site, first, endings, has_errback, expected):
     site.start()
-    database = site.enter_context(postgresql(tmp_path))
+    database = site.enter_context(postgresql(site.folder))
     settings = {"result_backend": "django-db", "database": database}
     worker = partial(site.worker, pool="threads", concurrency=2, settings=settings)
     worker(proxied=True, options=SHORT)
-    site.producer().send_task("send chord", endings)
+    site.producer().send_task("send chord", (endings, has_errback))
     site.wait_for("original-x")
     worker("w2", queue="celery,last")
     site.stall()
     site.wait_for("redelivery-x")
     site.restore()
-    site.release("original")
-    eventually(lambda: lines_of(site.folder / "ends"), WAIT_S, "the first run")
-    site.release("redelivery")
+    for count, gate in enumerate([first, *({"original", "redelivery"} - {first})], 1):
+        site.release(gate)
+        eventually(lambda n=count: len(lines_of(site.folder / "ends")) == n, WAIT_S, gate)
     site.wait_drained()
     site.release("last")
     site.wait_for(expected)
     assert site.runs() == Counter(["original-x", "redelivery-x", "last", expected])
+
+
+def test_progress_replaces_state_that_celery_cannot_decode(site):
+    site.results = f"db+sqlite:///{site.folder}/results.db"
+    app = site.start().producer()
+    app.backend.get_task_meta("creates the tables")
+    site.worker(pool="solo")
+    order(app, "custom retry state", "x").delay()
+    assert eventually(site.runs, WAIT_S, "the next task") == {"after-x-PROGRESS": 1}
 
 
 def test_time_limit_of_cut_off_run_calls_no_errback_after_redelivery_succeeded(site):
