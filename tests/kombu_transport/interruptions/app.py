@@ -120,7 +120,6 @@ def send_chord(endings, has_errback):
     chord([contested.si("x", *endings), last])(body)
 
 
-@signals.task_postrun.connect
 def note_end(task, args, **_):
     if task.name == "contested" and not task.request.retries:
         append(str(Path(os.environ[FOLDER]) / "ends"), args[0])
@@ -216,7 +215,8 @@ def crash_at(moment):
     return crash
 
 
-if FOLDER in os.environ:
+if FOLDER in os.environ:  # in the test's process, a receiver would affect other tests
+    signals.task_postrun.connect(note_end)
     signals.before_task_publish.connect(hang_once, weak=False)
     signals.before_task_publish.connect(crash_at("before"), weak=False)
     signals.after_task_publish.connect(crash_at("after"), weak=False)
