@@ -13,12 +13,26 @@ from typing import Any, Final
 from celery import states
 from celery.result import ResultSet
 
+from broker.task_model.workflows import tasks_of_chain
+
 _IDS_PER_QUERY: Final = 500
 
 
 def is_django_backend(backend: Any) -> bool:
     module = sys.modules.get("django_celery_results.backends.database")
     return module is not None and isinstance(backend, module.DatabaseBackend)
+
+
+def django_chord_part(backend: Any, context: Any) -> tuple[str, str] | None:
+    """Return the task ID and group ID of the part that a task is, or that ends its chain."""
+    if not is_django_backend(backend):
+        return None
+    if context.chord:
+        return context.id, context.group
+    for step in tasks_of_chain(context.chain):
+        if (options := step["options"]).get("chord"):
+            return options["task_id"], options.get("group_id")
+    return None
 
 
 def has_counted_stored_parts(backend: Any, group_id: str) -> bool:

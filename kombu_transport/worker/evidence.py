@@ -29,7 +29,11 @@ from kombu_transport.message import FENCING_TOKEN, Message
 from kombu_transport.reconnection import waiting_until_stopping
 from kombu_transport.worker import outcome_claims
 from kombu_transport.worker.dead_letters import drops_on_failure, retries_on_worker_lost
-from kombu_transport.worker.django_chords import has_counted_stored_parts
+from kombu_transport.worker.django_chords import (
+    django_chord_part,
+    has_counted_stored_parts,
+    is_django_backend,
+)
 from kombu_transport.worker.finalization import Action, Finalization, Signal, exception_info
 from kombu_transport.worker.follow_ups import send_follow_up, successor_senders
 from kombu_transport.worker.records import outcome_of_result, record_run
@@ -106,6 +110,8 @@ def check_own_result(job: Finalization) -> Action:
 
 def check_lost_run(job: Finalization) -> Action:
     """Decide how to finalize a task whose last run did not report its outcome."""
+    if is_django_backend(job.request.task.backend) and is_decided(job.request):
+        return check_decided_run(job)  # it may have been killed while waiting for a chord's counter
     action = _check_earlier_outcome(job)
     return claim_failure(job) if action is Action.STORE else action
 
@@ -126,12 +132,12 @@ def has_claimed(request: Any) -> bool:
 
 
 def check_decided_run(job: Finalization) -> Action:
-    """Decide how to finalize a redelivered task whose outcome an earlier delivery has claimed."""
+    """Decide how to finalize a task whose outcome a killed or earlier run has claimed."""
     request = job.request
     backend, context = request.task.backend, request._context
     # A stored result does not prove that the task was counted in its chord.
     must_count = context.chord and not counts_parts_once(backend)
-    is_counted = must_count and _is_counted(request)
+    is_counted = _is_counted(request)
     winner = _decide(request, None)
     if not must_count and (action := _check_earlier_outcome(job)) is not Action.STORE:
         if winner is not None and winner.is_success and winner.outcome is EndState.IGNORED:
@@ -139,16 +145,20 @@ def check_decided_run(job: Finalization) -> Action:
         return action
     if winner is None:  # deleted in the meantime, because the earlier run asked to be requeued
         return Action.REQUEUE
-    action = _follow_claim(job, winner)
+    action = _follow_claim(job, winner, is_counted)
     if is_counted:
         context.update(chord=None)
     return action
 
 
-def _is_counted(request: Any) -> bool:
-    meta = own_result(request)
+def _is_counted(request: Any) -> bool | None:
+    """Return whether a task's chord has counted its outcome, or None if that cannot be checked."""
+    if (part := django_chord_part(request.task.backend, request._context)) is None:
+        return None
+    task_id, group_id = part
+    meta = own_result(request) if task_id == request.id else stored_result(request, task_id)
     is_stored = meta is not None and meta["status"] in states.READY_STATES
-    return is_stored and has_counted_stored_parts(request.task.backend, request._context.group)
+    return is_stored and has_counted_stored_parts(request.task.backend, group_id)
 
 
 def _check_earlier_outcome(job: Finalization) -> Action:
@@ -165,10 +175,12 @@ def claim_failure(job: Finalization) -> Action:
     return Action.STORE if winner is None else _follow_claim(job, winner)
 
 
-def _follow_claim(job: Finalization, winner: outcome_claims.Claim) -> Action:
+def _follow_claim(
+    job: Finalization, winner: outcome_claims.Claim, is_counted: bool | None = None
+) -> Action:
     request, job.state, job.signal = job.request, states.FAILURE, Signal.FAILURE
     if not winner.is_success:
-        return _prepare_failure(job, winner)
+        return _prepare_failure(job, winner, is_counted)
     if winner.value is not None:
         with suppress(KombuError):
             job.result = outcome_claims.claimed_value(request.app, winner.value)
@@ -183,7 +195,9 @@ def _follow_claim(job: Finalization, winner: outcome_claims.Claim) -> Action:
     return Action.STORE
 
 
-def _prepare_failure(job: Finalization, claim: outcome_claims.Claim) -> Action:
+def _prepare_failure(
+    job: Finalization, claim: outcome_claims.Claim, is_counted: bool | None
+) -> Action:
     """Arrange to store a run's claimed error and to call its errbacks, which it may have done."""
     request = job.request
     task, context = request.task, request._context
@@ -196,8 +210,10 @@ def _prepare_failure(job: Finalization, claim: outcome_claims.Claim) -> Action:
             job.result = task.backend.exception_to_python(error)
     if (meta := own_result(request)) is not None and meta["status"] == states.FAILURE:
         job.result, job.traceback = meta["result"], meta.get("traceback")
-        if not (counts_parts_once(task.backend) or task.acks_late):
-            context.update(chord=None, chain=None)
+        if is_counted is None:
+            is_counted = not (counts_parts_once(task.backend) or task.acks_late)
+    if is_counted:
+        context.update(chord=None, chain=None)
     job.claimed = outcome_of_result(task, {"status": states.FAILURE, "result": job.result})
     if isinstance(job.result, Reject) or drops_on_failure(task):
         job.discard = request._drop

@@ -34,7 +34,7 @@ from broker.wire.results import PutResult
 from broker.wire.task_ends import EndState
 from kombu_transport.message import FENCING_TOKEN, QUEUE_PROPERTY, RUN_PROPERTY, Message
 from kombu_transport.publishing.task_call import STEP_NAMER
-from kombu_transport.worker.django_chords import is_django_backend
+from kombu_transport.worker.django_chords import django_chord_part
 from kombu_transport.worker.workflows import has_errbacks
 
 logger = logging.getLogger(__name__)
@@ -90,10 +90,8 @@ def is_contestable(task: Any, context: Any) -> bool:
         return False
     if RUN_PROPERTY not in (context.properties or ()) or context.get(FENCING_TOKEN) is None:
         return False
-    if context.chord and is_django_backend(task.backend):
-        return True
     try:
-        return has_errbacks(task.backend, context)
+        return bool(django_chord_part(task.backend, context)) or has_errbacks(task.backend, context)
     except (AttributeError, LookupError, TypeError, RecursionError):  # invalid signatures
         return False
 

@@ -9,7 +9,7 @@ from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 
-from celery import Celery, chord, signals
+from celery import Celery, chain, chord, signals
 from celery.exceptions import Ignore, Reject
 from celery.worker import state as worker_state
 from celery.worker.request import Request
@@ -110,14 +110,14 @@ def custom_retry_state(self, name):
 
 
 @app.task(name="send chord", shared=False)
-def send_chord(endings, has_errback):
+def send_chord(steps, has_errback):
     """Create Django's tables and send a chord, which keeps Django out of the test's process."""
     from django.core.management import call_command
 
     call_command("migrate", verbosity=0)
     last = app.signature("late", ("last", "last"), queue="last")
     body = undo.si("body").on_error(undo.si("chord")) if has_errback else undo.si("body")
-    chord([contested.si("x", *endings), last])(body)
+    chord([chain(*map(app.signature, steps)), last])(body)
 
 
 def note_end(task, args, **_):
@@ -200,6 +200,12 @@ def hang_once(sender, **_):
         run("hanging", "never")
 
 
+def hang_in_count(instance, created, **_):
+    """Keep the transaction that counts a part open, as if it waited for the counter's lock."""
+    if not created:
+        hang_once(type(instance).__name__)
+
+
 def crash_at(moment):
     """Return a handler that kills the worker or its pool process, once, if the test asks for it."""
 
@@ -220,3 +226,7 @@ if FOLDER in os.environ:  # in the test's process, a receiver would affect other
     signals.before_task_publish.connect(hang_once, weak=False)
     signals.before_task_publish.connect(crash_at("before"), weak=False)
     signals.after_task_publish.connect(crash_at("after"), weak=False)
+if database:
+    from django.db.models.signals import post_save
+
+    post_save.connect(hang_in_count, sender="django_celery_results.ChordCounter")

@@ -133,6 +133,11 @@ def test_run_continues_if_its_redelivery_was_ignored(site, ending):
     eventually(lambda: result.state == state, WAIT_S, "the final state")
 
 
+def django_settings(site):
+    return {"result_backend": "django-db", "database": site.enter_context(postgresql(site.folder))}
+
+
+@pytest.mark.parametrize("is_chain", [False, True])
 @pytest.mark.parametrize(
     ("first", "endings", "has_errback", "expected"),
     [
@@ -142,13 +147,14 @@ def test_run_continues_if_its_redelivery_was_ignored(site, ending):
         ("redelivery", ("return", "return"), False, "undo-body"),
     ],
 )
-def test_django_chord_counts_part_that_ran_twice_once(site, first, endings, has_errback, expected):
-    site.start()
-    database = site.enter_context(postgresql(site.folder))
-    settings = {"result_backend": "django-db", "database": database}
-    worker = partial(site.worker, pool="threads", concurrency=2, settings=settings)
+def test_django_chord_counts_part_that_ran_twice_once(
+    site, first, endings, has_errback, expected, is_chain
+):
+    app = site.start().producer()
+    worker = partial(site.worker, pool="threads", concurrency=2, settings=django_settings(site))
     worker(proxied=True, options=SHORT)
-    site.producer().send_task("send chord", (endings, has_errback))
+    steps = [call(app, "contested", "x", *endings), *[call(app, "early", "step")] * is_chain]
+    app.send_task("send chord", (steps, has_errback))
     site.wait_for("original-x")
     worker("w2", queue="celery,last")
     site.stall()
@@ -160,7 +166,22 @@ def test_django_chord_counts_part_that_ran_twice_once(site, first, endings, has_
     site.wait_drained()
     site.release("last")
     site.wait_for(expected)
-    assert site.runs() == Counter(["original-x", "redelivery-x", "last", expected])
+    later = ["step"] if is_chain and expected == "undo-body" else []
+    assert site.runs() == Counter(["original-x", "redelivery-x", *later, "last", expected])
+
+
+@pytest.mark.parametrize(("ending", "expected"), [("return", "undo-body"), ("raise", "undo-chord")])
+def test_django_chord_counts_part_that_is_killed_while_counting(site, ending, expected):
+    app = site.start().producer()
+    site.worker(pool="prefork", concurrency=2, queue="celery,last", settings=django_settings(site))
+    site.release("hang-before-ChordCounter")
+    part = call(app, "then", "x", "", ending).set(time_limit=3)
+    app.send_task("send chord", ([part], True))
+    site.wait_for("hanging")
+    site.wait_drained()
+    site.release("last")
+    site.wait_for(expected)
+    assert site.runs() == Counter(["x", "hanging", "last", expected])
 
 
 def test_progress_replaces_state_that_celery_cannot_decode(site):
