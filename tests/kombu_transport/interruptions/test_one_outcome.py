@@ -193,6 +193,7 @@ def test_progress_replaces_state_that_celery_cannot_decode(site):
     assert eventually(site.runs, WAIT_S, "the next task") == {"after-x-PROGRESS": 1}
 
 
+@pytest.mark.skipif(VERSION[:2] == (5, 6), reason="it clears its timers when it reconnects")
 def test_time_limit_of_cut_off_run_calls_no_errback_after_redelivery_succeeded(site):
     (result,) = start_twice(site, {"x": ("return", "return")}, "prefork", time_limit=15).values()
     site.release("redelivery")
