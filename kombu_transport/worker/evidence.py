@@ -145,7 +145,10 @@ def check_decided_run(job: Finalization) -> Action:
         return action
     if winner is None:  # deleted in the meantime, because the earlier run asked to be requeued
         return Action.REQUEUE
+    has_succeeded = must_count and (own_result(request) or {}).get("status") == states.SUCCESS
     action = _follow_claim(job, winner, is_counted)
+    if has_succeeded:  # Celery sends them before it stores the result
+        context.update(callbacks=None)
     if is_counted:
         context.update(chord=None)
     return action
@@ -212,12 +215,12 @@ def _prepare_failure(
         job.result, job.traceback = meta["result"], meta.get("traceback")
         if is_counted is None:
             is_counted = not (counts_parts_once(task.backend) or task.acks_late)
-    if is_counted:
-        context.update(chord=None, chain=None)
     job.claimed = outcome_of_result(task, {"status": states.FAILURE, "result": job.result})
     if isinstance(job.result, Reject) or drops_on_failure(task):
         job.discard = request._drop
-    request.release_claim()
+    request.release_claim()  # needs the chord and the chain
+    if is_counted:
+        context.update(chord=None, chain=None)
     outcome_claims.deduplicate_errbacks(context, claim, outcome_claims.KEEP_S)
     return Action.FAIL
 

@@ -7,10 +7,14 @@ from itertools import product
 
 import pytest
 from celery import VERSION, chord
+from celery.app.task import Context
 
 from broker.actions.tasks.retry_many import ACTIONS
 from broker.client import TaskFilter
+from broker.client.queues.selection import redrive
+from kombu_transport.message import QUEUE_PROPERTY, RUN_PROPERTY
 from kombu_transport.worker.late_runs import FINISHED_LATE
+from kombu_transport.worker.outcome_claims import decide
 from tests.kombu_transport.interruptions.site import WAIT_S, call, order
 from tests.kombu_transport.lifecycle.backends import postgresql
 from tests.support.celery_worker import lines_of
@@ -176,12 +180,30 @@ def test_django_chord_counts_part_that_is_killed_while_counting(site, ending, ex
     site.worker(pool="prefork", concurrency=2, queue="celery,last", settings=django_settings(site))
     site.release("hang-before-ChordCounter")
     part = call(app, "then", "x", "", ending).set(time_limit=3)
+    part.link(call(app, "early", "linked") | call(app, "early", "linked"))
     app.send_task("send chord", ([part], True))
     site.wait_for("hanging")
     site.wait_drained()
     site.release("last")
     site.wait_for(expected)
-    assert site.runs() == Counter(["x", "hanging", "last", expected])
+    linked = ["linked"] * 2 if ending == "return" else []
+    assert site.runs() == Counter(["x", "hanging", *linked, "last", expected])
+
+
+def test_django_chord_part_can_be_redriven_after_crash_in_its_errbacks(site):
+    app = site.start().producer()
+    site.client.set_policy("parking", "^celery$", {"dead-letter-exchange": "none"})
+    site.worker(pool="prefork", settings=django_settings(site))
+    (crash := site.folder / "crash-before").write_text("undo process")
+    part = call(app, "charge or drop", "x", "raise", "return").on_error(call(app, "undo", "x"))
+    app.send_task("send chord", ([part.set(task_id="part")], False))
+    parked = eventually(lambda: site.client.browse("celery", "parked").messages, WAIT_S, "it")
+    assert not crash.exists()
+    properties = {QUEUE_PROPERTY: "celery", RUN_PROPERTY: (0, parked[0].id)}
+    run = Context(id="part", properties=properties, fencing_token=2**62)
+    eventually(lambda: decide(site.client, run, None) is None, WAIT_S, "no claim")
+    redrive(site.client, "celery")(parked)
+    eventually(lambda: site.runs() == {"x": 2, "undo-x": 1}, WAIT_S, "the second run")
 
 
 def test_progress_replaces_state_that_celery_cannot_decode(site):
