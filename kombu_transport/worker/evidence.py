@@ -154,6 +154,14 @@ def check_decided_run(job: Finalization) -> Action:
     return action
 
 
+def may_be_uncounted(request: Any) -> bool:
+    """Return whether a chord part must be left to `check_decided_run`, despite a stored result."""
+    try:
+        return bool(request.chord) and _is_counted(request) is False
+    except Exception:  # noqa: BLE001  from the database; the finalizer retries and logs the query
+        return True
+
+
 def _is_counted(request: Any) -> bool | None:
     """Return whether a task's chord has counted its outcome, or None if that cannot be checked."""
     if (part := django_chord_part(request.task.backend, request._context)) is None:

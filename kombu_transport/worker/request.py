@@ -59,6 +59,7 @@ from kombu_transport.worker.evidence import (
     has_claimed,
     is_decided,
     is_result_of,
+    may_be_uncounted,
     own_result,
 )
 from kombu_transport.worker.fences import fence_run
@@ -564,7 +565,7 @@ class TrackedRequest(Request):
         meta = super()._success_was_stored(*args, **kwargs)
         if not meta or self.lifecycle is None:
             return meta
-        if not is_result_of(meta, self.message):
+        if not is_result_of(meta, self.message) or may_be_uncounted(self):
             return False
         record_run(self, EndState.SUCCESS)
         try:

@@ -200,10 +200,11 @@ def hang_once(sender, **_):
         run("hanging", "never")
 
 
-def hang_in_count(instance, created, **_):
-    """Keep the transaction that counts a part open, as if it waited for the counter's lock."""
+def interrupt_count(instance, created, **_):
+    """Hang or crash inside the transaction that counts a part, if the test asks for it."""
     if not created:
         hang_once(type(instance).__name__)
+        crash_at("before")(type(instance).__name__)
 
 
 def crash_at(moment):
@@ -229,4 +230,4 @@ if FOLDER in os.environ:  # in the test's process, a receiver would affect other
 if database:
     from django.db.models.signals import post_save
 
-    post_save.connect(hang_in_count, sender="django_celery_results.ChordCounter")
+    post_save.connect(interrupt_count, sender="django_celery_results.ChordCounter")

@@ -190,6 +190,19 @@ def test_django_chord_counts_part_that_is_killed_while_counting(site, ending, ex
     assert site.runs() == Counter(["x", "hanging", *linked, "last", expected])
 
 
+@pytest.mark.parametrize("task", ["charge", "charge or drop"])  # only the first is requeued
+def test_django_chord_counts_part_that_crashes_while_counting(site, task):
+    app = site.start().producer()
+    site.worker(pool="prefork", concurrency=2, queue="celery,last", settings=django_settings(site))
+    (crash := site.folder / "crash-before").write_text("ChordCounter process")
+    app.send_task("send chord", ([call(app, task, "x", "return")], False))
+    eventually(lambda: not crash.exists(), WAIT_S, "the crash")
+    site.wait_drained()
+    site.release("last")
+    site.wait_for("undo-body")
+    assert site.runs() == Counter(["x", "last", "undo-body"])
+
+
 def test_django_chord_part_can_be_redriven_after_crash_in_its_errbacks(site):
     app = site.start().producer()
     site.client.set_policy("parking", "^celery$", {"dead-letter-exchange": "none"})
