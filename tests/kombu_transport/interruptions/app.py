@@ -6,6 +6,7 @@ import signal
 import sys
 import time
 from contextlib import nullcontext
+from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
 
@@ -19,6 +20,7 @@ from tests.support.celery_app import CONFIGURATION, URL, append
 
 FOLDER = "RAFTMQ_TEST_FOLDER"
 LARGE_BYTES = 100_000
+CONTESTED = ContextVar("contested", default=None)
 
 SETTINGS = json.loads(os.environ.get(CONFIGURATION, "{}"))
 if database := SETTINGS.pop("database", None):
@@ -88,6 +90,7 @@ def contested(self, name, original, redelivery):
     if self.request.retries:
         raise ValueError(run(f"retry-{name}"))
     gate = "redelivery" if self.request.delivery_info["redelivered"] else "original"
+    CONTESTED.set(name)
     run(f"{gate}-{name}", gate)
     self.update_state(state="PROGRESS")
     match redelivery if gate == "redelivery" else original:
@@ -120,9 +123,11 @@ def send_chord(steps, has_errback):
     chord([chain(*map(app.signature, steps)), last])(body)
 
 
-def note_end(task, args, **_):
-    if task.name == "contested" and not task.request.retries:
-        append(str(Path(os.environ[FOLDER]) / "ends"), args[0])
+def note_end():
+    """Record a `contested` run's end. A `task_postrun` receiver would make results synchronous."""
+    if name := CONTESTED.get():
+        CONTESTED.set(None)
+        append(str(Path(os.environ[FOLDER]) / "ends"), name)
 
 
 @app.task(name="charge", shared=False, acks_late=True, reject_on_worker_lost=True)
@@ -223,7 +228,7 @@ def crash_at(moment):
 
 
 if FOLDER in os.environ:  # in the test's process, a receiver would affect other tests
-    signals.task_postrun.connect(note_end)
+    app.loader.on_process_cleanup = note_end
     signals.before_task_publish.connect(hang_once, weak=False)
     signals.before_task_publish.connect(crash_at("before"), weak=False)
     signals.after_task_publish.connect(crash_at("after"), weak=False)

@@ -8,6 +8,7 @@ from celery.exceptions import TimeLimitExceeded, WorkerLostError
 
 from broker.cli.commands.workers import connected_workers
 from broker.errors import LockLost
+from kombu_transport.errors import ResultsUnavailable
 from tests.kombu_transport.interruptions.app import SINGLETON
 from tests.kombu_transport.interruptions.site import WAIT_S, call, order
 from tests.support.cluster import eventually
@@ -104,18 +105,22 @@ def test_forked_child_does_not_hide_crash(site):
     eventually(site.client.tasks.gone_workers, 30, "the session to expire")
 
 
-def test_result_abandoned_at_shutdown_fails_its_task(site):
+@pytest.mark.parametrize(
+    ("confirm", "message"), [(False, "a result was lost"), (True, "Cannot finalize task")]
+)
+def test_result_abandoned_at_shutdown_fails_its_task(site, confirm, message):
     app = site.start().producer()
     site.results = site.url(proxied=True)
-    worker = site.worker(options={"retry_policy": {"max_retries": 0}})
+    worker = site.worker(options={"retry_policy": {"max_retries": 0}, "confirm_results": confirm})
     result = call(app, "early", "plain", "go").delay()
     site.wait_marked(1)
     worker.process.terminate()
     eventually(lambda: "Warm shutdown" in worker.log(), WAIT_S, "the shutdown to start")
     site.cut()
     site.release("go")
-    eventually(lambda: "a result was lost" in worker.log(), WAIT_S, "the worker to give up")
+    eventually(lambda: message in worker.log(), WAIT_S, "the worker to give up")
     site.restore()
     site.worker("w2", pool="solo")
-    with pytest.raises(WorkerLostError):
-        result.get(timeout=WAIT_S)
+    error = result.get(timeout=WAIT_S, propagate=False)
+    # A synchronous write fails the run, and its worker may still be there to store that error.
+    assert isinstance(error, (WorkerLostError, ResultsUnavailable) if confirm else WorkerLostError)
