@@ -29,7 +29,10 @@ pytestmark = pytest.mark.slow
 
 FOREIGN = re.compile(r"(celery|kombu|billiard|django)\b")
 PRIVATE = re.compile(r"_(?!raftmq)[a-z]\w*")
-PUBLIC = {"_asdict", "_replace", "_fields", "_make", "_current_frames", "_exit", "_meta"}
+PUBLIC = {
+    *("_asdict", "_replace", "_fields", "_make", "_current_frames", "_exit"),
+    *("_meta", "_default_manager"),
+}
 """Documented names of Python and Django."""
 TARGETS = [target for each in FEATURES for target in (*each.patches, *each.names, *each.unchecked)]
 LISTED = {re.split(r"[.:]", target)[-1] for target in TARGETS}
