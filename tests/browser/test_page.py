@@ -134,6 +134,7 @@ def test_selected_messages_can_be_moved_with_keyboard_only(open_page: Open, clie
         press(key)
     page.get_by_role("button", name="Move 2…").focus()
     press("Enter")
+    page.locator("button:focus", has_text="Cancel").wait_for()  # the dialog has opened
     page.get_by_label("Destination queue").focus()
     page.keyboard.type("to")
     press("Enter")

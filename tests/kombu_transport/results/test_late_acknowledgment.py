@@ -62,6 +62,7 @@ def embedded(monkeypatch, broker, backend, **settings):
 def test_embedded_worker_acknowledges_each_delivery_after_its_own_result(single, link, monkeypatch):
     with embedded(monkeypatch, single.url, f"raftmq://{link.address}//") as (echo, runs):
         assert echo.apply_async((0,), task_id="reused").get(timeout=30) == 0
+        eventually(lambda: not unsettled(single, "celery"), 30, "the first acknowledgment")
         link.stall()
         try:
             echo.apply_async((1,), task_id="reused")
@@ -86,6 +87,7 @@ def test_worker_without_prefetch_continues_while_result_is_unconfirmed(single, l
         runs,
     ):
         assert echo.delay(0).get(timeout=30) == 0
+        eventually(lambda: not unsettled(single, "celery"), 30, "the first acknowledgment")
         link.stall()
         try:
             results = [echo.delay(1), echo.delay(2)]
