@@ -50,6 +50,7 @@ from kombu_transport.worker.dead_letters import (
     keep,
     keeps_failed,
     requeues_on_timeout,
+    retries_on_worker_lost,
 )
 from kombu_transport.worker.declining import check_arguments
 from kombu_transport.worker.evidence import (
@@ -264,6 +265,8 @@ class TrackedRequest(Request):
 
     def _is_requeued_after(self, error: BaseException) -> bool:
         if isinstance(error, WorkerLostError):
+            if retries_on_worker_lost(self.task):  # a retry is a new message, without the claim
+                return False
             return bool(self.task.acks_late and self.task.reject_on_worker_lost)
         return isinstance(error, TimeLimitExceeded) and requeues_on_timeout(self.task)
 

@@ -203,6 +203,24 @@ def test_django_chord_counts_part_that_crashes_while_counting(site, task):
     assert site.runs() == Counter(["x", "last", "undo-body"])
 
 
+@pytest.mark.skipif(VERSION < (5, 7), reason="needs retry_on_worker_lost")
+@pytest.mark.parametrize("max_retries", [3, 0])
+def test_django_chord_part_that_has_succeeded_is_not_retried_after_crash(site, max_retries):
+    app = site.start().producer()
+    retrying = {"retry_on_worker_lost": True, "default_retry_delay": 0, "max_retries": max_retries}
+    settings = {**django_settings(site), "task_annotations": {"charge": retrying}}
+    site.worker(pool="prefork", concurrency=2, queue="celery,last", settings=settings)
+    (crash := site.folder / "crash-before").write_text("ChordCounter process")
+    part = call(app, "charge", "x", "return", "return").on_error(call(app, "undo", "x"))
+    part.link(call(app, "early", "linked"))
+    app.send_task("send chord", ([part], True))
+    eventually(lambda: not crash.exists(), WAIT_S, "the crash")
+    site.wait_drained()
+    assert site.runs() == Counter(["x", "linked", "last"])
+    site.release("last")
+    site.wait_for("undo-body")
+
+
 def test_django_chord_part_can_be_redriven_after_crash_in_its_errbacks(site):
     app = site.start().producer()
     site.client.set_policy("parking", "^celery$", {"dead-letter-exchange": "none"})
