@@ -257,6 +257,13 @@ FEATURES: Final = (
         patches=("celery.worker.consumer.mingle:Mingle.send_hello",),
     ),
     Feature(
+        "chords with django-celery-results",
+        "A chord may never run its body after a part has crashed or been redelivered.",
+        patches=("django_celery_results.backends.database:DatabaseBackend.on_chord_part_return",),
+        names=("django_celery_results.models:ChordCounter",),
+        module="django_celery_results.models",
+    ),
+    Feature(
         "time limits during an outage",
         "A task that has finished, but cannot reach the broker, may exceed its time limit.",
         patches=(f"{_PREFORK}:AsynPool._on_soft_timeout", f"{_PREFORK}:AsynPool._on_hard_timeout"),

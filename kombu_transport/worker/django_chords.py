@@ -1,55 +1,54 @@
-"""Checks whether django-celery-results has counted a chord's stored parts.
+"""Makes it safe to count a chord's part twice with django-celery-results.
 
-That backend only decrements a counter. If a part is counted twice, the counter runs out before the
-last part has finished, and the body is never sent.
+That backend decrements a counter, and gives up if a part is unfinished when it reaches zero. A
+redelivered part would thus keep the body from being sent. Here, the counter stays at one until
+every part has a final state, so a worker can also count a part whose process may not have done so.
 """
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import wraps
 from typing import Any, Final
 
 from celery import states
 from celery.result import ResultSet
 
-from broker.task_model.workflows import tasks_of_chain
+from kombu_transport.runtime.which_broker import is_raftmq_app
 
 _IDS_PER_QUERY: Final = 500
 
 
-def is_django_backend(backend: Any) -> bool:
-    module = sys.modules.get("django_celery_results.backends.database")
-    return module is not None and isinstance(backend, module.DatabaseBackend)
+def counting_until_finished(count: Callable[..., Any], _: object) -> Callable[..., Any]:
+    """Wrap `DatabaseBackend.on_chord_part_return`."""
+
+    @wraps(count)
+    def count_part(self: Any, /, request: Any, *args: Any, **options: Any) -> Any:
+        from django.db.models import F
+        from django_celery_results.models import ChordCounter
+
+        if is_raftmq_app(self.app) and request.id and request.group:
+            counters = ChordCounter.objects.filter(group_id=request.group)
+            if counters.filter(count__gt=1).update(count=F("count") - 1):
+                return None
+            if (counter := counters.first()) is not None and not _is_finished(self, counter):
+                return None
+        return count(self, request, *args, **options)
+
+    vars(count_part)["can_repeat"] = True  # an override in a subclass lacks this mark
+    return count_part
 
 
-def django_chord_part(backend: Any, context: Any) -> tuple[str, str] | None:
-    """Return the task ID and group ID of the part that a task is, or that ends its chain."""
-    if not is_django_backend(backend):
-        return None
-    if context.chord:
-        return context.id, context.group
-    for step in tasks_of_chain(context.chain):
-        if (options := step["options"]).get("chord"):
-            return options["task_id"], options.get("group_id")
-    return None
-
-
-def has_counted_stored_parts(backend: Any, group_id: str) -> bool:
-    """Return whether the chord waits only for unfinished parts. False for other backends."""
-    if not is_django_backend(backend):
-        return False
-    from django_celery_results.models import ChordCounter
-
-    if (counter := ChordCounter.objects.filter(group_id=group_id).first()) is None:
-        return True
+def _is_finished(backend: Any, counter: Any) -> bool:
     ids = list(_task_ids(counter.group_result(app=backend.app)))
     finished = backend.TaskModel._default_manager.filter(status__in=states.READY_STATES)
-    stored = sum(
-        finished.filter(task_id__in=ids[start : start + _IDS_PER_QUERY]).count()
-        for start in range(0, len(ids), _IDS_PER_QUERY)
-    )
-    return bool(counter.count <= len(ids) - stored)
+    for start in reversed(range(0, len(ids), _IDS_PER_QUERY)):
+        batch = ids[start : start + _IDS_PER_QUERY]
+        stored = finished.filter(task_id__in=batch).values_list("task_id", flat=True)
+        # A subclass may store results elsewhere.
+        if any(backend.get_state(each) not in states.READY_STATES for each in {*batch} - {*stored}):
+            return False
+    return True
 
 
 def _task_ids(result: Any) -> Iterator[str]:

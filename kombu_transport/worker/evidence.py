@@ -9,6 +9,7 @@ from __future__ import annotations
 import copy
 import logging
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, Final
 
@@ -22,6 +23,7 @@ from broker.client import Client
 from broker.errors import InvalidArgument, RaftMQError
 from broker.task_model.dead_letters import is_dead_place
 from broker.task_model.status import RUN_FIELD, SLACK_MS, result_time_ms
+from broker.task_model.workflows import parse_links, parse_signature
 from broker.wire.queues import DEAD_LETTER, DEATHS
 from broker.wire.task_ends import EndState
 from kombu_transport.errors import BrokerUnavailable
@@ -29,17 +31,12 @@ from kombu_transport.message import FENCING_TOKEN, Message
 from kombu_transport.reconnection import waiting_until_stopping
 from kombu_transport.worker import outcome_claims
 from kombu_transport.worker.dead_letters import drops_on_failure, retries_on_worker_lost
-from kombu_transport.worker.django_chords import (
-    django_chord_part,
-    has_counted_stored_parts,
-    is_django_backend,
-)
 from kombu_transport.worker.finalization import Action, Finalization, Signal, exception_info
 from kombu_transport.worker.follow_ups import send_follow_up, successor_senders
 from kombu_transport.worker.records import outcome_of_result, record_run
 from kombu_transport.worker.report import active_requests, reports_run
 from kombu_transport.worker.settlement import adopt_redelivery
-from kombu_transport.worker.workflows import counts_parts_once, is_readable
+from kombu_transport.worker.workflows import can_count_again, finish_failing, is_readable
 
 logger = logging.getLogger(__name__)
 
@@ -59,9 +56,10 @@ def check_removed(job: Finalization) -> Action:
         return check_decided_run(job)
     if not message.ending:  # discarded by Celery in this worker, not by the broker
         return Action.STORE
-    if stored_result(request, request.id)["status"] == states.SUCCESS and _can_keep_stored_success(
-        request
-    ):
+    meta = stored_result(request, request.id)
+    if meta["status"] == states.SUCCESS and _can_keep_stored_success(request):
+        if request._context.chord:
+            count_in_chord(request, meta)
         record_run(request, EndState.REVOKED, error=str(job.result))
         return Action.SETTLE
     if message.delivery.message.detail == DEAD_LETTER:
@@ -99,6 +97,8 @@ def check_own_result(job: Finalization) -> Action:
         count_in_chord(request, meta)
         if outcome is EndState.SUCCESS:
             request.release_claim()
+        elif not _is_next_step_sent(request, states.PROPAGATE_STATES):
+            finish_failing(request.task.backend, request._context.chain, meta)
         return Action.SETTLE
     if (later := _later_run(request)) is not None:  # do not overwrite the later run's result
         is_retry = later[2] > (request._context.retries or 0)
@@ -110,8 +110,6 @@ def check_own_result(job: Finalization) -> Action:
 
 def check_lost_run(job: Finalization) -> Action:
     """Decide how to finalize a task whose last run did not report its outcome."""
-    if is_django_backend(job.request.task.backend) and is_decided(job.request):
-        return check_decided_run(job)  # it may have been killed while waiting for a chord's counter
     action = _check_earlier_outcome(job)
     return claim_failure(job) if action is Action.STORE else action
 
@@ -132,12 +130,11 @@ def has_claimed(request: Any) -> bool:
 
 
 def check_decided_run(job: Finalization) -> Action:
-    """Decide how to finalize a task whose outcome a killed or earlier run has claimed."""
+    """Decide how to finalize a redelivered task whose outcome an earlier delivery has claimed."""
     request = job.request
     backend, context = request.task.backend, request._context
     # A stored result does not prove that the task was counted in its chord.
-    must_count = context.chord and not counts_parts_once(backend)
-    is_counted = _is_counted(request)
+    must_count = context.chord and not can_count_again(backend)
     winner = _decide(request, None)
     if not must_count and (action := _check_earlier_outcome(job)) is not Action.STORE:
         if winner is not None and winner.is_success and winner.outcome is EndState.IGNORED:
@@ -146,30 +143,10 @@ def check_decided_run(job: Finalization) -> Action:
     if winner is None:  # deleted in the meantime, because the earlier run asked to be requeued
         return Action.REQUEUE
     has_succeeded = must_count and (own_result(request) or {}).get("status") == states.SUCCESS
-    action = _follow_claim(job, winner, is_counted)
+    action = _follow_claim(job, winner)
     if has_succeeded:  # Celery sends them before it stores the result
         context.update(callbacks=None)
-    if is_counted:
-        context.update(chord=None)
     return action
-
-
-def may_be_uncounted(request: Any) -> bool:
-    """Return whether a chord part must be left to `check_decided_run`, despite a stored result."""
-    try:
-        return bool(request.chord) and _is_counted(request) is False
-    except Exception:  # noqa: BLE001  from the database; the finalizer retries and logs the query
-        return True
-
-
-def _is_counted(request: Any) -> bool | None:
-    """Return whether a task's chord has counted its outcome, or None if that cannot be checked."""
-    if (part := django_chord_part(request.task.backend, request._context)) is None:
-        return None
-    task_id, group_id = part
-    meta = own_result(request) if task_id == request.id else stored_result(request, task_id)
-    is_stored = meta is not None and meta["status"] in states.READY_STATES
-    return is_stored and has_counted_stored_parts(request.task.backend, group_id)
 
 
 def _check_earlier_outcome(job: Finalization) -> Action:
@@ -186,12 +163,10 @@ def claim_failure(job: Finalization) -> Action:
     return Action.STORE if winner is None else _follow_claim(job, winner)
 
 
-def _follow_claim(
-    job: Finalization, winner: outcome_claims.Claim, is_counted: bool | None = None
-) -> Action:
+def _follow_claim(job: Finalization, winner: outcome_claims.Claim) -> Action:
     request, job.state, job.signal = job.request, states.FAILURE, Signal.FAILURE
     if not winner.is_success:
-        return _prepare_failure(job, winner, is_counted)
+        return _prepare_failure(job, winner)
     if winner.value is not None:
         with suppress(KombuError):
             job.result = outcome_claims.claimed_value(request.app, winner.value)
@@ -206,9 +181,7 @@ def _follow_claim(
     return Action.STORE
 
 
-def _prepare_failure(
-    job: Finalization, claim: outcome_claims.Claim, is_counted: bool | None
-) -> Action:
+def _prepare_failure(job: Finalization, claim: outcome_claims.Claim) -> Action:
     """Arrange to store a run's claimed error and to call its errbacks, which it may have done."""
     request = job.request
     task, context = request.task, request._context
@@ -219,16 +192,15 @@ def _prepare_failure(
         ):  # from the exception's class, or a serializer that is not accepted
             error = outcome_claims.claimed_value(request.app, claim.value)
             job.result = task.backend.exception_to_python(error)
-    if (meta := own_result(request)) is not None and meta["status"] == states.FAILURE:
+    meta = own_result(request)
+    request.release_claim()  # needs the chord and the chain
+    if meta is not None and meta["status"] == states.FAILURE:
         job.result, job.traceback = meta["result"], meta.get("traceback")
-        if is_counted is None:
-            is_counted = not (counts_parts_once(task.backend) or task.acks_late)
+        if not (can_count_again(task.backend) or task.acks_late):
+            context.update(chord=None, chain=None)
     job.claimed = outcome_of_result(task, {"status": states.FAILURE, "result": job.result})
     if isinstance(job.result, Reject) or drops_on_failure(task):
         job.discard = request._drop
-    request.release_claim()  # needs the chord and the chain
-    if is_counted:
-        context.update(chord=None, chain=None)
     outcome_claims.deduplicate_errbacks(context, claim, outcome_claims.KEEP_S)
     return Action.FAIL
 
@@ -298,12 +270,19 @@ def check_claimed_chord(job: Finalization) -> Action:
 
 def check_sent_chain(job: Finalization) -> Action:
     """Keep a failure from spreading to the rest of a chain whose next task was already sent."""
-    request, context = job.request, job.request._context
-    if context.chain and (next_id := (context.chain[-1].get("options") or {}).get("task_id")):
-        is_sent = bool(_live_messages(request.message.client, next_id))
-        if is_sent or stored_result(request, next_id)["status"] != states.PENDING:
-            context.chain = None
+    if _is_next_step_sent(job.request):
+        job.request._context.chain = None
     return Action.STORE
+
+
+def _is_next_step_sent(request: Any, inconclusive: Iterable[str] = ()) -> bool:
+    """Return whether a chain's next task is in the broker, or has a state that shows it has run."""
+    steps, _ = parse_links({"chain": request._context.chain})
+    if not (steps and (next_id := parse_signature(steps[0]).options.get("task_id"))):
+        return False
+    if _live_messages(request.message.client, next_id):
+        return True
+    return stored_result(request, next_id)["status"] not in (states.PENDING, *inconclusive)
 
 
 def check_tracer_error(job: Finalization) -> Action:
@@ -413,14 +392,14 @@ def _later_run(request: Any) -> list[int] | None:
 def count_in_chord(request: Any, meta: dict[str, Any]) -> None:
     """Count a finished task in its chord, in case its process crashed before doing so.
 
-    This is safe only with RaftMQ's backend, where reporting a part is idempotent.
+    Does nothing with a backend that could then count it twice.
     """
     backend, context = request.task.backend, request._context
-    if not counts_parts_once(backend):
+    if not can_count_again(backend):
         return
     if context.chord:
         backend.on_chord_part_return(context, meta["status"], meta["result"])
-    if meta["status"] == states.SUCCESS:
+    if meta["status"] == states.SUCCESS and hasattr(backend, "repair_if_retried"):
         backend.repair_if_retried(context, meta["result"])
 
 

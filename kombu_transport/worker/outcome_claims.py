@@ -34,7 +34,6 @@ from broker.wire.results import PutResult
 from broker.wire.task_ends import EndState
 from kombu_transport.message import FENCING_TOKEN, QUEUE_PROPERTY, RUN_PROPERTY, Message
 from kombu_transport.publishing.task_call import STEP_NAMER
-from kombu_transport.worker.django_chords import django_chord_part
 from kombu_transport.worker.workflows import has_errbacks
 
 logger = logging.getLogger(__name__)
@@ -85,13 +84,13 @@ class AlreadyDecided(Ignore):
 
 
 def is_contestable(task: Any, context: Any) -> bool:
-    """Return whether a run has both successors and errbacks, or must not be counted twice."""
+    """Return whether a run has both successors and errbacks."""
     if not (context.chain or context.callbacks or context.chord):
         return False
     if RUN_PROPERTY not in (context.properties or ()) or context.get(FENCING_TOKEN) is None:
         return False
     try:
-        return bool(django_chord_part(task.backend, context)) or has_errbacks(task.backend, context)
+        return has_errbacks(task.backend, context)
     except (AttributeError, LookupError, TypeError, RecursionError):  # invalid signatures
         return False
 

@@ -18,6 +18,7 @@ from kombu_transport.runtime.shutdown import (
 )
 from kombu_transport.runtime.task_threads import marking_task_threads
 from kombu_transport.runtime.which_broker import is_raftmq_app
+from kombu_transport.worker.django_chords import counting_until_finished
 from kombu_transport.worker.extended_results import omitting_unserializable_arguments
 from kombu_transport.worker.follow_ups import (
     calling_errbacks_once,
@@ -132,6 +133,11 @@ WORKER_PATCHES: Final = (
         "celery.backends.base:Backend.chord_error_from_stack",
         failing_whole_body,
         "Record a failed chord's body, and fail the tasks that follow or enclose the chord.",
+    ),
+    Patch(
+        "django_celery_results.backends.database:DatabaseBackend.on_chord_part_return",
+        counting_until_finished,
+        "A chord would never run its body if a part was counted twice.",
     ),
     Patch(
         "celery.backends.base:Backend.store_result",

@@ -60,7 +60,6 @@ from kombu_transport.worker.evidence import (
     has_claimed,
     is_decided,
     is_result_of,
-    may_be_uncounted,
     own_result,
 )
 from kombu_transport.worker.fences import fence_run
@@ -112,6 +111,7 @@ class TrackedRequest(Request):
     acknowledged: bool
     _already_revoked: bool
     _error: BaseException | None = None  #: what ended the run
+    _is_outcome_open = False  #: it timed out, but its redelivery decides the outcome
     signum: Any = None  #: the signal that terminated the run
 
     def __init__(self, message: Any, *args: Any, **kwargs: Any) -> None:
@@ -135,6 +135,10 @@ class TrackedRequest(Request):
     @property
     def _is_tracked(self) -> bool:
         return self.lifecycle is not None and self.message.run_state.phase is not Phase.UNTRACKED
+
+    @property
+    def store_errors(self) -> Any:
+        return not self._is_outcome_open and super().store_errors
 
     # --- expiry of unique tasks -----------------------------------------------------------
 
@@ -372,6 +376,7 @@ class TrackedRequest(Request):
         error = TimeLimitExceeded(timeout)
         if requeues_on_timeout(self.task) and is_contestable(self.task, self._context):
             self._context.update(errbacks=None, chord=None, chain=None)  # the next run may succeed
+            self._is_outcome_open = True  # and this one may have claimed a success
         if self.message.run_state.phase is Phase.REPORTING:
             # The prefork pool also called `on_failure`, and a chord part must count only once.
             self._context.update(chord=None, chain=None)
@@ -568,7 +573,7 @@ class TrackedRequest(Request):
         meta = super()._success_was_stored(*args, **kwargs)
         if not meta or self.lifecycle is None:
             return meta
-        if not is_result_of(meta, self.message) or may_be_uncounted(self):
+        if not is_result_of(meta, self.message):
             return False
         record_run(self, EndState.SUCCESS)
         try:

@@ -119,15 +119,38 @@ def failing_rest_of_chain(mark_as_failure: Callable[..., Any], _: object) -> Cal
         else:  # Celery would apply this task's `ignore_result` to the later steps
             delegated = []
             unsent = [task for task in tasks_of_chain(steps) if _needs_state(self.app, task)]
+        # Celery 5.7 skips a part that has already failed, even if a crash has left it uncounted.
+        skipped = _parts_to_count_again(self, tasks_of_chain(delegated))
         request.chain = delegated
         try:
             marked = mark_as_failure(*arguments, *args, **options)
         finally:
             request.chain = chain
+        for part in skipped:
+            self.on_chord_part_return(part, state, exc)
         _fail(self, unsent, exc, state)
         return marked
 
     return mark_with_chain
+
+
+def finish_failing(backend: Any, chain: Any, failure: Mapping[str, Any]) -> None:
+    """Pass a stored failure on to the rest of its chain, in case a crash has interrupted that."""
+    tasks = [task for task in tasks_of_chain(chain) if _needs_state(backend.app, task)]
+    error, state = failure["result"], failure["status"]
+    parts = _parts_to_count_again(backend, tasks)
+    unfinished = [task for task in tasks if not _is_ready(backend, task["options"]["task_id"])]
+    _fail(backend, unfinished, error, state)
+    for part in parts:
+        backend.on_chord_part_return(part, state, error)
+
+
+def _parts_to_count_again(backend: Any, tasks: Iterable[Any]) -> list[Any]:
+    """Return the chord parts that already have a final state, if it is safe to count them."""
+    if not can_count_again(backend):
+        return []
+    parts = (_context_of(task) for task in tasks if task["options"].get("chord"))
+    return [part for part in parts if _is_ready(backend, part.id)]
 
 
 def _needs_state(app: Any, signature: Mapping[str, Any]) -> bool:
@@ -191,8 +214,13 @@ def is_readable(backend: Any) -> bool:
 
 
 def counts_parts_once(backend: Any) -> bool:
-    """Return whether reporting a chord part to the backend is idempotent."""
+    """Return whether the backend keeps the first outcome that is reported for a chord part."""
     return bool(getattr(backend, "counts_parts_once", False))
+
+
+def can_count_again(backend: Any) -> bool:
+    """Return whether it is safe to report a chord part twice. See also `django_chords`."""
+    return counts_parts_once(backend) or hasattr(backend.on_chord_part_return, "can_repeat")
 
 
 def _applies_to(backend: Any) -> bool:
@@ -208,7 +236,7 @@ def _fail(backend: Any, tasks: Iterable[Any], error: BaseException, state: str) 
     """Store a failure state for each task, then count the tasks in their chords."""
     contexts = list(map(_context_of, tasks))
     # With other backends, a part that already has a final state has already been counted.
-    is_idempotent = counts_parts_once(backend)
+    is_idempotent = can_count_again(backend)
     parts = [
         context
         for context in contexts

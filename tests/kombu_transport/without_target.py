@@ -18,6 +18,8 @@ from importlib import import_module
 from types import FunctionType
 
 import celery
+import django
+from django.conf import settings
 
 from kombu_transport import patching
 from kombu_transport.internals import FEATURES
@@ -103,6 +105,8 @@ def in_child(target):
 
 def main():
     logging.disable()
+    settings.configure(INSTALLED_APPS=["django_celery_results"])
+    django.setup()
     modules = [*TABLES.values(), *(each.module for each in FEATURES if each.module)]
     modules += [
         target.partition(":")[0] for target in TARGETS if not target.startswith(tuple(CLASSES))

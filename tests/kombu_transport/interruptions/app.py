@@ -144,6 +144,8 @@ def charge(name, *outcomes):
             raise Reject(name, requeue=True)
         case "hang":
             run("hanging", "never")
+        case "crash":
+            os.kill(os.getpid(), signal.SIGKILL)
         case "large":
             return "x" * LARGE_BYTES
     return name
@@ -205,11 +207,24 @@ def hang_once(sender, **_):
         run("hanging", "never")
 
 
-def interrupt_count(instance, created, **_):
-    """Hang or crash inside the transaction that counts a part, if the test asks for it."""
-    if not created:
-        hang_once(type(instance).__name__)
-        crash_at("before")(type(instance).__name__)
+def interrupt_count(execute, sql, *args):
+    """Hang or crash around the query that counts a part, if the test asks for it."""
+    if not (sql.startswith("UPDATE") and "chordcounter" in sql):
+        return execute(sql, *args)
+    hang_once("ChordCounter")
+    crash_at("before")("ChordCounter")
+    result = execute(sql, *args)
+    crash_at("after")("ChordCounter")
+    return result
+
+
+def watch_queries(connection, **_):
+    connection.execute_wrappers[:] = [interrupt_count]
+
+
+def crash_after_failure(sender, instance, **_):
+    if instance.status == "FAILURE":
+        transaction.on_commit(partial(crash_at("after"), "FAILURE"))
 
 
 def crash_at(moment):
@@ -233,6 +248,9 @@ if FOLDER in os.environ:  # in the test's process, a receiver would affect other
     signals.before_task_publish.connect(crash_at("before"), weak=False)
     signals.after_task_publish.connect(crash_at("after"), weak=False)
 if database:
+    from django.db import transaction
+    from django.db.backends.signals import connection_created
     from django.db.models.signals import post_save
 
-    post_save.connect(interrupt_count, sender="django_celery_results.ChordCounter")
+    connection_created.connect(watch_queries)
+    post_save.connect(crash_after_failure, sender="django_celery_results.TaskResult")

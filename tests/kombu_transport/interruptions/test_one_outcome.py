@@ -2,21 +2,15 @@
 
 import time
 from collections import Counter
-from functools import partial
 from itertools import product
 
 import pytest
 from celery import VERSION, chord
-from celery.app.task import Context
 
 from broker.actions.tasks.retry_many import ACTIONS
 from broker.client import TaskFilter
-from broker.client.queues.selection import redrive
-from kombu_transport.message import QUEUE_PROPERTY, RUN_PROPERTY
 from kombu_transport.worker.late_runs import FINISHED_LATE
-from kombu_transport.worker.outcome_claims import decide
 from tests.kombu_transport.interruptions.site import WAIT_S, call, order
-from tests.kombu_transport.lifecycle.backends import postgresql
 from tests.support.celery_worker import lines_of
 from tests.support.cluster import eventually
 
@@ -137,106 +131,6 @@ def test_run_continues_if_its_redelivery_was_ignored(site, ending):
     eventually(lambda: result.state == state, WAIT_S, "the final state")
 
 
-def django_settings(site):
-    return {"result_backend": "django-db", "database": site.enter_context(postgresql(site.folder))}
-
-
-@pytest.mark.parametrize("is_chain", [False, True])
-@pytest.mark.parametrize(
-    ("first", "endings", "has_errback", "expected"),
-    [
-        ("original", ("return", "raise"), True, "undo-body"),
-        ("original", ("raise", "return"), True, "undo-chord"),
-        ("original", ("return", "return"), False, "undo-body"),
-        ("redelivery", ("return", "return"), False, "undo-body"),
-    ],
-)
-def test_django_chord_counts_part_that_ran_twice_once(
-    site, first, endings, has_errback, expected, is_chain
-):
-    app = site.start().producer()
-    worker = partial(site.worker, pool="threads", concurrency=2, settings=django_settings(site))
-    worker(proxied=True, options=SHORT)
-    steps = [call(app, "contested", "x", *endings), *[call(app, "early", "step")] * is_chain]
-    app.send_task("send chord", (steps, has_errback))
-    site.wait_for("original-x")
-    worker("w2", queue="celery,last")
-    site.stall()
-    site.wait_for("redelivery-x")
-    site.restore()
-    for count, gate in enumerate([first, *({"original", "redelivery"} - {first})], 1):
-        site.release(gate)
-        eventually(lambda n=count: len(lines_of(site.folder / "ends")) == n, WAIT_S, gate)
-    site.wait_drained()
-    site.release("last")
-    site.wait_for(expected)
-    later = ["step"] if is_chain and expected == "undo-body" else []
-    assert site.runs() == Counter(["original-x", "redelivery-x", *later, "last", expected])
-
-
-@pytest.mark.parametrize(("ending", "expected"), [("return", "undo-body"), ("raise", "undo-chord")])
-def test_django_chord_counts_part_that_is_killed_while_counting(site, ending, expected):
-    app = site.start().producer()
-    site.worker(pool="prefork", concurrency=2, queue="celery,last", settings=django_settings(site))
-    site.release("hang-before-ChordCounter")
-    part = call(app, "then", "x", "", ending).set(time_limit=3)
-    part.link(call(app, "early", "linked") | call(app, "early", "linked"))
-    app.send_task("send chord", ([part], True))
-    site.wait_for("hanging")
-    site.wait_drained()
-    site.release("last")
-    site.wait_for(expected)
-    linked = ["linked"] * 2 if ending == "return" else []
-    assert site.runs() == Counter(["x", "hanging", *linked, "last", expected])
-
-
-@pytest.mark.parametrize("task", ["charge", "charge or drop"])  # only the first is requeued
-def test_django_chord_counts_part_that_crashes_while_counting(site, task):
-    app = site.start().producer()
-    site.worker(pool="prefork", concurrency=2, queue="celery,last", settings=django_settings(site))
-    (crash := site.folder / "crash-before").write_text("ChordCounter process")
-    app.send_task("send chord", ([call(app, task, "x", "return")], False))
-    eventually(lambda: not crash.exists(), WAIT_S, "the crash")
-    site.wait_drained()
-    site.release("last")
-    site.wait_for("undo-body")
-    assert site.runs() == Counter(["x", "last", "undo-body"])
-
-
-@pytest.mark.skipif(VERSION < (5, 7), reason="needs retry_on_worker_lost")
-@pytest.mark.parametrize("max_retries", [3, 0])
-def test_django_chord_part_that_has_succeeded_is_not_retried_after_crash(site, max_retries):
-    app = site.start().producer()
-    retrying = {"retry_on_worker_lost": True, "default_retry_delay": 0, "max_retries": max_retries}
-    settings = {**django_settings(site), "task_annotations": {"charge": retrying}}
-    site.worker(pool="prefork", concurrency=2, queue="celery,last", settings=settings)
-    (crash := site.folder / "crash-before").write_text("ChordCounter process")
-    part = call(app, "charge", "x", "return", "return").on_error(call(app, "undo", "x"))
-    part.link(call(app, "early", "linked"))
-    app.send_task("send chord", ([part], True))
-    eventually(lambda: not crash.exists(), WAIT_S, "the crash")
-    site.wait_drained()
-    assert site.runs() == Counter(["x", "linked", "last"])
-    site.release("last")
-    site.wait_for("undo-body")
-
-
-def test_django_chord_part_can_be_redriven_after_crash_in_its_errbacks(site):
-    app = site.start().producer()
-    site.client.set_policy("parking", "^celery$", {"dead-letter-exchange": "none"})
-    site.worker(pool="prefork", settings=django_settings(site))
-    (crash := site.folder / "crash-before").write_text("undo process")
-    part = call(app, "charge or drop", "x", "raise", "return").on_error(call(app, "undo", "x"))
-    app.send_task("send chord", ([part.set(task_id="part")], False))
-    parked = eventually(lambda: site.client.browse("celery", "parked").messages, WAIT_S, "it")
-    assert not crash.exists()
-    properties = {QUEUE_PROPERTY: "celery", RUN_PROPERTY: (0, parked[0].id)}
-    run = Context(id="part", properties=properties, fencing_token=2**62)
-    eventually(lambda: decide(site.client, run, None) is None, WAIT_S, "no claim")
-    redrive(site.client, "celery")(parked)
-    eventually(lambda: site.runs() == {"x": 2, "undo-x": 1}, WAIT_S, "the second run")
-
-
 def test_progress_replaces_state_that_celery_cannot_decode(site):
     site.results = f"db+sqlite:///{site.folder}/results.db"
     app = site.start().producer()
@@ -350,6 +244,22 @@ def test_chain_that_task_stopped_is_not_revived(site):
     assert workflow.delay().parent.get(timeout=WAIT_S) == "x"
     site.wait_drained()
     assert site.runs() == Counter(["x", "linked"])
+
+
+@pytest.mark.skipif(VERSION < (5, 7), reason="needs retry_on_worker_lost")
+@pytest.mark.parametrize("results", ["raftmq", "redis"], indirect=True)
+@pytest.mark.parametrize("is_claimed", [True, False])
+def test_crashed_task_is_retried_unless_it_has_claimed_success(site, results, is_claimed):
+    app = site.start().producer()
+    retrying = {"retry_on_worker_lost": True, "default_retry_delay": 0}
+    site.worker(settings={"task_annotations": {"charge": retrying}})
+    if is_claimed:
+        (site.folder / "crash-before").write_text("after process")
+    workflow = order(app, "charge", "x", "return" if is_claimed else "crash", "return")
+    assert workflow.delay().get(timeout=WAIT_S) == "after-x"
+    site.wait_drained()
+    assert not (site.folder / "crash-before").exists()
+    assert site.runs() == {"x": 1 if is_claimed else 2, "after-x": 1}
 
 
 def test_own_error_after_retry_calls_errback(site):

@@ -154,6 +154,18 @@ def test_requeued_time_limit_calls_no_errback(site):
     assert site.runs() == Counter(["x", "hanging", "x", "after-x"])
 
 
+@pytest.mark.parametrize("results", ["raftmq", "redis"], indirect=True)
+def test_requeued_time_limit_keeps_claimed_success(site, results):
+    app = site.start().producer()
+    site.worker(queue="first,celery")
+    site.release("hang-before-after")
+    result = order(app, "return", "raise", task="charge or drop", time_limit=3).delay()
+    assert result.get(timeout=WAIT_S) == "after-x"
+    wait_until_idle(site)
+    assert site.runs() == Counter(["x", "hanging", "after-x"])
+    assert result.parent.state == "SUCCESS"
+
+
 def test_custom_request_can_requeue_without_calling_super(site):
     app = site.start().producer()
     site.worker()

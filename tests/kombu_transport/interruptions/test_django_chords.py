@@ -1,0 +1,198 @@
+"""Tests that a chord with django-celery-results ends once, after a crash or a redelivery."""
+
+from collections import Counter
+from functools import partial
+
+import pytest
+from celery import VERSION, group
+from celery.app.task import Context
+
+from broker.client.queues.selection import redrive
+from kombu_transport.message import QUEUE_PROPERTY, RUN_PROPERTY
+from kombu_transport.worker.outcome_claims import decide
+from tests.kombu_transport.interruptions.site import WAIT_S, call
+from tests.kombu_transport.lifecycle.backends import postgresql
+from tests.support.celery_worker import lines_of
+from tests.support.cluster import eventually
+
+pytestmark = pytest.mark.slow
+
+SHORT = {"session_grace": 1}
+
+
+def django_settings(site):
+    return {"result_backend": "django-db", "database": site.enter_context(postgresql(site.folder))}
+
+
+def run_through_crash(site, steps, crash, *, has_errback=False, while_down=None):
+    """Send a chord, crash as in "before ChordCounter worker", and let the chord's last part end."""
+    moment, place, victim = crash.split()
+    worker = partial(site.worker, concurrency=2, settings=django_settings(site), options=SHORT)
+    worker()
+    (order := site.folder / f"crash-{moment}").write_text(f"{place} {victim}")
+    site.producer().send_task("send chord", (steps, has_errback))
+    eventually(lambda: not order.exists(), WAIT_S, "the crash")
+    if while_down is not None:
+        while_down()
+    worker("w2", queue="celery,last" if victim == "worker" else "last")
+    site.wait_drained()
+    assert not site.runs().keys() & {"undo-body", "undo-chord"}
+    site.release("last")
+
+
+@pytest.mark.parametrize("is_chain", [False, True])
+@pytest.mark.parametrize(
+    ("first", "endings", "has_errback", "expected"),
+    [
+        ("original", ("return", "raise"), True, "undo-body"),
+        ("original", ("raise", "return"), True, "undo-chord"),
+        ("original", ("return", "return"), False, "undo-body"),
+        ("redelivery", ("return", "return"), False, "undo-body"),
+    ],
+)
+def test_chord_counts_part_that_ran_twice_once(
+    site, first, endings, has_errback, expected, is_chain
+):
+    app = site.start().producer()
+    worker = partial(site.worker, pool="threads", concurrency=2, settings=django_settings(site))
+    worker(proxied=True, options=SHORT)
+    steps = [call(app, "contested", "x", *endings), *[call(app, "early", "step")] * is_chain]
+    app.send_task("send chord", (steps, has_errback))
+    site.wait_for("original-x")
+    worker("w2", queue="celery,last")
+    site.stall()
+    site.wait_for("redelivery-x")
+    site.restore()
+    for count, gate in enumerate([first, *({"original", "redelivery"} - {first})], 1):
+        site.release(gate)
+        eventually(lambda n=count: len(lines_of(site.folder / "ends")) == n, WAIT_S, gate)
+    site.wait_drained()
+    site.release("last")
+    site.wait_for(expected)
+    later = ["step"] * (1 if has_errback else 2) if is_chain and expected == "undo-body" else []
+    assert site.runs() == Counter(["original-x", "redelivery-x", *later, "last", expected])
+
+
+@pytest.mark.parametrize(
+    ("part", "expected"),
+    [
+        (("then", "x", "", "return"), "undo-body"),
+        (("then", "x", "", "raise"), "undo-chord"),
+        (("charge or drop", "x", "return", "return"), "undo-body"),  # is requeued
+    ],
+)
+def test_chord_counts_part_that_is_killed_while_counting(site, part, expected):
+    app = site.start().producer()
+    site.worker(pool="prefork", concurrency=2, queue="celery,last", settings=django_settings(site))
+    site.release("hang-before-ChordCounter")
+    part = call(app, *part).set(time_limit=3)
+    part.link(call(app, "early", "linked") | call(app, "early", "linked"))
+    app.send_task("send chord", ([part], True))
+    site.wait_for("hanging")
+    site.wait_drained()
+    site.release("last")
+    site.wait_for(expected)
+    linked = ["linked"] * 2 if expected == "undo-body" else []
+    assert site.runs() == Counter(["x", "hanging", *linked, "last", expected])
+
+
+@pytest.mark.parametrize(
+    ("part", "crash", "has_errback"),
+    [
+        (("early", "x"), "before ChordCounter worker", False),
+        (("early", "x"), "after ChordCounter worker", False),
+        (("early", "x"), "before ChordCounter worker", True),
+        (("charge", "x", "return"), "before ChordCounter process", True),
+        (("charge", "x", "return"), "after ChordCounter worker", True),
+        (("charge or drop", "x", "return"), "before ChordCounter process", True),
+    ],
+)
+def test_chord_counts_part_that_crashes_while_counting(site, part, crash, has_errback):
+    app = site.start().producer()
+    run_through_crash(site, [call(app, *part)], crash, has_errback=has_errback)
+    site.wait_for("undo-body")
+    site.wait_drained()
+    assert site.runs() == Counter(["x", "last", "undo-body"])
+
+
+def test_chord_counts_succeeded_part_whose_redelivery_is_purged(site):
+    def purge():
+        eventually(lambda: site.cluster.queue("celery").ready, WAIT_S, "the requeue")
+        site.client.purge_queue("celery")
+
+    app = site.start().producer()
+    run_through_crash(
+        site, [call(app, "late", "x")], "before ChordCounter worker", while_down=purge
+    )
+    site.wait_for("undo-body")
+    assert site.runs() == Counter(["x", "last", "undo-body"])
+
+
+@pytest.mark.parametrize(
+    ("crash", "has_errback"),
+    [
+        ("before ChordCounter process", True),
+        ("before ChordCounter process", False),
+        ("before ChordCounter worker", False),
+        ("after FAILURE worker", False),  # the later step has no state yet
+    ],
+)
+def test_chord_fails_if_chain_crashes_while_failing(site, crash, has_errback):
+    app = site.start().producer()
+    steps = [call(app, "then", "x", "", "raise"), call(app, "early", "step")]
+    run_through_crash(site, steps, crash, has_errback=has_errback)
+
+    def has_body_failed():
+        return ("undo", "failure") in {(run.task, run.state) for run in site.client.tasks.runs()}
+
+    eventually(has_body_failed, WAIT_S, "the body to fail")
+    site.wait_drained()
+    assert site.runs() == Counter(["x", "last", *["undo-chord"] * has_errback])
+
+
+@pytest.mark.parametrize(("ending", "expected"), [("return", "undo-body"), ("raise", "undo-chord")])
+def test_chord_waits_for_part_that_ends_in_group(site, ending, expected):
+    app = site.start().producer()
+    site.worker(pool="threads", concurrency=2, queue="celery,last", settings=django_settings(site))
+    members = group(call(app, "early", name) for name in "abc")
+    app.send_task("send chord", ([call(app, "then", "x", "", ending), members], True))
+    site.wait_for("x", "last")
+    site.wait_drained()
+    site.release("last")
+    site.wait_for(expected)
+    site.wait_drained()
+    assert site.runs() == Counter(["x", *("abc" if ending == "return" else ""), "last", expected])
+
+
+@pytest.mark.skipif(VERSION < (5, 7), reason="needs retry_on_worker_lost")
+@pytest.mark.parametrize("max_retries", [3, 0])
+def test_chord_part_that_has_succeeded_is_not_retried_after_crash(site, max_retries):
+    app = site.start().producer()
+    retrying = {"retry_on_worker_lost": True, "default_retry_delay": 0, "max_retries": max_retries}
+    settings = {**django_settings(site), "task_annotations": {"charge": retrying}}
+    site.worker(pool="prefork", concurrency=2, queue="celery,last", settings=settings)
+    (crash := site.folder / "crash-before").write_text("ChordCounter process")
+    part = call(app, "charge", "x", "return", "return").on_error(call(app, "undo", "x"))
+    part.link(call(app, "early", "linked"))
+    app.send_task("send chord", ([part], True))
+    eventually(lambda: not crash.exists(), WAIT_S, "the crash")
+    site.wait_drained()
+    assert site.runs() == Counter(["x", "linked", "last"])
+    site.release("last")
+    site.wait_for("undo-body")
+
+
+def test_chord_part_can_be_redriven_after_crash_in_its_errbacks(site):
+    app = site.start().producer()
+    site.client.set_policy("parking", "^celery$", {"dead-letter-exchange": "none"})
+    site.worker(pool="prefork", settings=django_settings(site))
+    (crash := site.folder / "crash-before").write_text("undo process")
+    part = call(app, "charge or drop", "x", "raise", "return").on_error(call(app, "undo", "x"))
+    app.send_task("send chord", ([part.set(task_id="part")], False))
+    parked = eventually(lambda: site.client.browse("celery", "parked").messages, WAIT_S, "it")
+    assert not crash.exists()
+    properties = {QUEUE_PROPERTY: "celery", RUN_PROPERTY: (0, parked[0].id)}
+    run = Context(id="part", properties=properties, fencing_token=2**62)
+    eventually(lambda: decide(site.client, run, None) is None, WAIT_S, "no claim")
+    redrive(site.client, "celery")(parked)
+    eventually(lambda: site.runs() == {"x": 2, "undo-x": 1}, WAIT_S, "the second run")
