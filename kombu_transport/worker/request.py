@@ -259,8 +259,10 @@ class TrackedRequest(Request):
             return False
         is_final = has_failed_permanently(self.task, self.message, error)
         try:
-            if earlier_claim(self, error if is_final else None) is None:
+            if (winner := earlier_claim(self, error if is_final else None)) is None:
                 return False
+            if winner.needs_run and isinstance(error, WorkerLostError) and not is_final:
+                return False  # its retry provides the value
         except (RaftMQError, BrokerUnavailable) as problem:
             logger.warning("Cannot check the outcome of task %s yet: %s", self.id, problem)
         worker_state.task_ready(self)
@@ -374,12 +376,11 @@ class TrackedRequest(Request):
                 handle()
             return
         error = TimeLimitExceeded(timeout)
-        if requeues_on_timeout(self.task) and is_contestable(self.task, self._context):
-            self._context.update(errbacks=None, chord=None, chain=None)  # the next run may succeed
-            self._is_outcome_open = True  # and this one may have claimed a success
+        context = self._context
+        may_have_claim, is_part = is_contestable(self.task, context), bool(context.chord)
         if self.message.run_state.phase is Phase.REPORTING:
             # The prefork pool also called `on_failure`, and a chord part must count only once.
-            self._context.update(chord=None, chain=None)
+            context.update(chord=None, chain=None)
         elif self._report_end(error, has_returned=False):
             self._error = error
             record_run(self, EndState.FAILURE, error=error)
@@ -389,6 +390,10 @@ class TrackedRequest(Request):
                 keep(self.app, self.message)
         else:
             return
+        if requeues_on_timeout(self.task):  # the next run may succeed, or complete this one
+            errbacks = None if may_have_claim else context.errbacks
+            context.update(errbacks=errbacks, chord=None, chain=None)
+            self._is_outcome_open = may_have_claim or is_part
         try:
             self._fail_in_main_process(error, handle)
         finally:

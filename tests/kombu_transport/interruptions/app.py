@@ -209,6 +209,8 @@ def hang_once(sender, **_):
 
 def interrupt_count(execute, sql, *args):
     """Hang or crash around the query that counts a part, if the test asks for it."""
+    if sql.startswith("DELETE") and "chordcounter" in sql:
+        hang_once("last count")  # with a lock on the counter
     if not (sql.startswith("UPDATE") and "chordcounter" in sql):
         return execute(sql, *args)
     hang_once("ChordCounter")
@@ -222,9 +224,20 @@ def watch_queries(connection, **_):
     connection.execute_wrappers[:] = [interrupt_count]
 
 
-def crash_after_failure(sender, instance, **_):
-    if instance.status == "FAILURE":
-        transaction.on_commit(partial(crash_at("after"), "FAILURE"))
+def crashing_after_failure(store_result):
+    def store(task_id, result, state, *args, **options):
+        stored = store_result(task_id, result, state, *args, **options)
+        if state == "FAILURE":
+            getattr(app.backend, "settle", list)()
+            crash_at("after")("FAILURE")
+        return stored
+
+    return store
+
+
+def watch_failures(**_):
+    if (Path(os.environ[FOLDER]) / "watch-failures").exists():
+        app.backend.store_result = crashing_after_failure(app.backend.store_result)
 
 
 def crash_at(moment):
@@ -247,10 +260,8 @@ if FOLDER in os.environ:  # in the test's process, a receiver would affect other
     signals.before_task_publish.connect(hang_once, weak=False)
     signals.before_task_publish.connect(crash_at("before"), weak=False)
     signals.after_task_publish.connect(crash_at("after"), weak=False)
+    signals.worker_process_init.connect(watch_failures)
 if database:
-    from django.db import transaction
     from django.db.backends.signals import connection_created
-    from django.db.models.signals import post_save
 
     connection_created.connect(watch_queries)
-    post_save.connect(crash_after_failure, sender="django_celery_results.TaskResult")

@@ -27,14 +27,18 @@ def django_settings(site):
 def run_through_crash(site, steps, crash, *, has_errback=False, while_down=None):
     """Send a chord, crash as in "before ChordCounter worker", and let the chord's last part end."""
     moment, place, victim = crash.split()
-    worker = partial(site.worker, concurrency=2, settings=django_settings(site), options=SHORT)
-    worker()
+    worker = partial(site.worker, settings=django_settings(site), options=SHORT)
+    worker(concurrency=1)  # so that the whole chord is sent before the crash
     (order := site.folder / f"crash-{moment}").write_text(f"{place} {victim}")
     site.producer().send_task("send chord", (steps, has_errback))
+    if "go" in steps[0].args:  # acknowledged early, so it would run again without a start mark
+        eventually(site.client.tasks.runs, WAIT_S, "the chord to be sent")
+        site.wait_marked(1)
+        site.release("go")
     eventually(lambda: not order.exists(), WAIT_S, "the crash")
     if while_down is not None:
         while_down()
-    worker("w2", queue="celery,last" if victim == "worker" else "last")
+    worker("w2", concurrency=2, queue="celery,last" if victim == "worker" else "last")
     site.wait_drained()
     assert not site.runs().keys() & {"undo-body", "undo-chord"}
     site.release("last")
@@ -99,12 +103,18 @@ def test_chord_counts_part_that_is_killed_while_counting(site, part, expected):
 @pytest.mark.parametrize(
     ("part", "crash", "has_errback"),
     [
-        (("early", "x"), "before ChordCounter worker", False),
-        (("early", "x"), "after ChordCounter worker", False),
-        (("early", "x"), "before ChordCounter worker", True),
+        (("early", "x", "go"), "before ChordCounter worker", False),
+        (("early", "x", "go"), "after ChordCounter worker", False),
+        (("early", "x", "go"), "before ChordCounter worker", True),
         (("charge", "x", "return"), "before ChordCounter process", True),
         (("charge", "x", "return"), "after ChordCounter worker", True),
         (("charge or drop", "x", "return"), "before ChordCounter process", True),
+        pytest.param(
+            ("charge or drop", "x", "return"),
+            "before ChordCounter process",
+            False,
+            marks=pytest.mark.skipif(VERSION < (5, 7), reason="Celery fails the part"),
+        ),
     ],
 )
 def test_chord_counts_part_that_crashes_while_counting(site, part, crash, has_errback):
@@ -113,6 +123,30 @@ def test_chord_counts_part_that_crashes_while_counting(site, part, crash, has_er
     site.wait_for("undo-body")
     site.wait_drained()
     assert site.runs() == Counter(["x", "last", "undo-body"])
+
+
+def test_worker_does_not_wait_for_counter_that_timed_out_process_has_locked(site):
+    app = site.start().producer()
+    site.worker(concurrency=2, queue="celery,last", settings=django_settings(site))
+    site.release("last")
+    site.release("hang-before-last count")
+    app.send_task("send chord", ([call(app, "early", "x", "go").set(time_limit=8)], True))
+    runs = site.client.tasks.runs
+    eventually(lambda: any(run.task == "late" for run in runs()), WAIT_S, "the other part")
+    site.release("go")
+    site.wait_for("undo-body")
+    assert site.runs() == Counter(["x", "last", "hanging", "undo-body"])
+
+
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_chord_waits_for_part_that_time_limit_has_requeued(site, pool):
+    app = site.start().producer()
+    site.worker(pool=pool, concurrency=2, queue="celery,last", settings=django_settings(site))
+    site.release("last")
+    part = call(app, "charge or drop", "x", "hang", "return").set(time_limit=3)
+    app.send_task("send chord", ([part], False))
+    site.wait_for("undo-body")
+    assert site.runs() == Counter(["x", "hanging", "x", "last", "undo-body"])
 
 
 def test_chord_counts_succeeded_part_whose_redelivery_is_purged(site):
@@ -139,15 +173,18 @@ def test_chord_counts_succeeded_part_whose_redelivery_is_purged(site):
 )
 def test_chord_fails_if_chain_crashes_while_failing(site, crash, has_errback):
     app = site.start().producer()
-    steps = [call(app, "then", "x", "", "raise"), call(app, "early", "step")]
+    site.release("watch-failures")
+    steps = [call(app, "then", "x", "go", "raise"), call(app, "early", "step")]
     run_through_crash(site, steps, crash, has_errback=has_errback)
 
     def has_body_failed():
         return ("undo", "failure") in {(run.task, run.state) for run in site.client.tasks.runs()}
 
     eventually(has_body_failed, WAIT_S, "the body to fail")
+    errbacks = ["undo-chord"] * has_errback
+    site.wait_for(*errbacks)  # they are sent after the body is recorded
     site.wait_drained()
-    assert site.runs() == Counter(["x", "last", *["undo-chord"] * has_errback])
+    assert site.runs() == Counter(["x", "last", *errbacks])
 
 
 @pytest.mark.parametrize(("ending", "expected"), [("return", "undo-body"), ("raise", "undo-chord")])

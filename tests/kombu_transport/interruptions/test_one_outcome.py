@@ -10,6 +10,7 @@ from celery import VERSION, chord
 from broker.actions.tasks.retry_many import ACTIONS
 from broker.client import TaskFilter
 from kombu_transport.worker.late_runs import FINISHED_LATE
+from tests.kombu_transport.interruptions.app import LARGE_BYTES
 from tests.kombu_transport.interruptions.site import WAIT_S, call, order
 from tests.support.celery_worker import lines_of
 from tests.support.cluster import eventually
@@ -260,6 +261,34 @@ def test_crashed_task_is_retried_unless_it_has_claimed_success(site, results, is
     site.wait_drained()
     assert not (site.folder / "crash-before").exists()
     assert site.runs() == {"x": 1 if is_claimed else 2, "after-x": 1}
+
+
+@pytest.mark.skipif(VERSION < (5, 7), reason="needs retry_on_worker_lost")
+def test_crashed_task_is_retried_if_its_claim_lacks_the_value(site):
+    app = site.start(settings={"RAFTMQ_BODY_BYTES_MAX": str(LARGE_BYTES // 2)}).producer()
+    retrying = {"retry_on_worker_lost": True, "default_retry_delay": 0}
+    site.worker(settings={"task_annotations": {"charge": retrying}})
+    (site.folder / "crash-before").write_text("size process")
+    first = call(app, "charge", "x", "large", "large").on_error(call(app, "undo", "x"))
+    (first.set(ignore_result=True) | app.signature("size", compression="gzip")).delay()
+    site.wait_for(f"size-{LARGE_BYTES}")
+    assert site.runs() == Counter(["x", "x", f"size-{LARGE_BYTES}"])
+
+
+@pytest.mark.parametrize("results", ["raftmq", "redis"], indirect=True)
+def test_failure_reaches_rest_of_chain_after_crash(site, results):
+    app = site.start().producer()
+    site.release("watch-failures")
+    site.worker(options=SHORT)
+    (crash := site.folder / "crash-after").write_text("FAILURE worker")
+    result = (call(app, "then", "x", "go", "raise") | app.signature("after")).delay()
+    site.wait_marked(1)
+    site.release("go")
+    eventually(lambda: not crash.exists(), WAIT_S, "the crash")
+    assert app.backend.get_state(result.id) == "PENDING"
+    site.worker("w2", pool="solo")
+    eventually(result.failed, WAIT_S, "the last step to fail")
+    assert (repr(result.result), site.runs()) == ("ValueError('x')", {"x": 1})
 
 
 def test_own_error_after_retry_calls_errback(site):

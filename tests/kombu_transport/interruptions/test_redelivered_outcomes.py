@@ -166,6 +166,16 @@ def test_requeued_time_limit_keeps_claimed_success(site, results):
     assert result.parent.state == "SUCCESS"
 
 
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_requeued_time_limit_stores_no_failure_of_chord_part(site, pool):
+    app = site.start().producer()
+    site.worker(pool=pool)
+    part = call(app, "charge or drop", "x", "hang", "return").set(time_limit=3)
+    result = chord([part], app.signature("size"), app=app).delay()
+    assert result.parent.results[0].get(timeout=WAIT_S) == "x"
+    assert result.get(timeout=WAIT_S) == "size-1"
+
+
 def test_custom_request_can_requeue_without_calling_super(site):
     app = site.start().producer()
     site.worker()
