@@ -259,8 +259,14 @@ FEATURES: Final = (
     Feature(
         "chords with django-celery-results",
         "A chord may never run its body after a part has crashed or been redelivered.",
-        patches=("django_celery_results.backends.database:DatabaseBackend.on_chord_part_return",),
-        names=("django_celery_results.models:ChordCounter",),
+        patches=tuple(
+            f"django_celery_results.backends.database:DatabaseBackend.{method}"
+            for method in ("apply_chord", "on_chord_part_return")
+        ),
+        names=(
+            "django_celery_results.backends.database:trigger_callback",
+            "django_celery_results.models:ChordCounter",
+        ),
         module="django_celery_results.models",
     ),
     Feature(

@@ -1,8 +1,11 @@
-"""Makes it safe to count a chord's part twice with django-celery-results.
+"""Makes it safe to repeat each step of a chord with django-celery-results.
 
-That backend decrements a counter, and gives up if a part is unfinished when it reaches zero. A
-redelivered part would thus keep the body from being sent. Here, the counter stays at one until
-every part has a final state, so a worker can also count a part whose process may not have done so.
+That backend decrements a counter and deletes it at zero. A part that is counted twice, or a crash
+after the deletion, would keep the body from being sent.
+
+Here, the counter stays at one until every part has a final state. One part then claims it by
+renaming it, and deletes it after sending the body. If its process dies, the part is counted again
+and finds its claim. No step holds a lock.
 """
 
 from __future__ import annotations
@@ -10,13 +13,32 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from functools import wraps
 from typing import Any, Final
+from uuid import NAMESPACE_OID, uuid5
 
-from celery import states
-from celery.result import ResultSet
+from celery import maybe_signature, states
+from celery.result import GroupResult, ResultSet
 
 from kombu_transport.runtime.which_broker import is_raftmq_app
 
 _IDS_PER_QUERY: Final = 500
+
+
+def keeping_counter(create: Callable[..., Any], _: object) -> Callable[..., Any]:
+    """Wrap `DatabaseBackend.apply_chord`, which raises if a partly sent chord is sent again."""
+
+    @wraps(create)
+    def create_once(self: Any, /, header_result_args: Any, *args: Any, **options: Any) -> Any:
+        from django_celery_results.models import ChordCounter
+
+        header = header_result_args
+        if not isinstance(header, GroupResult):
+            header = self.app.GroupResult(*header)
+        counter = ChordCounter.objects.filter(group_id=header.id).first()
+        if counter and [*_task_ids(counter.group_result(app=self.app))] == [*_task_ids(header)]:
+            return None
+        return create(self, header_result_args, *args, **options)
+
+    return create_once
 
 
 def counting_until_finished(count: Callable[..., Any], _: object) -> Callable[..., Any]:
@@ -24,23 +46,44 @@ def counting_until_finished(count: Callable[..., Any], _: object) -> Callable[..
 
     @wraps(count)
     def count_part(self: Any, /, request: Any, *args: Any, **options: Any) -> Any:
-        from django.db.models import F
-        from django_celery_results.models import ChordCounter
-
-        if is_raftmq_app(self.app) and request.id and request.group:
-            counters = ChordCounter.objects.filter(group_id=request.group)
-            if counters.filter(count__gt=1).update(count=F("count") - 1):
-                return None
-            if (counter := counters.first()) is not None and not _is_finished(self, counter):
-                return None
-        return count(self, request, *args, **options)
+        if is_raftmq_app(self.app) and request.id and request.group and _count(self, request):
+            return None
+        return count(self, request, *args, **options)  # warns of a missing counter
 
     vars(count_part)["can_repeat"] = True  # an override in a subclass lacks this mark
     return count_part
 
 
-def _is_finished(backend: Any, counter: Any) -> bool:
-    ids = list(_task_ids(counter.group_result(app=backend.app)))
+def _count(backend: Any, request: Any) -> bool:
+    """Count a part and finish its chord if that is due. Return False if there is no counter."""
+    from django.db import router
+    from django.db.models import F
+    from django_celery_results.backends.database import trigger_callback
+    from django_celery_results.models import ChordCounter
+
+    counters = ChordCounter.objects.using(router.db_for_write(ChordCounter))
+    waiting = counters.filter(group_id=request.group)
+    if waiting.filter(count__gt=1).update(count=F("count") - 1):
+        return True
+    claim = str(uuid5(NAMESPACE_OID, f"{request.group}/{request.id}"))
+    claimed = counters.filter(group_id=claim)
+    if (counter := waiting.first() or claimed.first()) is None:
+        return False
+    header = counter.group_result(app=backend.app)
+    if not _is_finished(backend, header):
+        return True
+    if counter.group_id != claim:
+        claimed.exclude(pk=counter.pk).delete()  # left by an earlier chord with the same IDs
+        if not waiting.filter(pk=counter.pk).update(group_id=claim):
+            return True
+    header.id = request.group
+    trigger_callback(backend.app, maybe_signature(request.chord, app=backend.app), header)
+    claimed.delete()
+    return True
+
+
+def _is_finished(backend: Any, header: Any) -> bool:
+    ids = list(_task_ids(header))
     finished = backend.TaskModel._default_manager.filter(status__in=states.READY_STATES)
     for start in reversed(range(0, len(ids), _IDS_PER_QUERY)):
         batch = ids[start : start + _IDS_PER_QUERY]

@@ -238,7 +238,7 @@ class Finalizer:
         deadline = time.monotonic() + GIVE_UP_S
         is_timed_out = reason is Reason.RESULT_LOST and isinstance(error, TimeLimitExceeded)
         if is_timed_out and message.is_connected:
-            self._defer(KILL_S, job, reason, 0, deadline)  # the process may hold a database lock
+            self._defer(KILL_S, job, reason, 0, deadline)  # or both could send a chord's body
         # Defer the work if it could block: an unavailable backend can stall each call for many
         # seconds.
         elif self._retries or _has_many_dependents(request):

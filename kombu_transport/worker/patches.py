@@ -18,7 +18,7 @@ from kombu_transport.runtime.shutdown import (
 )
 from kombu_transport.runtime.task_threads import marking_task_threads
 from kombu_transport.runtime.which_broker import is_raftmq_app
-from kombu_transport.worker.django_chords import counting_until_finished
+from kombu_transport.worker.django_chords import counting_until_finished, keeping_counter
 from kombu_transport.worker.extended_results import omitting_unserializable_arguments
 from kombu_transport.worker.follow_ups import (
     calling_errbacks_once,
@@ -137,7 +137,12 @@ WORKER_PATCHES: Final = (
     Patch(
         "django_celery_results.backends.database:DatabaseBackend.on_chord_part_return",
         counting_until_finished,
-        "A chord would never run its body if a part was counted twice.",
+        "A chord would never run its body if a part was counted twice, or if its last one crashed.",
+    ),
+    Patch(
+        "django_celery_results.backends.database:DatabaseBackend.apply_chord",
+        only_with_raftmq(keeping_counter),
+        "A task that crashed while it sent a chord must be able to send it again.",
     ),
     Patch(
         "celery.backends.base:Backend.store_result",

@@ -10,7 +10,7 @@ from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
 
-from celery import Celery, chain, chord, signals
+from celery import Celery, chain, chord, group, signals
 from celery.exceptions import Ignore, Reject
 from celery.worker import state as worker_state
 from celery.worker.request import Request
@@ -68,6 +68,8 @@ def then(self, name, gate, action):
         raise self.retry(countdown=1)
     if action == "replace":
         return self.replace(app.signature("early", (f"{name}-replacement",)))
+    if action == "replace with group":
+        return self.replace(group(app.signature("early", (each,)) for each in "ab"))
     if action == "send":
         app.send_task("early", (f"{name}-child",))
     if action == "fork" and not os.fork():
@@ -205,12 +207,13 @@ def hang_once(sender, **_):
     if (order := Path(os.environ[FOLDER]) / f"hang-before-{sender}").exists():
         order.unlink()
         run("hanging", "never")
+    elif (order := order.with_name(f"resume-before-{sender}")).exists():
+        order.rename(order.with_name("never"))
+        time.sleep(1)  # for the process that was hanging, if it is still alive
 
 
 def interrupt_count(execute, sql, *args):
     """Hang or crash around the query that counts a part, if the test asks for it."""
-    if sql.startswith("DELETE") and "chordcounter" in sql:
-        hang_once("last count")  # with a lock on the counter
     if not (sql.startswith("UPDATE") and "chordcounter" in sql):
         return execute(sql, *args)
     hang_once("ChordCounter")

@@ -32,7 +32,7 @@ def run_through_crash(site, steps, crash, *, has_errback=False, while_down=None)
     (order := site.folder / f"crash-{moment}").write_text(f"{place} {victim}")
     site.producer().send_task("send chord", (steps, has_errback))
     if "go" in steps[0].args:  # acknowledged early, so it would run again without a start mark
-        eventually(site.client.tasks.runs, WAIT_S, "the chord to be sent")
+        eventually(lambda: [*site.client.tasks.runs()], WAIT_S, "the chord to be sent")
         site.wait_marked(1)
         site.release("go")
     eventually(lambda: not order.exists(), WAIT_S, "the crash")
@@ -125,17 +125,60 @@ def test_chord_counts_part_that_crashes_while_counting(site, part, crash, has_er
     assert site.runs() == Counter(["x", "last", "undo-body"])
 
 
-def test_worker_does_not_wait_for_counter_that_timed_out_process_has_locked(site):
+def test_body_is_sent_once_if_last_part_times_out_while_sending_it(site):
     app = site.start().producer()
     site.worker(concurrency=2, queue="celery,last", settings=django_settings(site))
     site.release("last")
-    site.release("hang-before-last count")
+    site.release("hang-before-undo")
+    site.release("resume-before-undo")
     app.send_task("send chord", ([call(app, "early", "x", "go").set(time_limit=8)], True))
     runs = site.client.tasks.runs
     eventually(lambda: any(run.task == "late" for run in runs()), WAIT_S, "the other part")
     site.release("go")
     site.wait_for("undo-body")
+    site.wait_drained()
     assert site.runs() == Counter(["x", "last", "hanging", "undo-body"])
+
+
+@pytest.mark.parametrize("victim", ["process", "worker"])
+@pytest.mark.parametrize(("ending", "expected"), [("return", "undo-body"), ("raise", "undo-chord")])
+def test_chord_ends_if_last_part_crashes_while_ending_it(site, ending, expected, victim):
+    app = site.start().producer()
+    worker = partial(site.worker, settings=django_settings(site), options=SHORT)
+    worker(concurrency=1)
+    worker("w2", pool="solo", queue="last")
+    site.release("last")
+    (crash := site.folder / "crash-before").write_text(f"undo {victim}")
+    app.send_task("send chord", ([call(app, "then", "x", "go", ending)], True))
+    eventually(
+        lambda: len([*site.client.tasks.runs()]) == 2, WAIT_S, "the sender and the other part"
+    )
+    site.wait_marked(1)
+    site.release("go")
+    eventually(lambda: not crash.exists(), WAIT_S, "the crash")
+    if victim == "worker":
+        worker("w3", pool="solo")
+    site.wait_for(expected)
+    site.wait_drained()
+    assert site.runs() == Counter(["x", "last", expected])
+
+
+@pytest.mark.parametrize("way", ["replacement", "chain"])
+def test_partly_sent_chord_is_sent_again(site, way):
+    app = site.start().producer()
+    if way == "chain":
+        members = group(call(app, "early", name) for name in "ab")
+        steps = [call(app, "late", "x"), members, call(app, "late", "after")]
+    else:
+        steps = [call(app, "then", "x", "", "replace with group")]
+    site.worker(concurrency=2, queue="celery,last", settings=django_settings(site))
+    (crash := site.folder / "crash-after").write_text("early process")
+    site.release("last")
+    app.send_task("send chord", (steps, True))
+    site.wait_for("undo-body")
+    site.wait_drained()
+    assert not crash.exists()
+    assert site.runs() == Counter(["x", *"ab", *["after"] * (way == "chain"), "last", "undo-body"])
 
 
 @pytest.mark.parametrize("pool", ["prefork", "gevent"])

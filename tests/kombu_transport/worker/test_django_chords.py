@@ -21,6 +21,8 @@ database = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
 settings.configure(INSTALLED_APPS=["django_celery_results"], DATABASES={"default": database})
 django.setup()
 call_command("migrate", verbosity=0)
+from django_celery_results.models import ChordCounter
+
 app = celery.Celery(broker=sys.argv[1], backend="django-db")
 app.send_task = lambda name, args, *_, **options: print(name, args[0][0], len(args[0]))
 install(WORKER_PATCHES, app=app)
@@ -42,6 +44,7 @@ for id in late:
     backend.store_result(id, 1, "SUCCESS")
     count(id)
     count(id)
+assert not ChordCounter.objects.exists()
 """
 
 
