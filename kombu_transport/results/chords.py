@@ -374,7 +374,9 @@ class ChordMixin:
         self._read_members(header)
         with allow_join_result():
             joined: list[Any] = header.join_native(
-                timeout=self.app.conf.result_chord_join_timeout, propagate=True
+                timeout=self.app.conf.result_chord_join_timeout,
+                propagate=True,
+                disable_sync_subtasks=False,  # another thread can undo `allow_join_result`
             )
             return joined
 

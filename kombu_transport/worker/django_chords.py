@@ -5,13 +5,14 @@ after the deletion, would keep the body from being sent.
 
 Here, the counter stays at one until every part has a final state. One part then claims it by
 renaming it, and deletes it after sending the body. If its process dies, the part is counted again
-and finds its claim. No step holds a lock.
+and finds its claim, whose count is a nonce that deduplicates the body. No step holds a lock.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from functools import wraps
+from functools import partial, wraps
+from secrets import randbits
 from typing import Any, Final
 from uuid import NAMESPACE_OID, uuid5
 
@@ -19,6 +20,8 @@ from celery import maybe_signature, states
 from celery.result import GroupResult, ResultSet
 
 from kombu_transport.runtime.which_broker import is_raftmq_app
+from kombu_transport.worker.follow_ups import send_follow_up
+from kombu_transport.worker.outcome_claims import KEEP_S, STEP_WINDOW_S, deduplicating
 
 _IDS_PER_QUERY: Final = 500
 
@@ -28,12 +31,10 @@ def keeping_counter(create: Callable[..., Any], _: object) -> Callable[..., Any]
 
     @wraps(create)
     def create_once(self: Any, /, header_result_args: Any, *args: Any, **options: Any) -> Any:
-        from django_celery_results.models import ChordCounter
-
         header = header_result_args
         if not isinstance(header, GroupResult):
             header = self.app.GroupResult(*header)
-        counter = ChordCounter.objects.filter(group_id=header.id).first()
+        counter = _counters().filter(group_id=header.id).first()
         if counter and [*_task_ids(counter.group_result(app=self.app))] == [*_task_ids(header)]:
             return None
         return create(self, header_result_args, *args, **options)
@@ -54,30 +55,45 @@ def counting_until_finished(count: Callable[..., Any], _: object) -> Callable[..
     return count_part
 
 
-def _count(backend: Any, request: Any) -> bool:
-    """Count a part and finish its chord if that is due. Return False if there is no counter."""
+def _counters() -> Any:
     from django.db import router
-    from django.db.models import F
-    from django_celery_results.backends.database import trigger_callback
     from django_celery_results.models import ChordCounter
 
-    counters = ChordCounter.objects.using(router.db_for_write(ChordCounter))
-    waiting = counters.filter(group_id=request.group)
+    return ChordCounter.objects.using(router.db_for_write(ChordCounter))
+
+
+def _count(backend: Any, request: Any) -> bool:
+    """Count a part and finish its chord if that is due. Return False if there is no counter."""
+    from django.db.models import F
+    from django_celery_results.backends.database import trigger_callback
+
+    waiting = _counters().filter(group_id=request.group)
     if waiting.filter(count__gt=1).update(count=F("count") - 1):
         return True
     claim = str(uuid5(NAMESPACE_OID, f"{request.group}/{request.id}"))
-    claimed = counters.filter(group_id=claim)
+    claimed = _counters().filter(group_id=claim)
     if (counter := waiting.first() or claimed.first()) is None:
         return False
     header = counter.group_result(app=backend.app)
     if not _is_finished(backend, header):
         return True
+    # The part's earlier run may only be cut off, and send the body much later.
+    nonce, window_s = counter.count, KEEP_S
     if counter.group_id != claim:
-        claimed.exclude(pk=counter.pk).delete()  # left by an earlier chord with the same IDs
-        if not waiting.filter(pk=counter.pk).update(group_id=claim):
+        nonce, window_s = randbits(31), STEP_WINDOW_S  # a chord's IDs can be reused
+        claimed.exclude(pk=counter.pk).delete()
+        if not waiting.filter(pk=counter.pk).update(group_id=claim, count=nonce):
             return True
-    header.id = request.group
-    trigger_callback(backend.app, maybe_signature(request.chord, app=backend.app), header)
+    app, header.id = backend.app, request.group
+    # Another thread can undo `allow_join_result`, whose flag is shared by the whole process.
+    header.join = partial(header.join, disable_sync_subtasks=False)
+    body, task = maybe_signature(request.chord, app=app), app.current_task
+    try:
+        with deduplicating(task.request if task else request, f"{claim}/{nonce}", window_s):
+            send_follow_up(app, trigger_callback, app, body, header)
+    except Exception:
+        claimed.delete()  # or each repetition would call the errbacks, and fail again
+        raise
     claimed.delete()
     return True
 

@@ -16,7 +16,8 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from hashlib import blake2b
 from typing import Any, Final
 from uuid import NAMESPACE_OID, uuid5
@@ -200,6 +201,17 @@ def deduplicate_errbacks(context: Any, failure: Claim, window_s: int) -> None:
     if isinstance(context.errbacks, list | tuple):  # with pickle, later steps share these objects
         context.errbacks = [with_id(*each) for each in enumerate(context.errbacks)]
     _name_steps(context, key, window_s)
+
+
+@contextmanager
+def deduplicating(context: Any, key: str, window_s: int) -> Iterator[None]:
+    """Have queues drop each task of this block that a block with the same key has already sent."""
+    earlier = getattr(context, STEP_NAMER, None)
+    _name_steps(context, key, window_s)
+    try:
+        yield
+    finally:
+        setattr(context, STEP_NAMER, earlier)
 
 
 def _name_steps(context: Any, key: str, window_s: int) -> None:

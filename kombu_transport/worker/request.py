@@ -86,7 +86,12 @@ from kombu_transport.worker.retry_state import store_retry
 from kombu_transport.worker.revocations import adopt_revocation, is_revoked
 from kombu_transport.worker.settlement import report
 from kombu_transport.worker.trial_runs import FailedTrial, record_failed_trial
-from kombu_transport.worker.workflows import ChordBlocked, without_waiting_for_chords
+from kombu_transport.worker.workflows import (
+    ChordBlocked,
+    can_count_again,
+    counts_parts_once,
+    without_waiting_for_chords,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -259,15 +264,23 @@ class TrackedRequest(Request):
             return False
         is_final = has_failed_permanently(self.task, self.message, error)
         try:
-            if (winner := earlier_claim(self, error if is_final else None)) is None:
+            winner = earlier_claim(self, error if is_final else None)
+            if winner is None and not self._is_succeeded_django_part():
                 return False
-            if winner.needs_run and isinstance(error, WorkerLostError) and not is_final:
+            if winner and winner.needs_run and isinstance(error, WorkerLostError) and not is_final:
                 return False  # its retry provides the value
         except (RaftMQError, BrokerUnavailable) as problem:
             logger.warning("Cannot check the outcome of task %s yet: %s", self.id, problem)
         worker_state.task_ready(self)
         self._finalize(Reason.RESULT_LOST, error)
         return True
+
+    def _is_succeeded_django_part(self) -> bool:
+        """Celery would replace such a part's result with a failure, even after sending the body."""
+        backend = self.task.backend
+        if not self._context.chord or counts_parts_once(backend) or not can_count_again(backend):
+            return False
+        return bool((self._read_final_result() or {}).get("status") == states.SUCCESS)
 
     def _is_requeued_after(self, error: BaseException) -> bool:
         if isinstance(error, WorkerLostError):

@@ -115,13 +115,15 @@ def custom_retry_state(self, name):
 
 
 @app.task(name="send chord", shared=False)
-def send_chord(steps, has_errback):
+def send_chord(steps, has_errback, body=None):
     """Create Django's tables and send a chord, which keeps Django out of the test's process."""
     from django.core.management import call_command
 
     call_command("migrate", verbosity=0)
     last = app.signature("late", ("last", "last"), queue="last")
-    body = undo.si("body").on_error(undo.si("chord")) if has_errback else undo.si("body")
+    body = app.signature(body) if body else undo.si("body")
+    if has_errback:
+        body.on_error(undo.si("chord"))
     chord([chain(*map(app.signature, steps)), last])(body)
 
 
@@ -207,9 +209,6 @@ def hang_once(sender, **_):
     if (order := Path(os.environ[FOLDER]) / f"hang-before-{sender}").exists():
         order.unlink()
         run("hanging", "never")
-    elif (order := order.with_name(f"resume-before-{sender}")).exists():
-        order.rename(order.with_name("never"))
-        time.sleep(1)  # for the process that was hanging, if it is still alive
 
 
 def interrupt_count(execute, sql, *args):

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from functools import partial
+from itertools import product
 
 import pytest
 from celery import VERSION, group
@@ -12,6 +13,8 @@ from kombu_transport.message import QUEUE_PROPERTY, RUN_PROPERTY
 from kombu_transport.worker.outcome_claims import decide
 from tests.kombu_transport.interruptions.site import WAIT_S, call
 from tests.kombu_transport.lifecycle.backends import postgresql
+from tests.kombu_transport.lifecycle.support import history_of
+from tests.kombu_transport.lifecycle.workers import python_path_for
 from tests.support.celery_worker import lines_of
 from tests.support.cluster import eventually
 
@@ -109,12 +112,7 @@ def test_chord_counts_part_that_is_killed_while_counting(site, part, expected):
         (("charge", "x", "return"), "before ChordCounter process", True),
         (("charge", "x", "return"), "after ChordCounter worker", True),
         (("charge or drop", "x", "return"), "before ChordCounter process", True),
-        pytest.param(
-            ("charge or drop", "x", "return"),
-            "before ChordCounter process",
-            False,
-            marks=pytest.mark.skipif(VERSION < (5, 7), reason="Celery fails the part"),
-        ),
+        (("charge or drop", "x", "return"), "before ChordCounter process", False),
     ],
 )
 def test_chord_counts_part_that_crashes_while_counting(site, part, crash, has_errback):
@@ -125,42 +123,88 @@ def test_chord_counts_part_that_crashes_while_counting(site, part, crash, has_er
     assert site.runs() == Counter(["x", "last", "undo-body"])
 
 
-def test_body_is_sent_once_if_last_part_times_out_while_sending_it(site):
-    app = site.start().producer()
-    site.worker(concurrency=2, queue="celery,last", settings=django_settings(site))
+def hold_last_part(site, part, has_errback, **how):
+    """Start `part` in a worker of its own, once the chord's other part is counted."""
+    app, settings = site.producer(), django_settings(site)
     site.release("last")
-    site.release("hang-before-undo")
-    site.release("resume-before-undo")
-    app.send_task("send chord", ([call(app, "early", "x", "go").set(time_limit=8)], True))
+    worker = partial(site.worker, settings=settings, options=SHORT)
+    worker("w0", pool="solo", queue="celery,last")
+    app.send_task("send chord", ([part.set(queue="first")], has_errback))
     runs = site.client.tasks.runs
     eventually(lambda: any(run.task == "late" for run in runs()), WAIT_S, "the other part")
-    site.release("go")
-    site.wait_for("undo-body")
+    worker(queue="first", **how)
+    site.wait_for("x")
+    return partial(worker, "w2", pool="solo", queue="first")
+
+
+def assert_runs_when_idle(site, *names):
+    def is_idle():
+        queue = site.cluster.queue("first")
+        return not (queue.ready or queue.checked_out or queue.unfinalized)
+
+    site.wait_for(*names)
+    eventually(is_idle, WAIT_S, "the part to be settled")
     site.wait_drained()
-    assert site.runs() == Counter(["x", "last", "hanging", "undo-body"])
+    assert site.runs() == Counter(["x", "last", *names])
 
 
-@pytest.mark.parametrize("victim", ["process", "worker"])
-@pytest.mark.parametrize(("ending", "expected"), [("return", "undo-body"), ("raise", "undo-chord")])
-def test_chord_ends_if_last_part_crashes_while_ending_it(site, ending, expected, victim):
-    app = site.start().producer()
-    worker = partial(site.worker, settings=django_settings(site), options=SHORT)
-    worker(concurrency=1)
-    worker("w2", pool="solo", queue="last")
-    site.release("last")
-    (crash := site.folder / "crash-before").write_text(f"undo {victim}")
-    app.send_task("send chord", ([call(app, "then", "x", "go", ending)], True))
-    eventually(
-        lambda: len([*site.client.tasks.runs()]) == 2, WAIT_S, "the sender and the other part"
-    )
-    site.wait_marked(1)
+@pytest.mark.parametrize("has_errback", [False, True])
+def test_body_is_sent_if_last_part_times_out_while_sending_it(site, has_errback):
+    site.release("hang-before-undo")
+    part = call(site.start().producer(), "early", "x").set(time_limit=5)
+    hold_last_part(site, part, has_errback)
+    assert_runs_when_idle(site, "hanging", "undo-body")
+
+
+@pytest.mark.parametrize(
+    ("ending", "crash", "celery"),
+    [
+        *product(["return", "raise"], ["before process", "before worker"], [None]),
+        ("return", "after worker", None),
+        ("return", "after process", "5.6"),
+    ],
+)
+def test_chord_ends_once_if_last_part_crashes_while_ending_it(site, ending, crash, celery):
+    path = celery and (python_path_for(celery) or pytest.skip(f"needs Celery {celery}"))
+    part = call(site.start().producer(), "then", "x", "go", ending).set(task_id="part")
+    start_next_worker = hold_last_part(site, part, ending == "raise", path=path)
+    site.wait_marked(1, "first")
+    moment, victim = crash.split()
+    (order := site.folder / f"crash-{moment}").write_text(f"undo {victim}")
     site.release("go")
-    eventually(lambda: not crash.exists(), WAIT_S, "the crash")
+    eventually(lambda: not order.exists(), WAIT_S, "the crash")
     if victim == "worker":
-        worker("w3", pool="solo")
-    site.wait_for(expected)
+        start_next_worker()
+    assert_runs_when_idle(site, "undo-body" if ending == "return" else "undo-chord")
+    assert history_of(site.client, "part", 1) == ["success" if ending == "return" else "failure"]
+
+
+@pytest.mark.parametrize("task", ["early", "late"])
+def test_body_is_sent_once_if_last_part_is_cut_off(site, task):
+    part = call(site.start().producer(), task, "x", "go")
+    start_next_worker = hold_last_part(site, part, False, pool="threads", proxied=True)
+    if task == "early":
+        site.wait_marked(1, "first")
+    site.stall()
+    site.release("go")
+    start_next_worker()
+    site.wait_for("undo-body")
+    site.restore()
+    log = site.folder / "proxied" / "worker-w1.log"
+    eventually(lambda: " succeeded in " in log.read_text(), WAIT_S, "the first run to end")
+    assert_runs_when_idle(site, *["x"] * (task == "late"), "undo-body")
+
+
+def test_errback_is_not_repeated_if_celery_cannot_fail_body(site):
+    path = python_path_for("5.5") or pytest.skip("needs Celery 5.5, which cannot fail a chain")
+    app = site.start().producer()
+    site.worker(concurrency=1, queue="celery,last", settings=django_settings(site), path=path)
+    site.release("last")
+    body = call(app, "early", "a") | call(app, "early", "b")
+    app.send_task("send chord", ([call(app, "then", "x", "", "raise")], True, body))
+    site.wait_for("undo-chord")
     site.wait_drained()
-    assert site.runs() == Counter(["x", "last", expected])
+    assert site.runs() == Counter(["x", "last", "undo-chord"])
 
 
 @pytest.mark.parametrize("way", ["replacement", "chain"])

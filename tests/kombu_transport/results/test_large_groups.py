@@ -10,12 +10,12 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from celery import Celery, states
-from celery.result import GroupResult
+from celery import VERSION, Celery, states
+from celery.result import GroupResult, denied_join_result
 
 from broker.client import Client
 from broker.client.results import Asked, Results
-from kombu_transport.results import chord_repair, consumer, member_states, removed_tasks
+from kombu_transport.results import chord_repair, chords, consumer, member_states, removed_tasks
 from tests.kombu_transport.results.support import app_on_cluster
 from tests.support import results_app as tasks
 from tests.support.cluster import Cluster
@@ -142,6 +142,14 @@ def test_stored_results_of_nested_header_are_read_before_the_join(app, reads, mo
     values = app.backend._header_values(outer.id, "", None, [])
     assert values == [*(each.id for each in outer), [each.id for each in inner]]
     assert reads["requests"] == 2  # the header and its results
+
+
+@pytest.mark.skipif(VERSION < (5, 7), reason="Celery ignores the option for a nested group")
+def test_nested_header_is_joined_although_another_thread_forbids_it(app, monkeypatch):
+    inner, outer = (new_group(app, finished=slice(SIZE)) for _ in range(2))
+    app.backend.apply_chord((outer.id, [inner]), {})
+    monkeypatch.setattr(chords, "allow_join_result", denied_join_result)
+    assert app.backend._header_values(outer.id, "", None, []) == [[each.id for each in inner]]
 
 
 def test_poll_of_revoked_group_checks_its_own_members(app, reads, monkeypatch):

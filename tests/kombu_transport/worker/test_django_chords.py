@@ -21,7 +21,10 @@ database = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
 settings.configure(INSTALLED_APPS=["django_celery_results"], DATABASES={"default": database})
 django.setup()
 call_command("migrate", verbosity=0)
+from django_celery_results.backends import database
 from django_celery_results.models import ChordCounter
+
+database.allow_join_result = celery.result.denied_join_result  # as if another thread had undone it
 
 app = celery.Celery(broker=sys.argv[1], backend="django-db")
 app.send_task = lambda name, args, *_, **options: print(name, args[0][0], len(args[0]))
