@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple
 
 from billiard.exceptions import WorkerLostError
 from celery import signals, states
-from celery.exceptions import BackendStoreError, TaskRevokedError
+from celery.exceptions import BackendStoreError, TaskRevokedError, TimeLimitExceeded
 
 from broker.wire.queues import REMOVED, Ending, removal_reason
 from broker.wire.queues import Reason as DeathReason
@@ -62,6 +62,8 @@ At most 100 removed tasks per queue are in flight, so tasks whose state can neve
 block the rest.
 """
 PASS_ON_S: Final = 5.0
+KILL_S: Final = 1.0
+"""Time for the pool to kill a process. It reports a hard time limit first."""
 
 
 class DeadLetter(Enum):
@@ -234,9 +236,14 @@ class Finalizer:
         job = Finalization(request, rule.state, error, rule.calls_errbacks, rule.signal, discard)
         job.explanation = explanation
         deadline = time.monotonic() + GIVE_UP_S
+        is_timed_out = reason is Reason.RESULT_LOST and isinstance(error, TimeLimitExceeded)
+        if is_timed_out and message.is_connected:
+            self._defer(
+                KILL_S, job, reason, 0, deadline
+            )  # it may hold locks, or still claim a chord
         # Defer the work if it could block: an unavailable backend can stall each call for many
         # seconds.
-        if self._retries or _has_many_dependents(request):
+        elif self._retries or _has_many_dependents(request):
             self._defer(0, job, reason, 0, deadline)
         elif message.is_connected or not message.ending:
             try:

@@ -1,5 +1,6 @@
 """Tasks that record their starts in a file, and run for a time or until they are released."""
 
+import fcntl
 import json
 import os
 import signal
@@ -190,6 +191,15 @@ def undo(name):
     return run(f"undo-{name}")
 
 
+@app.task(name="locking undo", shared=False)
+def locking_undo(request, error, traceback):
+    """An errback that Celery calls directly, and that can hang while it holds a lock."""
+    with open(Path(os.environ[FOLDER]) / "lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        hang_once("locking undo")
+        run("undone")
+
+
 @app.task(name="size", shared=False)
 def size(value):
     return run(f"size-{len(value)}")
@@ -203,6 +213,10 @@ def refuse_first_scope(scope):
     if not (Path(os.environ[FOLDER]) / "runs").exists():
         raise LookupError(run("x"))
     return nullcontext()
+
+
+def note_sending(sender, **_):
+    (Path(os.environ[FOLDER]) / f"sending-{sender}").touch()
 
 
 def hang_once(sender, **_):
@@ -267,3 +281,4 @@ if database:
     from django.db.backends.signals import connection_created
 
     connection_created.connect(watch_queries)
+    signals.before_task_publish.connect(note_sending)

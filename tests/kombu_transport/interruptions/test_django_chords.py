@@ -156,6 +156,19 @@ def test_body_is_sent_if_last_part_times_out_while_sending_it(site, has_errback)
     assert_runs_when_idle(site, "hanging", "undo-body")
 
 
+def test_worker_does_not_wait_for_lock_of_timed_out_process(site):
+    app = site.start().producer()
+    site.worker(concurrency=1, queue="celery,last", settings=django_settings(site))
+    site.release("last")
+    site.release("hang-before-locking undo")
+    body = call(app, "undo", "body").on_error(app.signature("locking undo"))
+    part = call(app, "then", "x", "", "raise").set(time_limit=5, queue="first")
+    app.send_task("send chord", ([part], False, body))
+    site.wait_for("last")
+    app.control.add_consumer("first")
+    assert_runs_when_idle(site, "hanging", "undone")
+
+
 @pytest.mark.parametrize(
     ("ending", "crash", "celery"),
     [
@@ -187,6 +200,7 @@ def test_body_is_sent_once_if_last_part_is_cut_off(site, task):
         site.wait_marked(1, "first")
     site.stall()
     site.release("go")
+    eventually((site.folder / "sending-undo").exists, WAIT_S, "the first run to send the body")
     start_next_worker()
     site.wait_for("undo-body")
     site.restore()
