@@ -113,6 +113,12 @@ def test_chord_counts_part_that_is_killed_while_counting(site, part, expected):
         (("charge", "x", "return"), "after ChordCounter worker", True),
         (("charge or drop", "x", "return"), "before ChordCounter process", True),
         (("charge or drop", "x", "return"), "before ChordCounter process", False),
+        pytest.param(
+            ("charge", "x", "return"),
+            "before ChordCounter process",
+            False,
+            marks=pytest.mark.skipif(VERSION < (5, 7), reason="Celery requeues the part"),
+        ),
     ],
 )
 def test_chord_counts_part_that_crashes_while_counting(site, part, crash, has_errback):

@@ -291,6 +291,21 @@ def test_failure_reaches_rest_of_chain_after_crash(site, results):
     assert (repr(result.result), site.runs()) == ("ValueError('x')", {"x": 1})
 
 
+def test_failure_spares_next_step_that_was_sent_before_crash(site):
+    app = site.start().producer()
+    site.release("watch-failures")
+    site.worker(options=SHORT)
+    (crash := site.folder / "crash-after").write_text("FAILURE worker")
+    result = (call(app, "then", "x", "go", "raise") | app.signature("after")).delay()
+    app.send_task("after", ("x",), task_id=result.id, queue="unconsumed")
+    site.wait_marked(1)
+    site.release("go")
+    eventually(lambda: not crash.exists(), WAIT_S, "the crash")
+    site.worker("w2", pool="solo")
+    site.wait_drained()
+    assert (result.parent.state, result.state) == ("FAILURE", "PENDING")
+
+
 def test_own_error_after_retry_calls_errback(site):
     app = site.start().producer()
     site.worker()

@@ -145,6 +145,17 @@ def test_stored_success_is_counted_in_its_chord(site, results):
     assert site.runs() == Counter(["x", "size-1"])
 
 
+@pytest.mark.parametrize("results", ["redis"], indirect=True)
+def test_stored_success_does_not_send_linked_workflow_again(site, results):
+    app = site.start().producer()
+    crash(site, "before", "size", "worker")
+    part = call(app, "charge", "x", "return").set(queue="first")
+    part.link(call(app, "early", "a") | call(app, "early", "b"))
+    body = app.signature("size").on_error(call(app, "undo", "x"))
+    run_through_crash(site, chord([part], body, app=app), "worker", older_celery())
+    assert site.runs() == Counter(["x", "a", "b", "size-1"])
+
+
 def test_requeued_time_limit_calls_no_errback(site):
     app = site.start().producer()
     site.worker(queue="first,celery")
