@@ -238,9 +238,8 @@ class Finalizer:
         deadline = time.monotonic() + GIVE_UP_S
         is_timed_out = reason is Reason.RESULT_LOST and isinstance(error, TimeLimitExceeded)
         if is_timed_out and message.is_connected:
-            self._defer(
-                KILL_S, job, reason, 0, deadline
-            )  # it may hold locks, or still claim a chord
+            # Its process may hold locks, or still claim a chord.
+            self._defer(KILL_S, job, reason, 0, deadline)
         # Defer the work if it could block: an unavailable backend can stall each call for many
         # seconds.
         elif self._retries or _has_many_dependents(request):

@@ -259,7 +259,7 @@ class TrackedRequest(Request):
             release(self.message, self._context, has_outcome=has_outcome)
 
     def _hand_over_if_claimed(self, error: BaseException) -> bool:
-        """Pass a killed run to the finalizer if it has claimed an outcome. Return whether so."""
+        """Pass a killed run to the finalizer if it already has an outcome. Return whether so."""
         if self._is_requeued_after(error):  # its redelivery checks the claim
             return False
         is_final = has_failed_permanently(self.task, self.message, error)
