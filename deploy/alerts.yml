@@ -163,8 +163,8 @@ groups:
         expr: sum by (job, vhost, feature) (raftmq_workers_missing_feature) > 0
         labels: {severity: warning}
         annotations:
-          summary: Workers lack a part of Celery that RaftMQ needs for {{ $labels.feature }}.
-          advice: Read the effect in the worker's log. Upgrade RaftMQ, or go back to the previous Celery.
+          summary: Workers lack a part of Celery or of a task that RaftMQ needs for {{ $labels.feature }}.
+          advice: Read the cause in the worker's log. Change the named task, upgrade RaftMQ, or go back to the previous Celery.
           runbook: docs/operations/runbook.md#a-worker-lacks-a-feature
 
       - alert: RaftMQTaskUnregistered

@@ -123,7 +123,6 @@ class Channel(StdChannel):
             self._channel._drain_in_order()
         self._consumers: dict[str, Consumer] = {}
         self._unsettled: dict[int, Delivery] = {}
-        self._control_queue = ""  #: a worker's exclusive queue for control commands
         self._tags = itertools.count(1)
         self._missing_queues = MissingQueues(connection)
 
@@ -395,18 +394,13 @@ class Channel(StdChannel):
                     arguments=arguments or None,
                 )
             except ResourceLocked:
-                # A restarted worker redeclares its exclusive queue, which its previous session may
+                # A restarted client redeclares its exclusive queue, which its previous session may
                 # still own.
                 if passive or not exclusive or time.monotonic() >= ends:
                     raise
                 time.sleep(LOCKED_RETRY_S)
             else:
-                if exclusive and self._is_control_queue(info.name):
-                    self._control_queue = info.name
                 return queue_declare_ok_t(info.name, info.messages, info.consumers)
-
-    def _is_control_queue(self, name: str) -> bool:
-        return self._require_connection().reconnection.is_worker and name.endswith(".pidbox")
 
     def queue_bind(
         self,
@@ -559,12 +553,6 @@ class Channel(StdChannel):
             is_active = self._consumers.pop(tag, None) is not None
             if on_cancel is not None:
                 on_cancel(tag)
-            elif consumer.queue == self._control_queue:
-                # Reconnecting would abandon the running tasks, and then fail for the same reason.
-                logger.error(
-                    "Another worker took this worker's name while it was unreachable. This one "
-                    "still runs tasks, but receives no control commands until it is restarted."
-                )
             elif not (is_active and self._resubscribe(consumer.queue, subscribe)):
                 # This is a recoverable connection error, so Celery redeclares the queue and resumes
                 # consuming.

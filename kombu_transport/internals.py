@@ -106,6 +106,18 @@ RESIZING: Final = Feature(
         "billiard.pool:Pool()._pool",
     ),
 )
+SHOWN_ARGUMENTS: Final = Feature(
+    "showing arguments",
+    "The task runs, but its arguments are masked in logs, events and the task history.",
+)
+ARGUMENT_CHECKS: Final = Feature(
+    "argument checks",
+    "A call with incompatible arguments fails instead of waiting for a deploy.",
+)
+WORKER_REPORTS: Final = Feature(
+    "worker reports",
+    "The worker runs tasks, but the dashboard and `raftmq worker` do not show it.",
+)
 _QUORUM_QUEUES: Final = Feature(
     "ETA tasks in quorum queues",
     "Celery sends an ETA task for a quorum queue through RabbitMQ's delay queues.",
@@ -134,6 +146,9 @@ FEATURES: Final = (
     OUTCOME_CLAIMS,
     LOST_TASK_RETRIES,
     LATE_SUBSCRIPTION,
+    SHOWN_ARGUMENTS,
+    ARGUMENT_CHECKS,
+    WORKER_REPORTS,
     Feature(
         "recovery of stored results",
         "If a pool process crashes after it has stored a result, the task's chord may not finish.",
@@ -319,6 +334,11 @@ FEATURES: Final = (
         "threads of tasks during an outage",
         "A task may fail in an outage if it sends another from a thread of its own.",
         patches=("threading:Thread.start",),
+    ),
+    Feature(
+        "workers with one name",
+        "A worker exits or misses control commands if another has, or just had, its name.",
+        patches=("app:control.mailbox.get_queue",),
     ),
     HEARTBEAT_PACING,
     RESIZING,

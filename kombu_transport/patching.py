@@ -7,6 +7,7 @@ wrappers to those targets in a table named `*_PATCHES`.
 from __future__ import annotations
 
 import inspect
+import logging
 import sys
 from collections.abc import Callable, Iterable
 from functools import reduce
@@ -15,6 +16,8 @@ from types import FunctionType, ModuleType
 from typing import Any, Final, NamedTuple
 
 from kombu_transport.internals import FEATURES, Feature
+
+logger = logging.getLogger(__name__)
 
 
 class Patch(NamedTuple):
@@ -28,6 +31,7 @@ class Patch(NamedTuple):
 
 
 _MARK: Final = "patched_by_raftmq"
+_UNPATCHABLE: Final = "_raftmq_unpatchable"  #: the targets of a root that count as missing
 _ROOTS: Final = ("app", "consumer")
 _FEATURE_OF: Final = {target: feature for feature in FEATURES for target in feature.patches}
 
@@ -40,24 +44,41 @@ def install(patches: Iterable[Patch], **roots: Any) -> list[str]:
 
     `roots` supplies the `app` and `consumer` objects for patches that target them.
     """
+    wanted = [each for each in patches if each.target not in _installed]
+    wanted = [each for each in wanted if _is_used(_FEATURE_OF[each.target])]
+    # Build all replacements first, because a feature must not get only some of its patches.
+    replacements = {each.target: _build(each, roots) for each in wanted}
     missing: list[str] = []
-    for patch in patches:
-        if patch.target in _installed or not _is_used(feature := _FEATURE_OF[patch.target]):
-            continue
-        if lacking := missing_names(feature, **roots):
+    for target, replacement in replacements.items():
+        if lacking := missing_names(_FEATURE_OF[target], **roots):
             missing += lacking
             continue
-        root, owner, name = _resolve(patch.target, roots)
-        if not getattr(original := _child(owner, name), _MARK, False):
-            replacement = patch.wrapper(original, root)
-            setattr(replacement, _MARK, True)
+        root, owner, name = _resolve(target, roots)
+        if replacement is not None:
             if isinstance(owner, dict):
                 owner[name] = replacement
             else:
                 setattr(owner, name, replacement)
         if isinstance(root, ModuleType):
-            _installed.add(patch.target)
+            _installed.add(target)
     return missing
+
+
+def _build(patch: Patch, roots: dict[str, Any]) -> Any:
+    """Return a target's replacement, or None if it is already patched or cannot be."""
+    if missing_names(_FEATURE_OF[patch.target], **roots):
+        return None
+    root, owner, name = _resolve(patch.target, roots)
+    if getattr(original := _child(owner, name), _MARK, False):
+        return None
+    try:
+        replacement = patch.wrapper(original, root)
+        setattr(replacement, _MARK, True)
+    except Exception:  # the application has replaced the target with something unexpected
+        logger.warning("RaftMQ cannot extend %s", patch.target, exc_info=True)
+        vars(root).setdefault(_UNPATCHABLE, set()).add(patch.target)
+        return None
+    return replacement
 
 
 def missing_names(feature: Feature, **roots: Any) -> list[str]:
@@ -88,8 +109,11 @@ def _exists(target: str, roots: dict[str, Any]) -> bool:
         return True
     path, _, attribute = target.partition("().")
     try:
-        found = _child(*_resolve(path, roots)[1:])
-    except (ImportError, AttributeError, KeyError):
+        root, owner, name = _resolve(path, roots)
+        found = _child(owner, name)
+    except Exception:  # noqa: BLE001  importing another package can raise anything
+        return False
+    if target in vars(root).get(_UNPATCHABLE, ()):
         return False
     if attribute:
         return hasattr(found, attribute) or _mentions(found, attribute)

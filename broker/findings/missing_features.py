@@ -1,4 +1,4 @@
-"""The health check for features that workers lack with their version of Celery."""
+"""The health check for features that workers lack with their version of Celery or their tasks."""
 
 from __future__ import annotations
 
@@ -42,11 +42,12 @@ def missing_features(sessions: Iterable[SessionStatus]) -> dict[str, dict[str, M
 
 @rule(
     "operations/runbook.md#a-worker-lacks-a-feature",
-    "Read the effect in the worker's log. Upgrade RaftMQ, or go back to the previous Celery.",
+    "Read the cause in the worker's log. Change the named task, upgrade RaftMQ, or go back to the "
+    "previous Celery.",
     "RaftMQWorkerFeatureMissing",
     "sum by (job, vhost, feature) (raftmq_workers_missing_feature)",
     "> 0",
-    "Workers lack a part of Celery that RaftMQ needs for {{ $labels.feature }}.",
+    "Workers lack a part of Celery or of a task that RaftMQ needs for {{ $labels.feature }}.",
     scope=Scope.VHOST,
 )
 def _check_missing_features(seen: CheckInput) -> CheckResults:

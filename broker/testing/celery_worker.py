@@ -76,8 +76,7 @@ def running_worker(app: Any, **options: Any) -> Iterator[Any]:
     `options`, such as `queues` and `concurrency`, are passed to Celery's `start_worker`. Raises
     `RuntimeError` if the worker stops before it is ready.
     """
-    # Give each worker a unique name. With the default name, a second worker would wait for the
-    # first.
+    # Give each worker a unique name, so that a control command can address it.
     name = anon_nodename(prefix=f"test{next(_numbers)}-")
     given = {
         "perform_ping_check": False,

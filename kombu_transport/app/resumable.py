@@ -17,6 +17,7 @@ from uuid import uuid4
 from celery import Signature, Task
 
 from broker.errors import ConfigError, ContentTooLarge, InvalidArgument
+from broker.system.signatures import read_signature
 from broker.task_model.progress import VALUE_BYTES_MAX, Checkpoint
 from kombu_transport.app.resumable_run import MEMORY, MemoryStore, Run, as_new_call, copy_call
 from kombu_transport.app.unique import is_task_decorator, reject_unique_and_resumable
@@ -65,7 +66,7 @@ def resumable(task: Callable[..., Any], **options: Any) -> Callable[[Callable[..
             return methods.run(self, args, kwargs)
 
         # Celery checks the arguments of a call against this.
-        vars(run)["__signature__"] = inspect.signature(function, follow_wrapped=False)
+        vars(run)["__signature__"] = read_signature(function, follow_wrapped=False)
         return task(**{**methods.attributes(), **mark_task_limit(options), **options})(run)
 
     return decorate

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import json
 import logging
 from collections.abc import Callable, Iterator
@@ -13,6 +12,7 @@ from uuid import uuid4
 
 from celery.exceptions import Retry
 
+from broker.system.signatures import read_signature
 from broker.task_model.progress import CALL, Checkpoint
 from kombu_transport.publishing.groups import flush_block
 from kombu_transport.runtime.transactions import CommitGate, open_transactions, watch_transactions
@@ -203,7 +203,7 @@ class Run:
         """Return a snapshot of a call's arguments, which the task may go on to modify in place."""
         arguments: object = (args, kwargs)
         with suppress(TypeError):  # a base class can add arguments
-            bound = inspect.signature(self._function).bind(None, *(args or ()), **(kwargs or {}))
+            bound = read_signature(self._function).bind(None, *(args or ()), **(kwargs or {}))
             bound.apply_defaults()
             arguments = bound.arguments
         try:

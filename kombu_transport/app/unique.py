@@ -7,7 +7,6 @@ own base class, such as Django's with `delay_on_commit`.
 
 from __future__ import annotations
 
-import inspect
 import time
 from collections.abc import Callable, Collection, Sequence
 from datetime import timedelta
@@ -16,6 +15,7 @@ from typing import Any
 from broker.client.cache.memoized import Key, name_of_call
 from broker.client.session.checks import truncate_with_hash
 from broker.errors import ConfigError
+from broker.system.signatures import read_signature
 from broker.wire.unique import (
     ACROSS_TENANTS,
     CALLED_AT,
@@ -123,9 +123,7 @@ def is_task_decorator(task: object) -> bool:
     """Return False for a function or a task, to which a decorator was applied directly."""
     if not callable(task) or hasattr(task, "delay"):
         return False
-    return any(
-        each.kind is each.VAR_KEYWORD for each in inspect.signature(task).parameters.values()
-    )
+    return any(each.kind is each.VAR_KEYWORD for each in read_signature(task).parameters.values())
 
 
 def names_in_key(option: str, key: object) -> Sequence[str]:
@@ -144,7 +142,7 @@ def names_in_key(option: str, key: object) -> Sequence[str]:
 def _check_key(key: object, function: Callable[..., Any], *, is_bound: bool) -> None:
     if not (names := names_in_key("key", key)):
         return
-    parameters = dict(list(inspect.signature(function).parameters.items())[is_bound:])
+    parameters = dict(list(read_signature(function).parameters.items())[is_bound:])
     if any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
         return
     for one in names:

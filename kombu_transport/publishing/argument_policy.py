@@ -10,18 +10,24 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Mapping, MutableMapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
+from billiard.exceptions import SoftTimeLimitExceeded
+
 from broker.errors import ConfigError
+from broker.system.signatures import UNKNOWN_SIGNATURE, read_signature
 from broker.task_model.mapped_tasks import mapped_calls
 from broker.wire.secret_arguments import MASKED, NOT_KEPT, SecretNames, mask_positions
 from kombu_transport.config.options import parse
+from kombu_transport.internals import SHOWN_ARGUMENTS
 from kombu_transport.publishing.secret_values import (
     displayed_secret_values,
     mask_values,
     secret_values,
 )
+from kombu_transport.turned_off import turn_off
 
 _CACHED: Final = "_raftmq_argument_policy"
 _Parameter: Final = inspect.Parameter
@@ -44,10 +50,10 @@ class ArgumentPolicy:
         check_keep_arguments(name, keeps_arguments)
         if keeps_arguments is None:
             keeps_arguments = self.keeps_arguments
-        try:
-            parameters = list(inspect.signature(function).parameters.values())
-        except (TypeError, ValueError):  # some compiled functions have no signature
-            parameters = []
+        if (signature := read_signature(function)) is UNKNOWN_SIGNATURE:
+            turn_off(SHOWN_ARGUMENTS, f"the signature of task {name}")
+            return ArgumentPolicy(self.names, keeps_arguments, range(sys.maxsize), True)
+        parameters = signature.parameters.values()
         secret = {at: p.kind for at, p in enumerate(parameters) if self.names.matches(p.name)}
         indexes = [at for at, kind in secret.items() if kind <= _Parameter.VAR_POSITIONAL]
         positions: Sequence[int] = tuple(indexes)
@@ -118,7 +124,10 @@ def task_policy(task: Any) -> ArgumentPolicy:
     found: ArgumentPolicy | None = vars(task).get(_CACHED)
     if found is None:
         keeps = getattr(task, "keep_arguments", None)
-        found = vars(task)[_CACHED] = app_policy(task.app).for_function(task.run, task.name, keeps)
+        run = None
+        with suppress(Exception):  # a property, which Celery skips if the class has `__call__`
+            run = task.run
+        found = vars(task)[_CACHED] = app_policy(task.app).for_function(run, task.name, keeps)
     return found
 
 
@@ -148,5 +157,13 @@ def redact_headers(
     app: Any, task: Any, headers: MutableMapping[str, Any], args: Any, kwargs: Any
 ) -> bool:
     """Apply a call's policy to its headers, and return whether they changed."""
-    policy, args, kwargs = resolve_call(app, task, args, kwargs)
-    return policy.redact(headers, args, kwargs)
+    try:
+        policy, args, kwargs = resolve_call(app, task, args, kwargs)
+        return policy.redact(headers, args, kwargs)
+    except (ConfigError, SoftTimeLimitExceeded):
+        raise
+    except Exception as error:  # noqa: BLE001  the search for secrets runs the arguments' own code
+        lacking = f"readable arguments for task {headers.get('task')}"
+        turn_off(SHOWN_ARGUMENTS, lacking, type(error).__name__)  # its text may quote one
+        headers["argsrepr"], headers["kwargsrepr"] = f"({MASKED},)", f"{{{MASKED}}}"
+        return True

@@ -50,7 +50,7 @@ def preparing_tasks(update_strategies: Callable[..., None], consumer: Any) -> Ca
     lifecycle: Lifecycle = consumer.raftmq
 
     def prepare_and_update(*args: Any, **options: Any) -> None:
-        extend_requests(consumer.app)
+        lifecycle.untracked = extend_requests(consumer.app)
         for task in consumer.app.tasks.values():
             task_policy(task)  # rejects an invalid `keep_arguments` before a message arrives
         # Reinstall the patches, because a bootstep may have replaced a patched method.
@@ -128,7 +128,7 @@ class TaskConsumer(Consumer):
 
     def _receive_callback(self, message: Message, *args: Any, **options: Any) -> Any:
         lifecycle = self._lifecycle
-        if lifecycle is None:
+        if lifecycle is None or (lifecycle.untracked and _runs_untracked(message, lifecycle)):
             return super()._receive_callback(message, *args, **options)
         message.assign_to(lifecycle)
         if not self._may_decline:  # Celery would discard a call that the request rejects
@@ -151,6 +151,10 @@ class TaskConsumer(Consumer):
             logger.exception("Cannot finalize task %s; discarding it", message.headers["id"])
             return message.ack()
         return lifecycle.finalizer.finalize(request, reason)
+
+
+def _runs_untracked(message: Message, lifecycle: Lifecycle) -> bool:
+    return message.is_task and message.headers["task"] in lifecycle.untracked and not message.ending
 
 
 def finalizing_first(discard: Callable[..., Any], consumer: Any) -> Callable[..., Any]:

@@ -1,4 +1,4 @@
-"""Logs and reports the features that a worker has turned off because it lacks their targets."""
+"""Logs and reports the features that a worker has turned off, for all tasks or for some."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import celery
 from kombu_transport.internals import OUTCOME_CLAIMS, Feature
 from kombu_transport.patching import unavailable_features
 from kombu_transport.runtime import shared_memory
+from kombu_transport.turned_off import turned_off
 
 logger = logging.getLogger(__name__)
 
@@ -26,7 +27,7 @@ def check_features(consumer: Any) -> dict[str, list[str]]:
         consumer.raftmq_missing = {feature.name: names for feature, names in found.items()}
         for feature, names in found.items():
             _log(feature, ", ".join(names))
-    missing: dict[str, list[str]] = consumer.raftmq_missing
+    missing = {**turned_off(), **consumer.raftmq_missing}
     if shared_memory.current is not None and shared_memory.current.unguarded_flag[0]:
         return {OUTCOME_CLAIMS.name: [_TRACER], **missing}
     return missing

@@ -40,4 +40,6 @@ class Lifecycle:
         considers a run lost if the worker was disconnected when it finished.
         """
         self.unstarted: list[Any] = []  #: requests of resumable tasks that may not have started
+        self.untracked: set[str] = set()  #: the tasks that run as on a plain broker
+        self.declined: set[str] = set()  #: the names of the tasks that it has returned
         self.has_connected = False

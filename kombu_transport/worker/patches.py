@@ -18,6 +18,7 @@ from kombu_transport.runtime.shutdown import (
 )
 from kombu_transport.runtime.task_threads import marking_task_threads
 from kombu_transport.runtime.which_broker import is_raftmq_app
+from kombu_transport.worker.control_queue import naming_uniquely
 from kombu_transport.worker.django_chords import counting_until_finished, keeping_counter
 from kombu_transport.worker.extended_results import omitting_unserializable_arguments
 from kombu_transport.worker.follow_ups import (
@@ -179,6 +180,11 @@ SESSION_PATCHES: Final = (
         "consumer:ensure_connected",
         marking_connections,
         "An error on any of a worker's connections makes Celery abandon the tasks in flight.",
+    ),
+    Patch(
+        "app:control.mailbox.get_queue",
+        naming_uniquely,
+        "Workers with one name would share a control queue, or lock each other out of it.",
     ),
     Patch(
         "consumer:pool.flush",

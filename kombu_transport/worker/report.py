@@ -24,8 +24,10 @@ from typing import TYPE_CHECKING, Any
 from celery import bootsteps
 from celery.worker import state
 
+from kombu_transport.internals import WORKER_REPORTS
 from kombu_transport.reconnection import Reconnection, log_recovery, warn_of_outage
 from kombu_transport.runtime.shutdown import is_stopping
+from kombu_transport.turned_off import turn_off
 from kombu_transport.worker.degradation import check_features
 
 if TYPE_CHECKING:
@@ -147,7 +149,10 @@ class Report(bootsteps.StartStopStep):
         if broker.is_linked:
             log_recovery()
             self._touch()
-            self._send_report(broker, worker_info(consumer))
+            try:
+                self._send_report(broker, worker_info(consumer))
+            except Exception as error:  # noqa: BLE001  from the application's pool or request class
+                turn_off(WORKER_REPORTS, "a pool whose state it can read", repr(error))
         elif time.monotonic() - Reconnection.worker_interrupted_at < INTERVAL_S:
             warn_of_outage()
 
@@ -184,9 +189,8 @@ def report_running(consumer: Any) -> None:
     another worker checks whether these tasks were lost.
     """
     if state.active_requests and uses_raftmq(consumer):
-        from broker.errors import RaftMQError  # lazy: see `plugin`
-
-        with contextlib.suppress(RaftMQError):  # the consumer hits the same error
+        # The consumer or the regular report hits the same error.
+        with contextlib.suppress(Exception):
             connection_of(consumer).broker.describe_nowait(worker_info(consumer))
 
 
@@ -276,7 +280,7 @@ def _children(pool: Any) -> list[int]:
     processes = getattr(getattr(pool, "_pool", None), "_pool", None)
     if not isinstance(processes, list):
         return []
-    return [process.pid for process in processes if process.pid][:REPORTED_CHILDREN_MAX]
+    return [each.pid for each in processes if getattr(each, "pid", None)][:REPORTED_CHILDREN_MAX]
 
 
 def _is_consuming(consumer: Any) -> bool:

@@ -14,7 +14,9 @@ from kombu.utils.imports import symbol_by_name
 
 from broker.errors import RaftMQError
 from kombu_transport.errors import BrokerUnavailable
+from kombu_transport.internals import TRACKING
 from kombu_transport.runtime.run_states import Event
+from kombu_transport.turned_off import turn_off
 from kombu_transport.worker.checkpoints import (
     enable_checkpoints,
     is_resumable,
@@ -25,23 +27,33 @@ from kombu_transport.worker.request import TrackedRequest
 from kombu_transport.worker.settlement import report
 
 _NO_BODY: Final[tuple[Any, ...]] = ((), {}, {})
+_ADDED_NAMES: Final = [
+    name for name in vars(TrackedRequest) if not (name.startswith("__") or hasattr(Request, name))
+]
 
 
-def extend_requests(app: Any) -> None:
-    """Add `TrackedRequest` to the request class of each of the application's tasks."""
-    for task in app.tasks.values():
-        task.Request = _tracked(symbol_by_name(task.Request))
+def extend_requests(app: Any) -> set[str]:
+    """Add `TrackedRequest` to each task's request class. Return the tasks for which that fails."""
+    untracked = set()
+    for name, task in app.tasks.items():
+        try:
+            task.Request = _tracked(symbol_by_name(task.Request))
+        except Exception as error:  # noqa: BLE001  from the application's classes
+            untracked.add(name)
+            turn_off(TRACKING, f"an extensible request class for task {name}", error)
+    return untracked
 
 
 @cache
 def _tracked(base: type) -> Any:
     if base is Request:
         return TrackedRequest
-    return (
-        base
-        if issubclass(base, TrackedRequest)
-        else type(base.__name__, (base, TrackedRequest), {})
-    )
+    if issubclass(base, TrackedRequest):
+        return base
+    for name in _ADDED_NAMES:
+        if hasattr(base, name):
+            raise TypeError(f"{base.__name__}.{name} would override RaftMQ's own; rename it")
+    return type(base.__name__, (base, TrackedRequest), {})
 
 
 def observing_runs(apply_async: Callable[..., Any], consumer: Any) -> Callable[..., Any]:
@@ -88,7 +100,8 @@ def request_to_finalize(message: Any) -> Any:
     consumer, name = message.lifecycle.consumer, message.headers["task"]
     task = consumer.app.tasks.get(name) or _placeholder_task(consumer.app, name)
     body, message.may_decline = _body_of(message), False
-    request = _tracked(symbol_by_name(task.Request))(
+    is_untracked = name in message.lifecycle.untracked
+    request = _tracked(Request if is_untracked else symbol_by_name(task.Request))(
         message,
         app=consumer.app,
         hostname=consumer.hostname,

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from celery.exceptions import Retry
 
+from broker.system.signatures import read_signature
 from kombu_transport.runtime.thread_state import django_connections
 from kombu_transport.worker.ignored_results import is_result_ignored
 
@@ -29,7 +30,7 @@ _ABSTRACT_BACKENDS: Final = ("celery.backends.base", "celery.backends.asynchrono
 
 def storing_state_first(retry: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap `Task.retry`."""
-    signature = inspect.signature(retry)
+    signature = read_signature(retry)
 
     @wraps(retry)
     def store_and_retry(self: Any, /, *args: Any, **options: Any) -> Any:

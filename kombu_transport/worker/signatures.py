@@ -10,6 +10,10 @@ from typing import Any, Final, NamedTuple
 
 from celery import Task
 
+from broker.system.signatures import UNKNOWN_SIGNATURE, read_signature
+from kombu_transport.internals import ARGUMENT_CHECKS
+from kombu_transport.turned_off import turn_off
+
 _DEFAULT_STRATEGY: Final = "celery.worker.strategy:default"
 _CACHED: Final = "_raftmq_call_check"
 
@@ -35,15 +39,18 @@ def call_check(task: Any) -> CallCheck:
     """Return a task's check, which accepts every call if the signature is not known."""
     found: CallCheck | None = vars(task).get(_CACHED)
     if found is None:
-        found = vars(task)[_CACHED] = _build_check(task)
+        try:
+            found = _build_check(task)
+        except Exception as error:  # noqa: BLE001  from a property of the task's class
+            found = _UNCHECKED
+            turn_off(ARGUMENT_CHECKS, f"the signature of task {task.name}", repr(error))
+        vars(task)[_CACHED] = found
     return found
 
 
 def signature_check(function: Any) -> CallCheck:
     """Return the check for a function. Decorators are not unwrapped, as they may add arguments."""
-    try:
-        signature = inspect.signature(function, follow_wrapped=False)
-    except (TypeError, ValueError):  # some compiled functions have no signature
+    if (signature := read_signature(function, follow_wrapped=False)) is UNKNOWN_SIGNATURE:
         return _UNCHECKED
     return CallCheck(signature.bind, _describe(signature))
 
@@ -67,12 +74,19 @@ def _build_check(task: Any) -> CallCheck:
         return _UNCHECKED
     run = getattr(task, "_orig_run", task.run)  # `autoretry_for` replaces `run`
     validated = _unwrap_pydantic(run)
-    if validated is None and (header := getattr(task, "__header__", None)) is not None:
+    if validated is None and _has_exact_header(task):
         # `apply_async` has made the same check, which is faster than binding a signature.
-        return CallCheck(header, signature_check(header).version)
+        return CallCheck(task.__header__, signature_check(task.__header__).version)
     if overrides_call(task):  # it may pass other arguments to `run`
         return signature_check(application_method(task, "__call__"))
     return signature_check(validated or run)
+
+
+def _has_exact_header(task: Any) -> bool:
+    """Celery's check of a partial, a callable object or its method wrongly expects a `self`."""
+    declared: Any = getattr(task, "__wrapped__", None)
+    function = declared.__func__ if getattr(declared, "__self__", None) is task else declared
+    return hasattr(task, "__header__") and inspect.isfunction(function)
 
 
 def _unwrap_pydantic(run: Any) -> Any:

@@ -128,6 +128,9 @@ def _patch_worker(consumer: Any) -> None:
 
     consumer.raftmq = Lifecycle(consumer)
     install(CONSUMER_PATCHES, **roots)
+    if missing_names(TRACKING, **roots):
+        del consumer.raftmq
+        return
     apply_disable_prefetch(consumer)
 
 
@@ -146,6 +149,7 @@ class ExtendWorker(bootsteps.StartStopStep):
         "celery.worker.consumer.heart:Heart",  # so that `start` can pace it
     )
     requires: Iterable[str] = _follows
+    _has_started = False
 
     def __init__(self, consumer: Any, **options: Any) -> None:
         super().__init__(consumer, **options)
@@ -165,16 +169,21 @@ class ExtendWorker(bootsteps.StartStopStep):
         if self._is_raftmq:
             from kombu_transport.worker.patches import SESSION_PATCHES
 
-            install(SESSION_PATCHES, consumer=consumer)  # a pool replaces `flush` when it starts
+            # A pool replaces `flush` when it starts.
+            install(SESSION_PATCHES, app=consumer.app, consumer=consumer)
             check_features(consumer)
         if not uses_raftmq(consumer):
             return
         from broker.client.tasks.revocations import Revocations
         from broker.errors import RaftMQError
+        from kombu_transport.worker.control_queue import warn_of_shared_name
         from kombu_transport.worker.revocations import note_revocations
 
         connection = connection_of(consumer)
         connection.is_worker = True
+        if not self._has_started:
+            self._has_started = True
+            warn_of_shared_name(consumer, connection.broker)
         if (events := consumer.event_dispatcher) and (for_events := connection_of(events)):
             for_events._event_exchange = events.exchange.name
         if not missing_names(HEARTBEAT_PACING):

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import functools
 import re
 import subprocess
 import sys
+from types import SimpleNamespace
 
+import kombu
 import pytest
 from celery import Celery
+from celery.concurrency import solo
 from celery.worker.consumer import Consumer
 
+from broker.testing.celery_worker import running_worker
 from tests.kombu_transport.patch_tables import TABLES
 from tests.support.cluster import ROOT
 
@@ -45,3 +50,28 @@ def test_bootstep_that_application_removed_stays_removed():
 def test_worker_of_another_broker_gets_no_worker_patches():
     done = subprocess.run([sys.executable, "-c", OTHER_BROKER], capture_output=True, text=True)
     assert (done.stdout, done.stderr) == ("True\nFalse\n", "")
+
+
+@pytest.fixture
+def app(single):
+    with Celery(broker=single.url, backend=single.url, set_as_current=False) as app:
+        app.conf.worker_hijack_root_logger = False
+        yield app
+
+
+@pytest.mark.slow
+def test_worker_with_a_consumer_factory_runs_without_task_tracking(app, caplog):
+    app.amqp.Consumer = functools.partial(kombu.Consumer, tag_prefix="shop")
+    with running_worker(app, loglevel="WARNING"):
+        assert app.signature("celery.accumulate", [1, 2]).delay().get(30) == [1, 2]
+    assert "lacks app:amqp.Consumer, which RaftMQ needs for task tracking" in caplog.text
+
+
+@pytest.mark.slow
+def test_worker_with_an_unusual_pool_runs_without_reports(app, caplog):
+    class Pool(solo.TaskPool):
+        _pool = SimpleNamespace(size=lambda: 1)
+
+    with running_worker(app, pool=Pool, loglevel="WARNING"):
+        assert app.signature("celery.accumulate", [1, 2]).delay().get(30) == [1, 2]
+    assert "which RaftMQ needs for worker reports" in caplog.text

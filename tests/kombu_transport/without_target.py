@@ -28,6 +28,7 @@ from tests.kombu_transport.patch_tables import TABLES, patches_in
 
 CLASSES = {
     "app:amqp.": "celery.app.amqp:AMQP.",
+    "app:control.mailbox.": "kombu.pidbox:Mailbox.",
     "consumer:pool.": "celery.concurrency.prefork:TaskPool.",
     "consumer:": "celery.worker.consumer:Consumer.",
 }

@@ -28,6 +28,7 @@ from broker.client.session.checks import (
     truncate_with_hash,
 )
 from broker.errors import InvalidArgument
+from broker.system.signatures import read_signature
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -101,7 +102,7 @@ def _arguments(
 
     Defaults are filled in. The name is "" if the function has no such parameter.
     """
-    bound = inspect.signature(run).bind(*args, **kwargs)
+    bound = read_signature(run).bind(*args, **kwargs)
     bound.apply_defaults()
     for name, parameter in bound.signature.parameters.items():
         if parameter.kind is inspect.Parameter.VAR_KEYWORD:
@@ -151,7 +152,7 @@ class CallKeys:
         self._function, self._key, self._qualify = function, key, qualify
         check_text("name", name)
         self.name = name or _unique_name(function)
-        first = next(iter(inspect.signature(function).parameters), "")
+        first = next(iter(read_signature(function).parameters), "")
         self._without = (first,) if first in _BOUND else ()
 
     def key_for(self, *args: Any, **kwargs: Any) -> str:
@@ -162,8 +163,9 @@ class CallKeys:
 
 def _unique_name(function: Callable[..., Any]) -> str:
     """Return a function's qualified name. Raise `InvalidArgument` if it may be ambiguous."""
-    name = f"{function.__module__}.{function.__qualname__}"
-    if function.__name__ == "<lambda>":
+    own = getattr(function, "__qualname__", "")  # a partial or a callable object has none
+    name = f"{function.__module__}.{own}" if own else repr(function)
+    if not own or function.__name__ == "<lambda>":
         raise InvalidArgument(
             f"name: cannot derive a unique name from {name}; pass the name argument"
         )

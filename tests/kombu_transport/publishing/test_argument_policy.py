@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import json
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import quote_plus
@@ -13,6 +15,7 @@ from celery import Celery
 from celery.utils.saferepr import saferepr
 
 from broker.wire.secret_arguments import DEFAULT_SECRET_NAMES
+from kombu_transport import turned_off
 from kombu_transport.publishing.argument_policy import ArgumentPolicy, resolve_call, task_policy
 from kombu_transport.publishing.secret_values import NODES_MAX, VALUES_MAX, mask_values
 
@@ -114,3 +117,33 @@ def test_value_limits() -> None:
     assert mask_values("abc defg", {"abc", "defg"}) == "abc ***"
     values = [f"value{number}" for number in range(VALUES_MAX + 1)]
     assert (mask_values("other", values[1:]), mask_values("other", values)) == ("other", "***")
+
+
+def test_partial_with_the_name_of_its_function_masks_the_right_position():
+    def log_in(host, password, user): ...
+
+    function = functools.update_wrapper(functools.partial(log_in, "smtp"), log_in)
+    policy = POLICY.for_function(function, "log_in", None)
+    assert displayed(SECRET, "ann", policy=policy) == "('***', 'ann') {}"
+
+
+def test_argument_that_raises_when_searched_is_sent_and_masked(caplog):
+    class Lazy(Mapping):
+        def __getitem__(self, key):
+            raise ConnectionError(SECRET)
+
+        def __iter__(self):
+            return iter("a")
+
+        def __len__(self):
+            return 1
+
+    app = Celery(broker="raftmq://127.0.0.1:1//", set_as_current=False)
+    for _ in range(2):
+        message = app.amqp.as_task_v2("id", "pay", [Lazy(), SECRET], {"token": SECRET})
+        assert (message.headers["argsrepr"], message.headers["kwargsrepr"]) == (
+            "('***',)",
+            "{'***'}",
+        )
+    assert turned_off.turned_off() == {"showing arguments": ["readable arguments for task pay"]}
+    assert caplog.text.count("(ConnectionError)") == 1 and SECRET not in caplog.text
