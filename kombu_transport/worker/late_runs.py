@@ -19,6 +19,7 @@ from celery import states
 from celery.exceptions import Ignore, Reject, Retry
 
 from broker.errors import RaftMQError
+from broker.system.signatures import read_signature
 from broker.task_model.headers import build_run_record
 from broker.wire.task_ends import WORKER_LOST_TEXT, EndState
 from kombu_transport.errors import MaybeQueued, NotQueued
@@ -32,6 +33,7 @@ from kombu_transport.worker.degradation import note_unguarded_tracer
 from kombu_transport.worker.ignored_results import is_result_ignored
 from kombu_transport.worker.retry_state import has_retries_left
 from kombu_transport.worker.trial_runs import ON_TRIAL, run_trial
+from kombu_transport.worker.unstarted_bodies import require_started
 from kombu_transport.worker.workflows import failing_rest_of_chain, is_readable, needs_value
 
 logger = logging.getLogger(__name__)
@@ -91,10 +93,10 @@ def _guarded(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
         try:
             try:
                 if (around := AROUND_FUNCTION.get()) is None:
-                    value = call(*args, **kwargs)
+                    value = require_started(task, call(*args, **kwargs))
                 else:
                     with around():
-                        value = call(*args, **kwargs)
+                        value = require_started(task, call(*args, **kwargs))
             except Ignore:
                 confirm_progress()  # its last state is its outcome
                 raise
@@ -144,7 +146,7 @@ def _claim(task: Any, outcome: EndState, value: Any) -> bool:
 
 def claiming_retry(retry: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap `Task.retry`."""
-    parameters = inspect.signature(retry)
+    parameters = read_signature(retry)
 
     @wraps(retry)
     def claim_and_retry(task: Any, /, *args: Any, **options: Any) -> Any:

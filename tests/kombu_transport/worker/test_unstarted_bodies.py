@@ -1,0 +1,65 @@
+"""Tests that a task whose body never runs does not count as a success."""
+
+import asyncio
+import functools
+
+import pytest
+from celery import Celery, Task
+
+from broker.client import Client, TaskFilter
+from broker.testing.celery_worker import running_worker
+from tests.support.cluster import eventually
+
+pytestmark = pytest.mark.slow
+
+ran = []
+
+
+class Awaiting(Task):
+    def __call__(self, *args):
+        return asyncio.run(self.run(*args))
+
+
+async def coroutine(name):
+    ran.append(name)
+
+
+async def asynchronous_generator(name):
+    yield ran.append(name)
+
+
+def generator(name):
+    yield ran.append(name)
+
+
+@functools.wraps(coroutine)
+def decorated(name):
+    return coroutine(name)
+
+
+def returns_generator(name):
+    ran.append(name)
+    return (each for each in name)
+
+
+CASES = {  # the function, its options, and the cause of its failure
+    "coroutine": (coroutine, {}, "it returned a coroutine"),
+    "decorated": (decorated, {}, "it returned a coroutine"),
+    "retried": (coroutine, {"autoretry_for": (Exception,)}, "it returned a coroutine"),
+    "asynchronous generator": (asynchronous_generator, {}, "it contains `yield`"),
+    "generator": (generator, {}, "it contains `yield`"),
+    "awaited by its class": (coroutine, {"base": Awaiting}, ""),
+    "returns a generator": (returns_generator, {}, ""),
+}
+
+
+def test_task_fails_with_the_reason_unless_its_body_runs(single):
+    with Celery(broker=single.url, set_as_current=False) as app, Client(single.url) as client:
+        for name, (function, options, _) in CASES.items():
+            app.task(function, name=name, shared=False, ignore_result=True, **options).delay(name)
+        with running_worker(app):
+            eventually(lambda: len(list(client.tasks.runs())) == len(CASES), 30, "the runs")
+        for name, (_, _, cause) in CASES.items():
+            (run,) = client.tasks.runs(TaskFilter(task=name))
+            assert (run.state, name in ran) == (("failure", False) if cause else ("success", True))
+            assert cause in (run.message or "")
