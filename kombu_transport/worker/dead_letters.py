@@ -32,7 +32,7 @@ logger = logging.getLogger(__name__)
 
 NOT_KEPT = frozenset({"compression", FENCING_TOKEN, DEDUPLICATION_WINDOW})
 """Headers that apply only to the received message and are not copied to the dead letter."""
-UNFINISHED = (Retry, Ignore, Reject, Terminated, MemoryError, SystemExit, KeyboardInterrupt)
+UNFINISHED = (Retry, Ignore, Reject, Terminated, MemoryError)
 """Exceptions that are not permanent failures, because Celery retries, revokes or requeues the
 task.
 """

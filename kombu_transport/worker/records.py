@@ -45,7 +45,7 @@ _STATES: tuple[tuple[Any, EndState], ...] = (
     (Ignore, EndState.IGNORED),
     (Reject, EndState.REJECTED),
     ((Terminated, TaskRevokedError), EndState.REVOKED),
-    ((WorkerLostError, SystemExit, KeyboardInterrupt), EndState.LOST),
+    (WorkerLostError, EndState.LOST),
 )
 _WITHOUT_ARGUMENTS: Final = (str, WorkerLostError, TimeLimitExceeded, Terminated)
 """Errors whose text comes from RaftMQ or the pool, and so cannot repeat a task's arguments."""

@@ -97,7 +97,6 @@ logger = logging.getLogger(__name__)
 
 _REVOCATIONS: Final = {"expired": Reason.EXPIRED, "terminated": Reason.TERMINATED}
 """Finalization reasons, keyed by the string that Celery passes to `_announce_revoked`."""
-_CRASHES: Final = (WorkerLostError, SystemExit, KeyboardInterrupt)
 _returned: Final[deque[tuple[str, object]]] = deque(maxlen=10_000)
 """Task ID and run ID of the overdue unique tasks that were last returned to their queues."""
 
@@ -302,6 +301,8 @@ class TrackedRequest(Request):
         `return_ok` is true if the task itself raised and Celery's tracer has stored the failure.
         """
         error = unwrap_error(exc_info)
+        if isinstance(error, SystemExit | KeyboardInterrupt):
+            exc_info = exception_info(error := self._as_lost_process(error))
         handle = partial(
             super().on_failure, exc_info, send_failed_event, return_ok, *args, **kwargs
         )
@@ -311,6 +312,14 @@ class TrackedRequest(Request):
         if self._report_end(error, has_returned=return_ok):
             self._fail(exc_info, error, handle, return_ok)
         return None
+
+    def _as_lost_process(self, raised: BaseException) -> Any:
+        """Return the error for an exit of the process, which billiard 4.3 reports as a result."""
+        if self._already_cancelled or self._already_revoked:
+            return Terminated(self.signum)
+        code = getattr(raised, "code", None)  # a message could contain the task's arguments
+        status = f"exitcode {code}" if isinstance(code, int) else type(raised).__name__
+        return WorkerLostError(f"Worker exited prematurely: {status}.")
 
     def _report_end(self, error: BaseException, *, has_returned: bool) -> bool:
         """Report that a run has failed, and return whether Celery decides what follows."""
@@ -325,7 +334,7 @@ class TrackedRequest(Request):
         if has_returned:
             return report(message, Event.RETURN)
         fence_run(self._context)
-        is_killed = isinstance(error, (*_CRASHES, TimeLimitExceeded))
+        is_killed = isinstance(error, WorkerLostError | TimeLimitExceeded)
         return report(message, Event.KILLED) and not (
             is_killed and self._hand_over_if_claimed(error)
         )
@@ -496,7 +505,7 @@ class TrackedRequest(Request):
                 if not message.delivery.end:
                     record_run(self, EndState.REJECTED)
                 report(message, Event.DROP)
-            elif isinstance(error, _CRASHES):
+            elif isinstance(error, WorkerLostError):
                 record_run(self, EndState.RETRY, error=error, error_name=CRASH_ERROR)
                 report(message, Event.REQUEUE_CRASHED)
             else:

@@ -100,3 +100,18 @@ def echo(value: Any) -> Any:
 def note(request: Any, error: Any, traceback: Any, path: str) -> None:
     """Append the failed task's id. Used as an errback."""
     append(path, request.id)
+
+
+@app.task
+def leave(path: str, how: str, times: int) -> str:
+    """Append a line, and end the process in the first `times` runs."""
+    append(path, "begins")
+    if len(Path(path).read_text().split()) <= times:
+        if how == "signal":
+            os.kill(os.getpid(), signal.SIGTERM)
+            time.sleep(60)
+        raise KeyboardInterrupt if how == "interrupt" else SystemExit(3)
+    return "stayed"
+
+
+leave_early = app.task(leave.run, name="leave_early", acks_late=False)
