@@ -23,7 +23,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from kombu_transport.old_paths import MOVED_MODULES, MovedModuleFinder
-from kombu_transport.register import register
+from kombu_transport.register import register, register_schemes  # noqa: F401  `register` is public
 
 if TYPE_CHECKING:
     from kombu_transport.app.cache import app_cache
@@ -55,7 +55,7 @@ __all__ = [
     "unique",
 ]
 
-register()
+register_schemes()
 sys.meta_path.append(MovedModuleFinder())
 
 _LATE = {

@@ -10,27 +10,35 @@ import os
 import sys
 from collections.abc import Mapping, Sequence
 from functools import cache
-from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib.abc import Loader
+from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
 from types import ModuleType
 from typing import Any, Final
 
 logger = logging.getLogger(__name__)
 
 
-_LOADED_BY_FIRST_APP: Final = "celery.fixups.django"
+_LOADED_BY_FIRST_APP: Final = ("celery.fixups.django", "celery.loaders.base")
+"""An application imports the first when it is created, unless it has `fixups=[]`, and the second
+before it reads any setting.
+"""
 
 
 @cache
 def install_for_apps() -> None:
-    """Install the hooks, and have workers load the `django.tasks` backend."""
+    """Install the hooks, and have workers load the `django.tasks` backend. Never raises."""
+    if find_spec("celery") is None:
+        return
     try:
         from celery import signals
-    except ImportError:  # Celery is not installed
-        return
-    from kombu_transport.hooks import install_hooks
 
-    install_hooks()
-    signals.import_modules.connect(_on_import_modules, weak=False)
+        from kombu_transport.hooks import install_hooks
+
+        install_hooks()
+        signals.import_modules.connect(_on_import_modules, weak=False)
+    except Exception:  # must not break an application, least of all one on another broker
+        logger.exception("cannot install RaftMQ's Celery extensions")
 
 
 def _on_import_modules(**_: Any) -> None:
@@ -55,27 +63,38 @@ def install_with_first_app() -> None:
     Kombu loads the entry point while Celery is still being imported, which is too early. An import
     hook therefore waits for a module that Celery loads when it creates its first application.
     """
-    if _LOADED_BY_FIRST_APP in sys.modules:
+    if any(name in sys.modules for name in _LOADED_BY_FIRST_APP):
         install_for_apps()
     elif not any(isinstance(finder, _FirstAppFinder) for finder in sys.meta_path):
         sys.meta_path.insert(0, _FirstAppFinder())
 
 
 class _FirstAppFinder:
+    """Wraps whichever loader the other finders choose, which may read a zip file or a bundle."""
+
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        spec = PathFinder.find_spec(name, path) if name == _LOADED_BY_FIRST_APP else None
-        if spec is None or not isinstance(spec.loader, SourceFileLoader):
-            return None  # frozen application: the transport calls `install_for_apps` instead
-        spec.loader = _InstallingLoader(name, spec.loader.path)
-        return spec
+        if name not in _LOADED_BY_FIRST_APP:
+            return None
+        for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
+            if hasattr(finder, "find_spec") and (spec := finder.find_spec(name, path, target)):
+                if hasattr(spec.loader, "exec_module"):
+                    spec.loader = _InstallingLoader(spec.loader)
+                return spec
+        return None
 
 
-class _InstallingLoader(SourceFileLoader):
+class _InstallingLoader(Loader):
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def create_module(self, spec: ModuleSpec) -> Any:
+        return self._loader.create_module(spec)
+
     def exec_module(self, module: ModuleType) -> None:
-        super().exec_module(module)
-        try:
-            install_for_apps()
-        except Exception:  # must not break an application that uses another broker
-            logger.exception("cannot install RaftMQ's Celery extensions")
+        self._loader.exec_module(module)
+        install_for_apps()

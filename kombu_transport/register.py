@@ -18,7 +18,7 @@ import logging
 import sys
 from importlib.metadata import entry_points
 
-from kombu_transport.install import install_with_first_app
+from kombu_transport.install import install_for_apps, install_with_first_app
 from kombu_transport.name_collision import collision_message
 
 SCHEME = "raftmq"
@@ -45,7 +45,13 @@ if "broker.system.at_exit" not in sys.modules:
 
 
 def register() -> None:
-    """Add RaftMQ's URL schemes to Kombu's transport aliases. Idempotent."""
+    """Add RaftMQ's URL schemes to Kombu, and its extensions to Celery. Idempotent."""
+    register_schemes()
+    install_for_apps()
+
+
+def register_schemes() -> None:
+    """Do the part of `register` that is safe while Kombu or Celery is being imported."""
     try:
         from kombu.transport import TRANSPORT_ALIASES
 

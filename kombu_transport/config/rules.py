@@ -78,7 +78,8 @@ class Rule(Enum):
     SAFE_TOO_LATE = Difference(
         Level.WARNING,
         "`safe_defaults=1` does not apply to a task that was used before the broker URL was set, "
-        "so a crash can lose it. Also put the URL in the environment variable `CELERY_BROKER_URL`.",
+        "so a crash can lose it. Also put the URL in the environment variable `CELERY_BROKER_URL` "
+        "and, in a bundle, call `raftmq.register()` before defining tasks.",
         case="a task that is bound before the URL with `safe_defaults=1` is set",
     )
     SAFE_IGNORED = Difference(

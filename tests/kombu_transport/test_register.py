@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 import sysconfig
@@ -10,6 +11,7 @@ from collections.abc import Callable
 from importlib.metadata import entry_points
 from pathlib import Path
 
+import celery
 import pytest
 
 from kombu_transport.register import SCHEME, TRANSPORT, register, serializer
@@ -149,3 +151,27 @@ def test_existing_transport_alias_is_preserved(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setitem(kombu.transport.TRANSPORT_ALIASES, SCHEME, "other:Transport")
     register()
     assert kombu.transport.TRANSPORT_ALIASES[SCHEME] == "other:Transport" != TRANSPORT
+
+
+FIRST_SETTING = """
+import copy, sys
+{registration}
+from celery import Celery
+app = Celery(broker="raftmq://127.0.0.1:1//?safe_defaults=1", fixups={fixups})
+print({setting}, ".zip" in sys.modules["celery"].__file__)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_zipped", [False, True])
+def test_safe_option_applies_however_celery_is_loaded(tmp_path, is_zipped):
+    home = Path(celery.__file__).parent
+    archive = is_zipped and shutil.make_archive(tmp_path / "bundle", "zip", home.parent, "celery")
+    bundle = f"sys.path.insert(0, {archive!r})\n" if archive else ""
+    for registration, fixups, setting in (
+        ("", None, "app.conf.task_acks_late"),
+        ("", [], "app.task(copy.copy).acks_late"),
+        ("import raftmq; raftmq.register()", [], "app.conf.task_acks_late"),
+    ):
+        values = {"registration": bundle + registration, "fixups": fixups, "setting": setting}
+        assert run(FIRST_SETTING.format(**values)) == f"True {is_zipped}", values
