@@ -28,6 +28,7 @@ from kombu_transport.outbox.capture import current_transaction
 from kombu_transport.results.awaiting import THREADS_MAX, in_thread, receive_results
 from kombu_transport.results.backend import RaftMQBackend
 from kombu_transport.results.consumer import has_failed, leaf_results
+from kombu_transport.results.timeouts import timeout_error
 from kombu_transport.runtime.tenants import in_callers_schema
 from kombu_transport.runtime.thread_state import as_current_task
 
@@ -110,6 +111,8 @@ async def wait(result: Any, timeout: float | None = None, *, propagate: bool = T
             if receiving.cancel():
                 await asyncio.wait([receiving])  # the caller may close the loop next
         if not done:
+            if isinstance(backend := members[0].backend, RaftMQBackend):
+                raise await in_thread(partial(timeout_error, backend, result, timeout))
             raise CeleryTimeoutError("The operation timed out.")
         receiving.result()
     for failed in filter(has_failed, parents + members) if propagate else ():

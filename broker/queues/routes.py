@@ -20,7 +20,7 @@ from broker.protocol import MEMORY_SHARD
 from broker.queues.keys.routes import KeyPlanner
 from broker.queues.message_routes import MessageOperation, MessagePlanner, SelectionOperation
 from broker.queues.places import QueueLocator
-from broker.queues.set_aside.routes import decline_command, plan_pause
+from broker.queues.set_aside.routes import DeclineLog, decline_command, plan_pause
 from broker.queues.task_list.routes import plan_scan
 from broker.sessions.checks import check_fields
 from broker.sessions.queries import client_of
@@ -48,6 +48,7 @@ class QueueRoutes:
         self._cluster, self._sessions, self._places = cluster, host.sessions, places
         self._topology, self._limits = cluster.topology, cluster.config
         self._messages = MessagePlanner(cluster.topology, cluster.config)
+        self._declines = DeclineLog(cluster)
 
     def plan(self, caller: plans.Caller, operation: Any, fresh: bool) -> plans.Plan:
         """Return the plan for any operation except a publish."""
@@ -74,8 +75,8 @@ class QueueRoutes:
                     caller, operation, self._keys.consumer_command(caller, operation)
                 )
             case p.DeclineMessage():
-                command = decline_command(caller, operation)
-                return self._send_to_shard(caller, operation, command)
+                self._declines.add(caller, decline := decline_command(caller, operation))
+                return self._send_to_shard(caller, operation, decline)
             case p.PauseTask():
                 return plan_pause(self._cluster, caller, operation)
             case p.DeclareQueue() | p.DeleteQueue() | p.PurgeQueue() if not operation.name:

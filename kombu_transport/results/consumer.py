@@ -27,7 +27,6 @@ from weakref import WeakValueDictionary
 
 from celery import states
 from celery.backends.asynchronous import BaseResultConsumer, Drainer
-from celery.exceptions import TimeoutError as CeleryTimeoutError
 from kombu.utils.compat import detect_environment
 from vine import barrier
 
@@ -38,6 +37,7 @@ from broker.system.native_threads import lock as native_lock
 from kombu_transport.errors import ResultsUnavailable, is_permanent
 from kombu_transport.results.removed_tasks import RemovedTaskCheck, unfinished_ids
 from kombu_transport.results.states import StateListener, StoredState, to_store_error
+from kombu_transport.results.timeouts import timeout_error
 from kombu_transport.runtime.link import (
     DAY_S,
     SharedClient,
@@ -601,7 +601,7 @@ class ResultConsumer(BaseResultConsumer):
                 on_interval()  # checks the parents, so that the earliest failure is raised
         except TimeoutError as error:
             self.backend._polled.check(self.backend, unfinished_ids(result))  # for the next poll
-            raise CeleryTimeoutError("The operation timed out.") from error
+            raise timeout_error(self.backend, result, timeout) from error
         finally:
             if listener is not None:
                 self._listeners.remove(listener)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from datetime import datetime, timezone
-from typing import Any
+from typing import Any, Final
 
 from celery.exceptions import InvalidTaskError
 from celery.utils.time import maybe_iso8601, maybe_make_aware
@@ -19,6 +19,9 @@ from kombu_transport.worker.signatures import call_check, overrides_call
 from kombu_transport.worker.trial_runs import start_trial
 
 logger = logging.getLogger(__name__)
+
+WARNED_MAX: Final = 1000
+"""Maximum number of task names for which a worker logs a warning. Others are logged at INFO."""
 
 
 class IncompatibleCall(InvalidTaskError):
@@ -78,9 +81,23 @@ def decline(message: Any, error: BaseException) -> bool:
         # Only a worker reports an expiry, so the queue must deliver the task again by then. Powers
         # of two keep the number of the queue's wait lists small.
         wait_s = min(wait_s, 2 ** math.ceil(math.log2(max(left_s, 1))))
-    logger.info("Task %s[%s] was returned to the queue: this worker %s", name, headers["id"], why)
+    _log_return(lifecycle, name, headers["id"], why)
     report(message, Event.DECLINE, name, cause, wait_s)
     return True
+
+
+def _log_return(lifecycle: Any, name: str, task_id: str, why: str) -> None:
+    """Log a warning for the first call of each task, because a deploy can return thousands."""
+    text = "Task %s[%s] was returned to the queue: this worker %s"
+    if name in lifecycle.declined or len(lifecycle.declined) >= WARNED_MAX:
+        logger.info(text, name, task_id, why)
+        return
+    lifecycle.declined.add(name)
+    text += ". Such calls %s. If the task is new or has changed, restart the worker."
+    fate = "fail unless a connected worker can run them"
+    if wait_s := lifecycle.unknown_task_wait:
+        fate = f"wait up to {wait_s:g} s for a worker that can run them"
+    logger.warning(text, name, task_id, why, fate)
 
 
 def seconds_until_expiry(message: Any) -> float:

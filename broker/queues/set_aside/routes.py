@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 from broker.cluster.cluster import Cluster
 from broker.errors import Code
@@ -14,7 +14,11 @@ from broker.wire.access import GUEST, NODE
 from broker.wire.base import convert_struct
 from broker.wire.key_limits import rate_of
 from broker.wire.rate_spellings import canonical_rate
+from broker.wire.status import excerpt
 from broker.wire.task_ends import NAME_MAX
+
+LOGGED_MAX: Final = 1000
+"""Maximum number of task names that a node logs as declined."""
 
 
 def decline_command(caller: plans.Caller, operation: wire.DeclineMessage) -> c.Decline:
@@ -23,6 +27,27 @@ def decline_command(caller: plans.Caller, operation: wire.DeclineMessage) -> c.D
     bounds = (("wait_ms", 0, wire.WAIT_MS_MAX), causes)
     plans.reject_if(plans.range_error(operation, bounds))
     return convert_struct(c.Decline, operation, caller, task=operation.task[:NAME_MAX])
+
+
+class DeclineLog:
+    """Logs the first call of each task that a worker declines, so that `raftmq dev` shows it."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._logged: set[tuple[str, str]] = set()
+
+    def add(self, caller: plans.Caller, command: c.Decline) -> None:
+        if (key := (caller.vhost, command.task)) in self._logged:
+            return
+        if len(self._logged) >= LOGGED_MAX:
+            return
+        self._logged.add(key)
+        is_unknown = command.cause == wire.WaitCause.UNREGISTERED
+        why = "has not registered it" if is_unknown else "does not accept its arguments"
+        self._cluster.log(
+            f"a worker returned task {excerpt(command.task, 200)} to its queue, because it {why}; "
+            "if the task is new or has changed, restart the worker"
+        )
 
 
 def plan_pause(cluster: Cluster, caller: plans.Caller, operation: wire.PauseTask) -> plans.Plan:

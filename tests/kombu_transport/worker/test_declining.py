@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import re
 import shutil
 import threading
 import time
@@ -12,8 +14,10 @@ from collections import Counter
 import pytest
 from celery import Celery, chain, chord, chunks, xmap, xstarmap
 from celery.exceptions import ChordError, NotRegistered
+from celery.exceptions import TimeoutError as CeleryTimeoutError
 
 from broker.client import Client
+from raftmq import aio
 from tests.end_to_end.operations import run
 from tests.kombu_transport.worker import deploy_app
 from tests.support import celery_worker
@@ -303,3 +307,27 @@ def test_arguments_are_checked_after_hooks_have_removed_theirs(site, pool, acks_
     with Client(site.cluster.url) as client:
         ids = {each.id for each in unfit}
         assert {run.state for run in client.tasks.runs() if run.task_id in ids} <= {"success"}
+
+
+def test_call_on_stale_worker_is_explained_by_worker_node_and_timeout(site, single):
+    def timeout_of(result):
+        with pytest.raises(CeleryTimeoutError) as blocking:
+            result.get(timeout=1)
+        with pytest.raises(CeleryTimeoutError) as awaiting:
+            asyncio.run(aio.wait(result, timeout=1))
+        assert str(awaiting.value) == str(blocking.value)
+        return str(blocking.value).removeprefix("The operation timed out. ")
+
+    site.configure("solo", unknown_task_wait=3600)
+    results = [site.app.send_task("brand.new") for _ in range(3)]
+    assert timeout_of(results[0]) == f"No worker is consuming from queue '{site.queue}'."
+
+    worker = site.start("old")
+    eventually(lambda: site.set_aside()["unregistered"] == 3, TIMEOUT_S, "the calls to wait")
+    (warning,) = [each for each in worker.log().splitlines() if re.search("WARN.*brand.new", each)]
+    assert "wait up to 3600 s for a worker that can run them" in warning
+    assert single.nodes[0].log().count("a worker returned task brand.new to its queue") == 1
+    waiting = f"Task brand.new[{results[1].id}] is waiting for a worker that has registered it."
+    assert timeout_of(results[1]) == waiting
+    with pytest.raises(CeleryTimeoutError, match=r"^The operation timed out\.$"):
+        results[1].get(timeout=0.01)
