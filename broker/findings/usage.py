@@ -16,7 +16,7 @@ from broker.findings.rules import (
     rule,
 )
 from broker.findings.text import list_text
-from broker.wire.status import SessionStatus, age_text, count_text
+from broker.wire.status import age_text, count_text, process_key
 
 
 @rule(
@@ -31,18 +31,14 @@ from broker.wire.status import SessionStatus, age_text, count_text
 def _check_disconnected_clients(seen: CheckInput) -> CheckResults:
     sessions = seen.status.sessions
     # After an outage, a producer has a new session, and its old one is left to expire.
-    returned = {_process_of(each) for each in sessions if each.connected}
+    returned = {process_key(each.client) for each in sessions if each.connected}
     lost = sum(
-        not (each.connected or (each.unresponsive and _process_of(each) in returned))
+        not (each.connected or (each.unresponsive and process_key(each.client) in returned))
         for each in sessions
     )
     if lost > 1 and lost > DISCONNECTED_RATIO * len(sessions) and not seen.is_outdated:
         text = f"{lost} of {count_text(len(sessions), 'client')} have lost their connection."
         yield WARNING, text, "/sessions"
-
-
-def _process_of(session: SessionStatus) -> tuple[str | None, str | None]:
-    return session.client.get("hostname"), session.client.get("pid")
 
 
 @rule(

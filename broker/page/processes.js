@@ -4,6 +4,9 @@ import { useLive } from "./live.js";
 
 const placeOf = ({ hostname, pid }) => `${hostname}:${pid}`;
 
+/** Containers can share a host name, and then usually their process IDs too. */
+const keyOf = (client) => `${placeOf(client)}:${client.pid_namespace}`;
+
 /** Return a worker's reported name, such as "w1@web1", or else the client's program and name. */
 export const nameOf = ({ info, client }) =>
   info.worker ?? ([client.program, client.name].filter(Boolean).join(", ") || placeOf(client));
@@ -20,14 +23,13 @@ const isWorker = ({ info, client }) =>
  * into its row.
  */
 export function processesOf(sessions) {
-  const parents = new Map(); // maps a child's host:pid to its worker's
+  const parents = new Map(); // maps a child's key to its worker's
   for (const { info, client } of sessions)
-    for (const pid of info.children ?? []) parents.set(placeOf({ ...client, pid }), placeOf(client));
+    for (const pid of info.children ?? []) parents.set(keyOf({ ...client, pid }), keyOf(client));
   const found = new Map();
   for (const session of sessions) {
-    const own = placeOf(session.client);
-    const place = parents.get(own) ?? own;
-    const id = JSON.stringify([place, session.client.program]);
+    const own = keyOf(session.client);
+    const id = JSON.stringify([parents.get(own) ?? own, session.client.program]);
     found.set(id, [...(found.get(id) ?? []), session]);
   }
   return [...found].map(([id, own]) => {

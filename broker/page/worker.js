@@ -73,6 +73,7 @@ function Summary({ worker }) {
         ["Memory", details?.memory_bytes && bytes(details.memory_bytes)],
         ["Pool memory", details?.pool_memory_bytes && bytes(details.pool_memory_bytes)],
         ["Process", html`<${Name} of=${`${worker.host}:${worker.pid}`} />`],
+        ["Session", worker.session],
         ...Object.entries(details?.versions ?? {}),
       ]} />
     </section>

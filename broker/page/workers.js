@@ -46,13 +46,14 @@ export function Workers() {
         ${!info.running && html`<span class="faint">idle</span>`}
       </div>`
     : html`<span class="faint" title="The worker has just started or runs an older version of RaftMQ.">not reported</span>`;
-  const linkOf = ({ name, sessions }) => {
+  const title = ({ name, place, sessions }) => {
     const own = sessions.findLast((each) => each.info.worker === name);
-    const isShared = data.some((each) => each.info.worker === name && each.connected && each !== own);
-    return own && workerLink(own.vhost, name, isShared ? own.id : null);
+    const isShared = own && data.some((each) => each.info.worker === name && each.connected && each !== own);
+    return html`<b><${Name} of=${name} href=${own && workerLink(own.vhost, name, isShared ? own.id : null)} /></b>
+      <div class="faint" hidden=${!isShared}>${isShared && html`<${Name} of=${`${place}, session ${own.id}`} />`}</div>`;
   };
   const ofWorkers = [
-    { name: "Worker", cell: (each) => html`<b><${Name} of=${each.name} href=${linkOf(each)} /></b>` },
+    { name: "Worker", cell: title },
     { name: "State", cell: state, rank: 2 },
     { name: "Running", cell: running },
     { name: "Busy", cell: ({ info }) => (info.worker ? `${info.running} of ${info.slots}` : "–"), number: true, rank: 2 },

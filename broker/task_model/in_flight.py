@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from broker.task_model.status import SLACK_MS
 from broker.wire.live_tasks import LiveTask
+from broker.wire.status import process_key
 
 Report = Mapping[str, Any]
 Running = dict[tuple[str, int], int | None]
@@ -34,12 +35,13 @@ class DetachedRun(NamedTuple):
 
 def worker_reports(sessions: Sequence[Report]) -> dict[int, Report]:
     """Return the report of each session by ID. A session's `worker` defaults to its host:pid."""
-    reconnected = {_process_of(s) for s in sessions if s["connected"] and "worker" in s["info"]}
+    workers = (each for each in sessions if each["connected"] and "worker" in each["info"])
+    reconnected = {process_key(each["client"]) for each in workers}
     reports: dict[int, Report] = {}
     for session in sessions:
-        report, process = session["info"], _process_of(session)
-        is_superseded = not session["connected"] and process in reconnected
-        name = str(report.get("worker") or process)
+        report = session["info"]
+        is_superseded = not session["connected"] and process_key(session["client"]) in reconnected
+        name = str(report.get("worker") or _process_of(session))
         reports[session["id"]] = {**({} if is_superseded else report), "worker": name}
     return reports
 

@@ -505,6 +505,15 @@ def excerpt(text: str, most: int = 64) -> str:
     return short if len(text) <= most else f"{short}..."
 
 
+PID_NAMESPACE: Final = "pid_namespace"
+"""The client property that distinguishes containers with the same host name and process ID."""
+
+
+def process_key(client: Mapping[str, str]) -> tuple[str | None, ...]:
+    """Return a value that is equal for the sessions of one process, given their properties."""
+    return client.get("hostname"), client.get("pid"), client.get(PID_NAMESPACE)
+
+
 def process_text(pid: str, host: str) -> str:
     """Return a " (process PID on HOST)" suffix for a client, or "" if it reported neither."""
     if not (pid or host):

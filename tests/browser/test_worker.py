@@ -1,5 +1,7 @@
 """Tests of a worker's page, with a real worker."""
 
+import os
+
 import pytest
 from celery import Celery
 
@@ -75,3 +77,20 @@ def test_workers_with_the_same_name_have_separate_pages(cluster, open_page):
         expect(page.get_by_role("heading", level=1)).to_have_text(name)
         expect(page.get_by_label("Summary")).to_contain_text("0 of 7")
         expect(page.get_by_role("button", name="Shut down…")).to_have_count(0)
+
+
+def test_replicas_with_the_same_host_name_and_process_id_are_told_apart(
+    cluster, open_page, pictures, monkeypatch
+):
+    namespaces = iter(("first", "second"))  # as in two containers
+    monkeypatch.setattr("broker.client.session.session.pid_namespace", lambda: next(namespaces))
+    with Client(cluster.url) as first, Client(cluster.url) as second:
+        first.describe({"worker": "celery@replica", "slots": 3, "running": 0})
+        second.describe({"worker": "celery@replica", "slots": 5, "running": 0})
+        page = open_page("#/workers?filter=replica")
+        page.set_viewport_size({"width": 390, "height": 860})
+        labels = [f":{os.getpid()}, session {each.session}" for each in (first, second)]
+        expect(rows(page, "Workers")).to_contain_text(labels, use_inner_text=True)
+        page.screenshot(path=pictures / "replicas.png", full_page=True)
+        rows(page, "Workers").get_by_role("link", name="celery@replica").last.click()
+        expect(page.get_by_label("Summary")).to_contain_text("0 of 5")

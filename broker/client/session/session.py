@@ -30,7 +30,7 @@ from broker.client.session.core import SessionCore
 from broker.client.session.io_thread import IoThread, raise_copy, shut_down_context
 from broker.client.session.lease_clock import lease_clock
 from broker.client.session.link import Link, LinkFactory
-from broker.client.session.login import Login, LoginData, program_name
+from broker.client.session.login import Login, LoginData, pid_namespace, program_name
 from broker.client.session.sender import Build
 from broker.client.session.tls_link import PlaintextLink
 from broker.client.session.url import Address, parse_url
@@ -42,6 +42,7 @@ from broker.system.host_names import Resolver
 from broker.system.native_threads import after_fork
 from broker.version import __version__
 from broker.wire.metadata import SILENCE_GRACE
+from broker.wire.status import PID_NAMESPACE
 
 CLOSE_S = 5.0
 _sessions: weakref.WeakSet[Session] = weakref.WeakSet()
@@ -322,6 +323,7 @@ class Session:
                 **({SILENCE_GRACE: str(silence_ms)} if silence_ms else {}),
                 "name": self.name,
                 "program": program_name(sys.argv),
+                PID_NAMESPACE: pid_namespace(),
             },
             lease_clock=lease_clock,
         )
