@@ -28,11 +28,13 @@ help-all: help
 	@echo "make test-page         the dashboard and the documentation site in Chromium"
 	@echo "make test-stale        whether mutants, generated pages and API listings still fit the code"
 	@echo "make test-lowest       the lowest versions that setup.cfg allows"
+	@echo "make test-newest       the code that depends on Python's version, with Python 3.14"
 	@echo "make test-long         the tests that take minutes each"
 	@echo "make test-systemd      raftmq init and install under real systemd; needs root"
 	@echo "make test-containers   a cluster in containers; needs a container engine"
 	@echo "make test-kubernetes CONTEXT=... IMAGE=... PREVIOUS_IMAGE=...  the chart on a real cluster"
 	@echo "make matrix CELLS=...  the task lifecycle in every pool, backend and version of Celery"
+	@echo "make matrix-triples    the cells of that matrix that cover every three values"
 	@echo "make peer-suites       the test suites of Kombu, Celery and Django; peer-slice is shorter"
 	@echo "make application-suites  the test suites of pretalx and Airflow"
 	@echo "make addon-suite CELERY=...  workers with Sentry, Datadog and other add-ons of Celery"
@@ -140,6 +142,10 @@ TEST_LIMIT ?= 60m
 LIMITED = $(if $(shell command -v timeout),timeout --foreground --kill-after=30s $(TEST_LIMIT))
 LOWEST := $(VENV)/lowest
 OLDEST ?= python3.10
+NEWEST ?= python3.14
+# What the suites with other versions need, without the rest of the `test` extra.
+FEW_TEST_TOOLS := pytest pytest-timeout pytest-xdist hypothesis gevent psutil pyyaml time-machine \
+	pydantic redis
 
 # $(call suite,ENVIRONMENT,NAME) runs a suite of tests/support/suites.py. Tests that depend on
 # wall-clock time run last, one at a time, even after a failure. pytest exits with 5 if it selects
@@ -151,7 +157,8 @@ case $$first in 0|1|5) ;; *) exit $$first;; esac; \
 run -m timing; case $$first,$$? in 0,0|0,5|5,0) ;; *) exit 1;; esac
 endef
 
-.PHONY: test test-integration test-lowest test-page test-long test-containers test-kubernetes matrix
+.PHONY: test test-integration test-lowest test-newest test-page test-long test-containers
+.PHONY: test-kubernetes matrix matrix-triples
 test: $(TEST_TOOLS)
 	$(call suite,$(VENV),fast)
 
@@ -167,8 +174,13 @@ test-lowest: $(TEST_TOOLS)
 	test -x $(LOWEST)/bin/python || $(OLDEST) -m venv $(LOWEST) 2>/dev/null || $(PYTHON) -m venv $(LOWEST)
 	$(BIN)/python tests/support/lowest_versions.py server django dogpile sqlalchemy > $(LOWEST)/versions.txt
 	$(LOWEST)/bin/python $(PIP) --editable . --no-compile --requirement $(LOWEST)/versions.txt \
-		pytest pytest-timeout pytest-xdist hypothesis gevent psutil pyyaml time-machine
+		$(FEW_TEST_TOOLS)
 	$(call suite,$(LOWEST),lowest)
+
+test-newest:
+	test -x $(VENV)/newest/bin/python || $(NEWEST) -m venv $(VENV)/newest
+	$(VENV)/newest/bin/python $(PIP) --editable ".[django,sqlalchemy]" --no-compile $(FEW_TEST_TOOLS)
+	$(call suite,$(VENV)/newest,newest)
 
 # Needs Chromium (Debian package `chromium`). If it is not on the path, set CHROMIUM.
 # PICTURES=FOLDER saves screenshots, including the page.png of the README.
@@ -198,8 +210,9 @@ test-kubernetes:
 		$(BIN)/python $(PYTEST) $(or $(TESTS),tests/kubernetes)
 
 # All 19,000 cells take over two hours on two cores. CELLS="gevent redis terminated" selects some.
-matrix: $(DEV_TOOLS)
-	MATRIX_CELLS="$(CELLS)" $(BIN)/python $(PYTEST) -n $(AT_ONCE) --dist loadgroup -m "not smoke" \
+matrix matrix-triples: $(DEV_TOOLS)
+	MATRIX_CELLS="$(CELLS)" MATRIX_TRIPLES="$(filter %-triples,$@)" \
+		$(BIN)/python $(PYTEST) -n $(AT_ONCE) --dist loadgroup -m "not smoke" \
 		tests/kombu_transport/lifecycle/test_matrix.py
 
 # Other projects' suites run in environments of their own.

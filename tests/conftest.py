@@ -15,6 +15,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from tests.support.directory_cleanup import DirectoryCleanup
+from tests.support.file_times import FileTimes
 from tests.support.host import usable_cores, use_fixed_readings
 from tests.support.warm_start import Starter
 
@@ -86,6 +87,14 @@ def worker_globals() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
+def turned_off_features() -> Iterator[None]:
+    """Keep a later test's in-process worker from reporting them."""
+    yield
+    if (module := sys.modules.get("kombu_transport.turned_off")) is not None:
+        module._causes.clear()
+
+
+@pytest.fixture(autouse=True)
 def known_outages() -> Iterator[None]:
     """Stop probing a test's clusters, whose ports another test may get."""
     yield
@@ -96,15 +105,19 @@ def known_outages() -> Iterator[None]:
 def pytest_configure(config: pytest.Config) -> None:
     use_fixed_readings(Path(config.option.basetemp or "."))
     config.pluginmanager.register(DirectoryCleanup())
+    # Removed, because the processes of xdist and the pytest runs of tests must not record too.
+    if path := os.environ.pop("TEST_TIMES", ""):
+        config.pluginmanager.register(FileTimes(Path(path), getattr(config.option, "suite", "")))
 
 
-def pytest_xdist_auto_num_workers() -> int:
-    """Return the worker count for `-n auto`: two per usable core.
+def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
+    """Return the worker count for `-n auto`: two per usable core, or 2.5 for the slow tests.
 
-    Many tests wait for real processes, so one worker cannot keep a core busy. More than two per
-    core would starve the nodes and Celery workers that the tests start.
+    Many tests wait for real processes, so one worker cannot keep a core busy. More would starve the
+    nodes and Celery workers that the tests start.
     """
-    return max(1, round(2 * usable_cores()))
+    is_slow = getattr(config.option, "suite", "") == "integration"
+    return max(1, round((2.5 if is_slow else 2) * usable_cores()))
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -10,11 +10,16 @@ permissions:
 jobs:
   test:
     runs-on: ubuntu-latest
-    timeout-minutes: 75
+    timeout-minutes: 60
     strategy:
       fail-fast: false
       matrix:
         python: ["3.10", "3.14"] # the oldest and the newest that setup.cfg lists
+        stages: [test, integration, peers]
+        # These do not depend on the job's Python, or choose their own.
+        include:
+          - { python: "3.14", stages: lint imports types site browser }
+          - { python: "3.14", stages: lowest newest }
     env:
       PYTHON: python${{ matrix.python }}
     steps:
@@ -28,4 +33,4 @@ jobs:
             3.10
             ${{ matrix.python }}
       - run: sudo apt-get update
-      - run: .ci/run
+      - run: .ci/run ${{ matrix.stages }}

@@ -130,6 +130,7 @@ def test_dead_letters_arrive_exactly_once_while_leaders_are_killed(cluster: Clus
 
 
 @pytest.mark.timing
+@pytest.mark.long
 def test_etas_and_ttls_survive_full_cluster_restart(cluster: Cluster) -> None:
     with Client(cluster.url, timeout=30.0) as client:
         client.declare_queue("later")
@@ -166,6 +167,7 @@ def test_etas_and_ttls_survive_full_cluster_restart(cluster: Cluster) -> None:
 
 
 @pytest.mark.timing
+@pytest.mark.long
 def test_unused_queue_expires_and_used_queue_does_not(calm_cluster: Cluster) -> None:
     cluster = calm_cluster
     with Client(cluster.url, timeout=30.0) as client:

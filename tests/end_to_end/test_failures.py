@@ -14,6 +14,7 @@ from tests.end_to_end.traffic import Publisher, assert_each_once, publish, recei
 from tests.support.celery_app import hang_once, record
 from tests.support.celery_worker import Worker, lines_of, send
 from tests.support.cluster import Cluster, eventually
+from tests.support.long_variants import long_case
 
 LEAVE_S = 20.0
 """Leadership handover timeout, set far above the duration of anything else in a test."""
@@ -99,7 +100,7 @@ def test_task_of_killed_worker_is_redelivered(cluster: Cluster, tmp_path: Path) 
     assert lines_of(seen) == [["1", "first"], ["1", "again"]]
 
 
-@pytest.mark.parametrize("pool", ["prefork", "threads"])  # with and without Celery's event loop
+@pytest.mark.parametrize("pool", ["prefork", long_case("threads")])  # without Celery's event loop
 def test_worker_resumes_consuming_after_losing_its_session(
     cluster: Cluster, tmp_path: Path, pool: str
 ) -> None:

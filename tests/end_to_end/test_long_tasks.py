@@ -13,6 +13,7 @@ from tests.kombu_transport.application import hold, note
 from tests.support.celery_worker import Worker, lines_of, send
 from tests.support.cluster import Cluster, ClusterNode, eventually
 from tests.support.link import Link
+from tests.support.long_variants import long_case
 
 GRACE_S = 5.0  # the transport's default grace period
 APPLICATION = "tests.kombu_transport.application"
@@ -82,7 +83,7 @@ class LongTask:
         self.other.end()
 
 
-@pytest.mark.parametrize("pool", ["prefork", "threads"])  # with and without Celery's event loop
+@pytest.mark.parametrize("pool", ["prefork", long_case("threads")])  # without Celery's event loop
 def test_long_task_survives_tcp_connection_reset(
     cluster: Cluster, tmp_path: Path, pool: str
 ) -> None:
@@ -107,7 +108,7 @@ def _resumed(cluster: Cluster, long: LongTask, before: dict[int, SessionStatus])
     )
 
 
-@pytest.mark.parametrize("how", ["restarted", "killed"])
+@pytest.mark.parametrize("how", [long_case("restarted"), "killed"])
 def test_long_task_survives_restart_or_loss_of_node_serving_its_worker(
     cluster: Cluster, tmp_path: Path, how: str
 ) -> None:

@@ -184,6 +184,7 @@ def worked_off(url: str, shop: Shop, folder: Path) -> list[int]:
         return shop.await_all()
 
 
+@pytest.mark.long
 def test_tasks_migrate_to_redis(
     calm_cluster: Cluster, redis: str, shop: Shop, tmp_path: Path
 ) -> None:

@@ -14,6 +14,7 @@ from tests.end_to_end.stalls import slow_down, stall, stalling_cluster, unstall
 from tests.end_to_end.traffic import Publisher, assert_each_once, receive
 from tests.support.cluster import ClusterNode, eventually
 from tests.support.commands import raftmq
+from tests.support.long_variants import long_case
 
 SYNC_MS = 400
 STALLED = "raftmq_disk_stalled_seconds"
@@ -77,7 +78,7 @@ def test_status_and_metrics_report_slow_and_stalled_disk(tmp_path: Path) -> None
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.parametrize("nodes", [1, long_case(3)])
 @pytest.mark.timing
 def test_doctor_warns_only_if_disk_is_slower_than_typical_laptop_disk(
     tmp_path: Path, nodes: int

@@ -154,6 +154,7 @@ def wait_equal(cluster: Cluster, node: ClusterNode) -> None:
     assert all(each.metric("raftmq_audits_different_total") == 0 for each in cluster.running)
 
 
+@pytest.mark.long
 def test_lagging_node_catches_up_by_snapshot_under_load(calm_cluster: Cluster) -> None:
     cluster = calm_cluster
     with Publisher(cluster.url, "work") as publisher:

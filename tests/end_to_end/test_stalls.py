@@ -20,6 +20,7 @@ from tests.end_to_end.raw_client import RawClient, hello
 from tests.end_to_end.stalls import stall, stalling_cluster, unstall
 from tests.end_to_end.traffic import Publisher, assert_each_once, receive
 from tests.support.cluster import Cluster, ClusterNode, eventually
+from tests.support.long_variants import long_case
 
 STILL_S = 10.0
 ELECTED_S = 5.0
@@ -56,7 +57,7 @@ def _leader_seen_by(cluster: Cluster, nodes: list[ClusterNode], shard: int) -> s
     return seen.pop() if len(seen) == 1 else ""
 
 
-@pytest.mark.parametrize("stop", [_pause, _stall])
+@pytest.mark.parametrize("stop", [long_case(_pause), _stall])
 @pytest.mark.timing
 def test_stalled_leader_is_replaced_and_serves_nothing_stale(
     cluster: Cluster, stop: Callable[[Cluster, ClusterNode], Callable[[], None]]

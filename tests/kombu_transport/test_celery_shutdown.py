@@ -15,6 +15,7 @@ from tests.kombu_transport.lifecycle.workers import python_path_for
 from tests.support.celery_app import hold, record
 from tests.support.celery_worker import Worker, lines_of, send
 from tests.support.cluster import Cluster, eventually
+from tests.support.long_variants import long_case
 
 pytestmark = pytest.mark.slow
 
@@ -166,7 +167,7 @@ def test_cold_shutdown_of_solo_pool_requeues_prefetched_task(
         eventually(lambda: running.messages[0] >= 1, AT_ONCE_S, "the queued task")
 
 
-@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+@pytest.mark.parametrize("pool", ["prefork", long_case("gevent")])
 def test_warm_shutdown_completes_during_cluster_outage(tmp_path: Path, pool: str) -> None:
     """The worker would otherwise retry sending its heartbeat indefinitely."""
     with Cluster(tmp_path, nodes=1) as cluster:

@@ -9,13 +9,14 @@ from celery import Celery
 from tests.kombu_transport import application
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import eventually
+from tests.support.long_variants import long_case
 
 pytestmark = [pytest.mark.slow, pytest.mark.timing]
 
 
 @pytest.mark.parametrize(
     ("sender_offset_s", "worker_offset_s", "countdown_s", "expected_s"),
-    [(3, 0, 1, 4), (-3600, 0, 3601, 1), (0, 3600, 7, 2), (0, -3, 1, 4)],
+    [long_case(3, 0, 1, 4), (-3600, 0, 3601, 1), (0, 3600, 7, 2), long_case(0, -3, 1, 4)],
     ids=["sender ahead", "sender behind", "worker ahead", "worker behind"],
 )
 def test_wrong_clock_shifts_countdown(

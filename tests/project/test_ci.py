@@ -18,11 +18,11 @@ pytestmark = [
 
 TARGETS = {
     "venv": "venv",
-    "stale": "test-stale",
     "lint": "lint",
     "imports": "imports",
     "types": "types",
     "lowest": "test-lowest",
+    "newest": "test-newest",
     "test": "test",
     "integration": "test-integration",
     "peers": "peer-slice",
@@ -42,9 +42,10 @@ def start(tmp_path):
     shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
     (tmp_path / ".ci" / "programs.sh").write_text('PATH+=:/unpacked; test "$FAILS" != programs')
     (tmp_path / "Makefile").write_text(MAKEFILE)
+    (tmp_path / "python3.14").symlink_to(sys.executable)
     return lambda *stages, fails="", hangs="": subprocess.Popen(
         ["bash", tmp_path / ".ci" / "run", *stages],
-        env={"PATH": os.environ["PATH"], "FAILS": fails, "HANGS": hangs},
+        env={"PATH": f"{tmp_path}:{os.environ['PATH']}", "FAILS": fails, "HANGS": hangs},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
@@ -56,7 +57,7 @@ def summary_of(process):
     return dict(line.split()[:2] for line in summary.splitlines())
 
 
-@pytest.mark.parametrize("failing", ["", "programs", "stale", "peers"])
+@pytest.mark.parametrize("failing", ["", "programs", "lint", "peers"])
 def test_all_stages_run_once_and_any_failure_fails_the_run(start, tmp_path, failing):
     process = start(fails=TARGETS.get(failing, failing))
     expected = dict.fromkeys([*TARGETS, "programs", "total"], "passed")
@@ -69,7 +70,7 @@ def test_all_stages_run_once_and_any_failure_fails_the_run(start, tmp_path, fail
     made = (tmp_path / "made").read_text().split()
     assert sorted(made) == sorted(TARGETS.values())
     tests = [target for target in made if target.startswith("test")]
-    assert tests == ["test-stale", "test-lowest", "test", "test-integration", "test-page"]
+    assert tests[:3] == ["test-lowest", "test-newest", "test"]
 
 
 def test_stage_runs_alone_with_what_it_needs(start, tmp_path):

@@ -18,6 +18,7 @@ import pytest
 
 from tests.support.certificates import require_openssl
 from tests.support.cluster import ROOT
+from tests.support.long_variants import long_case
 from tests.upgrade.surface.python_names import FACADES
 
 PACKAGES = ("broker", "raftlog", "kombu_transport", "raftmq")
@@ -201,7 +202,7 @@ def test_generated_secrets_enter_no_commit_archive_or_image(checkout: Path) -> N
     assert {f"**/*{Path(name).suffix}" for name in secrets} <= set(excluded.splitlines())
 
 
-@pytest.mark.parametrize("source", ["wheel", "git", "editable"])
+@pytest.mark.parametrize("source", ["wheel", "editable", long_case("git")])
 def test_installed_package_imports_and_type_checks(
     checkout: Path, tmp_path: Path, source: str
 ) -> None:

@@ -15,7 +15,7 @@ def test_workflows_test_pull_requests_and_releases() -> None:
     workflows = {file.name: yaml.safe_load(file.read_text()) for file in WORKFLOWS.glob("*.yml")}
     test = workflows.pop("test.yml")
     assert {"pull_request", "workflow_call"} <= set(test[True])  # YAML reads the key `on` as true
-    assert {"run": ".ci/run"} in test["jobs"]["test"]["steps"]
+    assert {"run": ".ci/run ${{ matrix.stages }}"} in test["jobs"]["test"]["steps"]
     assert "workflow_call" in workflows.pop("deployment.yml")[True]
     assert "schedule" in workflows.pop("addons.yml")[True]
     assert workflows
@@ -40,3 +40,11 @@ def test_workflow_covers_oldest_and_newest_python():
     supported = re.findall(r"Python :: (3\.\d+)", (ROOT / "setup.cfg").read_text())
     job = yaml.safe_load((WORKFLOWS / "test.yml").read_text())["jobs"]["test"]
     assert job["strategy"]["matrix"]["python"] == [supported[0], supported[-1]]
+
+
+def test_parallel_jobs_run_every_stage():
+    stages = re.search(r"STAGES=\((.*)\)", (ROOT / ".ci" / "run").read_text())[1].split()
+    job = yaml.safe_load((WORKFLOWS / "test.yml").read_text())["jobs"]["test"]
+    matrix = job["strategy"]["matrix"]
+    run = " ".join([*matrix["stages"], *(each["stages"] for each in matrix["include"])]).split()
+    assert sorted([*run, "venv", "programs"]) == sorted(stages)

@@ -1,4 +1,4 @@
-"""Longer variants of randomized tests, for `make test-long`."""
+"""Longer variants of randomized tests, and slow cases that repeat others, for `make test-long`."""
 
 from __future__ import annotations
 
@@ -25,6 +25,11 @@ def long_variant(short: type[TestCase]) -> type[TestCase]:
     return test
 
 
+def long_case(*values: Any) -> Any:
+    """Return a `parametrize` case that runs only in the long suite."""
+    return pytest.param(*values, marks=MARKS)
+
+
 def long_cases(cases: Iterable[Any]) -> list[Any]:
     """Return extra `parametrize` cases that run only in the long suite."""
-    return [pytest.param(case, marks=MARKS) for case in cases]
+    return [long_case(case) for case in cases]

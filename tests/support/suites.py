@@ -3,6 +3,7 @@
     fast          `make test`: tests without a mark, and those marked `smoke`
     integration   `make test-integration`: the other tests marked `slow`
     lowest        `make test-lowest`: tests of the code that uses the dependencies directly
+    newest        `make test-newest`: tests of the code that depends on the version of Python
     stale         `make test-stale`: tests that compare a copy or description with the product
 
 Tests marked `long` or `browser` have make targets of their own. Importing all test files would take
@@ -37,7 +38,7 @@ LOWEST_WITH_SLOW = (
     "kombu_transport/beat/test_schedule_commands.py",
     "kombu_transport/beat/test_stored_edits.py",
     "kombu_transport/beat/test_stored_entries.py",
-    "kombu_transport/lifecycle/test_cover.py",
+    "kombu_transport/modern",
     "kombu_transport/publishing/test_groups.py",
     "kombu_transport/results/test_at_exit.py",
     "kombu_transport/results/test_backend.py",
@@ -53,6 +54,16 @@ LOWEST_WITH_SLOW = (
     "kombu_transport/test_url.py",
 )
 """So do the slow tests in these."""
+NEWEST = (
+    *("kombu_transport/modern", "kombu_transport/app", "kombu_transport/publishing"),
+    *("kombu_transport/worker", "broker/client/cache", "broker/system/test_signatures.py"),
+)
+"""The fast tests in these paths also run with the newest Python."""
+NEWEST_WITH_SLOW = (
+    "kombu_transport/modern",
+    "kombu_transport/test_register.py",
+    "kombu_transport/worker/test_unstarted_bodies.py",
+)
 STALE = ("mutants", "project", "raftmq/test_exports.py", "upgrade/test_surface.py")
 """The fast tests in these paths fail when the code has changed and its description has not."""
 STALE_WITH_SLOW = (
@@ -60,6 +71,11 @@ STALE_WITH_SLOW = (
     "project/test_timing_marks.py",
     "upgrade/test_surface.py",
 )
+_BY_PATH = {
+    "lowest": (LOWEST, LOWEST_WITH_SLOW),
+    "newest": (NEWEST, NEWEST_WITH_SLOW),
+    "stale": (STALE, STALE_WITH_SLOW),
+}
 
 _MARK = re.compile(r"\bmark\.(\w+)")
 _MODULE_MARKS = re.compile(r"^pytestmark = (\[[^\]]*|.*)", re.MULTILINE)
@@ -69,10 +85,8 @@ def is_selected(suite: str, file: Path, marks: set[str]) -> bool:
     """Return whether a test with these marks belongs to the suite."""
     if marks & {"long", "browser"}:
         return False
-    if suite == "lowest":
-        return _is_under(file, LOWEST_WITH_SLOW if "slow" in marks else LOWEST)
-    if suite == "stale":
-        return _is_under(file, STALE_WITH_SLOW if "slow" in marks else STALE)
+    if suite in _BY_PATH:
+        return _is_under(file, _BY_PATH[suite]["slow" in marks])
     return suite == ("integration" if "slow" in marks and "smoke" not in marks else "fast")
 
 
@@ -88,7 +102,7 @@ def marks_in(file: Path) -> tuple[set[str], set[str]]:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--suite", choices=("fast", "integration", "lowest", "stale"), default="fast")
+    parser.addoption("--suite", choices=("fast", "integration", *_BY_PATH), default="fast")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

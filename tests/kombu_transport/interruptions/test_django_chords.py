@@ -17,6 +17,7 @@ from tests.kombu_transport.lifecycle.support import history_of
 from tests.kombu_transport.lifecycle.workers import python_path_for
 from tests.support.celery_worker import lines_of
 from tests.support.cluster import eventually
+from tests.support.long_variants import long_case
 
 pytestmark = pytest.mark.slow
 
@@ -47,13 +48,13 @@ def run_through_crash(site, steps, crash, *, has_errback=False, while_down=None)
     site.release("last")
 
 
-@pytest.mark.parametrize("is_chain", [False, True])
+@pytest.mark.parametrize("is_chain", [True, long_case(False)])
 @pytest.mark.parametrize(
     ("first", "endings", "has_errback", "expected"),
     [
         ("original", ("return", "raise"), True, "undo-body"),
         ("original", ("raise", "return"), True, "undo-chord"),
-        ("original", ("return", "return"), False, "undo-body"),
+        long_case("original", ("return", "return"), False, "undo-body"),
         ("redelivery", ("return", "return"), False, "undo-body"),
     ],
 )
@@ -84,7 +85,7 @@ def test_chord_counts_part_that_ran_twice_once(
     ("part", "expected"),
     [
         (("then", "x", "", "return"), "undo-body"),
-        (("then", "x", "", "raise"), "undo-chord"),
+        long_case(("then", "x", "", "raise"), "undo-chord"),
         (("charge or drop", "x", "return", "return"), "undo-body"),  # is requeued
     ],
 )
@@ -108,10 +109,10 @@ def test_chord_counts_part_that_is_killed_while_counting(site, part, expected):
     [
         (("early", "x", "go"), "before ChordCounter worker", False),
         (("early", "x", "go"), "after ChordCounter worker", False),
-        (("early", "x", "go"), "before ChordCounter worker", True),
+        long_case(("early", "x", "go"), "before ChordCounter worker", True),
         (("charge", "x", "return"), "before ChordCounter process", True),
         (("charge", "x", "return"), "after ChordCounter worker", True),
-        (("charge or drop", "x", "return"), "before ChordCounter process", True),
+        long_case(("charge or drop", "x", "return"), "before ChordCounter process", True),
         (("charge or drop", "x", "return"), "before ChordCounter process", False),
         pytest.param(
             ("charge", "x", "return"),
@@ -154,7 +155,7 @@ def assert_runs_when_idle(site, *names):
     assert site.runs() == Counter(["x", "last", *names])
 
 
-@pytest.mark.parametrize("has_errback", [False, True])
+@pytest.mark.parametrize("has_errback", [False, long_case(True)])
 def test_body_is_sent_if_last_part_times_out_while_sending_it(site, has_errback):
     site.release("hang-before-undo")
     part = call(site.start().producer(), "early", "x").set(time_limit=5)
@@ -198,7 +199,7 @@ def test_chord_ends_once_if_last_part_crashes_while_ending_it(site, ending, cras
     assert history_of(site.client, "part", 1) == ["success" if ending == "return" else "failure"]
 
 
-@pytest.mark.parametrize("task", ["early", "late"])
+@pytest.mark.parametrize("task", ["late", long_case("early")])
 def test_body_is_sent_once_if_last_part_is_cut_off(site, task):
     part = call(site.start().producer(), task, "x", "go")
     start_next_worker = hold_last_part(site, part, False, pool="threads", proxied=True)
@@ -273,7 +274,7 @@ def test_chord_counts_succeeded_part_whose_redelivery_is_purged(site):
     ("crash", "has_errback"),
     [
         ("before ChordCounter process", True),
-        ("before ChordCounter process", False),
+        long_case("before ChordCounter process", False),
         ("before ChordCounter worker", False),
         ("after FAILURE worker", False),  # the later step has no state yet
     ],

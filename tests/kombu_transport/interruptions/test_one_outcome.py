@@ -14,6 +14,7 @@ from tests.kombu_transport.interruptions.app import LARGE_BYTES
 from tests.kombu_transport.interruptions.site import WAIT_S, call, order
 from tests.support.celery_worker import lines_of
 from tests.support.cluster import eventually
+from tests.support.long_variants import long_case
 
 pytestmark = pytest.mark.slow
 
@@ -22,7 +23,7 @@ SHORT = {"session_grace": 1}
 
 @pytest.mark.parametrize(
     ("pool", "results"),
-    [("prefork", "raftmq"), ("threads", "redis"), ("gevent", "raftmq")],
+    [("prefork", "raftmq"), ("threads", "redis"), long_case("gevent", "raftmq")],
     indirect=["results"],
 )
 def test_run_that_was_reported_lost_sends_no_successor(site, pool, results):
@@ -83,8 +84,8 @@ def start_twice(site, endings, pool, **options):
     ("first", "pool", "results"),
     [
         ("redelivery", "prefork", "raftmq"),
-        ("redelivery", "threads", "redis"),
-        ("original", "threads", "raftmq"),
+        long_case("redelivery", "threads", "redis"),
+        long_case("original", "threads", "raftmq"),
         ("original", "gevent", "redis"),
     ],
     indirect=["results"],

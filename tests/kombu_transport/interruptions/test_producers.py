@@ -13,6 +13,7 @@ from kombu_transport import publish_together
 from kombu_transport.errors import MaybeQueued, NotQueued, ResultsUnavailable
 from tests.kombu_transport.interruptions.site import WAIT_S, call
 from tests.support.cluster import eventually
+from tests.support.long_variants import long_case
 
 pytestmark = pytest.mark.slow
 
@@ -105,7 +106,7 @@ def test_block_keeps_its_session_while_application_works(site):
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("fault", ["pause", "kill"])
+@pytest.mark.parametrize("fault", ["pause", long_case("kill")])
 def test_calls_fail_fast_after_first_deadline_and_recover(site, fault):
     app = site.start(3).producer(
         broker_transport_options={"publish_timeout": DEADLINE_S},
@@ -147,7 +148,7 @@ def test_calls_fail_fast_after_first_deadline_and_recover(site, fault):
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("inspects", [False, True])
+@pytest.mark.parametrize("inspects", [False, long_case(True)])
 def test_call_keeps_its_deadline_on_a_connection_that_has_pinged_workers(site, inspects):
     app = site.start().producer(broker_transport_options={"publish_timeout": DEADLINE_S})
     if inspects:

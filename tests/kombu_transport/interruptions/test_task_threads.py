@@ -16,11 +16,12 @@ from tests.kombu_transport.interruptions.app import FOLDER
 from tests.kombu_transport.interruptions.site import WAIT_S
 from tests.support.celery_worker import Worker
 from tests.support.cluster import eventually
+from tests.support.long_variants import long_case
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("pool", ["prefork", "solo", "threads", "gevent"])
+@pytest.mark.parametrize("pool", ["prefork", "threads", "gevent", long_case("solo")])
 def test_threads_of_task_outlast_deadline_of_web_thread(site, pool):
     app = site.start().producer()
     worker = Worker(

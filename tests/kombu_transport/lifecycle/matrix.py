@@ -1,9 +1,9 @@
-"""The dimensions of the conformance matrix, the cells that cannot exist, and a pairwise cover."""
+"""The dimensions of the conformance matrix, the cells that cannot exist, and small covers."""
 
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Set
 from functools import cache
 from itertools import combinations, product
 from typing import NamedTuple
@@ -84,7 +84,7 @@ IMPOSSIBLE: dict[str, Callable[[Cell], bool]] = {
 }
 """docs/reference/compatibility.md lists these reasons."""
 
-Pair = tuple[tuple[int, str], tuple[int, str]]
+Combination = tuple[tuple[int, str], ...]
 
 
 def all_cells() -> Iterator[Cell]:
@@ -94,35 +94,38 @@ def all_cells() -> Iterator[Cell]:
             yield cell
 
 
-def pairs_in(values: tuple[str, ...]) -> set[Pair]:
-    return set(combinations(enumerate(values), 2))
+def combinations_in(values: tuple[str, ...], size: int) -> set[Combination]:
+    return set(combinations(enumerate(values), size))
 
 
 @cache
-def pairwise_cover() -> list[Cell]:
-    """Return cells that contain every possible pair of values, with few setups.
+def cover(size: int) -> list[Cell]:
+    """Return cells that contain every possible combination of `size` values, with few setups.
 
-    Starting a worker costs more than running a cell, so the setups are chosen first.
+    Starting a worker costs more than running a cell, so the setups are chosen first. Others are
+    added only for combinations that are impossible with those.
     """
-    by_setup: dict[Setup, list[Cell]] = {}
-    for cell in all_cells():
-        by_setup.setdefault(cell.setup, []).append(cell)
-    setups = _greedy_cover(list(by_setup))
-    return sorted(_greedy_cover([cell for each in setups for cell in by_setup[each]]), key=_order)
+    cells = list(all_cells())
+    setups = set(_greedy_cover(list(dict.fromkeys(cell.setup for cell in cells)), size))
+    chosen = _greedy_cover([cell for cell in cells if cell.setup in setups], size)
+    covered = set().union(*(combinations_in(cell, size) for cell in chosen))
+    return sorted(chosen + _greedy_cover(cells, size, covered), key=_order)
 
 
-def _greedy_cover(candidates: list) -> list:
+def _greedy_cover(candidates: list, size: int, covered: Set[Combination] = frozenset()) -> list:
     random.Random(0).shuffle(candidates)  # otherwise ties would always favor the first values
-    gains = dict.fromkeys(candidates, len(pairs_in(candidates[0])))
-    containing: dict[Pair, list] = {}
+    gains: dict[tuple, int] = {}
+    containing: dict[Combination, list] = {}
     for candidate in candidates:
-        for pair in pairs_in(candidate):
-            containing.setdefault(pair, []).append(candidate)
+        if new := combinations_in(candidate, size) - covered:
+            gains[candidate] = len(new)
+        for combination in new:
+            containing.setdefault(combination, []).append(candidate)
     chosen = []
     while containing:
         chosen.append(best := max(gains, key=gains.__getitem__))
-        for pair in pairs_in(best):
-            for candidate in containing.pop(pair, ()):
+        for combination in combinations_in(best, size):
+            for candidate in containing.pop(combination, ()):
                 gains[candidate] -= 1
     return chosen
 

@@ -1,7 +1,7 @@
 """Tests that every cell of the conformance matrix satisfies the same invariants.
 
-`make test` runs a few cells, and `make test-integration` a pairwise cover. `make matrix` runs all
-cells, or those with the values in CELLS.
+`make test` runs a few cells, and `make test-integration` a pairwise cover. `make matrix-triples`
+covers every three values, and `make matrix` runs all cells. CELLS selects those with some values.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.kombu_transport.lifecycle.matrix import (
     Cell,
     Setup,
     all_cells,
-    pairwise_cover,
+    cover,
 )
 from tests.kombu_transport.lifecycle.nested import BODIES_OF_FAILED_CHORDS
 from tests.kombu_transport.lifecycle.workers import python_path_for
@@ -34,7 +34,7 @@ STORED_AS = {"lost": "FAILURE", "rejected": "FAILURE", "merged": "SUCCESS"}
 
 def selected_cells():
     if "MATRIX_CELLS" not in os.environ:
-        return pairwise_cover()
+        return cover(2)
     wanted = set(os.environ["MATRIX_CELLS"].split())
     unknown = wanted.difference(*DIMENSIONS.values())
     assert not unknown, f"CELLS has unknown values {unknown}; the dimensions are {DIMENSIONS}"
@@ -42,7 +42,7 @@ def selected_cells():
     return [
         # Cells that share a worker run in the same process.
         pytest.param(cell, marks=pytest.mark.xdist_group("-".join(cell.setup)))
-        for cell in all_cells()
+        for cell in (cover(3) if os.environ.get("MATRIX_TRIPLES") else all_cells())
         if all(map(lambda a, b: a in b, cell, allowed))
     ]
 
