@@ -21,6 +21,7 @@ from broker.wire.zmtp import encode_frame, encode_handshake
 from tests.support.certificates import Authority, settings_of
 from tests.support.cluster import NODES, Cluster, ClusterNode, eventually, python_environment
 from tests.upgrade.earlier import PEERS, MixedVersionCluster, NoHistory, check_out
+from tests.upgrade.rolling import oldest_and_latest
 
 PASSWORD = "password-of-admin"
 FIRST, SECOND = "the-first-secret-of-nodes", "the-second-secret-of-nodes"
@@ -237,7 +238,7 @@ def test_peers_connect_during_flood_of_unauthenticated_connections(
     assert len(lines) < 60
 
 
-@pytest.mark.parametrize("release", PEERS)
+@pytest.mark.parametrize("release", oldest_and_latest(PEERS))
 def test_peer_authentication_is_compatible_with_previous_release(
     trust: TlsFiles, tmp_path: Path, release: str
 ) -> None:

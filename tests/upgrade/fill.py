@@ -8,9 +8,11 @@ Usage (see README.md):
 from __future__ import annotations
 
 import os
+import random
 import signal
 import subprocess
 import sys
+import time
 from importlib.util import find_spec
 
 from broker.client import Client
@@ -25,7 +27,11 @@ def fill(url: str, keep: str) -> None:
         if hasattr(client, "pause_task"):
             _use_task_features(client, url)
         if find_spec("broker.wire.mutes"):  # since 0.3.0
-            _mute_warning(url)
+            _run(url, "cluster finalize --yes", "warning mute RaftMQTasksFail 90d --task charge")
+        if find_spec("broker.wire.backups"):  # since 0.4.0
+            _thin_history(client)
+            _run(url, "warning mute RaftMQDiskSlow 90d --node n1")
+            _run(url, "backup nightly.backup --every 1d --job nightly")
         _publish(client)
         client.results.put("result", b"value")
         client.results.increment("counter", 7)
@@ -68,8 +74,22 @@ def _use_task_features(client: Client, url: str) -> None:
     client.set_key("tenants", "a", running=1)
 
 
-def _mute_warning(url: str) -> None:
-    for words in ("cluster finalize --yes", "warning mute RaftMQTasksFail 90d --task charge"):
+def _thin_history(client: Client) -> None:
+    """Overfill the history with successes, so that a thin block holds the earlier failure."""
+    from broker.wire.task_ends import EndState, KeptMessage, TaskEnd
+
+    # The history cannot compress a payload that exceeds zlib's window, but the archive can.
+    padding = KeptMessage("", "", 0, random.Random(0).randbytes(33_000))
+    client.tasks.keep(bytes_max=1 << 20)
+    for number in range(36):
+        end = TaskEnd("pad", f"pad-{number}", EndState.SUCCESS, kept=padding)
+        client.tasks.record("plain", end)
+    while not client.tasks.size().runs_since_ms:
+        time.sleep(0.1)
+
+
+def _run(url: str, *commands: str) -> None:
+    for words in commands:
         subprocess.run(
             [sys.executable, "-m", "broker.cli", *words.split(), "--url", url], check=True
         )

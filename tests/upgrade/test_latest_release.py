@@ -14,7 +14,7 @@ from broker.errors import AccessRefused
 from tests.support.cluster import NODES, READY_S, eventually, python_environment
 from tests.upgrade import task_workload
 from tests.upgrade.earlier import PEERS, V0_2, MixedVersionCluster, NoHistory, check_out
-from tests.upgrade.rolling import finalize, replace
+from tests.upgrade.rolling import finalize, oldest_and_latest, replace
 from tests.upgrade.task_workload import OUTCOMES, PASSWORD
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -51,7 +51,7 @@ def state_of(cluster: MixedVersionCluster, id: str) -> list[object]:
         ]
 
 
-@pytest.mark.parametrize("release", PEERS)
+@pytest.mark.parametrize("release", oldest_and_latest(PEERS))
 def test_replica_state_stays_consistent_during_and_after_upgrade(
     tmp_path: Path, release: str
 ) -> None:

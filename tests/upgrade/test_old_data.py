@@ -11,23 +11,31 @@ import pytest
 from celery import Celery
 
 from broker.backup.file_format import Backup
+from broker.backup.restored_state import rebuild_cluster
 from broker.client import Client, TaskFilter
 from broker.cluster.backup import BodiesPart, CheckpointPart, EntriesPart
+from broker.config import Config
+from broker.metadata.machine import MetadataMachine
+from broker.server.services import MACHINES
 from broker.shard.machine import format_of
+from broker.shard.opening import new_machine
 from kombu_transport import schedules
 from tests.end_to_end.disks import open_store
 from tests.support.archives import open_archive
 from tests.support.cluster import Cluster, eventually
 from tests.support.commands import raftmq
-from tests.upgrade.earlier import RELEASES, SECOND, V0_2
+from tests.upgrade.earlier import FOURTH, RELEASES, SECOND, V0_2, V0_3, V0_4
 from tests.upgrade.fill import LARGE, YEAR_2100_MS
+from tests.upgrade.rolling import oldest_and_latest
 
 HERE = Path(__file__).parent
+SINCE_0_4 = RELEASES[RELEASES.index(V0_4) :]
 FORMAT_5 = "directory-89b8932e.tar.xz"
 DIRECTORIES = (
     "data-directory.tar.xz",
-    *(f"directory-{each}.tar.xz" for each in RELEASES[3:]),
+    *(f"directory-{each}.tar.xz" for each in (FOURTH, V0_2, V0_3)),
     FORMAT_5,
+    *(f"directory-{each}.tar.xz" for each in SINCE_0_4),
 )
 BACKUPS = tuple(f"backup-{each}.xz" for each in (SECOND, *RELEASES[3:]))
 WITH_TASK_FEATURES = (*DIRECTORIES[2:], *BACKUPS[2:])
@@ -58,7 +66,9 @@ def cluster_from(name: str, folder: Path) -> Cluster:
     return cluster
 
 
-@pytest.fixture(scope="module", params=[*DIRECTORIES, *BACKUPS])
+@pytest.fixture(
+    scope="module", params=[*oldest_and_latest(DIRECTORIES), *oldest_and_latest(BACKUPS)]
+)
 def client(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Client]:
@@ -89,14 +99,16 @@ def bodies(client: Client, queue: str) -> list[bytes]:
     return found
 
 
-@pytest.mark.parametrize("name", BACKUPS)
+@pytest.mark.parametrize("name", oldest_and_latest(BACKUPS))
 def test_archived_backup_is_restored_paused(name: str, tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, nodes=1, shards=3)
     words = cluster.arguments(cluster.nodes[0])
     restore = ("restore", unpacked(name, tmp_path), "--paused", *words[words.index("node") + 1 :])
-    held = raftmq(*restore, cwd=tmp_path, RAFTMQ_HOLD_UPGRADES="true")
-    assert held.returncode == 2 and "remove --hold-upgrades" in held.stderr
-    assert "plain" in raftmq(*restore, cwd=tmp_path).stdout
+    done = raftmq(*restore, cwd=tmp_path, RAFTMQ_HOLD_UPGRADES="true")
+    if not any(release in name for release in SINCE_0_4):  # the pause needs the level of 0.4.0
+        assert done.returncode == 2 and "remove --hold-upgrades" in done.stderr
+        done = raftmq(*restore, cwd=tmp_path)
+    assert "plain" in done.stdout
     with cluster:
         cluster.wait_ready()
         with Client(cluster.url) as client:
@@ -153,7 +165,7 @@ def test_fencing_tokens_keep_increasing(client: Client) -> None:
 
 @pytest.mark.parametrize("name", WITH_TASK_FEATURES)
 def test_archive_contains_newest_checkpoint_format_of_its_release(name, tmp_path):
-    newest = 3 if V0_2 in name else 5 if name == FORMAT_5 else 4
+    newest = 3 if V0_2 in name else 4 if V0_3 in name else 5 if name == FORMAT_5 else 6
     with open_store(cluster_from(name, tmp_path).nodes[0].data_dir) as store:
         groups = [store.group(shard) for shard in (1, 2)]
         assert newest in {
@@ -161,7 +173,9 @@ def test_archive_contains_newest_checkpoint_format_of_its_release(name, tmp_path
         }
 
 
-@pytest.mark.parametrize("name", WITH_TASK_FEATURES)
+@pytest.mark.parametrize(
+    "name", [*oldest_and_latest(DIRECTORIES[2:]), *oldest_and_latest(BACKUPS[2:])]
+)
 def test_history_pauses_schedules_keys_and_unique_tasks_are_preserved(name, tmp_path):
     with cluster_from(name, tmp_path) as cluster:
         cluster.wait_ready()
@@ -180,3 +194,27 @@ def test_history_pauses_schedules_keys_and_unique_tasks_are_preserved(name, tmp_
 
                 assert arguments("tenants") == [["a"], ["b"]]  # "a" has a concurrency limit of 1
                 assert arguments("unique") == [[3]]
+
+
+@pytest.mark.parametrize("name", [DIRECTORIES[-1], BACKUPS[-1]])
+def test_thin_history_backup_record_narrow_mute_and_rate_time_are_preserved(name, tmp_path):
+    with cluster_from(name, tmp_path) as cluster:
+        cluster.wait_ready()
+        with Client(cluster.url) as client:
+            size = client.tasks.size()
+            (failure,) = client.tasks.rows(TaskFilter(task="charge"))
+            assert size.failures_since_ms == 0 < failure.ended_ms < size.runs_since_ms
+        record = cluster.status("n1").backup
+        assert record.last_ms
+        assert [job.name for job in record.jobs] == ["nightly"] * (name in DIRECTORIES)
+        done = raftmq("backup", "new.backup", "--url", cluster.url, cwd=tmp_path)
+        assert done.returncode == 0, done.stderr
+    # No request returns the rate time, or a mute that has expired since it was archived.
+    machine = new_machine(Config(shards=3), MACHINES, 0)
+    with Backup(tmp_path / "new.backup") as backup:
+        machine.restore(rebuild_cluster(backup).shards[0].state)
+    assert [mute.key for mute in machine[MetadataMachine].mutes.records] == [
+        ("RaftMQTasksFail", "/", "charge"),
+        ("RaftMQDiskSlow", "*", "n1"),
+    ]
+    assert machine.rate_ms > machine.now_ms

@@ -16,11 +16,10 @@ from celery import Celery
 from broker.client import Client, TaskFilter
 from tests.support.celery_worker import lines_of
 from tests.support.cluster import ROOT, Cluster, eventually, python_environment
-from tests.upgrade.earlier import NoHistory, check_out
+from tests.upgrade.earlier import V0_3, NoHistory, check_out
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
-V0_3 = "5bc3e2f3"
 SOON_S = 60
 
 

@@ -31,6 +31,7 @@ from tests.upgrade.earlier import (
     PEERS,
     RELEASES,
     V0_2,
+    V0_3,
     MixedVersionCluster,
     NoHistory,
     check_out,
@@ -125,7 +126,7 @@ def test_held_upgrade_and_its_rollback_lose_nothing_under_load(cluster, tmp_path
 @pytest.mark.timeout(300)
 @with_each_peer
 def test_old_and_new_cli_can_back_up_mixed_cluster(
-    cluster: MixedVersionCluster, tmp_path: Path
+    cluster: MixedVersionCluster, tmp_path: Path, release: str
 ) -> None:
     with Client(cluster.url) as client:
         for number in range(30):
@@ -140,13 +141,14 @@ def test_old_and_new_cli_can_back_up_mixed_cluster(
     assert code == 0, log.read_text()
     done = raftmq("backup", new, "--every=1d", "--url", cluster.url, cwd=tmp_path, timeout_s=60.0)
     assert done.returncode == 0, done.stderr
-    assert "the backup is complete, but it was not recorded" in done.stderr
+    is_unrecorded = "the backup is complete, but it was not recorded" in done.stderr
+    assert is_unrecorded == (release in (V0_2, V0_3))
     for file in (old, new):
         assert verify_backup(file, lambda text: None).bodies == 30
 
 
 @pytest.mark.long
-@with_each_peer
+@pytest.mark.parametrize("release", [V0_2, V0_3])
 def test_old_node_does_not_widen_the_mute_of_one_node(
     cluster: MixedVersionCluster, tmp_path: Path
 ) -> None:
