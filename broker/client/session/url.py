@@ -117,9 +117,9 @@ def parse_url(url: str) -> Address:
 def merge_urls(urls: Iterable[str]) -> Address:
     """Parse the URLs of one cluster, split at ';', into an address that has all of their nodes.
 
-    Later URLs may omit the first one's scheme, login and virtual host, and an option in any URL
-    applies to all. If they contradict each other, the first one counts. Raise `ConfigError` if one
-    is invalid.
+    Later URLs may omit the first one's scheme and login, and a virtual host or an option in any URL
+    applies to all. A path of only slashes names no virtual host. If the URLs contradict each other,
+    the first value counts. Raise `ConfigError` if one is invalid.
     """
     urls = [url.strip() for url in urls if url.strip()] or [""]
     if "@" not in urls[0] and any("@" in url and "://" not in url for url in urls):
@@ -128,7 +128,7 @@ def merge_urls(urls: Iterable[str]) -> Address:
     parsed = [_parse_one(url) for url in urls]
     # After a failover, Kombu's first entry is a bare host.
     first = next((parts for _, parts in parsed if parts), {})
-    merged = {"scheme": SCHEME, "user": GUEST, "password": "", "virtual host": "/", **first}
+    merged = {"scheme": SCHEME, "user": GUEST, "password": "", **first}
     for name, value in (each for _, parts in parsed for each in parts.items()):
         if merged.setdefault(name, value) == value:
             continue
@@ -138,7 +138,7 @@ def merge_urls(urls: Iterable[str]) -> Address:
     _check_options(merged)
     return Address(
         nodes=tuple(dict.fromkeys(node for nodes, _ in parsed for node in nodes)),
-        vhost=merged.pop("virtual host"),
+        vhost=merged.pop("virtual host", "/"),
         tls=merged.pop("scheme") == TLS_SCHEME,
         safe_defaults=merged.pop("safe_defaults", "") == "1",
         **merged,
@@ -149,7 +149,7 @@ def merge_urls(urls: Iterable[str]) -> Address:
 def _warn_about_conflict(part: str) -> None:
     """Warn once. It is not an error, because Celery applications already run with such lists."""
     logging.getLogger("raftmq.client").warning(
-        "the URLs separated by ';' differ in their %s, so that of the first one is used", part
+        "the URLs separated by ';' differ in their %s, so the first value is used", part
     )
 
 
@@ -177,7 +177,7 @@ def _parse_one(url: str) -> tuple[tuple[str, ...], dict[str, str]]:
         "scheme": scheme.lower(),
         "user": unquote(user),
         "password": unquote(password),
-        "virtual host": path and (unquote(path.rstrip("/")) or "/"),
+        "virtual host": unquote(path.rstrip("/")),
         **options,
     }
     return parse_nodes(hosts), {name: value for name, value in parts.items() if value}

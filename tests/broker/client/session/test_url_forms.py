@@ -60,10 +60,24 @@ def test_printed_hosts_omit_default_port() -> None:
         "raftmqs://u:p@a:1/v?ca=x;raftmqs://u:p@b:2/v?ca=x",
         "raftmqs://u:p@a:1/v?ca=x ; raftmqs://b:2;",
         "raftmqs://u:p@a:1/v;raftmqs://b:2/v?ca=x",
+        "raftmqs://u:p@a:1/v?ca=x;raftmqs://b:2//",
+        "raftmqs://u:p@a:1//;raftmqs://b:2/v?ca=x",
+        "raftmqs://u:p@a:1;raftmqs://b:2/v?ca=x",
     ],
 )
-def test_list_equals_comma_form(parse, url: str) -> None:
+def test_list_equals_comma_form(parse, url: str, caplog) -> None:
+    _warn_about_conflict.cache_clear()
     assert parse(url) == parse_url("raftmqs://u:p@a:1,b:2/v?ca=x")
+    assert not caplog.text
+
+
+@each_parser
+@pytest.mark.parametrize(
+    ("path", "vhost"), [("/shop", "shop"), ("/shop/", "shop"), ("//shop", "/shop"), ("//", "/")]
+)
+def test_virtual_host_at_end_of_printed_list_applies_to_all(parse, path: str, vhost: str) -> None:
+    address = Address(parse_nodes("a:1,b:2,c:3"))
+    assert parse(render(address).rstrip("/") + path) == Address(address.nodes, vhost)
 
 
 @each_parser
@@ -121,7 +135,8 @@ def test_displayed_urls_have_all_nodes_but_no_password_or_ca_data(ca: str) -> No
 @pytest.mark.parametrize(
     ("rest", "warning"),
     [
-        (";raftmqs://b//", "their virtual host"),
+        (";raftmqs://b/w", "their virtual host"),
+        (";raftmqs://b/%2F", "their virtual host"),
         (";raftmqs://other@b/v", "their user"),
         (";raftmqs://u:secret2@b/v", "their password"),
         ("?ca=x;raftmqs://b/v?ca=y", "their ca"),
