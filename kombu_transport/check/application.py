@@ -5,12 +5,15 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from itertools import chain
 from typing import Any, Final
 
 from celery.app.defaults import DEFAULTS
 
-from broker.client.session.url import SCHEME, TLS_SCHEME, parse_url
+from broker.client.session.url import SCHEME, TLS_SCHEME, Address, parse_url
 from broker.errors import ConfigError
+from broker.wire.access import GUEST
 from kombu_transport.check.batches import check_batches
 from kombu_transport.check.routing import check_routing
 from kombu_transport.check.safe_option import check_safe_option
@@ -19,6 +22,7 @@ from kombu_transport.config.checks import (
     BROKER_OPTIONS,
     check_backend_options,
     check_broker_options,
+    check_login_method,
     check_tls,
     check_vhost,
 )
@@ -31,7 +35,7 @@ from kombu_transport.config.findings import (
 )
 from kombu_transport.config.options import apply_tls_settings, parse, parse_struct
 from kombu_transport.config.rules import BY_SETTING, Level, Rule
-from kombu_transport.runtime.link import LinkOptions, address_of
+from kombu_transport.runtime.link import LinkOptions, address_of, ssl_of_broker
 from kombu_transport.runtime.scope_context import SCOPE_CONTEXT, scope_context
 from kombu_transport.runtime.tenants import scope_function, uses_schemas
 from kombu_transport.url import LOCAL
@@ -41,15 +45,21 @@ logger = logging.getLogger(__name__)
 OWN_SETTINGS: Final = ("raftmq_beat", "raftmq_outbox", "raftmq_scope", SCOPE_CONTEXT)
 _OWN_SCHEMES: Final = (SCHEME, TLS_SCHEME)
 _REDIS_SCHEMES: Final = ("redis", "rediss", "redis+socket", "socket", "sentinel")
+_BROKERS: Final = {
+    **dict.fromkeys(_OWN_SCHEMES, "RaftMQ"),
+    **dict.fromkeys(_REDIS_SCHEMES, "Redis"),
+    **dict.fromkeys(("amqp", "amqps", "pyamqp", "librabbitmq"), "RabbitMQ"),
+}
 
 
 def check_app(app: Any) -> list[Finding]:
     """Return all findings for an application whose tasks have been imported."""
-    return [*_check_celery(app), *check_batches(app), *_check_features(app)]
+    found = (*_check_celery(app), *check_batches(app), *_check_features(app))
+    return [*found, *_check_redis_backend(app)]
 
 
 def log_at_startup(app: Any, consumer: Any = None) -> None:
-    """Log a worker's errors and warnings."""
+    """Log a worker's errors and warnings, and the notes that are marked for the log."""
     found: list[Finding] = []
     try:
         found.extend(_check_celery(app))
@@ -67,30 +77,48 @@ def _check_celery(app: Any) -> Iterator[Finding]:
             yield report(Rule.INVALID, name, REASON="it must be a dictionary")
             return
     backend_url = app.backend_cls or conf.result_backend
-    broker, backend = _scheme(conf.broker_read_url), _scheme(backend_url)
-    keeps_redis = backend in _REDIS_SCHEMES and broker in _OWN_SCHEMES
-    yield from _check_broker(conf)
-    if backend in _OWN_SCHEMES:
+    broker = _product(conf.broker_read_url)
+    keeps_redis = _product(backend_url) == "Redis" and broker == "RaftMQ"
+    for each in chain(_check_broker(conf), check_routing(app, broker=broker)):
+        yield _compare_with(broker, each)
+    if is_own_url(backend_url):
         yield from _check_backend(conf, backend_url)
-    elif backend in _REDIS_SCHEMES:
-        for each in _check_backend(conf, backend_url):
-            yield each._replace(
-                level=Level.NOTE if keeps_redis else each.level,
-                advice=f"If results move to RaftMQ too: {each.advice}",
-            )
-    yield from check_routing(app, uses_redis=broker in _REDIS_SCHEMES)
     yield from _check_own_names(conf)
     yield from check_safe_option(app)
     yield from report_invalid("raftmq_scope", scope_function, app)
     yield from report_invalid(SCOPE_CONTEXT, scope_context, app)
     if uses_schemas() and not conf.get("raftmq_scope"):
         yield report(Rule.TENANT_SCHEMAS, "raftmq_scope")
-    if "redbeat" in str(conf.beat_scheduler).lower() and not conf.get("redbeat_redis_url"):
+    has_redbeat_url = conf.get("redbeat_redis_url") or conf.get("REDBEAT_REDIS_URL")
+    if "redbeat" in str(conf.beat_scheduler).lower() and not has_redbeat_url:
         yield report(Rule.REDBEAT, "beat_scheduler")
-    if not (keeps_redis or conf.get("singleton_backend_url")):
+    locks_in_redis = "redis" in str(conf.get("singleton_backend_class", "redis")).lower()
+    if locks_in_redis and not (keeps_redis or conf.get("singleton_backend_url")):
         for name, task in app.tasks.items():
             if any(each.__module__.startswith("celery_singleton.") for each in type(task).__mro__):
                 yield report(Rule.CELERY_SINGLETON, f"task {name!r}")
+
+
+def _compare_with(broker: str, finding: Finding) -> Finding:
+    """Adjust a finding to whether its setting has an effect on the broker that is in use."""
+    if broker and finding.rule.value.ignored_by == broker:
+        advice = f"{broker} ignores this too. Remove it, or the check reports it after you switch."
+        return finding._replace(level=Level.NOTE, advice=advice)
+    if not broker and finding.rule is Rule.UNKNOWN:  # it may well be an option of that broker
+        return finding._replace(level=Level.WARNING)
+    return finding
+
+
+def _check_redis_backend(app: Any) -> Iterator[Finding]:
+    conf = app.conf
+    url = app.backend_cls or conf.result_backend
+    if _product(url) != "Redis" or not isinstance(conf[BACKEND_OPTIONS] or {}, Mapping):
+        return
+    for each in _check_backend(conf, url):
+        yield each._replace(
+            level=Level.NOTE if is_own_url(conf.broker_read_url) else each.level,
+            advice=f"If results move to RaftMQ too: {each.advice}",
+        )
 
 
 def _check_broker(conf: Any) -> Iterator[Finding]:
@@ -104,6 +132,9 @@ def _check_broker(conf: Any) -> Iterator[Finding]:
                 yield report(Rule.OTHER_BROKER, name)
     if conf.broker_transport and not _is_own(conf.broker_transport):
         yield report(Rule.OTHER_BROKER, "broker_transport")
+    if method := conf.broker_login_method:
+        has_login = _own_address(conf.broker_read_url).user != GUEST
+        yield check_login_method("broker_login_method", method, has_login=has_login)
     options = conf.broker_transport_options or {}
     yield from check_broker_options(options)
     yield from report_invalid(BROKER_OPTIONS, parse, options)
@@ -116,6 +147,9 @@ def _check_broker(conf: Any) -> Iterator[Finding]:
 def _check_backend(conf: Any, url: object) -> Iterator[Finding]:
     yield from _check_url("result_backend", url)
     options = conf.result_backend_transport_options or {}
+    has_tls = _own_address(url).tls or options.get("ssl") or ssl_of_broker(conf)
+    if conf.get("redis_backend_use_ssl") and not has_tls:
+        yield report(Rule.TLS, "redis_backend_use_ssl")
     yield from check_backend_options(options, LinkOptions.__struct_fields__)
     yield from report_invalid(BACKEND_OPTIONS, parse_struct, options, LinkOptions)
     yield from _validate_tls(BACKEND_OPTIONS, options.get("ssl"))
@@ -147,8 +181,10 @@ def _check_url(name: str, value: object) -> Iterator[Finding]:
     if scheme in _REDIS_SCHEMES and re.search(
         r"(/|db=|virtual_host=)[1-9]\d*/?($|[?;&])", location
     ):
-        yield report(Rule.DATABASE_NUMBER, name)
-    if scheme in ("rediss", "amqps"):
+        yield report(
+            Rule.RESULT_DATABASE if name == "result_backend" else Rule.DATABASE_NUMBER, name
+        )
+    if scheme in ("rediss", "amqps") or re.search("[?&]ssl", location):
         yield report(Rule.TLS, name)
     if scheme == "sentinel":
         yield report(Rule.FAILOVER, name)
@@ -189,6 +225,18 @@ def _check_features(app: Any) -> Iterator[Finding]:
 
 def is_own_url(value: object) -> bool:
     return _scheme(value) in _OWN_SCHEMES
+
+
+def _product(url: object) -> str:
+    """Return "RaftMQ", "Redis" or "RabbitMQ", or "" for the URL of anything else."""
+    return _BROKERS.get(_scheme(url), "")
+
+
+def _own_address(url: object) -> Address:
+    """Parse a RaftMQ URL. Any other, or an invalid one, gives an address without a login or TLS."""
+    with suppress(ConfigError):
+        return address_of(_join_urls(url))
+    return Address(())
 
 
 def _is_own(alias_or_class: object) -> bool:

@@ -6,7 +6,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from kombu_transport.config.findings import Finding, report
-from kombu_transport.config.rules import Rule
+from kombu_transport.config.rules import Level, Rule
+from kombu_transport.runtime.safe_settings import uses_safe_defaults
 
 
 def check_batches(app: Any, consumer: Any = None) -> Iterator[Finding]:
@@ -18,7 +19,9 @@ def check_batches(app: Any, consumer: Any = None) -> Iterator[Finding]:
             continue
         limit = _prefetch_limit(app.conf, consumer)
         if 0 < limit < task.flush_every and (consumer is None or _may_receive(app, task)):
-            yield report(Rule.SMALL_BATCHES, f"task {name!r}")
+            found = report(Rule.SMALL_BATCHES, f"task {name!r}")
+            # Without the safe defaults, the batches did not fill with the previous broker either.
+            yield found if uses_safe_defaults(app) else found._replace(level=Level.NOTE)
 
 
 def _prefetch_limit(conf: Any, consumer: Any) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
+import kombu
 from celery.app.routes import MapRoute, prepare
 from kombu import Queue
 from kombu.transport.base import RABBITMQ_QUEUE_ARGUMENTS, to_rabbitmq_queue_arguments
@@ -14,7 +15,7 @@ from broker.wire.key_limits import KEY_SETTINGS, limits_error
 from broker.wire.plain_values import plain
 from broker.wire.settings import PRIORITY_MAX
 from kombu_transport.channel import EXCHANGE_TYPES
-from kombu_transport.config.findings import Finding, report, report_unknown
+from kombu_transport.config.findings import Finding, closest_name, report
 from kombu_transport.config.rules import Rule
 
 _ARGUMENTS: Final = (
@@ -30,12 +31,19 @@ _REDIS_OPTIONS: Final = frozenset(
 """Transport options that show that an application has used Redis, after its URL has changed."""
 
 
-def check_routing(app: Any, *, uses_redis: bool) -> Iterator[Finding]:
+def check_routing(app: Any, *, broker: str) -> Iterator[Finding]:
+    """`broker` is the product that the broker URL selects, such as "Redis"."""
     has_redis_options = not _REDIS_OPTIONS.isdisjoint(app.conf.broker_transport_options or ())
+    uses_redis = broker == "Redis"
+    sources = list(_publish_options(app))
+    # A task without a priority has 0 in either broker, so 0 alone changes no order.
+    is_reversed = any(options.get("priority") for _, options in sources) and (
+        uses_redis or (broker == "RaftMQ" and has_redis_options)
+    )
     queues = list(app.amqp.queues.values())
-    for owner, options in _publish_options(app):
+    for owner, options in sources:
         if (priority := plain(options.get("priority"))) is not None:
-            yield _check_priority(f"priority in {owner}", priority, uses_redis or has_redis_options)
+            yield _check_priority(f"priority in {owner}", priority, is_reversed)
         if options.get("immediate"):
             yield report(Rule.UNNEEDED, f"immediate in {owner}")
         if options.get("delivery_mode") in (1, "transient"):
@@ -74,12 +82,13 @@ def _publish_options(app: Any) -> Iterator[tuple[str, Mapping[str, Any]]]:
             yield f"beat_schedule[{name!r}]", entry.get("options") or {}
 
 
-def _check_priority(subject: str, priority: object, is_for_redis: bool) -> Finding:
-    if type(priority) is not int:
+def _check_priority(subject: str, priority: object, is_reversed: bool) -> Finding:
+    if priority and type(priority) is not int:
         return report(Rule.INVALID, subject, REASON="a priority must be an integer")
-    if is_for_redis:
+    if is_reversed:
         return report(Rule.PRIORITY_REVERSED, subject)
-    return report(Rule.PRIORITY_RANGE if priority > PRIORITY_MAX else Rule.PRIORITY_ORDER, subject)
+    is_too_high = isinstance(priority, int) and priority > PRIORITY_MAX
+    return report(Rule.PRIORITY_RANGE if is_too_high else Rule.PRIORITY_ORDER, subject)
 
 
 def _check_arguments(queue: Any, uses_redis: bool) -> Iterator[Finding]:
@@ -101,6 +110,17 @@ def _check_arguments(queue: Any, uses_redis: bool) -> Iterator[Finding]:
         elif name == "x-max-priority":
             yield report(Rule.PRIORITY_ORDER, subject)
         elif name not in _ARGUMENTS:
-            yield report_unknown(subject, name, _ARGUMENTS)
-        elif uses_redis:
+            if not uses_redis and (meant := closest_name(name, _ARGUMENTS)):
+                yield report(Rule.MISSPELLED, subject, NAME=meant)
+            else:
+                yield report(Rule.QUEUE_ARGUMENT, subject, NAMES=", ".join(sorted(_ARGUMENTS)))
+        elif uses_redis and _is_new_limit(name, value):
             yield report(Rule.QUEUE_LIMITS, subject)
+
+
+def _is_new_limit(name: str, value: object) -> bool:
+    """Return whether a queue argument has an effect that it does not have in Redis."""
+    if name == "x-expires" and kombu.VERSION >= (5, 7):
+        return False
+    alone = settings.settings_of(settings.without_unlimited({name: value}))
+    return name.removeprefix("x-") in KEY_SETTINGS or alone != settings.QueueSettings()

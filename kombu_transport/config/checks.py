@@ -8,7 +8,7 @@ from urllib.parse import quote
 
 from kombu_transport.config.findings import Finding, report, report_unknown
 from kombu_transport.config.options import Options, ignored_tls_keys
-from kombu_transport.config.rules import BY_OPTION, Rule
+from kombu_transport.config.rules import BY_OPTION, Level, Rule
 
 BROKER_OPTIONS: Final = "broker_transport_options"
 BACKEND_OPTIONS: Final = "result_backend_transport_options"
@@ -16,6 +16,13 @@ BACKEND_OPTIONS: Final = "result_backend_transport_options"
 _RETRY_KEYS: Final = ("max_retries", "interval_start", "interval_step", "interval_max")
 _BROKER_NAMES: Final = (*Options.__struct_fields__, *_RETRY_KEYS, "errback", "callback", "ssl")
 """The options that RaftMQ's transport or Kombu itself reads."""
+_CHECKED_BY_VALUE: Final = (
+    "global_keyprefix",
+    "login_method",
+    "priority_steps",
+    "queue_order_strategy",
+)
+_REDIS_PRIORITY_STEPS: Final = ([0, 3, 6, 9], (0, 3, 6, 9))
 
 
 def check_vhost(vhost: str) -> Iterator[Finding]:
@@ -31,14 +38,27 @@ def check_tls(subject: str, settings: object) -> Iterator[Finding]:
         yield report(Rule.TLS_TUNING, f"{subject}[{name!r}]")
 
 
+def check_login_method(subject: str, method: object, *, has_login: bool = False) -> Finding:
+    """`has_login` means that RaftMQ's URL has a user, which replaces any other way to log in."""
+    is_replaced = has_login or method in ("PLAIN", "AMQPLAIN")
+    return report(Rule.UNUSED_LOGIN if is_replaced else Rule.LOGIN, subject)
+
+
 def check_broker_options(options: Mapping[str, Any]) -> Iterator[Finding]:
     for name, value in options.items():
         subject = f"{BROKER_OPTIONS}[{name!r}]"
+        if value is None:
+            continue
         if name == "global_keyprefix" and value:
             vhost = str(value).strip("{}:._-/ ") or str(value)
             yield report(Rule.KEY_PREFIX, subject, VHOST=quote(vhost, safe=""))
         elif name == "priority_steps":
-            yield report(Rule.PRIORITY_REVERSED, subject)
+            is_default = value in _REDIS_PRIORITY_STEPS
+            yield report(Rule.PRIORITY_ORDER if is_default else Rule.PRIORITY_REVERSED, subject)
+        elif name == "login_method":
+            yield check_login_method(subject, value)
+        elif name in BY_OPTION and value and BY_OPTION[name].value.level > Level.NOTE:
+            yield report(BY_OPTION[name], subject)
         elif name == "queue_order_strategy" and value not in ("round_robin", "priority"):
             yield report(Rule.QUEUE_ORDER, subject)
         elif name in ("max_retries", "connect_retries_timeout"):
@@ -56,8 +76,10 @@ def check_backend_options(options: Mapping[str, Any], fields: Collection[str]) -
             yield report(Rule.RESULT_PREFIX, subject)
         elif name == "retry_policy" and isinstance(value, Mapping):
             for key in value:
-                if key not in _RETRY_KEYS:
+                if key == "timeout" and value[key]:
                     yield report(Rule.RESULT_RETRIES, f"{subject}[{key!r}]")
+                elif key not in _RETRY_KEYS and value[key]:
+                    yield report_unknown(f"{subject}[{key!r}]", key, _RETRY_KEYS)
         else:
             yield from _check_option(subject, name, value, known)
 
@@ -69,9 +91,9 @@ def _check_option(
         yield from check_tls(subject, value)
     elif name in known or value is None:
         return
-    elif name in BY_OPTION:
+    elif name in BY_OPTION and BY_OPTION[name].value.level is Level.NOTE:
         yield report(BY_OPTION[name], subject)
-    elif name in ("global_keyprefix", "priority_steps", "queue_order_strategy"):
-        yield report(Rule.UNNEEDED, subject)  # here, it has no effect with Redis either
+    elif name in (*BY_OPTION, *_CHECKED_BY_VALUE):
+        yield report(Rule.UNNEEDED, subject)  # here, it had no effect before either
     else:
         yield report_unknown(subject, name, known)

@@ -70,8 +70,9 @@ def merge_findings(findings: Iterable[Finding]) -> list[Finding]:
 
 
 def log_findings(findings: Iterable[Finding], *, repeat: bool = False) -> None:
-    """Log the errors and warnings, each only once per process unless `repeat` is set."""
-    new = [each for each in findings if each.level > Level.NOTE and (repeat or each not in _logged)]
+    """Log all findings but ordinary notes, each only once per process unless `repeat` is set."""
+    shown = (each for each in findings if each.level > Level.NOTE or each.rule.value.is_logged)
+    new = [each for each in shown if repeat or each not in _logged]
     _logged.update(new)
     for each in merge_findings(new):
-        logger.log(each.level, "%s: %s", each.summarize_subjects(), each.advice)
+        logger.log(max(each.level, Level.WARNING), "%s: %s", each.summarize_subjects(), each.advice)

@@ -150,6 +150,7 @@ def with_seconds(options: Mapping[str, Any]) -> dict[str, Any]:
 _FILES = {"ca_certs": "ca", "ca_path": "ca", "certfile": "cert", "keyfile": "key"}
 _CHECKS = {"cert_reqs": "CERT_NONE", "check_hostname": "False"}
 _IGNORED_TLS_KEYS = frozenset({"version", "min_version", "ciphers", "server_hostname"})
+_TLS_1_3 = 0x0304  #: `ssl.TLSVersion.TLSv1_3`
 
 
 def apply_tls_settings(address: Address, wish: object) -> Address:
@@ -188,9 +189,16 @@ def apply_tls_settings(address: Address, wish: object) -> Address:
 
 
 def ignored_tls_keys(wish: object) -> list[str]:
-    """Return the keys that `apply_tls_settings` accepts, but does not apply."""
-    names = [str(name) for name in wish if wish[name]] if isinstance(wish, Mapping) else []
-    return [name for name in names if name.removeprefix("ssl_") in _IGNORED_TLS_KEYS]
+    """Return the keys that `apply_tls_settings` accepts, and whose wish RaftMQ does not meet."""
+    given = wish.items() if isinstance(wish, Mapping) else ()
+    return [str(name) for name, value in given if _is_unmet(str(name).removeprefix("ssl_"), value)]
+
+
+def _is_unmet(key: str, value: object) -> bool:
+    # Python has no `ssl.PROTOCOL_*` constant above TLS 1.2, which is RaftMQ's minimum.
+    if key in ("version", "min_version"):
+        return value == _TLS_1_3
+    return key in _IGNORED_TLS_KEYS and bool(value)
 
 
 def _is_off(value: object) -> bool:

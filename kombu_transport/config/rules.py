@@ -2,6 +2,9 @@
 
 `celery raftmq check`, the logs of workers and clients, and docs/reference/celery-settings.md all
 take their texts from here.
+
+Errors and warnings fail the check, so they are only for a change in behavior: a setting that worked
+on the previous broker, or one of RaftMQ's own, does not have its effect. Anything else is a note.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from broker.client.schedules import DATABASE_IGNORED
 class Level(IntEnum):
     ERROR = logging.ERROR  #: the application fails, or receives another application's tasks
     WARNING = logging.WARNING  #: the application runs, but not as configured
-    NOTE = logging.INFO  #: usually harmless, and never logged
+    NOTE = logging.INFO  #: the application needs no change
 
 
 class Difference(NamedTuple):
@@ -28,6 +31,10 @@ class Difference(NamedTuple):
     """Space-separated transport options of the broker or the result backend."""
     case: str = ""
     """The manual's description of any other case, which the code that reports it detects."""
+    ignored_by: str = ""
+    """The broker, "Redis" or "RabbitMQ", that ignores it too, for whose users it is only a note."""
+    is_logged: bool = False
+    """Whether it is logged even as a note, because it can be a mistake or turn a feature off."""
 
 
 class Rule(Enum):
@@ -38,6 +45,7 @@ class Rule(Enum):
         "The broker ignores this prefix, so applications that differ only in it run each other's "
         "tasks. Replace it with a virtual host in the URL: `raftmq://HOST/{VHOST}`.",
         case="`global_keyprefix` in `broker_transport_options`",
+        ignored_by="RabbitMQ",
     )
     RESULT_PREFIX = Difference(
         Level.NOTE,
@@ -49,8 +57,13 @@ class Rule(Enum):
         Level.WARNING,
         "RaftMQ has no numbered databases. Give each application one virtual host for both its "
         "broker and its results, such as `raftmq://HOST/shop`, or the default, `raftmq://HOST//`.",
+        case="a database number in the broker URL, or in a RaftMQ URL",
+    )
+    RESULT_DATABASE = Difference(
+        Level.NOTE,
+        "Results need no database of their own. Use the broker's URL, with its virtual host.",
         settings="redis_db",
-        case="a database number in a URL",
+        case="a database number in the URL of a Redis result backend",
     )
     NODES_IN_PATH = Difference(
         Level.WARNING,
@@ -58,7 +71,7 @@ class Rule(Enum):
         case="a comma in a virtual host",
     )
     URL_QUERY = Difference(
-        Level.WARNING,
+        Level.NOTE,
         "RaftMQ's URLs accept only the parameters `ca`, `ca_data`, `cert`, `key`, "
         "`password_file` and `safe_defaults`. Use transport options for anything else.",
         case="a query string in another broker's URL",
@@ -104,23 +117,30 @@ class Rule(Enum):
     )
     LOGIN = Difference(
         Level.WARNING,
-        "Ignored. Put the credentials and the virtual host in the URL: "
-        "`raftmq://USER@HOST/VHOST?password_file=FILE`.",
-        settings="broker_login_method redis_username redis_password "
-        "redis_backend_credential_provider",
-        options="userid password virtual_host authentication login_method login_response",
+        "Ignored. RaftMQ logs in only with a password. Put the credentials and the virtual host "
+        "in the URL: `raftmq://USER@HOST/VHOST?password_file=FILE`.",
+        options="userid password virtual_host authentication login_response",
+        case="a login method without a password, such as `EXTERNAL`",
+        ignored_by="Redis",
+    )
+    UNUSED_LOGIN = Difference(
+        Level.NOTE,
+        "Ignored, and needs no change. RaftMQ uses the login in its own URL.",
+        settings="redis_username redis_password redis_backend_credential_provider",
+        case="the login methods `PLAIN` and `AMQPLAIN`, and any `broker_login_method` if "
+        "RaftMQ's URL has a user",
     )
     TLS = Difference(
         Level.WARNING,
         "To keep the connection encrypted, use `raftmqs://HOST//?ca=FILE` instead.",
-        settings="redis_backend_use_ssl",
-        case="`rediss://`, `amqps://`",
+        case="`rediss://`, `amqps://`, `ssl` in a query string, or `redis_backend_use_ssl` while "
+        "RaftMQ's result backend has no TLS",
     )
     TLS_TUNING = Difference(
         Level.WARNING,
-        "Ignored. RaftMQ chooses the TLS version and ciphers, and verifies the host name in the "
-        "URL. Keep only `ca_certs`, `certfile` and `keyfile`.",
-        case="a version, ciphers or `server_hostname` in `broker_use_ssl` or `ssl`",
+        "Ignored. RaftMQ uses TLS 1.2 or later with Python's default ciphers, and verifies the "
+        "host name in the URL. Keep only `ca_certs`, `certfile` and `keyfile`.",
+        case="ciphers, `server_hostname` or a minimum of TLS 1.3 in `broker_use_ssl` or `ssl`",
     )
 
     # --- order of tasks -------------------------------------------------------------------
@@ -129,7 +149,8 @@ class Rule(Enum):
         Level.WARNING,
         "The highest priority is 0 in Redis, but 9 in RaftMQ. When you switch, reverse your task "
         "priorities and remove Redis's transport options. A task without a priority runs last.",
-        case="`priority_steps`, or a priority together with Redis's URL or options",
+        case="custom `priority_steps`, or a priority above 0 with Redis's URL or options",
+        ignored_by="RabbitMQ",
     )
     PRIORITY_ORDER = Difference(
         Level.NOTE,
@@ -148,15 +169,17 @@ class Rule(Enum):
         "Ignored, so a worker's queues share it equally. Use `priority`, and list the most urgent "
         "queue first in `-Q`.",
         case="`queue_order_strategy` other than `round_robin` or `priority`",
+        ignored_by="RabbitMQ",
     )
 
     # --- delivery -------------------------------------------------------------------------
 
     PROTOCOL = Difference(
-        Level.WARNING,
-        "RaftMQ cannot recognize tasks in protocol 1. Final states, the crash limit, pausing tasks "
+        Level.NOTE,
+        "Tasks in protocol 1 run as plain messages. Final states, the crash limit, pausing tasks "
         "and revoking queued tasks need `task_protocol=2`.",
         settings="task_protocol",
+        is_logged=True,
     )
     VISIBILITY = Difference(
         Level.NOTE,
@@ -186,15 +209,22 @@ class Rule(Enum):
     )
     QUEUE_LIMITS = Difference(
         Level.WARNING,
-        "Unlike Redis, RaftMQ applies all queue limits, which can drop or delay tasks. "
-        "Remove the argument unless you want that.",
+        "Redis ignores this argument, but RaftMQ applies it, which can drop, delay or move tasks. "
+        "Remove it unless you want that.",
         case="a queue argument such as `x-message-ttl` or `x-max-length`, with Redis's URL",
+    )
+    QUEUE_ARGUMENT = Difference(
+        Level.WARNING,
+        "RaftMQ ignores this argument. It supports {NAMES}.",
+        case="any other queue argument",
+        ignored_by="Redis",
     )
     STREAM = Difference(
         Level.ERROR,
         "RaftMQ has no streams, so each message would reach only one consumer. Use a fanout "
         "exchange with a queue for each consumer.",
         case="`x-queue-type` set to `stream`",
+        ignored_by="Redis",
     )
     EXCHANGE_TYPE = Difference(
         Level.ERROR,
@@ -207,6 +237,7 @@ class Rule(Enum):
         "Ignored. Unroutable tasks go to the queue `celery.unroutable`, unless their exchange has "
         "an `alternate-exchange`.",
         options="deadletter_queue",
+        ignored_by="RabbitMQ",
     )
     CHORDS = Difference(
         Level.NOTE,
@@ -220,7 +251,8 @@ class Rule(Enum):
     RECONNECTING = Difference(
         Level.NOTE,
         "In an outage, a running worker keeps its tasks and reconnects without an error, so this "
-        "applies only after its session has ended. Set `reconnect_timeout` to limit the wait.",
+        "applies only after its session has ended. Setting `reconnect_timeout` limits the wait, "
+        "but lets a longer outage fail or repeat tasks.",
         settings="broker_connection_retry broker_connection_max_retries "
         "worker_cancel_long_running_tasks_on_connection_loss",
     )
@@ -233,9 +265,9 @@ class Rule(Enum):
     )
     RESULT_RETRIES = Difference(
         Level.WARNING,
-        "Ignored. Use `max_retries`, `interval_start`, `interval_step` and `interval_max`, and "
-        "limit each attempt with the transport option `request_timeout`.",
-        case="other keys, such as `timeout`, in the result backend's `retry_policy`",
+        "Ignored, so workers retry until the cluster is back. Remove it, or set `max_retries` if "
+        "an outage should fail their tasks.",
+        case="`timeout` in the result backend's `retry_policy`",
     )
     TIMEOUTS = Difference(
         Level.NOTE,
@@ -248,7 +280,7 @@ class Rule(Enum):
         "Use `broker_connection_timeout` for the broker, and the transport option "
         "`connect_timeout` for the result backend.",
         settings="redis_socket_connect_timeout",
-        options="socket_connect_timeout connect_timeout",
+        options="socket_connect_timeout connect_timeout connection_timeout",
     )
     HEARTBEATS = Difference(
         Level.NOTE,
@@ -276,10 +308,11 @@ class Rule(Enum):
         "This function is never called. To detect a full cluster, catch "
         "`raftmq.celery_errors.StorageFull` when you publish.",
         options="on_blocked on_unblocked on_open on_tune_ok",
+        ignored_by="Redis",
     )
     UNNEEDED = Difference(
         Level.NOTE,
-        "Ignored, and needs no replacement. Remove it.",
+        "Ignored, and needs no replacement.",
         options="additional_connection_errors body_encoding channel_max fanout_patterns "
         "fanout_prefix frame_handler frame_max frame_writer locale polling_interval "
         "reauth_check_interval sentinel_fanout_compat sep",
@@ -305,13 +338,16 @@ class Rule(Enum):
         "Batches cannot fill, because a worker reserves only its concurrency times "
         "`worker_prefetch_multiplier` tasks, and `safe_defaults` sets that multiplier to 1. Give "
         "the task its own queue and a worker with `--prefetch-multiplier 0`, or raise the setting.",
-        case="a task of celery-batches whose `flush_every` exceeds the prefetch limit",
+        case="a task of celery-batches whose `flush_every` exceeds the prefetch limit (a note "
+        "without `safe_defaults`)",
+        is_logged=True,
     )
     TENANT_SCHEMAS = Difference(
-        Level.WARNING,
-        "Tenants share singleton locks, deduplication IDs and memoized results. Set "
-        "`raftmq_scope` to a function that returns `connection.schema_name`.",
+        Level.NOTE,
+        "If you use RaftMQ's singleton locks, deduplication IDs or memoized results, tenants share "
+        "them. Set `raftmq_scope` to a function that returns `connection.schema_name`.",
         case="tenant-schemas-celery without `raftmq_scope`",
+        is_logged=True,
     )
     TENANT_SCHEDULE = Difference(
         Level.ERROR,
@@ -340,9 +376,10 @@ class Rule(Enum):
         case="a misspelled transport option, queue argument or `raftmq_*` setting",
     )
     UNKNOWN = Difference(
-        Level.WARNING,
-        "This name is unknown here and ignored. Remove it, or use one of these: {NAMES}.",
-        case="any other transport option or queue argument",
+        Level.NOTE,
+        "RaftMQ ignores this name, as Redis and RabbitMQ do. Its own options here are {NAMES}.",
+        case="any other transport option (a warning with the URL of another broker, such as SQS)",
+        is_logged=True,
     )
     INVALID = Difference(
         Level.ERROR,

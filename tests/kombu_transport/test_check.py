@@ -7,12 +7,14 @@ import json
 import re
 import select
 import socket
+import ssl
 import subprocess
 import sys
 from importlib.util import find_spec
 from types import SimpleNamespace
 
 import amqp
+import kombu
 import pytest
 from celery import Celery, Task
 from celery.app.defaults import DEFAULTS
@@ -38,6 +40,7 @@ from tests.kombu_transport.checked_apps import (
 from tests.support.cluster import python_environment
 
 REDIS_BACKEND = "celery.backends.redis"
+SECURED = "raftmqs://app:secret@127.0.0.1:1//"
 
 
 def source_of(module):
@@ -114,14 +117,36 @@ def test_recommended_settings_have_no_findings(url):
         (["sentinel://127.0.0.1/3", "sentinel://127.0.0.2/3"], {}, Rule.DATABASE_NUMBER),
         ("raftmq://127.0.0.1/0", {}, Rule.DATABASE_NUMBER),
         ("raftmq://127.0.0.1//?heartbeat=3", {}, Rule.INVALID),
-        ("amqp://127.0.0.1//?heartbeat=3", {}, Rule.URL_QUERY),
+        (AMQP, {"result_backend": "redis://127.0.0.1/1", "redis_db": 1}, None),
+        ("amqp://127.0.0.1//?heartbeat=3", {}, None),
+        ("amqp://127.0.0.1//?ssl=1", {}, Rule.TLS),
         ("amqps://127.0.0.1", {}, Rule.TLS),
         (RAFTMQ, {"broker_write_url": REDIS}, Rule.OTHER_BROKER),
         (RAFTMQ, {"broker_write_url": RAFTMQ, "broker_transport": "raftmq"}, None),
         (RAFTMQ, {"broker_transport": "redis"}, Rule.OTHER_BROKER),
         (AMQP, {"broker_use_ssl": {"cert_reqs": 0}}, Rule.INVALID),
         (AMQP, {"broker_use_ssl": {"server_hostname": "mq"}}, Rule.TLS_TUNING),
+        (AMQP, {"broker_use_ssl": {"ssl_version": ssl.PROTOCOL_TLS_CLIENT}}, None),
+        (REDIS, {"broker_use_ssl": {"ssl_min_version": ssl.TLSVersion.TLSv1_2}}, None),
+        (REDIS, {"broker_use_ssl": {"ssl_min_version": ssl.TLSVersion.TLSv1_3}}, Rule.TLS_TUNING),
         (AMQP, {"broker_login_method": "EXTERNAL"}, Rule.LOGIN),
+        (RAFTMQ, {"broker_login_method": "EXTERNAL"}, Rule.LOGIN),
+        (SECURED, {"broker_login_method": "EXTERNAL"}, None),
+        (REDIS, {"broker_login_method": "EXTERNAL"}, None),
+        (AMQP, {"broker_login_method": "AMQPLAIN"}, None),
+        (RAFTMQ, {"broker_login_method": "AMQPLAIN", BROKER: {"login_method": "PLAIN"}}, None),
+        (AMQP, {BROKER: {"login_method": "GSSAPI"}}, Rule.LOGIN),
+        (AMQP, {BROKER: {"virtual_host": "shop"}}, Rule.LOGIN),
+        (RAFTMQ, {"redis_username": "app", "redis_password": "secret"}, None),
+        (RAFTMQ, {BACKEND: {"password": "secret", "deadletter_queue": "lost"}}, None),
+        (RAFTMQ, {BROKER: {"authentication": (), "deadletter_queue": ""}}, None),
+        (AMQP, {BROKER: {"on_blocked": print}}, Rule.CALLBACKS),
+        (REDIS, {BROKER: {"on_blocked": print}}, None),
+        (REDIS, {BROKER: {"deadletter_queue": "lost"}}, Rule.UNROUTABLE),
+        (AMQP, {BROKER: {"deadletter_queue": "lost", "global_keyprefix": "staging:"}}, None),
+        (AMQP, {BROKER: {"priority_steps": [0, 1], "queue_order_strategy": "sorted"}}, None),
+        (REDIS, {BROKER: {"priority_steps": [0, 3, 6, 9]}}, None),
+        (REDIS, {BROKER: {"priority_steps": None, "queue_order_strategy": None}}, None),
         (REDIS, {BROKER: {"global_keyprefix": "staging:"}}, Rule.KEY_PREFIX),
         (REDIS, {BROKER: {"global_keyprefix": "", "visibility_timeout": 9}}, None),
         (REDIS, {BROKER: {"priority_steps": [0, 1]}}, Rule.PRIORITY_REVERSED),
@@ -129,22 +154,37 @@ def test_recommended_settings_have_no_findings(url):
         (REDIS, {BROKER: {"queue_order_strategy": list}}, Rule.QUEUE_ORDER),
         (REDIS, {BROKER: {"queue_order_strategy": "priority"}}, None),
         (REDIS, {BROKER: {"queue_order_strategy": "round_robin"}}, None),
-        (REDIS, {BROKER: {"wait_for_deploy": 60}}, Rule.UNKNOWN),
+        (REDIS, {BROKER: {"retry_policy": {"timeout": 5}}}, None),
+        (RAFTMQ, {BROKER: {"retry_policy": {"timeout": 5}}, BACKEND: {"max_retries": 3}}, None),
+        ("sqs://", {BROKER: {"queue_name_prefix": "staging-"}}, Rule.UNKNOWN),
+        (RAFTMQ, {BROKER: {"connection_timeout": 5}, BACKEND: {"connection_timeout": 5}}, None),
+        (RAFTMQ, {"task_protocol": 1}, None),
         (REDIS, {BROKER: {"crash_limit": "3"}}, Rule.INVALID),
         (REDIS, {BROKER: "{}"}, Rule.INVALID),
         (REDIS, {"worker_disable_prefetch": True}, None),
         (RAFTMQ, {BACKEND: {"global_keyprefix": "a", "connect_timeout": 1}}, None),
         (RAFTMQ, {BACKEND: {"retry_policy": {"timeout": 5}}}, Rule.RESULT_RETRIES),
+        (RAFTMQ, {BACKEND: {"retry_policy": {"timeout": None}}}, None),
+        (RAFTMQ, {"redis_backend_use_ssl": {"a": 1}}, Rule.TLS),
+        (RAFTMQ, {"redis_backend_use_ssl": {"a": 1}, "result_backend": SECURED}, None),
+        (RAFTMQ, {"redis_backend_use_ssl": {"a": 1}, "broker_use_ssl": True}, None),
         (REDIS, {"result_backend": REDIS, "redis_backend_use_ssl": {"a": 1}}, Rule.TLS),
         (RAFTMQ, {"result_backend": REDIS, "redis_backend_use_ssl": {"a": 1}}, None),
         (REDIS, {"result_backend": "django-db", BACKEND: {"other": 1}}, None),
-        (REDIS, {"task_default_priority": 0}, Rule.PRIORITY_REVERSED),
+        (REDIS, {"task_default_priority": 0}, None),
+        (REDIS, {"task_default_priority": 1}, Rule.PRIORITY_REVERSED),
+        (AMQP, {"task_default_priority": 3, BROKER: {"visibility_timeout": 9}}, None),
         (RAFTMQ, {"task_default_priority": 3, BROKER: {"sep": ":"}}, Rule.PRIORITY_REVERSED),
         (RAFTMQ, {"task_default_priority": 9}, None),
         (RAFTMQ, {"task_default_priority": 9, BROKER: {"queue_order_strategy": "priority"}}, None),
         (AMQP, {"task_default_priority": 10}, Rule.PRIORITY_RANGE),
         (REDIS, {"task_default_priority": "3"}, Rule.INVALID),
         (REDIS, queue(message_ttl=1.5), Rule.QUEUE_LIMITS),
+        (REDIS, queue(queue_arguments={"x-running": 1}), Rule.QUEUE_LIMITS),
+        (REDIS, queue(expires=60), Rule.QUEUE_LIMITS if kombu.VERSION < (5, 7) else None),
+        (REDIS, queue(queue_arguments={"x-overflow": "drop-head", "x-delivery-limit": -1}), None),
+        (REDIS, queue(queue_arguments={"x-queue-type": "stream", "x-max-lenght": 1}), None),
+        (AMQP, queue(queue_arguments={"x-message-deduplication": True}), Rule.QUEUE_ARGUMENT),
         (AMQP, queue(message_ttl=1.5, queue_arguments={"x-delivery-limit": -1}), None),
         (AMQP, queue(max_priority=10, queue_arguments={"x-queue-type": "quorum"}), None),
         (AMQP, queue(queue_arguments={"x-queue-type": "stream"}), Rule.STREAM),
@@ -155,6 +195,7 @@ def test_recommended_settings_have_no_findings(url):
         (AMQP, {"task_queues": {"q": {"exchange": "e", "routing_key": "k"}}}, None),
         (REDIS, {"beat_scheduler": "redbeat.RedBeatScheduler"}, Rule.REDBEAT),
         (REDIS, {"beat_scheduler": "redbeat.RedBeatScheduler", "redbeat_redis_url": REDIS}, None),
+        (REDIS, {"beat_scheduler": "redbeat.RedBeatScheduler", "REDBEAT_REDIS_URL": REDIS}, None),
         (RAFTMQ, {"raftmq_beat": {"in_worker": True}}, Rule.INVALID),
         (RAFTMQ, {"raftmq_outbox": {"database": []}}, Rule.INVALID),
         (RAFTMQ, {"raftmq_scope": "os:missing"}, Rule.INVALID),
@@ -169,6 +210,25 @@ def test_recommended_settings_have_no_findings(url):
 )
 def test_setting_is_serious_only_if_it_changes_behavior(url, settings, rule):
     assert [each.rule for each in serious(make_app(url, **settings))] == ([rule] if rule else [])
+
+
+@pytest.mark.parametrize(
+    ("settings", "rules"),
+    [({}, [Rule.CELERY_SINGLETON]), ({"singleton_backend_class": "shop.DatabaseLocks"}, [])],
+)
+def test_celery_singleton_is_an_error_only_with_locks_in_redis(settings, rules):
+    app = make_app(**settings)
+    base = type("Singleton", (Task,), {"__module__": "celery_singleton.singleton"})
+    app.task(name="once", base=base, shared=False)(make_app)
+    assert [each.rule for each in serious(app)] == rules
+
+
+def test_worker_logs_only_marked_notes(caplog):
+    options = {BROKER: {"wait_for_deploy": 60, "visibility_timeout": 9}, BACKEND: {"other": 1}}
+    log_at_startup(make_app(result_backend=REDIS, broker_login_method="AMQPLAIN", **options))
+    assert [(each.levelname, each.message.partition(":")[0]) for each in caplog.records] == [
+        ("WARNING", "broker_transport_options['wait_for_deploy']")
+    ]
 
 
 @pytest.mark.filterwarnings(r"ignore:\s*The 'priority' task attribute is deprecated")
@@ -191,7 +251,8 @@ def test_priorities_from_all_sources_share_one_message():
 
 @pytest.mark.parametrize(("count", "end"), [(10, "['9']"), (11, "['9'] and 1 more")])
 def test_message_names_at_most_ten_settings(count, end):
-    (finding,) = serious(make_app(**{BROKER: {str(number): 1 for number in range(count)}}))
+    app = make_app(**{BROKER: {str(number): 1 for number in range(count)}})
+    (finding,) = findings.merge_findings(check_app(app))
     assert finding.summarize_subjects().endswith(end)
 
 
@@ -233,7 +294,7 @@ app.config_from_object("django.conf:settings", namespace="CELERY")
 TASKS = """
 from celery import shared_task
 print("importing tasks")
-@shared_task(priority=0)
+@shared_task(priority=1)
 def urgent(): pass
 """
 

@@ -5,7 +5,8 @@ from celery import Celery, Task
 
 from kombu_transport import safe_defaults
 from kombu_transport.check.application import check_app
-from kombu_transport.config.rules import Rule
+from kombu_transport.check.batches import check_batches
+from kombu_transport.config.rules import Level, Rule
 from raftmq.pytest_plugin import _raftmq_node, raftmq_url, raftmq_worker
 
 __all__ = ["_raftmq_node", "raftmq_url", "raftmq_worker"]
@@ -39,6 +40,13 @@ def make_app(**settings):
 def test_check_compares_batch_size_with_prefetch_limit(settings, warns):
     found = [each for each in check_app(make_app(**settings)) if each.rule is Rule.SMALL_BATCHES]
     assert [each.subjects for each in found] == [("task 'count'",)] * warns
+
+
+def test_small_batches_fail_the_check_only_with_safe_defaults():
+    app = make_app()
+    assert [each.level for each in check_batches(app)] == [Level.WARNING]
+    del app.raftmq_safe_defaults
+    assert [each.level for each in check_batches(app)] == [Level.NOTE]
 
 
 @pytest.mark.slow

@@ -10,8 +10,9 @@ mongodb_ s3_
 """Prefixes of the settings of result backends that do not depend on the broker."""
 
 INSPECTED = """
-beat_schedule beat_scheduler broker_host broker_read_url broker_transport broker_transport_options
-broker_url broker_use_ssl broker_write_url result_backend result_backend_transport_options
+beat_schedule beat_scheduler broker_host broker_login_method broker_read_url broker_transport
+broker_transport_options broker_url broker_use_ssl broker_write_url redis_backend_use_ssl
+result_backend result_backend_transport_options
 task_annotations task_create_missing_queue_exchange_type task_default_exchange_type
 task_default_priority task_queues task_routes
 """

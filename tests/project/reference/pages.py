@@ -283,9 +283,12 @@ def celery_settings() -> str:
     introduction = (
         "These settings, transport options and task options behave differently than on Redis or "
         "RabbitMQ. `celery -A app raftmq check` lists those that your application uses; see "
-        "[Migrating](../guides/migrating.md). Workers log the errors and warnings at startup, and "
-        "other clients log those about transport options. Notes are usually harmless, and are not "
-        "logged.\n\n"
+        "[Migrating](../guides/migrating.md).\n\n"
+        "Errors and warnings fail the check. They mean that a setting of the previous broker, or "
+        "one of RaftMQ's own, does not have its effect. A note requires no "
+        "change. If the broker URL selects Redis or RabbitMQ, a setting that this broker ignores "
+        "too is only a note. Workers log the errors, the warnings and the marked notes at startup, "
+        "and other clients log those about transport options.\n\n"
         "The check does not see options in calls, router functions or command-line flags. If the "
         "broker is RaftMQ and results stay in Redis, findings about the result backend are only "
         f"notes. A message names at most {SUBJECTS_SHOWN_MAX} settings, whereas `--json` lists "
@@ -297,6 +300,7 @@ def celery_settings() -> str:
         for each in (rule.value for rule in Rule if rule.value.level is level):
             names = dict.fromkeys(f"`{name}`" for name in f"{each.settings} {each.options}".split())
             subject = ", ".join(filter(None, (*names, each.case)))
+            subject += " (logged)" if each.is_logged and level is Level.NOTE else ""
             rows.append((subject[0].upper() + subject[1:], re.sub("[{}]", "", each.advice)))
         parts.append(f"## {level.name.title()}s\n" + _table("setting | message", rows))
     return "\n".join(parts)
