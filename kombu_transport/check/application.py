@@ -17,6 +17,7 @@ from broker.wire.access import GUEST
 from kombu_transport.check.batches import check_batches
 from kombu_transport.check.routing import check_routing
 from kombu_transport.check.safe_option import check_safe_option
+from kombu_transport.check.side_effects import check_side_effects
 from kombu_transport.config.checks import (
     BACKEND_OPTIONS,
     BROKER_OPTIONS,
@@ -81,8 +82,10 @@ def _check_celery(app: Any) -> Iterator[Finding]:
     keeps_redis = _product(backend_url) == "Redis" and broker == "RaftMQ"
     for each in chain(_check_broker(conf), check_routing(app, broker=broker)):
         yield _compare_with(broker, each)
+    yield from check_side_effects(app, BROKER_OPTIONS)
     if is_own_url(backend_url):
         yield from _check_backend(conf, backend_url)
+        yield from check_side_effects(app, BACKEND_OPTIONS)
     yield from _check_own_names(conf)
     yield from check_safe_option(app)
     yield from report_invalid("raftmq_scope", scope_function, app)

@@ -319,6 +319,32 @@ class Rule(Enum):
         case="the task option `immediate`",
     )
 
+    # --- options that turn a promise off ----------------------------------------------------
+
+    SILENCE_CAPPED = Difference(
+        Level.NOTE,
+        'This turns off the promise "Interruptions only delay tasks", because it also lowers '
+        "`silence_grace` from 75 s, so a short interruption can fail or repeat a running task. "
+        "Remove it, or set `silence_grace` too.",
+        case="`session_grace` below 75 without `silence_grace`",
+        is_logged=True,
+    )
+    OUTAGE_LIMITED = Difference(
+        Level.NOTE,
+        'This turns off the promise "Interruptions only delay tasks". With any limit here, a '
+        "worker gives up during a longer outage, which can fail or repeat its running tasks. "
+        "Remove it to let workers wait.",
+        case="`reconnect_timeout`, or `max_retries` in the result backend's `retry_policy`",
+        is_logged=True,
+    )
+    NO_DEPLOY_WAIT = Difference(
+        Level.NOTE,
+        'This turns off the promise "A new task waits for a worker that has it". Remove it to get '
+        "the hour that `safe_defaults` provides.",
+        case="`unknown_task_wait` set to 0 together with `safe_defaults`",
+        is_logged=True,
+    )
+
     # --- extensions -----------------------------------------------------------------------
 
     REDBEAT = Difference(

@@ -109,9 +109,9 @@ def _adopt_worker_login(app: Any) -> None:
 
 def enable_read_ahead(app: Any, prefetch_multiplier: int) -> None:
     """Enable `read_ahead` by default if the worker's prefetch multiplier is greater than 1."""
-    if prefetch_multiplier > 1:
-        options = app.conf.broker_transport_options
-        assign_setting(app.conf, "broker_transport_options", {"read_ahead": True, **options})
+    options = app.conf.broker_transport_options
+    if prefetch_multiplier > 1 and options.get("read_ahead") is None:
+        assign_setting(app.conf, "broker_transport_options", {**options, "read_ahead": True})
 
 
 def _patch_worker(consumer: Any) -> None:

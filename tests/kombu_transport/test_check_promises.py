@@ -11,7 +11,9 @@ import pytest
 from celery import Celery, Task
 
 from kombu_transport import safe_defaults
+from kombu_transport.check.application import check_app, log_at_startup
 from kombu_transport.check.promises import check_promises
+from kombu_transport.config.rules import Level
 from tests.kombu_transport.checked_apps import BACKEND, BROKER, RAFTMQ, REDIS, make_app
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import Cluster, eventually
@@ -57,6 +59,33 @@ def test_recommended_configuration_gives_every_promise():
 def test_advice_is_complete(settings):
     assert len(unmet(make_app(**settings))) == 6
     assert unmet(make_app(**follow_advice(settings))) == {}
+
+
+@pytest.mark.parametrize(
+    ("setting", "options", "name"),
+    [
+        (BROKER, {"session_grace": 5}, "session_grace"),
+        (BROKER, {"session_grace": 30, "silence_grace": 75}, None),
+        (BROKER, {"session_grace": 75}, None),
+        (BROKER, {"reconnect_timeout": 15}, "reconnect_timeout"),
+        (BROKER, {"unknown_task_wait": 0}, "unknown_task_wait"),
+        (BROKER, {"unknown_task_wait": 60, "reconnect_timeout": None, "read_ahead": False}, None),
+        (BACKEND, {"session_grace": 5}, "session_grace"),
+        (BACKEND, {"reconnect_timeout": 15}, "reconnect_timeout"),
+        (BACKEND, {"retry_policy": {"max_retries": 20}}, "max_retries"),
+        (BACKEND, {"retry_policy": {"max_retries": None}}, None),
+    ],
+)
+def test_worker_logs_the_promise_that_an_option_turns_off(setting, options, name, caplog):
+    app = make_app(**{setting: options})
+    safe_defaults(app)
+    log_at_startup(app)
+    lost = [each.text.rstrip(".") for each in check_promises(app) if each.changes]
+    assert len(caplog.records) == len(lost) == bool(name)
+    for record, promise in zip(caplog.records, lost, strict=True):
+        assert record.levelname == "WARNING" and record.message.startswith(setting)
+        assert f"[{name!r}]: " in record.message and promise in record.message
+    assert all(each.level is Level.NOTE for each in check_app(app)), "the check still passes"
 
 
 def test_advice_keeps_old_setting_names():

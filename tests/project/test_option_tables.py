@@ -20,9 +20,12 @@ from broker.metadata.routing import KINDS
 from broker.shard.limits import limits_as_dict
 from broker.shard.opening import initial_limits
 from broker.wire.settings import OVERFLOWS, RULES, QueueSettings, settings_of
-from kombu_transport.config.options import Options
+from kombu_transport.check.promises import check_promises
+from kombu_transport.config.options import Options, limits_reconnecting, parse
 from kombu_transport.results.backend import RaftMQBackend
 from kombu_transport.runtime.link import LinkOptions
+from kombu_transport.worker.startup import enable_read_ahead
+from tests.kombu_transport.checked_apps import BACKEND, BROKER, RAFTMQ, make_app
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 UNITS = {
@@ -53,7 +56,26 @@ def _rows(page: str, heading: str, columns: int) -> dict[str, tuple[str, ...]]:
 
 
 def _as_options(kind: type[msgspec.Struct]) -> dict[str, tuple[str, ...]]:
-    return {field.name: _option(field) for field in msgspec.structs.fields(kind)}
+    """The default of an option is `None` if writing out its usual value changes anything."""
+    setting, rows = BROKER if kind is Options else BACKEND, {}
+    unset = _behavior(setting, {})
+    for field in msgspec.structs.fields(kind):
+        assert _behavior(setting, {field.name: None}) == unset, field.name
+        unit, default = _option(field)
+        is_default = _behavior(setting, {field.name: field.default}) == unset
+        rows[field.name] = unit, default if is_default else "`None`"
+    return rows
+
+
+def _behavior(setting: str, options: dict[str, Any]) -> list[object]:
+    """Return what a worker with safe defaults and its result backend derive from the options."""
+    app = make_app(f"{RAFTMQ}?safe_defaults=1", **{setting: options})
+    enable_read_ahead(app, 4)
+    backend, given = app.backend, app.conf[BROKER]
+    return [
+        *(parse(given), limits_reconnecting(given), check_promises(app)),
+        *(backend.link.options, backend.retry_policy, backend._may_keep_session),
+    ]
 
 
 def _option(field: msgspec.structs.FieldInfo) -> tuple[str, str]:
@@ -87,9 +109,10 @@ def test_result_retry_policy_is_documented() -> None:
     text = (DOCS / "reference/celery.md").read_text()
     policy = RaftMQBackend.retry_policy
     assert set(policy) == {"max_retries", "interval_start", "interval_step", "interval_max"}
-    assert f"`max_retries` ({policy['max_retries']};" in text
+    assert f"other processes retry {policy['max_retries']} times" in text
     for name in ("interval_start", "interval_step", "interval_max"):
         assert f"`{name}` ({policy[name]} s)" in text, (name, policy[name])
+        assert _behavior(BACKEND, {"retry_policy": {name: policy[name]}}) == _behavior(BACKEND, {})
 
 
 def _default(field: str) -> str:
