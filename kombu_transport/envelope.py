@@ -40,12 +40,19 @@ Options = dict[str, Any]
 """The type of `Publish.options`."""
 
 
+def integer_priority(given: Any) -> int | None:
+    """Convert a priority as Kombu does for Redis, which accepts "5" and 5.0, or return None."""
+    try:
+        return int(plain(given) or 0)
+    except (TypeError, ValueError, OverflowError):
+        return None
+
+
 def envelope_priority(properties: dict[str, Any]) -> int:
-    """Return the priority clamped to 0-9. Raises channel error 406 if it is not an integer."""
-    priority: int = properties.get("priority") or 0
-    if type(priority) is not int and type(priority := plain(priority)) is not int:
-        text = f"priority must be an integer, not {priority!r}"
-        raise refusal(text, Code.PRECONDITION_FAILED)
+    """Return the priority clamped to 0-9. Raises channel error 406 if it is not a number."""
+    given = properties.get("priority") or 0
+    if (priority := given if type(given) is int else integer_priority(given)) is None:
+        raise refusal(f"priority must be an integer, not {given!r}", Code.PRECONDITION_FAILED)
     return priority if 0 <= priority <= PRIORITY_MAX else min(max(priority, 0), PRIORITY_MAX)
 
 

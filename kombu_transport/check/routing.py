@@ -17,6 +17,7 @@ from broker.wire.settings import PRIORITY_MAX
 from kombu_transport.channel import EXCHANGE_TYPES
 from kombu_transport.config.findings import Finding, closest_name, report
 from kombu_transport.config.rules import Rule
+from kombu_transport.envelope import integer_priority
 
 _ARGUMENTS: Final = (
     *(f"x-{name}" for name, rule in settings.RULES.items() if rule.in_arguments),
@@ -83,12 +84,11 @@ def _publish_options(app: Any) -> Iterator[tuple[str, Mapping[str, Any]]]:
 
 
 def _check_priority(subject: str, priority: object, is_reversed: bool) -> Finding:
-    if priority and type(priority) is not int:
+    if (number := integer_priority(priority)) is None:
         return report(Rule.INVALID, subject, REASON="a priority must be an integer")
     if is_reversed:
         return report(Rule.PRIORITY_REVERSED, subject)
-    is_too_high = isinstance(priority, int) and priority > PRIORITY_MAX
-    return report(Rule.PRIORITY_RANGE if is_too_high else Rule.PRIORITY_ORDER, subject)
+    return report(Rule.PRIORITY_RANGE if number > PRIORITY_MAX else Rule.PRIORITY_ORDER, subject)
 
 
 def _check_arguments(queue: Any, uses_redis: bool) -> Iterator[Finding]:

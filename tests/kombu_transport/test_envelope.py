@@ -160,3 +160,8 @@ def test_invalid_deduplication_header_is_rejected(header: str, wrong: Any) -> No
 @pytest.mark.parametrize(("given", "sent"), [(None, 0), (0, 0), (9, 9), (10, 9), (255, 9), (-1, 0)])
 def test_priority_is_clamped_to_supported_range(given: int | None, sent: int) -> None:
     assert envelope_priority({"priority": given}) == sent
+
+
+@pytest.mark.parametrize(("given", "sent"), [("5", 5), (5.0, 5), (2.5, 2), (True, 1), ("20", 9)])
+def test_priority_is_converted_as_for_redis(given, sent):
+    assert envelope_priority({"priority": given}) == sent

@@ -248,7 +248,7 @@ def test_header_name_may_be_str_subclass() -> None:
     assert round_trip("x", {Word("own"): 1}).headers == {"own": 1}
 
 
-@pytest.mark.parametrize("priority", ["high", 1.5, True])
-def test_non_integer_priority_is_rejected(priority: Any) -> None:
+@pytest.mark.parametrize("priority", ["high", [1], float("inf")])
+def test_non_numeric_priority_is_rejected(priority: Any) -> None:
     with pytest.raises(PreconditionFailed, match="priority must be an integer"):
         round_trip("x", priority=priority)
