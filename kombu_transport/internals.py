@@ -304,6 +304,12 @@ FEATURES: Final = (
         module=_PREFORK,
     ),
     Feature(
+        "termination of a task's child processes",
+        "A process that a task has just forked is more likely to miss a SIGTERM.",
+        names=("billiard.common:_should_have_exited",),
+        module=_PREFORK,
+    ),
+    Feature(
         "results during a shutdown",
         "A result that is half read at shutdown is lost, and delays the exit by 30 s.",
         patches=(f"{_PREFORK}:ResultHandler._recv_message",),

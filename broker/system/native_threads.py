@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import _thread
 import os
+import signal
 import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import Any
+from typing import Any, ClassVar
 
-from broker.system.background import daemon_thread, supervised
+from broker.system.background import daemon_thread, reporting_failure, supervised
 
 
 def green_library() -> str:
@@ -44,9 +45,45 @@ def start_thread(run: Callable[[], None], name: str) -> None:
 
 
 def after_fork(reset: Callable[[], None]) -> None:
-    """Call `reset` in every forked child, which inherits its parent's state but not its threads."""
-    if sys.platform != "win32":
-        os.register_at_fork(after_in_child=reset)
+    """Call `reset` in every forked child, which inherits its parent's state but not its threads.
+
+    Signals are blocked meanwhile, so `reset` must not wait or start a thread. To end the child,
+    raise `SystemExit`.
+    """
+    _Forks.resets.append(reset)
+
+
+class _Forks:
+    resets: ClassVar[list[Callable[[], None]]] = []
+    reset_pid = os.getpid()  #: the process that the module-level state belongs to
+    signals = signal.valid_signals()
+
+
+def _reset_child() -> None:
+    """Run all resets, and exit if a signal handler raises an exception.
+
+    Python ignores the exceptions of a fork handler, so the signal would be lost. Raising one from
+    `os.fork` instead would make the child run its parent's cleanup code.
+    """
+    try:
+        if _Forks.reset_pid == os.getpid():
+            return
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, _Forks.signals)
+        for reset in _Forks.resets:
+            with reporting_failure("reset after fork"):
+                reset()
+        _Forks.reset_pid = os.getpid()
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    except SystemExit as stop:
+        os._exit(stop.code if isinstance(stop.code, int) else int(stop.code is not None))
+    except BaseException:  # noqa: BLE001  from any signal handler
+        os._exit(1)
+
+
+if sys.platform != "win32":
+    # A signal that is already pending aborts the first call before it reaches its `try`.
+    os.register_at_fork(after_in_child=_reset_child)
+    os.register_at_fork(after_in_child=_reset_child)
 
 
 def lock() -> Any:

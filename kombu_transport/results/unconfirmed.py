@@ -38,7 +38,7 @@ from kombu_transport.errors import ResultsUnavailable
 from kombu_transport.results.receivers import has_result_receivers
 from kombu_transport.results.states import to_store_error
 from kombu_transport.runtime.link import SharedClient
-from kombu_transport.runtime.progress import is_current_run
+from kombu_transport.runtime.progress import is_current_run, reset_progress_after_fork
 from kombu_transport.runtime.tenants import scope_function
 from kombu_transport.runtime.thread_state import renewed_connections
 from kombu_transport.worker.pending_results import WriteOutcome, mark, result_slot
@@ -419,3 +419,4 @@ def _after_fork() -> None:
 
 
 after_fork(_after_fork)
+after_fork(reset_progress_after_fork)

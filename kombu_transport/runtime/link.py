@@ -23,6 +23,7 @@ from broker.system.at_exit import at_exit
 from broker.system.native_threads import after_fork
 from kombu_transport import url as urls
 from kombu_transport.config.options import CONNECT_TIMEOUT_S, SILENCE_GRACE_S
+from kombu_transport.runtime import forks  # noqa: F401  registers fork handlers
 from kombu_transport.runtime.shutdown import is_stopping
 
 DAY_S = 86_400.0

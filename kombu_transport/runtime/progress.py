@@ -6,7 +6,6 @@ state. Applications on other brokers use this module too, so it must not import 
 
 from __future__ import annotations
 
-import os
 import threading
 from typing import Any, Final, Protocol
 
@@ -74,12 +73,8 @@ def _is_own_thread() -> bool:
     return threading.current_thread().name.startswith("raftmq")
 
 
-def _after_fork() -> None:
+def reset_progress_after_fork() -> None:
     """A task's child process inherits its request, but can exit without waiting for any write."""
     _latest.clear()
     if (task := get_current_worker_task()) is not None:
         setattr(task.request, _IS_FORKED, True)
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_after_fork)
