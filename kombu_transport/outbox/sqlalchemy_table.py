@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 import sqlalchemy as sql
 from sqlalchemy.orm import Session, scoped_session
@@ -23,8 +24,8 @@ from kombu_transport.outbox.sqlalchemy_engines import (
     swept_schema,
 )
 
-_UNSENT: Final = "raftmq_unsent"
-"""Key of the `_Unsent` value in `Session.info`."""
+_unsent: WeakKeyDictionary[Session, _Unsent] = WeakKeyDictionary()
+"""Not in `Session.info`, which the application may copy, clear or serialize."""
 
 
 def define_table(metadata: sql.MetaData) -> sql.Table:
@@ -153,9 +154,9 @@ class SessionTransaction:
         connection = session.connection(bind_arguments={"bind": bind})
         schema = swept_schema(connection, outbox_options(app).databases or [])
         connection.execute(_INSERT, row._asdict(), execution_options=_in_schema(schema))
-        unsent = session.info.get(_UNSENT)
+        unsent = _unsent.get(session)
         if unsent is None:
-            unsent = session.info[_UNSENT] = _Unsent()
+            unsent = _unsent[session] = _Unsent()
             sql.event.listen(session, "after_commit", unsent.on_commit)
             sql.event.listen(session, "after_transaction_end", unsent.on_transaction_end)
         # A session that joined an outer transaction does not commit it, so its rows are swept.

@@ -263,6 +263,14 @@ def test_rows_follow_transaction_of_their_database(single, inner):
     assert (shop.received(), rows()) == ([2], [])
 
 
+def test_outbox_leaves_info_of_session_to_application(shop):
+    with Session(engine) as first, first.begin(), outbox(first):
+        shop.echo.delay(1)
+    with Session(engine, info=first.info) as second, second.begin(), outbox(second):
+        shop.echo.delay(2)
+    assert (shop.received(), first.info) == ([1, 2], {})
+
+
 def test_session_that_reads_from_replica_writes_to_primary(shop):
     replica = create_engine("replica")
 
