@@ -200,17 +200,25 @@ FEATURES: Final = (
     ),
     Feature(
         "checkpoints in SQLAlchemy transactions",
-        "A checkpoint inside a transaction may not take effect.",
-        patches=tuple(
-            f"sqlalchemy.{owner}.{method}"
-            for owner in ("engine:Transaction", "orm:SessionTransaction")
-            for method in ("commit", "__exit__")
+        "A checkpoint inside a transaction does not wait for the commit.",
+        patches=(
+            "sqlalchemy.engine:Connection._begin_impl",
+            "sqlalchemy.engine:Connection._begin_twophase_impl",
+            "sqlalchemy.engine:Connection._exec_insertmany_context",
+            "sqlalchemy.engine:Connection._exec_single_context",
+            "sqlalchemy.engine:Transaction.__exit__",
+            "sqlalchemy.engine:Transaction.commit",
+            "sqlalchemy.orm:Session._after_attach",
+            "sqlalchemy.orm:SessionTransaction.__exit__",
+            "sqlalchemy.orm:SessionTransaction._connection_for_bind",
+            "sqlalchemy.orm:SessionTransaction._take_snapshot",
+            "sqlalchemy.orm:SessionTransaction.commit",
         ),
         unchecked=(
+            "mysql.connector.abstracts:MySQLConnectionAbstract()._autocommit",
             "sqlalchemy.engine:Connection._autobegin",
             "sqlalchemy.engine:Connection._is_autocommit_isolation",
             "sqlalchemy.orm.session:_sessions",
-            "sqlalchemy.orm:SessionTransaction._connection_for_bind",
         ),
         module="kombu_transport.runtime.sqlalchemy_transactions",
     ),

@@ -1,32 +1,47 @@
 """Tracks the SQLAlchemy transactions of a resumable task, and calls hooks once they have committed.
 
-Public events report transactions and statements. None of them follows the commit of a
-`Connection`, and an exception from a session's event would cancel its other listeners, so the
-methods that commit are wrapped. Outside of `watch`, listeners and wrappers do nothing.
+Tracking must change nothing in the application, so it reads only state that is already in memory,
+and treats state that it cannot read as a write.
+
+It wraps methods instead of listening to events. Adding a listener fails any thread that is
+dispatching that event, and no event follows the commit of a `Connection`. Outside of `watch`, the
+wrappers do nothing.
 """
 
 from __future__ import annotations
 
 import inspect
-import threading
+import logging
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from functools import wraps
+from functools import cache, partial, wraps
 from itertools import islice
-from typing import Any, Final, Protocol
+from typing import Any, Final, ParamSpec, Protocol
 from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary, ref
 
-from sqlalchemy import Connection, Engine, RootTransaction, event, orm
+from celery.exceptions import SoftTimeLimitExceeded
+from sqlalchemy import Connection, RootTransaction, orm
 from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin
+from sqlalchemy.orm.attributes import instance_state
+from sqlalchemy.orm.base import PASSIVE_NO_RESULT
 
 from kombu_transport.patching import Patch, install
 from kombu_transport.runtime.sql_reads import is_known_read
 
+_P = ParamSpec("_P")
+
+logger = logging.getLogger(__name__)
+
 _AUTOBEGIN: Final = ("_autobegin", "_connection_for_bind")
 """The methods from which SQLAlchemy itself calls `Connection.begin`."""
+_LOCAL_AUTOCOMMIT: Final = frozenset(
+    {"pysqlite", "psycopg", "psycopg2", "psycopg2cffi", "asyncpg", "mariadbconnector"}
+    | {"pyodbc", "aioodbc", "mssqlpython", "oracledb", "cx_oracle"}
+)
+"""The drivers whose `autocommit` property is known not to query the server."""
 
 
 class Hook(Protocol):
@@ -49,8 +64,8 @@ class Watcher:
 
     def __init__(self, *, ignores_earlier: bool) -> None:
         self._ignores_earlier = ignores_earlier
-        self._sessions: WeakSet[Session] = WeakSet()
-        self._connections: WeakSet[Connection] = WeakSet()
+        #: not a `WeakSet`, which cannot be copied while a thread with this context adds to it
+        self._owners: WeakKeyDictionary[Connection | Session, None] = WeakKeyDictionary()
         #: those whose current transaction is explicit, or may have written
         self._deferring: WeakSet[Connection | Session] = WeakSet()
         #: the session that uses an ignored connection, and whose commit stands in for a real one
@@ -59,11 +74,11 @@ class Watcher:
 
     def open_transactions(self) -> dict[Connection | Session, Any]:
         """Return the transactions whose rollback could undo work."""
-        owners: list[Connection | Session] = [*self._connections, *self._sessions]
         return {
             owner: transaction
-            for owner in owners
-            if (transaction := _innermost(owner)) is not None
+            for reference in self._owners.keyrefs()
+            if (owner := reference()) is not None
+            and (transaction := _innermost(owner)) is not None
             and (owner in self._deferring or owner.in_nested_transaction() or _has_changes(owner))
         }
 
@@ -79,9 +94,9 @@ class Watcher:
         """Drop the hooks that were rolled back or superseded."""
         latest = {}
         for each in self._waiters:
-            if all(transaction.is_active for transaction in each.transactions.values()):
-                key = (each.hook.gate, frozenset(each.transactions.values()))
-                latest[key] = each
+            transactions = list(each.transactions.values())  # another thread may commit one
+            if all(transaction.is_active for transaction in transactions):
+                latest[each.hook.gate, frozenset(transactions)] = each
         kept = set(map(id, latest.values()))
         self._waiters = [each for each in self._waiters if id(each) in kept]
 
@@ -106,34 +121,34 @@ class Watcher:
 
     # --- events ---------------------------------------------------------------------------
 
-    def _on_connection_begin(self, connection: Connection, *_: object) -> None:
-        self._connections.add(connection)
-        callers = islice(traceback.walk_stack(inspect.currentframe()), 10)
+    def _on_connection_begin(self, connection: Connection) -> None:
+        callers = islice(traceback.walk_stack(inspect.currentframe()), 8)
         self._reset(connection, any(frame.f_code.co_name in _AUTOBEGIN for frame, _ in callers))
 
-    def _on_session_begin(self, session: Session, transaction: SessionTransaction) -> None:
+    def _on_session_begin(self, transaction: SessionTransaction) -> None:
         if transaction.parent is None:
-            self._sessions.add(session)
-            self._reset(session, transaction.origin is SessionTransactionOrigin.AUTOBEGIN)
+            is_implicit = transaction.origin is SessionTransactionOrigin.AUTOBEGIN
+            self._reset(transaction.session, is_implicit)
 
     def _reset(self, owner: Connection | Session, is_implicit: bool) -> None:
+        self._owners[owner] = None
         (self._deferring.discard if is_implicit else self._deferring.add)(owner)
 
-    def _on_join(self, session: Session, _: object, connection: Connection) -> None:
-        if connection not in self._connections:
-            self._joined[connection] = ref(session)
+    def _on_join(self, transaction: SessionTransaction, bind: object = None) -> None:
+        if isinstance(bind, Connection) and bind not in self._owners:
+            self._joined[bind] = ref(transaction.session)
 
-    def _on_attach(self, session: Session, _: object) -> None:
+    def _on_attach(self, session: Session) -> None:
         if not self._ignores_earlier:
-            self._sessions.add(session)
+            self._owners[session] = None
 
-    def _on_statement(self, connection: Connection, _: object, statement: str, *__: object) -> None:
-        if connection not in self._connections and not self._ignores_earlier:
-            self._connections.add(connection)  # an earlier task has left its transaction open
-            self._sessions.update(_sessions_using(connection))
-        if connection in self._deferring or _is_autocommit(connection) or is_known_read(statement):
+    def _on_statement(self, connection: Connection, statement: str) -> None:
+        if connection not in self._owners and not self._ignores_earlier:
+            # An earlier task has left its transaction open.
+            self._owners.update(dict.fromkeys((connection, *_sessions_using(connection))))
+        if connection in self._deferring or not _may_write(connection, statement):
             return
-        if connection in self._connections:
+        if connection in self._owners:
             self._deferring.add(connection)
         elif (joined := self._joined.get(connection)) and (session := joined()) is not None:
             self._deferring.add(session)
@@ -143,16 +158,53 @@ def _innermost(owner: Connection | Session) -> Any:
     return owner.get_nested_transaction() or owner.get_transaction()
 
 
+def _true_on_error(check: Callable[_P, bool]) -> Callable[_P, bool]:
+    """Wrap a check that runs the code of a driver or the application, which can raise any error."""
+
+    @wraps(check)
+    def check_or_assume(*args: _P.args, **options: _P.kwargs) -> bool:
+        try:
+            return check(*args, **options)
+        except SoftTimeLimitExceeded:  # raised by a signal handler, and meant for the task
+            raise
+        except Exception:
+            logger.debug("assuming that a transaction has written", exc_info=True)
+            return True
+
+    return check_or_assume
+
+
+@_true_on_error
 def _has_changes(owner: Connection | Session) -> bool:
     return isinstance(owner, Session) and bool(
-        owner.new or owner.deleted or any(map(owner.is_modified, owner.dirty))
+        owner.new
+        or owner.deleted
+        or any(_replaces_unloaded_value(each) or owner.is_modified(each) for each in owner.dirty)
     )
+
+
+def _replaces_unloaded_value(instance: object) -> bool:
+    """Return whether `is_modified` might query the database for the previous value."""
+    previous = instance_state(instance).committed_state.values()
+    return any(each is PASSIVE_NO_RESULT for each in previous)
+
+
+@_true_on_error
+def _may_write(connection: Connection, statement: str) -> bool:
+    return not (_is_autocommit(connection) or is_known_read(statement))
 
 
 def _is_autocommit(connection: Connection) -> bool:
-    return bool(getattr(connection, "_is_autocommit_isolation", bool)()) or (
-        getattr(connection.connection.dbapi_connection, "autocommit", None) is True
-    )
+    if getattr(connection, "_is_autocommit_isolation", bool)():
+        return True
+    if connection.invalidated:  # `connection.connection` would reconnect
+        return False
+    driver: Any = connection.connection.dbapi_connection
+    if (name := getattr(connection.dialect, "driver", None)) == "mysqlconnector":
+        # The stored setting is outdated after `SET autocommit = 0`, unlike the last reply's status.
+        return bool(driver._autocommit) and not driver.in_transaction
+    read = getattr if name in _LOCAL_AUTOCOMMIT else inspect.getattr_static
+    return read(driver, "autocommit", None) is True
 
 
 def _sessions_using(connection: Connection) -> Iterator[Session]:
@@ -201,46 +253,75 @@ def calling_hooks_after(method: Callable[..., Any], _: object) -> Callable[..., 
     return call_and_notify
 
 
-SQLALCHEMY_PATCHES: Final = tuple(
-    Patch(
-        f"sqlalchemy.{owner}.{method}",
-        calling_hooks_after,
-        "A checkpoint inside a transaction takes effect only after the commit has succeeded.",
-    )
-    for owner in ("engine:Transaction", "orm:SessionTransaction")
-    for method in ("commit", "__exit__")
+def notifying_before(
+    event: Callable[..., None], count: int, method: Callable[..., Any], _: object
+) -> Callable[..., Any]:
+    """Wrap a method so that it first passes its first `count` arguments to a `Watcher` method."""
+
+    @wraps(method)
+    def notify_and_call(*args: Any, **options: Any) -> Any:
+        if (watcher := current.get()) is not None:
+            event(watcher, *args[:count])
+        return method(*args, **options)
+
+    return notify_and_call
+
+
+def noting_statement(execute: Callable[..., Any], _: object) -> Callable[..., Any]:
+    @wraps(execute)
+    def execute_and_note(
+        connection: Any, dialect: Any, context: Any, *args: Any, **options: Any
+    ) -> Any:
+        try:
+            return execute(connection, dialect, context, *args, **options)
+        finally:  # a statement that fails may have written some of its rows
+            if (watcher := current.get()) is not None:
+                watcher._on_statement(connection, context.statement)
+
+    return execute_and_note
+
+
+SQLALCHEMY_PATCHES: Final = (
+    *(
+        Patch(
+            f"sqlalchemy.{owner}.{method}",
+            calling_hooks_after,
+            "A checkpoint inside a transaction takes effect only after the commit has succeeded.",
+        )
+        for owner in ("engine:Transaction", "orm:SessionTransaction")
+        for method in ("commit", "__exit__")
+    ),
+    *(
+        Patch(
+            f"sqlalchemy.engine:Connection._exec_{kind}_context",
+            noting_statement,
+            "A checkpoint waits for a transaction that may have written.",
+        )
+        for kind in ("single", "insertmany")
+    ),
+    *(
+        Patch(
+            f"sqlalchemy.{target}",
+            partial(notifying_before, event, count),
+            "A checkpoint waits for the connections and sessions that its task uses.",
+        )
+        for target, event, count in (
+            ("engine:Connection._begin_impl", Watcher._on_connection_begin, 1),
+            ("engine:Connection._begin_twophase_impl", Watcher._on_connection_begin, 1),
+            ("orm:SessionTransaction._take_snapshot", Watcher._on_session_begin, 1),
+            ("orm:SessionTransaction._connection_for_bind", Watcher._on_join, 2),
+            ("orm:Session._after_attach", Watcher._on_attach, 1),
+        )
+    ),
 )
 """Installed when a process first runs a resumable task."""
 
-_EVENTS: Final = (
-    (Engine, "begin", "_on_connection_begin"),
-    (Engine, "begin_twophase", "_on_connection_begin"),
-    (Engine, "before_cursor_execute", "_on_statement"),
-    (Session, "after_transaction_create", "_on_session_begin"),
-    (Session, "after_begin", "_on_join"),
-    (Session, "after_attach", "_on_attach"),
-)
 
-
-def _listener(method: str) -> Callable[..., None]:
-    def notify(*args: Any) -> None:
-        if (watcher := current.get()) is not None:
-            getattr(watcher, method)(*args)
-
-    return notify
-
-
-class _Installation:
-    lock = threading.Lock()
-    is_done = False
-
-
+@cache
 def _install() -> None:
-    if _Installation.is_done:
-        return
-    with _Installation.lock:
-        if not _Installation.is_done:
-            install(SQLALCHEMY_PATCHES)
-            for target, name, method in _EVENTS:
-                event.listen(target, name, _listener(method))
-            _Installation.is_done = True
+    if missing := install(SQLALCHEMY_PATCHES):
+        logger.warning(
+            "Checkpoints do not wait for transactions, because this version of SQLAlchemy lacks "
+            "%s: commit before each checkpoint",
+            missing[0],
+        )

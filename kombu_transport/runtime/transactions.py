@@ -11,6 +11,8 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any, Final, Generic, TypeVar
 
+from celery.exceptions import SoftTimeLimitExceeded
+
 from kombu_transport.runtime.thread_state import django_connections
 
 T = TypeVar("T")
@@ -117,10 +119,12 @@ def _watcher() -> Any:
 @cache
 def _sqlalchemy_support() -> Any:
     """Import SQLAlchemy if it is installed, because a task may import it only while it runs."""
-    if find_spec("sqlalchemy") is None:
-        return None
     try:
+        if find_spec("sqlalchemy") is None:
+            return None
         return import_module("kombu_transport.runtime.sqlalchemy_transactions")
-    except ImportError as error:
+    except SoftTimeLimitExceeded:  # raised by a signal handler, and meant for the task
+        raise
+    except Exception as error:  # noqa: BLE001  the application may not use SQLAlchemy at all
         logger.warning("Checkpoints wait for transactions only with SQLAlchemy 2: %s", error)
         return None

@@ -17,7 +17,7 @@ from tests.mutants.mutant import mutant
 @mutant(RESUMABLE_TESTS)
 def checkpoint_precedes_implicit_commit(patch: pytest.MonkeyPatch) -> None:
     """A checkpoint is stored although its step has written in an uncommitted transaction."""
-    edit(patch, Watcher, "_on_statement", "is_known_read(statement)", "True")
+    edit(patch, Watcher, "_on_statement", "_may_write(connection, statement)", "False")
 
 
 @mutant(RESUMABLE_TESTS)

@@ -99,6 +99,22 @@ def flushed_object(engine, number, checkpoint):
         session.commit()
 
 
+def bulk_insert(engine, number, checkpoint):
+    with engine.connect() as connection:
+        statement = sql.insert(Page).prefix_with("OR IGNORE").returning(Page.id)
+        connection.execute(statement, [{"id": number, "number": number}] * 2).all()
+        checkpoint()
+        connection.commit()
+
+
+def failed_statement(engine, number, checkpoint):
+    with engine.connect() as connection:
+        with pytest.raises(sql.exc.IntegrityError):
+            connection.execute(sql.insert(Page), [{"id": number, "number": number}] * 2)
+        checkpoint()
+        connection.commit()
+
+
 def driver_statement(engine, number, checkpoint):
     with engine.connect() as connection:
         connection.exec_driver_sql("insert into pages (number) values (?)", (number,))
@@ -184,7 +200,7 @@ def loading(define, engine, step):
     [
         *(session_block, engine_block, bare_begin, pending_object, modified_object, flushed_object),
         *(driver_statement, released_savepoint, open_savepoint, joined_session, two_transactions),
-        *(after_commit_while_reading, autocommit),
+        *(after_commit_while_reading, autocommit, bulk_insert, failed_statement),
     ],
 )
 def test_interruption_keeps_each_step_once(define, engine, step):
