@@ -12,7 +12,7 @@ import msgspec
 from broker.findings.rules import NAMES_MAX, WARNING, CheckInput, CheckResults, Scope, rule
 from broker.wire.status import SessionStatus, count_text, excerpt
 
-FEATURES_MAX: Final = 64
+FEATURES_MAX: Final = 100
 """Maximum number of features per virtual host. Further ones are ignored."""
 
 
