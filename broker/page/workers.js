@@ -50,7 +50,7 @@ export function Workers() {
     const own = sessions.findLast((each) => each.info.worker === name);
     const isShared = own && data.some((each) => each.info.worker === name && each.connected && each !== own);
     return html`<b><${Name} of=${name} href=${own && workerLink(own.vhost, name, isShared ? own.id : null)} /></b>
-      <div class="faint" hidden=${!isShared}>${isShared && html`<${Name} of=${`${place}, session ${own.id}`} />`}</div>`;
+      <div class="faint" hidden=${!isShared}>${isShared && html`<${Name} of=${`session ${own.id} on ${place}`} />`}</div>`;
   };
   const ofWorkers = [
     { name: "Worker", cell: title },

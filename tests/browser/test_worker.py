@@ -1,7 +1,5 @@
 """Tests of a worker's page, with a real worker."""
 
-import os
-
 import pytest
 from celery import Celery
 
@@ -89,7 +87,7 @@ def test_replicas_with_the_same_host_name_and_process_id_are_told_apart(
         second.describe({"worker": "celery@replica", "slots": 5, "running": 0})
         page = open_page("#/workers?filter=replica")
         page.set_viewport_size({"width": 390, "height": 860})
-        labels = [f":{os.getpid()}, session {each.session}" for each in (first, second)]
+        labels = [f"session {each.session} on " for each in (first, second)]
         expect(rows(page, "Workers")).to_contain_text(labels, use_inner_text=True)
         page.screenshot(path=pictures / "replicas.png", full_page=True)
         rows(page, "Workers").get_by_role("link", name="celery@replica").last.click()
