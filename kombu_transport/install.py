@@ -19,26 +19,35 @@ from typing import Any, Final
 logger = logging.getLogger(__name__)
 
 
-_LOADED_BY_FIRST_APP: Final = ("celery.fixups.django", "celery.loaders.base")
+_LOADED_BY_FIRST_APP: Final = {"celery.fixups.django": "fixup", "celery.loaders.base": "BaseLoader"}
 """An application imports the first when it is created, unless it has `fixups=[]`, and the second
-before it reads any setting.
+before it reads any setting. Each value is a name that the module lacks while it is being imported.
 """
 
 
-@cache
 def install_for_apps() -> None:
     """Install the hooks, and have workers load the `django.tasks` backend. Never raises."""
+    try:
+        _install()
+    except Exception as error:  # noqa: BLE001  must not break an application on any broker
+        _log_failure(repr(error))
+
+
+@cache  # only a success is cached, so `register()` can repeat an attempt that came too early
+def _install() -> None:
     if find_spec("celery") is None:
         return
-    try:
-        from celery import signals
+    from celery import signals
 
-        from kombu_transport.hooks import install_hooks
+    from kombu_transport.hooks import install_hooks
 
-        install_hooks()
-        signals.import_modules.connect(_on_import_modules, weak=False)
-    except Exception:  # must not break an application, least of all one on another broker
-        logger.exception("cannot install RaftMQ's Celery extensions")
+    install_hooks()
+    signals.import_modules.connect(_on_import_modules, weak=False)
+
+
+@cache
+def _log_failure(error: str) -> None:
+    logger.exception("cannot install RaftMQ's Celery extensions: %s", error)
 
 
 def _on_import_modules(**_: Any) -> None:
@@ -63,7 +72,7 @@ def install_with_first_app() -> None:
     Kombu loads the entry point while Celery is still being imported, which is too early. An import
     hook therefore waits for a module that Celery loads when it creates its first application.
     """
-    if any(name in sys.modules for name in _LOADED_BY_FIRST_APP):
+    if any(hasattr(sys.modules.get(each), name) for each, name in _LOADED_BY_FIRST_APP.items()):
         install_for_apps()
     elif not any(isinstance(finder, _FirstAppFinder) for finder in sys.meta_path):
         sys.meta_path.insert(0, _FirstAppFinder())
@@ -72,17 +81,25 @@ def install_with_first_app() -> None:
 class _FirstAppFinder:
     """Wraps whichever loader the other finders choose, which may read a zip file or a bundle."""
 
+    def __init__(self) -> None:
+        self._searching: set[str] = set()  # another finder may ask all the others in turn
+
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if name not in _LOADED_BY_FIRST_APP:
+        if name not in _LOADED_BY_FIRST_APP or name in self._searching:
             return None
-        for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
-            if hasattr(finder, "find_spec") and (spec := finder.find_spec(name, path, target)):
-                if hasattr(spec.loader, "exec_module"):
-                    spec.loader = _InstallingLoader(spec.loader)
-                return spec
-        return None
+        self._searching.add(name)
+        try:
+            finders = [each for each in sys.meta_path if hasattr(each, "find_spec")]
+            spec = next(
+                filter(None, (each.find_spec(name, path, target) for each in finders)), None
+            )
+        finally:
+            self._searching.discard(name)
+        if spec is not None and hasattr(spec.loader, "exec_module"):
+            spec.loader = _InstallingLoader(spec.loader)
+        return spec
 
 
 class _InstallingLoader(Loader):

@@ -162,6 +162,16 @@ print({setting}, ".zip" in sys.modules["celery"].__file__)
 """
 
 
+DELEGATING_FINDER = """
+class Finder:
+    def find_spec(self, *args):
+        specs = (each.find_spec(*args) for each in sys.meta_path if each is not self)
+        return next(filter(None, specs), None)
+sys.meta_path.insert(0, Finder())
+"""
+EARLY_FIXUP = "import celery.fixups.django"
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("is_zipped", [False, True])
 def test_safe_option_applies_however_celery_is_loaded(tmp_path, is_zipped):
@@ -170,6 +180,9 @@ def test_safe_option_applies_however_celery_is_loaded(tmp_path, is_zipped):
     bundle = f"sys.path.insert(0, {archive!r})\n" if archive else ""
     for registration, fixups, setting in (
         ("", None, "app.conf.task_acks_late"),
+        (DELEGATING_FINDER, None, "app.conf.task_acks_late"),
+        (EARLY_FIXUP, None, "app.task(copy.copy).acks_late"),
+        (f"{EARLY_FIXUP}, raftmq; raftmq.register()", None, "app.conf.task_acks_late"),
         ("", [], "app.task(copy.copy).acks_late"),
         ("import raftmq; raftmq.register()", [], "app.conf.task_acks_late"),
     ):
