@@ -11,6 +11,7 @@ import signal
 import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any, ClassVar
 
 from broker.system.background import daemon_thread, reporting_failure, supervised
@@ -56,6 +57,8 @@ def after_fork(reset: Callable[[], None]) -> None:
 class _Forks:
     resets: ClassVar[list[Callable[[], None]]] = []
     reset_pid = os.getpid()  #: the process that the module-level state belongs to
+    #: one item per fork in progress, since a child in a new PID namespace can have the same ID
+    begun: ClassVar[list[None]] = []
     signals = signal.valid_signals()
 
 
@@ -66,13 +69,14 @@ def _reset_child() -> None:
     `os.fork` instead would make the child run its parent's cleanup code.
     """
     try:
-        if _Forks.reset_pid == os.getpid():
+        if _Forks.reset_pid == os.getpid() and not _Forks.begun:
             return
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, _Forks.signals)
         for reset in _Forks.resets:
             with reporting_failure("reset after fork"):
                 reset()
         _Forks.reset_pid = os.getpid()
+        _Forks.begun.clear()
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
     except SystemExit as stop:
         os._exit(stop.code if isinstance(stop.code, int) else int(stop.code is not None))
@@ -81,6 +85,7 @@ def _reset_child() -> None:
 
 
 if sys.platform != "win32":
+    os.register_at_fork(before=partial(_Forks.begun.append, None), after_in_parent=_Forks.begun.pop)
     # A signal that is already pending aborts the first call before it reaches its `try`.
     os.register_at_fork(after_in_child=_reset_child)
     os.register_at_fork(after_in_child=_reset_child)

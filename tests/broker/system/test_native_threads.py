@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 import sys
 from types import ModuleType
 
@@ -14,3 +15,15 @@ from broker.system.native_threads import green_library
 def test_partly_imported_library_counts_as_unpatched(monkeypatch, name):
     monkeypatch.setitem(sys.modules, name, ModuleType(name))
     assert green_library() == ""
+
+
+def test_child_with_the_process_id_of_its_parent_is_reset():
+    """PID 1 of a container can fork PID 1 of a new namespace."""
+    program = """
+import os
+os.getpid = lambda: 1
+from broker.system.native_threads import after_fork
+after_fork(lambda: os.write(1, b"reset"))
+os.wait() if os.fork() else os._exit(0)
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], timeout=30) == b"reset"
