@@ -15,7 +15,9 @@ The payload is not modified, so the worker sees the headers that the application
 
 from __future__ import annotations
 
+import logging
 import time
+from functools import lru_cache
 from typing import Any
 from uuid import UUID
 
@@ -29,6 +31,8 @@ from broker.wire.settings import PRIORITY_MAX
 from broker.wire.unique import ID_BYTES_MAX, unique_headers_error
 from kombu_transport.errors import refusal
 from kombu_transport.runtime.tenants import scoped_name
+
+logger = logging.getLogger(__name__)
 
 MS_MAX = (1 << 53) - 1
 """Longest duration that the broker accepts, in milliseconds."""
@@ -49,11 +53,17 @@ def integer_priority(given: Any) -> int | None:
 
 
 def envelope_priority(properties: dict[str, Any]) -> int:
-    """Return the priority clamped to 0-9. Raises channel error 406 if it is not a number."""
+    """Return the priority clamped to 0-9. As with Redis, it is 0 unless it is a number."""
     given = properties.get("priority") or 0
     if (priority := given if type(given) is int else integer_priority(given)) is None:
-        raise refusal(f"priority must be an integer, not {given!r}", Code.PRECONDITION_FAILED)
+        _warn_of_priority(repr(given))
+        return 0
     return priority if 0 <= priority <= PRIORITY_MAX else min(max(priority, 0), PRIORITY_MAX)
+
+
+@lru_cache
+def _warn_of_priority(shown: str) -> None:
+    logger.warning("priority %s is not an integer, so it counts as 0", shown)
 
 
 def envelope_options(

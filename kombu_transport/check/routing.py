@@ -85,7 +85,7 @@ def _publish_options(app: Any) -> Iterator[tuple[str, Mapping[str, Any]]]:
 
 def _check_priority(subject: str, priority: object, is_reversed: bool) -> Finding:
     if (number := integer_priority(priority)) is None:
-        return report(Rule.INVALID, subject, REASON="a priority must be an integer")
+        return report(Rule.PRIORITY_RANGE, subject)
     if is_reversed:
         return report(Rule.PRIORITY_REVERSED, subject)
     return report(Rule.PRIORITY_RANGE if number > PRIORITY_MAX else Rule.PRIORITY_ORDER, subject)

@@ -161,8 +161,8 @@ class Rule(Enum):
     )
     PRIORITY_RANGE = Difference(
         Level.WARNING,
-        "Priorities above 9 count as 9. Scale yours to the range from 0 to 9.",
-        case="a priority above 9",
+        "Priorities above 9 count as 9, and names as 0. Use the integers from 0 to 9.",
+        case="a priority above 9, or one that is not a number",
     )
     QUEUE_ORDER = Difference(
         Level.WARNING,

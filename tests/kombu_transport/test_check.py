@@ -178,7 +178,7 @@ def test_recommended_settings_have_no_findings(url):
         (RAFTMQ, {"task_default_priority": 9}, None),
         (RAFTMQ, {"task_default_priority": 9, BROKER: {"queue_order_strategy": "priority"}}, None),
         (AMQP, {"task_default_priority": 10}, Rule.PRIORITY_RANGE),
-        (REDIS, {"task_default_priority": "high"}, Rule.INVALID),
+        (REDIS, {"task_default_priority": "high"}, Rule.PRIORITY_RANGE),
         (REDIS, queue(message_ttl=1.5), Rule.QUEUE_LIMITS),
         (REDIS, queue(queue_arguments={"x-running": 1}), Rule.QUEUE_LIMITS),
         (REDIS, queue(expires=60), Rule.QUEUE_LIMITS if kombu.VERSION < (5, 7) else None),

@@ -9,7 +9,6 @@ from typing import Any
 from uuid import UUID
 
 import pytest
-from amqp.exceptions import PreconditionFailed
 from hypothesis import given
 from hypothesis import strategies as st
 from kombu import Exchange
@@ -22,6 +21,7 @@ from broker.client.queues.deliveries import Consumer, QueueCheckouts
 from broker.client.queues.prefetch import ChannelWindow
 from broker.protocol import Content, decode_content, encode_content
 from broker.protocol import Delivery as DeliveryAnswer
+from kombu_transport.envelope import envelope_priority
 from kombu_transport.message import Message, encode_message, to_content
 from tests.broker.client.session.support import nested
 
@@ -249,6 +249,6 @@ def test_header_name_may_be_str_subclass() -> None:
 
 
 @pytest.mark.parametrize("priority", ["high", [1], float("inf")])
-def test_non_numeric_priority_is_rejected(priority: Any) -> None:
-    with pytest.raises(PreconditionFailed, match="priority must be an integer"):
-        round_trip("x", priority=priority)
+def test_non_numeric_priority_counts_as_zero_with_one_warning(priority: Any, caplog) -> None:
+    assert [envelope_priority({"priority": priority}) for _ in range(2)] == [0, 0]
+    assert caplog.messages == [f"priority {priority!r} is not an integer, so it counts as 0"]
