@@ -14,7 +14,11 @@ if TYPE_CHECKING:
 
 
 def own_queues(
-    client: Session, name: str | None = None, *, having: QueueContent | None = None
+    client: Session,
+    name: str | None = None,
+    *,
+    having: QueueContent | None = None,
+    timeout: float | None = None,
 ) -> list[QueueStatus]:
     """Return the queues of the client's virtual host. The nodes count only the selected ones.
 
@@ -25,9 +29,10 @@ def own_queues(
     vhost = client.address.vhost
     given = {"vhost": vhost, "name": name, "having": having}
     filters: dict[str, Any] = {key: value for key, value in given.items() if value is not None}
+    found = client.inspect("queues", timeout=timeout, **filters)
     return [  # nodes before 0.4.0 ignore the filters
         queue
-        for queue in msgspec.convert(client.inspect("queues", **filters), list[QueueStatus])
+        for queue in msgspec.convert(found, list[QueueStatus])
         if queue.vhost == vhost and name in (None, queue.name) and queue.may_have(having)
     ]
 

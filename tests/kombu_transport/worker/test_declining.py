@@ -13,8 +13,9 @@ from collections import Counter
 
 import pytest
 from celery import Celery, chain, chord, chunks, xmap, xstarmap
-from celery.exceptions import ChordError, NotRegistered
+from celery.exceptions import ChordError, NotRegistered, TaskRevokedError
 from celery.exceptions import TimeoutError as CeleryTimeoutError
+from kombu import Queue
 
 from broker.client import Client
 from raftmq import aio
@@ -321,6 +322,8 @@ def test_call_on_stale_worker_is_explained_by_worker_node_and_timeout(site, sing
     site.configure("solo", unknown_task_wait=3600)
     results = [site.app.send_task("brand.new") for _ in range(3)]
     assert timeout_of(results[0]) == f"No worker is consuming from queue '{site.queue}'."
+    later = site.app.send_task("brand.new", countdown=3600)
+    assert timeout_of(later) == f"Task brand.new[{later.id}] is scheduled for later."
 
     worker = site.start("old")
     eventually(lambda: site.set_aside()["unregistered"] == 3, TIMEOUT_S, "the calls to wait")
@@ -331,3 +334,13 @@ def test_call_on_stale_worker_is_explained_by_worker_node_and_timeout(site, sing
     assert timeout_of(results[1]) == waiting
     with pytest.raises(CeleryTimeoutError, match=r"^The operation timed out\.$"):
         results[1].get(timeout=0.01)
+
+
+def test_timeouts_do_not_keep_an_unused_queue_from_expiring(site):
+    result = site.app.send_task("brand.new", queue=Queue(f"{site.queue}.short", expires=2))
+
+    def poll():
+        with contextlib.suppress(CeleryTimeoutError):
+            return result.get(timeout=1, propagate=False)
+
+    assert isinstance(eventually(poll, TIMEOUT_S, "the queue to expire"), TaskRevokedError)
