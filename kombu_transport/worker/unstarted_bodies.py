@@ -9,6 +9,11 @@ import inspect
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final
 
+from celery import Task
+
+from kombu_transport.worker.ignored_results import is_result_ignored
+from kombu_transport.worker.workflows import needs_value
+
 _LAZY: Final = frozenset({CoroutineType, AsyncGeneratorType, GeneratorType})
 
 
@@ -23,12 +28,19 @@ def require_started(task: Any, value: Any) -> Any:
             "it. Define the task with `def`, and call the coroutine with `asyncio.run()`"
         )
     function = inspect.unwrap(task.run)
-    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+    has_yield = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+    if has_yield and not _may_be_iterated(task):
         raise TypeError(
             f"task {task.name} did not run: it contains `yield`, and Celery does not iterate over "
             "it. Return a list instead"
         )
     return value
+
+
+def _may_be_iterated(task: Any) -> bool:
+    """Return whether a task's value reaches a serializer or a handler."""
+    is_passed_on = needs_value(task.request) or not is_result_ignored(task)
+    return is_passed_on or type(task).on_success is not Task.on_success
 
 
 def _has_celery_tracer(task: Any) -> bool:
