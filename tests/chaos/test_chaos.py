@@ -13,7 +13,6 @@ from tests.chaos.tasks.run import run as run_tasks
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.long
 def test_locks_stay_safe_while_nodes_and_holders_are_killed_and_stopped(tmp_path: Path) -> None:
     operations = faults = 0
     for seed in count(3):  # a slow machine needs more than one round

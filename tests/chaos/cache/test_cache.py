@@ -14,7 +14,6 @@ from tests.chaos.histories.calls import Call, CallType
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.long
 def test_no_stale_reads_while_nodes_and_clients_are_killed_and_stopped(
     tmp_path: Path,
 ) -> None:
