@@ -65,8 +65,9 @@ def resumable(task: Callable[..., Any], **options: Any) -> Callable[[Callable[..
         def run(self: Any, /, *args: Any, **kwargs: Any) -> Any:
             return methods.run(self, args, kwargs)
 
-        # Celery checks the arguments of a call against this.
-        vars(run)["__signature__"] = read_signature(function, follow_wrapped=False)
+        # Celery checks the arguments of a call against this, and finds Pydantic's models in it.
+        read: Any = inspect.signature if options.get("pydantic") else read_signature
+        vars(run)["__signature__"] = read(function, follow_wrapped=False)
         return task(**{**methods.attributes(), **mark_task_limit(options), **options})(run)
 
     return decorate
