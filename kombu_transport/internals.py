@@ -37,7 +37,8 @@ _CRON_FIELDS: Final = ("minute", "hour", "day_of_month", "month_of_year", "day_o
 
 TRACKING: Final = Feature(
     "task tracking",
-    "Tasks run as on a plain broker, without history, checkpoints or a final state after a crash.",
+    "Tasks run as on a plain broker, without history, checkpoints, the crash limit or a final "
+    "state after a crash.",
     patches=(
         "app:amqp.Consumer",
         "consumer:update_strategies",

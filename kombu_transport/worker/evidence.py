@@ -11,6 +11,7 @@ import logging
 import time
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from billiard.exceptions import WorkerLostError
@@ -29,13 +30,14 @@ from broker.wire.task_ends import EndState
 from kombu_transport.errors import BrokerUnavailable
 from kombu_transport.message import FENCING_TOKEN, Message
 from kombu_transport.reconnection import waiting_until_stopping
+from kombu_transport.runtime.run_states import Event
 from kombu_transport.worker import outcome_claims
 from kombu_transport.worker.dead_letters import drops_on_failure, retries_on_worker_lost
 from kombu_transport.worker.finalization import Action, Finalization, Signal, exception_info
 from kombu_transport.worker.follow_ups import send_follow_up, successor_senders
 from kombu_transport.worker.records import outcome_of_result, record_run
 from kombu_transport.worker.report import active_requests, reports_run
-from kombu_transport.worker.settlement import adopt_redelivery
+from kombu_transport.worker.settlement import adopt_redelivery, report
 from kombu_transport.worker.workflows import can_count_again, finish_failing, is_readable
 
 logger = logging.getLogger(__name__)
@@ -96,7 +98,7 @@ def check_own_result(job: Finalization) -> Action:
             record_run(request, outcome, error="" if outcome is EndState.SUCCESS else _SEE_RESULT)
         count_in_chord(request, meta)
         if outcome is EndState.SUCCESS:
-            request.release_claim()
+            release_claim(request)
         elif not _is_next_step_sent(request, states.PROPAGATE_STATES):
             finish_failing(request.task.backend, request._context.chain, meta)
         return Action.SETTLE
@@ -171,7 +173,7 @@ def _follow_claim(job: Finalization, winner: outcome_claims.Claim) -> Action:
         with suppress(KombuError):
             job.result = outcome_claims.claimed_value(request.app, winner.value)
             job.claimed = winner.outcome
-            request.release_claim()
+            release_claim(request)
             request._context.update(dict.fromkeys(winner.cleared))
             job.state, job.signal = states.SUCCESS, Signal.NONE
             job.explanation = "its process was lost after the task had returned"
@@ -193,14 +195,14 @@ def _prepare_failure(job: Finalization, claim: outcome_claims.Claim) -> Action:
             error = outcome_claims.claimed_value(request.app, claim.value)
             job.result = task.backend.exception_to_python(error)
     meta = own_result(request)
-    request.release_claim()  # needs the chord and the chain
+    release_claim(request)  # needs the chord and the chain
     if meta is not None and meta["status"] == states.FAILURE:
         job.result, job.traceback = meta["result"], meta.get("traceback")
         if not (can_count_again(task.backend) or task.acks_late):
             context.update(chord=None, chain=None)
     job.claimed = outcome_of_result(task, {"status": states.FAILURE, "result": job.result})
     if isinstance(job.result, Reject) or drops_on_failure(task):
-        job.discard = request._drop
+        job.discard = partial(drop, request)
     outcome_claims.deduplicate_errbacks(context, claim, outcome_claims.KEEP_S)
     return Action.FAIL
 
@@ -215,7 +217,7 @@ def earlier_claim(request: Any, error: BaseException | None = None) -> outcome_c
         claim = outcome_claims.failure_claim(request.task, context, error)
     winner = _decide(request, claim)
     if winner == claim and error is not None:
-        request.release_claim()
+        release_claim(request)
         outcome_claims.deduplicate_errbacks(context, claim, outcome_claims.STEP_WINDOW_S)
     return None if winner is None or winner == claim or winner.is_lost else winner
 
@@ -327,9 +329,24 @@ def check_worker_lost(job: Finalization) -> Action:
 
 def _retries_if_lost(request: Any) -> bool:
     task = request.task
-    if not (retries_on_worker_lost(task) and request.is_readable):
+    if not (retries_on_worker_lost(task) and request.raftmq.is_readable):
         return False
     return task.max_retries is None or (request._context.retries or 0) < task.max_retries
+
+
+def release_claim(request: Any, *, has_outcome: bool = True) -> None:
+    """Have the claim of this run's outcome released once no finalizer can need it."""
+    links = request._payload[2]
+    has_links = isinstance(links, dict) and any(links.values())  # cheaper than `_context`
+    if has_links and outcome_claims.is_contestable(request.task, request._context):
+        outcome_claims.release(request.message, request._context, has_outcome=has_outcome)
+
+
+def drop(request: Any) -> None:
+    """Reject the message, so that it is routed to the dead-letter exchange."""
+    if request.task.acks_late:
+        report(request.message, Event.DROP)
+        request.send_event("task-rejected", requeue=False)
 
 
 # --- result backend lookups ---------------------------------------------------------------

@@ -366,7 +366,7 @@ def _store(job: Finalization, rule: Rule) -> None:
         call_errbacks=False,
         state=job.state,
     )
-    if context.group and not request.is_readable:
+    if context.group and not request.raftmq.is_readable:
         # The task may be part of a chord, whose body only the other parts can send.
         with suppress(Exception):
             backend.on_chord_part_return(context, job.state, job.result)
@@ -427,7 +427,7 @@ def _send_failure(request: Any, error: BaseException) -> None:
 def _send_revoked(request: Any, reason: Reason) -> None:
     details = {
         "terminated": reason is Reason.TERMINATED,
-        "signum": request.signum,
+        "signum": request.raftmq.signum,
         "expired": reason is Reason.EXPIRED,
     }
     signals.task_revoked.send(sender=request.task, request=request._context, **details)

@@ -127,7 +127,7 @@ def _build_record(request: Any, sent_ms: int, state: EndState, ran_s: float | No
     if begun:
         eta = request.eta
         due_ms = max(sent_ms, 0 if eta is None else int(eta.timestamp() * 1000))
-        waited_ms = max(0, int(begun * 1000) - max(due_ms, getattr(request, "_checkpoint_ms", 0)))
+        waited_ms = max(0, int(begun * 1000) - max(due_ms, request.raftmq.checkpoint_ms))
         if ran_s is None:
             ran_s = time.time() - begun
     ran_us = UNKNOWN if ran_s is None else max(0, int(ran_s * 1_000_000))

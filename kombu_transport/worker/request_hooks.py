@@ -17,6 +17,7 @@ from kombu_transport.errors import BrokerUnavailable
 from kombu_transport.internals import TRACKING
 from kombu_transport.runtime.run_states import Event
 from kombu_transport.turned_off import turn_off
+from kombu_transport.worker import runs
 from kombu_transport.worker.checkpoints import (
     enable_checkpoints,
     is_resumable,
@@ -27,9 +28,6 @@ from kombu_transport.worker.request import TrackedRequest
 from kombu_transport.worker.settlement import report
 
 _NO_BODY: Final[tuple[Any, ...]] = ((), {}, {})
-_ADDED_NAMES: Final = [
-    name for name in vars(TrackedRequest) if not (name.startswith("__") or hasattr(Request, name))
-]
 
 
 def extend_requests(app: Any) -> set[str]:
@@ -50,9 +48,6 @@ def _tracked(base: type) -> Any:
         return TrackedRequest
     if issubclass(base, TrackedRequest):
         return base
-    for name in _ADDED_NAMES:
-        if hasattr(base, name):
-            raise TypeError(f"{base.__name__}.{name} would override RaftMQ's own; rename it")
     return type(base.__name__, (base, TrackedRequest), {})
 
 
@@ -62,21 +57,21 @@ def observing_runs(apply_async: Callable[..., Any], consumer: Any) -> Callable[.
 
     def apply_observed(target: Any, *args: Any, **options: Any) -> Any:
         request = getattr(options.get("callback"), "__self__", None)
-        if isinstance(request, TrackedRequest) and request.lifecycle is not None:
-            message, options["callback"] = request.message, request.on_pool_result
+        if isinstance(request, TrackedRequest) and request.raftmq.lifecycle is not None:
+            message, options["callback"] = request.message, partial(runs.on_pool_result, request)
             if on_error := options.get("error_callback"):
-                options["error_callback"] = partial(request._on_pool_error, on_error)
+                options["error_callback"] = partial(runs.on_pool_error, request, on_error)
             if on_timeout := options.get("timeout_callback"):
-                options["timeout_callback"] = partial(request._on_pool_timeout, on_timeout)
+                options["timeout_callback"] = partial(runs.on_pool_timeout, request, on_timeout)
             if message.delivery.message.count > 1:
-                request._finalize_if_decided()
+                runs.finalize_if_decided(request)
             if not report(message, Event.DISPATCH) and message.run_state.is_taken_over:
                 raise TaskRevokedError(request.id)  # Celery then frees the pool's slot
-            request._reserve_result_slot()
+            runs.reserve_result_slot(request)
             if is_resumable(request.task):
                 enable_checkpoints(message)
                 with suppress(RaftMQError, BrokerUnavailable):
-                    request._checkpoint_ms = read_checkpoint(message).at_ms
+                    request.raftmq.checkpoint_ms = read_checkpoint(message).at_ms
             if lifecycle.runs_in_process:
                 target = partial(_run_in_process, request, target)
         return apply_async(target, *args, **options)
@@ -112,10 +107,10 @@ def request_to_finalize(message: Any) -> Any:
         headers={**message.headers, "eta": None, "expires": None},
         decoded=True,
     )
-    request.is_readable = body is not _NO_BODY
+    request.raftmq.is_readable = body is not _NO_BODY
     # Clear the placeholder arguments. With `result_extended` they would be stored, and a retry
     # would run without arguments.
-    if not request.is_readable:
+    if not request.raftmq.is_readable:
         request._context.update(args=None, kwargs=None)
     return request
 

@@ -28,7 +28,7 @@ def arguments_of(message: Any) -> tuple[Any, Any]:
 def secrets_of(request: Any) -> set[str]:
     """Return the values of a request's secret arguments."""
     arguments = request.args, request.kwargs
-    if request.lifecycle.runs_in_process:  # the task may have removed a secret from a dictionary
+    if request.raftmq.lifecycle.runs_in_process:  # the task may have removed a secret from a dict
         arguments = arguments_of(request.message)
     policy, args, kwargs = resolve_call(request.task.app, request.task, *arguments)
     return policy.secrets_in(args, kwargs)

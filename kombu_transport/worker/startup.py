@@ -202,7 +202,7 @@ class ExtendWorker(bootsteps.StartStopStep):
         if uses_raftmq(consumer):
             connection_of(consumer).is_stopping = True
             if hasattr(consumer, "raftmq") and is_stopping():
-                from kombu_transport.worker.request import release_unstarted
+                from kombu_transport.worker.runs import release_unstarted
 
                 release_unstarted(consumer.raftmq)
 

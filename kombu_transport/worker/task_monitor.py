@@ -168,7 +168,7 @@ class TaskMonitor:
 
     def _running(self) -> list[Any]:
         lifecycle = self._consumer.raftmq  # workers in threads share Celery's state
-        return [r for r in active_requests() if getattr(r, "lifecycle", None) is lifecycle]
+        return [r for r in active_requests() if getattr(r.message, "lifecycle", None) is lifecycle]
 
     def _ran_s(self, request: Any) -> float:
         now = time.monotonic()
@@ -287,7 +287,7 @@ class TaskMonitor:
         for signum in (signal.SIGTERM, getattr(signal, "SIGKILL", signal.SIGTERM)):
             # `Request.terminate` is not thread-safe, so the main thread stores the final state
             # when the pool reports the lost process.
-            request.signum = signum
+            request.raftmq.signum = signum
             report(request.message, Event.STOP)
             with suppress(ProcessLookupError):
                 self._consumer.pool.terminate_job(request.worker_pid, signum)

@@ -113,6 +113,12 @@ def test_every_private_override_is_listed():
     assert overridden and not overridden - LISTED
 
 
+def test_request_class_adds_no_name_that_a_subclass_could_use():
+    names = {name for name in vars(TrackedRequest) if not name.startswith("__")}
+    overrides_in_later_versions = {"_success_was_stored", "_retry_worker_lost"}
+    assert names - set(dir(TrackedRequest.__base__)) <= overrides_in_later_versions
+
+
 def test_every_assignment_to_foreign_class_is_listed(source):
     assigned = {
         ast.unparse(node)

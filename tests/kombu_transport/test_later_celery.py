@@ -15,7 +15,7 @@ import pytest
 from kombu_transport.beat import RaftMQScheduler
 from kombu_transport.message import Message
 from kombu_transport.results.backend import RaftMQBackend
-from kombu_transport.worker.consumer import TaskConsumer
+from kombu_transport.worker.consumer import TaskConsumer, with_task_consumer
 from kombu_transport.worker.request import TrackedRequest
 from tests.end_to_end.operations import error_of
 from tests.kombu_transport.patch_tables import TABLES, patches_in
@@ -31,7 +31,7 @@ def accepts_any_arguments(function):
 @pytest.mark.parametrize("table", TABLES)
 def test_wrappers_accept_new_arguments(table):
     for wrap in (patch.wrapper for patch in patches_in(table)):
-        original = object if wrap.__name__ == "with_task_consumer" else lambda: None
+        original = object if wrap is with_task_consumer else lambda: None
         assert accepts_any_arguments(wrap(original, SimpleNamespace(raftmq=None))), wrap
 
 

@@ -6,9 +6,8 @@ import pytest
 
 from kombu_transport.runtime import run_states
 from kombu_transport.runtime.run_states import TABLE, Effect, Event, Phase, Row
-from kombu_transport.worker import request_hooks, settlement
+from kombu_transport.worker import request_hooks, runs, settlement
 from kombu_transport.worker.finalizer import Finalizer
-from kombu_transport.worker.request import TrackedRequest
 from tests.mutants.edit import edit
 from tests.mutants.judges import RUN_ORDERS
 from tests.mutants.mutant import mutant
@@ -39,7 +38,7 @@ def failure_is_acknowledged_before_it_is_stored(patch: pytest.MonkeyPatch) -> No
 @mutant(RUN_ORDERS)
 def unconfirmed_result_counts_as_durable(patch: pytest.MonkeyPatch) -> None:
     """A task is acknowledged while its result is still being written."""
-    edit(patch, TrackedRequest, "_finish", "is_stored(slot) or", "True or")
+    edit(patch, runs, "finish", "is_stored(slot) or", "True or")
 
 
 @mutant(RUN_ORDERS)
@@ -126,23 +125,23 @@ def success_with_a_lost_result_is_recorded(patch: pytest.MonkeyPatch) -> None:
 @mutant(RUN_ORDERS)
 def lost_result_is_acknowledged(patch: pytest.MonkeyPatch) -> None:
     """A late-acknowledged task whose result was lost stays pending instead of running again."""
-    edit(patch, TrackedRequest, "_on_write", "self._read_final_result() is not None", "True")
+    edit(patch, runs, "_on_write", "_read_final_result(request) is not None", "True")
 
 
 @mutant(RUN_ORDERS)
 def rejected_result_is_written_again(patch: pytest.MonkeyPatch) -> None:
     """A task whose result the cluster rejects is requeued endlessly."""
-    edit(patch, TrackedRequest, "_on_write", "outcome is WriteOutcome.REJECTED", "False")
+    edit(patch, runs, "_on_write", "outcome is WriteOutcome.REJECTED", "False")
 
 
 @mutant(RUN_ORDERS)
 def unstored_failure_is_acknowledged(patch: pytest.MonkeyPatch) -> None:
     """A task stays pending if the result backend is down when it fails."""
-    finalize = "self._finalize(Reason.FAILURE_UNSTORED, error)"
-    edit(patch, TrackedRequest, "_fail_in_main_process", finalize, "pass")
+    finalize = "finalize(request, Reason.FAILURE_UNSTORED, error)"
+    edit(patch, runs, "fail_in_main_process", finalize, "pass")
 
 
 @mutant(RUN_ORDERS)
 def rejected_task_is_not_dead_lettered(patch: pytest.MonkeyPatch) -> None:
     """The finalizer acknowledges a message that the task has rejected."""
-    patch.setattr(TrackedRequest, "_drop", lambda self: None)
+    patch.setattr(runs, "drop", lambda request: None)

@@ -17,8 +17,7 @@ from broker.queues.queue import Queue
 from broker.tasks.history import ShardHistory
 from broker.tasks.statistics import ShardNumbers
 from kombu_transport.channel import Channel
-from kombu_transport.worker import consumer, finalizer
-from kombu_transport.worker.request import TrackedRequest
+from kombu_transport.worker import consumer, finalizer, runs
 from tests.mutants.edit import edit, edit_everywhere
 from tests.mutants.judges import CLUSTER, COUNTS, LATE_ACKS, MACHINES, RULES, TASK_ENDS, UNENDED
 from tests.mutants.mutant import mutant
@@ -255,5 +254,9 @@ def block_is_lost_in_a_checkpoint(patch: pytest.MonkeyPatch) -> None:
 def acknowledged_before_result_is_durable(patch: pytest.MonkeyPatch) -> None:
     """A busy worker acknowledges a task whose result is not confirmed."""
     edit(
-        patch, TrackedRequest, "_reserve_result_slot", "= self._result_slot", "= reserve_slot(self)"
+        patch,
+        runs,
+        "reserve_result_slot",
+        "= request.raftmq.result_slot",
+        "= reserve_slot(request)",
     )

@@ -46,8 +46,9 @@ class Scale:
 
 
 class OwnRequest(Request):
-    def _finish(self) -> None:
-        """A private method whose name RaftMQ's request class also uses."""
+    def __init__(self, *args: object, **options: object) -> None:
+        super().__init__(*args, **options)
+        self._start = self._finish = self.lifecycle = self.signum = 0.0
 
 
 class FixedRequest(Task):
@@ -151,6 +152,10 @@ DECORATORS = {
 }
 
 
+def bound_order_total(self: Task, order: Order) -> int:
+    return sum(order.amounts)
+
+
 def create_app(url):
     app = Celery("modern", broker=url, backend=url, set_as_current=False)
     for name, (function, options, _, _) in TASKS.items():
@@ -162,6 +167,9 @@ def create_app(url):
         for name, function in DECORATED.items():
             task = functools.partial(app.task, name=f"{decorator} {name}", shared=False)
             DECORATORS[decorator](task, bind=True)(function)
+    if url.startswith("raftmq"):
+        task = functools.partial(app.task, name="resumable with Pydantic", shared=False)
+        raftmq.resumable(task, bind=True, pydantic=True)(bound_order_total)
     return app
 
 

@@ -70,6 +70,7 @@ def test_decorators_accept_the_functions(site):
     app, _ = site
     names = [f"{decorator} {name}" for decorator in modern.DECORATORS for name in modern.DECORATED]
     assert [app.tasks[name].delay([1, 5]).get(TIMEOUT_S) for name in names] == [6] * len(names)
+    assert app.send_task("resumable with Pydantic", [{"amounts": [1, "5"]}]).get(TIMEOUT_S) == 6
 
 
 def test_memoize_accepts_the_functions(single):
@@ -96,7 +97,6 @@ def test_worker_reports_what_it_has_turned_off(site, single):
     assert missing == [
         {
             "task tracking": [
-                "an extensible request class for task own request class",
                 "an extensible request class for task fixed request class",
             ],
             "showing arguments": [
@@ -107,12 +107,12 @@ def test_worker_reports_what_it_has_turned_off(site, single):
         }
     ]
     assert "1" not in runs[0].arguments
-    assert worker.log().count("OwnRequest._finish would override RaftMQ's own") == 1
+    assert worker.log().count("lacks an extensible request class") == 1
 
 
 def test_task_without_tracking_is_still_finalized(site):
     app, _ = site
-    steps = app.signature("own request class", [3], countdown=3600) | app.signature("partial")
+    steps = app.signature("fixed request class", [3], countdown=3600) | app.signature("partial")
     last = steps.delay()
     last.parent.revoke()
     with pytest.raises(celery.exceptions.TaskRevokedError):

@@ -24,7 +24,7 @@ from broker.client import Outcome
 from broker.protocol import Content
 from kombu_transport.message import Message
 from kombu_transport.worker import request as requests
-from kombu_transport.worker import request_hooks
+from kombu_transport.worker import request_hooks, runs
 from kombu_transport.worker.checkpoints import Cause, Interrupted
 from kombu_transport.worker.crash_limit import CrashCounter
 from kombu_transport.worker.finalization import exception_info
@@ -104,9 +104,10 @@ class World:
         self.task.backend.client.cache.clear()
         worker_state.reset_state()
         worker_state.revoked.clear()
-        patch.setattr(requests, "reserve_slot", lambda request: 0)
-        patch.setattr(requests, "is_stored", lambda slot: not self._is_unconfirmed)
-        patch.setattr(requests, "when_done", self._await_write)
+        patch.setattr(runs, "reserve_slot", lambda request: 0)
+        for module in (requests, runs):
+            patch.setattr(module, "is_stored", lambda slot: not self._is_unconfirmed)
+        patch.setattr(runs, "when_done", self._await_write)
         self.message = self._build_message()
         self.request = self._build_request()
         worker_state.task_reserved(self.request)
@@ -245,7 +246,7 @@ class World:
 
     def _withdraw(self) -> None:
         self.message.lifecycle.unstarted = [self.request]
-        requests.release_unstarted(self.message.lifecycle)
+        runs.release_unstarted(self.message.lifecycle)
 
     def _outage(self) -> None:
         self._is_backend_down = True

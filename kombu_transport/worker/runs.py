@@ -1,0 +1,429 @@
+"""What a worker does when a run starts and ends. `request` calls these functions for Celery.
+
+They are not methods of the request, because an application's request class may use any name.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from billiard.einfo import ExceptionInfo
+from billiard.exceptions import Terminated, WorkerLostError
+from celery import states
+from celery.exceptions import (
+    Ignore,
+    Reject,
+    Retry,
+    TaskRevokedError,
+    TimeLimitExceeded,
+)
+from celery.worker import state as worker_state
+
+from broker.errors import RaftMQError
+from broker.wire.task_ends import INTERRUPTION_ERROR, EndState
+from kombu_transport.errors import BrokerUnavailable, ResultsUnavailable
+from kombu_transport.runtime.run_states import Event, Phase, Settlement
+from kombu_transport.runtime.shutdown import is_shutting_down
+from kombu_transport.runtime.thread_state import renewed_connections
+from kombu_transport.worker.checkpoints import (
+    Cause,
+    Interrupted,
+    discard_checkpoint,
+)
+from kombu_transport.worker.dead_letters import (
+    has_failed_permanently,
+    keep,
+    keeps_failed,
+    requeues_on_timeout,
+    retries_on_worker_lost,
+)
+from kombu_transport.worker.evidence import (
+    can_read_result,
+    drop,
+    earlier_claim,
+    has_claimed,
+    is_decided,
+    own_result,
+    release_claim,
+)
+from kombu_transport.worker.fences import fence_run
+from kombu_transport.worker.finalization import exception_info, task_context
+from kombu_transport.worker.finalizer import Reason
+from kombu_transport.worker.hold import Hold
+from kombu_transport.worker.lifecycle import Lifecycle
+from kombu_transport.worker.outcome_claims import AlreadyDecided
+from kombu_transport.worker.pending_results import (
+    SLOT_PROPERTY,
+    WriteOutcome,
+    is_stored,
+    reserve_slot,
+    when_done,
+)
+from kombu_transport.worker.records import (
+    is_expected,
+    outcome_of_result,
+    record_failure,
+    record_run,
+    unwrap_error,
+)
+from kombu_transport.worker.revocations import is_revoked
+from kombu_transport.worker.settlement import report
+from kombu_transport.worker.trial_runs import FailedTrial, record_failed_trial
+from kombu_transport.worker.workflows import (
+    ChordBlocked,
+    can_count_again,
+    counts_parts_once,
+    without_waiting_for_chords,
+)
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class RunNotes:
+    """What RaftMQ knows about a run, in the attribute `raftmq` of its request."""
+
+    lifecycle: Lifecycle | None  #: None for a message from another broker
+    is_readable: bool = True  #: false if the worker cannot decode the arguments and callbacks
+    result_slot: int | None = None  #: see `pending_results`
+    checkpoint_ms: int = 0  #: a resumed task has been waiting only since its last checkpoint
+    error: BaseException | None = None  #: what ended the run
+    is_outcome_open: bool = False  #: it timed out, but its redelivery decides the outcome
+    signum: Any = None  #: the signal that terminated the run
+
+
+def start_run(request: Any, lifecycle: Lifecycle) -> bool:
+    """Report that the pool has accepted the task, and return whether it will run."""
+    message, is_early = request.message, not request.task.acks_late
+    if not lifecycle.runs_in_process:
+        report(message, Event.START_ACKNOWLEDGED if is_early else Event.START)
+        return True
+    # These pools wait for a free slot after Celery has checked for a revocation.
+    if is_revoked(request.id) and message.run_state.phase is Phase.DISPATCHED:
+        logger.info("Discarding revoked task: %s[%s]", request.name, request.id)
+        request._announce_revoked("revoked", False, None, False)
+    if not report(message, Event.START_ACKNOWLEDGED if is_early else Event.START):
+        return not message.run_state.is_taken_over
+    if is_early and not _is_acknowledgment_sent(message):
+        worker_state.task_ready(request)
+        report(message, Event.RELEASE)
+        logger.info("Task %s[%s] was requeued after a connection loss", request.name, request.id)
+        # Raising an exception is the only way to stop the pool from running the task.
+        raise TaskRevokedError(request.id)
+    return True
+
+
+def on_pool_result(request: Any, result: Any, **kwargs: Any) -> None:
+    """Handle the pool's result. This replaces `on_success` as the pool's callback.
+
+    Overriding `on_success` would not work, because Celery generates a subclass for each task
+    whose `on_success` does not call `super()`.
+    """
+    if result is None:  # `_run_in_process` skipped it
+        return
+    if isinstance(result, ExceptionInfo):  # an exception escaped from Celery's tracer
+        on_pool_error(request, request.on_failure, result)
+        return
+    failed, _, runtime = result
+    if failed is False and runtime is None:  # gevent or eventlet killed the greenlet
+        if request.message.run_state.phase is Phase.RUNNING:
+            error = WorkerLostError("The task's greenlet was killed.")
+            on_pool_error(request, request.on_failure, exception_info(error))
+        return
+    # For a failure, Celery goes on to call `on_failure`.
+    if failed or not report(request.message, Event.RETURN):
+        request.on_success(result, **kwargs)
+        _end_if_bypassed(request)
+        return
+    record_run(request, EndState.SUCCESS, ran_s=runtime)
+    discard_checkpoint(request)
+    release_claim(request)
+    try:
+        request.on_success(result, **kwargs)
+    finally:
+        finish(request, EndState.SUCCESS)
+
+
+def on_pool_error(request: Any, callback: Any, exc_info: Any, *args: Any, **kwargs: Any) -> None:
+    callback(exc_info, *args, **kwargs)
+    if not isinstance(unwrap_error(exc_info), TimeLimitExceeded):  # `on_timeout` follows
+        _end_if_bypassed(request)
+
+
+def on_pool_timeout(request: Any, callback: Any, soft: bool, *args: Any, **kwargs: Any) -> None:
+    callback(soft, *args, **kwargs)
+    if not (soft or worker_state.should_terminate):
+        _end_if_bypassed(request)
+
+
+def _end_if_bypassed(request: Any) -> None:
+    """Carry out the settlement that a custom class has requested without calling `super()`."""
+    state = request.message.run_state
+    if state.is_active and state.settlement is not None and report(request.message, Event.RETURN):
+        report(request.message, Event.HANDLED)
+
+
+def finalize_if_decided(request: Any) -> None:
+    """Keep a redelivered task from running if an earlier run has claimed its outcome."""
+    with suppress(RaftMQError, BrokerUnavailable):  # the run's own claim would still lose
+        if is_decided(request):
+            worker_state.task_ready(request)
+            finalize(request, Reason.DECIDED)
+
+
+def _hand_over_if_claimed(request: Any, error: BaseException) -> bool:
+    """Pass a killed run to the finalizer if it already has an outcome. Return whether so."""
+    if _is_requeued_after(request, error):  # its redelivery checks the claim
+        return False
+    is_final = has_failed_permanently(request.task, request.message, error)
+    try:
+        winner = earlier_claim(request, error if is_final else None)
+        if winner is None and not _is_succeeded_django_part(request):
+            return False
+        if winner and winner.needs_run and isinstance(error, WorkerLostError) and not is_final:
+            return False  # its retry provides the value
+    except (RaftMQError, BrokerUnavailable) as problem:
+        logger.warning("Cannot check the outcome of task %s yet: %s", request.id, problem)
+    worker_state.task_ready(request)
+    finalize(request, Reason.RESULT_LOST, error)
+    return True
+
+
+def _is_succeeded_django_part(request: Any) -> bool:
+    """Celery would replace such a part's result with a failure, even after sending the body."""
+    backend = request.task.backend
+    if not request._context.chord or counts_parts_once(backend) or not can_count_again(backend):
+        return False
+    return bool((_read_final_result(request) or {}).get("status") == states.SUCCESS)
+
+
+def _is_requeued_after(request: Any, error: BaseException) -> bool:
+    if isinstance(error, WorkerLostError):
+        if retries_on_worker_lost(request.task):  # a retry is a new message, without the claim
+            return False
+        return bool(request.task.acks_late and request.task.reject_on_worker_lost)
+    return isinstance(error, TimeLimitExceeded) and requeues_on_timeout(request.task)
+
+
+def as_lost_process(request: Any, raised: BaseException) -> Any:
+    """Return the error for an exit of the process, which billiard 4.3 reports as a result."""
+    if request._already_cancelled or request._already_revoked:
+        return Terminated(request.raftmq.signum)
+    code = getattr(raised, "code", None)  # a message could contain the task's arguments
+    status = f"exitcode {code}" if isinstance(code, int) else type(raised).__name__
+    return WorkerLostError(f"Worker exited prematurely: {status}.")
+
+
+def report_end(request: Any, error: BaseException, *, has_returned: bool) -> bool:
+    """Report that a run has failed, and return whether Celery decides what follows."""
+    message = request.message
+    is_stopped = message.run_state.phase is Phase.STOPPING and not has_returned
+    if is_stopped or isinstance(error, Terminated):
+        request._announce_revoked("terminated", True, request.raftmq.signum or str(error), False)
+        return False
+    if isinstance(error, Interrupted) and error.args[0] is Cause.REVOKED:
+        request._announce_revoked("revoked", False, None, False)
+        return False
+    if has_returned:
+        return report(message, Event.RETURN)
+    fence_run(request._context)
+    is_killed = isinstance(error, WorkerLostError | TimeLimitExceeded)
+    return report(message, Event.KILLED) and not (
+        is_killed and _hand_over_if_claimed(request, error)
+    )
+
+
+def keep_if_failed(request: Any, exc_info: Any, error: BaseException) -> None:
+    if (
+        keeps_failed(request.app)
+        and has_failed_permanently(request.task, request.message, error)
+        and not is_expected(request.task, exc_info)
+    ):
+        keep(request.app, request.message)
+
+
+def fail(
+    request: Any, exc_info: Any, error: BaseException, handle: Callable[[], object], return_ok: bool
+) -> None:
+    assert request.raftmq.lifecycle is not None
+    keep_if_failed(request, exc_info, error)
+    if isinstance(error, FailedTrial):
+        record_failed_trial(request.message)
+        return give_back(request, Event.RELEASE)
+    if isinstance(error, Interrupted):
+        return _interrupt(request, *error.args)
+    if isinstance(error, Hold):
+        return _hold(request, error.seconds)
+    if isinstance(error, AlreadyDecided):
+        worker_state.task_ready(request)
+        return finalize(request, Reason.DECIDED)
+    if return_ok or has_failed_permanently(request.task, request.message, error):
+        release_claim(
+            request, has_outcome=not isinstance(error, Retry | Ignore) or has_claimed(request)
+        )
+    if isinstance(error, Reject) and not (error.requeue and request.task.acks_late):
+        worker_state.task_ready(request)
+        return finalize(request, Reason.REJECTED, error, partial(drop, request))
+    state, request.raftmq.error = record_failure(request, exc_info), error
+    if isinstance(error, MemoryError) and request.raftmq.lifecycle.runs_in_process and return_ok:
+        request.acknowledge()  # Celery only re-raises the error, which most pools ignore
+    try:
+        if not return_ok:
+            return fail_in_main_process(request, error, handle)
+        handle()
+        if exc_info.internal and state is EndState.FAILURE and can_read_result(request):
+            finalize(request, Reason.TRACER_ERROR, error)
+        return None
+    finally:
+        if isinstance(error, TimeLimitExceeded) and not return_ok:
+            # The prefork pool calls `on_timeout` next, which stores the failure again. A custom
+            # class may not pass that call on.
+            request.raftmq.lifecycle.consumer.call_soon(finish, request, state)
+        else:
+            finish(request, state)
+
+
+def fail_in_main_process(request: Any, error: BaseException, handle: Callable[[], object]) -> None:
+    """Have Celery store a failure, falling back to the finalizer if the backend raises."""
+    try:
+        with task_context(request), without_waiting_for_chords():
+            handle()
+    except MemoryError:
+        raise
+    except ChordBlocked:
+        finalize(request, Reason.CHORD_BLOCKED, error)
+    except Exception:
+        logger.exception("Cannot handle the failure of task %s[%s]", request.name, request.id)
+        finalize(request, Reason.FAILURE_UNSTORED, error)
+
+
+def _interrupt(request: Any, cause: Cause) -> None:
+    logger.info("Task %s[%s] was interrupted: %s", request.name, request.id, cause.value)
+    record_run(request, EndState.RETRY, error=cause.value, error_name=INTERRUPTION_ERROR)
+    give_back(request, Event.INTERRUPT)
+
+
+def _hold(request: Any, seconds: float) -> None:
+    logger.info(
+        "Task %s[%s] put its fairness key on hold for %g s", request.name, request.id, seconds
+    )
+    give_back(request, Event.HOLD, seconds)
+
+
+def give_back(request: Any, event: Event, *details: Any) -> None:
+    """Requeue the message without counting the delivery."""
+    if report(request.message, event, *details):
+        worker_state.task_ready(request)
+        request.send_event("task-rejected", requeue=True)
+
+
+def finish(request: Any, outcome: EndState) -> None:
+    """Report that Celery's handlers have run, and wait for the run's unconfirmed writes."""
+    message, slot, is_late = request.message, request.raftmq.result_slot, request.task.acks_late
+    if not is_late:
+        if message.run_state.phase is not Phase.REPORTING:
+            return
+        assert request.raftmq.lifecycle is not None
+        if message.has_begun:
+            request.raftmq.lifecycle.recent_runs.append((message.run_id, outcome))
+        else:  # the pool may have lost it before accepting it
+            report(message, Event.ACK)
+    is_removed = message.run_state.settlement in (None, Settlement.ACK)
+    if is_stored(slot) or not is_removed or not (is_late or outcome is EndState.SUCCESS):
+        report(message, Event.HANDLED)
+    elif report(message, Event.WRITE_PENDING):
+        on_overdue = partial(_ask_for_result, request) if is_late else None
+        when_done(slot, partial(_on_write, request), on_overdue)
+
+
+def record_from_result(request: Any) -> None:
+    """Add a run to the task history from its stored result, if the run bypassed the pool.
+
+    Custom strategies, such as batching, run tasks outside the worker's pool.
+    """
+    if (meta := _read_final_result(request)) is not None:
+        error = "" if meta["status"] == states.SUCCESS else meta["result"]
+        record_run(request, outcome_of_result(request.task, meta), error=error)
+
+
+def _read_final_result(request: Any) -> dict[str, Any] | None:
+    try:
+        with renewed_connections(reuse=True):
+            meta = own_result(request)
+    except Exception:  # from the result backend; the message must still be settled
+        logger.exception("Cannot read the result of task %s[%s]", request.name, request.id)
+        return None
+    return meta if meta is not None and meta["status"] in states.READY_STATES else None
+
+
+def reserve_result_slot(request: Any) -> None:
+    """Track the run's unconfirmed writes, which also permits them with late acknowledgment.
+
+    That pays off only if the next task is already in the worker. A redelivery waits for its
+    result, because it counts as a crash until it is settled.
+    """
+    message = request.message
+    if not request.task.acks_late or (message._is_read_ahead and message.delivery.count == 1):
+        request.raftmq.result_slot = reserve_slot(request)
+    message.properties[SLOT_PROPERTY] = request.raftmq.result_slot
+
+
+def _ask_for_result(request: Any) -> None:
+    """Ask the cluster, because a process cannot report a confirm while a task holds the GIL."""
+    # A stored result does not prove that the task was counted in its chord.
+    if request.message.run_state.phase is Phase.AWAITING_RESULT and not request.chord:
+        with suppress(ResultsUnavailable):
+            if (own_result(request) or {}).get("status") == states.SUCCESS:
+                report(request.message, Event.WRITE_STORED)
+
+
+def _on_write(request: Any, outcome: WriteOutcome) -> None:
+    message = request.message
+    if outcome is WriteOutcome.STORED:
+        report(message, Event.WRITE_STORED)
+    elif not request.task.acks_late:
+        if not is_shutting_down():  # otherwise, the next worker finalizes it
+            finalize(request, Reason.RESULT_LOST)
+    elif outcome is WriteOutcome.REJECTED:
+        finalize(request, Reason.RESULT_REJECTED)
+    elif _read_final_result(request) is not None:
+        if request.chord:
+            finalize(request, Reason.RESULT_LOST)  # counts it, and sends the body if that is due
+        else:
+            report(message, Event.WRITE_STORED)
+    # A release is not counted, because another task may have crashed the process.
+    elif report(message, Event.RELEASE):
+        logger.warning("Task %s[%s] will run again: its result was lost", request.name, request.id)
+
+
+def finalize(request: Any, reason: Reason, *args: Any) -> None:
+    assert request.raftmq.lifecycle is not None
+    request.raftmq.lifecycle.finalizer.finalize(request, reason, *args)
+
+
+def is_unstarted(request: Any) -> bool:
+    return bool(request.message.is_connected and request.message.run_state.is_waiting)
+
+
+def release_unstarted(lifecycle: Lifecycle) -> None:
+    """Requeue a stopping worker's prefetched resumable tasks, which Celery keeps until it exits."""
+    for request in filter(is_unstarted, lifecycle.unstarted):
+        if lifecycle.runs_in_process or request.message.run_state.phase is Phase.RECEIVED:
+            give_back(request, Event.WITHDRAW)
+
+
+def _is_acknowledgment_sent(message: Any) -> bool:
+    """Wait until an early acknowledgment has been sent, so that a crash cannot repeat the task.
+
+    Returns False if the session has ended, in which case the message is requeued.
+    """
+    try:
+        message.client.io_thread().wait_until_sent()
+    except (RaftMQError, BrokerUnavailable):
+        return False
+    return True
