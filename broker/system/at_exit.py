@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import atexit
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 _functions = ExitStack()
 at_exit = _functions.callback
@@ -19,7 +19,11 @@ at_exit = _functions.callback
 The functions run in reverse order of registration, and all of them run even if one fails.
 """
 
-run_exit_functions = _functions.close
+
+def run_exit_functions() -> None:
+    with suppress(SystemExit):  # from a signal handler, although the process is already exiting
+        _functions.close()
+
 
 if "kombu_transport.register" not in sys.modules:
     atexit.register(run_exit_functions)
