@@ -180,6 +180,11 @@ FEATURES: Final = (
         unchecked=(f"{_TASK}.is_cancelled",),
     ),
     Feature(
+        "revocation by typed stamps",
+        "`revoke_by_stamped_headers` matches a UUID, decimal or date only as a string.",
+        patches=("celery.worker.control:Panel.data.revoke_by_stamped_headers",),
+    ),
+    Feature(
         "raftmq.is_cancelled",
         "The function raises an error. Use `self.is_cancelled()` instead.",
         names=("celery._state:get_current_task",),

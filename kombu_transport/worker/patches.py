@@ -30,6 +30,7 @@ from kombu_transport.worker.follow_ups import (
 from kombu_transport.worker.late_runs import failing_unless_claimed, keeping_final_state
 from kombu_transport.worker.report import uses_raftmq
 from kombu_transport.worker.retry_state import skipping_stored_retry
+from kombu_transport.worker.revocations import matching_received_stamps
 from kombu_transport.worker.time_limits import postponing_in_outage
 from kombu_transport.worker.workflows import failing_whole_body
 
@@ -79,6 +80,11 @@ def noting_shutdown(shutdown: Any, _: object) -> Any:
 
 
 WORKER_PATCHES: Final = (
+    Patch(
+        "celery.worker.control:Panel.data.revoke_by_stamped_headers",
+        matching_received_stamps,
+        "A stamp such as a UUID keeps its type in a command, but not in a task's headers.",
+    ),
     Patch(
         "celery.worker.control:Panel.data.shutdown",
         noting_shutdown,

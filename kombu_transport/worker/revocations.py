@@ -9,9 +9,17 @@ from __future__ import annotations
 
 import time
 from collections import OrderedDict
+from collections.abc import Callable
+from datetime import date
+from datetime import time as time_of_day
+from decimal import Decimal
+from functools import wraps
 from typing import Any, Final
+from uuid import UUID
 
+import msgspec
 from celery.worker import state as worker_state
+from kombu.utils.functional import maybe_list
 
 from broker.wire.queues import task_key
 from kombu_transport.worker.cancellation import mark_keys_revoked
@@ -43,6 +51,25 @@ def adopt_revocation(task_id: str) -> None:
     if _is_notified(task_id):
         worker_state.revoked.add(task_id)
         _notified.pop(task_key(task_id), None)
+
+
+def matching_received_stamps(revoke: Callable[..., Any], _: object) -> Callable[..., Any]:
+    """Wrap the control command `revoke_by_stamped_headers`."""
+
+    @wraps(revoke)
+    def revoke_both_forms(state: Any, headers: Any, *args: Any, **options: Any) -> Any:
+        if isinstance(headers, dict):
+            headers = {name: _with_received_forms(stamps) for name, stamps in headers.items()}
+        return revoke(state, headers, *args, **options)
+
+    return revoke_both_forms
+
+
+def _with_received_forms(stamps: Any) -> Any:
+    """Add the string that a task receives for each stamp such as a UUID."""
+    given = maybe_list(stamps) or ()
+    converted = [each for each in given if isinstance(each, UUID | Decimal | date | time_of_day)]
+    return [*given, *msgspec.to_builtins(converted)] if converted else stamps
 
 
 def _is_notified(task_id: str) -> bool:

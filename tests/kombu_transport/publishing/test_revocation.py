@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import copy
+import uuid
+from datetime import datetime
+from decimal import Decimal
 from typing import Any
 
 import pytest
 from celery import Celery
+from celery.exceptions import TaskRevokedError
 from kombu.transport import memory
 
 from broker.protocol import Content
+from broker.testing.celery_worker import running_worker
 from kombu_transport.message import to_content
 from kombu_transport.publishing.revocation import is_control, revoked_tasks
 
@@ -96,3 +102,17 @@ def test_undecodable_control_message_revokes_nothing(body: bytes, kind: str | No
 )
 def test_is_control_matches_only_pidbox_exchanges(exchange: str, control: bool) -> None:
     assert is_control(exchange) == control
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("stamp", [uuid.UUID(int=2), Decimal("1.50"), datetime(2027, 1, 4, 12)])
+def test_stamp_that_arrives_as_a_string_can_be_revoked(single, monkeypatch, stamp):
+    stamps = {}
+    for module in ("state", "request"):
+        monkeypatch.setattr(f"celery.worker.{module}.revoked_stamps", stamps)
+    with Celery(broker=single.url, backend=single.url, set_as_current=False) as app:
+        call = app.task(copy.copy, name="copy", shared=False).s(1)
+        with running_worker(app):
+            assert app.control.revoke_by_stamped_headers({"order": stamp}, reply=True, limit=1)
+            with pytest.raises(TaskRevokedError):
+                call.stamp(order=stamp).delay().get(30)
