@@ -178,7 +178,8 @@ def status(client: Client, as_json: bool, **_: Any) -> None:
     """Show the nodes, shard leaders and connected workers."""
     seen = client.inspect("status")
     workers = [
-        {"node": session["node"], "connected": session["connected"], **session["info"]}
+        {"session": session["id"], "node": session["node"], "connected": session["connected"]}
+        | session["info"]
         for session in seen["sessions"]
         if "worker" in session["info"]
     ]
@@ -207,7 +208,17 @@ def status(client: Client, as_json: bool, **_: Any) -> None:
     if not workers:
         click.echo("no workers are connected")
         return
-    names = ("worker", "pool", "slots", "free", "running", "reserved", "prefetch", "node")
+    names = (
+        "worker",
+        "pool",
+        "slots",
+        "free",
+        "running",
+        "reserved",
+        "prefetch",
+        "node",
+        "session",
+    )
     click.echo(table(names, [[one.get(name) for name in names] for one in workers]))
     tasks = [
         (one["worker"], name, id, format_age(begun))

@@ -119,7 +119,8 @@ class Reason(Enum):
         check=evidence.check_lost_run,
     )
     CRASH_LIMIT = _lost(
-        "The task crashed its process or worker as often as crash_limit allows.",
+        "The task crashed its process or worker, or called sys.exit(), as often as crash_limit "
+        "allows.",
         check=evidence.check_lost_run,
         dead_letter=DeadLetter.ALWAYS,
     )

@@ -24,8 +24,8 @@ def require_started(task: Any, value: Any) -> Any:
     if inspect.iscoroutine(value) and inspect.getcoroutinestate(value) == inspect.CORO_CREATED:
         value.close()
         raise TypeError(
-            f"task {task.name} did not run: it returned a coroutine, and Celery does not await "
-            "it. Define the task with `def`, and call the coroutine with `asyncio.run()`"
+            f"the coroutine {value.__qualname__} did not run, because Celery does not await what "
+            f"task {task.name} returns. Call it with `asyncio.run()` in a `def` task"
         )
     function = inspect.unwrap(task.run)
     has_yield = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)

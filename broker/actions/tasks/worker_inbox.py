@@ -46,7 +46,8 @@ def find_worker(client: Client, name: str, session: int) -> SessionStatus:
     if len(connected) > 1:
         ids = excerpt(", ".join(str(each.id) for each in connected), 200)
         raise PreconditionFailed(
-            f"{len(connected)} workers are named '{excerpt(name)}'; choose a session: {ids}"
+            f"{len(connected)} workers are named '{excerpt(name)}'; choose a session: {ids} "
+            "(`--session` on the command line)"
         )
     return max(connected or named, key=lambda each: each.id)
 

@@ -50,9 +50,9 @@ def returns_generator(name):
 
 
 CASES = {  # the function, its options, and the cause of its failure
-    "coroutine": (coroutine, {}, "it returned a coroutine"),
-    "decorated": (decorated, {}, "it returned a coroutine"),
-    "retried": (coroutine, {"autoretry_for": (Exception,)}, "it returned a coroutine"),
+    "coroutine": (coroutine, {}, "the coroutine coroutine did not run"),
+    "decorated": (decorated, {}, "the coroutine coroutine did not run"),
+    "retried": (coroutine, {"autoretry_for": (Exception,)}, "the coroutine coroutine did not run"),
     "asynchronous generator": (asynchronous_generator, {}, "it contains `yield`"),
     "generator": (generator, {}, "it contains `yield`"),
     "awaited by its class": (coroutine, {"base": Awaiting}, ""),
