@@ -6,7 +6,7 @@ import functools
 import os
 import sys
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar, get_type_hints
 
 from celery import Celery, Task
 from celery.worker.request import Request
@@ -154,6 +154,11 @@ DECORATORS = {
 
 def bound_order_total(self: Task, order: Order) -> int:
     return sum(order.amounts)
+
+
+# Celery 5.5 finds Pydantic's models only in annotations that are not strings.
+check_out.__annotations__ = get_type_hints(check_out)
+bound_order_total.__annotations__ = get_type_hints(bound_order_total)
 
 
 def create_app(url):
