@@ -236,6 +236,23 @@ FEATURES: Final = (
         names=(_SENDER,),
     ),
     Feature(
+        "steps that are sent once",
+        "A crash may repeat the rest of a workflow, or keep one of its chords from finishing.",
+        patches=("celery.canvas:uuid", f"{_TASK}.replace", f"{_BACKEND}.mark_as_done"),
+    ),
+    Feature(
+        "chords that are sent once",
+        "A crash may repeat a chord's body, or keep the chord from finishing.",
+        patches=("celery.canvas:chord.run",),
+    ),
+    Feature(
+        "chords with Redis as result backend",
+        "A chord may never run its body after a part has crashed.",
+        patches=("celery.backends.redis:RedisBackend.on_chord_part_return",),
+        names=("celery.backends.redis:RedisBackend._chord_zset",),
+        module="celery.backends.redis",
+    ),
+    Feature(
         "reliable replacements",
         "`replace` may fail during an outage.",
         patches=(f"{_TASK}.on_replace",),
@@ -256,7 +273,7 @@ FEATURES: Final = (
     ),
     Feature(
         "final states of tasks that run twice",
-        "The progress of a cut-off run may overwrite the final state of its redelivery.",
+        "A cut-off run may overwrite the final state of its redelivery.",
         patches=(f"{_TASK}.update_state",),
     ),
     Feature(
@@ -270,8 +287,9 @@ FEATURES: Final = (
         patches=(f"{_BACKEND}.chord_error_from_stack",),
     ),
     Feature(
-        "extended results with pickled arguments",
-        "With `result_extended`, a task fails if the result serializer rejects its arguments.",
+        "reliable task states",
+        "A rerun may leave a finished task in the state RETRY. With `result_extended`, a task "
+        "fails if the result serializer rejects its arguments.",
         patches=(f"{_BACKEND}.store_result",),
     ),
     # --- outages, shutdown and control ----------------------------------------------------

@@ -43,6 +43,14 @@ def parse_links(links: object) -> tuple[Sequence[Any], Any]:
     return _steps_of(found.get("chain")), found.get("chord")
 
 
+def nodes_in(signature: object) -> list[Signature]:
+    """Return a signature's node and those that it contains, including chord headers."""
+    nodes = [parse_signature(signature)]
+    for node in nodes:  # which grows meanwhile
+        nodes += map(parse_signature, (*node.parts, *node.header))
+    return nodes
+
+
 def tasks_in(signature: Any) -> Iterator[Any]:
     """Yield the individual tasks of a signature and its chain, in execution order.
 

@@ -11,6 +11,7 @@ from functools import wraps
 from typing import Any, Final
 
 from kombu_transport.patching import Patch
+from kombu_transport.publishing.chord_sends import identifying_send
 from kombu_transport.publishing.sending import sending_once
 from kombu_transport.runtime.scope_context import applying_in_scope
 from kombu_transport.runtime.which_broker import is_raftmq_app
@@ -21,6 +22,8 @@ _REDACT: Final = "_raftmq_redact"
 
 RETRY_HOOK: Final = "raftmq_on_retry"
 """The request attribute with a function that receives the signature of the run's retry."""
+RETRY_OPTIONS: Final = "raftmq_retry_options"
+"""The request attribute with further options for that signature."""
 
 
 def publishing_in_batch(apply_tasks: Callable[..., Iterator[Any]], _: object) -> Callable[..., Any]:
@@ -101,6 +104,7 @@ def preserving_retry_headers(
 
             # The retry is sent in this protocol, which has no `retries` header to exempt it.
             signature.set(headers={k: v for k, v in headers.items() if k != DEDUPLICATION_ID})
+        signature.options.update(vars(request).get(RETRY_OPTIONS, ()))
         if (claim := vars(request).pop(RETRY_HOOK, None)) is not None:
             claim(signature)
         return signature
@@ -113,6 +117,11 @@ FIRST_APP_PATCHES: Final = (
         "celery.canvas:group._apply_tasks",
         publishing_in_batch,
         "Publish a group as one batch instead of waiting for a commit per task.",
+    ),
+    Patch(
+        "celery.canvas:chord.run",
+        identifying_send,
+        "Workers must tell a chord that a rerun repeats from one that is sent again on purpose.",
     ),
     Patch(
         "celery.app.amqp:AMQP.as_task_v2",

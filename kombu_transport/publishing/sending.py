@@ -11,6 +11,7 @@ from functools import wraps
 from typing import Any, Final
 
 from kombu_transport.publishing.router_headers import keeping_route_headers
+from kombu_transport.publishing.steps import STEPS, current_steps
 from kombu_transport.runtime.progress import confirm_progress
 
 SENDING: Final[ContextVar[Sending | None]] = ContextVar("raftmq_sending", default=None)
@@ -18,17 +19,21 @@ SENDING: Final[ContextVar[Sending | None]] = ContextVar("raftmq_sending", defaul
 IS_BEAT: Final = ContextVar("raftmq_beat", default=False)
 """Whether this context runs a beat scheduler, which skips a task that it cannot send."""
 
+_TASK_ID_AT: Final = 5  #: its position among the arguments of `send_task`
+
 
 class Sending:
     """A block whose broker requests belong to one `TaskCall`, which the first of them creates."""
 
-    __slots__ = ("_token", "app", "call", "options")
+    __slots__ = ("_token", "app", "call", "options", "step")
 
     def __init__(self, app: Any, options: Mapping[str, Any], call: Any = None) -> None:
         self.app, self.options, self.call = app, options, call
+        self.step: tuple[str, int] | None = None  #: a task ID, and its message's step ID
 
-    def __enter__(self) -> None:
+    def __enter__(self) -> Sending:
         self._token = SENDING.set(self)
+        return self
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         SENDING.reset(self._token)
@@ -42,7 +47,17 @@ def sending_once(send_task: Callable[..., Any], _: object) -> Callable[..., Any]
         if "x-unique-task" in (options.get("headers") or ()):  # the route may name its tenant
             options = keeping_route_headers(self, options)
         confirm_progress()
-        with Sending(self, options):
-            return send_task(self, *args, **options)
+        with Sending(self, options) as sending:
+            if (steps := current_steps()) is None:
+                return send_task(self, *args, **options)
+            if len(args) <= _TASK_ID_AT:
+                options["task_id"] = options.get("task_id") or steps.draw()
+            task_id = str(options.get("task_id") or args[_TASK_ID_AT])
+            sending.step = task_id, steps.next_step(task_id)
+            token = STEPS.set(None)  # routers and signal handlers are the application's code
+            try:
+                return send_task(self, *args, **options)
+            finally:
+                STEPS.reset(token)
 
     return send_in_one_call

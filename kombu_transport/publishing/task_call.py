@@ -25,14 +25,12 @@ from kombu_transport.errors import BrokerUnavailable, MaybeQueued, NotQueued
 from kombu_transport.publishing.deadlines import Deadline, call_deadline, follow_up_deadline
 from kombu_transport.publishing.retries import IS_FOLLOW_UP
 from kombu_transport.publishing.sending import IS_BEAT, SENDING
+from kombu_transport.publishing.steps import STEP_WINDOW_MS
 from kombu_transport.reconnection import POLL_S, Reconnection, wait_until_stopping
 from kombu_transport.runtime.task_threads import acts_for_task
 
 FIRST_WAIT_S: Final = 0.05
 """Time for which a call waits before it works out its deadline, which most calls never need."""
-
-STEP_NAMER: Final = "raftmq_step"
-"""The request attribute with a function that returns `step` and `step_ms` for a task ID."""
 
 T = TypeVar("T")
 
@@ -51,9 +49,9 @@ class TaskCall:
     queue: Any = None  #: the `kombu.Queue` that Celery declares for the task
     target = ""  #: the queue name or result key that identifies the call's shard
     transport: Options | None = None
+    step: tuple[str, int] | None = None  #: see `Sending`
     _client: Client
     _reconnection: Reconnection | None = None
-    _step: tuple[int, int] | None = None
     _sent = 0  #: messages that the broker may have stored
 
     def __init__(self, app: Any, options: Mapping[str, Any]) -> None:
@@ -162,7 +160,7 @@ class TaskCall:
         """Start to publish a message on the selected connection. Pass the result to `confirm`."""
         if not (io := self._client.io_thread()).core.in_service:
             self.run(io.wait_until_sent)  # an unsent message is certainly not queued
-        if self._attempts or self._request is not None:
+        if self._attempts or self.step:
             options = self._with_resend(sent, options)
         while True:
             try:
@@ -202,9 +200,10 @@ class TaskCall:
         self, sent: SentMessage, options: dict[str, Any] | None
     ) -> dict[str, Any] | None:
         attempts = self._attempts.get(_identity(sent), []) if self._attempts else []
-        name_step, step = getattr(self._request, STEP_NAMER, None), None
-        if name_step and options and "key" in options and isinstance(sent.message, Content):
-            step = self._step = self._step or name_step(str(sent.message.headers["id"]))
+        step = None
+        if self.step and options and "key" in options and isinstance(sent.message, Content):
+            is_own = str(sent.message.headers["id"]) == self.step[0]  # a handler can publish too
+            step = (self.step[1], STEP_WINDOW_MS) if is_own else None
         if not (attempts or step):
             return options
         return {**(options or {}), RESEND: [attempts[-ATTEMPTS_MAX:], *(step or ())]}
@@ -221,5 +220,6 @@ def current_call() -> TaskCall | None:
         return None
     if sending.call is None:
         sending.call = TaskCall(sending.app, sending.options)
+        sending.call.step = sending.step
     call: TaskCall = sending.call
     return call

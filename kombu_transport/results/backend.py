@@ -39,7 +39,7 @@ from broker.errors import (
     StorageFull,
     Unavailable,
 )
-from broker.task_model.status import RUN_FIELD, UNSENT_FIELD
+from broker.task_model.status import EARLY_FIELD, RUN_FIELD, UNSENT_FIELD
 from kombu_transport import outages
 from kombu_transport import url as urls
 from kombu_transport.config.checks import check_backend_options
@@ -88,6 +88,8 @@ from kombu_transport.worker.fences import fencing_of
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
+
+_HAS_RETURNED = "raftmq_has_returned"
 
 
 def _is_for_task() -> bool:
@@ -388,6 +390,8 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         run = (getattr(request, "properties", None) or {}).get(RUN_PROPERTY)
         if run and request.id == task_id:  # `update_state` can target another task
             meta[RUN_FIELD] = [*run, getattr(request, "retries", None) or 0]
+            if state == states.SUCCESS and not hasattr(request, _HAS_RETURNED):
+                meta[EARLY_FIELD] = True
         # The request was built from a signature, so this task was never sent.
         if hasattr(request, "subtask_type"):
             meta[UNSENT_FIELD] = True
@@ -507,6 +511,8 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         """
         if not store_result:
             confirm_progress()
+        elif request is not None:
+            setattr(request, _HAS_RETURNED, True)
         if self.goes_ahead(request, state):
             setattr(request, GOES_AHEAD, True)
             super().mark_as_done(task_id, result, request, store_result, state, *args, **options)

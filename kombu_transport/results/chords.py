@@ -8,7 +8,7 @@
 The cluster counts a part and grants the claim in a single command, so a redelivered header task
 counts once and only one worker sends the body. If that worker crashes before `chord_end`, the claim
 is released when its session expires. The task is then redelivered, and the next worker gets the
-claim.
+claim. The queue drops the body if it has been sent before.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ from broker.wire.queues import DEATHS
 from kombu_transport import errors
 from kombu_transport.config.options import BEYOND_GRACE_S
 from kombu_transport.publishing.retries import is_temporary
+from kombu_transport.publishing.steps import current_steps
 from kombu_transport.results.chord_repair import KEEP_S, ChordRepair
 from kombu_transport.results.consumer import leaf_results
 from kombu_transport.results.states import StoredState
@@ -45,6 +46,7 @@ from kombu_transport.runtime.retry_policy import SpaceWait
 from kombu_transport.runtime.shutdown import is_draining
 from kombu_transport.runtime.thread_state import as_current_task
 from kombu_transport.worker.follow_ups import send_follow_up
+from kombu_transport.worker.outcome.calls import body_steps
 from kombu_transport.worker.workflows import MAY_WAIT_FOR_CHORD, ChordBlocked
 
 logger = logging.getLogger(__name__)
@@ -104,6 +106,10 @@ class ChordMixin:
     def set_chord_size(self, group_id: Any, chord_size: int) -> None:
         """Store the number of header tasks, which is known once Celery has created them all."""
         key, ttl = self.get_key_for_chord(group_id), self._chord_ttl()
+        if (steps := current_steps()) is not None and group_id in steps.repeated_chords:
+            progress = self._while_sending(key, methodcaller("chord_progress", key))
+            if progress is not None and progress.size:  # or this would restart or claim the chord
+                return
         self._while_sending(key, lambda results: results.chord_start(key, chord_size, ttl))
 
     def add_to_chord(self, chord_id: Any, result: Any) -> None:
@@ -260,7 +266,8 @@ class ChordMixin:
         try:
             raise ChordError(f"Join error: {cause!r}")
         except ChordError as error:  # Celery reads the traceback from the stack
-            self.chord_error_from_stack(maybe_signature(body, app=self.app), error)
+            with body_steps(key, body, None):
+                self.chord_error_from_stack(maybe_signature(body, app=self.app), error)
         self.ensured(lambda results: results.chord_end(key))
 
     def repair_if_retried(self, request: Any, result: Any) -> None:
@@ -327,7 +334,9 @@ class ChordMixin:
             time.sleep(CLAIM_RETRY_S)
             progress = self.ensured(report_part)
         if progress.claimed:
-            self._finish(group_id, key, maybe_signature(body, app=self.app))
+            task = self.app.current_task
+            with body_steps(key, body, task.request if task else None):
+                self._finish(group_id, key, maybe_signature(body, app=self.app))
 
     def _finish(self, group_id: Any, key: str, body: Any) -> None:
         gaps: list[str] = []

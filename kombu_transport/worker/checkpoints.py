@@ -26,8 +26,8 @@ from broker.task_model.progress import CALL, RESUMES, Checkpoint, decode_checkpo
 from broker.wire.task_ends import PROGRESS_KEY
 from kombu_transport.errors import NotQueued
 from kombu_transport.message import FENCING_TOKEN, QUEUE_PROPERTY, Message
+from kombu_transport.publishing.broker_requests import with_broker
 from kombu_transport.runtime.shutdown import is_draining
-from kombu_transport.worker.broker_requests import with_broker
 from kombu_transport.worker.time_budget import TimeBudget, limits_of_pool
 
 logger = logging.getLogger(__name__)

@@ -29,9 +29,10 @@ from kombu_transport.worker.declining import (
     explain_unregistered,
     seconds_until_expiry,
 )
-from kombu_transport.worker.finalizer import Reason, reason_for
 from kombu_transport.worker.late_runs import guard_tracers
 from kombu_transport.worker.lifecycle import Lifecycle
+from kombu_transport.worker.outcome.calls import detect_redrive
+from kombu_transport.worker.outcome.reasons import Reason, reason_for
 from kombu_transport.worker.report import report_running
 from kombu_transport.worker.request_hooks import (
     extend_requests,
@@ -131,6 +132,8 @@ class TaskConsumer(Consumer):
         if lifecycle is None or (lifecycle.untracked and _runs_untracked(message, lifecycle)):
             return super()._receive_callback(message, *args, **options)
         message.assign_to(lifecycle)
+        if message.delivery.message.count > 1 and message.is_task:
+            detect_redrive(message)
         if not self._may_decline:  # Celery would discard a call that the request rejects
             message.may_decline = False
         if message.ending:

@@ -19,9 +19,11 @@ from uuid import NAMESPACE_OID, uuid5
 from celery import maybe_signature, states
 from celery.result import GroupResult, ResultSet
 
+from kombu_transport.publishing.chord_sends import IS_POLLED
+from kombu_transport.publishing.steps import Steps
 from kombu_transport.runtime.which_broker import is_raftmq_app
 from kombu_transport.worker.follow_ups import send_follow_up
-from kombu_transport.worker.outcome_claims import KEEP_S, STEP_WINDOW_S, deduplicating
+from kombu_transport.worker.workflows import CAN_RECOUNT
 
 _IDS_PER_QUERY: Final = 500
 
@@ -35,7 +37,7 @@ def keeping_counter(create: Callable[..., Any], _: object) -> Callable[..., Any]
         if not isinstance(header, GroupResult):
             header = self.app.GroupResult(*header)
         counter = _counters().filter(group_id=header.id).first()
-        if counter and [*_task_ids(counter.group_result(app=self.app))] == [*_task_ids(header)]:
+        if counter and _task_ids(counter.group_result(app=self.app)) == _task_ids(header):
             return None
         return create(self, header_result_args, *args, **options)
 
@@ -46,13 +48,49 @@ def counting_until_finished(count: Callable[..., Any], _: object) -> Callable[..
     """Wrap `DatabaseBackend.on_chord_part_return`."""
 
     @wraps(count)
-    def count_part(self: Any, /, request: Any, *args: Any, **options: Any) -> Any:
-        if is_raftmq_app(self.app) and request.id and request.group and _count(self, request):
-            return None
-        return count(self, request, *args, **options)  # warns of a missing counter
+    def count_part(
+        self: Any, /, request: Any, state: str, result: Any, *args: Any, **options: Any
+    ) -> Any:
+        if is_raftmq_app(self.app) and request.id and request.group:
+            _store_if_ignored(backend := reading_primary(self), request, state, result)
+            if (request.chord or {}).get("options", {}).get(IS_POLLED) or _count(backend, request):
+                return None
+        return count(self, request, state, result, *args, **options)  # warns of a missing counter
 
-    vars(count_part)["can_repeat"] = True  # an override in a subclass lacks this mark
+    setattr(count_part, CAN_RECOUNT, True)
     return count_part
+
+
+def _store_if_ignored(backend: Any, request: Any, state: str, result: Any) -> None:
+    """Store the outcome of a part with `ignore_result`, because the body's values are read."""
+    task = backend.app.tasks.get(request.get("task"))
+    is_ignored = request.ignore_result or getattr(task, "ignore_result", False)
+    if is_ignored and (state == states.SUCCESS or backend.get_state(request.id) != state):
+        backend.store_result(request.id, result, state, request=request)
+
+
+def reading_primary(backend: Any) -> Any:
+    """Return a backend that reads results where it writes them, because a replica can lag."""
+    if (model := getattr(backend, "TaskModel", None)) is None:
+        return backend
+    from django.db import router
+
+    if not router.routers:
+        return backend
+    manager = model._default_manager.db_manager(router.db_for_write(model))
+    reader = object.__new__(type(backend))
+    vars(reader).update(vars(backend), TaskModel=_Model(model, manager))
+    return reader
+
+
+class _Model:
+    """A model class with another default manager."""
+
+    def __init__(self, model: Any, manager: Any) -> None:
+        self._model, self._default_manager = model, manager
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._model, name)
 
 
 def _counters() -> Any:
@@ -77,19 +115,20 @@ def _count(backend: Any, request: Any) -> bool:
     header = counter.group_result(app=backend.app)
     if not _is_finished(backend, header):
         return True
-    # The part's earlier run may only be cut off, and send the body much later.
-    nonce, window_s = counter.count, KEEP_S
+    nonce = counter.count
     if counter.group_id != claim:
-        nonce, window_s = randbits(31), STEP_WINDOW_S  # a chord's IDs can be reused
+        nonce = randbits(31)  # a chord's IDs can be reused
         claimed.exclude(pk=counter.pk).delete()
         if not waiting.filter(pk=counter.pk).update(group_id=claim, count=nonce):
             return True
     app, header.id = backend.app, request.group
     # Another thread can undo `allow_join_result`, whose flag is shared by the whole process.
     header.join = partial(header.join, disable_sync_subtasks=False)
-    body, task = maybe_signature(request.chord, app=app), app.current_task
+    for part in _results_in(header):
+        part.backend = backend
+    body = maybe_signature(request.chord, app=app)
     try:
-        with deduplicating(task.request if task else request, f"{claim}/{nonce}", window_s):
+        with Steps(f"{claim}/{nonce}", request.chord):
             send_follow_up(app, trigger_callback, app, body, header)
     except Exception:
         claimed.delete()  # or each repetition would call the errbacks, and fail again
@@ -99,7 +138,7 @@ def _count(backend: Any, request: Any) -> bool:
 
 
 def _is_finished(backend: Any, header: Any) -> bool:
-    ids = list(_task_ids(header))
+    ids = _task_ids(header)
     finished = backend.TaskModel._default_manager.filter(status__in=states.READY_STATES)
     for start in reversed(range(0, len(ids), _IDS_PER_QUERY)):
         batch = ids[start : start + _IDS_PER_QUERY]
@@ -110,9 +149,13 @@ def _is_finished(backend: Any, header: Any) -> bool:
     return True
 
 
-def _task_ids(result: Any) -> Iterator[str]:
+def _task_ids(result: Any) -> list[str]:
+    return [each.id for each in _results_in(result)]
+
+
+def _results_in(result: Any) -> Iterator[Any]:
     if isinstance(result, ResultSet):
         for each in result.results:
-            yield from _task_ids(each)
+            yield from _results_in(each)
     else:
-        yield result.id
+        yield result

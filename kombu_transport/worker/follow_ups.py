@@ -12,20 +12,32 @@ kind of message:
 
 from __future__ import annotations
 
+import copy
 import logging
 import sys
 from collections.abc import Callable
 from functools import partial, wraps
 from typing import Any, TypeVar
 
-from celery import signature
+from celery import group, maybe_signature
 from celery.exceptions import Reject
 from kombu.exceptions import OperationalError
 
+from broker.task_model.workflows import nodes_in, own_tasks
 from kombu_transport.publishing.retries import IS_FOLLOW_UP, is_temporary, publish_with_retries
+from kombu_transport.publishing.steps import Steps, current_steps, digest_of
 from kombu_transport.publishing.stream import BLOCK
 from kombu_transport.worker.cancellation import is_cancelled
 from kombu_transport.worker.late_runs import claiming_replacement, claiming_retry
+from kombu_transport.worker.outcome.calls import (
+    call_options,
+    continuation_steps,
+    has_message,
+    key_in_call,
+    note_continued,
+    retrying_once,
+    successor_steps,
+)
 from kombu_transport.worker.retry_state import storing_state_first
 
 T = TypeVar("T")
@@ -46,11 +58,15 @@ def calling_errbacks_once(call_errbacks: Callable[..., Any], _: object) -> Calla
         if vars(request).get("errbacks_called"):
             return
         errbacks, request.errbacks_called = request.errbacks, True
+        key = key_in_call(request, "errbacks")
+        if key is None and (of_chord := current_steps()) is not None:
+            key = f"{of_chord.key}/{request.id}"
         try:
-            for errback in errbacks:
+            for number, errback in enumerate(errbacks):
                 request.errbacks = [errback]
                 try:
-                    send_follow_up(self.app, call_errbacks, self, request, *args, **options)
+                    with Steps(key and f"{key}/{number}", errback):
+                        send_follow_up(self.app, call_errbacks, self, request, *args, **options)
                 except Exception:
                     logger.exception("An errback of task %s failed", request.id)
         finally:
@@ -60,11 +76,47 @@ def calling_errbacks_once(call_errbacks: Callable[..., Any], _: object) -> Calla
 
 
 def retrying_reliably(retry: Callable[..., Any], root: object) -> Callable[..., Any]:
-    return requeuing_if_unsent(claiming_retry(storing_state_first(retry)), root)
+    send = requeuing_if_unsent(claiming_retry(storing_state_first(retry)), root)
+
+    @wraps(retry)
+    def retry_once(self: Any, /, *args: Any, **options: Any) -> Any:
+        with retrying_once(self.request):
+            return send(self, *args, **options)
+
+    return retry_once
+
+
+def replacing_once(replace: Callable[..., Any], _: object) -> Callable[..., Any]:
+    """Wrap `Task.replace`, which gives the replacement its IDs."""
+
+    @wraps(replace)
+    def replace_once(self: Any, /, sig: Any, *args: Any, **options: Any) -> Any:
+        if not has_message(self.request):
+            return replace(self, sig, *args, **options)
+        nodes_in(sig)  # runs its generators, whose errors `digest_of` would swallow
+        with continuation_steps(self.request, digest_of(sig)):
+            return replace(self, sig, *args, **options)
+
+    return replace_once
 
 
 def replacing_reliably(on_replace: Callable[..., Any], root: object) -> Callable[..., Any]:
-    return requeuing_if_unsent(claiming_replacement(on_replace), root)
+    send = requeuing_if_unsent(claiming_replacement(on_replace), root)
+
+    @wraps(on_replace)
+    def send_once(self: Any, /, sig: Any, *args: Any, **options: Any) -> Any:
+        context, frozen = self.request, current_steps()
+        for task in own_tasks(sig) if frozen else ():
+            if task["options"]["task_id"] == context.id:
+                task["options"].update(call_options(context))
+        # A block of its own, because the finalizer sends a claimed replacement that is frozen.
+        with Steps(f"{frozen.key}/frozen" if frozen else None) as steps:
+            try:
+                return send(self, sig, *args, **options)
+            finally:
+                note_continued(context, steps)
+
+    return send_once
 
 
 def requeuing_if_unsent(method: Callable[..., Any], _: object) -> Callable[..., Any]:
@@ -114,21 +166,24 @@ def send_follow_up(app: Any, publish: Callable[..., T], *args: Any, **options: A
         IS_FOLLOW_UP.reset(follows)
 
 
-def successor_senders(request: Any, value: Any) -> list[Callable[[], object]]:
-    """Return functions that send the task's callbacks and the next step of its chain."""
-    app, context = request.app, request._context
-    options = {"parent_id": request.id, "root_id": request.root_id or request.id}
+def send_successors(app: Any, context: Any, value: Any) -> None:
+    """Send a task's callbacks and next step exactly as Celery's tracer does, for the same IDs."""
+    context = copy.copy(context)
+    context.callbacks, context.chain = copy.deepcopy((context.callbacks, context.chain))
+    options = {"parent_id": context.id, "root_id": context.root_id or context.id}
     if app.conf.task_inherit_parent_priority:
-        options["priority"] = request.delivery_info.get("priority")
-
-    def sender(task: Any, **more: Any) -> Callable[[], object]:
-        send = signature(task, app=app).apply_async
-        return partial(send_follow_up, app, send, (value,), **options, **more)
-
-    senders = [sender(callback) for callback in context.callbacks or ()]
-    if context.chain:
-        senders.append(sender(context.chain[-1], chain=context.chain[:-1]))
-    return senders
+        options["priority"] = context.delivery_info.get("priority")
+    with successor_steps(context):
+        callbacks = [maybe_signature(each, app=app) for each in context.callbacks or ()]
+        if len(callbacks) > 1:
+            others = [each for each in callbacks if not isinstance(each, group)]
+            callbacks = [each for each in callbacks if isinstance(each, group)]
+            callbacks += [group(others, app=app)] if others else []
+        for each in callbacks:
+            send_follow_up(app, each.apply_async, (value,), **options)
+        if context.chain:
+            send = maybe_signature(context.chain[-1], app=app).apply_async
+            send_follow_up(app, send, (value,), chain=context.chain[:-1], **options)
 
 
 class _Sender:

@@ -1,4 +1,4 @@
-"""Stops a run from contradicting an outcome that was claimed first. See `outcome_claims`.
+"""Stops a run from contradicting an outcome that was claimed first. See `outcome.claims`.
 
 Celery has no hook between a task's return and the sending of its successors, so the function that
 its tracer calls is replaced. The task itself is unchanged, and so are direct and eager calls.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
@@ -24,17 +25,22 @@ from broker.task_model.headers import build_run_record
 from broker.wire.task_ends import WORKER_LOST_TEXT, EndState
 from kombu_transport.errors import MaybeQueued, NotQueued
 from kombu_transport.message import FENCING_TOKEN, QUEUE_PROPERTY, RUN_PROPERTY
+from kombu_transport.publishing.broker_requests import with_broker
 from kombu_transport.publishing.celery_wrappers import RETRY_HOOK
+from kombu_transport.publishing.hidden_arguments import CHORD_UNLOCK
+from kombu_transport.publishing.steps import Steps, end_open_steps
 from kombu_transport.runtime.progress import confirm_progress
 from kombu_transport.runtime.thread_state import as_current_task
-from kombu_transport.worker import outcome_claims as claims
-from kombu_transport.worker.broker_requests import with_broker
 from kombu_transport.worker.degradation import note_unguarded_tracer
 from kombu_transport.worker.ignored_results import is_result_ignored
+from kombu_transport.worker.outcome import claims
+from kombu_transport.worker.outcome.calls import BEGAN, key_in_call, successor_steps
+from kombu_transport.worker.outcome.decision import Verdict, judge
+from kombu_transport.worker.outcome.facts import Claim
 from kombu_transport.worker.retry_state import has_retries_left
 from kombu_transport.worker.trial_runs import ON_TRIAL, run_trial
 from kombu_transport.worker.unstarted_bodies import require_started
-from kombu_transport.worker.workflows import failing_rest_of_chain, is_readable, needs_value
+from kombu_transport.worker.workflows import abilities_of, failing_rest_of_chain, needs_value
 
 logger = logging.getLogger(__name__)
 
@@ -55,7 +61,7 @@ _HAS_CLAIMED: Final = "raftmq_has_claimed"
 
 
 def guard_tracers(app: Any) -> None:
-    """Make the tracers that Celery has built for this process claim each contestable success."""
+    """Make the tracers that Celery has built for this process claim each guarded success."""
     for task in app.tasks.values():
         if task.__trace__ is None:
             continue
@@ -88,6 +94,9 @@ def _guarded(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
         if (context := requests.top) is None:
             return _run_unguarded(task, run, args, kwargs)
         call = run
+        setattr(context, BEGAN, time.time())
+        if task.name == CHORD_UNLOCK:  # Celery's own code sends the body
+            call = partial(_call_in_steps, Steps(key_in_call(context, "body"), (args, kwargs)), run)
         if ON_TRIAL in (context.properties or ()):
             call, args, kwargs = run_trial, (task, run, args, kwargs), {}
         try:
@@ -103,12 +112,30 @@ def _guarded(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
         except Exception as error:
             claim_error(task, error)
             raise
-        if claims.is_contestable(task, requests.top):
+        if claims.is_guarded(task, context):
             _claim_success(task, value)
+        if context.callbacks or context.chain:
+            successor_steps(context).open()  # until the tracer stores the task's state
         return value
 
     setattr(run_task, _MARK, True)
     return run_task
+
+
+def _call_in_steps(steps: Steps, run: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    with steps:
+        return run(*args, **kwargs)
+
+
+def ending_successors(mark_as_done: Callable[..., Any], _: object) -> Callable[..., Any]:
+    """Wrap `mark_as_done`, after which the tracer calls the application's handlers."""
+
+    @wraps(mark_as_done)
+    def end_and_mark(*args: Any, **options: Any) -> Any:
+        end_open_steps()
+        return mark_as_done(*args, **options)
+
+    return end_and_mark
 
 
 def _run_unguarded(task: Any, run: Callable[..., Any], args: Any, kwargs: Any) -> Any:
@@ -118,7 +145,7 @@ def _run_unguarded(task: Any, run: Callable[..., Any], args: Any, kwargs: Any) -
     successors that the tracer sends. A coroutine has not even started when `run` returns.
     """
     context = task.request
-    if claims.is_contestable(task, context):
+    if claims.is_guarded(task, context):
         note_unguarded_tracer()
     if ON_TRIAL not in (context.properties or ()):
         return run(*args, **kwargs)
@@ -128,20 +155,27 @@ def _run_unguarded(task: Any, run: Callable[..., Any], args: Any, kwargs: Any) -
 
 def _must_claim(task: Any) -> bool:
     context = task.request_stack.top
-    return context is not None and claims.is_contestable(task, context)
+    return context is not None and claims.is_guarded(task, context)
 
 
 def _claim(task: Any, outcome: EndState, value: Any) -> bool:
     """Claim that the current run continues its workflow, and return whether it may."""
     context = task.request
     claim = claims.success_claim(task, context, value, outcome)
-    is_first = not hasattr(context, _HAS_CLAIMED)  # a task can continue after `retry(throw=False)`
     setattr(context, _HAS_CLAIMED, True)
+    return _may_continue(task, claim)
+
+
+def _may_continue(task: Any, claim: Claim | None, *, has_failed: bool = False) -> bool:
+    """Make a claim, or only read. Stop the current run if another delivery has an outcome."""
+    context = task.request
     winner = with_broker(task.app, lambda client: claims.decide(client, context, claim))
-    _defer_to(winner, task)
-    if is_first:
-        claims.deduplicate_successors(context, claims.STEP_WINDOW_S)
-    return winner is None or winner.is_success
+    verdict = judge(winner, context.get(FENCING_TOKEN), has_failed=has_failed)
+    if verdict is Verdict.COMPLETE_EARLIER:
+        raise claims.AlreadyDecided
+    if verdict is Verdict.SUPERSEDED:
+        _abort(task, SUPERSEDED)
+    return verdict is Verdict.CONTINUE
 
 
 def claiming_retry(retry: Callable[..., Any]) -> Callable[..., Any]:
@@ -151,7 +185,8 @@ def claiming_retry(retry: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(retry)
     def claim_and_retry(task: Any, /, *args: Any, **options: Any) -> Any:
         if _must_claim(task):
-            _abort_if_lost(task)  # before `RETRY` overwrites the failure
+            if not _may_continue(task, None):  # before `RETRY` overwrites the failure
+                _abort(task)
             limit = parameters.bind(task, *args, **options).arguments.get("max_retries")
             if has_retries_left(task, limit):
                 setattr(task.request, RETRY_HOOK, partial(_claim_retry, task))
@@ -182,24 +217,24 @@ def claiming_replacement(on_replace: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def keeping_final_state(update_state: Callable[..., Any], _: object) -> Callable[..., Any]:
-    """Wrap `Task.update_state`. A run that is going to be stopped could not undo its write."""
+    """Wrap `Task.update_state`. A run that is going to be stopped could not undo a final state."""
 
     @wraps(update_state)
-    def update_unless_decided(task: Any, /, task_id: Any = None, *args: Any, **options: Any) -> Any:
-        if task_id in (None, task.request.id) and _has_other_final_state(task):
+    def update_unless_decided(
+        task: Any, /, task_id: Any = None, state: Any = None, *args: Any, **options: Any
+    ) -> Any:
+        is_own_end = state in states.READY_STATES and task_id in (None, task.request.id)
+        if is_own_end and _has_other_final_state(task):
             return None
-        return update_state(task, task_id, *args, **options)
+        return update_state(task, task_id, state, *args, **options)
 
     return update_unless_decided
 
 
 def _has_other_final_state(task: Any) -> bool:
     backend, context = task.backend, task.request
-    # RaftMQ's backend fences a first delivery, whose progress then needs no round trip.
-    is_first = not (context.delivery_info or {}).get("redelivered")
-    if (is_first and hasattr(backend, "mark_as_retry_early")) or not is_readable(backend):
-        return False
-    if not (_must_claim(task) and _may_be_final(backend, context.id)):
+    is_readable = abilities_of(backend).is_readable
+    if not (is_readable and _must_claim(task) and _may_be_final(backend, context.id)):
         return False
     winner = with_broker(task.app, lambda client: claims.decide(client, context, None))
     return not (winner is None or winner.needs_run or winner.token == context.get(FENCING_TOKEN))
@@ -229,6 +264,7 @@ def failing_unless_claimed(mark_as_failure: Callable[..., Any], root: object) ->
 
     @wraps(mark_as_failure)
     def mark_or_escape(self: Any, task_id: str, exc: Any, *args: Any, **options: Any) -> Any:
+        end_open_steps()
         if hasattr(options.get("request"), _HAS_CLAIMED) and is_interruption(self, exc):
             text = f"The task was interrupted while reporting its outcome: {exc!r}"
             raise exc if isinstance(exc, WorkerLostError) else WorkerLostError(text)
@@ -260,42 +296,8 @@ def claim_error(task: Any, error: Exception) -> None:
     context = task.request
     if isinstance(error, OSError):  # its own error after a retry, and not an interruption
         vars(context).pop(_HAS_CLAIMED, None)
-    claim = claims.failure_claim(task, context, error)
-    winner = with_broker(task.app, lambda client: claims.decide(client, context, claim))
-    if winner is None:
-        return
-    if _is_earlier(winner, context):
-        raise claims.AlreadyDecided
-    _defer_to(winner, task)
-    if winner.is_lost or winner.token != claim.token:
+    if not _may_continue(task, claims.failure_claim(task, context, error), has_failed=True):
         _abort(task)
-    if not winner.is_success:  # otherwise, this run has failed after sending a retry
-        claims.deduplicate_errbacks(context, winner, claims.STEP_WINDOW_S)
-
-
-def _is_earlier(claim: claims.Claim, context: Any) -> bool:
-    """Return whether an earlier delivery made a claim, and left it to this one to complete."""
-    return bool(claim.token < context.get(FENCING_TOKEN))
-
-
-def _defer_to(winner: claims.Claim | None, task: Any) -> None:
-    """Stop the current run if it must complete an earlier claim, or a later run has ended."""
-    if winner is None or winner.token == task.request.get(FENCING_TOKEN):
-        return
-    if not _is_earlier(winner, task.request):
-        if winner.has_outcome:
-            _abort(task, SUPERSEDED)
-    elif not winner.needs_run:
-        raise claims.AlreadyDecided
-
-
-def _abort_if_lost(task: Any) -> None:
-    """Raise `Ignore` if the current run has been finalized as lost, or another has ended."""
-    if claims.is_contestable(task, context := task.request):
-        winner = with_broker(task.app, lambda client: claims.decide(client, context, None))
-        _defer_to(winner, task)
-        if winner is not None and not winner.is_success:
-            _abort(task)
 
 
 def _abort(task: Any, reason: str = FINISHED_LATE) -> NoReturn:

@@ -9,6 +9,7 @@ from typing import Any, Final
 from kombu.exceptions import OperationalError
 
 from kombu_transport.patching import Patch
+from kombu_transport.publishing.steps import drawing_from_steps
 from kombu_transport.reconnection import marking_connections
 from kombu_transport.runtime.shutdown import (
     draining,
@@ -20,14 +21,20 @@ from kombu_transport.runtime.task_threads import marking_task_threads
 from kombu_transport.runtime.which_broker import is_raftmq_app
 from kombu_transport.worker.control_queue import naming_uniquely
 from kombu_transport.worker.django_chords import counting_until_finished, keeping_counter
-from kombu_transport.worker.extended_results import omitting_unserializable_arguments
+from kombu_transport.worker.final_states import keeping_later_outcome
 from kombu_transport.worker.follow_ups import (
     calling_errbacks_once,
+    replacing_once,
     replacing_reliably,
     retrying_reliably,
     retrying_until_sent,
 )
-from kombu_transport.worker.late_runs import failing_unless_claimed, keeping_final_state
+from kombu_transport.worker.late_runs import (
+    ending_successors,
+    failing_unless_claimed,
+    keeping_final_state,
+)
+from kombu_transport.worker.redis_chords import counting_until_ended
 from kombu_transport.worker.report import uses_raftmq
 from kombu_transport.worker.retry_state import skipping_stored_retry
 from kombu_transport.worker.revocations import matching_received_stamps
@@ -44,7 +51,7 @@ def only_with_raftmq(wrapper: Callable[[Any, Any], Any]) -> Callable[[Any, Any],
     def wrap(method: Any, root: object) -> Any:
         wrapped = wrapper(method, root)
 
-        @wraps(method)
+        @wraps(wrapped)
         def choose(self: Any, /, *args: Any, **options: Any) -> Any:
             return (wrapped if is_raftmq_app(self.app) else method)(self, *args, **options)
 
@@ -99,6 +106,26 @@ WORKER_PATCHES: Final = (
         for method in ("wait_for_soft_shutdown", "stop")
     ),
     Patch(
+        "celery.canvas:uuid",
+        drawing_from_steps,
+        "A chord that a rerun sends under another group ID would be split in two.",
+    ),
+    Patch(
+        "celery.app.task:Task.replace",
+        replacing_once,
+        "A rerun must give its replacement the same IDs.",
+    ),
+    Patch(
+        "celery.backends.base:Backend.mark_as_done",
+        ending_successors,
+        "The tasks that an `on_success` handler sends are not the task's successors.",
+    ),
+    Patch(
+        "celery.backends.redis:RedisBackend.on_chord_part_return",
+        only_with_raftmq(counting_until_ended),
+        "A chord would never run its body if its last part crashed.",
+    ),
+    Patch(
         "celery.app.task:Task.on_replace",
         only_with_raftmq(replacing_reliably),
         "A task must not fail because the broker temporarily cannot accept its next message.",
@@ -112,7 +139,7 @@ WORKER_PATCHES: Final = (
     Patch(
         "celery.app.task:Task.update_state",
         only_with_raftmq(keeping_final_state),
-        "A run's progress must not overwrite the final state of a concurrent run that ended first.",
+        "A run must not overwrite the final state of a concurrent run that ended first.",
     ),
     Patch(
         "celery.backends.base:Backend.mark_as_retry",
@@ -153,8 +180,9 @@ WORKER_PATCHES: Final = (
     ),
     Patch(
         "celery.backends.base:Backend.store_result",
-        omitting_unserializable_arguments,
-        "With `result_extended`, pickled arguments can keep any JSON state from being stored.",
+        keeping_later_outcome,
+        "A rerun must not replace the outcome of its retry. With `result_extended`, pickled "
+        "arguments can keep any JSON state from being stored.",
     ),
     Patch(
         "celery.worker.consumer.mingle:Mingle.send_hello",

@@ -38,16 +38,18 @@ from kombu_transport.worker.dead_letters import (
     requeues_on_timeout,
 )
 from kombu_transport.worker.declining import check_arguments
-from kombu_transport.worker.evidence import count_in_chord, is_result_of
 from kombu_transport.worker.finalization import exception_info
-from kombu_transport.worker.finalizer import Reason
-from kombu_transport.worker.outcome_claims import is_contestable
+from kombu_transport.worker.outcome.calls import retrying_once
+from kombu_transport.worker.outcome.claims import is_guarded
+from kombu_transport.worker.outcome.evidence import origin_of
+from kombu_transport.worker.outcome.facts import Origin
+from kombu_transport.worker.outcome.reasons import Reason
 from kombu_transport.worker.pending_results import is_stored
 from kombu_transport.worker.records import record_run, unwrap_error
 from kombu_transport.worker.retry_state import store_retry
 from kombu_transport.worker.revocations import adopt_revocation
 from kombu_transport.worker.settlement import report
-from kombu_transport.worker.workflows import ChordBlocked
+from kombu_transport.worker.workflows import ChordBlocked, abilities_of, count_in_chord
 
 logger = logging.getLogger(__name__)
 
@@ -152,7 +154,7 @@ class TrackedRequest(Request):
             return
         error = TimeLimitExceeded(timeout)
         context = self._context
-        may_have_claim, is_part = is_contestable(self.task, context), bool(context.chord)
+        may_have_claim, is_part = is_guarded(self.task, context), bool(context.chord)
         if self.message.run_state.phase is Phase.REPORTING:
             # The prefork pool also called `on_failure`, and a chord part must count only once.
             context.update(chord=None, chain=None)
@@ -239,11 +241,12 @@ class TrackedRequest(Request):
         meta = super()._success_was_stored(*args, **kwargs)
         if not meta or self.raftmq.lifecycle is None:
             return meta
-        if not is_result_of(meta, self.message):
+        if origin_of(meta, self.message) not in (Origin.OWN, Origin.LIKELY_OWN):
             return False
         record_run(self, EndState.SUCCESS)
         try:
-            count_in_chord(self, meta)
+            if abilities_of(backend := self.task.backend).can_recount:
+                count_in_chord(backend, self._context, meta["status"], meta["result"])
         except ChordBlocked:
             raise
         except Exception as error:  # from the result backend; the task must not fail
@@ -260,7 +263,9 @@ class TrackedRequest(Request):
         record_run(self, EndState.RETRY, error=exc)
         if self.store_errors:
             store_retry(self.task, self._context, exc, exc_info.traceback)
-        if not (is_retried := super()._retry_worker_lost(exc, exc_info, *args, **kwargs)):
+        with retrying_once(self._context):
+            is_retried = super()._retry_worker_lost(exc, exc_info, *args, **kwargs)
+        if not is_retried:
             record_run(self, EndState.LOST, error=exc)
         return is_retried
 

@@ -64,7 +64,7 @@ def observing_runs(apply_async: Callable[..., Any], consumer: Any) -> Callable[.
             if on_timeout := options.get("timeout_callback"):
                 options["timeout_callback"] = partial(runs.on_pool_timeout, request, on_timeout)
             if message.delivery.message.count > 1:
-                runs.finalize_if_decided(request)
+                runs.finalize_if_ended(request)
             if not report(message, Event.DISPATCH) and message.run_state.is_taken_over:
                 raise TaskRevokedError(request.id)  # Celery then frees the pool's slot
             runs.reserve_result_slot(request)

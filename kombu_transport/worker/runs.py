@@ -27,6 +27,7 @@ from celery.worker import state as worker_state
 from broker.errors import RaftMQError
 from broker.wire.task_ends import INTERRUPTION_ERROR, EndState
 from kombu_transport.errors import BrokerUnavailable, ResultsUnavailable
+from kombu_transport.message import FENCING_TOKEN
 from kombu_transport.runtime.run_states import Event, Phase, Settlement
 from kombu_transport.runtime.shutdown import is_shutting_down
 from kombu_transport.runtime.thread_state import renewed_connections
@@ -42,21 +43,16 @@ from kombu_transport.worker.dead_letters import (
     requeues_on_timeout,
     retries_on_worker_lost,
 )
-from kombu_transport.worker.evidence import (
-    can_read_result,
-    drop,
-    earlier_claim,
-    has_claimed,
-    is_decided,
-    own_result,
-    release_claim,
-)
 from kombu_transport.worker.fences import fence_run
 from kombu_transport.worker.finalization import exception_info, task_context
-from kombu_transport.worker.finalizer import Reason
 from kombu_transport.worker.hold import Hold
 from kombu_transport.worker.lifecycle import Lifecycle
-from kombu_transport.worker.outcome_claims import AlreadyDecided
+from kombu_transport.worker.outcome import claims, decision
+from kombu_transport.worker.outcome.claims import AlreadyDecided
+from kombu_transport.worker.outcome.evidence import Evidence, facts_of
+from kombu_transport.worker.outcome.facts import Cause as FinalCause
+from kombu_transport.worker.outcome.facts import Outcome
+from kombu_transport.worker.outcome.reasons import Reason
 from kombu_transport.worker.pending_results import (
     SLOT_PROPERTY,
     WriteOutcome,
@@ -66,7 +62,6 @@ from kombu_transport.worker.pending_results import (
 )
 from kombu_transport.worker.records import (
     is_expected,
-    outcome_of_result,
     record_failure,
     record_run,
     unwrap_error,
@@ -76,8 +71,7 @@ from kombu_transport.worker.settlement import report
 from kombu_transport.worker.trial_runs import FailedTrial, record_failed_trial
 from kombu_transport.worker.workflows import (
     ChordBlocked,
-    can_count_again,
-    counts_parts_once,
+    abilities_of,
     without_waiting_for_chords,
 )
 
@@ -142,7 +136,7 @@ def on_pool_result(request: Any, result: Any, **kwargs: Any) -> None:
         return
     record_run(request, EndState.SUCCESS, ran_s=runtime)
     discard_checkpoint(request)
-    release_claim(request)
+    claims.release(request)
     try:
         request.on_success(result, **kwargs)
     finally:
@@ -168,38 +162,44 @@ def _end_if_bypassed(request: Any) -> None:
         report(request.message, Event.HANDLED)
 
 
-def finalize_if_decided(request: Any) -> None:
-    """Keep a redelivered task from running if an earlier run has claimed its outcome."""
-    with suppress(RaftMQError, BrokerUnavailable):  # the run's own claim would still lose
-        if is_decided(request):
+def finalize_if_ended(request: Any) -> None:
+    """Keep a redelivered task from running if an earlier run is known to have ended."""
+    # If it cannot be known, the run's own claim still loses, and queues drop its successors.
+    with suppress(Exception):
+        facts = facts_of(request, FinalCause.REDELIVERED, Outcome(states.PENDING))
+        if Evidence(request).answer(decision.has_ended(facts)):
             worker_state.task_ready(request)
-            finalize(request, Reason.DECIDED)
+            finalize(request, Reason.REDELIVERED)
 
 
-def _hand_over_if_claimed(request: Any, error: BaseException) -> bool:
+def _hand_over_if_ended(request: Any, error: BaseException) -> bool:
     """Pass a killed run to the finalizer if it already has an outcome. Return whether so."""
-    if _is_requeued_after(request, error):  # its redelivery checks the claim
+    if _is_requeued_after(request, error):  # its redelivery decides
         return False
     is_final = has_failed_permanently(request.task, request.message, error)
+    is_retried = isinstance(error, WorkerLostError) and not is_final
+    facts = facts_of(request, FinalCause.RUN_LOST, Outcome(states.PENDING))
+    question = decision.has_ended_before_kill(facts, is_final=is_final, is_retried=is_retried)
     try:
-        winner = earlier_claim(request, error if is_final else None)
-        if winner is None and not _is_succeeded_django_part(request):
-            return False
-        if winner and winner.needs_run and isinstance(error, WorkerLostError) and not is_final:
-            return False  # its retry provides the value
-    except (RaftMQError, BrokerUnavailable) as problem:
+        with renewed_connections(reuse=True):
+            if not Evidence(request, error).answer(question):
+                return False
+    except Exception as problem:  # noqa: BLE001  from the broker or any result backend
         logger.warning("Cannot check the outcome of task %s yet: %s", request.id, problem)
+        if not facts.is_guarded:
+            return False
     worker_state.task_ready(request)
     finalize(request, Reason.RESULT_LOST, error)
     return True
 
 
-def _is_succeeded_django_part(request: Any) -> bool:
-    """Celery would replace such a part's result with a failure, even after sending the body."""
-    backend = request.task.backend
-    if not request._context.chord or counts_parts_once(backend) or not can_count_again(backend):
-        return False
-    return bool((_read_final_result(request) or {}).get("status") == states.SUCCESS)
+def _has_claimed(request: Any) -> bool:
+    """Return whether a redelivered run has claimed an outcome, which a plain `Ignore` does not."""
+    if request.message.delivery.count > 1 and claims.is_guarded(request.task, request._context):
+        with suppress(RaftMQError, BrokerUnavailable):
+            winner = Evidence(request).claim()
+            return winner is not None and winner.token == request._context.get(FENCING_TOKEN)
+    return False
 
 
 def _is_requeued_after(request: Any, error: BaseException) -> bool:
@@ -233,9 +233,7 @@ def report_end(request: Any, error: BaseException, *, has_returned: bool) -> boo
         return report(message, Event.RETURN)
     fence_run(request._context)
     is_killed = isinstance(error, WorkerLostError | TimeLimitExceeded)
-    return report(message, Event.KILLED) and not (
-        is_killed and _hand_over_if_claimed(request, error)
-    )
+    return report(message, Event.KILLED) and not (is_killed and _hand_over_if_ended(request, error))
 
 
 def keep_if_failed(request: Any, exc_info: Any, error: BaseException) -> None:
@@ -261,14 +259,14 @@ def fail(
         return _hold(request, error.seconds)
     if isinstance(error, AlreadyDecided):
         worker_state.task_ready(request)
-        return finalize(request, Reason.DECIDED)
+        return finalize(request, Reason.REDELIVERED)
     if return_ok or has_failed_permanently(request.task, request.message, error):
-        release_claim(
-            request, has_outcome=not isinstance(error, Retry | Ignore) or has_claimed(request)
+        claims.release(
+            request, has_outcome=not isinstance(error, Retry | Ignore) or _has_claimed(request)
         )
     if isinstance(error, Reject) and not (error.requeue and request.task.acks_late):
         worker_state.task_ready(request)
-        return finalize(request, Reason.REJECTED, error, partial(drop, request))
+        return finalize(request, Reason.REJECTED, error)
     state, request.raftmq.error = record_failure(request, exc_info), error
     if isinstance(error, MemoryError) and request.raftmq.lifecycle.runs_in_process and return_ok:
         request.acknowledge()  # Celery only re-raises the error, which most pools ignore
@@ -276,7 +274,7 @@ def fail(
         if not return_ok:
             return fail_in_main_process(request, error, handle)
         handle()
-        if exc_info.internal and state is EndState.FAILURE and can_read_result(request):
+        if exc_info.internal and state is EndState.FAILURE and _can_read_result(request):
             finalize(request, Reason.TRACER_ERROR, error)
         return None
     finally:
@@ -288,6 +286,10 @@ def fail(
             finish(request, state)
 
 
+def _can_read_result(request: Any) -> bool:
+    return bool(request.store_errors) and abilities_of(request.task.backend).is_readable
+
+
 def fail_in_main_process(request: Any, error: BaseException, handle: Callable[[], object]) -> None:
     """Have Celery store a failure, falling back to the finalizer if the backend raises."""
     try:
@@ -295,11 +297,10 @@ def fail_in_main_process(request: Any, error: BaseException, handle: Callable[[]
             handle()
     except MemoryError:
         raise
-    except ChordBlocked:
-        finalize(request, Reason.CHORD_BLOCKED, error)
-    except Exception:
-        logger.exception("Cannot handle the failure of task %s[%s]", request.name, request.id)
-        finalize(request, Reason.FAILURE_UNSTORED, error)
+    except Exception as problem:
+        if not isinstance(problem, ChordBlocked):
+            logger.exception("Cannot handle the failure of task %s[%s]", request.name, request.id)
+        finalize(request, Reason.UNSTORED, error)
 
 
 def _interrupt(request: Any, cause: Cause) -> None:
@@ -346,19 +347,20 @@ def record_from_result(request: Any) -> None:
 
     Custom strategies, such as batching, run tasks outside the worker's pool.
     """
-    if (meta := _read_final_result(request)) is not None:
-        error = "" if meta["status"] == states.SUCCESS else meta["result"]
-        record_run(request, outcome_of_result(request.task, meta), error=error)
+    if (stored := _read_final_result(request)) is not None and stored.end is not None:
+        record_run(
+            request, stored.end, error="" if stored.state == states.SUCCESS else stored.result
+        )
 
 
-def _read_final_result(request: Any) -> dict[str, Any] | None:
+def _read_final_result(request: Any) -> Outcome | None:
     try:
         with renewed_connections(reuse=True):
-            meta = own_result(request)
+            stored = Evidence(request).result()
     except Exception:  # from the result backend; the message must still be settled
         logger.exception("Cannot read the result of task %s[%s]", request.name, request.id)
         return None
-    return meta if meta is not None and meta["status"] in states.READY_STATES else None
+    return stored.outcome if stored.own_state in states.READY_STATES else None
 
 
 def reserve_result_slot(request: Any) -> None:
@@ -378,7 +380,7 @@ def _ask_for_result(request: Any) -> None:
     # A stored result does not prove that the task was counted in its chord.
     if request.message.run_state.phase is Phase.AWAITING_RESULT and not request.chord:
         with suppress(ResultsUnavailable):
-            if (own_result(request) or {}).get("status") == states.SUCCESS:
+            if Evidence(request).result().own_state == states.SUCCESS:
                 report(request.message, Event.WRITE_STORED)
 
 

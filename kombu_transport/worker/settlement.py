@@ -15,8 +15,10 @@ from kombu.message import Message as KombuMessage
 
 from broker.client import Outcome
 from broker.errors import RaftMQError
+from broker.wire.queues import DEAD_LETTER, Ending
 from kombu_transport.message import Message
 from kombu_transport.runtime.run_states import Effect, Event, Phase, Settlement, advance
+from kombu_transport.worker.outcome.calls import note_parking
 
 logger = logging.getLogger(__name__)
 
@@ -69,6 +71,8 @@ def _settle(message: Message, *details: Any) -> None:
     is_removed = settlement <= Settlement.DROP
     if is_removed:
         crashes.forget(message)
+        if (settlement is Settlement.DROP or _is_dead_letter(message)) and message.is_task:
+            note_parking(message)
     elif settlement is Settlement.REQUEUE_CRASHED:
         crashes.confirm_crash(message)
     else:
@@ -82,6 +86,10 @@ def _settle(message: Message, *details: Any) -> None:
         if is_removed:
             text = "Cannot acknowledge task %s, so it will be redelivered: %s"
             logger.warning(text, message.headers.get("id"), error)
+
+
+def _is_dead_letter(message: Message) -> bool:
+    return message.ending == Ending.UNDELIVERABLE or message.delivery.message.detail == DEAD_LETTER
 
 
 def _send(message: Message, settlement: Settlement, details: tuple[Any, ...]) -> None:

@@ -78,6 +78,7 @@ def prepare_pool_process() -> None:
             from kombu_transport.transport_patches import TRANSPORT_PATCHES
             from kombu_transport.worker.patches import WORKER_PATCHES
 
+            _load_backend(app)
             install(TRANSPORT_PATCHES)
             install(WORKER_PATCHES, app=app)
     memory = shared_memory.current
@@ -114,12 +115,19 @@ def enable_read_ahead(app: Any, prefetch_multiplier: int) -> None:
         assign_setting(app.conf, "broker_transport_options", {**options, "read_ahead": True})
 
 
+def _load_backend(app: Any) -> None:
+    """Import the result backend's module, because only imported ones are patched."""
+    with suppress(Exception):  # Celery reports it when the worker starts
+        app.backend  # noqa: B018
+
+
 def _patch_worker(consumer: Any) -> None:
     """Install the available features before the pool forks."""
     from kombu_transport.transport_patches import TRANSPORT_PATCHES
     from kombu_transport.worker.patches import SESSION_PATCHES, WORKER_PATCHES
 
     roots = {"app": consumer.app, "consumer": consumer}
+    _load_backend(consumer.app)
     install((*TRANSPORT_PATCHES, *WORKER_PATCHES, *SESSION_PATCHES), **roots)
     if missing_names(TRACKING, **roots):  # the imports below could fail too
         return

@@ -32,6 +32,7 @@ from broker.wire.task_ends import CHORD_ERROR, MESSAGE_MAX, EndState, truncate_t
 from kombu_transport.runtime.client import borrow_client
 from kombu_transport.runtime.which_broker import is_raftmq_app
 from kombu_transport.worker.expected_errors import is_expected_chord_error
+from kombu_transport.worker.outcome.facts import Abilities
 
 logger = logging.getLogger(__name__)
 
@@ -42,6 +43,8 @@ FEW_FOLLOWERS: Final = 50
 Each one costs a round trip to the result backend.
 """
 
+CAN_RECOUNT: Final = "can_repeat"
+"""Marks an `on_chord_part_return` that may be repeated. An override in a subclass lacks it."""
 
 MAY_WAIT_FOR_CHORD: Final = ContextVar("raftmq_may_wait_for_chord", default=True)
 """False in a worker's own threads. The chord may be claimed by a pool process that the main loop
@@ -84,7 +87,7 @@ def has_errbacks(backend: Any, context: Any) -> bool:
         return True
     bodies = [task["options"].get("chord") for task in tasks_of_chain(context.chain)]
     # A backend that counts each part once already decides between a chord's body and errbacks.
-    if context.callbacks or not counts_parts_once(backend):
+    if context.callbacks or not abilities_of(backend).decides_chords:
         bodies.append(context.chord)
     return any(
         _errbacks_of(task) for body in filter(None, bodies) for task in (body, *tasks_in(body))
@@ -134,10 +137,9 @@ def failing_rest_of_chain(mark_as_failure: Callable[..., Any], _: object) -> Cal
     return mark_with_chain
 
 
-def finish_failing(backend: Any, chain: Any, failure: Mapping[str, Any]) -> None:
+def finish_failing(backend: Any, chain: Any, state: str, error: Any) -> None:
     """Pass a stored failure on to the rest of its chain, in case a crash has interrupted that."""
     tasks = [task for task in tasks_of_chain(chain) if _needs_state(backend.app, task)]
-    error, state = failure["result"], failure["status"]
     parts = _parts_to_count_again(backend, tasks)
     unfinished = [task for task in tasks if not _is_ready(backend, task["options"]["task_id"])]
     _fail(backend, unfinished, error, state)
@@ -147,7 +149,7 @@ def finish_failing(backend: Any, chain: Any, failure: Mapping[str, Any]) -> None
 
 def _parts_to_count_again(backend: Any, tasks: Iterable[Any]) -> list[Any]:
     """Return the chord parts that already have a final state, if it is safe to count them."""
-    if not can_count_again(backend):
+    if not abilities_of(backend).can_recount:
         return []
     parts = (_context_of(task) for task in tasks if task["options"].get("chord"))
     return [part for part in parts if _is_ready(backend, part.id)]
@@ -208,24 +210,25 @@ def _errbacks_of(signature: Mapping[str, Any]) -> list[Any]:
     return list(maybe_list(signature["options"].get("link_error")) or ())
 
 
-def is_readable(backend: Any) -> bool:
-    """Return whether workers can read results from a backend. With `rpc://`, only callers can."""
-    return not isinstance(backend, DisabledBackend | RPCBackend)
+def abilities_of(backend: Any) -> Abilities:
+    if isinstance(backend, DisabledBackend | RPCBackend):
+        return Abilities(is_readable=False)
+    if getattr(backend, "counts_parts_once", False):  # RaftMQ's
+        return Abilities(can_recount=True, decides_chords=True, names_runs=True)
+    return Abilities(can_recount=hasattr(backend.on_chord_part_return, CAN_RECOUNT))
 
 
-def counts_parts_once(backend: Any) -> bool:
-    """Return whether the backend keeps the first outcome that is reported for a chord part."""
-    return bool(getattr(backend, "counts_parts_once", False))
-
-
-def can_count_again(backend: Any) -> bool:
-    """Return whether it is safe to report a chord part twice. See also `django_chords`."""
-    return counts_parts_once(backend) or hasattr(backend.on_chord_part_return, "can_repeat")
+def count_in_chord(backend: Any, context: Any, state: str, result: Any) -> None:
+    """Count a finished task in its chord, in case its process crashed before doing so."""
+    if context.chord:
+        backend.on_chord_part_return(context, state, result)
+    if state == states.SUCCESS and hasattr(backend, "repair_if_retried"):
+        backend.repair_if_retried(context, result)
 
 
 def _applies_to(backend: Any) -> bool:
     """Return whether a backend is readable and belongs to an application that uses RaftMQ."""
-    return is_readable(backend) and is_raftmq_app(backend.app)
+    return abilities_of(backend).is_readable and is_raftmq_app(backend.app)
 
 
 def _is_ready(backend: Any, task_id: str) -> bool:
@@ -236,7 +239,7 @@ def _fail(backend: Any, tasks: Iterable[Any], error: BaseException, state: str) 
     """Store a failure state for each task, then count the tasks in their chords."""
     contexts = list(map(_context_of, tasks))
     # With other backends, a part that already has a final state has already been counted.
-    is_idempotent = can_count_again(backend)
+    is_idempotent = abilities_of(backend).can_recount
     parts = [
         context
         for context in contexts

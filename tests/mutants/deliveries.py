@@ -137,11 +137,11 @@ def rejected_result_is_written_again(patch: pytest.MonkeyPatch) -> None:
 @mutant(RUN_ORDERS)
 def unstored_failure_is_acknowledged(patch: pytest.MonkeyPatch) -> None:
     """A task stays pending if the result backend is down when it fails."""
-    finalize = "finalize(request, Reason.FAILURE_UNSTORED, error)"
+    finalize = "finalize(request, Reason.UNSTORED, error)"
     edit(patch, runs, "fail_in_main_process", finalize, "pass")
 
 
 @mutant(RUN_ORDERS)
 def rejected_task_is_not_dead_lettered(patch: pytest.MonkeyPatch) -> None:
     """The finalizer acknowledges a message that the task has rejected."""
-    patch.setattr(runs, "drop", lambda request: None)
+    edit(patch, Finalizer, "_settle", "plan.outcome.is_dropped", "False")

@@ -18,6 +18,8 @@ from broker.tasks.history import ShardHistory
 from broker.tasks.statistics import ShardNumbers
 from kombu_transport.channel import Channel
 from kombu_transport.worker import consumer, finalizer, runs
+from kombu_transport.worker.outcome.plans import Execution
+from kombu_transport.worker.outcome.reasons import Reason
 from tests.mutants.edit import edit, edit_everywhere
 from tests.mutants.judges import CLUSTER, COUNTS, LATE_ACKS, MACHINES, RULES, TASK_ENDS, UNENDED
 from tests.mutants.mutant import mutant
@@ -135,13 +137,13 @@ def worker_does_not_say_what_has_ended(patch: pytest.MonkeyPatch) -> None:
 @mutant(TASK_ENDS)
 def lost_task_is_acknowledged_without_a_result(patch: pytest.MonkeyPatch) -> None:
     """A worker acknowledges a lost task without storing its result."""
-    patch.setattr(finalizer, "_store", lambda job, rule: None)
+    patch.setattr(Execution, "_store", lambda self: None)
 
 
 @mutant(TASK_ENDS)
 def lost_task_counts_as_revoked(patch: pytest.MonkeyPatch) -> None:
     """A task whose worker was lost is reported to callers as revoked."""
-    patch.setattr(consumer, "reason_for", lambda ending: finalizer.Reason.REVOKED)
+    patch.setattr(consumer, "reason_for", lambda ending: Reason.REVOKED)
 
 
 # --- tasks that never run -----------------------------------------------------------------
@@ -218,8 +220,14 @@ def body_of_a_removed_task_is_swept_away(patch: pytest.MonkeyPatch) -> None:
 @mutant(TASK_ENDS)
 def removed_task_is_acknowledged_without_a_result(patch: pytest.MonkeyPatch) -> None:
     """A worker acknowledges a purged task without storing its result."""
-    store = "_store(job, rule)"
-    edit(patch, finalizer.Finalizer, "_attempt", store, f"message.ending < REMOVED and {store}")
+    store = "execution.write()"
+    edit(
+        patch,
+        finalizer.Finalizer,
+        "_attempt",
+        store,
+        f"request.message.ending < REMOVED and {store}",
+    )
 
 
 # --- counting -----------------------------------------------------------------------------

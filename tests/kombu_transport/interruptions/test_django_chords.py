@@ -10,7 +10,7 @@ from celery.app.task import Context
 
 from broker.client.queues.selection import redrive
 from kombu_transport.message import QUEUE_PROPERTY, RUN_PROPERTY
-from kombu_transport.worker.outcome_claims import decide
+from kombu_transport.worker.outcome.claims import decide
 from tests.kombu_transport.interruptions.site import WAIT_S, call
 from tests.kombu_transport.lifecycle.backends import postgresql
 from tests.kombu_transport.lifecycle.support import history_of
@@ -77,7 +77,7 @@ def test_chord_counts_part_that_ran_twice_once(
     site.wait_drained()
     site.release("last")
     site.wait_for(expected)
-    later = ["step"] * (1 if has_errback else 2) if is_chain and expected == "undo-body" else []
+    later = ["step"] if is_chain and expected == "undo-body" else []
     assert site.runs() == Counter(["original-x", "redelivery-x", *later, "last", expected])
 
 

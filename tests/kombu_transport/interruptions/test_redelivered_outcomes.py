@@ -14,10 +14,9 @@ from kombu import Connection
 from broker.client.queues.selection import redrive
 from broker.errors import NotFound
 from broker.wire.results import PutResult
-from broker.wire.task_ends import is_derived_id
 from kombu_transport.message import QUEUE_PROPERTY as QUEUE
 from kombu_transport.message import RUN_PROPERTY as RUN
-from kombu_transport.worker.outcome_claims import decide
+from kombu_transport.worker.outcome.claims import decide
 from tests.kombu_transport.interruptions.app import LARGE_BYTES, no_scope
 from tests.kombu_transport.interruptions.site import WAIT_S, call
 from tests.kombu_transport.lifecycle.support import history_of
@@ -204,15 +203,6 @@ def test_failure_that_main_process_reported_is_completed(site, outcome):
     assert site.runs() - Counter(["hanging"]) == Counter(["x", "undo-x"])
     assert result.parent.failed()
     assert isinstance(result.parent.result, TimeLimitExceeded) == (outcome == "hang")
-
-
-def test_errback_of_rejected_task_has_an_id_that_a_redelivery_would_repeat(site):
-    app = site.start().producer()
-    site.worker(queue="first,celery")
-    order(app, "reject").delay()
-    runs = site.client.tasks.runs
-    (undo,) = eventually(lambda: [e for e in runs() if e.task == "undo"], WAIT_S, "the errback")
-    assert is_derived_id(undo.task_id)
 
 
 @pytest.mark.parametrize("second", ["large", "raise"])

@@ -316,7 +316,9 @@ class World:
     def delete(self, key, *args, **options) -> None:
         del self.counters[key]
 
-    put_nowait = delete  # with a time to live of 1 ms
+    def put_nowait(self, key, value, ttl) -> None:
+        if ttl < 1:
+            self.delete(key)
 
     def find_tasks(self, ids):
         return {each: [] for each in ids}

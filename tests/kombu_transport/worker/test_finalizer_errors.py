@@ -8,7 +8,9 @@ from celery.exceptions import BackendStoreError
 from broker.errors import AccessRefused, ContentTooLarge, ResourceExhausted
 from kombu_transport.errors import translate_error
 from kombu_transport.results.states import to_store_error
-from kombu_transport.worker.finalizer import _cannot_succeed, _is_hopeless
+from kombu_transport.worker.finalizer import _cannot_continue
+from kombu_transport.worker.outcome.plans import is_hopeless
+from kombu_transport.worker.outcome.reasons import Reason
 
 
 def as_raised_by_store_result(error):
@@ -23,5 +25,5 @@ def as_raised_by_store_result(error):
 )
 def test_finalizer_stops_only_if_the_task_itself_is_rejected(wrap, kind, stops):
     error = wrap(kind("rejected"))
-    assert _is_hopeless(error) == stops
-    assert _cannot_succeed(SimpleNamespace(state="SUCCESS", unsent=[]), error) == stops
+    assert is_hopeless(error) == stops
+    assert _cannot_continue(SimpleNamespace(reason=Reason.MERGED), error) == stops

@@ -6,7 +6,7 @@ import pytest
 from celery.app.task import Context
 
 from kombu_transport.message import RUN_PROPERTY
-from kombu_transport.worker.outcome_claims import is_contestable
+from kombu_transport.worker.outcome.claims import is_guarded
 
 
 def step(**options):
@@ -31,7 +31,8 @@ BODY = step(link_error=[step()])
         ({"chord": {"task": "without options"}}, False, False),
     ],
 )
-def test_only_runs_with_errbacks_and_successors_are_contestable(links, counts_parts_once, expected):
-    task = SimpleNamespace(backend=SimpleNamespace(counts_parts_once=counts_parts_once))
+def test_only_runs_with_errbacks_and_successors_are_guarded(links, counts_parts_once, expected):
+    backend = SimpleNamespace(counts_parts_once=counts_parts_once, on_chord_part_return=None)
+    task = SimpleNamespace(backend=backend)
     context = Context(links, properties={RUN_PROPERTY: (1, 1)}, fencing_token=1)
-    assert is_contestable(task, context) is expected
+    assert is_guarded(task, context) is expected

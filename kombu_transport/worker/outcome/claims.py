@@ -15,12 +15,8 @@ Claims are final values in the broker's result store, whichever result backend t
 from __future__ import annotations
 
 import logging
-from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from hashlib import blake2b
+from contextlib import suppress
 from typing import Any, Final
-from uuid import NAMESPACE_OID, uuid5
 
 import msgspec
 from celery.exceptions import Ignore
@@ -30,19 +26,16 @@ from kombu.utils.encoding import str_to_bytes
 
 from broker.client import Client
 from broker.errors import Refused
-from broker.wire.deduplication import id_digest
+from broker.task_model.workflows import nodes_in
 from broker.wire.results import PutResult
 from broker.wire.task_ends import EndState
-from kombu_transport.message import FENCING_TOKEN, QUEUE_PROPERTY, RUN_PROPERTY, Message
-from kombu_transport.publishing.task_call import STEP_NAMER
+from kombu_transport.message import FENCING_TOKEN
+from kombu_transport.publishing.steps import current_steps
+from kombu_transport.worker.outcome.calls import has_message, message_key
+from kombu_transport.worker.outcome.facts import Claim
 from kombu_transport.worker.workflows import has_errbacks
 
-logger = logging.getLogger(__name__)
-
-KEY_PREFIX: Final = "raftmq-outcome-"
-
-STEP_WINDOW_S: Final = 600
-"""Time for which a queue recognizes a successor, in case the finalizer sends it again."""
+logger = logging.getLogger("kombu_transport.worker.outcome_claims")  # its released name
 
 KEEP_S: Final = 7 * 86_400
 """Time for which a claim is kept. That of a lost run outlasts its message's settlement."""
@@ -53,52 +46,18 @@ so these must not outnumber the results, which Celery keeps for a day.
 """
 
 
-class Claim(msgspec.Struct, frozen=True, array_like=True):
-    """A claim on the outcome of a run."""
-
-    is_success: bool
-    token: int  #: the fencing token of the claimant's delivery
-    value: tuple[bytes, str, str] | None = None  #: (data, content type, encoding), if it was kept
-    #: `RETRY` or `IGNORED` if `value` is the signature of a retry or replacement, and `FAILURE` if
-    #: it is an exception. `IGNORED` without `is_success` marks a released claim.
-    outcome: EndState = EndState.SUCCESS
-    cleared: tuple[str, ...] = ()  #: the successors that are absent, or that the task has removed
-
-    @property
-    def is_lost(self) -> bool:
-        """Whether the run was given up without an outcome, so that a later delivery may run."""
-        return not self.is_success and self.outcome is not EndState.FAILURE
-
-    @property
-    def needs_run(self) -> bool:
-        """Whether only another run can provide a value that the claim could not hold."""
-        return self.is_success and self.value is None
-
-    @property
-    def has_outcome(self) -> bool:
-        """Whether the claimant's run has ended, even if the claim has been released since."""
-        return not self.is_lost or self.outcome is EndState.IGNORED
-
-
 class AlreadyDecided(Ignore):
     """Reports to the worker's main process that an earlier delivery has claimed the outcome."""
 
 
-def is_contestable(task: Any, context: Any) -> bool:
+def is_guarded(task: Any, context: Any) -> bool:
     """Return whether a run has both successors and errbacks."""
-    if not (context.chain or context.callbacks or context.chord):
-        return False
-    if RUN_PROPERTY not in (context.properties or ()) or context.get(FENCING_TOKEN) is None:
+    if not ((context.chain or context.callbacks or context.chord) and has_message(context)):
         return False
     try:
         return has_errbacks(task.backend, context)
     except (AttributeError, LookupError, TypeError, RecursionError):  # invalid signatures
         return False
-
-
-def claim_key(context: Any) -> str:
-    run = context.properties[QUEUE_PROPERTY], context.properties[RUN_PROPERTY][1], context.id
-    return KEY_PREFIX + blake2b(ascii(run).encode(), digest_size=16).hexdigest()
 
 
 def lost_claim(context: Any) -> Claim:
@@ -115,10 +74,19 @@ def failure_claim(task: Any, context: Any, error: BaseException) -> Claim:
 def success_claim(task: Any, context: Any, value: Any, outcome: EndState) -> Claim:
     token = context.get(FENCING_TOKEN)
     cleared = tuple(name for name in ("chain", "callbacks") if not context.get(name))
+    steps = getattr(current_steps(), "key", "")
+    if outcome is EndState.IGNORED and _generates_workflows(value):
+        steps += "/decoded"  # Celery would draw its IDs in another order, so it is sent whole
     for serializer in (task.serializer, task.app.conf.result_serializer):
         with suppress(EncodeError):
-            return Claim(True, token, _encode(value, serializer), outcome, cleared)
+            return Claim(True, token, _encode(value, serializer), outcome, cleared, steps)
     return Claim(True, token, None, outcome)
+
+
+def _generates_workflows(signature: Any) -> bool:
+    members = (each for node in nodes_in(signature) for each in (node.parts, node.header))
+    generators = (each for each in members if type(each) not in (list, tuple))
+    return any(member.get("subtask_type") for each in generators for member in each)
 
 
 def _encode(value: Any, serializer: str) -> tuple[bytes, str, str]:
@@ -134,7 +102,7 @@ def claimed_value(app: Any, value: tuple[bytes, str, str]) -> Any:
 
 def decide(client: Client, context: Any, claim: Claim | None) -> Claim | None:
     """Make a claim, or with None only read, and return the claim that has won. Idempotent."""
-    key = first = claim_key(context)
+    key = first = message_key(context)
     while True:
         if claim is not None and _store(client, key, claim):
             return claim
@@ -158,13 +126,17 @@ def _store(client: Client, key: str, claim: Claim) -> bool:
         return False
 
 
-def release(message: Message, context: Any, *, has_outcome: bool) -> None:
-    """Have a claim removed once its message is settled, so that a redriven one can run.
+def release(request: Any, *, has_outcome: bool = True) -> None:
+    """Have a run's claim removed once its message is settled, so that a redriven one can run.
 
     The run of an earlier delivery may not have ended yet. If this one has an outcome, a claim
     without a value is left to stop that run. Later deliveries skip it like that of a lost run.
     """
-    key, envelope = claim_key(context), message.delivery.message
+    links, message = request._payload[2], request.message
+    has_links = isinstance(links, dict) and any(links.values())  # cheaper than `_context`
+    if not (has_links and is_guarded(request.task, request._context)):
+        return
+    key, envelope = message_key(request._context), message.delivery.message
     if envelope.count <= 1 or not has_outcome:
         message._delete_when_settled(key)
         return
@@ -172,54 +144,3 @@ def release(message: Message, context: Any, *, has_outcome: bool) -> None:
     message._delete_when_settled(
         key, lambda seq: PutResult(seq, key, rest, RELEASED_MS, final=True, unless_final=False)
     )
-
-
-def deduplicate_successors(context: Any, window_s: int) -> None:
-    """Give each task that the run sends from now on an ID that is the same on every worker.
-
-    The ID depends on the task ID. A linked workflow that has none yet is thus sent again whole,
-    because a chord cannot be completed under another group ID.
-    """
-    key = claim_key(context)
-    for number, callback in enumerate(context.callbacks or ()):
-        if not callback.get("subtask_type"):
-            task_id = str(uuid5(NAMESPACE_OID, f"{key}/{number}"))
-            callback["options"] = {"task_id": task_id, **(callback.get("options") or {})}
-    _name_steps(context, key, window_s)
-
-
-def deduplicate_errbacks(context: Any, failure: Claim, window_s: int) -> None:
-    """Do the same for the errbacks that a failed run sends as tasks."""
-    key = f"{claim_key(context)}/{failure.token}"  # a redriven message can fail again
-
-    def with_id(number: int, errback: Any) -> Any:
-        if not isinstance(errback, dict) or errback.get("subtask_type"):
-            return errback
-        task_id = str(uuid5(NAMESPACE_OID, f"{key}/errback/{number}"))
-        return {**errback, "options": {"task_id": task_id, **(errback.get("options") or {})}}
-
-    if isinstance(context.errbacks, list | tuple):  # with pickle, later steps share these objects
-        context.errbacks = [with_id(*each) for each in enumerate(context.errbacks)]
-    _name_steps(context, key, window_s)
-
-
-@contextmanager
-def deduplicating(context: Any, key: str, window_s: int) -> Iterator[None]:
-    """Have queues drop each task of this block that a block with the same key has already sent."""
-    earlier = getattr(context, STEP_NAMER, None)
-    _name_steps(context, key, window_s)
-    try:
-        yield
-    finally:
-        setattr(context, STEP_NAMER, earlier)
-
-
-def _name_steps(context: Any, key: str, window_s: int) -> None:
-    counts = Counter[str]()
-
-    def name_step(task: str) -> tuple[int, int]:
-        counts[task] += 1
-        digest = id_digest(ascii((key, task, counts[task])))
-        return int.from_bytes(digest, "little") >> 1, window_s * 1000
-
-    setattr(context, STEP_NAMER, name_step)

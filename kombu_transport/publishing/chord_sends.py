@@ -1,0 +1,103 @@
+"""Identifies each send of a chord, and prepares the result backend for it once.
+
+A chord's own IDs cannot tell a rerun's send from a new one, because a frozen chord keeps them. The
+ID of the send travels in the body's options, so that every part has it.
+
+Applications on other brokers use this module too, so it imports the rest of RaftMQ late.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial, wraps
+from typing import Any, Final
+from uuid import uuid4
+
+from kombu_transport.publishing.steps import NOTE_PREFIX, NOTE_S, Steps, current_steps
+from kombu_transport.runtime.which_broker import is_raftmq_app
+
+logger = logging.getLogger(__name__)
+
+SEND_ID: Final = "raftmq_chord_send"
+IS_POLLED: Final = "raftmq_chord_is_polled"
+"""Options of a chord's body. The second one marks a chord that `celery.chord_unlock` finishes."""
+
+
+def identifying_send(run: Callable[..., Any], _: object) -> Callable[..., Any]:
+    """Wrap `chord.run`."""
+
+    @wraps(run)
+    def run_identified(self: Any, /, header: Any, body: Any, *args: Any, **options: Any) -> Any:
+        app = options.get("app") or self.app
+        if len(args) <= 1 and _uses_raftmq(app):  # the next argument would be `app`
+            for name in (SEND_ID, IS_POLLED):  # of an enclosing chord, whose body this one is
+                for inherited in (options, self.options, body.options):
+                    inherited.pop(name, None)
+            steps = current_steps()
+            body.options[SEND_ID] = uuid4().hex if steps is None else steps.draw()
+            backend = _Overriding(app.backend, apply_chord=partial(_prepare_once, app))
+            options["app"] = _Overriding(app, backend=backend)
+        return run(self, header, body, *args, **options)
+
+    return run_identified
+
+
+def _uses_raftmq(app: Any) -> bool:
+    try:
+        return is_raftmq_app(app)
+    except Exception:  # noqa: BLE001  from another transport, which the sender may not be using
+        return False
+
+
+class _Overriding:
+    """Stands in for an object with some other attributes. `chord.run` has no hook."""
+
+    def __init__(self, original: Any, **attributes: Any) -> None:
+        vars(self).update(attributes, _original=original)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._original, name)
+
+
+def _prepare_once(app: Any, header: Any, body: Any, **options: Any) -> None:
+    """Preparing a chord again could reset its count, while queues drop the repeated parts."""
+    if (steps := current_steps()) is None:
+        return _prepare(app, header, body, options)
+    from broker.errors import Refused
+    from kombu_transport.publishing.broker_requests import with_broker
+
+    key, (group_id, parts) = NOTE_PREFIX + body.options[SEND_ID], header
+    list(parts)  # a generator header draws its IDs now, even if nothing is prepared
+    with suppress(Refused):
+        if with_broker(app, lambda client: client.results.get(key)) is not None:
+            return steps.repeated_chords.add(group_id)
+    with Steps(key):
+        _prepare(app, header, body, options)
+    try:
+        with_broker(app, lambda client: client.results.put(key, b"{}", ttl=NOTE_S))
+    except Refused as error:
+        logger.warning("A crash would repeat the parts of chord %s: %s", group_id, error)
+        steps.send_whole()
+    return None
+
+
+def _prepare(app: Any, header: Any, body: Any, options: dict[str, Any]) -> None:
+    if _is_counted_in_transaction(backend := app.backend):
+        body.options[IS_POLLED] = True
+        backend.fallback_chord_unlock(app.GroupResult(*header), body, **options)
+    else:
+        backend.apply_chord(header, body, **options)
+
+
+def _is_counted_in_transaction(backend: Any) -> bool:
+    """Return whether workers would not see django-celery-results' counter before a commit."""
+    module = sys.modules.get("django_celery_results.backends.database")
+    if module is None or not isinstance(backend, module.DatabaseBackend):
+        return False
+    from django.db import router, transaction
+    from django_celery_results.models import ChordCounter
+
+    return not transaction.get_autocommit(router.db_for_write(ChordCounter))

@@ -1,0 +1,149 @@
+"""Names the message and the call of a run, which are the keys of its `Steps`.
+
+A *call* is a task's first message, with the retries and replacements that continue it. Successors
+and errbacks belong to the call, so they are sent once even if a rerun ends differently. A retry or
+a replacement belongs to the message that sends it, so a task can loop.
+
+Anything else that sends or redrives a message starts a new call.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from hashlib import blake2b
+from typing import Any, Final
+
+from broker.errors import RaftMQError
+from broker.wire.queues import DEATHS
+from kombu_transport.errors import BrokerUnavailable
+from kombu_transport.message import FENCING_TOKEN, QUEUE_PROPERTY, RUN_PROPERTY, Message
+from kombu_transport.publishing.celery_wrappers import RETRY_OPTIONS
+from kombu_transport.publishing.chord_sends import SEND_ID
+from kombu_transport.publishing.steps import NOTE_PREFIX, NOTE_S, Steps
+
+logger = logging.getLogger(__name__)
+
+CALL_PROPERTY: Final = "raftmq_continues"
+"""The property of a retry or replacement: the task ID, queue and call of the run that sent it.
+
+It is not a header, because Celery copies those into every signature that is built from a request.
+"""
+REDRIVEN_PROPERTY: Final = "raftmq_redriven"
+"""Set by the worker on a message that was redriven in place: the time in ms when it was parked."""
+BEGAN: Final = "raftmq_began"
+"""The request attribute with the time at which the task's function was called."""
+TIMEOUT_S: Final = 5.0
+
+_CONTINUED: Final = "raftmq_continued"  #: the number of retries and replacements of a run
+
+
+def has_message(context: Any) -> bool:
+    """Return whether a request context belongs to a delivery from RaftMQ."""
+    is_named = RUN_PROPERTY in (getattr(context, "properties", None) or ())
+    return is_named and getattr(context, FENCING_TOKEN, None) is not None
+
+
+def message_key(context: Any) -> str:
+    """Return a name that all deliveries of a message share. It is also the key of their claim."""
+    properties = context.properties
+    return _key_of(properties[QUEUE_PROPERTY], properties[RUN_PROPERTY][1], context.id)
+
+
+def _key_of(*message: object) -> str:
+    return "raftmq-outcome-" + blake2b(ascii(message).encode(), digest_size=16).hexdigest()
+
+
+def _sender_key(context: Any) -> str:
+    return f"{message_key(context)}{context.properties.get(REDRIVEN_PROPERTY, '')}"
+
+
+def _call_key(context: Any) -> str:
+    properties = context.properties
+    if hasattr(context, _CONTINUED):  # it has gone on after a retry, so the task ends twice
+        return f"{_sender_key(context)}/continued"
+    match properties.get(CALL_PROPERTY):
+        case [context.id, str(queue), str(call)]:
+            # An exchange can copy a message to several queues, and each copy is a call.
+            is_copy = context.delivery_info.get("exchange") and queue != properties[QUEUE_PROPERTY]
+            if not (is_copy or context.get(DEATHS) or REDRIVEN_PROPERTY in properties):
+                return call
+    return _sender_key(context)
+
+
+def successor_steps(context: Any) -> Steps:
+    """Return the block for a task's callbacks and the next step of its chain."""
+    key = _call_key(context) if has_message(context) else None
+    return Steps(key, (context.callbacks or None, (context.chain or ())[-1:]))
+
+
+def key_in_call(context: Any, purpose: str) -> str | None:
+    return f"{_call_key(context)}/{purpose}" if has_message(context) else None
+
+
+def body_steps(chord_key: str, body: Any, part: Any) -> Steps:
+    """Return the block in which a part finishes its chord, with the body or the errbacks."""
+    options = body.get("options") if isinstance(body, dict) else None
+    send_id = (options or {}).get(SEND_ID)
+    if send_id is None and has_message(part):  # from a client before 0.5.0
+        send_id = _sender_key(part)
+    return Steps(send_id and f"{send_id}/{chord_key}", body)
+
+
+def continuation_steps(context: Any, content: str) -> Steps:
+    """Return the block for a run's next retry, or its replacement with the digest `content`."""
+    number = getattr(context, _CONTINUED, 0)
+    return Steps(f"{_sender_key(context)}/{number}/{content}" if has_message(context) else None)
+
+
+@contextmanager
+def retrying_once(context: Any) -> Iterator[None]:
+    with continuation_steps(context, "retry") as steps:
+        setattr(context, RETRY_OPTIONS, call_options(context))
+        try:
+            yield
+        finally:
+            vars(context).pop(RETRY_OPTIONS, None)
+            note_continued(context, steps)
+
+
+def note_continued(context: Any, steps: Steps) -> None:
+    if steps.has_sent:
+        setattr(context, _CONTINUED, getattr(context, _CONTINUED, 0) + 1)
+
+
+def call_options(context: Any) -> dict[str, Any]:
+    """Return the options for the task that takes over a run's ID. Only one continues the call."""
+    if not has_message(context) or hasattr(context, _CONTINUED):
+        return {}
+    return {CALL_PROPERTY: [context.id, context.properties[QUEUE_PROPERTY], _call_key(context)]}
+
+
+# --- messages that are redriven in place --------------------------------------------------
+
+
+def note_parking(message: Message) -> None:
+    """Record that a message may be parked. The broker redrives it as if it had been requeued."""
+    with suppress(RaftMQError, BrokerUnavailable):
+        message.client.results.put_nowait(_note_key(message), b"%d" % _now_ms(), ttl=NOTE_S)
+
+
+def detect_redrive(message: Message) -> None:
+    """Set `REDRIVEN_PROPERTY` on a redelivered message that was or may have been parked."""
+    try:
+        if parked := message.client.results.get(_note_key(message), timeout=TIMEOUT_S):
+            message.properties[REDRIVEN_PROPERTY] = int(parked)
+    except (RaftMQError, BrokerUnavailable) as error:
+        logger.warning("Task %s may repeat its successors: %s", message.headers["id"], error)
+        message.properties[REDRIVEN_PROPERTY] = _now_ms()
+
+
+def _note_key(message: Message) -> str:
+    delivery = message.delivery
+    return NOTE_PREFIX + _key_of(delivery.queue, delivery.message.id, message.headers["id"])
+
+
+def _now_ms() -> int:
+    return int(time.time() * 1000)

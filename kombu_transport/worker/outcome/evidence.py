@@ -1,0 +1,278 @@
+"""Gathers the facts about a task, and answers the reads of a decision."""
+
+from __future__ import annotations
+
+import logging
+import time
+from contextlib import suppress
+from typing import Any, Final
+
+from billiard.exceptions import WorkerLostError
+from celery import states
+from celery.exceptions import Reject
+from celery.worker import state as worker_state
+from kombu.exceptions import KombuError
+
+from broker.client import Client, TaskFilter
+from broker.errors import InvalidArgument
+from broker.task_model.dead_letters import is_dead_place
+from broker.task_model.status import EARLY_FIELD, RUN_FIELD, SLACK_MS, result_time_ms
+from broker.task_model.workflows import parse_links, parse_signature
+from broker.wire.queues import DEAD_LETTER, DEATHS, Ending, removal_reason
+from broker.wire.task_ends import EndState
+from kombu_transport.message import Message
+from kombu_transport.reconnection import waiting_until_stopping
+from kombu_transport.worker.dead_letters import drops_on_failure, retries_on_worker_lost
+from kombu_transport.worker.django_chords import reading_primary
+from kombu_transport.worker.finalization import exception_info
+from kombu_transport.worker.outcome import claims
+from kombu_transport.worker.outcome.calls import REDRIVEN_PROPERTY
+from kombu_transport.worker.outcome.decision import Decision, T
+from kombu_transport.worker.outcome.facts import (
+    Cause,
+    Claim,
+    DeadLetter,
+    Facts,
+    Origin,
+    Outcome,
+    Signal,
+    Stored,
+)
+from kombu_transport.worker.records import outcome_of_result
+from kombu_transport.worker.report import active_requests, reports_run
+from kombu_transport.worker.settlement import adopt_redelivery
+from kombu_transport.worker.workflows import abilities_of, needs_value
+
+logger = logging.getLogger(__name__)
+
+MERGES_MAX: Final = 100
+"""Maximum number of successive merges that are followed. Beyond it, the call is revoked."""
+
+
+def facts_of(request: Any, cause: Cause, outcome: Outcome, calls_errbacks: bool = True) -> Facts:
+    task, context, message = request.task, request._context, request.message
+    return Facts(
+        cause,
+        outcome,
+        abilities_of(task.backend),
+        calls_errbacks,
+        is_guarded=claims.is_guarded(task, context),
+        is_late=bool(task.acks_late),
+        is_part=bool(context.chord),
+        has_links=bool(context.chord or context.chain or context.errbacks),
+        may_retry=_retries_if_lost(request),
+        is_recorded=bool(message.delivery.end),
+        deliveries=message.delivery.count,
+        is_marked=bool(message.ending),
+        is_dead_letter=message.delivery.message.detail == DEAD_LETTER,
+        is_revoked=request.id in worker_state.revoked,
+        stores_result=not request.ignore_result,
+        passes_value=cause is Cause.MERGED and needs_value(context),
+    )
+
+
+def _retries_if_lost(request: Any) -> bool:
+    task = request.task
+    if not (retries_on_worker_lost(task) and request.raftmq.is_readable):
+        return False
+    return task.max_retries is None or (request._context.retries or 0) < task.max_retries
+
+
+class Evidence:
+    """Has a method for each `Read`. `error` is what the task fails with if it has no outcome."""
+
+    def __init__(self, request: Any, error: Any = None) -> None:
+        self._request, self._message, self._error = request, request.message, error
+        self.winner: Claim | None = None  #: the claim that was read last
+
+    def answer(self, decision: Decision[T]) -> T:
+        """Carry out the reads of a decision, and return its result."""
+        answer = None
+        while True:
+            try:
+                read = decision.send(answer)
+            except StopIteration as stop:
+                result: T = stop.value
+                return result
+            answer = getattr(self, read.name.lower())()
+
+    # --- claims ---------------------------------------------------------------------------
+
+    def claim(self, own: Claim | None = None) -> Claim | None:
+        client = self._message.client
+        with waiting_until_stopping(client.timeout):
+            self.winner = claims.decide(client, self._request._context, own)
+        return self.winner
+
+    def claim_loss(self) -> Claim | None:
+        """Claim that the run was lost, and return an outcome that came first."""
+        winner = self.claim(claims.lost_claim(self._request._context))
+        return None if winner is None or winner.is_lost else winner
+
+    def claim_failure(self) -> Claim | None:
+        request = self._request
+        own = claims.failure_claim(request.task, request._context, self._error)
+        if (winner := self.claim(own)) == own:
+            claims.release(request)
+        return None if winner is None or winner == own or winner.is_lost else winner
+
+    def claimed_outcome(self) -> Outcome | None:
+        """Decode the claim. Return None for a success whose value is missing or not accepted."""
+        claim, task = self.winner, self._request.task
+        assert claim is not None
+        if claim.is_success:
+            with suppress(KombuError):
+                if claim.value is not None:
+                    value = claims.claimed_value(task.app, claim.value)
+                    return _claimed_success(claim.outcome, value)
+            return None
+        error: Any = WorkerLostError("The task failed, but its error was lost with its process.")
+        if claim.value is not None:
+            with suppress(Exception):  # from its class, or a serializer that is not accepted
+                error = task.backend.exception_to_python(
+                    claims.claimed_value(task.app, claim.value)
+                )
+        end = outcome_of_result(task, {"status": states.FAILURE, "result": error})
+        is_expected = end is EndState.EXPECTED
+        return Outcome(
+            states.FAILURE,
+            error,
+            end if is_expected else EndState.FAILURE,
+            error,
+            Signal.FAILURE,
+            dead_letter=DeadLetter.NEVER if is_expected else DeadLetter.WITH_KEEP_FAILED,
+            is_dropped=isinstance(error, Reject) or drops_on_failure(task),
+        )
+
+    # --- the result backend ---------------------------------------------------------------
+
+    def result(self) -> Stored:
+        meta = self._read(self._request.id) if self._request.store_errors else None
+        if meta is None or meta["status"] == states.PENDING:
+            return Stored()
+        return Stored(self._outcome_of(meta), origin_of(meta, self._message))
+
+    def next_step_state(self) -> str:
+        """Return the state of the chain's next task, which is `RECEIVED` while it is queued."""
+        steps, _ = parse_links({"chain": self._request._context.chain})
+        if not (steps and (next_id := parse_signature(steps[0]).options.get("task_id"))):
+            return str(states.PENDING)
+        is_queued = _live_messages(self._message.client, next_id)
+        return str(states.RECEIVED if is_queued else self._read(next_id)["status"])
+
+    def _read(self, task_id: str) -> dict[str, Any]:
+        if abilities_of(backend := self._request.task.backend).is_readable:
+            # No state can be stored under some IDs, and Celery cannot decode every custom one.
+            with suppress(InvalidArgument, ValueError, LookupError, TypeError):
+                return dict(reading_primary(backend).get_task_meta(task_id, cache=False))
+        return {"status": states.PENDING}
+
+    def _outcome_of(self, meta: dict[str, Any]) -> Outcome:
+        is_final = meta["status"] in states.READY_STATES
+        end = outcome_of_result(self._request.task, meta) if is_final else None
+        return Outcome(meta["status"], meta.get("result"), end, traceback=meta.get("traceback"))
+
+    # --- the broker and its workers -------------------------------------------------------
+
+    def has_other_message(self) -> bool:
+        delivery = self._message.delivery
+        found = _live_messages(self._message.client, self._request.id)
+        return any((each.queue, each.id) != (delivery.queue, delivery.message.id) for each in found)
+
+    def is_redriven(self) -> bool:
+        found = _live_messages(self._message.client, self._request.id)
+        return any(each.queue == self._message.delivery.queue for each in found)
+
+    def adopt_run(self) -> bool:
+        """Have a run that is still active in this worker settle the message."""
+        for running in (each.message for each in active_requests()):
+            if isinstance(running, Message) and running.is_redelivered_as(self._message):
+                self._log_running("this worker")
+                adopt_redelivery(running, self._message)
+                return True
+        return False
+
+    def recent_end(self) -> EndState | None:
+        recent = tuple(self._message.lifecycle.recent_runs)
+        return next((end for run_id, end in recent if run_id == self._message.run_id), None)
+
+    def runs_elsewhere(self) -> bool:
+        sessions = (each for each in self._message.client.inspect("sessions") if each["connected"])
+        if is_running := any(reports_run(each["info"], self._message) for each in sessions):
+            self._log_running("another worker")
+        return is_running
+
+    def _log_running(self, where: str) -> None:
+        logger.info(
+            "Task %s[%s] is still running in %s", self._request.name, self._request.id, where
+        )
+
+    def send_retry(self) -> bool:
+        return bool(self._request._retry_worker_lost(self._error, exception_info(self._error)))
+
+    # --- the call that a merged call waits for --------------------------------------------
+
+    def first_call_result(self) -> Stored:
+        """A failure from before this message was redriven has no origin."""
+        envelope = self._message.delivery.message
+        meta = self._read(envelope.detail)
+        is_outdated = (
+            DEATHS in self._message.headers
+            and meta["status"] in states.PROPAGATE_STATES
+            and (result_time_ms(meta, time.time()) or 0) <= envelope.sent_ms
+        )
+        return Stored(self._outcome_of(meta), Origin.NONE if is_outdated else Origin.LIKELY_OWN)
+
+    def first_call_is_unfinished(self) -> bool:
+        client, task_id = self._message.client, self._message.delivery.message.detail
+        # The broker does not keep the message while a 0.1.0 worker runs it, so check reports too.
+        return any(map(_is_live, client.trace_task(task_id))) or any(
+            running == task_id
+            for session in client.inspect("sessions")
+            if session["connected"]
+            for running, *_ in session["info"].get("tasks", ())
+        )
+
+    def first_call_end(self) -> tuple[str, str]:
+        """Return its ID, and how its last run ended, following a retry that was merged too."""
+        first = task_id = self._message.delivery.message.detail
+        history = self._message.client.tasks.history
+        for _ in range(MERGES_MAX):
+            runs = history(TaskFilter(task_id=task_id), limit=1, check_gap=False).runs
+            if not runs or runs[0].state != "merged":
+                return first, runs[0].state if runs else ""
+            task_id = runs[0].message.removeprefix(removal_reason(Ending.MERGED, ""))
+        return first, "merged"
+
+
+def _claimed_success(end: EndState, value: Any) -> Outcome:
+    if end is not EndState.SUCCESS:  # the value is a retry or a replacement
+        return Outcome(states.PENDING, value, end)
+    note = "its process was lost after the task had returned"
+    return Outcome(states.SUCCESS, value, end, note, Signal.SUCCESS)
+
+
+def origin_of(meta: dict[str, Any], message: Message) -> Origin:
+    """Return which message has stored a result. Other backends only tell when that happened."""
+    envelope = message.delivery.message
+    if run := meta.get(RUN_FIELD):
+        if run[1] == envelope.id and abs(run[0] - envelope.sent_ms) < SLACK_MS:
+            is_doubtful = EARLY_FIELD in meta or REDRIVEN_PROPERTY in message.properties
+            return Origin.LIKELY_OWN if is_doubtful else Origin.OWN
+        if run[0] <= envelope.sent_ms:
+            return Origin.NONE
+        return Origin.OWN_RETRY if run[2] > (message.headers.get("retries") or 0) else Origin.LATER
+    if (stored_ms := result_time_ms(meta, time.time())) is not None and envelope.sent_ms:
+        is_own = stored_ms + SLACK_MS >= envelope.sent_ms
+    else:  # only a redriven dead letter is known to have an earlier failure
+        is_own = meta["status"] not in states.PROPAGATE_STATES or DEATHS not in message.headers
+    return Origin.LIKELY_OWN if is_own else Origin.NONE
+
+
+def _live_messages(client: Client, task_id: str) -> list[Any]:
+    return [each for each in client.find_tasks([task_id])[task_id] if _is_live(each)]
+
+
+def _is_live(place: Any) -> bool:
+    """Return whether a message in the broker can still run, that is, it is not a dead letter."""
+    return not is_dead_place(place.queue, place.state)

@@ -1,0 +1,192 @@
+"""What `decision` is told about a task, what it can ask for, and what it returns."""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import Any, NamedTuple
+
+import msgspec
+from celery import states
+
+from broker.wire.task_ends import EndState
+
+
+class Abilities(NamedTuple):
+    """What a result backend can do. See `workflows.abilities_of`."""
+
+    is_readable: bool = True  #: with `rpc://`, only the caller can read a result
+    can_recount: bool = False  #: a chord's part may be reported twice
+    decides_chords: bool = False  #: a chord either sends its body or calls its errbacks
+    names_runs: bool = False  #: a result names its message, and writes can be fenced
+
+
+class Cause(Enum):
+    """Why a worker has to decide a task's outcome."""
+
+    CERTAIN = auto()  #: nothing can contradict the reason
+    REDELIVERED = auto()  #: an earlier run has ended, but the message was not settled
+    WORKER_LOST = auto()
+    RUN_LOST = auto()  #: the last run has not reported its outcome, and is not running
+    TRACER_ERROR = auto()  #: Celery's tracer has failed, and then tried to report that
+    UNSTORED = auto()  #: this worker has failed to store a failure
+    REJECTED_SUCCESS = auto()  #: a result or a successor was rejected for good
+    REMOVED = auto()  #: revoked, expired or removed from its queue
+    MERGED = auto()
+
+
+class Signal(Enum):
+    """Specifies which Celery signal and event announce a final state."""
+
+    SUCCESS = auto()  #: only the event
+    FAILURE = auto()
+    REVOKED = auto()
+    NONE = auto()
+
+
+class DeadLetter(Enum):
+    """Specifies when a task that the worker marks as failed is also kept in `celery.failed`."""
+
+    NEVER = auto()
+    WITH_KEEP_FAILED = auto()
+    ALWAYS = auto()
+
+
+class Outcome(NamedTuple):
+    """How a task has ended."""
+
+    state: str
+    result: Any = None  #: an exception, a return value, or the signature that continues the task
+    end: EndState | None = None  #: for the task history; None if the run is already recorded
+    note: BaseException | str = ""  #: the error in the task history
+    signal: Signal = Signal.NONE
+    traceback: str | None = None
+    dead_letter: DeadLetter = DeadLetter.NEVER
+    is_dropped: bool = False  #: the message is rejected, and goes to the dead-letter exchange
+
+
+class Claim(msgspec.Struct, frozen=True, array_like=True):
+    """A claim on the outcome of a run, as stored in the cluster. Add fields only at the end."""
+
+    is_success: bool
+    token: int  #: the fencing token of the claimant's delivery
+    value: tuple[bytes, str, str] | None = None  #: (data, content type, encoding), if it was kept
+    #: `RETRY` or `IGNORED` if `value` is the signature of a retry or replacement, and `FAILURE` if
+    #: it is an exception. `IGNORED` without `is_success` marks a released claim.
+    outcome: EndState = EndState.SUCCESS
+    cleared: tuple[str, ...] = ()  #: the successors that are absent, or that the task has removed
+    steps: str = ""  #: the key of the `Steps` in which a retry or replacement is sent
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the run was given up without an outcome, so that a later delivery may run."""
+        return not self.is_success and self.outcome is not EndState.FAILURE
+
+    @property
+    def needs_run(self) -> bool:
+        """Whether only another run can provide a value that the claim could not hold."""
+        return self.is_success and self.value is None
+
+    @property
+    def has_outcome(self) -> bool:
+        """Whether the claimant's run has ended, even if the claim has been released since."""
+        return not self.is_lost or self.outcome is EndState.IGNORED
+
+
+class Origin(Enum):
+    """Which message a stored state comes from. Task IDs can be reused."""
+
+    NONE = auto()  #: nothing is stored, or an earlier message has stored it
+    LIKELY_OWN = auto()  #: by its time, or stored by the task's own code
+    OWN = auto()
+    LATER = auto()
+    OWN_RETRY = auto()  #: a later message with a higher retry count
+
+
+class Stored(NamedTuple):
+    """A task's state in the result backend."""
+
+    outcome: Outcome = Outcome(states.PENDING)
+    origin: Origin = Origin.NONE
+
+    @property
+    def own_state(self) -> str:
+        is_own = self.origin in (Origin.OWN, Origin.LIKELY_OWN)
+        return self.outcome.state if is_own else str(states.PENDING)
+
+    @property
+    def proves_success(self) -> bool:
+        """Whether this message has run and sent its successors, which Celery does first."""
+        return self.origin is Origin.OWN and self.outcome.state == states.SUCCESS
+
+
+class Facts(NamedTuple):
+    """What is known about a task without a read."""
+
+    cause: Cause
+    outcome: Outcome  #: applies unless the task turns out to have another
+    backend: Abilities
+    calls_errbacks: bool = True
+    is_guarded: bool = False  #: it has errbacks and successors, so its runs claim their outcome
+    is_late: bool = False  #: it is acknowledged late
+    is_part: bool = False  #: of a chord
+    has_links: bool = False  #: a chord, a chain or errbacks
+    may_retry: bool = False  #: Celery's `retry_on_worker_lost` applies
+    is_recorded: bool = False  #: the delivery already carries a record of the run
+    deliveries: int = 1
+    is_marked: bool = False  #: the broker has delivered it only to be finalized
+    is_dead_letter: bool = False
+    is_revoked: bool = False
+    stores_result: bool = True
+    passes_value: bool = False  #: a successor or a chord uses its return value
+
+
+class Read(Enum):
+    """What a decision can ask for. The method of `Evidence` with the same name answers."""
+
+    CLAIM = auto()
+    CLAIMED_OUTCOME = auto()
+    RESULT = auto()
+    HAS_OTHER_MESSAGE = auto()
+    IS_REDRIVEN = auto()
+    NEXT_STEP_STATE = auto()
+    RECENT_END = auto()
+    RUNS_ELSEWHERE = auto()
+    FIRST_CALL_RESULT = auto()
+    FIRST_CALL_IS_UNFINISHED = auto()
+    FIRST_CALL_END = auto()
+    # These also change something, and answer whether that was possible.
+    ADOPT_RUN = auto()
+    CLAIM_LOSS = auto()
+    CLAIM_FAILURE = auto()
+    SEND_RETRY = auto()
+
+
+class Step(Enum):
+    """The steps of a plan. Each can be repeated after an error or a crash."""
+
+    RELEASE_CLAIM = auto()  #: takes effect once the message is settled
+    DEAD_LETTER = auto()
+    SEND_SUCCESSORS = auto()
+    SEND_CLAIMED = auto()  #: the retry or replacement
+    STORE = auto()  #: the task's state, its part of a chord, and a failure for its chain
+    STORE_ALONE = auto()  #: the same, but the chain has moved on
+    COUNT = auto()  #: only its part of a chord
+    FAIL_REST = auto()  #: only the failure for its chain
+    # These run the application's code, so a worker does not repeat them after an error.
+    CALL_ERRBACKS = auto()
+    ANNOUNCE = auto()
+
+
+class Settle(Enum):
+    """What happens to the message after the steps."""
+
+    REMOVE = auto()
+    REQUEUE = auto()  #: the broker redelivers it after a delay
+    PASS_ON = auto()  #: released after a delay, so that another worker gets it
+    ADOPTED = auto()  #: left to a run in this worker
+
+
+class Plan(NamedTuple):
+    outcome: Outcome = Outcome(states.PENDING)
+    steps: tuple[Step, ...] = ()
+    settle: Settle = Settle.REMOVE
