@@ -418,7 +418,7 @@ FEATURES: Final = (
         "An outbox block raises `ConfigError`.",
         patches=(
             "celery.app.base:Celery.producer_or_acquire",
-            "celery.canvas:_chord.run",
+            "celery.canvas:_chord.apply_async",
             "kombu.messaging:Producer.publish",
         ),
         module="kombu_transport.outbox.capture",

@@ -104,17 +104,17 @@ def capturing_in_outbox(producer_or_acquire: Callable[..., Any], _: object) -> C
     return producer_for_block
 
 
-def rejecting_chords(run: Callable[..., Any], _: object) -> Callable[..., Any]:
-    @wraps(run)
-    def run_outside_outbox(*args: Any, **kwargs: Any) -> Any:
-        if current_transaction() is not None:
+def rejecting_chords(send: Callable[..., Any], _: object) -> Callable[..., Any]:
+    @wraps(send)
+    def send_outside_outbox(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if current_transaction() is not None and not self.app.conf.task_always_eager:
             raise ConfigError(
                 "a chord cannot be sent through the outbox, because it writes to the result "
                 "backend immediately; send a task that starts the chord"
             )
-        return run(*args, **kwargs)
+        return send(self, *args, **kwargs)
 
-    return run_outside_outbox
+    return send_outside_outbox
 
 
 def rejecting_direct_tasks(publish: Callable[..., Any], _: object) -> Callable[..., Any]:
@@ -147,7 +147,7 @@ OUTBOX_PATCHES: Final = (
         "A message in an outbox block must be stored before any connection is used.",
     ),
     Patch(
-        "celery.canvas:_chord.run",
+        "celery.canvas:_chord.apply_async",
         rejecting_chords,
         "A chord writes to the result backend, which cannot be rolled back.",
     ),

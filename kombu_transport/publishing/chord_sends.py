@@ -56,7 +56,8 @@ class _Overriding:
     """Stands in for an object with some other attributes. `chord.run` has no hook."""
 
     def __init__(self, original: Any, **attributes: Any) -> None:
-        vars(self).update(attributes, _original=original)
+        self._original = original
+        vars(self).update(attributes)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._original, name)

@@ -78,6 +78,8 @@ def test_every_patch_is_listed_once():
     patched = [patch.target for table in TABLES for patch in patches_in(table)]
     assert sorted(patched) == sorted(target for each in FEATURES for target in each.patches)
     assert len(set(patched)) == len(patched)
+    in_canvas = [each.replace(":_", ":") for each in patched if "canvas" in each]
+    assert len(set(in_canvas)) == len(in_canvas)  # `chord` is an alias of `_chord`
     assert len({each.name for each in FEATURES}) == len(FEATURES) <= FEATURES_MAX
 
 
