@@ -355,3 +355,10 @@ def test_command_reports_periodic_tasks_left_in_database(tmp_path):
     )
     assert done.returncode == 1
     assert "import-schedules" in done.stdout, done.stderr
+
+
+@pytest.mark.parametrize(("version", "expected"), [((5, 6, 3), [Rule.REDIS_CHORDS]), ((5, 7), [])])
+def test_redis_results_can_lose_chords_before_celery_5_7(monkeypatch, version, expected):
+    monkeypatch.setattr("celery.VERSION", version)
+    app = Celery(broker="raftmq://127.0.0.1//", backend="redis://127.0.0.1", set_as_current=False)
+    assert [each.rule for each in check_app(app) if each.rule is Rule.REDIS_CHORDS] == expected
