@@ -60,7 +60,7 @@ def _is_outdated(backend: Any, context: Any, state: str) -> bool:
     stored, (_, writer, retries) = meta.get("status"), meta.get(RUN_FIELD) or (0, None, None)
     if stored == state == states.RETRY:  # the retry may end between this read and a write
         return bool(is_redelivered) and (retries is None or retries >= context.retries)
-    if stored not in states.READY_STATES or writer == message:
+    if stored not in states.READY_STATES or (writer, retries) == (message, context.retries):
         return False
     task = backend.app.tasks.get(context.get("task"))
     if isinstance(meta["result"], TimeLimitExceeded) and task and requeues_on_timeout(task):

@@ -256,12 +256,13 @@ def origin_of(meta: dict[str, Any], message: Message) -> Origin:
     """Return which message has stored a result. Other backends only tell when that happened."""
     envelope = message.delivery.message
     if run := meta.get(RUN_FIELD):
-        if run[1] == envelope.id and abs(run[0] - envelope.sent_ms) < SLACK_MS:
+        retries = message.headers.get("retries") or 0  # other shards use the same message IDs
+        if run[1:3] == [envelope.id, retries] and abs(run[0] - envelope.sent_ms) < SLACK_MS:
             is_doubtful = EARLY_FIELD in meta or REDRIVEN_PROPERTY in message.properties
             return Origin.LIKELY_OWN if is_doubtful else Origin.OWN
         if run[0] <= envelope.sent_ms:
             return Origin.NONE
-        return Origin.OWN_RETRY if run[2] > (message.headers.get("retries") or 0) else Origin.LATER
+        return Origin.OWN_RETRY if run[2] > retries else Origin.LATER
     if (stored_ms := result_time_ms(meta, time.time())) is not None and envelope.sent_ms:
         is_own = stored_ms + SLACK_MS >= envelope.sent_ms
     else:  # only a redriven dead letter is known to have an earlier failure

@@ -10,6 +10,7 @@ from contextlib import nullcontext
 from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 from celery import Celery, chain, chord, group, signals
 from celery.exceptions import Ignore, Reject
@@ -28,6 +29,12 @@ if database := SETTINGS.pop("database", None):
     import django
 
     INSTALLED_APPS, DATABASES, USE_TZ = ["django_celery_results"], {"default": database}, True
+    if SETTINGS.pop("has_replica", False):  # which never catches up
+        DATABASES["replica"] = {
+            "ENGINE": "django.db.backends.sqlite3",
+            "NAME": f"{os.environ[FOLDER]}/replica",
+        }
+        DATABASE_ROUTERS = [SimpleNamespace(db_for_read=lambda *_, **__: "replica")]
     os.environ["DJANGO_SETTINGS_MODULE"] = __name__
     django.setup()
 
@@ -126,6 +133,27 @@ def send_chord(steps, has_errback, body=None):
     if has_errback:
         body.on_error(undo.si("chord"))
     chord([chain(*map(app.signature, steps)), last])(body)
+
+
+@app.task(name="send plain chord", shared=False)
+def send_plain_chord(is_atomic, **options):
+    """Send a chord of two parts. A transaction ends only after both have run."""
+    from django.core.management import call_command
+    from django.db import transaction
+
+    for alias in DATABASES:
+        call_command("migrate", database=alias, verbosity=0)
+    with transaction.atomic() if is_atomic else nullcontext():
+        chord(app.signature("early", (name,), **options) for name in "ab")(app.signature("after"))
+        run("sent", "commit")
+
+
+@app.task(name="retry-and-fail", shared=False, bind=True, acks_late=True, track_started=True)
+def retry_and_fail(self):
+    if self.request.retries:
+        raise ValueError(run("retry"))
+    self.update_state(state="PROGRESS", meta=run("x"))
+    raise self.retry(countdown=0, queue="celery")
 
 
 def note_end():

@@ -341,3 +341,17 @@ def test_chord_part_can_be_redriven_after_crash_in_its_errbacks(site):
     eventually(lambda: decide(site.client, run, None) is None, WAIT_S, "no claim")
     redrive(site.client, "celery")(parked)
     eventually(lambda: site.runs() == {"x": 2, "undo-x": 1}, WAIT_S, "the second run")
+
+
+@pytest.mark.parametrize("obstacle", ["atomic", "ignore_result", "replica"])
+def test_chord_finishes_although_the_database_would_hide_a_part(site, obstacle):
+    app = site.start().producer()
+    settings = django_settings(site) | {"has_replica": obstacle == "replica"}
+    site.worker(concurrency=2, settings=settings)
+    options = {"ignore_result": True} if obstacle == "ignore_result" else {}
+    app.send_task("send plain chord", (obstacle == "atomic",), options)
+    eventually(lambda: len([*site.client.tasks.runs()]) >= 2, WAIT_S, "the parts to end")
+    site.release("commit")
+    eventually(lambda: len(lines_of(site.folder / "runs")) == 4, WAIT_S, "the body")
+    site.wait_drained()
+    assert (site.folder / "runs").read_text().count("after-['a', 'b']") == 1

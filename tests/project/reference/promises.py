@@ -181,6 +181,10 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         "another task acquired the lock meanwhile": [
             "tests/kombu_transport/interruptions/test_workers.py::test_singleton_fails_if_its_lock_was_taken_meanwhile"
         ],
+        "repeats at most the task that crashed": [
+            "tests/kombu_transport/interruptions/test_steps_once.py::test_rest_of_a_chain_runs_once",
+            "tests/kombu_transport/interruptions/test_steps_once.py::test_body_runs_once_after_a_crash_around_its_publish",
+        ],
         "However long the interruption, a run triggers": [
             "tests/kombu_transport/interruptions/test_one_outcome.py::test_run_that_was_reported_lost_sends_no_successor",
             "tests/kombu_transport/interruptions/test_one_outcome.py::test_crash_after_claim_continues_workflow_once",
