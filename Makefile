@@ -148,13 +148,13 @@ FEW_TEST_TOOLS := pytest pytest-timeout pytest-xdist hypothesis gevent psutil py
 	pydantic redis
 
 # $(call suite,ENVIRONMENT,NAME) runs a suite of tests/support/suites.py. Tests that depend on
-# wall-clock time run last, one at a time, even after a failure. pytest exits with 5 if it selects
+# wall-clock time run last, two at a time, even after a failure. pytest exits with 5 if it selects
 # nothing, which is an error only if it happens in both phases.
 define suite
 @run() { $(LIMITED) $(1)/bin/python $(PYTEST) -p tests.support.suites --suite=$(2) "$$@" $(TESTS); }; \
 run -m "not timing" $(PARALLEL); first=$$?; \
 case $$first in 0|1|5) ;; *) exit $$first;; esac; \
-run -m timing; case $$first,$$? in 0,0|0,5|5,0) ;; *) exit 1;; esac
+run -m timing $(PARALLEL) --maxprocesses=2; case $$first,$$? in 0,0|0,5|5,0) ;; *) exit 1;; esac
 endef
 
 .PHONY: test test-integration test-lowest test-newest test-page test-long test-containers

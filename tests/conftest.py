@@ -111,13 +111,13 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
-    """Return the worker count for `-n auto`: two per usable core, or 2.5 for the slow tests.
+    """Return the worker count for `-n auto`: two per usable core, or three for the slow tests.
 
     Many tests wait for real processes, so one worker cannot keep a core busy. More would starve the
     nodes and Celery workers that the tests start.
     """
     is_slow = getattr(config.option, "suite", "") == "integration"
-    return max(1, round((2.5 if is_slow else 2) * usable_cores()))
+    return max(1, round((3 if is_slow else 2) * usable_cores()))
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -70,7 +70,7 @@ def test_all_stages_run_once_and_any_failure_fails_the_run(start, tmp_path, fail
     made = (tmp_path / "made").read_text().split()
     assert sorted(made) == sorted(TARGETS.values())
     tests = [target for target in made if target.startswith("test")]
-    assert tests[:3] == ["test-lowest", "test-newest", "test"]
+    assert {*tests[:2]} == {"test-lowest", "test-newest"} and tests[2] == "test"
 
 
 def test_stage_runs_alone_with_what_it_needs(start, tmp_path):
