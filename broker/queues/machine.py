@@ -44,6 +44,7 @@ from broker.wire.queues import (
     Ending,
     Transfer,
 )
+from broker.wire.resends import RESEND_LOGGED, first_attempt_step
 from broker.wire.settings import (
     KEY_MAX,
     NO_OPTIONS,
@@ -109,6 +110,8 @@ class QueueMachine(Machine):
         state, context = self._state, self._context
         if state.due_queues.next <= context.now_ms or state.rate_timers.next <= context.rate_ms:
             state.process_due(DUE_MAX)
+        if state.steps.generations:
+            state.steps.drop_expired()
 
     def end_entry(self, ids_between: Callable[[int, int], array[int]]) -> None:
         """Run incremental cleanup of finalization state, fairness keys and task keys."""
@@ -121,6 +124,8 @@ class QueueMachine(Machine):
 
     def due_ms(self) -> int | None:
         due = self._state.due_queues.earliest(self._state.next_due_of)
+        if (steps_due := self._state.steps.due_ms()) is not None:
+            due = steps_due if due is None else min(due, steps_due)
         if (rate_due := self.rate_due_ms()) is None:
             return due
         rate_due = max(0, rate_due - self._context.rate_offset_ms)
@@ -144,7 +149,8 @@ class QueueMachine(Machine):
     # --- the shard's queries --------------------------------------------------------------
 
     def bodiless_count(self) -> int:
-        return sum(queue.dedup_id_count for queue in self._state.queues.values())
+        state = self._state
+        return len(state.steps) + sum(queue.dedup_id_count for queue in state.queues.values())
 
     def queue_count(self) -> int:
         return len(self._state.queues)
@@ -363,10 +369,12 @@ class QueueMachine(Machine):
     def _enqueue(self, command: c.Enqueue) -> Answer:
         state, options, id = self._state, command.options, self._context.id
         special = command.session < 0
-        key = None
+        key, step = None, 0
         if options:
-            # Most tasks have the task key as their only option, which the fast path handles.
-            key = options.get("key") if len(options) == 1 else None
+            # Most tasks have no option but the task key and a step, which the fast path handles.
+            if len(options) == 2 and command.session > 0 and state.steps.is_enabled:
+                step = first_attempt_step(options.get(RESEND_LOGGED))
+            key = options.get("key") if step or len(options) == 1 else None
             special = special or type(key) is not int or not 0 <= key <= KEY_MAX
         queues: list[Queue] = []
         for uid in command.queues:
@@ -381,7 +389,17 @@ class QueueMachine(Machine):
             return self._enqueue_slow_path(command, queues)
         for queue in queues:
             if queue.filled and queue.ready >= self._context.limits.ready_per_queue_max:
+                if step:  # a full queue still confirms a step that it has
+                    return self._enqueue_slow_path(command, queues)
                 return Refusal(Code.RESOURCE_EXHAUSTED, _queue_full_message(queue.ready))
+        if step:
+            for queue in queues[:]:
+                if digest := state.steps.renew(queue, step):
+                    state.steps.add(digest)
+                else:
+                    queues.remove(queue)
+            if not queues:
+                return None
         if key is not None:
             state.keys.append(id, key)
         priority = command.priority
@@ -405,10 +423,20 @@ class QueueMachine(Machine):
         id, size = self._context.id, len(command.payload)
         task_id, others = "", []
         resend = options.resend if command.session > 0 else None
+        steps, new_steps = self._state.steps, []
         if resend is not None:
-            if any(self._context.ended.has_applied(*each) for each in resend.attempts):
-                return None
-            queues = [each for each in queues if not each.has_step(resend)]
+            for attempt in resend.attempts:
+                if self._context.ended.has_applied(*attempt):
+                    return None
+            if resend.step and steps.is_enabled:
+                for queue in queues[:]:
+                    if digest := steps.renew(queue, resend.step):
+                        new_steps.append(digest)
+                    else:
+                        queues.remove(queue)
+                resend = None  # the queues do not record it
+            else:
+                queues = [each for each in queues if not each.has_step(resend)]
         relay, relayed = options.relay, queues
         if command.session >= 0:
             if relay is not None:
@@ -436,6 +464,8 @@ class QueueMachine(Machine):
             merged = [each.merge(options.dedup_hash, task_id, options.key) for each in others]
         if options.key is not None and (queues or any(merged)):
             self._state.keys.append(id, options.key)
+        for digest in new_steps:  # also if merged, because a step outlasts a deduplication ID
+            steps.add(digest)
         for queue in queues:
             if resend is not None:
                 queue.record_step(resend)

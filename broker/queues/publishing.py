@@ -27,7 +27,7 @@ from broker.wire import plans
 from broker.wire.commands import encode
 from broker.wire.deduplication import RELEASED_IDS, SECOND_ID, with_relay_ids
 from broker.wire.features import Release
-from broker.wire.resends import RESEND, RESEND_LOGGED, resend_of
+from broker.wire.resends import RESEND, RESEND_LOGGED, first_attempt_step, resend_of
 from broker.wire.settings import options_error
 
 _SCALARS = frozenset({int, str, bytes, float, bool, type(None)})
@@ -52,14 +52,22 @@ class PublishPlanner:
         if len(key) + len(operation.exchange) > limits.name_bytes_max // 4:
             check_fields(operation, limits)
         ended: Sequence[int] = ()
-        if operation.options is not None:
-            # Hot path: nearly every task has options, and they are not nested.
-            flat = _SCALARS.issuperset(map(type, operation.options.values()))
-            if not flat and nests_deeper(operation.options, NESTING_MAX):
+        if (options := operation.options) is not None:
+            # Hot path: nearly every task has options, and apart from a step they are not nested.
+            step = None
+            if RESEND in options and first_attempt_step(options[RESEND]):
+                options = options.copy()
+                step = options.pop(RESEND)
+            flat = _SCALARS.issuperset(map(type, options.values()))
+            if not flat and nests_deeper(options, NESTING_MAX):
                 plans.reject_if(f"message options are nested more than {NESTING_MAX} levels deep")
-            if wrong := options_error(operation.options, limits.name_bytes_max):
+            if wrong := options_error(options, limits.name_bytes_max):
                 plans.reject_if(wrong)
-            if "dedup_id" in operation.options:
+            if step is not None:
+                if not self._cluster.lacks(Release.V0_3):
+                    options[RESEND_LOGGED] = step
+                operation = msgspec.structs.replace(operation, options=options or None)
+            if "dedup_id" in options:
                 operation = self._with_relay_ids(with_task_id(operation))
             if not flat and RESEND in (operation.options or ()):
                 operation, ended = self._with_resend(caller, operation)

@@ -20,6 +20,7 @@ from broker.queues.keys.checkpoint import restore_scheduler
 from broker.queues.keys.keyed_queue import KeyedQueue
 from broker.queues.pending_transfers import PendingTransfers
 from broker.queues.queue import Queue
+from broker.queues.steps import StepIndex
 from broker.queues.task_keys import TaskKeyLog, restore_task_key_log
 from broker.queues.unique.calls import restore_unique_calls
 from broker.queues.unique.unique_queue import UniqueQueue
@@ -63,6 +64,7 @@ class ShardQueues:
     rate_timers: QueueTimers = field(default_factory=QueueTimers)
     keys: TaskKeyLog = field(default_factory=TaskKeyLog)
     ends: ShardFinalizations = field(init=False)
+    steps: StepIndex = field(init=False)
     queues: dict[int, Queue] = field(default_factory=dict)
     sessions: dict[int, SessionConsumers] = field(default_factory=dict)
     keyed: dict[int, None] = field(default_factory=dict)
@@ -70,6 +72,7 @@ class ShardQueues:
 
     def __post_init__(self) -> None:
         self.ends = ShardFinalizations(self.keys)
+        self.steps = StepIndex(self.context)
 
     def session(self, id: int) -> SessionConsumers:
         """Return a session's consumers, without adding the session to `sessions`.
@@ -149,6 +152,7 @@ class ShardQueues:
             "next_transfer": self.transfers.next,
             "keys": defer_binary(self.keys.capture(), self.keys.packed_bytes),
             "ends": finalizations_state(self.ends),
+            "steps": self.steps.save(),
         }
 
     def save_session(self, session: int) -> dict[str, Any]:
@@ -166,6 +170,7 @@ class ShardQueues:
         self.rate_timers.clear()
         self.keys = restore_task_key_log(saved.keys) if saved.keys else TaskKeyLog()
         self.ends = restore_finalizations(saved.ends, self.keys)
+        self.steps = StepIndex(self.context, saved.steps)
         self.queues.clear()
         self.sessions.clear()
         former_consumers: dict[tuple[int, int, int], Subscription] = {}
@@ -199,6 +204,7 @@ class ShardQueues:
     def check(self) -> None:
         """Assert the invariants that hold between two entries."""
         self.transfers.check()
+        self.steps.check()
         for pending in self.ends.by_name.values():
             pending.check()
         for queue in self.queues.values():

@@ -220,6 +220,7 @@ class MachineState(msgspec.Struct, frozen=True, array_like=True):
     rate_offset_ms: int = 0
     is_time_stopped: bool = False
     backups: msgspec.Raw = _NOTHING
+    steps: list[tuple[int, list[bytes]]] = []  #: the first field of format 7
 
 
 class Machine(Protocol):

@@ -62,7 +62,7 @@ from broker.wire.results import ResultPut
 MISROUTED: Final = Misrouted(0, 0)
 """The result of an operation on a queue that is not, or is no longer, in this shard."""
 
-FORMAT = 6
+FORMAT = 7
 """The newest checkpoint format version.
 
 A state machine's `save` returns a `format` field only if it needs more than version 1, so a cluster
@@ -72,8 +72,10 @@ HASH_FORMAT = 23
 """Version of the state layout that `state_hash` covers. Increment it whenever that changes.
 
 Hashes are compared only between equal versions. Otherwise nodes running different releases would
-report each other as corrupt.
+report each other as corrupt. A field that only a new feature level writes is not such a change,
+because no earlier release takes part at that level.
 """
+_FORMAT_6_FIELDS: Final = MachineState.__struct_fields__.index("steps")
 
 _M = TypeVar("_M", bound=Machine)
 _decoder = msgspec.msgpack.Decoder(MachineState)
@@ -301,7 +303,9 @@ class ShardMachine:
         fields: dict[str, Any] = {"format": 1}
         for machine in self._machines:
             fields |= machine.save()
-        if self.features >= Release.V0_4:
+        if self.features >= Release.V0_5:
+            fields["format"] = 7
+        elif self.features >= Release.V0_4:
             fields["format"] = 6
         elif self.features >= Feature.INTERRUPTIONS:
             fields["format"] = 4
@@ -323,7 +327,8 @@ class ShardMachine:
                 rate_offset_ms=self._context.rate_offset_ms,
                 is_time_stopped=self.is_time_stopped,
                 **fields,
-            )
+            ),
+            None if fields["format"] >= 7 else _FORMAT_6_FIELDS,
         )
 
     def _session_fields(self, session: int) -> dict[str, Any]:

@@ -107,9 +107,12 @@ def encode_array_pieces(items: Iterable[bytes], count: int) -> Iterator[bytes]:
     yield from _joined(items)
 
 
-def encode_in_pieces(struct: msgspec.Struct) -> Iterator[memoryview]:
-    """Encode an array-like struct in pieces. Only `Deferred` values are encoded lazily."""
-    parts = _encode_items(msgspec.structs.astuple(struct))
+def encode_in_pieces(struct: msgspec.Struct, fields: int | None = None) -> Iterator[memoryview]:
+    """Encode an array-like struct in pieces. Only `Deferred` values are encoded lazily.
+
+    `fields` limits the output to that many of the first fields.
+    """
+    parts = _encode_items(msgspec.structs.astuple(struct)[:fields])
     return (
         memoryview(piece)[at : at + PIECE_BYTES]
         for part in parts

@@ -17,6 +17,7 @@ class Release(IntEnum):
     V0_2 = 31
     V0_3 = 35
     V0_4 = 36
+    V0_5 = 37
 
 
 NEWEST: Final = max(Release)

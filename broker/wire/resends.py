@@ -14,7 +14,8 @@ RESEND: Final = "resend"
 RESEND_LOGGED: Final = "raftmq-resend"
 ATTEMPTS_MAX: Final = 100
 
-_Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+_NUMBER_MAX: Final = (1 << 63) - 1
+_Number = Annotated[int, msgspec.Meta(ge=0, le=_NUMBER_MAX)]
 
 
 class Resend(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -24,7 +25,8 @@ class Resend(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The (session, seq) of each earlier publish whose session ended before it was answered."""
     step: _Number = 0
     """A hash that identifies a workflow step that two workers may send, or 0."""
-    step_ms: _Number = 0  #: how long the queue remembers `step`
+    step_ms: _Number = 0
+    """How long the queue remembers `step` below `Release.V0_5`; see `broker.queues.steps`."""
 
 
 def resend_of(value: object) -> Resend | None:
@@ -33,3 +35,16 @@ def resend_of(value: object) -> Resend | None:
         return msgspec.convert(value, Resend)
     except msgspec.ValidationError:
         return None
+
+
+def first_attempt_step(value: object) -> int:
+    """Return the step if the value of either option is valid and names no attempt, otherwise 0.
+
+    This is the value in nearly every message of a workflow, so it bypasses `resend_of`.
+    """
+    if type(value) is not list or len(value) != 3:
+        return 0
+    attempts, step, step_ms = value
+    if attempts != [] or type(step) is not int or type(step_ms) is not int:
+        return 0
+    return step if 0 <= step <= _NUMBER_MAX and 0 <= step_ms <= _NUMBER_MAX else 0

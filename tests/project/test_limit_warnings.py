@@ -72,6 +72,7 @@ FULL_BY_DESIGN = {
     "Earlier data directories remembered per node",
     "Fork detection through a snapshot",
     "Queue history",
+    "Step IDs per shard",
 }
 """Caches, retention periods and step sizes. Nothing is rejected at the limit."""
 OWN_CHECK = {

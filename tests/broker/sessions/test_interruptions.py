@@ -5,6 +5,7 @@ import itertools
 import pytest
 
 from broker import protocol as p
+from broker.backup.create import create_backup
 from broker.client import Consumer
 from broker.client.core import ClientCore
 from broker.client.queues.prefetch import ChannelWindow
@@ -19,7 +20,8 @@ from broker.wire.features import Feature, Release
 from broker.wire.locks import Mode
 from broker.wire.metadata import SILENCE_GRACE
 from broker.wire.resends import RESEND, RESEND_LOGGED
-from tests.broker.three_nodes import ThreeNodes
+from tests.broker.backup.support import SHARDS, Engines, new_cluster
+from tests.broker.three_nodes import ThreeNodes, hello
 
 
 class Party:
@@ -210,8 +212,9 @@ def test_resend_in_new_session_is_queued_once(was_applied):
     assert ready(cluster) == 1
 
 
-def test_workflow_step_is_queued_once_within_its_window():
-    cluster = start()
+@pytest.mark.parametrize(("older", "last"), [({"n3": Release.V0_4}, 2), (None, 1)])
+def test_workflow_step_outlasts_its_window_once_all_nodes_are_upgraded(older, last):
+    cluster = start(older=older)
     party = Party(cluster, "party")
     party.send(p.DeclareQueue, "tasks")
     counts = []
@@ -219,11 +222,50 @@ def test_workflow_step_is_queued_once_within_its_window():
         party.publish({RESEND: [[], 7, window_ms]})
         counts.append(ready(cluster))
         wait(cluster, pause_s)
-    assert counts == [1, 1, 1, 1, 2]
+    assert counts == [1, 1, 1, 1, last]
+
+
+def test_recreated_queue_accepts_step_again():
+    cluster = start()
+    party = Party(cluster, "party")
+    for _ in range(2):
+        party.send(p.DeclareQueue, "tasks")
+        for _ in range(2):
+            party.publish({"key": 1, RESEND: [[], 7, 1000]})
+        assert ready(cluster) == 1
+        party.send(p.DeleteQueue, "tasks")
+        wait(cluster, 1)
+
+
+def test_restored_backup_keeps_steps(tmp_path):
+    def publish(cluster, *steps):
+        publishes = [
+            p.Publish(2 + step, "", "q", False, 0, {RESEND: [[], step, 1000]}, b"")
+            for step in steps
+        ]
+        cluster.send(hello())
+        cluster.send(p.DeclareQueue(1, "q"))
+        cluster.send(*publishes)
+        cluster.run(3)
+        return max(each.status().queues[0].ready for each in cluster.engines.values())
+
+    old = ThreeNodes(shards=SHARDS)
+    old.run(20)
+    assert publish(old, 1) == 1
+    create_backup(Engines(old), tmp_path / "backup", lambda text: None)
+    assert publish(new_cluster(tmp_path / "backup"), 1, 2) == 2
 
 
 @pytest.mark.parametrize(
-    "options", [{RESEND: [[(1, -1)]]}, {RESEND: [[(1, 1)] * 101]}, {RESEND_LOGGED: []}]
+    "options",
+    [
+        {RESEND: [[(1, -1)]]},
+        {RESEND: [[(1, 1)] * 101]},
+        {RESEND: [[], 7, -1]},
+        {RESEND: [[], 7, 1000], "key": -1},
+        {RESEND: [[], 7, 1000], RESEND_LOGGED: []},
+        {RESEND_LOGGED: []},
+    ],
 )
 def test_invalid_resend_is_rejected(options):
     party = consumer(start())
