@@ -159,6 +159,15 @@ groups:
           advice: Find where it is stuck with `raftmq task stack ID`, then run `raftmq task terminate ID`.
           runbook: docs/operations/runbook.md#a-task-hangs
 
+      - alert: RaftMQChordStalled
+        expr: max by (job) (raftmq_stalled_chords) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: All parts of a chord have finished, but no worker has sent its body or failed it.
+          advice: Start a worker for the queue in `raftmq task show ID`, or check the one that has the claim.
+          runbook: docs/operations/runbook.md#a-chord-is-stalled
+
       - alert: RaftMQWorkerFeatureMissing
         expr: sum by (job, vhost, feature) (raftmq_workers_missing_feature) > 0
         labels: {severity: warning}

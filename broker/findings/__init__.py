@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from broker.findings import (
     availability,
     backups,
+    chords,
     cluster,
     hung_tasks,
     limits,
@@ -71,6 +72,7 @@ ALERTS: Final = [
         availability,
         tasks,
         hung_tasks,
+        chords,
         missing_features,
         set_aside,
         schedules,

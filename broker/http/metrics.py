@@ -237,6 +237,8 @@ def _node_families(status: NodeStatus) -> Iterator[Metric]:
     text = "Seconds until this node's clock reaches the time of the shards that it leads, or 0."
     stopped = signs.stopped_time
     yield _gauge("time_stopped_seconds", text, 0 if stopped is None else stopped.left_ms / 1000)
+    text = "Chords that have had all of their parts for 5 minutes, in the shards that it leads."
+    yield _gauge("stalled_chords", text, sum(each.count for each in signs.stalled_chords))
     own = [session.connected for session in status.sessions if session.node == status.node]
     states = [("connected", own.count(True)), ("lost", own.count(False))]
     text = "Client sessions on this node."

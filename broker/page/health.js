@@ -11,15 +11,17 @@ import { useCauses } from "./failures.js";
 import { MuteButton, isMuted } from "./mutes.js";
 import { PauseButton, usePauseDialog, useWaitingTasks } from "./paused_tasks.js";
 import { TerminateTask, stackLink } from "./running.js";
-import { SPANS, nameLink } from "./scope.js";
+import { SPANS, nameLink, taskLink } from "./scope.js";
 
 /** Maps the first segment of an API path to the dashboard page that shows the same data. */
 const SHOWN = {
   queues: "queues", dead: "dead", sessions: "workers", caches: "locks?tab=caches", locks: "locks?tab=waits",
+  workflows: "workflows",
 };
 
 const HUNG = "RaftMQTaskHung";
 const CRASH_LOOP = "RaftMQTaskCrashLoop";
+const STALLED_CHORD = "RaftMQChordStalled";
 
 const taskIdIn = (path) => decodeURIComponent(path.split("?")[0].split("/")[2]);
 
@@ -27,6 +29,7 @@ function linkOf({ link: path, name, about, href }) {
   if (href) return href;
   if (path.startsWith("/workers/gone?")) return `#/workers?${path.split("?")[1]}`;
   if (name === HUNG) return stackLink(about.vhost, taskIdIn(path));
+  if (name === STALLED_CHORD && path.includes("?")) return taskLink(new URLSearchParams(path.split("?")[1]).get("vhost"), taskIdIn(path));
   if (name === "RaftMQTasksLost") return "#/workers";
   if (about?.key) return linkTo(["tenants"], about);
   if (about?.task) return nameLink(about.vhost, about.task);
@@ -73,6 +76,7 @@ const FAILURES = ["RaftMQTasksFail", "RaftMQTasksLost"];
 /** The label of a warning's link button, by the warning's name or else by the page that it opens. */
 const LABELS = {
   [HUNG]: "Show stack",
+  [STALLED_CHORD]: "View chord",
   RaftMQLimitNear: "View limits",
   RaftMQCacheWritesWait: "View caches",
   ...Object.fromEntries(DECLINED.map((name) => [name, "View details"])),

@@ -64,6 +64,11 @@ class Chord:
         return self.size + len(self.grown) if self.size else 0
 
     @property
+    def is_complete(self) -> bool:
+        """Whether all expected parts have arrived."""
+        return 0 < self.total <= len(self.parts)
+
+    @property
     def weight(self) -> int:
         """Number of items that the chord adds to the store's size, excluding the chord itself."""
         return len(self.parts) + len(self.grown)

@@ -53,6 +53,7 @@ from broker.results.records import (
 )
 from broker.shard.contract import Apply, Context, Machine, MachineState, Refusal, SpaceOwner
 from broker.shard.pieces import Deferred, encode_array_pieces
+from broker.structures.entry_times import EntryTimes
 from broker.structures.sorted_ids import SortedIds, pack_numbers
 from broker.wire import commands as c
 from broker.wire.base import Command
@@ -101,6 +102,15 @@ class FoundResult(NamedTuple):
     number: int | None
 
 
+class CompleteChord(NamedTuple):
+    """A chord that has all of its parts, but has not ended."""
+
+    group: bytes
+    since_ms: int
+    claimed: int  #: session that holds the claim, or 0
+    first_part: int  #: id of the command that stored it
+
+
 class ResultMachine(Machine):
     """The result store of one shard, built by applying the shard's log entries."""
 
@@ -119,6 +129,8 @@ class ResultMachine(Machine):
         self._pinned_ids = SortedIds()  #: ids of protected values and chord parts
         self._parts = 0  #: total number of parts in all chords
         self._claims: dict[int, dict[bytes, None]] = {}  #: session -> its claimed chords
+        self._complete: dict[bytes, int] = {}
+        """When each complete chord became so, oldest first. Not for `apply`, as replicas differ."""
         self._evicted = 0  #: results evicted since this node started; not replicated
 
     def __len__(self) -> int:
@@ -181,6 +193,16 @@ class ResultMachine(Machine):
             return ended.place, ended.place, False, True
         chord = self._chord(group)
         return None if chord is None else (len(chord.parts), chord.total or None, False, False)
+
+    def complete_chords(self, until_ms: int, limit: int) -> tuple[int, CompleteChord | None]:
+        """Count up to `limit` open chords that were complete at a time, and return the oldest."""
+        times = islice(self._complete.values(), limit)
+        if not (count := sum(since_ms <= until_ms for since_ms in times)):
+            return 0, None
+        group, since_ms = next(iter(self._complete.items()))
+        chord = self._chords.get(group)
+        assert chord is not None
+        return count, CompleteChord(group, since_ms, chord.claimed, chord.ids(0, 1)[0])
 
     def ids_between(self, low: int, high: int) -> array[int]:
         """Return the sorted ids in [low, high] of the commands whose values are still needed."""
@@ -347,6 +369,8 @@ class ResultMachine(Machine):
         if command.part not in chord.grown:
             chord.grown[command.part] = None
             self._parts += 1
+            if not chord.is_complete:
+                self._complete.pop(group, None)
         # The added part is still outstanding, so this command cannot claim the chord.
         return len(chord.parts), chord.total or None, False, False
 
@@ -390,9 +414,11 @@ class ResultMachine(Machine):
         return chord
 
     def _progress(self, group: bytes, chord: Chord, session: int, part: bytes) -> Progress:
-        if not chord.claimed and 0 < chord.total <= len(chord.parts):
-            chord.claimed, chord.claimed_by = session, part
-            self._claims.setdefault(session, {})[group] = None
+        if chord.is_complete:
+            self._complete.setdefault(group, self._context.now_ms)
+            if not chord.claimed:
+                chord.claimed, chord.claimed_by = session, part
+                self._claims.setdefault(session, {})[group] = None
         claimed = (chord.claimed, chord.claimed_by) == (session, part)
         return len(chord.parts), chord.total or None, claimed, False
 
@@ -404,6 +430,7 @@ class ResultMachine(Machine):
 
     def _drop_chord(self, group: bytes) -> int:
         chord = self._chords.pop(group)
+        self._complete.pop(group, None)
         self._cancel_expiry(chord.expires_ms, group)
         if chord.claimed:
             claims = self._claims[chord.claimed]
@@ -638,10 +665,16 @@ class ResultMachine(Machine):
         self._times = list(self._buckets)
         heapify(self._times)
         self._parts, self._claims = 0, {}
+        last_parts: list[tuple[int, bytes]] = []
         for group, chord in self._chords.items():
             self._parts += chord.weight
             if chord.claimed:
                 self._claims.setdefault(chord.claimed, {})[group] = None
+            if chord.is_complete:
+                last_parts.append((chord.ascending_ids()[-1], group))
+        # A checkpoint lacks the time of completion, which is normally that of the last part.
+        time_of = EntryTimes(saved.entry_times).time_of_index
+        self._complete = {group: time_of(c.index_of(id)) for id, group in sorted(last_parts)}
         self._evictable_ids, self._pinned_ids = self._compute_live_ids()
 
     def check(self) -> None:
@@ -661,6 +694,8 @@ class ResultMachine(Machine):
         assert all(self._buckets.values()) and set(self._buckets) <= set(self._times)
         claims = {(chord.claimed, group) for group, chord in self._chords.items() if chord.claimed}
         assert claims == {(session, group) for session, of in self._claims.items() for group in of}
+        complete = {group for group, chord in self._chords.items() if chord.is_complete}
+        assert complete == self._complete.keys()
 
     def _compute_live_ids(self) -> tuple[SortedIds, SortedIds]:
         """Recompute the sets of evictable and pinned ids from the records and chords."""

@@ -21,6 +21,7 @@ from broker.cluster.members import rebuilds
 from broker.queues.machine import QueueMachine
 from broker.queues.metrics import QueueCounts
 from broker.results.machine import ResultMachine
+from broker.results.stalled_chords import StalledChordFinder
 from broker.server.limit_usage import LimitMeter
 from broker.sessions.lost_clients_log import LostWorkers
 from broker.sessions.node_status import readiness
@@ -118,6 +119,7 @@ class HistoryService(Service):
         self._history = History()
         self._files = (0, 0)
         self._limits = LimitMeter(host.cluster)
+        self._chords = StalledChordFinder(host.cluster)
 
     def run_maintenance(self) -> None:
         self._limits.measure()
@@ -191,6 +193,7 @@ class HistoryService(Service):
             results_evicted=max(0, history.recent_sum("results_evicted", ROWS)),
             limits=self._limits.highest(),
             stopped_time=stopped_time(self._cluster),
+            stalled_chords=self._chords.find(),
             not_ready="" if self._cluster.leaving else readiness(self._cluster)[1],
             clocks_ahead_ms={
                 name: max(peer.clocks_ahead_ms)

@@ -295,6 +295,18 @@ class StoppedTime(msgspec.Struct, frozen=True, kw_only=True):
     stops_rates: bool  #: rate limits and holds have stopped too, because an upgrade is unfinished
 
 
+class StalledChords(msgspec.Struct, frozen=True, kw_only=True):
+    """The chords of one shard that have had all of their parts for minutes, but have not ended."""
+
+    shard: int
+    count: int
+    is_exact: bool  #: false if `count` is a lower bound
+    age_ms: int  #: time since the oldest became complete; the following fields describe it
+    vhost: str
+    id: str  #: Celery's group ID; "": unknown, like `vhost`
+    claimed_by: int  #: the session that is to send the body; 0: none
+
+
 class Signs(msgspec.Struct, frozen=True, kw_only=True):
     """A node's health indicators; see `broker.findings`."""
 
@@ -345,6 +357,7 @@ class Signs(msgspec.Struct, frozen=True, kw_only=True):
     expiring_ca: str = ""  #: the CA that `certificate_left_s` refers to; "": the node's certificate
     not_ready: str = ""  #: why the node cannot serve clients, unless it is stopping
     clocks_ahead_ms: dict[str, int] = {}  #: `PeerStatus.clock_ahead_ms` of its connected peers
+    stalled_chords: list[StalledChords] = []  #: for the shards that it or an older version leads
 
 
 class Hour(msgspec.Struct, frozen=True, array_like=True):

@@ -170,13 +170,7 @@ def claim_not_freed(patch: pytest.MonkeyPatch) -> None:
 @mutant(RULES)
 def claim_for_everybody(patch: pytest.MonkeyPatch) -> None:
     """Every worker that adds a part to a complete chord is granted the claim."""
-    edit(
-        patch,
-        ResultMachine,
-        "_progress",
-        "not chord.claimed and 0 < chord.total",
-        "0 < chord.total",
-    )
+    edit(patch, ResultMachine, "_progress", "if not chord.claimed:", "if True:")
 
 
 @mutant(RULES)

@@ -8,7 +8,7 @@ import signal
 import time
 from pathlib import Path
 
-from celery import Celery, chord
+from celery import Celery, chord, signals
 
 from raftmq import safe_defaults
 from tests.support.celery_app import CONFIGURATION, URL, append
@@ -44,6 +44,15 @@ def work(word: str = "done") -> None:
 @app.task(name="nightly")
 def nightly() -> None:
     chord(work.si("part") for _ in range(2))(work.si("total") | work.si("report"))
+
+
+@signals.before_task_publish.connect
+def hang_before_publish(body, **_) -> None:
+    for word in body[0][:1]:
+        if (fault := FOLDER / f"hang-before-{word}").exists():
+            note(f"sending-{word}")
+        while fault.exists():
+            time.sleep(0.1)
 
 
 @app.task(name="flaky", bind=True, autoretry_for=(TimeoutError,), default_retry_delay=0.1)

@@ -124,6 +124,28 @@ def unsupported_celery(site):
     site.worker()
 
 
+def stalled_chord(site):
+    hang, worker = site.fault("hang-before-total"), site.worker()
+    site.send("nightly")
+    site.wait_for("sending-total")
+    worker.kill()
+    site.skip(RECENT)
+
+    def warning():
+        return re.search(r"of chord (\S+) .* no worker has claimed", site.attempt("doctor").stdout)
+
+    id = eventually(warning, WAIT_S, "the claim to be released")[1]
+    site.reboot("n1")
+    assert warning()[1] == id and site.nodes[0].metric("raftmq_stalled_chords") == 1
+    assert id in site.run("task workflows")
+    assert "All parts have been counted" in site.attempt("task show", id).stdout
+    yield
+    hang.unlink()
+    site.worker()
+    site.wait_for("report")
+    site.skip(HOUR)
+
+
 def killed_worker(site):
     worker, hang = site.worker(), site.fault("hang")
     site.send()

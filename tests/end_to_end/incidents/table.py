@@ -31,6 +31,7 @@ NO_MAJORITY = "only the leader of shard 0 sends notifications"
 AWAY = "RaftMQPeerAway"
 OUTAGE = "RaftMQShardWithoutLeader RaftMQNodeNotReady"
 UNCONSUMED = "RaftMQQueueWithoutConsumers"
+CRASHED = f"RaftMQWorkerDied {UNCONSUMED}"
 LOGINS = {"admin_password": "password-of-admin"}
 PROXIED = {"advertise_host": PROXY_HOST}
 SCRUBS = {"scrub_pass_ms": 500}
@@ -46,6 +47,7 @@ INCIDENTS: dict[str, list[Incident]] = {
     "Tasks are failing": [Incident(apps.failing_task, "RaftMQTasksFail")],
     "Tasks are slow": [Incident(apps.slow_task, "RaftMQTasksSlower")],
     "A task hangs": [Incident(apps.hung_task, "RaftMQTaskHung")],
+    "A chord is stalled": [Incident(apps.stalled_chord, "RaftMQChordStalled", CRASHED)],
     "A task crashes or keeps retrying": [
         Incident(apps.crash_loop, "RaftMQTaskCrashLoop"),
         Incident(apps.retry_storm, "RaftMQTaskRetryStorm"),
@@ -217,6 +219,7 @@ INCIDENTS: dict[str, list[Incident]] = {
 REGULAR = {
     *(apps.failing_task, apps.hung_task, apps.crash_loop, apps.killed_worker_after_a_mute),
     *(apps.dead_scheduler, apps.failed_nightly_workflow, apps.backlog, apps.parked_message),
+    apps.stalled_chord,
     *(nodes.killed_node, nodes.slow_snapshot, nodes.snapshots_of_different_moments),
     *(nodes.diverged_replica, nodes.clock_ahead, nodes.too_little_memory),
     *(nodes.failed_password_check, nodes.failed_webhook_monitor),
