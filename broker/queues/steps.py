@@ -75,7 +75,7 @@ class StepIndex:
         number = digest[0] << 6 | digest[1] >> 2  # `_bucket_number`, inlined
         for each in self.generations:
             if digest in each.buckets.get(number, b""):
-                if each is not self.generations[0] or self._is_closed(each):
+                if self._is_closed(each):  # as the previous generation always is
                     self.add(digest)
                 return b""
         # The queue itself has the steps from before the upgrade was finalized.
