@@ -5,6 +5,7 @@ Celery's tracer runs in this process and publishes to a real node. Nothing consu
 
 import json
 import random
+import time
 import uuid
 from contextlib import contextmanager
 from functools import partial
@@ -258,6 +259,16 @@ def test_different_replacement_is_sent_whole_and_a_loop_continues(sender):
     for message in range(2, 5):
         sender.run(replace("sender"), message=message, properties=properties)
         (properties,) = [each.properties for each in sender.take()]
+
+
+def test_step_outlasts_the_window_that_its_worker_asks_for(sender, monkeypatch):
+    """With the real window of ten minutes, this is an hour without workers."""
+    monkeypatch.setattr("kombu_transport.publishing.task_call.STEP_WINDOW_MS", 50)
+    sender.run(callbacks=[sender.step("next")])
+    assert sender.names() == ["next"]
+    time.sleep(0.3)
+    sender.run(callbacks=[sender.step("next")])
+    assert sender.names() == []
 
 
 def test_run_that_retries_and_returns_has_its_own_successors(sender):
