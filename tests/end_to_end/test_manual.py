@@ -45,7 +45,7 @@ app.conf.broker_transport_options = {"confirm_publish": False}
 @app.task(bind=True)
 def remind(self, *words): ...
 
-charge = refresh = handle = remind
+charge = refresh = handle = send_receipt = remind
 shop = sys.modules["shop"] = types.ModuleType("shop")
 shop.app, shop.add = app, remind
 datetime, user, order, page, orders, row = datetime.datetime, 1, 2, 3, [4, 5], [6]

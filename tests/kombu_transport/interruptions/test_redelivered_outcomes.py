@@ -18,6 +18,13 @@ from kombu_transport.message import QUEUE_PROPERTY as QUEUE
 from kombu_transport.message import RUN_PROPERTY as RUN
 from kombu_transport.worker.outcome.claims import decide
 from tests.kombu_transport.interruptions.app import LARGE_BYTES, no_scope
+from tests.kombu_transport.interruptions.crashes import (
+    FAST,
+    SHORT,
+    crash,
+    run_through_crash,
+    wait_until_idle,
+)
 from tests.kombu_transport.interruptions.site import WAIT_S, call
 from tests.kombu_transport.lifecycle.support import history_of
 from tests.kombu_transport.lifecycle.workers import python_path_for
@@ -25,44 +32,14 @@ from tests.support.cluster import eventually
 
 pytestmark = pytest.mark.slow
 
-SHORT = {"session_grace": 1}
-FAST = {"worker_lost_wait": 0.1}
-
-
-def crash(site, moment, task, victim):
-    (site.folder / f"crash-{moment}").write_text(f"{task} {victim}")
-
 
 def older_celery():
     return python_path_for("5.6") or pytest.skip("needs Celery 5.6, which `make venv` installs")
 
 
-def run_through_crash(site, workflow, victim, path=None, **settings):
-    """Send a workflow, and return its result once a second worker has joined and all is done."""
-    first = site.worker(options=SHORT, settings=FAST | settings, queue="first", path=path)
-    result = workflow.delay()
-    site.wait_for("x")
-    if victim == "worker":
-        eventually(lambda: first.process.poll() is not None, WAIT_S, "the crash")
-    site.worker(
-        "w2", pool="solo", queue="first,celery" if victim == "worker" else "celery", path=path
-    )
-    wait_until_idle(site)
-    return result
-
-
 def order(app, *outcomes, task="charge", **options):
     first = call(app, task, "x", *outcomes).on_error(call(app, "undo", "x"))
     return first.set(queue="first", **options) | app.signature("after")
-
-
-def wait_until_idle(site):
-    def is_idle():
-        queue = site.cluster.queue("first")
-        return not (queue.ready or queue.checked_out or queue.unfinalized)
-
-    eventually(is_idle, WAIT_S, "the first task to be settled")
-    site.wait_drained()
 
 
 @pytest.mark.parametrize(

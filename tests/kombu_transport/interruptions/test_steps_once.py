@@ -6,13 +6,13 @@ import pytest
 from celery import VERSION, chain, chord, group
 
 from broker.client.queues.selection import redrive
-from tests.kombu_transport.interruptions.site import WAIT_S, call
-from tests.kombu_transport.interruptions.test_redelivered_outcomes import (
+from tests.kombu_transport.interruptions.crashes import (
     SHORT,
     crash,
     run_through_crash,
     wait_until_idle,
 )
+from tests.kombu_transport.interruptions.site import WAIT_S, call
 from tests.support.cluster import eventually
 from tests.support.long_variants import long_case
 
