@@ -235,7 +235,7 @@ SEEDS ?= 1-500
 LEVEL ?= cluster
 JOBS ?= 1
 CHAOS_S ?= 600
-CHAOS_RUNS := tasks combined interruptions locks cache
+CHAOS_RUNS := tasks workflows combined interruptions locks cache
 
 .PHONY: sim mutants chaos evidence
 sim: $(TEST_TOOLS)

@@ -50,12 +50,14 @@ class Worker:
         arguments: tuple[str, ...] = (),
         environment: dict[str, str] | None = None,
         mingle: bool = False,
+        cwd: Path | None = None,
     ) -> None:
         """`configuration` holds JSON-serializable Celery settings, `arguments` extra options.
 
         With `mingle`, the worker starts by waiting a second for other workers, as in production.
+        It imports RaftMQ from `cwd`, by default this checkout.
         """
-        self.name = name
+        self.name, self._cwd = name, cwd or ROOT
         self.log_path = directory / f"worker-{name}.log"
         self._environment = python_environment(
             **{URL: url, CONFIGURATION: json.dumps(configuration or {})}, **(environment or {})
@@ -86,7 +88,7 @@ class Worker:
         with self.log_path.open("ab") as log:
             self.process = self._starter.start(
                 self._command,
-                cwd=ROOT,
+                cwd=self._cwd,
                 env=self._environment,
                 output=log,
                 new_session=True,

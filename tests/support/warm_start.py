@@ -103,7 +103,7 @@ class Starter:
     """Starts programs from a fork server that preloads `modules` on first use."""
 
     warm = False
-    """True only under pytest. Benchmarks and demos start programs the way users do."""
+    """True only in tests. Benchmarks and demos start programs the way users do."""
 
     def __init__(self, *modules: str) -> None:
         self._modules = modules

@@ -1,0 +1,17 @@
+"""Runs random Celery workflows under faults, and checks that a fault repeats only what it hit.
+
+plan.py        a workflow, with the ending and the fault of each run of its tasks
+generator.py   derives the plans from a seed
+celery_bugs.py the canvases that it leaves out
+canvas.py      turns a plan into Celery's signatures
+app.py         the workers' tasks, which follow the plan, record events and cause its faults
+settings.py    what the workers share with the test's process
+deployment.py  the nodes, proxies and workers
+faults.py      the faults that come from outside a task
+resends.py     the deliberate ways to send a workflow again
+history.py     the recorded events
+model.py       which tasks must and may run, with which arguments and results
+judge.py       the model, and the rules for single messages
+run.py         sends the workflows, waits for them and reports
+options.py     the options of a run, and their command line
+"""

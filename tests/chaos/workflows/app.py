@@ -1,0 +1,223 @@
+"""The workers' application. Its tasks follow their scripts, record events and cause faults.
+
+Workers of an earlier release import this module too.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import random
+import signal
+import time
+from contextlib import suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from celery import Celery, signals
+from celery.backends.base import Backend
+from celery.exceptions import TimeLimitExceeded
+from celery.worker.request import Request as CeleryRequest
+
+from kombu_transport.message import RUN_PROPERTY
+from tests.chaos.workflows.canvas import DIRECT_ERRBACK, REJECTING_TASK, TASK, build
+from tests.chaos.workflows.history import (
+    SUCCESS_STORED,
+    Decision,
+    EventLog,
+    Fault,
+    Finish,
+    Publish,
+    Request,
+    Run,
+)
+from tests.chaos.workflows.plan import REPLACING, TIME_LIMITS, Ending, FaultKind, steps_in
+from tests.chaos.workflows.settings import SETUP, Setup, configure, current_round, round_folder
+from tests.support.celery_app import URL
+
+RECOVERY_CRASH_SHARE = 0.1
+CUT_DELAY_S = 0.2
+"""The time in which a requested cut begins."""
+HANG_S = 60
+
+setup = msgspec.json.decode(Path(os.environ[SETUP]).read_bytes(), type=Setup)
+folder = Path(os.environ[SETUP]).parent
+steps = {step.name: step for each in setup.workflows for step in steps_in(each.root)}
+
+
+def record(event) -> None:
+    EventLog(round_folder(folder, current_round(folder))).write(event)
+
+
+@dataclass
+class ActiveRun:
+    run: Run
+    fault_point: int
+    points: int = 0
+
+
+ACTIVE: ContextVar[ActiveRun | None] = ContextVar("active", default=None)
+
+
+# --- faults -------------------------------------------------------------------------------
+
+
+def reach(point: str) -> None:
+    """Count a point of the current run, and cause the step's fault if this is the planned one."""
+    if (active := ACTIVE.get()) is None:
+        if FaultKind.RECOVERY in setup.faults and random.random() < RECOVERY_CRASH_SHARE:
+            crash(FaultKind.RECOVERY, point=point)
+        return
+    active.points += 1
+    kind = steps[active.run.step].fault
+    if kind is None or active.points != active.fault_point:
+        return
+    if kind in TIME_LIMITS:
+        time.sleep(HANG_S)
+    elif kind is FaultKind.CUT:
+        if os.environ[URL] != setup.broker:  # this worker uses the proxies
+            record(Request(kind))
+            time.sleep(CUT_DELAY_S)
+    else:
+        if point == "after store" and has_stored_success(active.run):
+            point = SUCCESS_STORED
+        crash(kind, run=active.run.id, point=point)
+
+
+def has_stored_success(run: Run) -> bool:
+    """Only RaftMQ's results name their message, so that a worker can rely on them."""
+    if not hasattr(app.backend, "settle"):
+        return False
+    app.backend.settle()
+    return app.backend.get_task_meta(run.task_id, cache=False)["result"] == run.id
+
+
+def crash(kind: FaultKind, **details: str) -> None:
+    is_whole = kind in (FaultKind.WORKER, FaultKind.OUTAGE)
+    victim = os.getpgrp() if is_whole else os.getpid()
+    record(Fault(kind, victim, time.monotonic(), **details))
+    if kind is FaultKind.OUTAGE:
+        record(Request(kind))
+    time.sleep(random.choice([0, 0.05]))  # pipelined writes may or may not leave the process
+    (os.killpg if victim == os.getpgrp() else os.kill)(victim, signal.SIGKILL)
+
+
+class ObservedCelery(Celery):
+    """Celery's signals would not do, because it ignores a time limit that expires in a receiver."""
+
+    def send_task(self, name, args=None, kwargs=None, **options):
+        reach("before publish")
+        result = super().send_task(name, args, kwargs, **options)
+        if (active := ACTIVE.get()) and name in (TASK, REJECTING_TASK):
+            is_alone = options.get("producer") is None
+            record(
+                Publish(active.run.id, kwargs["name"], list(args or ()), is_alone, time.monotonic())
+            )
+        reach("after publish")
+        return result
+
+
+def store_and_reach(backend, task_id, result, state, *args, store=Backend.store_result, **options):
+    stored = store(backend, task_id, result, state, *args, **options)
+    reach("after store")
+    return stored
+
+
+class TimedRequest(CeleryRequest):
+    """Records each time limit that expires, because a busy machine can cause unplanned ones."""
+
+    def on_timeout(self, soft, timeout):
+        if soft:
+            now = time.monotonic()
+            record(Fault(FaultKind.SOFT_LIMIT, self.worker_pid, now, now, self.kwargs["name"]))
+        super().on_timeout(soft, timeout)
+
+    def on_failure(self, exc_info, *args, **options):
+        """For a hard limit, the pool calls this before `on_timeout`."""
+        if exc_info.type is TimeLimitExceeded:
+            is_final = self.name == TASK
+            kind = FaultKind.HARD_LIMIT if is_final else FaultKind.REQUEUING_LIMIT
+            record(Fault(kind, self.worker_pid, time.monotonic(), step=self.kwargs["name"]))
+        return super().on_failure(exc_info, *args, **options)
+
+
+# --- tasks --------------------------------------------------------------------------------
+
+
+def start_run(name: str, attempt: int, task_id: str, message: str, args: Any) -> tuple[Run, int]:
+    """Record a run, and return it with the number of earlier runs of its attempt."""
+    round = current_round(folder)
+    for number in itertools.count():
+        id = f"{name}/{round}.{attempt}.{number}"
+        with suppress(FileExistsError):
+            (round_folder(folder, round) / id.replace("/", "-")).touch(exist_ok=False)
+            break
+    process = os.getpid(), os.getpgrp()
+    record(
+        run := Run(
+            id, name, attempt, task_id, message or id, list(args), *process, time.monotonic()
+        )
+    )
+    return run, number
+
+
+def run_step(task, *args, name):
+    step, request = steps[name], task.request
+    attempt = request.retries
+    if step.script(0, 0).ending is Ending.LOOP:
+        attempt = request.get("replaced_task_nesting") or 0
+    identity = request.properties.get(RUN_PROPERTY) or [request.properties["delivery_tag"]]
+    message = f"{request.delivery_info['routing_key']}/{identity[-1]}"
+    run, number = start_run(name, attempt, request.id, message, args)
+    script = step.script(attempt, number)
+    ACTIVE.set(ActiveRun(run, script.fault_point))
+    time.sleep(script.seconds)
+    reach("in the function")
+    if step.child:
+        build(app, step.child).delay()
+    ending = script.ending
+    if ending is Ending.RAISE and step.is_fixed and current_round(folder) > 1:
+        ending = Ending.RETURN
+    record(Decision(run.id, ending))
+    if ending is Ending.RAISE:
+        raise ValueError(run.id)
+    if ending in (Ending.RETRY, Ending.RETRY_AND_RETURN):
+        task.retry(countdown=random.choice([0, 0.2]), throw=ending is Ending.RETRY)
+    elif ending is Ending.LOOP:
+        task.replace(build(app, step))
+    elif ending in REPLACING:
+        task.replace(build(app, step.replacements[REPLACING.index(ending)]))
+    return run.id
+
+
+def run_direct_errback(request, error, traceback, *, name):
+    run, _ = start_run(name, 0, "", "", ())
+    record(Decision(run.id, Ending.RETURN))
+
+
+def finish_run() -> None:
+    """A `task_postrun` receiver would not do, because it makes RaftMQ wait for each result."""
+    if active := ACTIVE.get():
+        ACTIVE.set(None)
+        record(Finish(active.run.id, time.monotonic()))
+
+
+@signals.worker_ready.connect
+def check_pool_often(sender, **_) -> None:
+    """Celery would take up to 5 s to report the task of a dead pool process."""
+    if hasattr(sender.pool, "maintain_pool") and sender.hub:
+        sender.hub.call_repeatedly(0.1, sender.pool.maintain_pool)
+
+
+app = ObservedCelery("workflows")
+configure(app, setup, os.environ[URL])
+app.set_default()
+app.loader.on_process_cleanup = finish_run
+Backend.store_result = store_and_reach
+options = {"bind": True, "Request": TimedRequest, "max_retries": None, "shared": False}
+app.task(run_step, name=TASK, **options)
+app.task(run_step, name=REJECTING_TASK, acks_on_failure_or_timeout=False, **options)
+app.task(run_direct_errback, name=DIRECT_ERRBACK, shared=False)

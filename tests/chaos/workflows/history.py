@@ -1,0 +1,158 @@
+"""The events of a round, which all processes append to one file, and their summary.
+
+Times are those of `time.monotonic`, which is the same in all processes and is never shifted.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import msgspec
+from msgspec import Struct
+
+from tests.chaos.workflows.plan import Ending, FaultKind
+
+EVERY_PROCESS = 0
+SUCCESS_STORED = "success stored"
+"""The point at which the result backend has confirmed a run's own return value."""
+
+
+class Run(Struct, tag=True):
+    """The start of a run. `History.of` fills in the fields that have defaults."""
+
+    id: str  #: also its return value, so that each value names its origin
+    step: str
+    attempt: int
+    task_id: str
+    message: str  #: the same for all deliveries of a message, and for no copy of it
+    args: list[Any]
+    pid: int
+    worker: int  #: the ID of the worker's main process
+    at: float
+    ending: Ending | None = None
+    finished_at: float | None = None
+
+
+class Decision(Struct, tag=True):
+    """A run is about to return, raise, retry or replace itself."""
+
+    run: str
+    ending: Ending
+
+
+class Finish(Struct, tag=True):
+    """Celery has done everything for a run, except to acknowledge its message."""
+
+    run: str
+    at: float
+
+
+class Publish(Struct, tag=True):
+    """A call that sends a task has returned."""
+
+    run: str
+    step: str
+    args: list[Any]
+    is_confirmed: bool  #: a group waits for its confirms only at the end
+    at: float
+
+
+class Fault(Struct, tag=True):
+    kind: FaultKind
+    pid: int  #: of a pool process or a worker, or `EVERY_PROCESS`
+    at: float
+    until: float | None = None  #: None if the process has died
+    step: str = ""  #: the step that caused it, or that reached its time limit
+    run: str = ""
+    point: str = ""
+
+    def hits(self, run: Run, before: float) -> bool:
+        """Return whether it began before the given time, and can have disturbed the run."""
+        is_victim = self.pid in (EVERY_PROCESS, run.pid, run.worker)
+        return is_victim and self.at <= before and (self.until is None or run.at <= self.until)
+
+
+class Request(Struct, tag=True):
+    """A run asks for a fault that it cannot cause itself."""
+
+    kind: FaultKind
+
+
+Event: TypeAlias = Run | Decision | Finish | Publish | Fault | Request
+State: TypeAlias = tuple[str, Any]
+"""A task's stored state and result."""
+
+
+class EventLog:
+    def __init__(self, folder: Path) -> None:
+        self._path, self._offset = folder / "events.jsonl", 0
+
+    def write(self, event: Event) -> None:
+        """Append an event in one write, so that neither a kill nor another process splits it."""
+        with self._path.open("ab", buffering=0) as file:
+            file.write(msgspec.json.encode(event) + b"\n")
+
+    def read_new(self) -> list[Event]:
+        with self._path.open("a+b") as file:
+            file.seek(self._offset)
+            lines = [line for line in file if line.endswith(b"\n")]
+        self._offset += sum(map(len, lines))
+        return [msgspec.json.decode(line, type=Event) for line in lines]
+
+
+@dataclass
+class History:
+    """What happened to one workflow in one round."""
+
+    runs: list[Run]
+    publishes: list[Publish]
+    faults: list[Fault]  #: including those of other workflows
+    result: str | list[str] = ""  #: the task ID of the workflow's result, or those of a group
+    states: dict[str, State] = field(default_factory=dict)  #: at the end, by task ID
+    earlier_states: dict[str, State] = field(default_factory=dict)  #: after the previous round
+
+    @classmethod
+    def of(cls, number: int, events: Iterable[Event]) -> History:
+        runs: dict[str, Run] = {}
+        publishes, faults = [], []
+        for event in events:
+            match event:
+                case Run() if event.step.startswith(f"{number}."):
+                    runs[event.id] = event
+                case Decision() if event.run in runs:
+                    runs[event.run].ending = event.ending
+                case Finish() if event.run in runs:
+                    runs[event.run].finished_at = event.at
+                case Publish() if event.run in runs:
+                    publishes.append(event)
+                case Fault():
+                    faults.append(event)
+        return cls(list(runs.values()), publishes, faults)
+
+    @property
+    def result_ids(self) -> list[str]:
+        return self.result if isinstance(self.result, list) else [self.result]
+
+    def runs_of(self, step: str) -> list[Run]:
+        return [run for run in self.runs if run.step == step]
+
+    def is_hit(self, run: Run, before: float) -> bool:
+        return any(fault.hits(run, before) for fault in self.faults)
+
+    def timeline(self) -> list[str]:
+        """Describe the runs, and the faults that occurred during them."""
+        lines = []
+        for run in self.runs:
+            ending = run.ending.value if run.ending else "no ending"
+            hits = [each for each in self.faults if each.hits(run, run.finished_at or math.inf)]
+            faults = "".join(
+                f", {each.kind.value}" + f" ({each.point})" * (each.run == run.id)
+                for each in hits[:2]
+            )
+            start = f"{run.at - self.runs[0].at:6.2f} s {run.id}{run.args}"
+            lines.append(f"{start} message {run.message}: {ending}{faults}")
+        return lines
