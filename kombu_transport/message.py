@@ -43,6 +43,7 @@ _AMQP = (
 )
 FENCING_TOKEN = "fencing_token"
 RUN_PROPERTY = "raftmq_run"
+HAS_RETURNED = "raftmq_has_returned"  #: set on a request context once its function has returned
 MAY_HOLD_PROPERTY = "may_hold"
 QUEUE_PROPERTY = "raftmq_queue"
 """Properties that the worker adds so that a running task can read them: the publish time and id of

@@ -68,8 +68,8 @@ class Evidence(NamedTuple):
 NO_EVIDENCE: Final = Evidence(Source.MESSAGE, Status.UNKNOWN)
 RUN_FIELD: Final = "raftmq_run"
 """Field in RaftMQ backend results with the message's publish time, id and retry count."""
-EARLY_FIELD: Final = "raftmq_early"
-"""Result field that marks a success that the task itself stored, before it had returned."""
+RETURNED_FIELD: Final = "raftmq_returned"
+"""Result field that marks a success as stored after the task had returned, and not by its code."""
 UNSENT_FIELD: Final = "raftmq_unsent"
 """Result field that marks a task that was never sent, but took on an earlier task's state."""
 

@@ -23,7 +23,7 @@ logger = logging.getLogger(__name__)
 
 SEND_ID: Final = "raftmq_chord_send"
 IS_POLLED: Final = "raftmq_chord_is_polled"
-"""Options of a chord's body. The second one marks a chord that `celery.chord_unlock` finishes."""
+"""Options of a chord's body. The second is its group ID if `celery.chord_unlock` finishes it."""
 
 
 def identifying_send(run: Callable[..., Any], _: object) -> Callable[..., Any]:
@@ -87,7 +87,7 @@ def _prepare_once(app: Any, header: Any, body: Any, **options: Any) -> None:
 
 def _prepare(app: Any, header: Any, body: Any, options: dict[str, Any]) -> None:
     if _is_counted_in_transaction(backend := app.backend):
-        body.options[IS_POLLED] = True
+        body.options[IS_POLLED] = header[0]
         backend.fallback_chord_unlock(app.GroupResult(*header), body, **options)
     else:
         backend.apply_chord(header, body, **options)

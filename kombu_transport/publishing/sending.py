@@ -50,10 +50,11 @@ def sending_once(send_task: Callable[..., Any], _: object) -> Callable[..., Any]
         with Sending(self, options) as sending:
             if (steps := current_steps()) is None:
                 return send_task(self, *args, **options)
+            task = str(args[0] if args else options.get("name"))
             if len(args) <= _TASK_ID_AT:
-                options["task_id"] = options.get("task_id") or steps.draw()
+                options["task_id"] = options.get("task_id") or steps.draw(task)
             task_id = str(options.get("task_id") or args[_TASK_ID_AT])
-            sending.step = task_id, steps.next_step(task_id)
+            sending.step = task_id, steps.next_step(task, task_id)
             token = STEPS.set(None)  # routers and signal handlers are the application's code
             try:
                 return send_task(self, *args, **options)

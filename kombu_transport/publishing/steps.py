@@ -62,19 +62,20 @@ class Steps:
     def has_sent(self) -> bool:
         return bool(self._counts)
 
-    def draw(self) -> str:
+    def draw(self, task: str = "") -> str:
         """Return the next task or group ID. Each version of Celery draws them in its own order."""
         if not self._seed:
             version = sys.modules["celery"].__version__
             self._seed = ascii((self.key, version, digest_of(self._content)))
         self._draws += 1
-        self._name = str(UUID(bytes=_hash(f"{self._seed}{self._draws}".encode(), 16), version=4))
+        digest = _hash(f"{self._seed}{self._draws}{task!a}".encode(), 16)
+        self._name = str(UUID(bytes=digest, version=4))
         return self._name
 
-    def next_step(self, task_id: str) -> int:
+    def next_step(self, task: str, task_id: str) -> int:
         """Return a message's step ID, which depends on every ID that has been drawn for it."""
         count = self._counts[task_id] = self._counts.get(task_id, 0) + 1
-        digest = _hash(ascii((self._name, task_id, count)).encode(), 8)
+        digest = _hash(ascii((self._name, task, task_id, count)).encode(), 8)
         return int.from_bytes(digest, "little") >> 1
 
     def send_whole(self) -> None:

@@ -39,7 +39,7 @@ from broker.errors import (
     StorageFull,
     Unavailable,
 )
-from broker.task_model.status import EARLY_FIELD, RUN_FIELD, UNSENT_FIELD
+from broker.task_model.status import RETURNED_FIELD, RUN_FIELD, UNSENT_FIELD
 from kombu_transport import outages
 from kombu_transport import url as urls
 from kombu_transport.config.checks import check_backend_options
@@ -47,7 +47,7 @@ from kombu_transport.config.findings import log_findings
 from kombu_transport.config.options import apply_tls_settings, limits_reconnecting, parse_struct
 from kombu_transport.errors import ChordNotQueued, NotQueued, ResultsUnavailable
 from kombu_transport.hooks import install_hooks
-from kombu_transport.message import RUN_PROPERTY
+from kombu_transport.message import HAS_RETURNED, RUN_PROPERTY
 from kombu_transport.patching import install
 from kombu_transport.publishing.hidden_arguments import REPR_HEADERS
 from kombu_transport.publishing.task_call import TaskCall
@@ -88,8 +88,6 @@ from kombu_transport.worker.fences import fencing_of
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
-
-_HAS_RETURNED = "raftmq_has_returned"
 
 
 def _is_for_task() -> bool:
@@ -390,8 +388,8 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         run = (getattr(request, "properties", None) or {}).get(RUN_PROPERTY)
         if run and request.id == task_id:  # `update_state` can target another task
             meta[RUN_FIELD] = [*run, getattr(request, "retries", None) or 0]
-            if state == states.SUCCESS and not hasattr(request, _HAS_RETURNED):
-                meta[EARLY_FIELD] = True
+            if state == states.SUCCESS and hasattr(request, HAS_RETURNED):
+                meta[RETURNED_FIELD] = True
         # The request was built from a signature, so this task was never sent.
         if hasattr(request, "subtask_type"):
             meta[UNSENT_FIELD] = True
@@ -511,8 +509,6 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         """
         if not store_result:
             confirm_progress()
-        elif request is not None:
-            setattr(request, _HAS_RETURNED, True)
         if self.goes_ahead(request, state):
             setattr(request, GOES_AHEAD, True)
             super().mark_as_done(task_id, result, request, store_result, state, *args, **options)

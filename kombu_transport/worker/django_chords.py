@@ -53,7 +53,8 @@ def counting_until_finished(count: Callable[..., Any], _: object) -> Callable[..
     ) -> Any:
         if is_raftmq_app(self.app) and request.id and request.group:
             _store_if_ignored(backend := reading_primary(self), request, state, result)
-            if (request.chord or {}).get("options", {}).get(IS_POLLED) or _count(backend, request):
+            polled = (request.chord or {}).get("options", {}).get(IS_POLLED)
+            if polled == request.group or _count(backend, request):
                 return None
         return count(self, request, state, result, *args, **options)  # warns of a missing counter
 

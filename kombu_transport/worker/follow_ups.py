@@ -30,6 +30,7 @@ from kombu_transport.publishing.stream import BLOCK
 from kombu_transport.worker.cancellation import is_cancelled
 from kombu_transport.worker.late_runs import claiming_replacement, claiming_retry
 from kombu_transport.worker.outcome.calls import (
+    ERRBACKS_CALLED,
     call_options,
     continuation_steps,
     has_message,
@@ -55,10 +56,10 @@ def calling_errbacks_once(call_errbacks: Callable[..., Any], _: object) -> Calla
 
     @wraps(call_errbacks)
     def call_each(self: Any, request: Any, *args: Any, **options: Any) -> None:
-        if vars(request).get("errbacks_called"):
+        if vars(request).get(ERRBACKS_CALLED):
             return
-        errbacks, request.errbacks_called = request.errbacks, True
-        key = key_in_call(request, "errbacks")
+        setattr(request, ERRBACKS_CALLED, True)
+        errbacks, key = request.errbacks, key_in_call(request, "errbacks")
         if key is None and (of_chord := current_steps()) is not None:
             key = f"{of_chord.key}/{request.id}"
         try:

@@ -24,7 +24,7 @@ from broker.system.signatures import read_signature
 from broker.task_model.headers import build_run_record
 from broker.wire.task_ends import WORKER_LOST_TEXT, EndState
 from kombu_transport.errors import MaybeQueued, NotQueued
-from kombu_transport.message import FENCING_TOKEN, QUEUE_PROPERTY, RUN_PROPERTY
+from kombu_transport.message import FENCING_TOKEN, HAS_RETURNED, QUEUE_PROPERTY, RUN_PROPERTY
 from kombu_transport.publishing.broker_requests import with_broker
 from kombu_transport.publishing.celery_wrappers import RETRY_HOOK
 from kombu_transport.publishing.hidden_arguments import CHORD_UNLOCK
@@ -114,6 +114,7 @@ def _guarded(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
             raise
         if claims.is_guarded(task, context):
             _claim_success(task, value)
+        setattr(context, HAS_RETURNED, True)
         if context.callbacks or context.chain:
             successor_steps(context).open()  # until the tracer stores the task's state
         return value

@@ -33,6 +33,7 @@ from kombu_transport.worker.checkpoints import (
     is_resumable,
 )
 from kombu_transport.worker.dead_letters import (
+    has_failed_permanently,
     keep,
     keeps_failed,
     requeues_on_timeout,
@@ -241,12 +242,15 @@ class TrackedRequest(Request):
         meta = super()._success_was_stored(*args, **kwargs)
         if not meta or self.raftmq.lifecycle is None:
             return meta
-        if origin_of(meta, self.message) not in (Origin.OWN, Origin.LIKELY_OWN):
+        context, origin = self._context, origin_of(meta, self.message)
+        runs_again = not has_failed_permanently(self.task, self.message, WorkerLostError())
+        needs_proof = runs_again and (context.callbacks or context.chain)  # they may be unsent
+        if origin is not Origin.OWN and (needs_proof or origin is not Origin.LIKELY_OWN):
             return False
         record_run(self, EndState.SUCCESS)
         try:
             if abilities_of(backend := self.task.backend).can_recount:
-                count_in_chord(backend, self._context, meta["status"], meta["result"])
+                count_in_chord(backend, context, meta["status"], meta["result"])
         except ChordBlocked:
             raise
         except Exception as error:  # from the result backend; the task must not fail

@@ -87,7 +87,7 @@ def has_errbacks(backend: Any, context: Any) -> bool:
         return True
     bodies = [task["options"].get("chord") for task in tasks_of_chain(context.chain)]
     # A backend that counts each part once already decides between a chord's body and errbacks.
-    if context.callbacks or not abilities_of(backend).decides_chords:
+    if context.callbacks or not abilities_of(backend).names_runs:
         bodies.append(context.chord)
     return any(
         _errbacks_of(task) for body in filter(None, bodies) for task in (body, *tasks_in(body))
@@ -214,7 +214,7 @@ def abilities_of(backend: Any) -> Abilities:
     if isinstance(backend, DisabledBackend | RPCBackend):
         return Abilities(is_readable=False)
     if getattr(backend, "counts_parts_once", False):  # RaftMQ's
-        return Abilities(can_recount=True, decides_chords=True, names_runs=True)
+        return Abilities(can_recount=True, names_runs=True)
     return Abilities(can_recount=hasattr(backend.on_chord_part_return, CAN_RECOUNT))
 
 

@@ -19,7 +19,13 @@ from typing import Any, Final
 from broker.errors import RaftMQError
 from broker.wire.queues import DEATHS
 from kombu_transport.errors import BrokerUnavailable
-from kombu_transport.message import FENCING_TOKEN, QUEUE_PROPERTY, RUN_PROPERTY, Message
+from kombu_transport.message import (
+    FENCING_TOKEN,
+    HAS_RETURNED,
+    QUEUE_PROPERTY,
+    RUN_PROPERTY,
+    Message,
+)
 from kombu_transport.publishing.celery_wrappers import RETRY_OPTIONS
 from kombu_transport.publishing.chord_sends import SEND_ID
 from kombu_transport.publishing.steps import NOTE_PREFIX, NOTE_S, Steps
@@ -35,6 +41,7 @@ REDRIVEN_PROPERTY: Final = "raftmq_redriven"
 """Set by the worker on a message that was redriven in place: the time in ms when it was parked."""
 BEGAN: Final = "raftmq_began"
 """The request attribute with the time at which the task's function was called."""
+ERRBACKS_CALLED: Final = "errbacks_called"  #: a request attribute
 TIMEOUT_S: Final = 5.0
 
 _CONTINUED: Final = "raftmq_continued"  #: the number of retries and replacements of a run
@@ -115,8 +122,12 @@ def note_continued(context: Any, steps: Steps) -> None:
 
 
 def call_options(context: Any) -> dict[str, Any]:
-    """Return the options for the task that takes over a run's ID. Only one continues the call."""
-    if not has_message(context) or hasattr(context, _CONTINUED):
+    """Return the options for the task that takes over a run's ID.
+
+    Only one continues the call, and none that a handler sends after the successors or errbacks.
+    """
+    has_ended = any(hasattr(context, each) for each in (_CONTINUED, HAS_RETURNED, ERRBACKS_CALLED))
+    if has_ended or not has_message(context):
         return {}
     return {CALL_PROPERTY: [context.id, context.properties[QUEUE_PROPERTY], _call_key(context)]}
 

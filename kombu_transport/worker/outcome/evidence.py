@@ -16,7 +16,7 @@ from kombu.exceptions import KombuError
 from broker.client import Client, TaskFilter
 from broker.errors import InvalidArgument
 from broker.task_model.dead_letters import is_dead_place
-from broker.task_model.status import EARLY_FIELD, RUN_FIELD, SLACK_MS, result_time_ms
+from broker.task_model.status import RETURNED_FIELD, RUN_FIELD, SLACK_MS, result_time_ms
 from broker.task_model.workflows import parse_links, parse_signature
 from broker.wire.queues import DEAD_LETTER, DEATHS, Ending, removal_reason
 from broker.wire.task_ends import EndState
@@ -258,7 +258,8 @@ def origin_of(meta: dict[str, Any], message: Message) -> Origin:
     if run := meta.get(RUN_FIELD):
         retries = message.headers.get("retries") or 0  # other shards use the same message IDs
         if run[1:3] == [envelope.id, retries] and abs(run[0] - envelope.sent_ms) < SLACK_MS:
-            is_doubtful = EARLY_FIELD in meta or REDRIVEN_PROPERTY in message.properties
+            is_early = meta["status"] == states.SUCCESS and RETURNED_FIELD not in meta
+            is_doubtful = is_early or REDRIVEN_PROPERTY in message.properties
             return Origin.LIKELY_OWN if is_doubtful else Origin.OWN
         if run[0] <= envelope.sent_ms:
             return Origin.NONE

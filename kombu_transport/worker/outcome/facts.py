@@ -16,8 +16,8 @@ class Abilities(NamedTuple):
 
     is_readable: bool = True  #: with `rpc://`, only the caller can read a result
     can_recount: bool = False  #: a chord's part may be reported twice
-    decides_chords: bool = False  #: a chord either sends its body or calls its errbacks
-    names_runs: bool = False  #: a result names its message, and writes can be fenced
+    #: a result names its message, writes can be fenced, and a chord has only one outcome
+    names_runs: bool = False
 
 
 class Cause(Enum):

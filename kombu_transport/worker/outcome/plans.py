@@ -15,6 +15,7 @@ from broker.wire.queues import REMOVED
 from broker.wire.queues import Reason as DeathReason
 from broker.wire.task_ends import EndState
 from kombu_transport.errors import is_access_refused, is_permanent
+from kombu_transport.message import HAS_RETURNED
 from kombu_transport.publishing.steps import Steps
 from kombu_transport.worker.dead_letters import keep, keeps_failed, publish_dead_letter
 from kombu_transport.worker.finalization import exception_info
@@ -101,6 +102,7 @@ class Execution:
     def _store(self, *without: str) -> None:
         request, outcome, context = self._request, self._outcome, self._without(*without)
         if outcome.state == states.SUCCESS:
+            setattr(context, HAS_RETURNED, True)
             stores = not request.ignore_result
             self._backend.mark_as_done(request.id, outcome.result, context, store_result=stores)
             return

@@ -47,5 +47,9 @@ class Sender:
         if resend is Resend.OPERATOR_RETRY:
             run_again(client, TaskFilter(task_id=task_id))
             return
-        queue, state = (PARKING, "parked") if resend is Resend.UNPARK else (FAILED_TASKS, "ready")
+        # A task is not parked if a second worker is lost while it is finalizing the task.
+        is_parked = resend is Resend.UNPARK and any(
+            place.state == "parked" for place in client.find_tasks([task_id])[task_id]
+        )
+        queue, state = (PARKING, "parked") if is_parked else (FAILED_TASKS, "ready")
         apply_action(client, Selection(queue, state, task_id=task_id), redrive(client, queue))

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
-from celery import Celery, chain, chord, group, signals
+from celery import Celery, chain, chord, current_task, group, signals
 from celery.exceptions import Ignore, Reject
 from celery.worker import state as worker_state
 from celery.worker.request import Request
@@ -178,6 +178,10 @@ def charge(name, *outcomes):
         case "hang":
             run("hanging", "never")
         case "crash":
+            os.kill(os.getpid(), signal.SIGKILL)
+        case "report and crash":
+            app.backend.mark_as_done(current_task.request.id, "early", current_task.request)
+            app.backend.get_state(current_task.request.id)  # waits for the write
             os.kill(os.getpid(), signal.SIGKILL)
         case "large":
             return "x" * LARGE_BYTES

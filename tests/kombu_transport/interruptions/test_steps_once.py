@@ -32,6 +32,14 @@ def test_rest_of_a_chain_runs_once(site):
     assert site.runs() == Counter(["x", "x", "after-x", *(each.args[0] for each in later)])
 
 
+@pytest.mark.parametrize("results", ["raftmq", "redis"], indirect=True)
+def test_success_that_a_task_stores_itself_does_not_skip_its_successor(site, results):
+    app = site.start().producer()
+    workflow = charge(app, "report and crash", "return") | app.signature("after")
+    run_through_crash(site, workflow, "process")
+    assert site.runs() == Counter(["x", "x", "after-x"])
+
+
 def test_chord_inside_a_group_is_completed_from_a_claim(site):
     app = site.start().producer()
     crash(site, "before", "late", "process")

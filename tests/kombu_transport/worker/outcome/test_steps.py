@@ -279,6 +279,40 @@ def test_run_that_retries_and_returns_has_its_own_successors(sender):
     assert sender.names() == ["next"]
 
 
+@pytest.mark.parametrize(
+    ("signal", "links", "end"),
+    [(signals.task_success, "callbacks", lambda task: 1), (signals.task_failure, "errbacks", fail)],
+)
+def test_retry_from_a_handler_is_a_new_call(sender, signal, links, end):
+    def retry_once(**_):
+        signal.disconnect(retry_once)
+        sender.task.retry(countdown=0, throw=False)
+
+    signal.connect(retry_once)
+    links = {links: [sender.step("next")]}
+    sender.run(end, **links)
+    first, continuation = sender.take()
+    sender.run(end, **links, message=2, properties=continuation.properties)
+    assert [first.headers["task"], *sender.names()] == ["next", "next"]
+
+
+def test_successor_is_not_taken_for_a_task_that_its_class_has_sent(sender):
+    extras = ["audit"]
+
+    class Audited(sender.app.Task):
+        def apply_async(self, *args, **options):
+            while extras:
+                self.app.send_task(extras.pop())
+            return super().apply_async(*args, **options)
+
+    sender.app.task(name="ship", base=Audited, shared=False, lazy=False)(fail)
+    sender.run(callbacks=[sender.step("ship")], crash_at=1)
+    sender.run(callbacks=[sender.step("ship")])
+    audit, ship = (each.headers for each in sender.take())
+    assert (audit["task"], ship["task"]) == ("audit", "ship")
+    assert audit["id"] != ship["id"]
+
+
 def test_applications_own_calls_repeat_with_it(sender):
     def send_own(*_, sender=None, **__):
         if sender != "own":
