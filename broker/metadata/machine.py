@@ -101,6 +101,7 @@ class MetadataMachine(Machine):
         return {
             c.SessionOpen: self._open_session,
             c.SessionResume: self._resume_session,
+            c.SessionDisconnect: self._disconnect_session,
             c.SessionClose: self._close_session,
             c.SessionEnd: self._end_session,
             c.ClusterFound: members.initialize,
@@ -141,6 +142,9 @@ class MetadataMachine(Machine):
 
     def _resume_session(self, command: c.SessionResume) -> None:
         self._context.effects.append(self.registry.resume(command))
+
+    def _disconnect_session(self, command: c.SessionDisconnect) -> None:
+        self.registry.disconnect(command)
 
     def _close_session(self, command: c.SessionClose) -> None:
         if not self.registry.close(command.session, command.epoch):

@@ -23,7 +23,7 @@ class SessionRecord(msgspec.Struct, frozen=True, array_like=True):
     user: str
     node: str
     boot: int
-    link: int
+    link: int  #: 0 once its node has seen the client close that connection
     epoch: int
     grace_ms: int
     client: dict[str, str]
@@ -119,6 +119,11 @@ class Registry:
         )
         self._store(record)
         return record
+
+    def disconnect(self, command: c.SessionDisconnect) -> None:
+        record = self._records.get(command.session)
+        if record is not None and record.epoch == command.epoch:
+            self._store(msgspec.structs.replace(record, link=0))
 
     def close(self, session: int, epoch: int) -> bool:
         """Close a session if it is at `epoch` (0 matches any). Return whether it was closed."""

@@ -45,6 +45,7 @@ Copied bodies fill pages less densely than log entries, so the file can grow bef
 _BOOKKEEPING: Final = (
     c.SessionOpen,
     c.SessionResume,
+    c.SessionDisconnect,
     c.SessionClose,
     c.SessionDown,
     c.Tick,

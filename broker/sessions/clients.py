@@ -141,6 +141,7 @@ class Clients:
         link = self.sessions.by_identity.get(identity)
         if link is not None:
             self.sessions.drop_link(link, self._cluster.now_ms)
+            self.expiry.on_connection_lost(link.session)
 
     def frames(self) -> list[tuple[bytes, bytes]]:
         """Return an (identity, frame) pair for each client that has pending responses."""

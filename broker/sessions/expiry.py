@@ -5,7 +5,8 @@ lost. A session is *orphaned* if its node is down or has lost its state. The met
 leader, or the node itself, then measures the grace period from the time it detects this.
 
 A closed connection is evidence of a crash, but silence is not. A client can therefore request a
-longer grace period for when its connection times out or its session is orphaned.
+longer grace period for when its connection times out or its session is orphaned. The evidence is
+replicated, so it still counts if the node fails next.
 
 Grace periods are paused while the cluster cannot accept reconnections (see `grace_clock.py`).
 Reconnect storms add at most `grace_pause_ms_max` in total, so a dead client's session always
@@ -23,10 +24,12 @@ from broker.sessions.sessions import LocalSessions
 from broker.shard.shard import Shard
 from broker.wire.commands import (
     SessionClose,
+    SessionDisconnect,
     SessionDown,
     encode,
     index_of,
 )
+from broker.wire.features import Release
 from broker.wire.metadata import SILENCE_GRACE
 from broker.wire.plans import TOPOLOGY
 
@@ -58,6 +61,17 @@ class SessionExpiry:
         self._lost.on_reconnected(session)
         if not is_new:
             self._clock.record_resume()
+
+    def on_connection_lost(self, session: int) -> None:
+        """Replicate that a client has closed its connection, if that shortens its grace period."""
+        cluster, local = self._cluster, self._sessions.by_session.get(session)
+        if local is None or local.link is not None or local.is_silent or local.closing:
+            return
+        record = cluster.registry.get(session)
+        if cluster.leaving or cluster.lacks(Release.V0_5):  # clients leave a node that is stopping
+            return
+        if record is not None and SILENCE_GRACE in record.client:
+            cluster.submit(TOPOLOGY, encode(SessionDisconnect(session, local.epoch)))
 
     def reset_orphans(self) -> None:
         """Restart the grace periods of orphaned sessions, which may have reconnected unnoticed."""
@@ -139,7 +153,7 @@ class SessionExpiry:
         self._orphans = {session: before.get(session, now) for session in self._find_orphans()}
         for session, away in self._orphans.items():
             record = registry.get(session)
-            if record is not None and self._check_grace(session, away, is_silent=True):
+            if record is not None and self._check_grace(session, away, is_silent=record.link != 0):
                 self._lost.track_closing(session)
                 reason = f"node {record.node} stopped, and the client did not connect again"
                 close = SessionClose(record.id, record.epoch, reason)

@@ -128,6 +128,16 @@ class SessionClose(Command, frozen=True, tag=42):
     reason: str
 
 
+class SessionDisconnect(Command, frozen=True, tag=43):
+    """Record that a client has closed its connection, so that this outlasts its node.
+
+    It is ignored if the session's epoch has increased in the meantime.
+    """
+
+    session: int
+    epoch: int
+
+
 class Beat(Answer, frozen=True, tag=10):
     """The heartbeat sent to every client. A client that misses three fails over to another node.
 
@@ -531,7 +541,7 @@ _DeclareOperation: TypeAlias = _ExchangeOperation | _QueueOperation
 _SettingsOperation: TypeAlias = SetPolicy | DeletePolicy | ResumeDelivery
 MetadataOperation: TypeAlias = _SessionOperation | _DeclareOperation | _SettingsOperation
 
-SessionCommand: TypeAlias = SessionOpen | SessionResume | SessionClose
+SessionCommand: TypeAlias = SessionOpen | SessionResume | SessionDisconnect | SessionClose
 _ExchangeCommand: TypeAlias = ExchangeDeclare | ExchangeDelete | ExchangeBind | ExchangeUnbind
 _QueueCommand: TypeAlias = QueueDeclare | QueueRemove | QueuePause | Bind | Unbind
 TopologyCommand: TypeAlias = _ExchangeCommand | _QueueCommand | PolicySet | PolicyDelete

@@ -54,6 +54,16 @@ class Party:
     def received(self, kind):
         return [each for each in self.answers if isinstance(each, kind)]
 
+    def close_and_restart_node(self):
+        self.close()
+        self.cluster.run(3)
+        self.restart_node()
+
+    def reconnect_and_lose_node(self):
+        self.close()
+        self.connect(self.node)
+        self.lose_node()
+
     def go_silent(self):
         self.cluster.engines[self.node].client_unresponsive(self.identity)
         self.close()
@@ -113,6 +123,8 @@ def reload_checkpoints(cluster):
         (Party.go_silent, "75000", 75),
         (Party.lose_node, "20000", 23),
         (Party.restart_node, "20000", 20),
+        (Party.close_and_restart_node, "20000", 5),
+        (Party.reconnect_and_lose_node, "20000", 23),
         (Party.abandon_resume, "20000", 20),
         (Party.go_silent, "", 5),
         (Party.go_silent, "soon", 5),
