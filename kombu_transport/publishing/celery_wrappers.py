@@ -99,10 +99,11 @@ def preserving_retry_headers(
             if request.chord and request.get(DEATHS):  # Celery drops this mark of a redriven task
                 headers = signature.options.get("headers") or {}
                 signature.set(headers={**headers, REPAIRS_PART: [request.group, request.id]})
-        if self.app.conf.task_protocol == 1 and (headers := signature.options.get("headers")):
+        # Only the `retries` header, which protocol 1 lacks, keeps it from being a duplicate.
+        is_exempt = RETRY_OPTIONS in vars(request) and self.app.conf.task_protocol != 1
+        if not is_exempt and (headers := signature.options.get("headers")):
             from kombu_transport.envelope import DEDUPLICATION_ID
 
-            # The retry is sent in this protocol, which has no `retries` header to exempt it.
             signature.set(headers={k: v for k, v in headers.items() if k != DEDUPLICATION_ID})
         signature.options.update(vars(request).get(RETRY_OPTIONS, ()))
         if (claim := vars(request).pop(RETRY_HOOK, None)) is not None:

@@ -38,8 +38,8 @@ def identifying_send(run: Callable[..., Any], _: object) -> Callable[..., Any]:
                     inherited.pop(name, None)
             steps = current_steps()
             body.options[SEND_ID] = uuid4().hex if steps is None else steps.draw()
-            backend = _Overriding(app.backend, apply_chord=partial(_prepare_once, app))
-            options["app"] = _Overriding(app, backend=backend)
+            backend = Overriding(app.backend, apply_chord=partial(_prepare_once, app))
+            options["app"] = Overriding(app, backend=backend)
         return run(self, header, body, *args, **options)
 
     return run_identified
@@ -52,8 +52,8 @@ def _uses_raftmq(app: Any) -> bool:
         return False
 
 
-class _Overriding:
-    """Stands in for an object with some other attributes. `chord.run` has no hook."""
+class Overriding:
+    """Stands in for an object with some other attributes, in a method that has no hook."""
 
     def __init__(self, original: Any, **attributes: Any) -> None:
         self._original = original

@@ -19,8 +19,10 @@ from typing import Any
 from celery import current_app
 from kombu.exceptions import OperationalError
 
+from broker.errors import Code
 from kombu_transport.config.options import parse
-from kombu_transport.errors import MaybeQueued, NotQueued
+from kombu_transport.envelope import DEDUPLICATION_ID
+from kombu_transport.errors import MaybeQueued, NotQueued, refusal
 from kombu_transport.publishing.deadlines import may_retry, retry_policy
 from kombu_transport.publishing.retries import (
     IS_FOLLOW_UP,
@@ -44,6 +46,9 @@ def publish_in_batch(
     `results` is Celery's generator, which publishes one task per item. Its items are yielded
     unchanged. `options` are the arguments of the group's `apply_async`.
     """
+    if (options.get("headers") or {}).get(DEDUPLICATION_ID) is not None:
+        text = f"header {DEDUPLICATION_ID} would merge all tasks of a group or chord into one"
+        raise refusal(f"{text}; give each task its own ID", Code.PRECONDITION_FAILED)
     has_sent = False
     try:
         for result in _publish(results, producer, app, options):

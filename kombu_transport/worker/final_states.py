@@ -34,7 +34,7 @@ def keeping_later_outcome(store_result: Callable[..., Any], root: object) -> Cal
     ) -> Any:
         context: Any = options.get("request")
         if has_message(context) and context.id == task_id:
-            if state in states.READY_STATES:
+            if state in states.READY_STATES and not _is_provisional(self, context, result):
                 setattr(context, _HAS_STORED, True)
             elif not hasattr(context, _HAS_STORED) and _is_outdated(self, context, state):
                 return result
@@ -45,7 +45,8 @@ def keeping_later_outcome(store_result: Callable[..., Any], root: object) -> Cal
 
 def _is_outdated(backend: Any, context: Any, state: str) -> bool:
     abilities, (sent_ms, message) = abilities_of(backend), context.properties[RUN_PROPERTY]
-    if is_redelivered := (context.delivery_info or {}).get("redelivered"):
+    is_redelivered = (context.delivery_info or {}).get("redelivered")
+    if is_redelivered or state == states.FAILURE:
         since_ms = context.properties.get(REDRIVEN_PROPERTY, sent_ms - SLACK_MS)
     elif hasattr(context, BEGAN) and not abilities.names_runs:  # or a redelivery has fenced it
         since_ms = getattr(context, BEGAN) * 1000
@@ -62,7 +63,11 @@ def _is_outdated(backend: Any, context: Any, state: str) -> bool:
         return bool(is_redelivered) and (retries is None or retries >= context.retries)
     if stored not in states.READY_STATES or (writer, retries) == (message, context.retries):
         return False
-    task = backend.app.tasks.get(context.get("task"))
-    if isinstance(meta["result"], TimeLimitExceeded) and task and requeues_on_timeout(task):
-        return False  # Celery stores this failure although the task runs again
-    return bool((result_time_ms(meta, time.time()) or 0) > since_ms)
+    is_later = (result_time_ms(meta, time.time()) or 0) > since_ms
+    return is_later and not _is_provisional(backend, context, meta["result"])
+
+
+def _is_provisional(backend: Any, context: Any, result: Any) -> bool:
+    """Return whether a result is the failure that Celery stores although the task runs again."""
+    task = isinstance(result, TimeLimitExceeded) and backend.app.tasks.get(context.get("task"))
+    return bool(task) and requeues_on_timeout(task)

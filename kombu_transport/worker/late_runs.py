@@ -58,6 +58,7 @@ AROUND_FUNCTION: Final[ContextVar[Callable[[], AbstractContextManager[None]] | N
 
 _MARK: Final = "claims_outcome"
 _HAS_CLAIMED: Final = "raftmq_has_claimed"
+_HAS_FAILED: Final = "raftmq_has_failed"
 
 
 def guard_tracers(app: Any) -> None:
@@ -156,7 +157,9 @@ def _run_unguarded(task: Any, run: Callable[..., Any], args: Any, kwargs: Any) -
 
 def _must_claim(task: Any) -> bool:
     context = task.request_stack.top
-    return context is not None and claims.is_guarded(task, context)
+    if context is None or hasattr(context, _HAS_FAILED):  # a handler's retry is a new call
+        return False
+    return claims.is_guarded(task, context)
 
 
 def _claim(task: Any, outcome: EndState, value: Any) -> bool:
@@ -299,6 +302,7 @@ def claim_error(task: Any, error: Exception) -> None:
         vars(context).pop(_HAS_CLAIMED, None)
     if not _may_continue(task, claims.failure_claim(task, context, error), has_failed=True):
         _abort(task)
+    setattr(context, _HAS_FAILED, True)
 
 
 def _abort(task: Any, reason: str = FINISHED_LATE) -> NoReturn:

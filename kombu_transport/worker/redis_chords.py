@@ -7,14 +7,16 @@ the body. Earlier versions can neither count a part twice nor tell who sends the
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, Final
 
 import celery
 
-from kombu_transport.worker.outcome.calls import body_steps
+from kombu_transport.publishing.chord_sends import Overriding
+from kombu_transport.worker.outcome.calls import CALL_PROPERTY, body_steps
 from kombu_transport.worker.workflows import CAN_RECOUNT, MAY_WAIT_FOR_CHORD, ChordBlocked
 
 RECOUNT_S: Final = 0.5
@@ -26,9 +28,10 @@ def counting_until_ended(count: Callable[..., Any], _: object) -> Callable[..., 
 
     @wraps(count)
     def count_part(self: Any, /, request: Any, *args: Any, **options: Any) -> Any:
+        backend = Overriding(self, _chord_cleanup_script=partial(_end_unless_killed, self))
         while True:
             with body_steps(request.group, request.chord, request):
-                counted = count(self, request, *args, **options)
+                counted = count(backend, request, *args, **options)
             if not (_HAS_LEASES and _may_be_repeated(self.app) and _is_stuck(self, request.group)):
                 return counted
             if not MAY_WAIT_FOR_CHORD.get():
@@ -40,10 +43,20 @@ def counting_until_ended(count: Callable[..., Any], _: object) -> Callable[..., 
     return count_part
 
 
+def _end_unless_killed(backend: Any, **arguments: Any) -> Any:
+    """Celery would end the chord even if a signal has interrupted the body's publish."""
+    is_killed = isinstance(sys.exc_info()[1], SystemExit)
+    return is_killed or backend._chord_cleanup_script(**arguments)
+
+
 def _may_be_repeated(app: Any) -> bool:
-    task = app.current_task
-    is_redelivered = task and (task.request.delivery_info or {}).get("redelivered")
-    return bool(is_redelivered) or not MAY_WAIT_FOR_CHORD.get()
+    """Return whether an earlier run of the current call may have counted the part."""
+    if not MAY_WAIT_FOR_CHORD.get():
+        return True
+    if not (task := app.current_task):
+        return False
+    is_redelivered = (task.request.delivery_info or {}).get("redelivered")
+    return bool(is_redelivered) or CALL_PROPERTY in (task.request.properties or ())
 
 
 def _is_stuck(backend: Any, group_id: str | None) -> bool:

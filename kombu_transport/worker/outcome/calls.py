@@ -17,6 +17,7 @@ from hashlib import blake2b
 from typing import Any, Final
 
 from broker.errors import RaftMQError
+from broker.task_model.workflows import TASK, parse_signature
 from broker.wire.queues import DEATHS
 from kombu_transport.errors import BrokerUnavailable
 from kombu_transport.message import (
@@ -83,7 +84,14 @@ def _call_key(context: Any) -> str:
 def successor_steps(context: Any) -> Steps:
     """Return the block for a task's callbacks and the next step of its chain."""
     key = _call_key(context) if has_message(context) else None
-    return Steps(key, (context.callbacks or None, (context.chain or ())[-1:]))
+    # A task that has its ID draws none, and a replacement inherits it with other options.
+    workflows = [step for step in (context.chain or ())[-1:] if not _is_frozen_task(step)]
+    return Steps(key, (context.callbacks or None, workflows))
+
+
+def _is_frozen_task(signature: Any) -> bool:
+    node = parse_signature(signature)
+    return node.kind == TASK and bool(node.options.get("task_id"))
 
 
 def key_in_call(context: Any, purpose: str) -> str | None:

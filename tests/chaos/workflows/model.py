@@ -139,8 +139,11 @@ class _Model:
             self.follow(step.child, replace(START, least=len(attempts), most=len(runs)))
         if step.errback:
             own = self._follow_errback(step, own, calls, own.may_fail if runs else given.may_fail)
+        linked = replace(own, may_fail=False)
+        if own.is_forked and own.most and len(step.links) > 1:  # Celery sends them as a group
+            linked = replace(linked, most=math.inf)
         for link in step.links:
-            self.follow(link, replace(own, may_fail=False))
+            self.follow(link, linked)
         return replace(own, may_fail=own.may_fail or given.may_fail)
 
     def _check_calls(self, step: Step, runs: list[Run], given: Flow) -> None:

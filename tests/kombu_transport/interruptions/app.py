@@ -175,6 +175,8 @@ def charge(name, *outcomes):
             raise Reject(name, requeue=False)
         case "requeue":
             raise Reject(name, requeue=True)
+        case "retry":
+            raise current_task.retry(countdown=0)
         case "hang":
             run("hanging", "never")
         case "crash":

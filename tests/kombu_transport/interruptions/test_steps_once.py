@@ -72,6 +72,22 @@ def test_body_runs_once_after_a_crash_around_its_publish(site, moment, victim, r
     assert site.runs() == Counter({"x": part_runs, "size-1": 1})
 
 
+@pytest.mark.skipif(VERSION < (5, 7), reason="this version of Celery cannot count a part again")
+@pytest.mark.parametrize("results", ["redis"], indirect=True)
+@pytest.mark.parametrize("cause", ["time limit", long_case("crash and retry")])
+def test_redis_chord_ends_although_its_last_part_is_interrupted(site, results, cause):
+    app = site.start().producer()
+    part = charge(app, "return", "retry", "return")
+    if cause == "time limit":
+        (site.folder / "hang-before-size").touch()
+        part.set(time_limit=2)
+    else:
+        crash(site, "before", "size", "worker")
+    workflow = chord([part], app.signature("size"), app=app)
+    result = run_through_crash(site, workflow, "process" if cause == "time limit" else "worker")
+    assert result.get(timeout=WAIT_S) == "size-1"
+
+
 @pytest.mark.parametrize("results", ["raftmq", "redis"], indirect=True)
 def test_rerun_does_not_replace_the_failure_of_its_retry(site, results):
     app = site.start().producer()

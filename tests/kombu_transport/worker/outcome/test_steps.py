@@ -12,9 +12,11 @@ from functools import partial
 from itertools import count
 
 import pytest
+from amqp.exceptions import PreconditionFailed
 from celery import Celery, chain, chord, current_app, group, signals
 from celery.app.task import Context
 from celery.app.trace import build_tracer
+from celery.exceptions import TimeLimitExceeded
 from kombu.utils.json import dumps
 
 from broker.client import Client
@@ -221,6 +223,18 @@ def test_successor_is_queued_once_although_the_rerun_continues_the_call(sender, 
     assert sender.names() == []
 
 
+def test_replacement_sends_the_same_successors_as_its_original(sender):
+    first = sender.step("sender").set(task_id=sender.queue, link=[*map(sender.step, "ab")])
+    chain(first, sender.step("c"), sender.step("d"), app=sender.app).delay()
+    (original,) = sender.take()
+    sender.run(replace("other"), **original.decode()[2])
+    (replacement,) = sender.take()
+    sender.run(**original.decode()[2], crash_at=1)
+    sender.run(**replacement.decode()[2], message=2, properties=replacement.properties)
+    sender.run(**original.decode()[2])
+    assert sender.names() == ["a", "b", "c"]
+
+
 @pytest.mark.parametrize(
     "again",
     [
@@ -283,13 +297,15 @@ def test_run_that_retries_and_returns_has_its_own_successors(sender):
     ("signal", "links", "end"),
     [(signals.task_success, "callbacks", lambda task: 1), (signals.task_failure, "errbacks", fail)],
 )
-def test_retry_from_a_handler_is_a_new_call(sender, signal, links, end):
+@pytest.mark.parametrize("is_guarded", [False, True])
+def test_retry_from_a_handler_is_a_new_call(sender, signal, links, end, is_guarded):
     def retry_once(**_):
         signal.disconnect(retry_once)
         sender.task.retry(countdown=0, throw=False)
 
     signal.connect(retry_once)
-    links = {links: [sender.step("next")]}
+    others = {key: [sender.step("other")] for key in ("callbacks", "errbacks") if is_guarded}
+    links = {**others, links: [sender.step("next")]}
     sender.run(end, **links)
     first, continuation = sender.take()
     sender.run(end, **links, message=2, properties=continuation.properties)
@@ -311,6 +327,37 @@ def test_successor_is_not_taken_for_a_task_that_its_class_has_sent(sender):
     audit, ship = (each.headers for each in sender.take())
     assert (audit["task"], ship["task"]) == ("audit", "ship")
     assert audit["id"] != ship["id"]
+
+
+@pytest.mark.parametrize("shape", ["group", "chord", "chunks"])
+def test_workflow_rejects_one_deduplication_id_for_all_its_tasks(sender, shape):
+    parts = group(map(sender.step, "ab"), app=sender.app)
+    shapes = {
+        "group": parts,
+        "chord": parts | sender.step("body"),
+        "chunks": sender.task.chunks([(), ()], 1),
+    }
+    with pytest.raises(PreconditionFailed, match="give each task its own ID"):
+        shapes[shape].apply_async(headers={"x-deduplication-id": "order"})
+    assert sender.names() == []
+
+
+def test_task_that_resends_itself_is_not_its_own_duplicate(sender):
+    headers = {"x-deduplication-id": "order"}
+    sender.task.apply_async(headers=headers)
+    sender.run(lambda task: task.signature_from_request().delay().id, headers=headers)
+    assert [each.delivery.message.ending for each in sender.take()] == [0, 0]
+
+
+def test_time_limit_that_requeues_a_run_keeps_the_outcome_of_its_retry(sender):
+    sender.task.acks_late, backend = True, sender.app.backend
+    sender.task.acks_on_timeout = sender.task.acks_on_failure_or_timeout = False
+    killed = Context(sender.request())
+    backend.mark_as_failure(killed.id, TimeLimitExceeded(1), request=killed)
+    assert repr(backend.get_result(killed.id)) == "TimeLimitExceeded(1)"
+    sender.run(fail, message=2, retries=1)
+    backend.mark_as_failure(killed.id, TimeLimitExceeded(1), request=Context(sender.request()))
+    assert repr(backend.get_task_meta(killed.id, cache=False)["result"]) == "ValueError()"
 
 
 def test_applications_own_calls_repeat_with_it(sender):
