@@ -28,7 +28,7 @@ def counting_until_ended(count: Callable[..., Any], _: object) -> Callable[..., 
 
     @wraps(count)
     def count_part(self: Any, /, request: Any, *args: Any, **options: Any) -> Any:
-        backend = Overriding(self, _chord_cleanup_script=partial(_end_unless_killed, self))
+        backend = _keeping_chord_if_killed(self) if _HAS_LEASES else self
         while True:
             with body_steps(request.group, request.chord, request):
                 counted = count(backend, request, *args, **options)
@@ -43,10 +43,15 @@ def counting_until_ended(count: Callable[..., Any], _: object) -> Callable[..., 
     return count_part
 
 
-def _end_unless_killed(backend: Any, **arguments: Any) -> Any:
-    """Celery would end the chord even if a signal has interrupted the body's publish."""
-    is_killed = isinstance(sys.exc_info()[1], SystemExit)
-    return is_killed or backend._chord_cleanup_script(**arguments)
+def _keeping_chord_if_killed(backend: Any) -> Overriding:
+    """Celery ends a chord in `finally`, even if a signal has interrupted its body or errbacks."""
+
+    def unless_killed(owner: Any, name: str, /, *args: Any, **options: Any) -> Any:
+        return isinstance(sys.exc_info()[1], SystemExit) or getattr(owner, name)(*args, **options)
+
+    client = Overriding(backend.client, delete=partial(unless_killed, backend.client, "delete"))
+    clean_up = partial(unless_killed, backend, "_chord_cleanup_script")
+    return Overriding(backend, client=client, _chord_cleanup_script=clean_up)
 
 
 def _may_be_repeated(app: Any) -> bool:

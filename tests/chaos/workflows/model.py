@@ -140,7 +140,7 @@ class _Model:
         if step.errback:
             own = self._follow_errback(step, own, calls, own.may_fail if runs else given.may_fail)
         linked = replace(own, may_fail=False)
-        if own.is_forked and own.most and len(step.links) > 1:  # Celery sends them as a group
+        if own.is_forked and own.most:  # as for a group, which may be the next step
             linked = replace(linked, most=math.inf)
         for link in step.links:
             self.follow(link, linked)

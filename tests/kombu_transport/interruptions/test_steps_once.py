@@ -88,6 +88,17 @@ def test_redis_chord_ends_although_its_last_part_is_interrupted(site, results, c
     assert result.get(timeout=WAIT_S) == "size-1"
 
 
+@pytest.mark.skipif(VERSION < (5, 7), reason="this version of Celery cannot count a part again")
+@pytest.mark.parametrize("results", ["raftmq", long_case("redis")], indirect=True)
+def test_chord_fails_although_a_time_limit_interrupts_its_errback(site, results):
+    app = site.start().producer()
+    (site.folder / "hang-before-undo").touch()
+    part = charge(app, "raise", "raise", task="charge or drop").set(time_limit=2)
+    workflow = chord([part], app.signature("size").on_error(call(app, "undo", "y")), app=app)
+    result = run_through_crash(site, workflow, "process")
+    assert (result.state, site.runs()["undo-y"]) == ("FAILURE", 1)
+
+
 @pytest.mark.parametrize("results", ["raftmq", "redis"], indirect=True)
 def test_rerun_does_not_replace_the_failure_of_its_retry(site, results):
     app = site.start().producer()
