@@ -21,6 +21,7 @@ from tests.support.celery_worker import Worker
 from tests.support.cluster import READY_S, ROOT, Cluster, ClusterNode
 from tests.support.link import PROXY_HOST, Link
 from tests.upgrade.earlier import V0_4, check_out
+from tests.upgrade.rolling import finalize
 
 WORKERS = 3
 CONCURRENCY = 3
@@ -34,6 +35,17 @@ class _ShiftedCluster(Cluster):
 
     def arguments(self, node: ClusterNode) -> list[str]:
         return self._clock.wrap(super().arguments(node))
+
+
+def _found_with(old: Path, cluster: Cluster) -> None:
+    """Create the cluster's data with 0.4.0, and keep later nodes from finalizing the upgrade."""
+    cluster.settings["PYTHONPATH"] = f"{old}{os.pathsep}{ROOT}"
+    cluster.start()
+    finalize(cluster, cluster.directory)
+    for node in cluster.nodes:
+        cluster.kill(node)
+    del cluster.settings["PYTHONPATH"]
+    cluster.settings["RAFTMQ_HOLD_UPGRADES"] = "true"
 
 
 class Deployment(ExitStack):
@@ -51,11 +63,12 @@ class Deployment(ExitStack):
         if "redis" in (options.broker, options.backend):
             url = proxied = self.enter_context(redis_server(self.folder / "redis", durable=False))
             backend = url if options.backend == "redis" else backend
+        needs_old = options.old_workers or options.upgrade == "held"
+        old = check_out(self.folder / "release", V0_4) if needs_old else ROOT
         if options.broker == "raftmq":
-            url, proxied = self._start_cluster()
+            url, proxied = self._start_cluster(old)
         setup = Setup(url, backend, database, options.fault_kinds, workflows)
         (self.folder / "setup.json").write_bytes(msgspec.json.encode(setup))
-        old = check_out(self.folder / "release", V0_4) if options.old_workers else ROOT
         codes = [ROOT] * (WORKERS - options.old_workers) + [old] * options.old_workers
         self.workers = [
             self._start_worker(f"w{n}", url if n else proxied, code) for n, code in enumerate(codes)
@@ -64,9 +77,11 @@ class Deployment(ExitStack):
         for worker in self.workers:
             worker.wait_ready()
 
-    def _start_cluster(self) -> tuple[str, str]:
+    def _start_cluster(self, old: Path) -> tuple[str, str]:
         cluster = self.cluster = _ShiftedCluster(self.folder, self._options.nodes, self.clock)
         self.callback(lambda: [cluster.kill(node) for node in cluster.running])
+        if self._options.upgrade == "held":
+            _found_with(old, cluster)
         cluster.start()
         self._links = [
             self.enter_context(Link(n.address, PROXY_HOST, n.port)) for n in cluster.nodes

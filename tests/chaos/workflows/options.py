@@ -21,6 +21,7 @@ class Options:
     backend: str = "raftmq"
     faults: tuple[str, ...] = ("all",)
     old_workers: int = 0
+    upgrade: str = "finalized"
 
     def __post_init__(self) -> None:
         if self.broker == "redis" and (self.fault_kinds or self.backend == "raftmq"):
@@ -55,6 +56,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--backend", choices=["raftmq", "redis", "django"], help="the result backend")
     add("--faults", nargs="+", choices=["all", "none", *FAULT_NAMES], help="kinds of fault (all)")
     add("--old-workers", type=int, choices=[0, 1, 2], help="how many of the three run 0.4.0")
+    add("--upgrade", choices=["finalized", "held"], help="held keeps the features of 0.4.0")
 
 
 def given_options(given: argparse.Namespace) -> dict[str, object]:

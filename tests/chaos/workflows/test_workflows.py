@@ -35,9 +35,10 @@ def test_fault_repeats_only_the_runs_that_it_hits(tmp_path):
         long_case(replace(SHORT, backend="redis")),
         long_case(replace(SHORT, backend="django")),
         long_case(replace(SHORT, old_workers=1)),
+        long_case(replace(SHORT, old_workers=1, upgrade="held")),
         long_case(Options(workflows=300, broker="redis", backend="redis", faults=("none",))),
     ],
-    ids=["nodes", "threads", "gevent", "redis", "django", "old workers", "model on redis"],
+    ids=["nodes", "threads", "gevent", "redis", "django", "old workers", "held", "model on redis"],
 )
 def test_reported_command_passes(options):
     """Runs in a process of its own, because Django can be configured only once."""
