@@ -433,7 +433,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/end_to_end/test_sessions.py::test_messages_are_requeued_on_close_or_after_grace_period",
             "tests/broker/sessions/test_reconnect_storms.py::test_short_lived_publishers_do_not_extend_grace_period",
         ],
-        "The same, if its node failed too": [
+        "The same, if its node failed first": [
             "tests/broker/sessions/test_reconnect_storms.py::test_endless_reconnect_storm_extends_grace_period_only_up_to_limit",
             "tests/broker/sessions/test_idle.py::test_unresumed_sessions_end_after_node_crash_or_restart",
         ],
