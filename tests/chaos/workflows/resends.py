@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from celery import uuid
+from celery import VERSION, uuid
 from celery.result import GroupResult
 
 from broker.client.queues.selection import Selection, apply_action, redrive
@@ -29,6 +29,8 @@ class Sender:
     @property
     def can_resend(self) -> bool:
         resend = self.workflow.resend
+        if resend is Resend.SIGNATURE and VERSION < (5, 7):  # a chord then hangs on Redis too
+            return False
         return resend is not None and (resend not in REPAIRS or self._site.cluster is not None)
 
     def send(self) -> None:

@@ -5,6 +5,7 @@ import sys
 from dataclasses import replace
 
 import pytest
+from celery import VERSION
 
 from tests.chaos.workflows.options import FAULT_NAMES, Options
 from tests.chaos.workflows.run import run
@@ -22,7 +23,7 @@ def test_fault_repeats_only_the_runs_that_it_hits(tmp_path):
     report = run(tmp_path, SHORT)
     print("\n".join(report.lines()))
     assert not report.violations
-    assert report.work["resends"] == 10
+    assert report.work["resends"] == (10 if VERSION >= (5, 7) else 8)
     assert {"before publish", "after publish", "after store"} <= report.points.keys()
 
 
