@@ -87,6 +87,9 @@ def test_every_id_shows_whole_workflow_and_one_retry_completes_it(
         for other in {each for run in runs for each in (run.task_id, run.group_id) if each}:
             found = wait_for(shop, other, state, expected)
             assert (found.gaps, found.failed_steps) == ([], int(state == "failure"))
+        if shape != "callback":  # once sent, it looks like a call of `delay`
+            assert len(found.tree) == sum(found.states.values()) * steps.startswith("nightly")
+        assert all(box.follows for stage in found.stages[1:] for box in stage.boxes)
 
     try:
         check("running", ">.", errbacks.replace("+", "-").replace("*", "-"))

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from broker.actions.tasks.stages import layout
 from broker.actions.tasks.stages.as_text import stages_text
 from broker.actions.tasks.stages.graph import REPLACED_TEXT, Graph
+from broker.actions.tasks.stages.tree import TREE_ROWS_MAX
 from broker.actions.tasks.stages.views import WorkflowStages
 from broker.actions.tasks.timeline.traces import trace_of_row
 from broker.wire.task_ends import EndState, Follower, TaskEnd
@@ -40,6 +41,29 @@ def test_wide_stage_shows_its_failure_first() -> None:
 def test_parallel_branches_do_not_cross() -> None:
     stages = stages_of([run(0, 0), run(1, 0), run(2, 0), run(3, 2), run(4, 1)]).stages
     assert [box.rows[0].task for box in stages[1].boxes] == [box.after for box in stages[2].boxes]
+
+
+def test_box_follows_only_boxes_that_lead_to_it() -> None:
+    stages = stages_of([run(0, 0), run(1, 0), run(2, 0), run(3, 2), run(4, 2)]).stages
+    assert [box.rows[0].task for box in stages[1].boxes] == ["t2", "t1"]
+    assert [[box.follows for box in each.boxes] for each in stages] == [[[]], *[[[0], [0]]] * 2]
+
+
+def test_tree_is_depth_first_with_siblings_by_start() -> None:
+    ends = [run(0, 0), run(1, 0), run(2, 0), run(3, 2, fails=True), run(4, 1)]
+    ends[1].ran_us, ends[2].ran_us, ends[3].error, ends[3].message = 1000, 5000, "E", "a\nb"
+    rows = stages_of(ends).tree
+    assert [f"{row.task}/{row.depth}" for row in rows] == ["t0/0", "t2/1", "t3/2", "t1/1", "t4/2"]
+    assert (rows[0].is_current, rows[2].error) == (True, "E: a b")
+
+
+def test_tree_keeps_path_to_failure_at_its_limit() -> None:
+    wide = [run(at, 0) for at in range(500)] + [run(500, 499), run(501, 500, fails=True)]
+    deep = [run(at, at - 1, fails=at == 501) for at in range(502)]
+    for ends, depth in ((wide, 3), (deep, TREE_ROWS_MAX - 1)):
+        rows = stages_of(ends).tree
+        assert (len(rows), sum(row.omitted for row in rows)) == (TREE_ROWS_MAX, 502 - TREE_ROWS_MAX)
+        assert (rows[-1].task_id, rows[-1].depth) == ("501", depth)
 
 
 def test_missing_parent_follower_or_member_is_not_a_success() -> None:

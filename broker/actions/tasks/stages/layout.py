@@ -10,8 +10,15 @@ from typing import Final, NamedTuple
 from broker.actions.tasks.stages import views
 from broker.actions.tasks.stages.errbacks import find_errbacks
 from broker.actions.tasks.stages.graph import Graph, Node, dependency_order
-from broker.actions.tasks.stages.views import StageBox, StageRow, WorkflowStage, WorkflowStages
-from broker.actions.tasks.timeline.views import IGNORED, NOT_SENT, RUNNING, UNKNOWN
+from broker.actions.tasks.stages.tree import tree_rows
+from broker.actions.tasks.stages.views import (
+    StageBox,
+    StageRow,
+    WorkflowStage,
+    WorkflowStages,
+    urgency,
+)
+from broker.actions.tasks.timeline.views import IGNORED, RUNNING, UNKNOWN
 from broker.wire.status import count_text
 
 UNFOLDED_MAX: Final = 10
@@ -20,20 +27,6 @@ STAGES_MAX: Final = 40
 BOXES_MAX: Final = 6
 ROWS_MAX: Final = 8
 FAILURES_MAX: Final = 3
-
-_STATES: Final = dict.fromkeys(
-    (
-        *views.FAILED,
-        *views.STOPPING,
-        *views.ACTIVE,
-        IGNORED,
-        views.NOT_RUN,
-        NOT_SENT,
-        UNKNOWN,
-        views.SUCCESS,
-    )
-)
-_URGENCY: Final = {state: at for at, state in enumerate(_STATES)}
 
 
 class _Box(NamedTuple):
@@ -69,6 +62,7 @@ def lay_out(graph: Graph, id: str, gaps: Sequence[str]) -> WorkflowStages:
         errbacks=_rows(errbacks),
         failed_steps=sum(node.state in views.FAILED and node.was_sent for node in steps),
         gaps=gaps,
+        tree=tree_rows(list(filter(set(steps).__contains__, graph.nodes)), current),
     )
 
 
@@ -121,16 +115,19 @@ def _folded(stages: list[list[_Box]], current: Node | None) -> list[WorkflowStag
         middle = slice(STAGES_MAX // 2 - 1, -STAGES_MAX // 2)
         spans[middle] = [[at for span in spans[middle] for at in span]]
     found: list[WorkflowStage] = []
+    places: dict[Node, int] = {}  # in the previous stage
     for span in spans:
         boxes = [box for at in span for box in stages[at]]
         if len(span) > 1:
             boxes = [_merged(boxes)]
         elif len(boxes) > BOXES_MAX:
-            boxes.sort(key=lambda box: _urgency(_state(box.nodes)))
+            boxes.sort(key=lambda box: urgency(_state(box.nodes)))
             boxes[BOXES_MAX - 1 :] = [_merged(boxes[BOXES_MAX - 1 :])]
         if not found or len(found[-1].boxes) == 1:
             boxes = [box._replace(after="") for box in boxes]
-        found.append(WorkflowStage(span[0] + 1, span[-1] + 1, [_view(b, current) for b in boxes]))
+        shown = [_view(box, current, places) for box in boxes]
+        found.append(WorkflowStage(span[0] + 1, span[-1] + 1, shown))
+        places = {node: at for at, box in enumerate(boxes) for node in box.nodes}
     return found
 
 
@@ -138,7 +135,7 @@ def _merged(boxes: list[_Box]) -> _Box:
     return _Box(views.FOLDED_BOX, [node for box in boxes for node in box.nodes])
 
 
-def _view(box: _Box, current: Node | None) -> StageBox:
+def _view(box: _Box, current: Node | None, places: dict[Node, int]) -> StageBox:
     nodes, rows = box.nodes, _rows(box.nodes)
     lines = [node.line for node in nodes if node.line and node.was_sent]
     groups = [node.id for node in nodes if not node.count and node.group is None]
@@ -156,6 +153,7 @@ def _view(box: _Box, current: Node | None) -> StageBox:
         begun_ms=min((line.begun_ms for line in lines if line.begun_ms), default=None),
         ended_ms=max(ends) if ends and all(ends) else None,
         is_current=current in nodes,
+        follows=sorted({places[each] for node in nodes for each in node.earlier if each in places}),
     )
 
 
@@ -164,8 +162,8 @@ def _rows(nodes: list[Node]) -> list[StageRow]:
     for node in nodes:
         if node.count:
             named.setdefault(node.task, []).append(node)
-    worst = {name: min(some, key=lambda n: _urgency(n.state)) for name, some in named.items()}
-    shown = sorted(worst, key=lambda name: _urgency(worst[name].state))[:ROWS_MAX]
+    worst = {name: min(some, key=lambda n: urgency(n.state)) for name, some in named.items()}
+    shown = sorted(worst, key=lambda name: urgency(worst[name].state))[:ROWS_MAX]
     return [
         StageRow(
             task=name,
@@ -178,19 +176,15 @@ def _rows(nodes: list[Node]) -> list[StageRow]:
     ]
 
 
-def _urgency(state: str) -> int:
-    return _URGENCY.get(state, len(_URGENCY))
-
-
 def _counts(nodes: Iterable[Node]) -> dict[str, int]:
     counts: Counter[str] = Counter()
     for node in nodes:
         counts[node.state] += node.count
-    return {state: counts[state] for state in sorted(counts, key=_urgency) if counts[state]}
+    return {state: counts[state] for state in sorted(counts, key=urgency) if counts[state]}
 
 
 def _state(nodes: list[Node]) -> str:
-    return min({node.state for node in nodes if node.count}, key=_urgency, default=nodes[0].state)
+    return min({node.state for node in nodes if node.count}, key=urgency, default=nodes[0].state)
 
 
 def _verdict(

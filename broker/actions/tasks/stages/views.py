@@ -25,6 +25,16 @@ GROUP_BOX: Final = "group"
 HEADER_BOX: Final = "chord_header"
 FOLDED_BOX: Final = "folded"
 
+_BY_URGENCY: Final = (*FAILED, *STOPPING, *ACTIVE, views.IGNORED, NOT_RUN, views.NOT_SENT)
+_URGENCY: Final = {
+    state: at for at, state in enumerate(dict.fromkeys((*_BY_URGENCY, views.UNKNOWN, SUCCESS)))
+}
+
+
+def urgency(state: str) -> int:
+    """Return a sort key that puts the states that most need attention first."""
+    return _URGENCY.get(state, len(_URGENCY))
+
 
 class StageRow(msgspec.Struct, frozen=True, kw_only=True):
     """The tasks of a box that have the same name."""
@@ -53,6 +63,21 @@ class StageBox(msgspec.Struct, frozen=True, kw_only=True):
     begun_ms: int | None
     ended_ms: int | None  #: null while a task is unfinished
     is_current: bool  #: the box has the requested ID
+    follows: list[int] = []  #: indexes of the boxes in the previous stage that lead to this one
+
+
+class TreeRow(msgspec.Struct, frozen=True, kw_only=True):
+    """A task, below the task that sent it or, if it is unsent, the task that it waits for."""
+
+    task_id: str  #: "" if the task was not sent or not found
+    task: str  #: task name; "" if it is unknown
+    depth: int  #: number of rows above it on its path; 0 for a root
+    state: str  #: see `StageRow`
+    error: str  #: one line, or ""
+    begun_ms: int | None
+    ended_ms: int | None
+    is_current: bool  #: the task has the requested ID
+    omitted: int  #: number of omitted descendants whose nearest listed ancestor is this task
 
 
 class WorkflowStage(msgspec.Struct, frozen=True):
@@ -76,3 +101,8 @@ class WorkflowStages(msgspec.Struct, frozen=True, kw_only=True):
     errbacks: list[StageRow]
     failed_steps: int  #: number of tasks that were sent, failed and have not been retried
     gaps: list[str]  #: notes on information that is missing from this response
+    tree: list[TreeRow] = []
+    """The tasks in depth-first order, with siblings by start time, and without errbacks. Empty
+    unless a task has sent another from its own code, as with `delay`. At the limit, the paths to
+    unsuccessful tasks are kept first. `states` also counts the omitted tasks.
+    """
