@@ -24,8 +24,9 @@ MESSAGES: Final[Columns] = {
 """The columns of a message table. NOTE comes early so that it is visible in a narrow terminal."""
 PEEKED: Final[Columns] = {
     **MESSAGES,
-    "BODY": lambda message: _short(printable(message.newest_arguments) or message.body),
+    "BODY": lambda message: message.newest_arguments or message.body,
 }
+PEEKED_KEPT: Final = ("ID", "STATE", "TASK", "BODY")
 
 
 def message_text(message: MessageView) -> str:
@@ -86,7 +87,7 @@ def _state_note(message: MessageView) -> str:
         return message.held_text
     if message.holder is not None:
         holder = message.holder
-        verb = "running on" if message.running else "held by"
+        verb = "running on" if message.running else "delivered to"
         return f"{verb} {holder.pid or '?'}@{holder.host or '?'}"
     if message.state == "scheduled" and message.due_ms is not None:
         return f"until {timestamp_text(message.due_ms)}"
@@ -98,10 +99,6 @@ def _state_note(message: MessageView) -> str:
         death = message.deaths[0]
         return f"dead-lettered in {death.get('queue')}: {death.get('reason')}"
     return ""
-
-
-def _short(body: str) -> str:
-    return body if len(body) <= 60 else body[:59] + "…"
 
 
 def _json(value: object) -> str:

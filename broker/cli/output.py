@@ -29,6 +29,7 @@ from broker.actions.shell_words import targeting
 from broker.cli.terminal import echo
 from broker.errors import RaftMQError
 from broker.system.option_checks import Values, check_values, given_values
+from broker.tables import fit_output
 
 if TYPE_CHECKING:
     from broker.client import Client
@@ -86,12 +87,12 @@ def print_result(
     """Print a result in the selected output format.
 
     Args:
-        text: The text form, or a function that produces it.
+        text: The text form, or a function without side effects that produces it.
         rows: The items for `-o jsonl`. Defaults to the items of `value` if it is a list, and
             otherwise to `value` itself.
     """
     if not as_json:
-        echo(text if isinstance(text, str) else text())
+        echo(text if isinstance(text, str) else fit_output(text))
     elif click.get_current_context().meta.get(_FORMAT) == "jsonl":
         for row in rows if rows is not None else value if isinstance(value, list) else [value]:
             click.echo(msgspec.json.encode(row))

@@ -101,16 +101,12 @@ def _lines(gone: GoneWorker) -> list[str]:
     lines = [f"{who} {how}; {', '.join(fates) or 'it had no tasks'}"]
     below = []
     if gone.tasks:
-        below += "\n".join(
-            format_listing(gone.tasks[:LISTED_MAX], LOST, gone.lost)[1:]
-        ).splitlines()
+        below += format_listing(gone.tasks[:LISTED_MAX], LOST, gone.lost, indent=2)[1:]
         again = command_line("task retry", state="lost", worker=gone.worker)
-        below.append(f"Once the lost tasks are recorded as failed, retry them with: {again}")
+        below.append(f"  Once the lost tasks are recorded as failed, retry them with: {again}")
     if gone.went_back:
-        below += "\n".join(
-            format_listing(gone.went_back[:LISTED_MAX], REQUEUED, gone.returned)[1:]
-        ).splitlines()
-    return [*lines, *(f"  {line}" for line in below), ""] if below else lines
+        below += format_listing(gone.went_back[:LISTED_MAX], REQUEUED, gone.returned, indent=2)[1:]
+    return [*lines, *below, ""] if below else lines
 
 
 ACTIONS: Final = (ListGoneWorkers,)

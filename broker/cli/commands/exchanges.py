@@ -66,7 +66,7 @@ def show_bindings(
         for each in msgspec.convert(told, list[BindingStatus])
         if (each.vhost, each.queue) not in hidden
     ]
-    print_result(seen, as_json, lambda: format_item_table(seen, BINDINGS))
+    print_result(seen, as_json, lambda: format_item_table(seen, BINDINGS, kept=4))
 
 
 def _exists(client: Client, kind: str, name: str) -> bool:

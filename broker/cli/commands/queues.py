@@ -15,7 +15,7 @@ import msgspec
 from click.core import ParameterSource
 
 from broker.actions.key_purge import PurgeKey
-from broker.actions.messages_as_text import MESSAGES, PEEKED
+from broker.actions.messages_as_text import MESSAGES, PEEKED, PEEKED_KEPT
 from broker.actions.queues import queue_status
 from broker.actions.queues_as_text import partial_text
 from broker.actions.shell_words import command_line, quoted
@@ -151,7 +151,7 @@ def peek(name: str, count: int, url: str, as_json: bool) -> None:
     print_result(
         page.messages,
         as_json,
-        lambda: format_item_table(page.messages, PEEKED) if page.messages else nothing,
+        lambda: format_item_table(page.messages, PEEKED, PEEKED_KEPT) if page.messages else nothing,
     )
 
 

@@ -38,6 +38,6 @@ def test_narrow_queue_table_keeps_consumers_and_paused_columns(
 ) -> None:
     monkeypatch.setattr("broker.tables.terminal_width", lambda: 70)
     seen = [queue("shop.payments.of.last.week", ready=6, consumers=0)]
-    head, row, _ = format_item_table(seen, QUEUES, kept=KEPT).splitlines()
+    head, row, *_ = format_item_table(seen, QUEUES, kept=KEPT).splitlines()
     assert head.split()[:5] == ["VHOST", "NAME", "READY", "CONSUMERS", "PAUSED"]
     assert row.split()[2:5] == ["6", "0", "no"]
