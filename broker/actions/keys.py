@@ -55,7 +55,7 @@ def key_text(key: str, queue: str) -> str:
 class ListKeys(ReadAction):
     """List a queue's fairness keys, ordered by the number of ready messages.
 
-    The fairness key is the value of a message's x-key header. RUNNING includes prefetched tasks.
+    The fairness key is the value of a message's x-key header. RUNNING includes reserved tasks.
     BLOCKED BY names the limit or key hold that is delaying the key's ready messages.
     """
 

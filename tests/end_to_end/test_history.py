@@ -108,7 +108,7 @@ def test_task_show_lists_runs_without_stored_result(shop: Shop) -> None:
     assert shop.json("task", "show", id) == seen
     said = shop.cli_output("task", "show", id)
     assert "(17,)" in said and "Traceback" in said and "\x1b" not in said
-    assert "it finished as FAILURE at" in shop.cli_output("task", "find", id, code=1)
+    assert "its state has been failed since" in shop.cli_output("task", "find", id, code=1)
 
 
 def test_task_stats_sorts_by_duration(shop: Shop) -> None:
@@ -131,7 +131,7 @@ def test_task_stats_sorts_by_duration(shop: Shop) -> None:
         ("/history?since=soon", 400, "since 'soon' is not a valid time"),
         ("/history?since=1h&until=2h", 400, "after until"),
         ("/history?since=deploy:none", 404, "no deploy marker 'none'"),
-        ("/history?state=running", 400, "is not one of failed, success"),
+        ("/history?state=running", 400, "is not one of failed, succeeded"),
         ("/history?limit=0", 400, "limit"),
         ("/history?after=1", 400, "after"),
         (f"/history?task={'x' * 300}", 400, "at most 255"),
@@ -324,7 +324,7 @@ def test_task_show_reports_worker_and_revocation_of_running_task(shop: Shop) -> 
     finally:
         shop.cli_output("task", "revoke", id, "--yes")
     shop.ended(task_id=id)
-    assert "FAILURE: it was revoked while running" in shop.cli_output("task", "show", id)
+    assert "revoked while running" in shop.cli_output("task", "show", id)
 
 
 def test_crashed_worker_is_listed_with_its_lost_tasks(shop: Shop) -> None:

@@ -381,7 +381,7 @@ def test_tasks_are_found_and_revoked(calm_cluster: Cluster, client: Client, queu
     delivery = client.channel().get(queue)
     assert delivery is not None
     said = raftmq(calm_cluster, "task", "find", waiting, later, text=True)
-    assert f"held by {os.getpid()}@" in said and "until 2" in said
+    assert f"delivered to {os.getpid()}@" in said and "until 2" in said
     delivery.requeue()
     eventually(lambda: len(client.browse(queue).messages) == 2, LIMIT_S, "the requeued message")
     revoke = ("task", "revoke", waiting, later)
@@ -418,11 +418,11 @@ def test_failed_task_is_retried_from_its_result(
     result["traceback"] = "Traceback (most recent call last):\n  ...\nKeyError: 'currency'\n"
     client.results.put(f"celery-task-meta-{failed}", json.dumps(result).encode(), ttl=60)
     found = raftmq(calm_cluster, "task", "find", failed, "no-such-task", code=1, text=True)
-    assert "its result is FAILURE" in found and f"`raftmq task retry {failed}` to retry" in found
+    assert "its state is failed" in found and f"`raftmq task retry {failed}` to retry" in found
     assert "not found in any queue: no-such-task" in found
     shown = raftmq(calm_cluster, "task", "show", failed, text=True)
-    assert "FAILURE" in shown and "[17]" in shown
-    assert shown.partition("Timeline: ")[0].rstrip().endswith("KeyError: 'currency'")
+    assert "failed\n" in shown and "[17]" in shown
+    assert shown.split("\n\n")[1].endswith("KeyError: 'currency'")
     seen = raftmq(calm_cluster, "task", "show", failed)
     assert (seen["state"], seen["result"]["traceback"]) == ("FAILURE", result["traceback"])
     assert raftmq(calm_cluster, "task", "show", "no-such-task", code=1)["state"] == "UNKNOWN"

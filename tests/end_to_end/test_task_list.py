@@ -334,7 +334,7 @@ def test_command_and_routes_return_same_list(tasks: Tasks, cluster: Cluster) -> 
     fill(tasks)
     text = tasks.command("task list --state queued --limit 2")
     assert text.startswith("1 running, 3 queued, 1 scheduled, 2 retrying; 1 failed and 1 succeeded")
-    assert "queued (reserved)" in text and "retry-due" not in text
+    assert "  reserved  " in text and "retry-due" not in text
     assert "retry-due" in tasks.command(text.partition("More tasks: raftmq ")[2].split(" --url")[0])
     assert "--state queued" in tasks.command("task list 4711")
     assert "ready" in tasks.command("queue browse b --key acme")

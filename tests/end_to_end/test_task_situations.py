@@ -88,12 +88,18 @@ def test_task_list_finds_joined_call_by_id(shop, id):
     assert listed_in([task_command(shop, "list", "--state", state, "--task-id", id)]) == {id: state}
 
 
+def test_task_list_selects_reserved_tasks(shop):
+    reserved = dict.fromkeys(shown_as("CHECKED_OUT"), "queued reserved")
+    assert listed_in([task_command(shop, "list", "--state", "reserved")]) == reserved
+
+
 @pytest.mark.parametrize(
     ("command", "text"),
     [
         ("task list parked", "task show parked"),
         ("task list --task-id unroutable", "task show unroutable"),
-        ("task show prefetched", "CHECKED_OUT"),
+        ("task show prefetched", " reserved\n"),
+        ("task list --state queued --task-id prefetched", "  reserved  "),
         ("task show revoked", "succeed was revoked by"),
         ("schedule list", "debounced-newer"),
     ],

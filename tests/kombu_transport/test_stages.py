@@ -111,7 +111,7 @@ def test_step_shows_latest_of_repeated_and_forced_retries(shop: Shop, tmp_path: 
 
     first = failed_id(wait_for(shop, id, "failure", FAILED["nightly"]))
     shown = task_command(shop, "show", id)
-    assert shown.startswith(
+    assert shown.partition("\n\nWorkflow: ")[2].startswith(
         "shop.nightly succeeded, but its workflow failed at shop.fetch (stage 3 of 6)."
     )
     assert "1 failed, 2 succeeded" in shown and f"{first}: KeyError: 'currency'" in shown

@@ -29,7 +29,7 @@ def test_task_commands_fall_back_to_result_or_explain_missing_history(tmp_path: 
             result = {"status": "FAILURE", "name": "pay", "args": [17], "kwargs": {}}
             client.results.put("celery-task-meta-t", json.dumps(result).encode())
         assert raftmq(cluster, "task", "show", "t")["state"] == "FAILURE"
-        assert "its result is FAILURE" in raftmq(cluster, "task", "find", "t", code=1, text=True)
+        assert "its state is failed" in raftmq(cluster, "task", "find", "t", code=1, text=True)
         for command in ("retry t", "story t", "history", "list", "workflows"):
             output = raftmq(cluster, "task", *command.split(), code=1, text=True)
             assert "upgrade it first" in output

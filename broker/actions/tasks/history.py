@@ -147,8 +147,8 @@ class ListRuns(RunSearch, kw_only=True):
 class ListFailures(RunSearch, kw_only=True):
     """Count failed tasks by failure cause, most frequent first.
 
-    A cause is the exception and its message, with numbers and IDs replaced by #. By default the
-    states failure, rejected and lost are counted; use `--state retry` for the causes of retries.
+    A cause is the exception and its message, with numbers and IDs replaced by #. By default,
+    failed, rejected and lost runs are counted; use `--state retried` for the causes of retries.
     Causes beyond the 200 most frequent are grouped by task and exception class.
 
     Each cause shows how the retries of its runs ended, and is resolved once all have succeeded.

@@ -9,6 +9,7 @@ from msgspec.structs import asdict
 
 from broker.actions.times import now_ms
 from broker.tables import Columns, fields, format_item_table
+from broker.task_model.labels import label_of
 from broker.wire.pressure import bytes_text
 from broker.wire.retry_outcomes import CauseOutcome
 from broker.wire.status import count_text, duration_text, period_text, printable, timestamp_text
@@ -17,11 +18,10 @@ from broker.wire.tasks import DAY_MS, HistoryGap, HistorySize
 
 if TYPE_CHECKING:
     from broker.actions.tasks.task_list.views import ListedTask
+    from broker.actions.tasks.timeline.views import TaskLine
     from broker.client.tasks.runs import TaskRun
     from broker.client.tasks.stats import Figures, TaskFigures, TaskNumbers
 
-CELL_MAX: Final = 60
-"""Maximum length of the arguments or the error in a table cell, in characters."""
 HISTORY_DISABLED: Final = (
     "the task history is disabled; enable it with `raftmq task history-limits --keep 7d`"
 )
@@ -38,18 +38,14 @@ def seconds_text(seconds: float | None) -> str | None:
     return None if seconds is None else duration_text(seconds)
 
 
-def run_error_text(run: TaskRun) -> str:
+def run_error_text(run: TaskRun | TaskLine) -> str:
     """Return a run's exception and message, or the reason why the task did not run."""
-    return ": ".join(filter(None, (run.error, run.message.partition("\n")[0])))
+    return ": ".join(filter(None, (run.error, run.message.rstrip())))
 
 
 def traceback_lines(traceback: str) -> list[str]:
     """Split a traceback into lines, escaping control characters that a task may have emitted."""
-    return [printable(line) for line in traceback.rstrip().splitlines()]
-
-
-def _short(text: str) -> str | None:
-    return (text if len(text) <= CELL_MAX else f"{text[: CELL_MAX - 1]}…") or None
+    return [printable(line.expandtabs()) for line in traceback.rstrip().splitlines()]
 
 
 # --- runs and failures --------------------------------------------------------------------
@@ -57,9 +53,9 @@ def _short(text: str) -> str | None:
 RUNS: Final[Columns] = {
     "FINISHED (UTC)": lambda run: clock_text(run.ended_ms),
     "TASK": lambda run: run.task,
-    "STATE": lambda run: run.state,
-    "ARGUMENTS": lambda run: _short(run.arguments),
-    "ERROR": lambda run: _short(run_error_text(run)),
+    "STATE": lambda run: label_of(run.state),
+    "ARGUMENTS": lambda run: run.arguments or None,
+    "ERROR": lambda run: run_error_text(run) or None,
     "TASK ID": lambda run: run.task_id,
     "RUN TIME": lambda run: seconds_text(run.ran_s),
     "WAIT TIME": lambda run: seconds_text(run.waited_s),
@@ -69,7 +65,8 @@ RUNS: Final[Columns] = {
 
 def runs_text(runs: Sequence[TaskRun | ListedTask], columns: Columns = RUNS) -> str:
     """Format a table of runs, followed by their tracebacks."""
-    lines = [format_item_table(runs, columns, kept=3)]
+    errors = ["ERROR"] if any(run.error or run.message for run in runs) else []
+    lines = [format_item_table(runs, columns, [*list(columns)[:3], *errors, "TASK ID"])]
     for run in runs:
         if run.traceback:
             head = printable(f"{run.task} {run.task_id} at {timestamp_text(run.ended_ms or 0)}:")
@@ -100,7 +97,8 @@ CAUSES: Final[Columns] = {
 
 def causes_text(causes: Sequence[CauseOutcome], limit: int) -> str:
     """Format a table of the first `limit` failure causes, and a count of the rest."""
-    text, rest = format_item_table(causes[:limit], CAUSES, kept=4), causes[limit:]
+    kept = ("RUNS", "TASK", "CAUSE", "RETRIES", "EXAMPLE")
+    text, rest = format_item_table(causes[:limit], CAUSES, kept), causes[limit:]
     if not rest:
         return text
     runs = count_text(sum(cause.count for cause in rest), "run")
@@ -175,7 +173,7 @@ def stats_text(numbers: TaskNumbers, until: str, task: str = "") -> str:
         columns = {**columns, "EXPECTED": lambda each: each.states.get(EXPECTED, 0)}
     return (
         f"{count_text(total.runs, 'run')} {span}; {failed}\n\n"
-        f"{format_item_table(numbers.tasks, columns)}"
+        f"{format_item_table(numbers.tasks, columns, kept=3)}"
     )
 
 

@@ -15,12 +15,13 @@ from broker.actions.shell_words import command_line, quoted
 from broker.actions.tasks.filter_hints import queue_hint, task_hint
 from broker.actions.tasks.history import ListRuns, RunSearch
 from broker.actions.tasks.run_filters import (
-    STATES,
+    STATE_LABELS,
     Since,
     TaskName,
     Until,
     parse_period,
     parse_states,
+    split_states,
 )
 from broker.actions.tasks.task_list import as_text, views
 from broker.actions.tasks.task_list.counts import TaskCounter
@@ -48,6 +49,8 @@ COUNTS_COMMAND_S: Final = 30.0
 """The times for a page and a scan of `task list`, and the time for each scan of `task counts`."""
 
 _ONLY_FINISHED: Final = ("error", "cause", "tracebacks")
+_UNFINISHED: Final = (*views.LIVE_STATES, views.RESERVED)
+"""The states that select unfinished tasks. The reserved tasks are among the queued ones."""
 _RUN_STATES: Final = {
     "success": (views.SUCCEEDED, ""),
     "failure": (views.FAILED, ""),
@@ -76,8 +79,8 @@ class ListTasks(RunSearch, kw_only=True):
     state: Annotated[
         str,
         Meta(
-            description=f"One of {', '.join(views.LIVE_STATES)}; or comma-separated states of "
-            f"finished runs: succeeded, {', '.join(STATES)}."
+            description=f"One of {', '.join(_UNFINISHED)}; or comma-separated states of "
+            f"finished runs: {', '.join(STATE_LABELS)}."
         ),
         InCommand(metavar="STATE"),
     ] = ""
@@ -94,7 +97,7 @@ class ListTasks(RunSearch, kw_only=True):
 
     def __post_init__(self) -> None:
         state = self.state.strip(" ,").lower()
-        if state not in views.LIVE_STATES:
+        if state not in _UNFINISHED:
             _check_finished_states(self.state)
             super().__post_init__()
             return
@@ -109,7 +112,7 @@ class ListTasks(RunSearch, kw_only=True):
 
     @property
     def _live_state(self) -> str:
-        return self.state if self.state in views.LIVE_STATES else ""
+        return self.state if self.state in _UNFINISHED else ""
 
     def act(self, client: Client) -> TaskListPage:
         live = self._live_tasks(client)
@@ -228,13 +231,13 @@ def _has_tasks(counts: TaskListCounts) -> bool:
 
 
 def _check_finished_states(text: str) -> None:
-    for word in text.lower().replace(",", " ").split():
-        if word in views.LIVE_STATES:
+    for word in split_states(text):
+        if word in _UNFINISHED:
             raise ConfigError(f"state {word} cannot be combined with other states")
         try:
             parse_states(word)
         except ConfigError:
-            names = ", ".join(dict.fromkeys((*views.COUNTED_STATES, *STATES)))
+            names = ", ".join((*_UNFINISHED, *STATE_LABELS))
             raise ConfigError(f"state '{excerpt(word)}' is not one of {names}") from None
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
@@ -12,6 +13,7 @@ from broker.actions.fields import InCommand
 from broker.actions.shell_words import command_line
 from broker.actions.times import check_time, resolve_time_ms
 from broker.errors import ConfigError
+from broker.task_model.labels import label_of
 from broker.wire.status import excerpt, timestamp_text
 from broker.wire.task_ends import (
     FAILED,
@@ -30,7 +32,10 @@ STATES: Final = {
     **{name: (EndState(number),) for number, name in enumerate(STATE_NAMES)},
     **dict.fromkeys(REQUEUE_ERRORS, (EndState.RETRY,)),  # combined with their errors
 }
-_STATE_ALIASES: Final = {"succeeded": "success", "retried": "retry", "failures": "failure"}
+STATE_LABELS: Final = tuple(dict.fromkeys(map(label_of, STATES)))
+_STATE_ALIASES: Final = {label_of(name): name for name in STATES if label_of(name) not in STATES}
+_STATE_ALIASES["failures"] = "failure"
+_STATE_WORD: Final = re.compile(rf"(?:{'|'.join(STATE_LABELS)})(?![^\s,])|[^\s,]+")
 
 _TIME: Final = InCommand(metavar="TIME")
 _NAME: Final = InCommand(metavar="NAME")
@@ -62,9 +67,9 @@ class RunFilters(Action, kw_only=True):
     state: Annotated[
         str,
         Meta(
-            description=f"Comma-separated states: {', '.join(STATE_NAMES)}. Use failed for "
-            "failure, rejected and lost together, crashed for retries caused by a process "
-            "crash, or interrupted for runs that stopped at a task checkpoint."
+            description=f"Comma-separated states: {', '.join(STATE_LABELS)}. Failed includes "
+            "rejected and lost, unless it is spelled failure. Retried includes crashed and "
+            "interrupted."
         ),
         InCommand(metavar="STATES"),
     ] = ""
@@ -178,15 +183,20 @@ def parse_period(client: Client, since: str, until: str) -> tuple[int | None, in
     return since_ms, until_ms or 0
 
 
+def split_states(text: str) -> list[str]:
+    """Split a list of states at commas and spaces, except for the space within a label."""
+    return _STATE_WORD.findall(text.lower())
+
+
 def parse_states(text: str) -> tuple[EndState, ...]:
     """Parse a list of state names. Raise `ConfigError` if one is unknown."""
     found: list[EndState] = []
-    for word in text.lower().replace(",", " ").split():
+    for word in split_states(text):
         states = STATES.get(_STATE_ALIASES.get(word, word))
         if states is None:
             raise ConfigError(
-                f"state '{excerpt(word)}' is not one of {', '.join(STATES)}; the history contains "
-                "only finished runs"
+                f"state '{excerpt(word)}' is not one of {', '.join(STATE_LABELS)}; the history "
+                "contains only finished runs"
             )
         found += states
     return tuple(dict.fromkeys(found))

@@ -122,7 +122,7 @@ class ResizeWorker(_WorkerChange, kw_only=True):
 class ShutDownWorker(_WorkerChange, kw_only=True):
     """Shut a worker down once its running tasks have finished.
 
-    Resumable tasks stop at their next checkpoint and are requeued, as are prefetched tasks. The
+    Resumable tasks stop at their next checkpoint and are requeued, as are reserved tasks. The
     command does not wait for the worker to exit, and a process manager may then restart it.
     """
 

@@ -15,6 +15,7 @@ from broker.actions.tasks.history_as_text import (
     traceback_lines,
 )
 from broker.tables import Cell, Columns, fields, format_item_table
+from broker.task_model.labels import label_of
 from broker.wire.queues import UNROUTABLE_TASKS, state_label
 from broker.wire.status import printable, timestamp_text
 from broker.wire.task_ends import INTERRUPTED
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 BAR_WIDTH: Final = 20
 RUNS: Final[Columns] = {
     "FINISHED (UTC)": lambda run: clock_text(run.ended_ms),
-    "STATE": lambda run: run.state,
+    "STATE": lambda run: label_of(run.state),
     "RUN TIME": lambda run: seconds_text(run.ran_s),
     "WORKER": lambda run: run.worker or None,
     "ERROR": lambda run: run_error_text(run) or None,
@@ -37,29 +38,13 @@ RUNS: Final[Columns] = {
 def task_text(seen: TaskView) -> str:
     """Format the details of a task for a terminal.
 
-    The output has the task's state, its latest run, a table of runs if there are several, and any
-    traceback.
+    The task's name, state, error and traceback come first. They are followed by its latest run, and
+    a table of runs if there are several.
     """
     from broker.client.tasks.history_lookup import TaskHistory
 
     result, run = seen.result, TaskHistory(seen.runs).last
-    state = f"{seen.state}: {loss_text(seen.lost)}" if seen.lost else seen.state
-    if state == "FAILURE" and run is not None and run.state == "revoked":
-        state = "FAILURE: it was revoked while running"
-    elif state == "FAILURE" and run is not None and run.state == "expected":
-        state = "FAILURE: an expected error, declared in `throws`"
-    elif seen.revoked_in_flight and seen.progress is not None:
-        state += ": it has been revoked, and stops at its next checkpoint"
-    elif seen.revoked_in_flight:
-        state += ": a revoked task does not start, but a run that has started continues"
-    elif state == "DEAD" and any(place.queue == UNROUTABLE_TASKS for place in seen.found):
-        state += ": its routing key matched no binding"
-    elif seen.held:
-        state += f": {seen.held_text}"
-    elif result is not None and result.raftmq_unsent and state == result.status:
-        state += ": it was never sent because an earlier task did not succeed"
-    known: list[tuple[str, Cell]] = [("task id", seen.task_id), ("state", state)]
-    known += [
+    known: list[tuple[str, Cell]] = [
         ("message", f"{place.id} in queue {place.queue} ({state_label(place.state)})")
         for place in seen.found
     ]
@@ -72,11 +57,45 @@ def task_text(seen: TaskView) -> str:
     told: dict[str, Cell] = {"task": seen.task or None, "arguments": seen.arguments or None}
     told = told if run is None or run.state == INTERRUPTED else _run_fields(run)
     stored = {} if result is None else _result_fields(result, has_run=run is not None)
-    lines = fields([*known, *(told | stored).items(), *_retry_fields(seen, run)])
+    details = told | stored
+    first = [
+        ("task", details.pop("task", None)),
+        ("task id", seen.task_id),
+        ("state", _state_text(seen, run)),
+        ("error", details.pop("error", None)),
+    ]
+    lines = fields([*first, *known, *details.items(), *_retry_fields(seen, run)])
+    if traceback := (result and result.traceback) or (run and run.traceback):
+        at = sum(cell is not None for _, cell in first)
+        lines[at:at] = ["", *traceback_lines(traceback), ""]
     if len(seen.runs) > 1:
         lines += ["", format_item_table(reversed(seen.runs), RUNS)]
-    traceback = (result and result.traceback) or (run and run.traceback)
-    return "\n".join([*lines, "", *traceback_lines(traceback)] if traceback else lines)
+    return "\n".join(lines).rstrip()
+
+
+def _state_text(seen: TaskView, run: TaskRun | None) -> str:
+    """Return the label of the task's state, with an explanation if it needs one."""
+    state, result = seen.state, seen.result
+    # The state is the one that Celery has stored, and the last run may have a more precise one.
+    ended_as = run.state if run is not None and state == "FAILURE" else ""
+    if seen.lost:
+        return loss_text(seen.lost)
+    if ended_as == "revoked":
+        return f"{label_of(ended_as)} while running"
+    if ended_as == "expected":
+        return f"{label_of(ended_as)}: declared in `throws`"
+    label = label_of(ended_as if ended_as in ("rejected", "lost") else state)
+    if seen.revoked_in_flight and seen.progress is not None:
+        return f"{label}: it has been revoked, and stops at its next checkpoint"
+    if seen.revoked_in_flight:
+        return f"{label}: a revoked task does not start, but a run that has started continues"
+    if state == "DEAD" and any(place.queue == UNROUTABLE_TASKS for place in seen.found):
+        return f"{label}: its routing key matched no binding"
+    if seen.held:
+        return f"{label}: {seen.held_text}"
+    if result is not None and result.raftmq_unsent and state == result.status:
+        return f"{label}: it was never sent because an earlier task did not succeed"
+    return label
 
 
 def loss_text(loss: TaskLoss) -> str:

@@ -22,6 +22,7 @@ from broker.cli.output import Group, RepeatableCommand
 from broker.cli.terminal import echo
 from broker.errors import AccessRefused, NotFound, RaftMQError
 from broker.tables import table
+from broker.task_model.labels import label_of
 from broker.wire.queues import state_label
 from broker.wire.status import printable, timestamp_text
 from broker.wire.task_ends import RESULT_KEY
@@ -73,7 +74,7 @@ def find(ids: tuple[str, ...], url: str, as_json: bool) -> None:
             for (id, place), note in zip(seen, chain(notes, repeat("")), strict=False)
         ]
         lines = [{"task_id": id, **place._asdict()} for id, place in seen]
-        print_result(plain, as_json, lambda: table(heads, cells), lines)
+        print_result(plain, as_json, lambda: table(heads, cells, kept=4), lines)
     for id, (status, how) in ended.items():
         # Use stderr even with --json, where scripts expect [] for a task without messages.
         more = ""
@@ -121,7 +122,7 @@ def _final_states(client: Client, ids: list[str]) -> dict[str, tuple[str, str]]:
     for number, (id, result) in enumerate(zip(ids, map(result_of, values), strict=True)):
         if number >= SEARCHED_MAX or (result is not None and result.status == "SUCCESS"):
             if result is not None:
-                ended[id] = result.status, f"its result is {result.status}"
+                ended[id] = result.status, f"its state is {label_of(result.status)}"
             continue
         view = show_task(client, id)
         if view.again_id:
@@ -129,10 +130,10 @@ def _final_states(client: Client, ids: list[str]) -> dict[str, tuple[str, str]]:
         elif view.lost is not None:
             ended[id] = view.state, f"it was {loss_text(view.lost)}"
         elif result is not None and result.status == view.state:
-            ended[id] = result.status, f"its result is {result.status}"
+            ended[id] = result.status, f"its state is {label_of(result.status)}"
         elif view.runs:
             at = timestamp_text(view.runs[0].ended_ms)
-            ended[id] = view.state, f"it finished as {view.state} at {at}"
+            ended[id] = view.state, f"its state has been {label_of(view.state)} since {at}"
     return ended
 
 
@@ -153,7 +154,7 @@ def _final_states(client: Client, ids: list[str]) -> dict[str, tuple[str, str]]:
 )
 @options(url_option, json_option)
 def show(id: str, timeline: bool | None, limit: int | None, url: str, as_json: bool) -> None:
-    """Show a task's state, result and timeline, and the stages of its workflow.
+    """Show a task's state, result or traceback, and timeline, followed by its workflow.
 
     The timeline lists the task's runs, its parents and children, and what it is waiting for.
     TASK_ID may also identify a group, or a task in a chain or chord that has not been sent yet.
@@ -191,7 +192,7 @@ def show(id: str, timeline: bool | None, limit: int | None, url: str, as_json: b
                 note = f"the timeline is not available: {error}"
     related = {"timeline": story, "workflow": workflow}
     value = {**msgspec.structs.asdict(seen), **related} if wants_timeline else seen
-    print_result(value, as_json, lambda: _with_stages(_task_with_timeline(seen, story), workflow))
+    print_result(value, as_json, lambda: _show_text(seen, story, workflow))
     if seen.gap and story is None:  # a timeline lists its own gaps
         echo(f"warning: {gap_text(seen.gap)}", err=True)
     if note:
@@ -200,21 +201,20 @@ def show(id: str, timeline: bool | None, limit: int | None, url: str, as_json: b
         raise SystemExit(1)
 
 
-def _with_stages(text: str, workflow: WorkflowStages | None) -> str:
+def _show_text(seen: TaskView, story: Story | None, workflow: WorkflowStages | None) -> str:
+    """Format a task, its timeline and its workflow. A group or unsent task has no details."""
     from broker.actions.tasks.stages.as_text import stages_text
-
-    return f"{stages_text(workflow)}\n\n{text}" if workflow and workflow.stages else text
-
-
-def _task_with_timeline(seen: TaskView, story: Story | None) -> str:
-    """Format a task followed by its timeline, or only the timeline of a group or unsent task."""
     from broker.actions.tasks.timeline.as_text import timeline_text
 
     if story is None:
         return task_text(seen)
+    stages = f"Workflow: {stages_text(workflow)}" if workflow and workflow.stages else ""
+    if workflow and workflow.tree:  # it shows the path to the task
+        story = msgspec.structs.replace(story, parents=[])
     if seen.state == "UNKNOWN":
-        return timeline_text(story)
-    return f"{task_text(seen)}\n\nTimeline: {timeline_text(story, with_details=False)}"
+        return timeline_text(story, workflow=stages)
+    timeline = timeline_text(story, with_details=False, workflow=stages)
+    return f"{task_text(seen)}\n\nTimeline: {timeline}"
 
 
 @task.command("again", help=RunAgain.help())

@@ -75,7 +75,7 @@ def worker() -> None:
 def list_workers(lost: bool, since: str, died: bool, url: str, as_json: bool) -> None:
     """List the connected Celery workers, or with --lost those that have disconnected.
 
-    The list covers the virtual host of --url. RESERVED counts prefetched tasks that have not
+    The list covers the virtual host of --url. RESERVED counts delivered tasks that have not
     started yet. An unresponsive worker keeps its tasks for 75 s by default. If its machine is down,
     release them immediately with `raftmq session end SESSION`.
 

@@ -166,7 +166,7 @@ def test_show_prints_result_and_timeline(shop: Shop) -> None:
     id = shop.failed_task()
     text = shop.text(f"task show {id}")
     details, _, timeline = text.partition("Timeline: ")
-    assert "FAILURE" in details and f"raftmq task retry {id}" in details
+    assert " failed\n" in details and f"raftmq task retry {id}" in details
     assert "sent to queue celery" in timeline
     assert text.count("Traceback") == 1
     assert "Timeline" not in shop.text(f"task show {id} --no-timeline")

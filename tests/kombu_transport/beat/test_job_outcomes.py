@@ -78,7 +78,7 @@ def test_failed_chord_warns_until_its_part_is_retried(shop, single, tmp_path, fo
         (warning,) = job.warnings()
         assert warning.text.endswith("ago in shop.part: KeyError.")
         listed = CliRunner().invoke(cli, ["schedule", "list", "--url", shop.url]).stdout
-        assert "failed in shop.part: KeyError" in listed and "success" not in listed
+        assert "failed in shop.part: KeyError" in listed and "succeeded" not in listed
         newest = ListWorkflows().act(shop.client).failed[0]
         assert (newest.name, newest.step.task_id) == ("shop.send", warning.step_id)
         if not force:  # once, because the node shares its response for some seconds

@@ -109,7 +109,7 @@ def test_step_that_was_never_sent_cannot_be_rerun(app, client, start_worker):
     eventually(result.ready, WAIT_S, "the state of the step")
     with pytest.raises(Refused, match="was never sent because an earlier task"):
         retry_task(client, result.id, Again(), "test")
-    assert "FAILURE: it was never sent" in output_of(app, "show", result.id)
+    assert "failed: it was never sent" in output_of(app, "show", result.id)
 
 
 def test_chord_whose_body_is_group_stays_failed_after_rerun(app, client, start_worker):

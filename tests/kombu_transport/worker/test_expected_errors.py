@@ -100,7 +100,7 @@ def test_expected_error_is_listed_and_retried_only_on_request(app, client, singl
     assert "SoldOut" not in run(single, f"task failures --key {key}")
     assert "expected errors" in run(single, "task stats")
     shown = run(single, f"task show {first}")
-    assert "FAILURE: an expected error" in shown and "reserve failed as expected" in shown
+    assert "expected error: declared" in shown and "reserve failed as expected" in shown
     assert "--state expected" in run(single, f"task retry --key {key} --error SoldOut --yes")
     assert retried("") == {bug}
     again = run(single, f"task retry {first}").strip()

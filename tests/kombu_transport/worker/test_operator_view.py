@@ -114,8 +114,8 @@ def test_revoked_reserved_task_does_not_run(scene: Scene, pool: str, late: bool)
         assert "1 in flight" in scene.command("task", "revoke", revoked.id, "--yes")
         scene.wait_for_rows("queued", (revoked.id, "revoked"), (last.id, "reserved"))
         shown = scene.command("task", "show", revoked.id)
-        assert "REVOKED: a revoked task does not start" in shown and "was revoked" in shown
-        assert "CHECKED_OUT\n" in scene.command("task", "show", last.id)
+        assert "revoked: a revoked task does not start" in shown and "was revoked" in shown
+        assert " reserved\n" in scene.command("task", "show", last.id)
         if pool == "prefork":
             inspect = scene.app.control.inspect(limit=1)
             eventually(lambda: inspect.revoked() == {"w1@test": [revoked.id]}, 10, "the ID")

@@ -6,6 +6,7 @@ import time
 from typing import Final
 
 from broker.actions.shell_words import command_line
+from broker.actions.tasks.history_as_text import run_error_text
 from broker.actions.tasks.schedule.outcomes import reported_failure
 from broker.actions.tasks.schedule.views import (
     EntryDetails,
@@ -14,10 +15,9 @@ from broker.actions.tasks.schedule.views import (
     RunState,
     ScheduleView,
 )
-from broker.actions.tasks.timeline.as_text import task_state_label
-from broker.actions.tasks.timeline.summaries import error_text
 from broker.findings.schedules import SHOWN_MAX
-from broker.tables import Columns, fields, format_item_table, format_listing
+from broker.tables import Columns, fields, format_item_table, format_listing, with_short_names
+from broker.task_model.labels import label_of
 from broker.wire.status import age_text, printable, timestamp_text
 
 NO_SCHEDULER: Final = (
@@ -30,7 +30,8 @@ def schedule_text(view: ScheduleView) -> str:
     """Format the schedulers, their entries and the tasks with an ETA."""
     lines = [printable(each.sentence) for each in view.schedulers] or [NO_SCHEDULER]
     if view.entries:
-        lines += ["", format_item_table(view.entries, _entry_columns(view))]
+        kept = ("ENTRY", "NEXT", "RESULT")
+        lines += ["", format_item_table(view.entries, _entry_columns(view), kept)]
     if view.entries_count > len(view.entries):
         shown = f"the first {len(view.entries):,} of {view.entries_count:,} entries by name"
         lines.append(f"Showing {shown}; use --prefix to find the others.")
@@ -92,7 +93,7 @@ def _last_run_ms(entry: EntryView) -> int | None:
 def _outcome(run: JobRun) -> str:
     if (step := run.failure) is None:
         return run.state.value.replace("_", " ")
-    return f"failed in {step.text}"
+    return with_short_names(f"failed in {step.text}", [step.task])
 
 
 def _next_run(entry: EntryView, now_ms: int) -> str | None:
@@ -127,11 +128,11 @@ def _result(entry: EntryView) -> str | None:
     if entry.last.state == "success" and run.state in (RunState.UNFINISHED, RunState.CANCELED):
         return f"workflow {run.state.value}"
     if entry.last.state == "success" and run.state is RunState.UNKNOWN:
-        return "success, workflow not checked"
+        return "succeeded, workflow not checked"
     if entry.last.state in ("failure", "lost", "rejected") and run.state is RunState.FINISHED:
-        return "success after a retry"
-    why = error_text(entry.last) or ("" if entry.last.state == "success" else entry.last.note)
-    return task_state_label(entry.last.state) + (f": {why}" if why else "")
+        return "succeeded after a retry"
+    why = run_error_text(entry.last) or ("" if entry.last.state == "success" else entry.last.note)
+    return label_of(entry.last.state) + (f": {why}" if why else "")
 
 
 def _from_now(at_ms: int | None, now_ms: int) -> str | None:

@@ -9,6 +9,7 @@ from broker.actions.tasks.history_as_text import RUNS, clock_text, runs_text, se
 from broker.actions.tasks.task_list import views
 from broker.actions.tasks.task_list.views import ListedTask, TaskListCounts, TaskListPage
 from broker.tables import Columns, format_item_table
+from broker.task_model.labels import LABELS, label_of
 from broker.wire.status import age_text
 
 
@@ -43,9 +44,11 @@ def tasks_text(page: TaskListPage, state: str) -> str:
         return seconds_text(task.ran_s) or f"up to {since(task.delivered_ms)}"
 
     due: Columns = {"DUE (UTC)": lambda task: task.due_ms and clock_text(task.due_ms)}
+    age: Columns = {"AGE": lambda task: since(task.sent_ms)}
     first: Mapping[str, Columns] = {
         views.RUNNING: {"RUN TIME": run_time},
-        views.QUEUED: {"AGE": lambda task: since(task.sent_ms)},
+        views.QUEUED: age,
+        views.RESERVED: age,
     }
     progress = {"PROGRESS": _progress_text} if any(task.progress for task in page.tasks) else {}
     columns = {**first.get(state, due), **progress, **_LIVE}
@@ -62,7 +65,10 @@ def _progress_text(task: ListedTask) -> str | None:
 
 
 def _state_text(task: ListedTask) -> str:
-    return task.state if task.detail in ("", task.state) else f"{task.state} ({task.detail})"
+    if task.state in (views.QUEUED, views.FAILED) and task.detail in LABELS:
+        return task.detail  # a more precise state, such as reserved or lost
+    label = label_of(task.state)
+    return label if task.detail in ("", task.state) else f"{label} ({task.detail})"
 
 
 _LIVE: Final[Columns] = {

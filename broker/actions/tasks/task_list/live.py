@@ -22,7 +22,7 @@ from broker.actions.tasks.task_list.on_workers import (
 )
 from broker.actions.tasks.task_list.running_progress import with_progress
 from broker.actions.tasks.task_list.time_limits import time_limit_s
-from broker.actions.tasks.task_list.views import TaskListPage
+from broker.actions.tasks.task_list.views import ListedTask, TaskListPage
 from broker.errors import ConfigError
 from broker.wire.live_tasks import CURSOR_WIDTH, LiveFilter, Stage
 
@@ -47,6 +47,12 @@ def check_cursor(state: str, after: tuple[int, ...]) -> None:
         raise ConfigError(f"after must be the `next` value from a page of {state} tasks")
 
 
+def _is_in(task: ListedTask, state: str) -> bool:
+    if state == views.RESERVED:
+        return (task.state, task.detail) == (views.QUEUED, views.RESERVED)
+    return task.state == state
+
+
 class LiveTasks:
     """The unfinished tasks that match a filter."""
 
@@ -64,10 +70,10 @@ class LiveTasks:
         if after[:1] == (IN_QUEUES,):
             return self._add_from_queues(TaskListPage(tasks=[], next=after), state, limit, within_s)
         seen = self.on_workers
-        tasks = [t for t in seen.tasks if t.state == state and position_of(t) > after[1:]]
+        tasks = [t for t in seen.tasks if _is_in(t, state) and position_of(t) > after[1:]]
         page = TaskListPage(
             tasks=[with_final_state(task) for task in tasks[:limit]],
-            next=None if state == views.RUNNING or self.worker else (IN_QUEUES,),
+            next=None if state not in _SCANS or self.worker else (IN_QUEUES,),
             scanned=seen.scanned,
             unlisted=not seen.is_complete,
             now_ms=seen.now_ms,
