@@ -122,7 +122,10 @@ warning.
 | rate | `50/s`, `100/H`, `300/15m`, `0.5/s` | `60/M` |
 | boolean | `true`, `yes`, `on`, `1` and their opposites | |
 
-In a terminal, a table that is too wide shows each task name as its shortest ending that is unambiguous in the output. It then truncates text, hides columns, and finally continues each row on an indented line. IDs and names are never truncated. Output to a file or pipe has every column in full.
+In a terminal, a table that is too wide shows each task name as its shortest ending that is \
+unambiguous in the output. It then truncates text, hides columns, and finally continues each row \
+on an indented line. IDs and names are never truncated. Output to a file or pipe has every \
+column in full.
 
 Suggested commands in the output repeat your `--context` or `--url`, with the password masked.
 """
