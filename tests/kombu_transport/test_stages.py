@@ -114,7 +114,10 @@ def test_step_shows_latest_of_repeated_and_forced_retries(shop: Shop, tmp_path: 
     assert shown.partition("\n\nWorkflow: ")[2].startswith(
         "shop.nightly succeeded, but its workflow failed at shop.fetch (stage 3 of 6)."
     )
-    assert "1 failed, 2 succeeded" in shown and f"{first}: KeyError: 'currency'" in shown
+    assert (
+        "+ 2 tasks succeeded" in " ".join(shown.split())
+        and f"{first}: KeyError: 'currency'" in shown
+    )
     assert (
         json.loads(task_command(shop, "show", id, "--json", "--timeline"))["workflow"][
             "failed_steps"
