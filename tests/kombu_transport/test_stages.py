@@ -87,6 +87,9 @@ def test_every_id_shows_whole_workflow_and_one_retry_completes_it(
         for other in {each for run in runs for each in (run.task_id, run.group_id) if each}:
             found = wait_for(shop, other, state, expected)
             assert (found.gaps, found.failed_steps) == ([], int(state == "failure"))
+        if shape != "callback":  # once sent, it looks like a call of `delay`
+            assert len(found.tree) == sum(found.states.values()) * steps.startswith("nightly")
+        assert all(box.follows for stage in found.stages[1:] for box in stage.boxes)
 
     try:
         check("running", ">.", errbacks.replace("+", "-").replace("*", "-"))
@@ -108,10 +111,13 @@ def test_step_shows_latest_of_repeated_and_forced_retries(shop: Shop, tmp_path: 
 
     first = failed_id(wait_for(shop, id, "failure", FAILED["nightly"]))
     shown = task_command(shop, "show", id)
-    assert shown.startswith(
+    assert shown.partition("\n\nWorkflow: ")[2].startswith(
         "shop.nightly succeeded, but its workflow failed at shop.fetch (stage 3 of 6)."
     )
-    assert "1 failed, 2 succeeded" in shown and f"{first}: KeyError: 'currency'" in shown
+    assert (
+        "+ 2 tasks succeeded" in " ".join(shown.split())
+        and f"{first}: KeyError: 'currency'" in shown
+    )
     assert (
         json.loads(task_command(shop, "show", id, "--json", "--timeline"))["workflow"][
             "failed_steps"
