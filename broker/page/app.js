@@ -3,6 +3,7 @@
 import { html, render, useEffect, useState } from "./vendor/preact.js";
 import { request, loadUser, updateConnection, hasRole, here, learnVhosts, linkTo, useRoute, useConnection, useLive } from "./live.js";
 import { revealBidiControls } from "./bidi.js";
+import { showFullNamesOnFocus } from "./short_names.js";
 import { Dialog, Heading, Time, ago } from "./parts.js";
 import { SectionPages, Sections } from "./navigation.js";
 import { Overview } from "./overview.js";
@@ -209,4 +210,5 @@ function up() {
 }
 
 revealBidiControls(document.documentElement);
+showFullNamesOnFocus();
 render(html`<${App} />`, document.getElementById("app"));

@@ -2,9 +2,8 @@
 
 import { html, useState } from "./vendor/preact.js";
 import { LONG_MS, hasRole, linkTo, pathOf, setFields, useRoute, useLive, vhostIn } from "./live.js";
-import { Count, RequestStatus, Heading, Name, Time, exact, plural } from "./parts.js";
+import { Count, ErrorText, RequestStatus, Heading, Name, Time, exact, plural } from "./parts.js";
 import { Icon, StateBadge } from "./icons.js";
-import { breakable } from "./line_breaks.js";
 import { PauseButton, isPaused, usePauseDialog, useWaitingTasks } from "./paused_tasks.js";
 import { FailureButtons, RetryFailuresDialog, RetryOutcomes, causeText, countOf, retryCountOf } from "./retry.js";
 import { NameTable, useTaskStats } from "./stats.js";
@@ -45,7 +44,7 @@ export function Causes({ asked: { data, fault, checkAll }, filters, most, empty,
       wraps: true,
       by: (each) => each.cause,
       cell: (each) => html`<div class="cause">
-        <a class=${each.resolved ? "faint" : "error"} href=${linkTo(["tasks"], { state: "failed", ...listOf(each) })} title=${each.message}><bdi>${breakable(causeText(each))}</bdi></a>
+        <a class=${each.resolved ? "faint" : "error"} href=${linkTo(["tasks"], { state: "failed", ...listOf(each) })}><${ErrorText} of=${causeText(each)} title=${each.message} /></a>
         <${Name} of=${each.task} href=${each.task && each.cause !== OTHER_ERRORS && nameLink(vhost, each.task)} />
         <div class="narrow">${status(each)}${buttons(each)}</div>
       </div>`,

@@ -5,14 +5,11 @@ import { linkTo } from "./live.js";
 import { RequestStatus, Name, Time, duration, errorText, exact } from "./parts.js";
 import { StateBadge } from "./icons.js";
 import { keyColumn } from "./live_tasks.js";
-import { STATES } from "./stats.js";
 import { taskLink, workerLink } from "./scope.js";
 import { Table } from "./tables.js";
 import { RetryTaskDialog } from "./task_actions.js";
 import { SearchSummary, useSearch } from "./task_search.js";
 import { RetrySelected, SelectionButton, useSelection } from "./task_selection.js";
-
-const stateOf = ({ state }) => html`<${StateBadge} of=${state}>${STATES[state] ?? state}<//>`;
 
 /** A table of matching runs. rows: the page size. children: extra buttons. empty: text for no matches. */
 export function Runs({ filters, rows = 50, empty, children }) {
@@ -32,7 +29,7 @@ export function Runs({ filters, rows = 50, empty, children }) {
         ${errorText(run) && html`<bdi class="why" title=${errorText(run)}>${errorText(run)}</bdi>`}
       </div>`,
     },
-    { name: "State", cell: (run) => html`${stateOf(run)}<div class="narrow faint"><${Time} ms=${run.ended_ms} /></div>` },
+    { name: "State", cell: (run) => html`<${StateBadge} of=${run.state} /><div class="narrow faint"><${Time} ms=${run.ended_ms} /></div>` },
     { name: "Wait time", number: true, rank: 3, cell: (run) => duration(run.waited_s) },
     { name: "Run time", number: true, rank: 2, cell: (run) => duration(run.ran_s) },
     { name: "Queue", rank: 4, cell: (run) => html`<${Name} of=${run.queue} />` },

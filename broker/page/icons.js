@@ -1,6 +1,7 @@
 // Icons, and the badges that show a task's state with one.
 
 import { html } from "./vendor/preact.js";
+import { labelOf } from "./labels.js";
 
 const RING = "M8 1.75a6.25 6.25 0 1 0 .01 0";
 
@@ -51,13 +52,8 @@ export function StateIcon({ of }) {
   return html`<span class=${`tone is-${tone}`}><${Icon} of=${icon} /></span>`;
 }
 
-/** The task list's words for the states that the API names differently. */
-const WORDS = new Map([["success", "succeeded"], ["failure", "failed"], ["expected", "expected error"], ["retry", "retried"], ["waiting", "queued"], ["held", "reserved"]]);
-
-export const wordOf = (state) => WORDS.get(state) ?? state.replace("_", " ");
-
 /** A badge with a state's icon. children: the text, which defaults to the state's name. */
-export function StateBadge({ of, children = wordOf(of) }) {
+export function StateBadge({ of, children = labelOf(of) }) {
   const [tone, icon] = lookOf(of);
   return html`<span class=${`word ${tone}`}><${Icon} of=${icon} />${children}</span>`;
 }

@@ -3,6 +3,7 @@
 // By default, a visible page polls every 2 s. A hidden tab does not poll.
 
 import { useEffect, useReducer, useState } from "./vendor/preact.js";
+import { learnTaskNames } from "./short_names.js";
 
 const EVERY_MS = 2000;
 const SHARE = 10; // the pause after a request is at least this multiple of its duration
@@ -87,6 +88,7 @@ const LARGE = /[:,[]\d{16}/;
 const TEXT_OR_LARGE = /"(?:[^"\\]|\\.)*"|(?<![\d.-])-?\d{16,}(?![\d.eE])/g;
 
 export function decode(text) {
+  learnTaskNames(text);
   const exact = (part) => (part[0] === '"' ? part : `"${part}"`);
   return JSON.parse(LARGE.test(text) ? text.replace(TEXT_OR_LARGE, exact) : text);
 }

@@ -4,6 +4,7 @@
 
 import { html, useEffect, useRef, useState } from "./vendor/preact.js";
 import { breakable } from "./line_breaks.js";
+import { learnTaskName } from "./short_names.js";
 
 // --- Numbers and times -----------------------------------------------------------------------
 
@@ -80,11 +81,15 @@ export function Time({ ms }) {
   return html`<time dateTime=${date.toISOString()} title=${date.toISOString()}>${text}</time>`;
 }
 
-/** A name with isolated text direction, truncated by CSS if it is too long. */
-export function Name({ of, href }) {
+/** A name with isolated text direction, truncated by CSS if it is too long. isTask: marks a task name that is not from a `task` field. */
+export function Name({ of, href, isTask }) {
+  if (isTask && of) learnTaskName(of);
   const text = html`<bdi title=${of}>${breakable(of || "(no name)")}</bdi>`;
   return href ? html`<a class="name" href=${href}>${text}</a>` : html`<span class="name">${text}</span>`;
 }
+
+/** An error in a list. It takes at most two lines, and its tooltip has the whole text. */
+export const ErrorText = ({ of, title = of }) => html`<bdi class="error-text" title=${title}>${breakable(of)}</bdi>`;
 
 // --- Notices and headings --------------------------------------------------------------------
 

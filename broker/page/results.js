@@ -15,7 +15,7 @@ export function textOf(value) {
 const FRAME = /^ {2}File "([^"]*)"/;
 const OF_CELERY = /[\\/](celery|kombu|billiard|kombu_transport)[\\/]/;
 
-/** Split a traceback into {error, own: without Celery's frames, whole: the full text}. */
+/** Split a traceback into {error, own: the frames above it except Celery's, whole: the full text, isWhole: whether no frame is left out}. */
 export function partsOf(traceback) {
   const lines = traceback.trimEnd().split("\n");
   const frame = lines.findLastIndex((line) => FRAME.test(line));
@@ -28,16 +28,17 @@ export function partsOf(traceback) {
     else if (!line.startsWith("    ")) isLeftOut = false;
     return !isLeftOut;
   });
-  return { error: begin < 0 ? lines.at(-1) : lines.slice(begin).join("\n"), own: own.join("\n"), whole: lines.join("\n") };
+  const error = lines.slice(begin); // the last line if none was found
+  return { error: error.join("\n"), own: own.slice(0, -error.length).join("\n"), whole: lines.join("\n"), isWhole: own.length === lines.length };
 }
 
 export function Traceback({ of }) {
-  const { error, own, whole } = partsOf(of);
+  const { error, own, whole, isWhole } = partsOf(of);
   return html`<h2>Error</h2>
     <pre class="error">${error}</pre>
-    <h2>Traceback</h2>
-    <pre>${own}</pre>
-    ${own !== whole && html`<details><summary>Full traceback, with Celery's frames</summary><pre>${whole}</pre></details>`}`;
+    <h2 hidden=${!own}>Traceback</h2>
+    <div class="traceback" role="group" aria-label="Traceback" tabindex="0" hidden=${!own}><pre>${own}</pre></div>
+    ${!isWhole && html`<details><summary>Full traceback, with Celery's frames</summary><pre>${whole}</pre></details>`}`;
 }
 
 /** Return [done, total] if a result has progress fields like those in Celery's documentation. */

@@ -2,7 +2,7 @@
 
 import { html, useState } from "./vendor/preact.js";
 import { LONG_MS, request, pathOf } from "./live.js";
-import { Dialog, Name, Time, exact, plural } from "./parts.js";
+import { Dialog, ErrorText, Name, Time, exact, plural } from "./parts.js";
 import { Confirm } from "./confirm.js";
 import { StateBadge } from "./icons.js";
 import { RetryEffects, sumCounts, sumEffects, usePreview, withEffects } from "./retry_effects.js";
@@ -132,7 +132,7 @@ export function RetryFailuresDialog({ filters, close }) {
     <p>These runs failed between <${Time} ms=${seen?.first} /> and <${Time} ms=${seen?.last} />:</p>
     <ul>
       ${causes.slice(0, LISTED).map((each) => html`<li key=${`${each.task} ${each.cause}`}>
-        ${exact(retryCountOf([each]))} × <b><bdi>${each.task}</bdi></b> with <bdi>${causeText(each)}</bdi>
+        ${exact(retryCountOf([each]))} × <b><bdi>${each.task}</bdi></b> with <${ErrorText} of=${causeText(each)} />
       </li>`)}
       ${causes.length > LISTED && html`<li key="more">${exact(retryCountOf(causes.slice(LISTED)))} with other causes</li>`}
     </ul>

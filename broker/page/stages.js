@@ -1,20 +1,20 @@
-// The picture of a whole workflow: its stages in order, with each group as one box.
+// The picture of a whole workflow: its stages in order, with each group as one box, or else its tree of tasks.
 
 import { html } from "./vendor/preact.js";
 import { pathOf, useLive } from "./live.js";
-import { RequestStatus, duration, errorText, exact, plural } from "./parts.js";
+import { ErrorText, RequestStatus, duration, errorText, exact, plural } from "./parts.js";
 import { breakable } from "./line_breaks.js";
-import { StateBadge, StateIcon, lookOf, wordOf } from "./icons.js";
+import { StateBadge, StateIcon, lookOf } from "./icons.js";
+import { labelOf } from "./labels.js";
 import { taskLink } from "./scope.js";
+import { TaskTree } from "./task_tree.js";
 import { Gaps } from "./timeline.js";
 
 const KINDS = { group: "Group", chord_header: "Chord header" };
-const WORDS = new Map([["not_run", "did not run"], ["unknown", "not found"], ["retry", "retrying"], ["triggered", "called, outcome not recorded"]]);
 const ABSENT = ["not_run", "not_sent", "unknown"];
 const SCANNED = 2000; // a search that is incomplete or rules out waiting steps may have read this many messages of other workflows
 const HEADLINE_ICONS = { stopped: "paused", unknown: "hung" };
 
-const word = (state) => WORDS.get(state) ?? wordOf(state);
 const total = (states) => Object.values(states).reduce((sum, count) => sum + count, 0);
 
 /** Return the polling interval in ms for a task's page, whose searches take longer in a large workflow. */
@@ -28,8 +28,11 @@ const pause = (workflow) => intervalFor(workflow, workflow?.gaps.length || workf
 /** Poll the workflow of a task or group, unless `id` is null. */
 export const useStages = (vhost, id) => useLive(id && pathOf(["tasks", id, "stages"], { vhost }), pause);
 
-/** asked: the result of `useStages`. retry: opens the dialog that retries the failed steps. */
-export function Stages({ asked: { data, fault }, vhost, retry }) {
+/** Return whether tasks have sent tasks in several directions. A task that only starts a chain or chord keeps the stages. */
+const isTree = ({ tree, stages }) => tree?.length > 0 && stages.some(({ boxes }) => boxes.length > 1 || boxes[0].kind === "folded");
+
+/** asked: the result of `useStages`. now: the node's time in ms. retry: opens the dialog that retries the failed steps. */
+export function Stages({ asked: { data, fault }, vhost, now, retry }) {
   // The timeline reports an invalid or unknown ID.
   if (!data && fault?.status > 405) return html`<section><p class="fault">The workflow could not be read: ${fault.message}</p></section>`;
   if (!data?.stages.length) return html`<section hidden></section>`;
@@ -38,30 +41,39 @@ export function Stages({ asked: { data, fault }, vhost, retry }) {
       <${StateIcon} of=${HEADLINE_ICONS[data.state] ?? data.state} />
       <div>
         <h2 class="sentence"><bdi>${breakable(data.sentence)}</bdi></h2>
-        <p class="faint">${plural(total(data.states), "task")}: ${Object.entries(data.states).map(([state, count]) => `${exact(count)} ${word(state)}`).join(", ")}</p>
+        <p class="faint">${plural(total(data.states), "task")}: ${Object.entries(data.states).map(([state, count]) => `${exact(count)} ${labelOf(state)}`).join(", ")}</p>
       </div>
       ${data.failed_steps > 0 && html`<button class="main" onClick=${retry}>Retry failed steps…</button>`}
     </div>
     <${RequestStatus} fault=${fault} data=${data} />
-    <ol class="stages" aria-label="Stages">
-      ${data.stages.map(({ number, last_number: last, boxes }) => html`<li key=${number}>
-        <h3>${last > number ? `Stages ${exact(number)}–${exact(last)}` : `Stage ${exact(number)}`}</h3>
-        ${boxes.map((box, at) => html`<${Box} key=${at} box=${box} vhost=${vhost} />`)}
-      </li>`)}
-    </ol>
+    ${isTree(data) ? html`<${TaskTree} rows=${data.tree} vhost=${vhost} now=${now} />` : html`<${Columns} stages=${data.stages} vhost=${vhost} />`}
     <div class="errbacks" hidden=${!data.errbacks.length}>
       <h3>Errbacks</h3>
       <ul aria-label="Errbacks">
         ${data.errbacks.map((row) => html`<li key=${row.task}>
           <${TaskLink} row=${row} vhost=${vhost} />
           ${Object.entries(row.states).map(([state, count]) => html`<${StateBadge} key=${state} of=${["success", "triggered"].includes(state) ? "hung" : state}>
-            ${total(row.states) > 1 && `${exact(count)} `}${state === "success" ? "ran" : word(state)}
+            ${total(row.states) > 1 && `${exact(count)} `}${state === "success" ? "ran" : labelOf(state)}
           <//>`)}
         </li>`)}
       </ul>
     </div>
     <${Gaps} of=${data.gaps} />
   </section>`;
+}
+
+/** An arrow joins the top boxes of two stages, or on a phone the two adjacent ones, only if one leads to the other. */
+function Columns({ stages, vhost }) {
+  const arrowsFrom = (at) => {
+    const follows = stages[at + 1]?.boxes[0].follows ?? [];
+    return `${follows.includes(0) ? "top-leads" : ""} ${follows.includes(stages[at].boxes.length - 1) ? "bottom-leads" : ""}`;
+  };
+  return html`<ol class="stages" aria-label="Stages">
+    ${stages.map(({ number, last_number: last, boxes }, at) => html`<li key=${number} class=${arrowsFrom(at)}>
+      <h3>${last > number ? `Stages ${exact(number)}–${exact(last)}` : `Stage ${exact(number)}`}</h3>
+      ${boxes.map((box, place) => html`<${Box} key=${place} box=${box} vhost=${vhost} />`)}
+    </li>`)}
+  </ol>`;
 }
 
 function Box({ box, vhost }) {
@@ -74,7 +86,7 @@ function Box({ box, vhost }) {
   return html`<div class=${looks.filter(Boolean).join(" ")} aria-current=${box.is_current ? "step" : undefined}>
     ${!isSingle && html`<p class="kind">${box.group_id ? html`<a href=${taskLink(vhost, box.group_id)}>${title}</a>` : title}</p>`}
     ${box.rows.map((row) => html`<${Row} key=${row.task} row=${row} time=${isSingle && time} failures=${box.failures.filter((line) => line.task === row.task)} vhost=${vhost} />`)}
-    ${!box.rows.length && html`<p class="tally">${word(box.state)}</p>`}
+    ${!box.rows.length && html`<p class="tally">${labelOf(box.state)}</p>`}
     ${notes.length > 0 && html`<p class="tally"><bdi>${breakable(notes.join(", "))}</bdi></p>`}
   </div>`;
 }
@@ -89,12 +101,12 @@ function Row({ row, time, failures, vhost }) {
       ${states.toReversed().map(([state, count]) => html`<i key=${state} class=${`is-${lookOf(state)[0]}`} style=${{ flexGrow: count }}></i>`)}
     </div>`}
     <p class="tally">
-      ${states.map(([state, count]) => html`<span key=${state} class=${`is-${lookOf(state)[0]}`}>${counted(count, word(state))}</span>`)}
+      ${states.map(([state, count]) => html`<span key=${state} class=${`is-${lookOf(state)[0]}`}>${counted(count, labelOf(state))}</span>`)}
       ${row.retried > 0 && html`<span>${counted(row.retried, "retried")}</span>`}
       ${time && html`<span>${time}</span>`}
     </p>
-    ${failures.map((line) => html`<a key=${line.task_id} class="failure" href=${taskLink(vhost, line.task_id)} title=${errorText(line)}>
-      <bdi>${errorText(line) || line.note || word(line.state)}</bdi>
+    ${failures.map((line) => html`<a key=${line.task_id} class="failure" href=${taskLink(vhost, line.task_id)}>
+      <${ErrorText} of=${errorText(line) || line.note || labelOf(line.state)} />
     </a>`)}
   </div>`;
 }

@@ -3,7 +3,8 @@
 import { html } from "./vendor/preact.js";
 import { hasRole, linkTo, pathOf, setFields, useRoute, useLive } from "./live.js";
 import { Bars, Chart, barsOf } from "./charts.js";
-import { Count, Name, Time, duration, errorText, exact, share } from "./parts.js";
+import { labelOf } from "./labels.js";
+import { Count, ErrorText, Name, Time, duration, errorText, exact, share } from "./parts.js";
 import { SPANS, nameLink, taskLink } from "./scope.js";
 import { Table } from "./tables.js";
 
@@ -25,21 +26,6 @@ function stepsOf(numbers) {
   return { steps: starts.map((ms) => known.get(ms)), frame };
 }
 
-/** The word for each final state. */
-export const STATES = {
-  success: "succeeded",
-  failure: "failed",
-  expected: "expected error",
-  retry: "retried",
-  crashed: "crashed",
-  interrupted: "interrupted",
-  rejected: "rejected",
-  lost: "lost",
-  revoked: "revoked",
-  ignored: "ignored",
-  merged: "merged",
-};
-
 export function RunsChart({ numbers, since, deploys, vhost, task }) {
   const { steps, frame } = stepsOf(numbers);
   const counts = (pick) => steps.map((each) => (each && pick(each)) ?? 0);
@@ -51,7 +37,7 @@ export function RunsChart({ numbers, since, deploys, vhost, task }) {
   ];
   const tooltipRows = (i) =>
     steps[i]
-      ? Object.entries(steps[i].states).map(([state, count]) => [STATES[state] ?? state, exact(count)])
+      ? Object.entries(steps[i].states).map(([state, count]) => [labelOf(state), exact(count)])
       : [["runs", "none"]];
   const open = (i) => {
     const begin = numbers.since_ms + i * numbers.step_ms;
@@ -106,7 +92,7 @@ export function NameTable({ numbers, tasks = numbers.tasks, vhost, since, empty 
       : last && { ms: last.at_ms, text: errorText(last) || "failed", href: last.task_id && taskLink(vhost, last.task_id) };
   const lastError = (last) => last && html`<span class="last">
     <span class="faint"><${Time} ms=${last.ms} /></span>
-    <${Name} of=${last.text} href=${hasRole(vhost, "app") && last.href} />
+    ${hasRole(vhost, "app") && last.href ? html`<a href=${last.href}><${ErrorText} of=${last.text} /></a>` : html`<${ErrorText} of=${last.text} />`}
   </span>`;
   const failed = (each) => html`<span>
     ${(each.failed > 0 || !each.crashed) && html`<${Failed} of=${each} />`}

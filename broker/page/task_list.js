@@ -5,10 +5,10 @@ import { hasRole, pathOf, setFields, useRoute, useLive, vhostIn } from "./live.j
 import { Field, Heading, Name, Tabs } from "./parts.js";
 import { Runs, SEARCH } from "./history.js";
 import { StateIcon } from "./icons.js";
+import { labelOf } from "./labels.js";
 import { LiveTasks, PAGE } from "./live_tasks.js";
 import { RetryFailuresDialog } from "./retry.js";
 import { HistoryRetention, StatsOnlyNotice, TimeRangeSelector, Vhosts, taskLink, useDeploys } from "./scope.js";
-import { STATES } from "./stats.js";
 import { StateCount } from "./task_counts.js";
 
 const LIVE = { running: "Running", queued: "Queued", scheduled: "Scheduled", retrying: "Retrying" };
@@ -16,7 +16,8 @@ const TABS = { ...LIVE, failed: "Failed", succeeded: "Succeeded" };
 const FIELDS = { task: "Task", queue: "Queue", key: "Fairness key", worker: "Worker" };
 /** Filters that are set only by links from other pages. */
 const LINKED = { exact_task: "Task", cause: "Cause", task_id: "ID", root_id: "Workflow", group_id: "Group" };
-const CHOICES = [["", "any"], ["failed", "failed, rejected or lost"], ...Object.entries(STATES)];
+const OUTCOMES = ["success", "failure", "expected", "retry", "crashed", "interrupted", "rejected", "lost", "revoked", "ignored", "merged"];
+const CHOICES = [["", "any"], ["failed", "failed, rejected or lost"], ...OUTCOMES.map((state) => [state, labelOf(state)])];
 const FAILED = /^((failed|failure|rejected|lost|expected),?)+$/;
 const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
 

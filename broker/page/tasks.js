@@ -3,6 +3,7 @@
 import { html, useState } from "./vendor/preact.js";
 import { hasRole, linkTo, pathOf, useRoute, useLive, vhostIn } from "./live.js";
 import { Facts, RequestStatus, Heading, Name, Time } from "./parts.js";
+import { labelOf } from "./labels.js";
 import { Checkpoint, Result } from "./results.js";
 import { RetryWorkflowDialog } from "./retry.js";
 import { Stack, TerminateTask } from "./running.js";
@@ -55,6 +56,11 @@ function OneTask({ id, vhost }) {
   const isRunning = data?.found.length > 0 && !ended && !NOT_RUNNING.includes(data.state);
   const wantsStack = useRoute().query.has("stack");
   const close = () => setDecision(null);
+  const result = data?.result && !data.result.traceback && !data.result.raftmq_unsent && html`<${Result} result=${data.result} ended=${ended} />`;
+  // A return value can be long, so it comes after the workflow, whereas errors and progress come first.
+  const hasSucceeded = data?.state === "SUCCESS";
+  const resultCard = html`<section class="card result">${hasSucceeded && result}</section>`;
+  const workflow = html`<${Stages} asked=${stages} vhost=${vhost} now=${timeline.data?.now_ms ?? Date.now()} retry=${() => setDecision("workflow")} />`;
   return html`
     <${Heading} title=${name || titleOf(timeline.data ?? {})}>
       <div class="buttons summary">
@@ -66,12 +72,11 @@ function OneTask({ id, vhost }) {
         ${may && isRunning && html`<button key="terminate" class="danger" onClick=${() => setDecision("terminate")}>Terminate…</button>`}
       </div>
     <//>
-    <${Stages} asked=${stages} vhost=${vhost} retry=${() => setDecision("workflow")} />
     ${may
-      ? html`<${Timeline} asked=${timeline} vhost=${vhost} id=${id} noted=${stages.data?.stages.length ? stages.data.gaps : []} stack=${isRunning && html`<${Stack} vhost=${vhost} id=${id} isWanted=${wantsStack} />`}>
+      ? html`<${Timeline} asked=${timeline} vhost=${vhost} id=${id} workflow=${workflow} result=${resultCard} noted=${stages.data?.stages.length ? stages.data.gaps : []} stack=${isRunning && html`<${Stack} vhost=${vhost} id=${id} isWanted=${wantsStack} />`}>
           <p class="note" hidden=${!data?.again_id}>This task was retried as <a href=${taskLink(vhost, data?.again_id)}>a new task</a>.</p>
           <div class="checkpoint">${data?.progress && html`<${Checkpoint} of=${data.progress} />`}</div>
-          <div class="result">${data?.result && !data.result.traceback && !data.result.raftmq_unsent && html`<${Result} result=${data.result} ended=${ended} />`}</div>
+          <div class="result">${!hasSucceeded && result}</div>
         <//>`
       : html`<${StatsOnlyNotice} />`}
     ${decision === "again" && html`<${RetryTaskDialog} task=${data} vhost=${vhost} close=${close} />`}
@@ -89,7 +94,7 @@ export function StoredResult({ asked: { data, fault } }) {
   return html`<div><section class="card">
     <${Facts}
       of=${[
-        ["Task state", result.status],
+        ["Task state", labelOf(result.status)],
         ["Worker", worker && html`<${Name} of=${worker} href=${linkTo(["workers"], { filter: worker })} />`],
         ["Finished", result.date_done && html`<${Time} ms=${Date.parse(result.date_done)} />`],
         ["Retries", result.retries],

@@ -2,9 +2,10 @@
 
 import { html, useState } from "./vendor/preact.js";
 import { linkTo, pathOf, useLive } from "./live.js";
-import { Facts, RequestStatus, Name, Time, duration, errorText, exact, plural } from "./parts.js";
+import { ErrorText, Facts, RequestStatus, Name, Time, duration, errorText, exact } from "./parts.js";
 import { breakable } from "./line_breaks.js";
-import { Icon, StateBadge, StateIcon, lookOf, wordOf } from "./icons.js";
+import { Icon, StateBadge, StateIcon, lookOf } from "./icons.js";
+import { labelOf } from "./labels.js";
 import { Traceback } from "./results.js";
 import { taskLink, workerLink } from "./scope.js";
 import { Table } from "./tables.js";
@@ -28,18 +29,20 @@ export function useTimeline(vhost, id, every) {
 /** Return the page title for a timeline. */
 export const titleOf = ({ task, group }) => task?.task || (task || !group ? "Task" : group.body ? "Chord" : "Group");
 
-/** The timeline page. asked: the result of `useTimeline`. children: extra content for the first card. stack: a card to follow it. noted: gaps that the page already shows. */
-export function Timeline({ asked: { data, fault, more }, vhost, id, stack, noted = [], children }) {
-  if (!data && fault?.status === 404) return html`<div><p class="empty">${fault.message.replace(/^no/, "No")}</p></div>`;
-  if (!data) return html`<div><${RequestStatus} fault=${fault} /></div>`;
+/** The timeline page. asked: the result of `useTimeline`. children: extra content for the first card. stack, workflow, result: cards to follow it. noted: gaps that the page already shows. */
+export function Timeline({ asked: { data, fault, more }, vhost, id, stack, workflow, result, noted = [], children }) {
+  if (!data && fault?.status === 404) return html`<div class="story"><p class="empty">${fault.message.replace(/^no/, "No")}</p>${workflow}</div>`;
+  if (!data) return html`<div class="story"><${RequestStatus} fault=${fault} />${fault && workflow}</div>`;
   const { task, header, group, now_ms: now } = data;
   const parent = data.parents.find((line) => line.task_id === task?.parent_id);
   const shared = { vhost, now, id, more };
   const traceback = [task, ...data.runs.toReversed()].find((run) => run?.traceback)?.traceback;
+  const hasFailed = Boolean(traceback) && task?.state !== "success";
   return html`<div class="story">
     <${RequestStatus} fault=${fault} data=${data} />
     <section class="card" aria-label="Current state">
       <p class="sentence">${breakable(data.sentence)}</p>
+      <div class="raised" hidden=${!hasFailed}>${hasFailed && html`<${Traceback} of=${traceback} />`}</div>
       ${task && html`<${Facts} of=${[
         ["State", html`<${StateBadge} of=${task.state} />`],
         ["Queue", task.queue && html`<${Name} of=${task.queue} href=${linkTo(["queues", vhost, task.queue])} />`],
@@ -53,6 +56,8 @@ export function Timeline({ asked: { data, fault, more }, vhost, id, stack, noted
       ${children}
     </section>
     ${stack || html`<section hidden></section>`}
+    ${workflow}
+    ${result}
     <${Gaps} of=${data.gaps.filter((gap) => !noted.includes(gap) && !gap.includes("nearest parents"))} />
     ${data.events.length > 0 && html`<section class="card" aria-label="Timeline">
       <h2>Timeline</h2>
@@ -64,7 +69,7 @@ export function Timeline({ asked: { data, fault, more }, vhost, id, stack, noted
         </li>`)}
       </ol>
     </section>`}
-    ${traceback && html`<section class="card"><${Traceback} of=${traceback} /></section>`}
+    ${traceback && !hasFailed && html`<section class="card"><${Traceback} of=${traceback} /></section>`}
     ${header && html`<${Group} title="Chord header" group=${header} said=${data.sentence} ...${shared} />`}
     <${Lines} title="Child tasks" ...${data.children} ...${shared} />
     ${group && html`<${Group} title=${task ? "Group" : "Group members"} group=${group} said=${data.sentence} ...${shared} />`}
@@ -95,12 +100,12 @@ function Lines({ title, tasks, states = {}, vhost, now, id, more, numbered, chil
     { name: "Location", rank: 2, cell: (line) => (line.worker || line.queue) && html`<${Name} of=${line.worker || `queue ${line.queue}`} href=${line.worker && workerLink(vhost, line.worker)} />` },
     { name: "Wait and run", rank: 3, cell: (line) => html`<${Bar} line=${line} range=${range} now=${now} />` },
     { name: "Run time", number: true, rank: 3, cell: (line) => (line.begun_ms && line.state !== "held" ? duration(((line.ended_ms ?? now) - line.begun_ms) / 1000) : "") },
-    tasks.some(noteOf) && { name: "Note", rank: 2, cell: (line) => noteOf(line) && html`<${Name} of=${noteOf(line)} />` },
+    tasks.some(noteOf) && { name: "Note", rank: 2, wraps: true, cell: (line) => noteOf(line) && html`<${ErrorText} of=${noteOf(line)} />` },
   ].filter(Boolean);
   return html`<section aria-label=${title}>
     <div class="heading">
       <h2>${title}</h2>
-      <span>${Object.entries(states).map(([state, count]) => html`${" "}<${StateBadge} key=${state} of=${state}>${exact(count)} ${wordOf(state)}<//>`)}</span>
+      <span>${Object.entries(states).map(([state, count]) => html`${" "}<${StateBadge} key=${state} of=${state}>${exact(count)} ${labelOf(state)}<//>`)}</span>
     </div>
     ${children}
     <${Table} label=${title} columns=${columns} rows=${tasks} id=${(line) => line.task_id} empty="No tasks found." />
@@ -117,20 +122,21 @@ const noteOf = (line) => [line.retries > 0 && `retry ${line.retries}`, errorText
 const endOf = (line, now) => line.ended_ms ?? (UNFINISHED.includes(line.state) ? Math.max(now, line.begun_ms ?? 0, line.sent_ms) : line.sent_ms);
 
 /** Return the [first, last] timestamps that the given tasks span. */
-function rangeOf(lines, now) {
+export function rangeOf(lines, now) {
   const timed = lines.filter((line) => line.sent_ms);
   return [Math.min(...timed.map((line) => line.sent_ms)), Math.max(...timed.map((line) => endOf(line, now)))];
 }
 
 /** A timeline bar: thin while the task was waiting, and thick while it was running. */
-function Bar({ line, range: [first, last], now }) {
+export function Bar({ line, range: [first, last], now }) {
   if (!line.sent_ms) return html`<div class="lane"></div>`;
   const end = endOf(line, now);
   const begun = (line.state !== "held" && line.begun_ms) || end;
   const percent = (ms) => `${(100 * ms) / Math.max(1, last - first)}%`;
   const place = (from, to) => ({ left: percent(from - first), width: percent(to - from) });
   const ran = begun < end || line.ended_ms;
-  const title = `waited ${duration((begun - line.sent_ms) / 1000)}${line.begun_ms && ran ? `, ran ${duration((end - begun) / 1000)}` : ""}`;
+  const hasRun = line.begun_ms && ran;
+  const title = [(begun > line.sent_ms || !hasRun) && `waited ${duration((begun - line.sent_ms) / 1000)}`, hasRun && `ran ${duration((end - begun) / 1000)}`].filter(Boolean).join(", ");
   return html`<div class="lane" role="img" title=${title} aria-label=${title}>
     <i class="waited" style=${place(line.sent_ms, begun)}></i>
     ${ran && html`<i class=${`ran is-${colorOf(line.state)}`} style=${place(begun, end)}></i>`}

@@ -53,7 +53,7 @@ export function Worker({ vhost, name, session }) {
       <summary>Registered tasks (${exact(details.registered_count)})</summary>
       <${Table}
         label="Registered tasks" rows=${details.registered} id=${(task) => task} empty="No registered tasks."
-        columns=${[{ name: "Task", wraps: true, cell: (task) => html`<${Name} of=${task} href=${nameLink(vhost, task)} />` }]}
+        columns=${[{ name: "Task", wraps: true, cell: (task) => html`<${Name} isTask of=${task} href=${nameLink(vhost, task)} />` }]}
       />
     </details>`}
     ${change && html`<${Change} vhost=${vhost} worker=${data} session=${session} ...${change} close=${() => setChange(null)} />`}

@@ -39,7 +39,7 @@ export function Workers() {
   const running = ({ vhosts: [vhost], info }) => info.worker
     ? html`<div class="lines" style=${{ "--lines": Math.min(info.slots ?? 1, TASKS + 1) }}>
         ${(info.tasks ?? []).slice(0, TASKS).map(([id, name, since]) => html`<div key=${id}>
-          <${Name} of=${name} href=${linkTo(["tasks"], { id, vhost })} /> <span class="faint">for ${ago(since)}</span>
+          <${Name} isTask of=${name} href=${linkTo(["tasks"], { id, vhost })} /> <span class="faint">for ${ago(since)}</span>
           ${info.hung?.some?.((run) => run?.task_id === id) && html`${" "}<span class="word warning">may be hung</span>`}
         </div>`)}
         ${info.running > TASKS && html`<span class="faint">and ${exact(info.running - TASKS)} more</span>`}
