@@ -43,6 +43,25 @@ def test_failed_nightly_job_is_inspected_and_repaired_by_keyboard(
     assert picture.get_by_role("button").count() == 0
 
 
+def test_arrows_join_only_boxes_that_follow_each_other(open_page: Open, shop: Shop) -> None:
+    def detach_last_stage(route) -> None:
+        body = route.fetch().json()
+        body["stages"][-1]["boxes"][0]["follows"] = []
+        route.fulfill(json=body)
+
+    id = build(shop, "chain").apply_async().id
+    shop.stages(id, lambda found: found.state == "success")
+    page = open_page(f"#/tasks?id={id}&vhost={shop.vhost}")
+    stages = page.get_by_role("list", name="Stages").get_by_role("listitem")
+    arrows = "(all) => all.map((stage) => getComputedStyle(stage, '::before').content !== 'none')"
+    expect(stages).to_have_count(3)
+    assert stages.evaluate_all(arrows) == [False, True, True]
+    page.route("**/stages?*", detach_last_stage)
+    page.reload()
+    expect(stages).to_have_count(3)
+    assert stages.evaluate_all(arrows) == [False, True, False]
+
+
 @pytest.mark.parametrize("dark", [False, True])
 def test_picture_shows_names_as_text_on_narrow_screen(
     open_page: Open, shop: Shop, dark: bool
