@@ -23,7 +23,7 @@ const DETAILS = {
   reserved: ["reserved", "reserved", "A worker has received it, but has not started it."],
   limited: ["paused", "limited", "It waits for a rate or concurrency limit."],
   "on hold": ["paused", "on hold", "Its fairness key is on hold."],
-  unique: ["queued", "queued", "It waits for the previous run of this unique task."],
+  unique: ["queued", "after previous run", "It waits for the previous run of this unique task."],
   revoked: ["revoked", "revoked", "It will not run. A worker has yet to store its final state."],
   expired: ["revoked", "expired", "It will not run. A worker has yet to store its final state."],
   lost: ["lost", "lost", "A worker has yet to store its final state."],

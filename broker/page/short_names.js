@@ -23,35 +23,41 @@ export function learnTaskNames(json) {
   for (const [, name] of json.matchAll(TASK_FIELD)) learnTaskName(name);
 }
 
-const shown = new Map(); // last part of a name -> the {name, update} of each element with that part
+const shown = new Map(); // last part -> each name with that part -> the update function of each of its elements
 
 const lastPartOf = (name) => name.slice(name.lastIndexOf(".") + 1);
 
 /** Return the index at which the shortest unambiguous ending of a name starts. */
 function endingStart(name) {
-  const others = [...(shown.get(lastPartOf(name)) ?? [])].filter((each) => each.name !== name);
+  const others = [...(shown.get(lastPartOf(name))?.keys() ?? [])].filter((other) => other !== name);
   for (let dot = name.lastIndexOf("."); dot > 0; dot = name.lastIndexOf(".", dot - 1)) {
     const ending = name.slice(dot + 1);
-    if (!known.has(ending) && !others.some((each) => each.name.endsWith(`.${ending}`))) return dot + 1;
+    if (!known.has(ending) && !others.some((other) => other.endsWith(`.${ending}`))) return dot + 1;
   }
   return 0;
+}
+
+/** Note that an element shows a name, and update the names that it may make ambiguous. Return the inverse. */
+function register(name, update) {
+  const last = lastPartOf(name);
+  const alike = shown.get(last) ?? new Map();
+  const updates = alike.get(name) ?? new Set();
+  const updateAlike = () => alike.forEach((all) => all.forEach((each) => each()));
+  shown.set(last, alike.set(name, updates.add(update)));
+  if (updates.size === 1 && alike.size > 1) updateAlike();
+  return () => {
+    updates.delete(update);
+    if (updates.size) return;
+    alike.delete(name);
+    updateAlike();
+    if (!alike.size) shown.delete(last);
+  };
 }
 
 /** A task name. format(text): renders each of its two pieces. */
 export function ShortName({ of: name, format }) {
   const [, update] = useReducer((count) => count + 1, 0);
-  useLayoutEffect(() => {
-    const [own, last] = [{ name, update }, lastPartOf(name)];
-    const alike = shown.get(last) ?? new Set();
-    const updateAlike = () => [...alike].some((each) => each.name !== name) && alike.forEach((each) => each.update());
-    shown.set(last, alike.add(own));
-    updateAlike();
-    return () => {
-      alike.delete(own);
-      updateAlike();
-      if (!alike.size) shown.delete(last);
-    };
-  }, [name]);
+  useLayoutEffect(() => register(name, update), [name]);
   const start = endingStart(name);
   return h("span", { class: "task-name", title: name }, h("span", { class: "prefix" }, format(name.slice(0, start))), format(name.slice(start)));
 }

@@ -203,7 +203,7 @@ def test_traceback_and_progress_are_parsed_from_result(open_page: Open) -> None:
         const celery = '  File "/lib/celery/app/trace.py", line 7, in f\\n    fun()\\n    ^^^\\n';
         const begin = "Traceback (most recent call last):\\n";
         const { error, own: shown } = partsOf(`${begin}${celery}${own}shop.Refused: no\\nmoney\\n`);
-        return [error, shown === `${begin}${own}shop.Refused: no\\nmoney`,
+        return [error, shown === `${begin}${own}`.trimEnd(),
             progressOf({done: 3, of: 10}), progressOf({current: 1, total: 2}), progressOf("3"),
             textOf([1, "a"])];
     }""")

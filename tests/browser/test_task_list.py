@@ -118,6 +118,7 @@ def test_dashboard_matches_table_of_task_situations(open_page, cluster, tmp_path
             visit(f"id={id}")
             page.locator(f"code.id:text-is('{id}')").wait_for()
             page.locator("dt:text-is('State') + dd").get_by_text(badge, exact=True).wait_for()
+        words = {"unique": "after previous run", "unregistered": "no worker"}
         for id, listed in column("listed").items():
             state, _, detail = listed.partition(" ")
             tab_name = {
@@ -127,6 +128,6 @@ def test_dashboard_matches_table_of_task_situations(open_page, cluster, tmp_path
                 "dead-among-live": "queued",
             }.get(id, state)
             visit(f"state={tab_name}&text={id}")
-            word = {"unique": "waiting", "unregistered": "no worker"}.get(detail, detail or state)
+            word = words.get(detail, detail or state)
             row = page.get_by_role("row").filter(has=page.locator(f"a[href*='id={id}&']"))
             row.locator(".word:visible").get_by_text(word, exact=True).wait_for()
