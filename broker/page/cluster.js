@@ -73,7 +73,7 @@ function Nodes() {
     { name: "Version", cell: (node) => signs(node).version || "–", rank: 3 },
     { name: "Disk free", cell: (node) => percent(signs(node).disk_free), number: true, rank: 2 },
     { name: "Certificate expires in", cell: (node) => span(signs(node).certificate_left_s), number: true, rank: 3 },
-    { name: "Shards led", cell: leads, number: true },
+    { name: "Shards led", rank: 2, cell: leads, number: true },
     { name: "Lag", cell: (node) => html`<${Count} of=${late(node)} />`, number: true, rank: 2 },
     { name: "Shards: ● leader, ○ follower", cell: cells, rank: 2 },
     {

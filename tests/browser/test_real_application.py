@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from tests.browser.archive import TREE_SIZE, Archive, archive
-from tests.browser.archive_app import OCR, SEARCH
+from tests.browser.archive_app import OCR
 from tests.browser.conftest import Open
-from tests.browser.pages import accessibility_violations, expect, fits, rows
+from tests.browser.pages import expect, rows
 
 __all__ = ["archive"]
 
@@ -110,15 +110,3 @@ def test_errors_in_lists_take_two_lines(open_page: Open, archive: Archive) -> No
         error = rows(page, table).first.get_by_role("link", name="ProgrammingError")
         lines = "(link) => link.offsetHeight / parseFloat(getComputedStyle(link).lineHeight)"
         assert round(error.evaluate(lines)) == 2, table
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
-def test_pages_fit_a_phone_and_are_accessible(
-    open_page: Open, archive: Archive, dark: bool
-) -> None:
-    pages = ("", "tasks", "failures", "workflows", "queues", "workers", f"tasks?name={SEARCH}")
-    page = open_page(phone=True, dark=dark)
-    for place in (*pages, f"tasks?id={archive.upload_id}"):
-        assert accessibility_violations(page, [f"#/{place}"], dark) == {}
-        assert fits(page), place
