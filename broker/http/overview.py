@@ -23,6 +23,7 @@ from aiohttp import web
 
 from broker.errors import Code, Refused, Unavailable
 from broker.findings import Finding, MuteReport, limit_usage, report_mutes, run_health_checks
+from broker.findings.node_summary import add_node_summaries
 from broker.findings.task_checks import filter_by_vhosts
 from broker.http.cached_response import SNAPSHOT_CACHE_THRESHOLD_S, cache_time_s
 from broker.http.client_pool import UserClient
@@ -267,7 +268,8 @@ class ClusterHandlers:
     def overview(self, client: UserClient) -> bytes:
         """Return health warnings, queue totals and message counts for the last hour.
 
-        The response covers only the virtual hosts visible to the user.
+        The response covers only the virtual hosts visible to the user. Unless those are all, the
+        warnings about nodes are summarized in one.
         """
         look, sees = self.snapshot(), client.asker.visible_vhosts
         return look.derive(("overview", sees), lambda: msgspec.json.encode(_overview(look, sees)))
@@ -299,12 +301,14 @@ def _overview(look: ClusterSnapshot, sees: frozenset[str]) -> OverviewView:
     waiting = [queue for queue in status.queues if queue.oldest_age_s is not None]
     waiting.sort(key=lambda queue: queue.oldest_age_s or 0.0, reverse=True)
     signs = known.signs if whole else {}
-    mutes = report_mutes(status, signs)
+    findings, mutes = run_health_checks(status, signs), report_mutes(status, signs)
+    if not whole:
+        findings, mutes = add_node_summaries(findings, mutes, look.status, known.signs)
     return OverviewView(
         cluster=status.cluster,
         node=status.node,
         version=status.version,
-        findings=run_health_checks(status, signs),
+        findings=findings,
         # Every user sees a few of the cluster's warnings, and so also the mutes that hide those.
         mutes=[each for each in mutes if each.findings or is_visible(sees, each.vhost)],
         sums=_sums(status.queues, status.sessions),

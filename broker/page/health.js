@@ -111,8 +111,9 @@ function ClusterFinding({ finding, open, pauseButton }) {
   // Commands stay only for nodes, which the dashboard cannot repair.
   const hasAdvice = parts[0] && (parts.length === 1 || pageOf(finding) === "cluster");
   const advice = hasAdvice && html`<div class="advice">${parts.map((part, i) => (i % 2 ? html`<code>${part}</code>` : part))}</div>`;
-  return html`<${Row} tone=${finding.severity} href=${linkOf(finding)} text=${textOf(finding)} detail=${advice}>
-    <span class="buttons"><${LinkButton} finding=${finding} />${pauseButton(finding.about)}<${MuteButton} finding=${finding} open=${open} /></span>
+  const mayOpen = pageOf(finding) !== "cluster" || hasRole("*", "monitor");
+  return html`<${Row} tone=${finding.severity} href=${mayOpen && linkOf(finding)} text=${textOf(finding)} detail=${advice}>
+    <span class="buttons">${mayOpen && html`<${LinkButton} finding=${finding} />`}${pauseButton(finding.about)}<${MuteButton} finding=${finding} open=${open} /></span>
   <//>`;
 }
 
@@ -177,8 +178,8 @@ function FoldedRows({ rows }) {
     <button hidden=${!folded.length} aria-expanded=${isOpen} onClick=${() => setOpen(!isOpen)}>${isOpen ? "Show fewer" : `${exact(folded.length)} more`}</button>`;
 }
 
-/** The health summary. of, mutes: the warnings and mutes from /overview. note: what was not checked. Other props go to `Summary`. */
-export function HealthSummary({ of, mutes, note, ...summary }) {
+/** The health summary. of, mutes: the warnings and mutes from /overview. note: what was not checked. isStale: the last request failed. Other props go to `Summary`. */
+export function HealthSummary({ of, mutes, note, isStale, ...summary }) {
   const [dialog, setDialog] = useState(null);
   const open = (Dialog, props) => setDialog({ Dialog, props });
   const waiting = useWaitingTasks(summary.filters.vhost);
@@ -191,10 +192,14 @@ export function HealthSummary({ of, mutes, note, ...summary }) {
   const critical = others.filter((each) => each.severity === "critical").length;
   const hasRuns = summary.numbers?.total.runs > 0;
   const hasMuted = mutes.some((each) => each.findings.length);
-  const isHealthy = !all.length && !hasMuted && (!summary.numbers?.total.failed || areResolved(summary.causes, summary.numbers.total));
+  const total = summary.numbers?.total;
+  const isHealthy = !isStale && !all.length && !hasMuted && Boolean(total) && (!total.failed || areResolved(summary.causes, total));
+  // A user who is limited to some virtual hosts gets no warnings about the others, backups or limits.
+  const [whole, parts] = hasRole("*", "monitor") ? ["The cluster is", "Nodes and queues"] : ["Nodes and your virtual hosts are", "Nodes and your queues"];
+  const allClear = isHealthy ? `${whole} healthy.` : hasMuted ? `${parts} have no unmuted warnings.` : `${parts} are healthy.`;
   const sentence = critical
     ? `${plural(critical, "critical problem")} ${critical === 1 ? "needs" : "need"} immediate attention.`
-    : !others.length && (isHealthy ? "The cluster is healthy." : hasMuted ? "Nodes and queues have no unmuted warnings." : "Nodes and queues are healthy.");
+    : isStale ? "The cluster's current health is unknown." : !others.length && allClear;
   const own = (name) => ofTasks.filter((each) => each.name === name && each.about?.vhost === summary.filters.vhost);
   // A crash loop's warning stands for the failures that it causes, which a retry would only repeat.
   const isCrash = ({ task, error }) => own(CRASH_LOOP).some(({ about }) => about.task === task && about.error === error);

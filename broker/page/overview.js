@@ -41,7 +41,7 @@ export function Overview() {
   return html`
     ${heading}
     <${RequestStatus} fault=${fault} data=${data} />
-    <${HealthSummary} of=${[...data.findings, ...ofSchedules]} mutes=${mutes} note=${note} numbers=${numbers} causes=${causes.data} filters=${filters} since=${since} />
+    <${HealthSummary} of=${[...data.findings, ...ofSchedules]} mutes=${mutes} note=${note} isStale=${Boolean(fault)} numbers=${numbers} causes=${causes.data} filters=${filters} since=${since} />
     <${StateTiles} counts=${counts} vhost=${vhost} since=${since} />
     <${MutedWarnings} mutes=${mutes} />
     <${WaitingTasks} vhost=${vhost} waiting=${waiting} />

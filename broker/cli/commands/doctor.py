@@ -170,7 +170,7 @@ def _examine_as_client(
     """Return the write latency, the policy conflicts and the warnings about schedules.
 
     The latency is None if the cluster is unavailable or has reached a limit. Other checks report
-    both conditions.
+    both conditions, and the warnings are then None, so that a node checks the schedules.
     """
     conflicts: list[PolicyConflict] = []
     try:
@@ -179,7 +179,7 @@ def _examine_as_client(
             return _write_ms(client), conflicts, read_own_warnings(client)
     except click.ClickException as error:
         if isinstance(error, NoResponse) or isinstance(error.__cause__, ResourceExhausted):
-            return None, conflicts, []
+            return None, conflicts, None
         raise
 
 

@@ -14,6 +14,7 @@ from broker.cli.contexts import address_option
 from broker.cli.http_client import access_error
 from broker.cli.output import RepeatableCommand, json_option, print_result
 from broker.findings import Finding, MuteReport, report_mutes, run_health_checks
+from broker.findings.text import list_text
 from broker.tables import table
 from broker.wire.status import (
     NodeStatus,
@@ -111,9 +112,13 @@ def _with_all_reports(seen: NodeStatus, node: HttpEndpoint | None) -> NodeStatus
     )
 
 
+def _may_lack_shards(seen: NodeStatus) -> bool:
+    return 0 < seen.replication_factor <= len(seen.peers)
+
+
 def _fetch_warnings(seen: NodeStatus, node: HttpEndpoint | None) -> _Warnings | None:
     """Fetch the cluster's warnings if the node may lack the queues and tasks of some shards."""
-    if node is None or not 0 < seen.replication_factor <= len(seen.peers):
+    if node is None or not _may_lack_shards(seen):
         return None
     try:
         return msgspec.json.decode(node.request("/overview")[1], type=_Warnings)
@@ -126,7 +131,13 @@ def describe(
 ) -> str:
     """Format a node's status for a terminal. `signs` is the health data of the other nodes."""
     known = {**(signs or {}), seen.node: seen.signs}
-    warnings = warnings or _Warnings(run_health_checks(seen, known), report_mutes(seen, known))
+    unchecked = []
+    if warnings is None:
+        if silent := [peer.node for peer in seen.peers if peer.node not in known]:
+            unchecked.append(list_text("node", silent))
+        if _may_lack_shards(seen):
+            unchecked.append("the queues of other nodes")
+        warnings = _Warnings(run_health_checks(seen, known), report_mutes(seen, known))
     state = "ready" if seen.ready else f"not ready: {seen.reason}"
     if seen.ready and _rejects_messages(seen, signs or {}):
         state = "ready, but new messages are rejected"
@@ -136,7 +147,7 @@ def describe(
         counts += f"   node failures tolerated now: {seen.failures_tolerated}"
     parts = [
         f"node {seen.node} of cluster {seen.cluster!r}, version {seen.version}: {state}",
-        format_findings(warnings.findings, warnings.mutes)
+        format_findings(warnings.findings, warnings.mutes, " and ".join(unchecked))
         + "\nscheduled jobs were not checked; `raftmq doctor` includes them",
         counts,
         table(
@@ -154,10 +165,12 @@ def describe(
     return "\n\n".join(parts)
 
 
-def format_findings(findings: list[Finding], mutes: list[MuteReport]) -> str:
-    """Format the warnings, followed by each mute and the warnings that it applies to."""
+def format_findings(findings: list[Finding], mutes: list[MuteReport], unchecked: str = "") -> str:
+    """Format the warnings, what could not be checked, and each mute with its warnings."""
     apart = ", apart from muted warnings" if any(mute.findings for mute in mutes) else ""
-    lines = [format_finding(each) for each in findings] or [f"no problems found{apart}"]
+    lines = [format_finding(each) for each in findings]
+    lines += [f"incomplete: {unchecked} could not be checked"] if unchecked else []
+    lines = lines or [f"no problems found{apart}"]
     for mute in mutes:
         by = f" by {mute.by}" if mute.by else ""
         lines.append(f"muted{by} until {timestamp_text(mute.until_ms)}: {mute.label}")

@@ -144,7 +144,8 @@ def test_overview_shows_only_permitted_vhosts() -> None:
         part = await asyncio.to_thread(overview_for, {"shop": 1})
         assert (part["sums"]["parked"], part["hour"]) == (2, None)
         assert [each["text"] for each in part["findings"]] == [
-            "There are 2 dead letters in queue 'shop/pay' of virtual host 'shop'."
+            "The cluster's nodes need attention: the health check RaftMQDiskFills has failed.",
+            "There are 2 dead letters in queue 'shop/pay' of virtual host 'shop'.",
         ]
         assert [each["check"] for each in part["mutes"]] == ["replication_factor"]
 
