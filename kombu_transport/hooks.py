@@ -15,6 +15,7 @@ from kombu_transport.patching import install
 from kombu_transport.publishing.celery_wrappers import FIRST_APP_PATCHES
 from kombu_transport.publishing.sending import IS_BEAT
 from kombu_transport.runtime.safe_settings import SETTINGS_PATCHES
+from kombu_transport.runtime.which_broker import has_raftmq_transport
 
 
 @cache
@@ -38,5 +39,9 @@ def _on_pool_process_init(**_: Any) -> None:
     prepare_pool_process()
 
 
-def _on_beat_init(**_: Any) -> None:
+def _on_beat_init(sender: Any = None, **_: Any) -> None:
     IS_BEAT.set(True)
+    if sender is not None and has_raftmq_transport(sender.app.connection_for_write()):
+        from kombu_transport.beat.presence import start_presence
+
+        start_presence(sender.scheduler)

@@ -176,21 +176,46 @@ def description_key(name: str) -> str:
     return truncate_with_hash(DESCRIPTION_KEY + name, KEY_BYTES_MAX)
 
 
-def _name_key(number: int) -> str:
-    return f"celery-beat:name:{number}"
+class NameRegistry(NamedTuple):
+    """A list of application names, each of which expires after `DESCRIPTION_TTL_S`."""
+
+    counter_key: str
+    prefix: str  #: of the key of each name
+
+    def keys(self, counter: bytes | None) -> dict[str, int]:
+        """Return the key and number of each registered name, given the value of the counter."""
+        last = int(counter) if counter and counter.isdigit() and len(counter) < 19 else 0
+        return {f"{self.prefix}{n}": n for n in range(max(1, last - NAMES_MAX + 1), last + 1)}
+
+    def read(self, results: Results) -> dict[str, int]:
+        """Return the number of each registered name."""
+        numbers = self.keys(results.get(self.counter_key))
+        names = zip(results.get_many(list(numbers)), numbers.values(), strict=True)
+        return {name.decode(errors="replace"): n for name, n in names if name is not None}
+
+    def add(self, results: Results, name: str) -> None:
+        """Register a name, or renew its registration."""
+        number = self.read(results).get(name)
+        last = results.increment(self.counter_key, int(number is None), ttl=DESCRIPTION_TTL_S)
+        key = f"{self.prefix}{number or last}"
+        results.put(key, name.encode(), ttl=DESCRIPTION_TTL_S, unless_final=False)
+
+    def remove(self, results: Results, name: str) -> None:
+        while (number := self.read(results).get(name)) is not None:
+            results.delete(f"{self.prefix}{number}")
+
+
+_DESCRIBED: Final = NameRegistry(NAMES_KEY, "celery-beat:name:")
 
 
 def name_keys(counter: bytes | None) -> dict[str, int]:
     """Return the key and number of each registered name, given the value of `NAMES_KEY`."""
-    last = int(counter) if counter and counter.isdigit() and len(counter) < 19 else 0
-    return {_name_key(number): number for number in range(max(1, last - NAMES_MAX + 1), last + 1)}
+    return _DESCRIBED.keys(counter)
 
 
 def described_names(results: Results) -> dict[str, int]:
     """Return the registration number of each application that has published its schedule."""
-    numbers = name_keys(results.get(NAMES_KEY))
-    names = zip(results.get_many(list(numbers)), numbers.values(), strict=True)
-    return {name.decode(errors="replace"): number for name, number in names if name is not None}
+    return _DESCRIBED.read(results)
 
 
 def read_description(client: Client, application: str) -> Description | None:
@@ -202,13 +227,10 @@ def describe(results: Results, name: str, description: Description) -> None:
     """Store or refresh the description of an application's schedule."""
     data = msgspec.json.encode(description)
     results.put(description_key(name), data, ttl=DESCRIPTION_TTL_S, unless_final=False)
-    number = described_names(results).get(name)
-    last = results.increment(NAMES_KEY, int(number is None), ttl=DESCRIPTION_TTL_S)
-    results.put(_name_key(number or last), name.encode(), ttl=DESCRIPTION_TTL_S, unless_final=False)
+    _DESCRIBED.add(results, name)
 
 
 def forget_description(results: Results, name: str) -> None:
     """Delete what `describe` stored. The records stay, so a returning scheduler repeats no run."""
     results.delete(description_key(name))
-    while (number := described_names(results).get(name)) is not None:
-        results.delete(_name_key(number))
+    _DESCRIBED.remove(results, name)

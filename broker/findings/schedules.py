@@ -21,7 +21,10 @@ OVERDUE: Final = "overdue_schedules"
 FAILED: Final = "failed_schedules"
 UNCHECKED: Final = "unchecked_schedules"
 
-ADVICE: Final = "Run `raftmq schedule list`, then start the scheduler or check its log."
+ADVICE: Final = (
+    "Run `raftmq schedule list`, then start the scheduler or check its log. If it was retired, run "
+    "`raftmq schedule forget APP`."
+)
 FAILED_ADVICE: Final = (
     "Find the error and the task ID with `raftmq schedule list`, fix the error, and run "
     "`raftmq task retry --workflow ID`. If there is nothing to retry, use `raftmq schedule run`."
@@ -38,6 +41,15 @@ def overdue_text(application: str, is_active: bool, vhost: str = "/") -> str:
     why = "although its scheduler is active" if is_active else "and no scheduler is active"
     late = f"more than a minute overdue{vhost_text(vhost)}"
     return f"Periodic tasks of {excerpt(application)} are {late}, {why}."
+
+
+def absent_text(application: str, scheduler: str, process: str, vhost: str = "/") -> str:
+    """Return the warning for an application whose schedulers have all stopped."""
+    return (
+        f"No scheduler has run for {excerpt(application)}{vhost_text(vhost)} in the last "
+        f"5 minutes, so its periodic tasks are not sent. The last one was {excerpt(scheduler)} on "
+        f"{excerpt(process)}."
+    )
 
 
 def unchecked_warning(vhost: str, why: str) -> ScheduleWarning:

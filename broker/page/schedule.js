@@ -27,8 +27,8 @@ export function Schedule({ vhost }) {
   return html`<div class="story">
     <${RequestStatus} fault=${fault} data=${data} />
     <ul class="findings" hidden=${!schedulers.length}>
-      ${schedulers.map((each) => html`<li key=${each.name} class=${!each.active ? "critical" : each.overdue ? "warning" : "good"}>${breakable(each.sentence)}
-        ${!each.active && html` To start one, run <code>celery -A app beat -S raftmq</code>.`}
+      ${schedulers.map((each) => html`<li key=${each.name} class=${toneOf(each)}>${breakable(each.sentence)}
+        ${!each.active && !each.other && html` To start one, run <code>celery -A app beat -S raftmq</code>.`}
         ${each.can_be_forgotten && html` <button onClick=${() => setChange([ForgetSchedule, { scheduler: each.name }])}>Forget…</button>`}
       </li>`)}
     </ul>
@@ -42,7 +42,7 @@ export function Schedule({ vhost }) {
       <${Table}
         label="Periodic tasks" columns=${entryColumns(data, vhost, setChange)} rows=${data.entries} id=${(entry) => `${entry.scheduler} ${entry.name}`}
         sort=${sort} onSort=${setSort}
-        empty=${prefix ? "No entry name starts with this text." : schedulers.length ? "No periodic tasks." : html`No RaftMQ scheduler found. Start one with <code>celery -A app beat -S raftmq</code>. Periodic tasks from other schedulers, such as django-celery-beat, are not shown here.`}
+        empty=${prefix ? "No entry name starts with this text." : schedulers.some((each) => !each.other) ? "No periodic tasks." : html`No RaftMQ scheduler found. Start one with <code>celery -A app beat -S raftmq</code>. Periodic tasks from other schedulers, such as django-celery-beat, are not shown here.`}
       />
       <p class="more" hidden=${!(data.entries_count > data.entries.length)}>These are the first ${exact(data.entries.length)} of ${exact(data.entries_count ?? 0)} entries by name. Search to find the others.</p>
     </section>
@@ -56,6 +56,12 @@ export function Schedule({ vhost }) {
     </section>
     ${Change && html`<${Change} vhost=${vhost} entry=${entry} apps=${schedulers.map((each) => each.name)} close=${() => setChange([])} />`}
   </div>`;
+}
+
+/** Another kind of scheduler is never shown as good, because its jobs are not checked. */
+function toneOf({ active, other, is_absent: isAbsent, overdue }) {
+  if (isAbsent || !(active || other)) return "critical";
+  return overdue ? "warning" : active ? "good" : "note";
 }
 
 const DueTime = ({ ms, now }) => html`<span><${Time} ms=${ms} /> <span class="faint">${ms && `in ${span((ms - now) / 1000)}`}</span></span>`;

@@ -30,7 +30,7 @@ const Delete = confirmation("", "Delete", "Tasks that were already sent still ru
 export function ForgetSchedule({ vhost, entry: { scheduler: app }, close }) {
   const work = async () => outcome(`The schedule of ${app} was forgotten.`, await request(pathOf(["schedulers", vhost, app]), { method: "DELETE" }));
   return html`<${Confirm} title="Forget this schedule?" button="Forget schedule" atOnce work=${work} close=${close}>
-    <p>Do this if the scheduler of <b><bdi>${app}</bdi></b> was retired. Its beat_schedule entries are no longer listed or reported as overdue, until a scheduler starts again. Stored entries are kept.</p>
+    <p>Do this if the scheduler of <b><bdi>${app}</bdi></b> was retired. It and its beat_schedule entries are no longer listed or reported, until a scheduler runs again. Stored entries are kept.</p>
   <//>`;
 }
 

@@ -64,8 +64,11 @@ class BeatThread(bootsteps.StartStopStep):
         self._thread.start()
 
     def _run(self) -> None:
+        from kombu_transport.beat.presence import start_presence
+
         scheduler, delay = self._scheduler, 0.0
         scheduler.app.set_current()
+        start_presence(scheduler)
         while not self._stopping.wait(delay):
             try:
                 with renewed_connections(reuse=True):

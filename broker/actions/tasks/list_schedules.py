@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from broker.client import Client
 
 LISTED_MAX: Final = 2000
+COVERAGE: Final = "Only the jobs of `celery beat -S raftmq` are checked."
 
 
 class ListSchedule(ReadAction):
@@ -64,6 +65,7 @@ class ListSchedule(ReadAction):
 class ListOverdue(ReadAction):
     """List the applications with schedule entries that are more than a minute overdue.
 
+    An application whose scheduler, of any kind, has been down for 5 minutes is listed too.
     `raftmq doctor` and the dashboard report the same applications.
     """
 
@@ -80,7 +82,8 @@ class ListOverdue(ReadAction):
         return overdue_applications(client)
 
     def text(self, answer: list[OverdueView]) -> str:
-        return "\n".join(printable(each.text) for each in answer) or "No entry is overdue."
+        lines = "\n".join(printable(each.text) for each in answer)
+        return lines or f"No entry is overdue. {COVERAGE}"
 
 
 class ListScheduleWarnings(ReadAction):
@@ -105,7 +108,7 @@ class ListScheduleWarnings(ReadAction):
 
     def text(self, answer: list[ScheduleWarning]) -> str:
         lines = "\n".join(printable(each.text) for each in answer)
-        return lines or "No scheduled job is overdue or has failed."
+        return lines or f"No scheduled job is overdue or has failed. {COVERAGE}"
 
 
 def overdue_warnings(vhost: str, overdue: Iterable[OverdueView]) -> list[ScheduleWarning]:

@@ -323,10 +323,9 @@ class DeleteEntry(Action):
 
 
 class ForgetSchedule(Action):
-    """Forget the beat_schedule entries of an application whose scheduler has been retired.
+    """Forget an application's retired scheduler and its beat_schedule entries.
 
-    They are no longer listed or reported as overdue, until a scheduler starts again. Stored entries
-    are kept.
+    They are no longer listed or reported, until a scheduler runs again. Stored entries are kept.
     """
 
     command = "schedule forget"
@@ -344,7 +343,10 @@ class ForgetSchedule(Action):
         return forget_application(client, self.app)
 
     def report(self, client: Client, answer: ChangeView) -> Report:
-        lines = [f"forgot the beat_schedule entries of {answer.app}", *answer.warnings]
+        lines = [
+            f"forgot the scheduler and the beat_schedule entries of {answer.app}",
+            *answer.warnings,
+        ]
         return Report("\n".join(map(printable, lines)), msgspec.structs.asdict(answer))
 
 

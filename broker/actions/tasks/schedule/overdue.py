@@ -13,6 +13,7 @@ from broker.actions.tasks.schedule.stored import scheduler_locks
 from broker.actions.tasks.schedule.views import OverdueView
 from broker.client import Client
 from broker.client.schedule_store import ScheduleStore, applications
+from broker.client.scheduler_presence import read_presences
 from broker.client.schedules import (
     Description,
     Entry,
@@ -23,7 +24,7 @@ from broker.client.schedules import (
 )
 from broker.client.session.checks import decode_or_none
 from broker.errors import ConfigError, PreconditionFailed
-from broker.findings.schedules import ADVICE, OVERDUE_S, overdue_text
+from broker.findings.schedules import ADVICE, OVERDUE_S, absent_text, overdue_text
 
 RECORDS_PER_READ: Final = 500
 REPORTED_MAX: Final = 100
@@ -31,9 +32,10 @@ REPORTED_MAX: Final = 100
 
 
 def overdue_applications(client: Client) -> list[OverdueView]:
-    """Return the applications with an entry that is more than `OVERDUE_S` late."""
-    with_stored = set(applications(client))
-    names = sorted({*with_stored, *described_names(client.results)})
+    """Return the applications that have lost their scheduler, or have a late entry."""
+    with_stored, presences = set(applications(client)), read_presences(client.results)
+    scheduled = {*with_stored, *described_names(client.results)}
+    names = sorted({*scheduled, *(name for name, each in presences.items() if not each.is_recent)})
     locks = scheduler_locks(client) if names else {}
     before_us = int((time.time() - OVERDUE_S) * 1e6)
     found = []
@@ -42,9 +44,13 @@ def overdue_applications(client: Client) -> list[OverdueView]:
         description = read_description(client, name) or Description(0, [])
         holders = locks[name].holders if name in locks else []
         is_active = bool(holders)
-        # The active scheduler may not have the entries that its predecessor published.
-        is_current = not holders or description.token >= holders[0].token
-        if (
+        last = None if is_active else presences.get(name)
+        # A scheduler may not have the entries that its predecessor published.
+        is_current = description.token >= holders[0].token if holders else not (last and last.other)
+        if last and not last.is_recent:
+            text = absent_text(name, last.label, last.process, client.address.vhost)
+            found.append(OverdueView(name, is_active, text, ADVICE))
+        elif (
             is_current and _is_overdue_in_code(client, store, description, is_active, before_us)
         ) or (name in with_stored and _has_overdue_entry(store, description, is_active, before_us)):
             text = overdue_text(name, is_active, client.address.vhost)

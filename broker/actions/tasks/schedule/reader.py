@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from functools import cached_property
 from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
@@ -24,8 +25,10 @@ from broker.actions.tasks.timeline.views import UNKNOWN, TaskLine
 from broker.client import Client
 from broker.client.queues import selection
 from broker.client.schedule_store import ScheduleStore, Stored, applications
+from broker.client.scheduler_presence import Presence, read_presences
 from broker.client.schedules import (
     DATABASE_IGNORED,
+    DOMAIN,
     ENTRIES_MAX,
     DescribedEntry,
     Description,
@@ -39,8 +42,9 @@ from broker.client.schedules import (
 from broker.client.session.checks import chunked
 from broker.client.tasks.scheduled import by_due_time, newest_calls
 from broker.errors import PreconditionFailed
+from broker.findings.schedules import absent_text
 from broker.wire.locks import LockView
-from broker.wire.status import excerpt
+from broker.wire.status import age_text, excerpt
 from broker.wire.tasks import ROOTS_MAX, TaskFilter
 from broker.wire.unique import HELD_MS
 
@@ -76,7 +80,7 @@ class ScheduleReader:
         """
         client, locks = self._client, scheduler_locks(self._client)
         with_stored = set(applications(client))
-        names = sorted({*locks, *with_stored, *described_names(client.results)})
+        names = sorted({*locks, *with_stored, *described_names(client.results), *self._presences})
         if len(names) > APPLICATIONS_MAX:
             self._limits.note_gap(
                 f"Only {APPLICATIONS_MAX} of {len(names):,} applications are shown."
@@ -89,7 +93,8 @@ class ScheduleReader:
             found = Selection([], 0, {})
             if name in with_stored:
                 found = self._select(name, prefix, entries_max, {each.name for each in in_code})
-            if described or found.total or name in locks:  # otherwise it has been retired
+            # Otherwise, it has been retired.
+            if described or found.total or name in locks or name in self._presences:
                 totals[name] = len(in_code) + found.total
             listed += [_Listed(e.name, name, e, found.overrides.get(e.name)) for e in in_code]
             listed += [_Listed(entry, name, None, stored) for entry, stored in found.first]
@@ -100,7 +105,8 @@ class ScheduleReader:
             lock = locks.get(name)
             own = self._read(name, lock, [each for each in listed if each.application == name])
             is_partial = bool(prefix) or len(own) < total
-            schedulers.append(_scheduler(name, lock, own, is_partial))
+            last = self._presences.get(name)
+            schedulers.append(_scheduler(name, lock, last, own, is_partial, self._now_ms))
             read += own
         read.sort(key=lambda each: (each.next_ms is None, each.next_ms or 0))
         entries = self._with_outcomes(self._with_last_tasks(read))
@@ -132,7 +138,7 @@ class ScheduleReader:
                 yield from self._read(name, None, list(batch))
 
     def _list_all(self, name: str, has_stored: bool, gaps: list[str]) -> Iterator[_Listed]:
-        description = read_description(self._client, name) or Description(0, [])
+        description = self._description(name) or Description(0, [])
         if description.left_out:
             gaps.append(f"beat_schedule of {excerpt(name)} has more than {ENTRIES_MAX:,} entries")
         in_code = {each.name: each for each in description.entries}
@@ -151,8 +157,20 @@ class ScheduleReader:
             self._limits.note_gap(f"The stored entries of {name} are omitted: {error}.")
             return Selection([], 0, {})
 
+    @cached_property
+    def _presences(self) -> dict[str, Presence]:
+        return read_presences(self._client.results)
+
+    def _description(self, name: str) -> Description | None:
+        """Return the published entries, unless another kind of scheduler has taken them over."""
+        if (last := self._presences.get(name)) and last.other:
+            lock = self._client.locks.show(name, DOMAIN)
+            if lock is None or not lock.holders:
+                return None
+        return read_description(self._client, name)
+
     def _described(self, name: str, lock: LockView | None) -> list[DescribedEntry]:
-        description = read_description(self._client, name)
+        description = self._description(name)
         holder = lock.holders[0] if lock is not None and lock.holders else None
         is_current = holder is None or (description and description.token >= holder.token)
         if holder is not None and not is_current and holder.held_ms > LATE_MS:
@@ -283,14 +301,25 @@ def described_entry_view(
 
 
 def _scheduler(
-    name: str, lock: LockView | None, entries: list[EntryView], is_partial: bool
+    name: str,
+    lock: LockView | None,
+    last: Presence | None,
+    entries: list[EntryView],
+    is_partial: bool,
+    now_ms: int,
 ) -> SchedulerView:
     holder = lock.holders[0] if lock is not None and lock.holders else None
     standby = 0 if lock is None else lock.waiting
     overdue = sum(entry.is_overdue for entry in entries)
     count = f"{overdue:,} listed" if is_partial else f"{overdue:,}"
     late = f"{count} {'entry is' if overdue == 1 else 'entries are'} overdue."
-    if holder is None:
+    last = last if holder is None else None
+    if last and not last.is_recent:
+        text = absent_text(name, last.label, last.process)
+    elif last and last.other:
+        age = age_text(max(0, now_ms - last.at_ms) / 1000)
+        text = f"{last.label} for {name} was last seen on {last.process}, {age} ago."
+    elif holder is None:
         text = (
             f"No RaftMQ scheduler is active for {name}. Runs sent by other schedulers, such as "
             "django-celery-beat, are not shown here."
@@ -299,6 +328,8 @@ def _scheduler(
     else:
         others = f"{standby:,} more {'is' if standby == 1 else 'are'}" if standby else "none is"
         text = f"The scheduler for {name} on {holder.note} is active, and {others} on standby."
+    if last and last.other:
+        text += " Its jobs are not listed or monitored, because that needs -S raftmq."
     if overdue:
         text += f" {late}"
     return SchedulerView(
@@ -308,5 +339,7 @@ def _scheduler(
         since_ms=None if holder is None else holder.since_ms,
         standby=standby,
         overdue=overdue,
-        can_be_forgotten=holder is None and any(entry.is_in_code for entry in entries),
+        can_be_forgotten=holder is None and (bool(last) or any(e.is_in_code for e in entries)),
+        other=last.other if last else "",
+        is_absent=bool(last and not last.is_recent),
     )

@@ -12,6 +12,7 @@ from broker.actions.tasks.schedule.stored import scheduler_locks, select_entries
 from broker.actions.tasks.schedule.views import ChangeView, Definition, EntryDetails
 from broker.client import Client
 from broker.client.schedule_store import ScheduleStore, applications
+from broker.client.scheduler_presence import forget_presence, read_presences
 from broker.client.schedules import (
     Entry,
     Record,
@@ -91,15 +92,16 @@ class Target:
 
 
 def forget_application(client: Client, name: str) -> ChangeView:
-    """Delete an application's published `beat_schedule`, unless its scheduler is active."""
-    if name not in described_names(client.results):
-        text = f"no beat_schedule is known for {excerpt(name)!r}; see `raftmq schedule list`"
+    """Delete an application's published `beat_schedule` and its schedulers' presence record."""
+    if name not in {*described_names(client.results), *read_presences(client.results)}:
+        text = f"no scheduler is known for {excerpt(name)!r}; see `raftmq schedule list`"
         raise refusal(Code.NOT_FOUND, text)
     if (lock := scheduler_locks(client).get(name)) and lock.holders:
         text = f"the scheduler for {excerpt(name)!r} is active; stop it first"
         raise refusal(Code.PRECONDITION_FAILED, text)
     stored = select_entries(ScheduleStore(client, name), "", 1, set()).total
     forget_description(client.results, name)
+    forget_presence(client.results, name)
     note = f"Its stored entries ({stored:,}) are still checked; pause or delete them."
     return ChangeView(name, "", 1, warnings=[note] if stored else [])
 

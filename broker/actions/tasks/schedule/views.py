@@ -19,7 +19,9 @@ class SchedulerView(msgspec.Struct, frozen=True, kw_only=True):
     since_ms: int | None  #: when that scheduler became active
     standby: int  #: number of schedulers on standby
     overdue: int  #: number of overdue entries among those listed
-    can_be_forgotten: bool = False  #: it has `beat_schedule` entries and no active scheduler
+    can_be_forgotten: bool = False  #: no scheduler is active, and there is something to forget
+    other: str = ""  #: class of the last scheduler, unless that is RaftMQ's
+    is_absent: bool = False  #: no scheduler of any kind has run in the last 5 minutes
 
 
 class RunState(str, Enum):
@@ -117,7 +119,7 @@ class SetView(ChangeView, frozen=True):
 
 
 class OverdueView(msgspec.Struct, frozen=True):
-    """An application whose entries are overdue."""
+    """An application whose entries are overdue, or whose scheduler has stopped."""
 
     app: str
     is_active: bool  #: whether it has an active scheduler
