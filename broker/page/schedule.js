@@ -42,7 +42,8 @@ export function Schedule({ vhost }) {
       <${Table}
         label="Periodic tasks" columns=${entryColumns(data, vhost, setChange)} rows=${data.entries} id=${(entry) => `${entry.scheduler} ${entry.name}`}
         sort=${sort} onSort=${setSort}
-        empty=${prefix ? "No entry name starts with this text." : schedulers.some((each) => !each.other) ? "No periodic tasks." : html`No RaftMQ scheduler found. Start one with <code>celery -A app beat -S raftmq</code>. Periodic tasks from other schedulers, such as django-celery-beat, are not shown here.`}
+        empty=${prefix ? "No entry name starts with this text." : schedulers.some((each) => !each.other) ? "No periodic tasks."
+          : schedulers.length ? html`Only the periodic tasks of <code>celery beat -S raftmq</code> are listed and monitored.` : html`No RaftMQ scheduler found. Start one with <code>celery -A app beat -S raftmq</code>. Periodic tasks from other schedulers, such as django-celery-beat, are not shown here.`}
       />
       <p class="more" hidden=${!(data.entries_count > data.entries.length)}>These are the first ${exact(data.entries.length)} of ${exact(data.entries_count ?? 0)} entries by name. Search to find the others.</p>
     </section>

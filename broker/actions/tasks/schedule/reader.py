@@ -316,6 +316,7 @@ def _scheduler(
     last = last if holder is None else None
     if last and not last.is_recent:
         text = absent_text(name, last.label, last.process)
+        text += " Start it again, or forget it if it was retired."
     elif last and last.other:
         age = age_text(max(0, now_ms - last.at_ms) / 1000)
         text = f"{last.label} for {name} was last seen on {last.process}, {age} ago."
