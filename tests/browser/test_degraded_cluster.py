@@ -10,7 +10,6 @@ from click.testing import CliRunner
 
 from broker.cli import cli
 from tests.browser.conftest import sync_api
-from tests.browser.test_users import log_in
 from tests.end_to_end.http_calls import ADMIN, ask, basic, client_of
 from tests.support.certificates import Authority, secured_by
 from tests.support.cluster import Cluster, eventually
@@ -45,7 +44,9 @@ def cluster(tmp_path_factory):
 
 def overview_as(open_page, user):
     page = open_page()
-    log_in(page, user, "right")
+    page.get_by_label("User").fill(user)
+    page.get_by_label("Password").fill("right")
+    page.keyboard.press("Enter")
     return page.get_by_role("region", name="Health checks")
 
 
