@@ -69,6 +69,7 @@ FULL_BY_DESIGN = {
     *("sweep_entries_max", "grace_pause_ms_max", "move_client_uses_max"),
     *("history_index_bytes_max", "EVICTED_MAX", "KEPT_MAX"),
     "cache_rights_per_session_max",  # the client returns its least recently used keys
+    "Applications whose scheduler is monitored, per virtual host",
     "Earlier data directories remembered per node",
     "Fork detection through a snapshot",
     "Queue history",
