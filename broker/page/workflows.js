@@ -1,30 +1,45 @@
 // The list of workflows: those that have failed, and unfinished chords, groups and chains.
 
 import { html, useState } from "./vendor/preact.js";
-import { LONG_MS, hasRole, pathOf, useLive, useRoute, vhostIn } from "./live.js";
-import { Heading, Name, RequestStatus, Time, errorText, exact, span } from "./parts.js";
+import { LONG_MS, hasRole, pathOf, setFields, useLive, useRoute, vhostIn } from "./live.js";
+import { Field, Heading, Name, RequestStatus, Time, errorText, exact, span } from "./parts.js";
 import { breakable } from "./line_breaks.js";
 import { StateBadge } from "./icons.js";
-import { Vhosts, taskLink } from "./scope.js";
+import { TimeRangeSelector, Vhosts, taskLink } from "./scope.js";
 import { Table } from "./tables.js";
 import { Gaps } from "./timeline.js";
 
 const LISTED = 20;
 const LISTED_MAX = 200;
+const STATES = [["", "All"], ["failed", "Failed"], ["open", "Open"]];
 
 export function Workflows() {
-  const vhost = vhostIn(useRoute().query);
+  const { query } = useRoute();
+  const vhost = vhostIn(query);
+  const [name, state, period] = ["name", "state", "since"].map((key) => query.get(key) ?? "");
+  const since = period === "all" ? "" : period;
+  if (!hasRole(vhost, "app"))
+    return html`<${Heading} title="Workflows"><${Vhosts} vhost=${vhost} /><//>
+      <p class="empty">Viewing workflows requires the app role.</p>`;
   return html`
-    <${Heading} title="Workflows"><${Vhosts} vhost=${vhost} /><//>
-    ${hasRole(vhost, "app")
-      ? html`<${WorkflowList} key=${vhost} vhost=${vhost} />`
-      : html`<p class="empty">Viewing workflows requires the app role.</p>`}
+    <${Heading} title="Workflows">
+      <div class="filters">
+        <${Vhosts} vhost=${vhost} />
+        <${Field} label="Name" value=${name} change=${(text) => setFields({ name: text })} rest=${400} placeholder="name or *part*" main />
+        <div class="segments" role="group" aria-label="State">${STATES.map(([id, text]) => html`<button
+          key=${id} aria-pressed=${id === state} onClick=${() => setFields({ state: id })}
+        >${text}</button>`)}</div>
+        <${TimeRangeSelector} since=${since || "all"} all />
+      </div>
+    <//>
+    <${WorkflowList} key=${vhost} vhost=${vhost} filters=${{ name: name.trim(), state, since }} />
   `;
 }
 
-function WorkflowList({ vhost }) {
+function WorkflowList({ vhost, filters }) {
   const [limit, setLimit] = useState(LISTED);
-  const { data, fault } = useLive(pathOf(["workflows"], { vhost, limit }), 5000, { view: vhost, within: LONG_MS, share: 30 });
+  const view = pathOf(["workflows"], { vhost, ...filters });
+  const { data, fault } = useLive(pathOf(["workflows"], { vhost, limit, ...filters }), 5000, { view, within: LONG_MS, share: 30 });
   if (!data) return html`<div><${RequestStatus} fault=${fault} /></div>`;
   const columns = [
     {
@@ -41,11 +56,11 @@ function WorkflowList({ vhost }) {
   ];
   return html`<div class="story workflows">
     <${RequestStatus} fault=${fault} data=${data} />
-    <section hidden=${!data.failed?.length}>
+    <section hidden=${!data.failed?.length && filters.state !== "failed"}>
       <h2>Recently failed</h2>
-      <${Table} label="Failed workflows" columns=${failedColumns(vhost)} rows=${data.failed ?? []} id=${(each) => each.id} />
+      <${Table} label="Failed workflows" columns=${failedColumns(vhost)} rows=${data.failed ?? []} id=${(each) => each.id} empty="No failed workflows were found." />
     </section>
-    <section>
+    <section hidden=${filters.state === "failed"}>
       <h2>Open</h2>
       <${Table} label="Open workflows" columns=${columns} rows=${data.workflows} id=${(each) => each.id} empty="No open workflows were found." />
     </section>

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
+from broker.task_model.headers import parse_time_ms
 from broker.task_model.task_json import UNREADABLE, decode_task_json
 from broker.task_model.workflows import GROUP, TASK, parse_links, parse_signature
 from broker.wire.task_ends import sanitize_name
@@ -27,6 +28,7 @@ class Links(NamedTuple):
     chord: str = ""  #: group ID of the chord that waits for the task or for its last step
     body: Links | None = None  #: that chord's links; the message of a retry does not have them
     is_known: bool = True
+    expiry: tuple[int, str] | None = None  #: when the first of `steps` expires, and its name
 
 
 NO_LINKS: Final = Links()
@@ -65,7 +67,8 @@ def _body_links(body: Any) -> Links:
 
 
 def _links_of(signature: Any, errbacks: Any) -> Links:
-    links = Links(_names(errbacks), _names(signature))
+    expiry = min(filter(None, map(_expiry, _walk(signature, with_headers=True))), default=None)
+    links = Links(_names(errbacks), _names(signature), expiry=expiry)
     for each in _walk(signature, with_headers=False):
         match parse_signature(each).options:
             case {"chord": dict(body), "group_id": str(group)}:
@@ -73,6 +76,13 @@ def _links_of(signature: Any, errbacks: Any) -> Links:
             case {"headers": dict(headers)} if isinstance(part := headers.get(REPAIRS_PART), list):
                 return links._replace(chord=sanitize_name(next(iter(part), None)))
     return links
+
+
+def _expiry(signature: Any) -> tuple[int, str] | None:
+    """Return a step's `expires` in Unix ms. A number of seconds counts only from its publish."""
+    value = parse_signature(signature).options.get("expires")
+    at_ms = parse_time_ms(value.get("__value__") if isinstance(value, dict) else value)
+    return None if at_ms is None else (at_ms, next(iter(_names(signature)), ""))
 
 
 def _names(signatures: Any) -> tuple[str, ...]:

@@ -19,6 +19,7 @@ class RetryEffects(msgspec.Struct, frozen=True, kw_only=True):
     next_steps: dict[str, int] = {}  #: the tasks that run if the retries succeed
     unknown: int = 0  #: number of tasks whose message is missing, compressed or not JSON
     warnings: list[str] = []  #: reasons why the retries cannot complete a workflow
+    repeated_steps: dict[str, int] = {}  #: with `workflow`, the next steps that were already sent
 
     def lines(self) -> list[str]:
         """Describe the effects for a terminal."""
@@ -28,6 +29,9 @@ class RetryEffects(msgspec.Struct, frozen=True, kw_only=True):
             lines.append(f"errbacks already ran for {tasks}: {', '.join(self.errbacks)}")
         if self.next_steps:
             lines.append(f"steps that follow: {', '.join(self.next_steps)}")
+        if self.repeated_steps:
+            names = ", ".join(self.repeated_steps)
+            lines.append(f"steps that were already sent and will run again: {names}")
         if self.unknown:
             lines.append(
                 f"errbacks and later steps are unknown for {count_text(self.unknown, 'task')} "

@@ -121,6 +121,8 @@ clients cannot decode a new `EndState`. After either, the same message is delive
 """
 _REQUEUE_OUTCOMES: Final = {error: outcome for outcome, error in REQUEUE_ERRORS.items()}
 REPLACED_TEXT: Final = "Replaced by new task"
+SHORTENED_TEXT: Final = "dropped later steps of its chain"
+"""The message of a successful run that has removed steps from `request.chain`."""
 CHORD_ERROR: Final = "ChordError"
 WORKER_LOST_TEXT: Final = "The worker was lost while it ran the task."
 WORKER_LOST_CAUSE: Final = f"{CRASH_ERROR}: {WORKER_LOST_TEXT}"

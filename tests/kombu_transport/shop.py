@@ -23,10 +23,12 @@ from tests.support.entry_points import python_path
 class Shop:
     """An application and its worker, in a dedicated virtual host."""
 
-    def __init__(self, cluster: Cluster, folder: Path, backend: str = "") -> None:
+    def __init__(
+        self, cluster: Cluster, folder: Path, backend: str = "", *, acks_late: bool = False
+    ) -> None:
         self.vhost = folder.name
         self.url = f"{cluster.url.rstrip('/')}/{self.vhost}"
-        settings = {"result_backend": backend or self.url, "task_acks_late": False}
+        settings = {"result_backend": backend or self.url, "task_acks_late": acks_late}
         self.app = Celery("shop", broker=self.url, set_as_current=False)
         self.app.conf.update(settings)
         self.client = Client(self.url)

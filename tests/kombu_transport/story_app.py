@@ -27,6 +27,8 @@ def part(self: Any, *args: Any, how: str = "", gate: str = "", fixed: str = "", 
         raise KeyError("currency")
     if how == "ignore":
         raise Ignore
+    if how == "end":
+        self.request.chain = None
     if how == "reject":
         raise Reject
     return 1

@@ -12,10 +12,12 @@ from typing import Any
 
 import pytest
 from celery import chain, chord, group
+from celery.app.task import Context
 from click.testing import CliRunner
 
+from broker.actions.tasks.list_workflows import ListWorkflows
+from broker.actions.tasks.model.graph import Node
 from broker.actions.tasks.stages import reader
-from broker.actions.tasks.stages.graph import Node
 from broker.actions.tasks.stages.views import WorkflowStages
 from broker.actions.tasks.timeline import queues
 from broker.actions.tasks.timeline.history import SearchBudget
@@ -82,7 +84,7 @@ def test_every_id_shows_whole_workflow_and_one_retry_completes_it(
 
     def check(state: str, marks: str, errbacks: str) -> None:
         expected = steps.translate(str.maketrans("!-", marks)) + slash + errbacks
-        wait_for(shop, id, state, expected)
+        found = wait_for(shop, id, state, expected)
         runs = shop.client.tasks.runs(since)
         for other in {each for run in runs for each in (run.task_id, run.group_id) if each}:
             found = wait_for(shop, other, state, expected)
@@ -158,6 +160,36 @@ def test_long_chain_is_folded_around_its_failure(shop: Shop) -> None:
 def test_ignored_part_stops_workflow_and_lone_task_has_no_stages(shop: Shop) -> None:
     wait_for(shop, shop.chord([shop.part(how="ignore")]).id, "stopped", "[part(ignored)] | total-")
     wait_for(shop, shop.part().delay().id, "success", "")
+
+
+def test_ignored_step_ends_its_chain_early(shop: Shop) -> None:
+    id = (shop.step("fetch", how="ignore") | shop.part()).apply_async().id
+    found = wait_for(shop, id, "ended_early", "fetch(ignored) | part-")
+    assert found.sentence == "The workflow ended early at shop.fetch (stage 1 of 2)."
+    assert "nothing to retry" in task_command(shop, "retry", "--workflow", id, "--yes")
+
+
+def test_part_that_is_completed_from_outside_has_succeeded(shop: Shop) -> None:
+    header = [shop.step("fetch", how="ignore").set(task_id="outside"), shop.part()]
+    body = shop.chord(header)
+    wait_for(shop, body.id, "stopped", "[fetch(ignored) part+] | total-")
+    request = Context(
+        id="outside", group=body.parent.id, group_index=0, chord=shop.total().set(task_id=body.id)
+    )
+    shop.app.backend.mark_as_done("outside", 1, request)
+    wait_for(shop, body.id, "success", "[fetch+ part+] | total+")
+
+
+def test_failed_step_that_is_completed_from_outside_leaves_the_list(shop: Shop) -> None:
+    def is_listed() -> bool:
+        return any(each.step.task_id == id for each in ListWorkflows().act(shop.client).failed)
+
+    id = (shop.part() | shop.part(how="fail")).apply_async().id
+    wait_for(shop, id, "failure", "part+ | part!")
+    assert is_listed()
+    shop.app.backend.mark_as_done(id, 1)
+    wait_for(shop, id, "success", "part+ | part+")
+    assert not is_listed()
 
 
 def test_graph_is_freed_without_garbage_collection(shop: Shop) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 import uuid
 from collections.abc import Iterator
 from functools import partial
@@ -22,7 +23,7 @@ from broker.actions.tasks.workflows.views import Workflow
 from broker.cli import cli
 from broker.client import Client
 from broker.client.session import core
-from broker.errors import InvalidArgument, PreconditionFailed
+from broker.errors import ConfigError, InvalidArgument, PreconditionFailed
 from broker.task_model.chord_keys import KEY_FIELD
 from broker.wire.features import NEWEST
 from broker.wire.results import ListChords
@@ -205,6 +206,28 @@ def test_long_chain_is_listed_and_skipped_messages_are_reported(
     shop.client.delete_queue(idle)
 
 
+def test_filters_apply_before_the_limit(shop: Shop, idle: str) -> None:
+    def names(**filters: str) -> tuple[list[str], list[str]]:
+        found = ListWorkflows(limit=1, **filters).act(shop.client)
+        return [e.name for e in found.workflows], [e.name for e in found.failed]
+
+    times = []
+    for name in ("fetch", "parse"):
+        time.sleep(1.5 * len(times))  # publish times are approximate
+        times.append(int(time.time() * 1000) - 700 * len(times))
+        (shop.part(idle) | shop.step(name)).apply_async()
+        id = (shop.step(name) | shop.part(how="fail")).apply_async().id
+        shop.stages(id, lambda found: found.state == "failure")
+    assert names(name="fetch") == (["shop.fetch"], ["shop.fetch"])
+    assert names(name="*.pars*", state="Open") == (["shop.parse"], [])
+    assert names(name="part", state="failed") == ([], ["shop.parse"])
+    assert names(since=str(times[1])) == (["shop.parse"], ["shop.parse"])
+    assert names(since=str(times[1]), name="fetch", state="open,failed") == ([], [])
+    for invalid in ({"state": "running"}, {"state": ","}, {"since": "soon"}, {"name": " "}):
+        with pytest.raises(ConfigError):
+            names(**invalid)
+
+
 def test_cli_and_http_api_list_same_workflows(single: Cluster, shop: Shop, idle: str) -> None:
     body = chord([shop.part(idle)], shop.app.signature("\x1b[2J"), app=shop.app).apply_async()
     text = CliRunner().invoke(cli, ["task", "workflows", "--url", shop.url]).output
@@ -272,7 +295,7 @@ def test_timeline_says_when_retry_will_not_run_chord_body(shop: Shop, broken: An
     story = failure_timeline(shop, broken.id)
     assert layout(story) == [("group", [PART, PART])]
     assert story.remainder.retry_continues is False
-    assert "the body is a group" in story.remainder.sentence
+    assert "its body is a group" in story.remainder.sentence
     shop.story(retry(shop, broken), "succeeded")
     assert states(shop, broken.id) == {"not_sent"}
 

@@ -10,16 +10,22 @@ from msgspec.structs import replace
 
 from broker.actions.action import ReadAction
 from broker.actions.fields import InCommand
+from broker.actions.tasks.run_filters import Since, TaskName
 from broker.actions.tasks.workflows.views import OpenWorkflows, Workflow
+from broker.actions.times import check_time, now_ms, resolve_time_ms
+from broker.errors import ConfigError
 from broker.tables import Columns, format_item_table
 from broker.wire.access import Role
-from broker.wire.status import age_text, printable, timestamp_text
+from broker.wire.status import age_text, excerpt, printable, timestamp_text
 
 if TYPE_CHECKING:
     from broker.client import Client
 
 LISTED_DEFAULT: Final = 20
 LISTED_MAX: Final = 200
+OPEN: Final = "open"
+FAILED: Final = "failed"
+STATES: Final = (OPEN, FAILED)
 
 
 class ListWorkflows(ReadAction):
@@ -28,6 +34,9 @@ class ListWorkflows(ReadAction):
     A chord is open until its body is sent or it fails, a chain until its last step is sent, and a
     group until its tasks have finished. A failed workflow is listed until its failed steps have
     been retried successfully. `raftmq task show ID` displays the stages.
+
+    --name matches a workflow's name or its failed step. --since applies to the start of an open
+    workflow, and to the failure of a failed one.
 
     Only RaftMQ's result backend reveals a chord that has no queued or running part. A count
     followed by `+` is a lower bound.
@@ -44,13 +53,34 @@ class ListWorkflows(ReadAction):
         Meta(ge=1, le=LISTED_MAX, description="Maximum number of open and of failed workflows."),
         InCommand(metavar="N"),
     ] = LISTED_DEFAULT
+    name: TaskName = ""
+    state: Annotated[
+        str, Meta(description="Comma-separated states: open, failed."), InCommand(metavar="STATES")
+    ] = ""
+    since: Since = ""
+
+    def __post_init__(self) -> None:
+        check_time("since", self.since)
+        if not self._states or not self._states <= set(STATES):
+            raise ConfigError(f"state '{excerpt(self.state)}' is not one of {', '.join(STATES)}")
+        if self.name.isspace():
+            raise ConfigError("name is blank: specify a value or omit it")
+
+    @property
+    def _states(self) -> set[str]:
+        return set(self.state.lower().replace(",", " ").split() if self.state else STATES)
 
     def act(self, client: Client) -> OpenWorkflows:
         from broker.actions.tasks.workflows.failed import find_failed_workflows
         from broker.actions.tasks.workflows.finder import WorkflowFinder
 
-        found = WorkflowFinder(client).find(self.limit)
-        failed, gaps = find_failed_workflows(client, self.limit + 1)
+        filters = self.name.strip(), resolve_time_ms(client, "since", self.since) or 0
+        found = OpenWorkflows(workflows=[], has_more=False, now_ms=now_ms(), gaps=[])
+        if OPEN in self._states:
+            found = WorkflowFinder(client).find(self.limit, *filters)
+        if FAILED not in self._states:
+            return found
+        failed, gaps = find_failed_workflows(client, self.limit + 1, *filters)
         return replace(
             found,
             failed=failed[: self.limit],
@@ -74,7 +104,7 @@ class ListWorkflows(ReadAction):
             "FAILED": lambda each: f"{each.failed:,}{_bound(each.is_failed_exact)}",
             "WAITING FOR": lambda each: each.waits_for,
         }
-        lines = ["No open workflows were found."]
+        lines = [f"No {OPEN if OPEN in self._states else FAILED} workflows were found."]
         if answer.workflows:
             lines = [format_item_table(answer.workflows, columns, kept=len(columns))]
         if answer.failed:
@@ -85,11 +115,8 @@ class ListWorkflows(ReadAction):
                 "STEP": lambda each: each.step.text,
             }
             table = format_item_table(answer.failed, columns, kept=len(columns))
-            lines += [
-                "",
-                "Failed workflows (`raftmq task retry --workflow ID` retries one):",
-                table,
-            ]
+            lines = [*lines, ""] if OPEN in self._states else []
+            lines += ["Failed workflows (`raftmq task retry --workflow ID` retries one):", table]
         if answer.has_more or answer.has_more_failed:
             lines.append(f"There may be more (--limit lists up to {LISTED_MAX}).")
         return "\n".join(lines + [f"Incomplete: {printable(gap)}" for gap in answer.gaps])

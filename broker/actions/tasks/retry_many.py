@@ -121,15 +121,15 @@ class RunAgain(RunFilters, kw_only=True):
             )
 
     def _retry(self, client: Client, *, dry_run: bool) -> RerunView:
+        from broker.actions.tasks.workflows.retry import select_steps
         from broker.client.tasks.again import Verdict, select_retries, send_retries
         from broker.client.tasks.retry_effects import EffectReader
-        from broker.client.tasks.retry_workflow import WorkflowRetry
 
         wanted = self.task_filter(client)
         if id := self.workflow.strip():
-            chosen, warnings = WorkflowRetry(client, id, report_progress).select(wanted)
+            chosen, warnings, repeated = select_steps(client, id, wanted, report_progress)
         else:
-            chosen, warnings = select_retries(client, wanted, report_progress), []
+            chosen, warnings, repeated = select_retries(client, wanted, report_progress), [], {}
         chosen.verdicts = {
             run: verdict for run, verdict in chosen.verdicts.items() if self.selects_task(run.task)
         }
@@ -144,6 +144,7 @@ class RunAgain(RunFilters, kw_only=True):
         if not dry_run:
             send_retries(client, chosen, report_progress, start_over=self.start_over)
         sent = chosen.runs(Verdict.SENT)
+        again = [name for run in sent for name in set(repeated.get(run.new_id, ()))]
         return RerunView(
             **chosen.counts(),
             not_kept=sum(not run.keeps_arguments for run in chosen.runs(Verdict.WITHOUT_MESSAGE)),
@@ -154,7 +155,7 @@ class RunAgain(RunFilters, kw_only=True):
             until_ms=chosen.wanted.until_ms,
             dry_run=dry_run,
             gap=chosen.gap,
-            effects=reader.effects((run.links for run in sent), warnings),
+            effects=reader.effects((run.links for run in sent), warnings, again),
             skipped_errbacks=len(skipped),
             skipped_names=dict(Counter(run.task for run in skipped).most_common()),
             skipped_lost=sum(run.is_lost for run in skipped),

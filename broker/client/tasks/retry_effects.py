@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from enum import Enum
@@ -24,6 +25,9 @@ LOOKUPS_MAX: Final = 2000
 DEPTH_MAX: Final = 16
 """Maximum number of enclosing chords that are followed. Beyond it, the effects are unknown."""
 BATCH: Final = 100
+UNKNOWN_CHAIN: Final = (
+    "cannot repair its chord, because it is in a chain whose messages are compressed or not JSON"
+)
 
 
 class ChordState(Enum):
@@ -50,7 +54,7 @@ class EffectReader:
     """Combines the links in task messages with the state of their chords, which it caches."""
 
     def __init__(self, client: Client) -> None:
-        self._results = client.results
+        self._results, self._now_ms = client.results, time.time() * 1000
         self._states: dict[str, ChordState] = {}
         self._bodies: dict[str, Links | None] = {}  #: as stored for a repair
 
@@ -84,25 +88,33 @@ class EffectReader:
 
     def _resolve(self, links: Links) -> tuple[Links, str]:
         """Add the links of a task's chords to its own, and return them with any warning."""
-        errbacks, steps, warning, has_failed = links.errbacks, links.steps, "", True
+        errbacks, steps, has_failed = links.errbacks, links.steps, True
+        warning = self._expired(links)
         for _ in range(DEPTH_MAX):
             if not links.chord:
                 break
             state = self.chord_state(links.chord)
             links = links.body or self._bodies.get(links.chord) or UNKNOWN_LINKS
             has_failed &= state is not ChordState.OPEN
-            warning = warning or state.warning(next(iter(links.steps), ""))
+            warning = warning or state.warning(next(iter(links.steps), "")) or self._expired(links)
             errbacks += links.errbacks if has_failed else ()
             steps += () if warning else links.steps
         return Links(errbacks, steps, is_known=links.is_known and not links.chord), warning
+
+    def _expired(self, links: Links) -> str:
+        if links.expiry is None or links.expiry[0] > self._now_ms:
+            return ""
+        return f"step {links.expiry[1]} has expired, so it and its later steps must be sent again"
 
     def may_follow_errback(self, links: Links) -> bool:
         """Return whether a task's errback has run, or whether that is unknown."""
         whole, _ = self._resolve(links)
         return bool(whole.errbacks) or not whole.is_known
 
-    def effects(self, tasks: Iterable[Links], warnings: Iterable[str] = ()) -> RetryEffects:
-        """Sum the effects of retrying tasks, and add further `warnings`."""
+    def effects(
+        self, tasks: Iterable[Links], warnings: Iterable[str] = (), repeated: Iterable[str] = ()
+    ) -> RetryEffects:
+        """Sum the effects of retrying tasks, and add further `warnings` and `repeated` steps."""
         errbacks: Counter[str] = Counter()
         steps: Counter[str] = Counter()
         reasons, after_errback, unknown = dict.fromkeys(warnings), 0, 0
@@ -122,6 +134,7 @@ class EffectReader:
             next_steps=_limited(steps),
             unknown=unknown,
             warnings=listed,
+            repeated_steps=_limited(Counter(repeated)),
         )
 
 

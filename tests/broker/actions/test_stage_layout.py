@@ -7,9 +7,9 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
+from broker.actions.tasks.model.graph import REPLACED_TEXT, Graph
 from broker.actions.tasks.stages import layout
 from broker.actions.tasks.stages.as_text import stages_text
-from broker.actions.tasks.stages.graph import REPLACED_TEXT, Graph
 from broker.actions.tasks.stages.tree import TREE_ROWS_MAX
 from broker.actions.tasks.stages.views import WorkflowStages
 from broker.actions.tasks.timeline.traces import trace_of_row

@@ -133,14 +133,14 @@ def test_job_that_loses_a_step_has_not_finished(shop, tmp_path, how, state):
         assert (job.runs()[0].task_id in failed_ids(shop)) == (state == "failed")
 
 
-def test_ignore_fails_a_chord_and_cancels_a_chain_but_a_replacement_finishes(shop):
+def test_ignore_fails_a_chord_but_finishes_a_chain_or_a_replacement(shop):
     replaced = shop.app.signature("shop.replace", (shop.part(),))
-    for state, workflow in {
-        "failed": chord([shop.part(), shop.part(how="ignore")], shop.total(), app=shop.app),
-        "canceled": chain(shop.part(how="ignore"), shop.part()),
-        "finished": chord([shop.part(), replaced], shop.total(), app=shop.app),
-    }.items():
-        with closing(Job(shop, f"ignore {state}", workflow)) as job:
+    for name, state, workflow in (
+        ("part", "failed", chord([shop.part(how="ignore")], shop.total(), app=shop.app)),
+        ("step", "finished", chain(shop.part(how="ignore"), shop.part())),
+        ("replaced", "finished", chord([shop.part(), replaced], shop.total(), app=shop.app)),
+    ):
+        with closing(Job(shop, f"ignore {name}", workflow)) as job:
             job.run(state)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from datetime import timedelta
 
 import pytest
 from celery import chord, group
@@ -44,6 +45,7 @@ SHAPES = {  # each has two failing steps; the number is that of all steps
     "chord of chords": (5, lambda p, d, t, s: chord([chord([p(1), p(2)], t()), p(4)], t())),
     "stages": (6, lambda p, d, t, s: p(1) | d() | group(p(2), p(4)) | t() | d()),
     "two chords": (6, lambda p, d, t, s: group(p(1), p(3)) | t() | group(p(2), p(4)) | t()),
+    "two groups": (5, lambda p, d, t, s: group(p(2), p(4)) | group(p(1), p(3)) | t()),
     "sent by a task": (6, lambda p, d, t, s: s("nightly")),
     "replaced": (5, lambda p, d, t, s: s("replaced") | d()),
 }
@@ -68,7 +70,7 @@ def test_workflow_retry_runs_each_step_once_from_any_id(shop, shape):
 
 
 def test_workflow_retry_rejects_unknown_id(client):
-    with pytest.raises(NotFound, match="no task or group has the ID 'nope'"):
+    with pytest.raises(NotFound, match=r"no task or group in .* has the ID 'nope'"):
         RunAgain(workflow="nope").act(client)
     with pytest.raises(ConfigError, match="blank"):
         RunAgain(workflow=" ")
@@ -111,6 +113,40 @@ def test_workflow_retry_reports_revoked_part(shop):
     shop.client.revoke_tasks(["late"])
     assert history_of(shop.client, "late", 1) == ["revoked"]
     assert_incomplete(shop, result.id, "step lifecycle.price was revoked")
+
+
+def test_workflow_retry_reports_expired_next_step(shop):
+    soon, late = (shop.app.now() + timedelta(hours=hours) for hours in (-1, 1))
+    for expires in (late, 60):
+        id = shop.run(shop.price.s(2) | shop.double.s().set(expires=expires)).id
+        assert shop.preview(workflow=id).effects.warnings == []
+    id = shop.run(shop.price.s(2) | shop.double.s().set(expires=soon)).id
+    shop.broken = set()
+    done = shop.retry("--workflow", id, "--yes")
+    shop.drain()
+    assert done.exit_code == 1 and "step lifecycle.double has expired" in done.stdout
+    assert history_of(shop.client, id, 1) == ["revoked"]
+
+
+def test_workflow_retry_names_finished_steps_that_will_run_again(app, client, start_worker):
+    shop = Orders(app, client)
+
+    @app.task(name="charge", bind=True, shared=False)
+    def charge(self):
+        if shop.broken:  # as if it had crashed after this publish, and its rerun had failed
+            app.signature(self.request.chain[-1]).delay(1)
+            raise KeyError("already charged")
+        return 1
+
+    start_worker()
+    id = shop.run(charge.s() | shop.double.s()).id
+    shop.broken = set()
+    assert (
+        "already sent and will run again: lifecycle.double" in shop.retry("--workflow", id).output
+    )
+    assert shop.retry("--workflow", id, "--yes").exit_code == 0
+    shop.drain()
+    assert history_of(client, id, 2) == ["success"] * 2
 
 
 def test_workflow_retry_reports_compressed_chain_in_chord(shop):

@@ -11,12 +11,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from broker.actions.tasks.schedule.views import EntryView, JobRun, RunState
+from broker.actions.tasks.workflows.outcomes import WorkflowOutcomes
 from broker.actions.tasks.workflows.views import FailedStep
 from broker.client import Client
 from broker.client.schedules import RUNS_KEPT, SAMPLES_KEPT, SentRun
 from broker.client.session.checks import chunked
 from broker.client.tasks.gaps import complete_since
-from broker.client.tasks.workflow_outcomes import find_outcomes, unfinished_roots
+from broker.client.tasks.workflow_outcomes import unfinished_roots
 from broker.errors import PreconditionFailed
 from broker.findings.task_checks import IN_A_ROW
 from broker.wire.base import convert_struct
@@ -125,7 +126,7 @@ class OutcomeReader:
         # Read the queues before the history, so that a task that fails in between is not missed.
         unfinished = self._unfinished
         queued = {} if self.has_read_queues else self._client.find_tasks(roots)
-        found = find_outcomes(self._client, roots, self._deadline)
+        found = WorkflowOutcomes(self._client, roots, self._deadline)
         self.has_timed_out |= bool(found.unchecked)
 
         def with_outcome(run: JobRun) -> JobRun:

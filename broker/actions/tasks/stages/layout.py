@@ -7,9 +7,9 @@ from collections.abc import Iterable, Sequence
 from itertools import groupby, pairwise
 from typing import Final, NamedTuple
 
+from broker.actions.tasks.model.graph import Graph, Node, dependency_order
+from broker.actions.tasks.model.verdict import Verdict
 from broker.actions.tasks.stages import views
-from broker.actions.tasks.stages.errbacks import find_errbacks
-from broker.actions.tasks.stages.graph import Graph, Node, dependency_order
 from broker.actions.tasks.stages.tree import tree_rows
 from broker.actions.tasks.stages.views import (
     StageBox,
@@ -18,7 +18,7 @@ from broker.actions.tasks.stages.views import (
     WorkflowStages,
     urgency,
 )
-from broker.actions.tasks.timeline.views import IGNORED, RUNNING, UNKNOWN
+from broker.actions.tasks.timeline.views import RUNNING, UNKNOWN
 from broker.wire.status import count_text
 
 UNFOLDED_MAX: Final = 10
@@ -36,33 +36,19 @@ class _Box(NamedTuple):
 
 
 def lay_out(graph: Graph, id: str, gaps: Sequence[str]) -> WorkflowStages:
-    """Return the stages of a workflow, with the box that contains `id` marked.
-
-    Args:
-        gaps: The reasons why the graph may lack tasks. With any, the workflow is not a success.
-    """
-    errbacks, current = find_errbacks(graph), graph.find(id)
-    apart = {*errbacks, *(node.group for node in errbacks)}
-    stages = _stages([node for node in graph.nodes if node not in apart])
-    steps = [node for boxes in stages for box in boxes for node in box.nodes]
-    states, gaps = _counts(steps), list(gaps)
-    if UNKNOWN in states or any(_state(box.nodes) == UNKNOWN for each in stages for box in each):
-        gaps.append("Some of the workflow's tasks were not found in the history or the queues.")
-    if graph.omits_steps:
-        gaps.append(
-            "Some unsent steps may be omitted, because their message is too large, "
-            "is not JSON or was not kept."
-        )
-    state, sentence = _verdict(stages, steps, is_complete=not gaps, is_changing=graph.is_changing)
+    """Return the stages of a workflow, with the box that contains `id` marked."""
+    verdict, current = Verdict(graph, gaps), graph.find(id)
+    stages, steps = _stages(verdict.steps), verdict.steps
+    is_alone = sum(len(box.nodes) for boxes in stages for box in boxes) < 2
     return WorkflowStages(
-        state=state,
-        sentence=sentence,
-        states=states,
-        stages=_folded(stages, current) if len(steps) > 1 or errbacks else [],
-        errbacks=_rows(errbacks),
+        state=verdict.state,
+        sentence=_headline(verdict, stages),
+        states=_counts(steps),
+        stages=[] if is_alone and not verdict.errbacks else _folded(stages, current),
+        errbacks=_rows(verdict.errbacks),
         failed_steps=sum(node.state in views.FAILED and node.was_sent for node in steps),
-        gaps=gaps,
-        tree=tree_rows(list(filter(set(steps).__contains__, graph.nodes)), current),
+        gaps=verdict.gaps,
+        tree=tree_rows(steps, current),
     )
 
 
@@ -75,15 +61,14 @@ def _stages(nodes: list[Node]) -> list[list[_Box]]:
         unit: dict.fromkeys(each.group or each for node in some for each in node.earlier)
         for unit, some in members.items()
     }
-    senders = {node.parent.group or node.parent for node in nodes if node.parent}
     depths: dict[Node, int] = {}
     stages: dict[int, dict[object, _Box]] = {}
     for unit in dependency_order(members, lambda unit: filter(members.get, earlier[unit])):
         last = max(filter(depths.get, earlier[unit]), key=depths.__getitem__, default=None)
         depth = depths[unit] = 1 + (depths[last] if last else 0)
         names = frozenset(node.task for node in members[unit] if node.count)
-        if not names and unit.state == UNKNOWN and last in senders:
-            continue  # the group was empty, or Celery sent it under another ID
+        if not names and unit.state == views.SUCCESS:
+            continue  # an empty group
         kind = views.HEADER_BOX if unit.is_header else views.GROUP_BOX
         kind = views.TASKS_BOX if unit.count else kind
         after = (
@@ -187,32 +172,24 @@ def _state(nodes: list[Node]) -> str:
     return min({node.state for node in nodes if node.count}, key=urgency, default=nodes[0].state)
 
 
-def _verdict(
-    stages: list[list[_Box]], steps: list[Node], *, is_complete: bool, is_changing: bool
-) -> tuple[str, str]:
-    """Return the state of a workflow and its headline."""
-
-    def place(wanted: Sequence[str]) -> str:
-        for number, boxes in enumerate(stages, 1):
-            for node in (node for box in boxes for node in box.nodes if node.state in wanted):
-                # Missing tasks could change the numbers.
-                return f" at {node.task}" + (
-                    f" (stage {number:,} of {len(stages):,})" * (is_complete and len(stages) > 1)
-                )
-        return ""
-
-    states, root = _counts(steps), next(iter(steps), None)
+def _headline(verdict: Verdict, stages: list[list[_Box]]) -> str:
+    at, causes = "", set(verdict.causes)
+    for number, boxes in enumerate(stages, 1):
+        if node := next((n for box in boxes for n in box.nodes if n in causes), None):
+            at = f" at {node.task}"
+            if not verdict.gaps and len(stages) > 1:  # missing tasks could change the numbers
+                at += f" (stage {number:,} of {len(stages):,})"
+            break
+    root = next(iter(verdict.steps), None)
     is_launcher = root and root.state == views.SUCCESS and not (root.next or root.group)
     start = f"{root.task} succeeded, but its workflow" if root and is_launcher else "The workflow"
-    if at := place(views.FAILED):
-        return views.FAILURE, f"{start} failed{at}."
-    is_blocked = any(node.state == views.NOT_RUN for node in steps)
-    if at := place((*views.STOPPING, IGNORED) if is_blocked else views.STOPPING):
-        return views.STOPPED, f"{start} stopped{at}."
-    if (at := place(views.ACTIVE)) or is_changing:
-        return RUNNING, f"The workflow is in progress{at}."
-    if not is_complete or not states:
-        return UNKNOWN, "No failure was found, but the workflow's history is incomplete."
-    retried = sum(node.is_retried for node in steps)
+    retried = sum(node.is_retried for node in verdict.steps)
     after = f" after a retry of {count_text(retried, 'failed step')}" if retried else ""
-    return views.SUCCESS, f"The workflow succeeded{after}."
+    return {
+        views.FAILURE: f"{start} failed{at}.",
+        views.STOPPED: f"{start} stopped{at}.",
+        RUNNING: f"The workflow is in progress{at}.",
+        UNKNOWN: "No failure was found, but the workflow's history is incomplete.",
+        views.ENDED_EARLY: f"The workflow ended early{at}.",
+        views.SUCCESS: f"The workflow succeeded{after}.",
+    }[verdict.state]

@@ -11,17 +11,23 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import closing
 from itertools import islice
-from typing import Any, Final
+from typing import Final
 
 from msgspec.structs import replace
 
-from broker.actions.tasks.stages.graph import Graph, has_retry_id
+from broker.actions.tasks.model.graph import Graph
 from broker.actions.tasks.stages.layout import lay_out
 from broker.actions.tasks.stages.views import STOPPING, SUCCESS, WorkflowStages
 from broker.actions.tasks.timeline import views
 from broker.actions.tasks.timeline.builder import LARGE_MAX, SLACK_MS, TimelineBuilder
-from broker.actions.tasks.timeline.groups import UNLOCK
-from broker.actions.tasks.timeline.history import HistoryReader, SearchBudget, is_valid_result_key
+from broker.actions.tasks.timeline.history import (
+    DETAILS_MAX,
+    HistoryReader,
+    SearchBudget,
+    completed_ids,
+    is_valid_result_key,
+    read_failure,
+)
 from broker.actions.tasks.timeline.queues import (
     PREVIEW,
     PartialScan,
@@ -29,14 +35,14 @@ from broker.actions.tasks.timeline.queues import (
     Window,
     note_partial_scans,
 )
-from broker.actions.tasks.timeline.traces import Trace, json_of
+from broker.actions.tasks.timeline.traces import Trace
+from broker.actions.tasks.timeline.views import UNLOCK
 from broker.client import Client
-from broker.client.tasks.retry_message import decode_kept_message, retry_id
 from broker.task_model.chord_keys import CHORD_KEY
 from broker.task_model.headers import string_in
 from broker.wire.live_tasks import LiveTask
 from broker.wire.queues import MessageView
-from broker.wire.task_ends import FOLLOWERS_MAX, RETRIABLE, is_failed_body
+from broker.wire.task_ends import FOLLOWERS_MAX, RETRIABLE, is_derived_id, is_failed_body
 from broker.wire.tasks import TaskFilter
 
 RUNS_MAX: Final = 50_000
@@ -44,16 +50,21 @@ FAILURES_MAX: Final = 5000
 """Maximum number of failures and their retries that are read beyond `RUNS_MAX`."""
 ROOTS_MAX: Final = 50
 """With more roots, only those of failed tasks and of the steps after the group are searched."""
-DETAILS_MAX: Final = 20
-"""Maximum number of kept messages, and of chord sizes, that are read."""
 SEARCH_S: Final = 5.0
 
 
 class WorkflowReader:
     """Reads one workflow within the time budget of a request."""
 
-    def __init__(self, client: Client, id: str) -> None:
-        self._client, self._id, self._limits = client, id, SearchBudget()
+    def __init__(
+        self,
+        client: Client,
+        id: str,
+        limits: SearchBudget | None = None,
+        failures_max: int = FAILURES_MAX,
+    ) -> None:
+        self._client, self._id, self._limits = client, id, limits or SearchBudget()
+        self._failures_max = failures_max
         self._past = HistoryReader(client, self._limits)
         self._now = QueueReader(client, self._limits)
         self._traces: dict[object, Trace] = {}
@@ -66,11 +77,14 @@ class WorkflowReader:
         self._needed: dict[TaskFilter, None] = {}
         self._searched: dict[TaskFilter, None] = {}
 
+    def read_runs(self) -> Graph:
+        """Like `read`, but return the graph, and search the queues only for retries."""
+        self._add(self._now.find(self._read_finished()))
+        return Graph(list(self._traces.values()), {})
+
     def read(self) -> WorkflowStages:
         """Return the workflow's stages, or raise `NotFound` if the ID is unknown."""
-        self._add(TimelineBuilder(self._client, self._id, 1, self._limits).find_related())
-        self._read_history()
-        retries = self._read_failed_messages()
+        retries = self._read_finished()
         newest_ms = max((each.line.ended_ms or 0 for each in self._traces.values()), default=0)
         self._read_queues(retries, newest_ms)
         count = len(self._traces)
@@ -79,7 +93,12 @@ class WorkflowReader:
         is_changing = len(self._traces) > count
         self._read_history()
         self._past.note_deleted_runs(self._start_ms())
-        graph = Graph(list(self._traces.values()), self._chord_sizes(), is_changing=is_changing)
+        traces, sizes = list(self._traces.values()), self._chord_sizes()
+        graph = Graph(traces, sizes, is_changing=is_changing)
+        unsuccessful = [node for node in graph.nodes if node.state in (*STOPPING, views.IGNORED)]
+        if completed := completed_ids(self._client, unsuccessful, traces):
+            graph.close()
+            graph = Graph(traces, sizes, is_changing=is_changing, completed=completed)
         with closing(graph):
             found = lay_out(graph, self._id, self._limits.gaps)
         if len(self._roots) > ROOTS_MAX and self._groups:
@@ -116,7 +135,7 @@ class WorkflowReader:
 
     def _is_in_first_group(self, trace: Trace) -> bool:
         if not trace.followers:
-            return trace.line.group_id in self._groups or has_retry_id(trace.line)
+            return trace.line.group_id in self._groups or is_derived_id(trace.line.task_id)
         return trace.followers[-1].task_id in self._groups or any(
             f.header_id in self._groups or (f.group_index >= 0 and f.group_id in self._groups)
             for f in trace.followers
@@ -169,29 +188,26 @@ class WorkflowReader:
         if runs and not is_complete and not wanted.since_ms:
             self._limits.note_gap("Only the workflow's latest runs and its failures were read.")
             earlier = replace(wanted, until_ms=(runs[-1].line.ended_ms or 0) + 1)
-            runs += self._past.runs(replace(earlier, states=RETRIABLE), FAILURES_MAX).traces
-            runs += self._past.runs(replace(earlier, reruns=True), FAILURES_MAX).traces
+            runs += self._past.runs(replace(earlier, states=RETRIABLE), self._failures_max).traces
+            runs += self._past.runs(replace(earlier, reruns=True), self._failures_max).traces
             if wanted.root_id:
                 runs += self._past.runs(TaskFilter(task_id=wanted.root_id), 1).traces
         is_own = wanted.root_id or wanted.leads_to
         self._add(each for each in runs if is_own or each.line.root_id in self._roots)
 
-    def _read_failed_messages(self) -> list[str]:
-        """Add the links of failed tasks, one of each name first. Return their retries' IDs."""
+    def _read_finished(self) -> list[str]:
+        """Read the runs, and the links of some failed ones. Return the IDs of their retries."""
+        self._add(TimelineBuilder(self._client, self._id, 1, self._limits).find_related())
+        self._read_history()
         failed = [
             key for key, t in self._traces.items() if t.line.state in STOPPING and t.line.ended_ms
         ]
         named = {self._traces[key].line.task: key for key in failed}
         retries = []
         for key in islice(dict.fromkeys([*named.values(), *failed]), DETAILS_MAX):
-            trace = self._traces[key]
-            id, at_ms = trace.line.task_id, trace.line.ended_ms or 0
-            wanted = TaskFilter(task_id=id, states=RETRIABLE, since_ms=at_ms, until_ms=at_ms + 1)
-            for run, kept in islice(self._client.tasks.kept(wanted), 1):
-                content = decode_kept_message(kept)
-                body = json_of(content.body if content else None, tuple[Any, Any, Any])
-                self._traces[key] = trace._replace(links=body and body[2])
-                retries.append(retry_id(run))
+            if failure := read_failure(self._client, self._traces[key].line):
+                self._traces[key] = self._traces[key]._replace(links=failure.embed)
+                retries.append(failure.retry_id)
             if self._limits.is_exhausted():
                 break
         return retries
@@ -217,7 +233,7 @@ class WorkflowReader:
         window = Window(0 if self._groups else self._start_ms())
         window = window if is_open else window._replace(until_ms=newest_ms + SLACK_MS)
         unread: list[PartialScan] = []
-        for message in self._now.search_with_fallback(window, PREVIEW, unread, self._rules_out):
+        for message in self._now.search(window, PREVIEW, unread, self._rules_out):
             self._add_message(message)
         note_partial_scans(self._limits, unread)
 

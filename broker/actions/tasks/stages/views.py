@@ -12,6 +12,7 @@ from broker.actions.tasks.timeline.views import TaskLine
 SUCCESS: Final = "success"
 FAILURE: Final = "failure"
 STOPPED: Final = "stopped"
+ENDED_EARLY: Final = "ended_early"
 REPLACED: Final = "replaced"
 NOT_RUN: Final = "not_run"
 TRIGGERED: Final = "triggered"
@@ -92,8 +93,8 @@ class WorkflowStages(msgspec.Struct, frozen=True, kw_only=True):
     """The whole workflow that a task or group belongs to."""
 
     state: str
-    """failure, stopped (such as by a revocation), running, success, or unknown if no failure was
-    found but tasks may be missing.
+    """failure, stopped (such as by a revocation), running, success, ended_early (a step skipped the
+    later ones on purpose), or unknown if no failure was found but tasks may be missing.
     """
     sentence: str
     states: dict[str, int]  #: see `StageRow`; excludes errbacks

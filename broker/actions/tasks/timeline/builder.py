@@ -13,12 +13,15 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable
+from contextlib import closing
 from typing import Final
 
 from msgspec.structs import replace
 
+from broker.actions.tasks.model.graph import Graph
+from broker.actions.tasks.stages.views import REPLACED, SUCCESS
 from broker.actions.tasks.timeline import views
-from broker.actions.tasks.timeline.groups import GROUP, UNLOCK, GroupCollector
+from broker.actions.tasks.timeline.groups import GroupCollector
 from broker.actions.tasks.timeline.history import HistoryReader, SearchBudget
 from broker.actions.tasks.timeline.queues import (
     PREVIEW,
@@ -45,7 +48,15 @@ from broker.actions.tasks.timeline.traces import (
     unsent_line,
     was_sent,
 )
-from broker.actions.tasks.timeline.views import GroupStory, Story, StoryEvent, TaskLine, TaskList
+from broker.actions.tasks.timeline.views import (
+    GROUP,
+    UNLOCK,
+    GroupStory,
+    Story,
+    StoryEvent,
+    TaskLine,
+    TaskList,
+)
 from broker.client import Client
 from broker.errors import NotFound
 from broker.wire.status import timestamp_text
@@ -325,18 +336,10 @@ class TimelineBuilder:
             if self._id in each.ids:
                 break
             ids.append(each.task_id)
-        lines = [each.line for each in current_traces(leads + self._now.find(ids)).values()]
-        # A manual retry has a new ID, and the failed task as its parent.
-        failed = {each.task_id for each in lines if each.state in (*views.UNSUCCESSFUL, views.DEAD)}
-        retried = failed & {each.parent_id for each in lines}
-        replaced = {each.task_id for lead in leads for each in lead.followers}
-        unfinished = [
-            each
-            for each in lines
-            if each.state != "success"
-            and each.task_id not in retried
-            and not (each.state == views.IGNORED and each.task_id in replaced)
-        ]
+        with closing(Graph(leads + self._now.find(ids), {})) as graph:
+            unfinished = [
+                n.line for n in graph.nodes if n.line and n.state not in (SUCCESS, REPLACED)
+            ]
         return sorted(unfinished, key=attention_key) or [newest.line]
 
 

@@ -42,16 +42,13 @@ from broker.actions.tasks.timeline.traces import (
     unsent_line,
     was_sent,
 )
-from broker.actions.tasks.timeline.views import GroupStory, TaskLine
+from broker.actions.tasks.timeline.views import GROUP, UNLOCK, GroupStory, TaskLine
 from broker.client import Client
 from broker.task_model.chord_keys import CHORD_KEY, GROUP_KEY
 from broker.task_model.followers import followers_in
 from broker.wire.queues import MessageView
 from broker.wire.task_ends import EndState, Follower, sanitize_name
 from broker.wire.tasks import TaskFilter
-
-UNLOCK: Final = "celery.chord_unlock"
-GROUP: Final = "celery.group"
 
 RUNS_MAX: Final = 10_000
 """Maximum number of runs read per group. Beyond it, only unsuccessful runs are read."""

@@ -4,15 +4,27 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from math import inf
+from typing import Any, Final, NamedTuple, cast
 
 from broker.actions.tasks.history_as_text import missing_runs_text
-from broker.actions.tasks.timeline.traces import Trace, trace_of_result, trace_of_row
-from broker.client import Client
+from broker.actions.tasks.model.graph import Node
+from broker.actions.tasks.timeline.traces import (
+    Trace,
+    current_line,
+    json_of,
+    trace_of_result,
+    trace_of_row,
+)
+from broker.actions.tasks.timeline.views import TaskLine
+from broker.client import Client, TaskRun
 from broker.client.session.checks import KEY_BYTES_MAX, chunked
+from broker.client.tasks.again import read_retry_notes
 from broker.client.tasks.gaps import find_gap
-from broker.wire.task_ends import RESULT_KEY
-from broker.wire.tasks import FoundTasks, GoneWorker, TaskFilter
+from broker.client.tasks.retry_message import decode_kept_message, retry_id
+from broker.task_model.links import UNKNOWN_LINKS, Links, read_links
+from broker.wire.task_ends import RESULT_KEY, RETRIABLE
+from broker.wire.tasks import GoneWorker, TaskFilter
 
 SEARCH_S: Final = 1.5
 """Time limit for one search."""
@@ -21,6 +33,8 @@ TIME_BUDGET_S: Final = 8.0
 STEP_ROWS: Final = 500
 RESULTS_MAX: Final = 1000
 RESULTS_PER_REQUEST: Final = 20
+DETAILS_MAX: Final = 20
+"""Maximum number of a workflow's kept messages, stored results and chord sizes that are read."""
 
 
 class SearchBudget:
@@ -35,7 +49,8 @@ class SearchBudget:
 
     def search_deadline(self, seconds: float | None = None) -> float:
         """Return the `time.monotonic` deadline for a search that starts now."""
-        return min(self._ends, time.monotonic() + (seconds or SEARCH_S))
+        ends = min(self._ends, time.monotonic() + (seconds or SEARCH_S))
+        return inf if self._ends == inf else ends
 
     def note_gap(self, gap: str) -> None:
         """Record a note for the user about information that is missing from the response."""
@@ -83,18 +98,14 @@ class HistoryReader:
         ends = self._limits.search_deadline(seconds)
         after: tuple[int, ...] | None = ()
         while after is not None and len(found) < most:
-            step = self._step(wanted, after, min(STEP_ROWS, most - len(found)), tracebacks)
+            limit = min(STEP_ROWS, most - len(found))
+            step = self._client.tasks._search_page(wanted, after, limit, tracebacks)
             found += map(trace_of_row, step.rows)
             after = step.next
             if after is not None and len(found) < most and time.monotonic() >= ends:
                 self._limits.note_gap("The search timed out before covering the whole history.")
                 break
         return FoundRuns(found, after is None)
-
-    def _step(
-        self, wanted: TaskFilter, after: tuple[int, ...], limit: int, tracebacks: bool
-    ) -> FoundTasks:
-        return self._client.tasks._search_page(wanted, after, limit, tracebacks)
 
     def gone_workers(self) -> list[GoneWorker]:
         """Return the workers that disconnected in the last day."""
@@ -105,15 +116,67 @@ class HistoryReader:
 
         Only the first `RESULTS_MAX` IDs are looked up, and only until the time limit.
         """
-        found: list[Trace | None] = []
+        found: list[Trace] = []
         ends = self._limits.search_deadline()
-        usable = [id for id in task_ids[:RESULTS_MAX] if is_valid_result_key(RESULT_KEY + id)]
-        for ids in chunked(usable, RESULTS_PER_REQUEST):
-            values = self._client.results.get_many(RESULT_KEY + id for id in ids)
-            found += map(trace_of_result, ids, values)
+        for ids in chunked(task_ids[:RESULTS_MAX], RESULTS_PER_REQUEST):
+            found += _read_results(self._client, ids)
             if time.monotonic() >= ends:
                 break
-        return [each for each in found if each is not None]
+        return found
+
+
+def _read_results(client: Client, task_ids: Sequence[str]) -> list[Trace]:
+    ids = [id for id in task_ids if is_valid_result_key(RESULT_KEY + id)]
+    values = client.results.get_many(RESULT_KEY + id for id in ids)
+    return list(filter(None, map(trace_of_result, ids, values)))
+
+
+class Failure(NamedTuple):
+    """The message of a failed run, as far as the history has it."""
+
+    retry_id: str
+    is_kept: bool
+    embed: Any  #: see `Trace.links`
+    links: Links
+
+
+def read_failure(client: Client, line: TaskLine) -> Failure | None:
+    """Return a failed run, or the last one if `line` is not a run, or None if there is none."""
+    at_ms = line.ended_ms or 0
+    wanted = TaskFilter(
+        task_id=line.task_id, states=RETRIABLE, since_ms=at_ms, until_ms=at_ms and at_ms + 1
+    )
+    for run, kept in client.tasks.kept(wanted):
+        if (content := decode_kept_message(kept)) is None:
+            return Failure(retry_id(run), False, None, UNKNOWN_LINKS)
+        body = json_of(content.body, tuple[Any, Any, Any])
+        return Failure(
+            retry_id(run), True, body and body[2], read_links(content.headers, content.body)
+        )
+    return None
+
+
+def completed_ids(client: Client, steps: Sequence[Node], seen: Sequence[Trace]) -> set[str]:
+    """Return the IDs of the latest of these steps that have succeeded without a run in `seen`.
+
+    Either the application has stored a success, or a forced retry has finished. Only a note has the
+    random ID of such a retry.
+    """
+    ended = [(n.line, n.traces) for n in steps if n.line and n.line.ended_ms]
+    ended = sorted(ended, key=lambda each: -(each[0].ended_ms or 0))[:DETAILS_MAX]
+    lines, found = [line for line, _ in ended], set()
+    stored = {t.line.task_id: t for t in _read_results(client, [each.task_id for each in lines])}
+    for line, traces in ended:
+        own = [each for each in traces if each.line.task_id == line.task_id]
+        if (result := stored.get(line.task_id)) and current_line(own, [result]).state == "success":
+            found.add(line.task_id)
+    retries = {retry_id(cast(TaskRun, line)): line.task_id for line in lines}
+    notes = zip(retries, read_retry_notes(client, retries), strict=True)
+    forced = {note.task_id: retries[id] for id, note in notes if note and note.task_id != id}
+    for id in forced.keys() & {each.line.task_id for each in seen}:
+        del forced[id]
+    queued = client.find_tasks(forced) if forced else {}
+    return found | {forced[id] for id in forced if not queued[id]}
 
 
 def is_valid_result_key(key: str) -> bool:

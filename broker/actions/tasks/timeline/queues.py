@@ -146,19 +146,13 @@ class QueueReader:
         return found
 
     def search(
-        self, window: Window, preview: int, unread: list[PartialScan]
-    ) -> Iterator[MessageView]:
-        """Yield task messages from all queues, and append incomplete scans to `unread`."""
-        return self.search_with_fallback(window, preview, unread, lambda scan: False)
-
-    def search_with_fallback(
         self,
         window: Window,
         preview: int,
         unread: list[PartialScan],
-        rules_out: Callable[[PartialScan], bool],
+        rules_out: Callable[[PartialScan], bool] = lambda scan: False,
     ) -> Iterator[MessageView]:
-        """Like `search`, but omit some incomplete scans from `unread`.
+        """Yield task messages from all queues, and append incomplete scans to `unread`.
 
         Args:
             rules_out: Returns whether an incomplete scan has missed nothing of interest. It is

@@ -26,6 +26,9 @@ UNSUCCESSFUL: Final = ("failure", "lost", "revoked", "rejected", "expected")
 IGNORED: Final = "ignored"
 """Celery does not count an ignored task toward its chord."""
 
+UNLOCK: Final = "celery.chord_unlock"
+GROUP: Final = "celery.group"
+
 TASK_STEP: Final = "task"
 GROUP_STEP: Final = "group"
 HEADER_STEP: Final = "chord_header"

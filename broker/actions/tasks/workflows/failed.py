@@ -6,15 +6,17 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
+from broker.actions.tasks.model.verdict import ACCIDENTS
 from broker.actions.tasks.timeline.history import HistoryReader, SearchBudget
 from broker.actions.tasks.timeline.traces import Trace
+from broker.actions.tasks.timeline.views import TaskLine
+from broker.actions.tasks.workflows.outcomes import WorkflowOutcomes
 from broker.actions.tasks.workflows.views import FailedStep, FailedWorkflow
-from broker.client import Client, TaskRun
+from broker.client import Client
 from broker.client.session.checks import chunked
-from broker.client.tasks.workflow_outcomes import ACCIDENTS, find_outcomes
 from broker.wire.base import convert_struct
 from broker.wire.task_ends import FAILED, EndState, is_derived_id, is_failed_body
-from broker.wire.tasks import TaskFilter
+from broker.wire.tasks import TaskFilter, matches_task_name
 
 FAILURES_MAX: Final = 5000
 REMOVED_MAX: Final = 500
@@ -23,26 +25,43 @@ ROOTS_PER_SEARCH: Final = 50
 TIME_BUDGET_S: Final = 5.0
 
 
-def find_failed_workflows(client: Client, limit: int) -> tuple[list[FailedWorkflow], list[str]]:
+def find_failed_workflows(
+    client: Client, limit: int, name: str, since_ms: int
+) -> tuple[list[FailedWorkflow], list[str]]:
     """Return up to `limit` workflows, newest failure first, and notes on what was skipped."""
     limits = SearchBudget(TIME_BUDGET_S)
     past = HistoryReader(client, limits)
-    failures = past.runs(TaskFilter(states=FAILED), FAILURES_MAX)
-    removed = past.runs(TaskFilter(states=(EndState.REVOKED,)), REMOVED_MAX).traces
+    failures = past.runs(TaskFilter(since_ms=since_ms, states=FAILED), FAILURES_MAX)
+    removed = past.runs(
+        TaskFilter(since_ms=since_ms, states=(EndState.REVOKED,)), REMOVED_MAX
+    ).traces
     traces = failures.traces + [each for each in removed if each.line.message.startswith(ACCIDENTS)]
     traces.sort(key=lambda each: -(each.line.ended_ms or 0))
     if len(removed) == REMOVED_MAX:
         limits.note_gap(f"Only the newest {REMOVED_MAX} removed tasks were searched for workflows.")
-    steps = list(islice(_failed_steps(client, traces, limits), limit))
-    if past.is_kept and not failures.is_complete and len(steps) < limit:
+    rows = (_view(step, past, limits) for step in _failed_steps(client, traces, limits))
+    named = (
+        e
+        for e in rows
+        if not name or any(matches_task_name(n, name) for n in (e.name, e.step.task))
+    )
+    found = list(islice(named, limit))
+    if past.is_kept and not failures.is_complete and len(found) < limit:
         count = len(failures.traces)
         limits.note_gap(f"Only the newest {count:,} failed runs were searched for workflows.")
-    return [_view(step, past, limits) for step in steps], limits.gaps
+    return found, limits.gaps
 
 
-def _failed_steps(client: Client, failures: list[Trace], limits: SearchBudget) -> Iterator[TaskRun]:
-    roots = {_root_of(each): each.line.ended_ms or 0 for each in failures}  # the oldest one's time
-    workflows = {_root_of(each) for each in failures if _is_step(each)}
+def _failed_steps(
+    client: Client, failures: list[Trace], limits: SearchBudget
+) -> Iterator[TaskLine]:
+    roots = {
+        each.line.root_id: each.line.ended_ms or 0 for each in failures
+    }  # the oldest one's time
+    # An unsent body is the root of its errbacks, which are not steps.
+    bodies = {t.line.task_id for t in failures if is_failed_body(t.line.sent_ms, t.line.error)}
+    sent = (t for t in failures if not (t.line.parent_id and t.line.root_id in bodies))
+    workflows = {each.line.root_id for each in sent if _is_step(each)}
     # The parts of a group that no task has sent have separate roots.
     linked = {
         each.line.task_id: {each.line.group_id, *(id for f in each.followers for id in f.ids)}
@@ -50,7 +69,7 @@ def _failed_steps(client: Client, failures: list[Trace], limits: SearchBudget) -
     }
     listed: set[str] = set()
     for batch in chunked(filter(workflows.__contains__, roots), ROOTS_PER_SEARCH):
-        found = find_outcomes(client, {id: roots[id] for id in batch}, limits.search_deadline())
+        found = WorkflowOutcomes(client, {id: roots[id] for id in batch}, limits.search_deadline())
         if found.unchecked:
             limits.note_gap("The search timed out before checking every failed workflow.")
         steps = list(filter(None, map(found.failed.get, batch)))
@@ -63,19 +82,15 @@ def _failed_steps(client: Client, failures: list[Trace], limits: SearchBudget) -
                 yield step
 
 
-def _root_of(trace: Trace) -> str:
-    return trace.line.root_id or trace.line.task_id
-
-
 def _is_step(trace: Trace) -> bool:
     """An operator's retry has a parent too, which does not make a single task a workflow."""
     line = trace.line
-    has_sender = _root_of(trace) != line.task_id and not is_derived_id(line.task_id)
+    has_sender = line.root_id != line.task_id and not is_derived_id(line.task_id)
     is_body = is_failed_body(line.sent_ms, line.error)
     return bool(line.group_id or trace.followers or has_sender or is_body)
 
 
-def _view(step: TaskRun, past: HistoryReader, limits: SearchBudget) -> FailedWorkflow:
+def _view(step: TaskLine, past: HistoryReader, limits: SearchBudget) -> FailedWorkflow:
     name = step.task
     if step.root_id != step.task_id and not limits.is_exhausted():
         first = past.runs(TaskFilter(task_id=step.root_id), 1).traces

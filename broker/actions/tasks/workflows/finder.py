@@ -17,13 +17,13 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from broker.actions.tasks.model.steps import Layout
 from broker.actions.tasks.timeline import views
-from broker.actions.tasks.timeline.groups import GROUP, GroupCollector
+from broker.actions.tasks.timeline.groups import GroupCollector
 from broker.actions.tasks.timeline.history import HistoryReader, SearchBudget
-from broker.actions.tasks.timeline.steps import Layout
 from broker.actions.tasks.timeline.summaries import state_text
 from broker.actions.tasks.timeline.traces import current_traces
-from broker.actions.tasks.timeline.views import GroupStory
+from broker.actions.tasks.timeline.views import GROUP, GroupStory
 from broker.actions.tasks.workflows import views as kinds
 from broker.actions.tasks.workflows.queue_scan import QueueScan
 from broker.actions.tasks.workflows.views import OpenWorkflows, Workflow
@@ -31,7 +31,7 @@ from broker.client import Client
 from broker.task_model.chord_keys import CHORD_KEY
 from broker.wire.queues import MessageView
 from broker.wire.results import FoundChords, ListChords
-from broker.wire.tasks import TaskFilter
+from broker.wire.tasks import TaskFilter, matches_task_name
 
 RUNS_MAX: Final = 1000
 """Maximum number of finished runs read for each workflow."""
@@ -57,13 +57,13 @@ class WorkflowFinder:
         self._pages_left = PAGES_MAX
         self._now_ms = int(time.time() * 1000)
 
-    def find(self, limit: int) -> OpenWorkflows:
+    def find(self, limit: int, name: str, since_ms: int) -> OpenWorkflows:
         """Return up to `limit` workflows, preferring those whose tasks were sent earliest."""
         found: list[Workflow] = []
         checked: set[str] = set()
         has_more = False
         for candidate in heapq.merge(self._queued(), *self._stored()):
-            if candidate.id in checked:
+            if candidate.id in checked or 0 < candidate.sent_ms < since_ms:
                 continue
             if has_more := len(found) >= limit or self._is_out_of_time():
                 break
@@ -76,7 +76,8 @@ class WorkflowFinder:
                 workflow = None if is_part else self._chain(message)
             else:
                 workflow = self._group(candidate.id)
-            found += [workflow] if workflow is not None else []
+            if workflow is not None and (workflow.started_ms or 0) >= since_ms:
+                found += [workflow] * (not name or matches_task_name(workflow.name, name))
         found.sort(key=lambda each: each.started_ms or 0)
         return OpenWorkflows(
             workflows=found, has_more=has_more, now_ms=self._now_ms, gaps=self._limits.gaps

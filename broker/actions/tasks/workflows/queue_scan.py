@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from broker.actions.tasks.timeline.groups import UNLOCK
 from broker.actions.tasks.timeline.history import SearchBudget
 from broker.actions.tasks.timeline.queues import (
     PREVIEW,
@@ -15,6 +14,7 @@ from broker.actions.tasks.timeline.queues import (
     note_partial_scans,
 )
 from broker.actions.tasks.timeline.traces import body_of
+from broker.actions.tasks.timeline.views import UNLOCK
 from broker.client import Client
 from broker.task_model.followers import followers_in
 from broker.wire.queues import MessageView
@@ -46,7 +46,7 @@ class QueueScan(QueueReader):
         note_partial_scans(limits, self._unread)
 
     def search(
-        self, window: Window, preview: int, unread: list[PartialScan]
+        self, window: Window, preview: int, unread: list[PartialScan], rules_out: object = None
     ) -> Iterator[MessageView]:
         unread += self._unread
         return iter(self.selected)

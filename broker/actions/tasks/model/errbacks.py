@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from broker.actions.tasks.stages.graph import LAYOUTS_MAX, Graph, Node
+from broker.actions.tasks.model.graph import LAYOUTS_MAX, Graph, Node
 from broker.actions.tasks.stages.views import FAILURE, NOT_RUN, TRIGGERED
 from broker.task_model.links import is_errback_call
 from broker.task_model.workflows import TASK, parse_links, parse_signature
@@ -34,7 +34,7 @@ def find_errbacks(graph: Graph) -> list[Node]:
         if node.parent in sent or (node.awaited and all(each in sent for each in node.awaited)):
             sent[node] = None
         elif node.parent in failed and node.traces and not node.awaited:
-            line = node.traces[0].line
+            line = next((t for t in node.traces if t.line.parent_id), node.traces[0]).line
             has_id = is_errback_call(line.parent_id, line.group_id, line.arguments)
             if node.task in declared or has_id:
                 sent[node] = None

@@ -11,8 +11,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
 
 from broker.actions.tasks.timeline import views
-from broker.actions.tasks.timeline.groups import GROUP
-from broker.actions.tasks.timeline.views import TaskLine
+from broker.actions.tasks.timeline.views import GROUP, TaskLine
 from broker.task_model import workflows
 from broker.task_model.followers import header_id_of
 from broker.wire.task_ends import Follower, sanitize_name

@@ -13,23 +13,30 @@ a task that calls `replace` passes its ID on to a different step.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
+from msgspec.structs import replace
+
+from broker.actions.tasks.model.steps import Layout
 from broker.actions.tasks.stages.views import ACTIVE, NOT_RUN, REPLACED, STOPPING, SUCCESS
 from broker.actions.tasks.timeline import views
-from broker.actions.tasks.timeline.groups import GROUP, UNLOCK
-from broker.actions.tasks.timeline.steps import Layout
 from broker.actions.tasks.timeline.traces import Trace, age_key, current_traces
-from broker.actions.tasks.timeline.views import TaskLine
+from broker.actions.tasks.timeline.views import GROUP, UNLOCK, TaskLine
 from broker.task_model.followers import EDGE_SIGNATURES
-from broker.wire.task_ends import FOLLOWERS_MAX, REPLACED_TEXT, Follower, is_failed_body
+from broker.wire.task_ends import (
+    FOLLOWERS_MAX,
+    REPLACED_TEXT,
+    SHORTENED_TEXT,
+    Follower,
+    is_derived_id,
+    is_failed_body,
+)
 
 LAYOUTS_MAX: Final = 200
 """Maximum number of messages whose links are laid out. The others contribute their followers."""
-"""The message of the `Ignore` that Celery's `Task.replace` raises."""
-_BLOCKING: Final = frozenset((*STOPPING, views.IGNORED, NOT_RUN))
+_BLOCKING: Final = frozenset((*STOPPING, NOT_RUN))
 _PENDING: Final = frozenset((*ACTIVE, views.NOT_SENT))
 
 T = TypeVar("T", bound=Hashable)
@@ -51,6 +58,16 @@ class Node:
     group: Node | None = None  #: the outermost group that contains it
     is_header: bool = False
     is_retried: bool = False
+    ends_chain: bool = False  #: it has not failed, but has left later steps unsent
+    chord_body: Follower | None = None  #: waits for it, or for the end of its chain
+
+    @property
+    def message(self) -> str:
+        return self.line.message if self.line else ""
+
+    @property
+    def chord_id(self) -> str:
+        return self.chord_body.header_id if self.chord_body else ""
 
     @property
     def earlier(self) -> list[Node]:
@@ -85,17 +102,24 @@ class Graph:
     """The steps of a workflow in execution order, each with its state."""
 
     def __init__(
-        self, traces: Sequence[Trace], sizes: Mapping[str, int], *, is_changing: bool = False
+        self,
+        traces: Sequence[Trace],
+        sizes: Mapping[str, int],
+        *,
+        is_changing: bool = False,
+        completed: Collection[str] = (),
     ) -> None:
         """Build the graph.
 
         Args:
             sizes: The number of parts of each chord, by group ID, if it is known.
             is_changing: Tasks finished during the read, so their successors may be missing.
+            completed: IDs of the tasks that have succeeded without a run that shows it.
         """
         self.is_changing = is_changing
         self.omits_steps = False  #: there may be more unsent steps
         self._nodes: dict[str, Node] = {}
+        self._later: dict[Node, list[Node]] = {}
         self._replaced: dict[str, list[Node]] = {}
         self._sizes = Counter(sizes)
         self._unlocks = {each.line.task_id for each in traces if each.line.task == UNLOCK}
@@ -116,7 +140,7 @@ class Graph:
             self._add(trace)
         found = [node for node in self._nodes.values() if node.traces]
         for node in found:
-            _choose_line(node)
+            _choose_line(node, completed)
         for node in found:
             self._link_parent(node)
             for trace in node.traces:
@@ -135,6 +159,18 @@ class Graph:
 
     def find(self, id: str) -> Node | None:
         return self._nodes.get(self._originals.get(id, id))
+
+    def sent_after(self, node: Node) -> list[Node]:
+        """Return the tasks that were sent as the later steps of a node, up to its chord's body."""
+        if not self._later:
+            for each in self.nodes:
+                for earlier in each.awaited or filter(None, [each.group]):
+                    self._later.setdefault(earlier, []).append(each)
+        ends = {node.group and node.group.id, *(node.chord_body.ids if node.chord_body else ())}
+        later = dependency_order(
+            [node], lambda each: (n for n in self._later.get(each, ()) if n.id not in ends)
+        )
+        return [each for each in later if each.was_sent and each is not node]
 
     def _node(self, id: str, task: str = "") -> Node:
         id = self._originals.get(id, id)
@@ -188,6 +224,7 @@ class Graph:
     def _link_followers(self, node: Node, trace: Trace) -> None:
         if trace.line.group_index is not None and node.state != REPLACED:
             self._join(node, trace.line.group_id, trace.line.group_index, trace)
+        node.chord_body = node.chord_body or enclosing_body(trace.line, trace.followers)
         last = node.next if node.state == REPLACED and node.next else node
         for each in trace.followers:
             is_group = each.task == GROUP
@@ -203,6 +240,8 @@ class Graph:
                 last = header
             self._order(last, step)
             last = step
+        if node.group and node.group.id == node.chord_id:
+            node.group.is_header, node.group.next = True, node.group.next or node.next
 
     def _join(self, node: Node, id: str, index: int, trace: Trace) -> None:
         # If a chord's body is a group, Celery gives its members the group ID of the header.
@@ -219,7 +258,7 @@ class Graph:
         is_whole: dict[tuple[Follower, ...], bool] = {}
         left = LAYOUTS_MAX
         for node in found:
-            is_open = node.state in _BLOCKING or node.state in _PENDING
+            is_open = node.state in _BLOCKING or node.state in _PENDING or node.ends_chain
             if not is_open and not node.is_retried:
                 continue
             trace = next((each for each in node.traces if each.links), node.traces[0])
@@ -285,37 +324,54 @@ class Graph:
     def _infer_states(self) -> None:
         """Decide why each step without a run or message has none."""
         senders = {node.parent for node in self.nodes}
+        units = {node.group or node for node in senders if node}
+        groups = {node.group for node in self.nodes if node.count}
         for node in self.nodes:
             if node.was_sent or (node.state and node.line is None):
                 continue
             awaited = {each.state for each in node.awaited}
             if node.line is None and node in senders:
                 node.state = views.UNKNOWN
-            elif awaited & _BLOCKING:
+            elif awaited & _BLOCKING or any(each.ends_chain for each in node.awaited):
                 node.state = NOT_RUN
             elif awaited & _PENDING or self.is_changing:
                 node.state = views.NOT_SENT
             elif node.line is None:
-                node.state = views.UNKNOWN
+                # Such a group was empty, or Celery sent it under another ID.
+                is_empty = not node.count and node not in groups
+                is_passed = is_empty and any((each.group or each) in units for each in node.earlier)
+                node.state = SUCCESS if is_passed else views.UNKNOWN
             # Otherwise a chord has failed although no part has, so its body keeps that error.
 
 
-def has_retry_id(line: TaskLine) -> bool:
-    """Return whether an ID is a version 5 UUID, like that of a retry that was not forced."""
-    return line.task_id[13:15] == "-5"
+def enclosing_body(task: TaskLine, followers: tuple[Follower, ...]) -> Follower | None:
+    """Return the body of the chord that a task or its chain is a part of."""
+    if followers and task.group_index is not None:
+        # If the body is a chord, the followers name only the header of that later chord.
+        return replace(followers[0], header_id=task.group_id)
+    groups = {task.group_id}
+    for each in followers:
+        if each.header_id and each.header_id in groups:
+            return each
+        if each.group_id != each.header_id:
+            groups.add(each.group_id)
+    return None
 
 
 def _sent_ms(node: Node) -> int:
     return age_key(node.traces[0])[0]
 
 
-def _choose_line(node: Node) -> None:
+def _choose_line(node: Node, completed: Collection[str]) -> None:
     trace = node.traces[-1]
     if len(node.traces) > 1 and node.state != REPLACED:
         current, retried = current_traces(node.traces), {t.line.parent_id for t in node.traces}
         latest = (each for id, each in current.items() if id not in retried)
         trace = max(latest, key=age_key, default=trace)
     node.line, node.task, node.state = trace.line, trace.line.task, node.state or trace.line.state
+    node.ends_chain = node.state == views.IGNORED or node.message == SHORTENED_TEXT
+    if node.state != REPLACED and trace.line.task_id in completed:
+        node.state, node.ends_chain = SUCCESS, not trace.line.group_id
 
 
 def _retried_ids(traces: Sequence[Trace]) -> dict[str, str]:
@@ -327,7 +383,7 @@ def _retried_ids(traces: Sequence[Trace]) -> dict[str, str]:
         if run is None or run.task != line.task or line.group_id:
             continue
         is_later = (line.sent_ms or 0) > (run.ended_ms or 1 << 62)
-        if has_retry_id(line) or (is_later and run.arguments == line.arguments):
+        if is_derived_id(line.task_id) or (is_later and run.arguments == line.arguments):
             originals[line.task_id] = originals.get(run.task_id, run.task_id)
     # After a redrive, the next step of a chain can look the same.
     later = {

@@ -1,0 +1,112 @@
+"""Finds out where workflows have stopped, many per search and without reading their successes.
+
+Here, a workflow is a root task with all of its descendants. Nothing is stored for this purpose: the
+history keeps each failure together with its retry and the later runs of its ID.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import closing
+from math import inf
+from typing import Final
+
+from msgspec.structs import replace
+
+from broker.actions.tasks.model.graph import Graph
+from broker.actions.tasks.model.verdict import Verdict
+from broker.actions.tasks.stages import views
+from broker.actions.tasks.timeline.history import DETAILS_MAX, completed_ids, read_failure
+from broker.actions.tasks.timeline.traces import Trace, trace_of_row
+from broker.actions.tasks.timeline.views import TaskLine
+from broker.client import Client
+from broker.client.session.checks import chunked
+from broker.wire.task_ends import EXPECTED, FINAL_STATES, STOPPED
+from broker.wire.tasks import ROOTS_MAX, TaskFilter
+
+PAGE: Final = 250
+STOPPED_MAX: Final = 2000
+"""Number of a workflow's unsuccessful runs after which only its failures are still checked."""
+
+
+class WorkflowOutcomes:
+    """The workflows that have not run to their end, by root ID."""
+
+    def __init__(self, client: Client, roots: Mapping[str, int], deadline: float) -> None:
+        """Check each root from its Unix time in ms on, until a `time.monotonic` deadline."""
+        self._client, self._deadline = client, deadline
+        self.failed: dict[str, TaskLine] = {}  #: a step that still needs a retry
+        self.canceled: set[str] = set()  #: stopped on purpose, as by a revocation
+        self.unchecked: set[str] = set()  #: the time ran out
+        for batch in chunked(sorted(roots, key=roots.__getitem__, reverse=True), ROOTS_MAX):
+            self._check({id: roots[id] for id in batch})
+
+    def _check(self, roots: dict[str, int]) -> None:
+        others: dict[str, list[Trace]] = {}
+        failing: dict[str, int] = {}  #: since the oldest failure
+        for id, runs in self._search(TaskFilter(states=STOPPED), left := dict(roots)):
+            others[id] = [each for each in runs if each.line.state not in views.FAILED]
+            ends = [each.line.ended_ms or 0 for each in runs if each.line.state in views.FAILED]
+            failing |= {id: min(ends)} if ends else {}
+            if len(runs) > STOPPED_MAX:
+                failing[id] = left.pop(id)
+        repeats: dict[str, list[Trace]] = {}
+        judged: dict[str, int] = {}
+        for id, repeats[id] in self._search(TaskFilter(states=FINAL_STATES, repeats=True), failing):
+            # Older runs cannot repair a failure, so a long search can end at the first one.
+            if len(repeats[id]) >= max(PAGE, 2 * judged.get(id, 0)):
+                judged[id] = len(repeats[id])
+                if self._judge(id, others[id] + repeats[id], is_whole=False):
+                    del failing[id], others[id]
+        for id in others.keys() - self.unchecked:
+            self._judge(id, others[id] + repeats.get(id, []), is_whole=True)
+
+    def _judge(self, id: str, runs: list[Trace], *, is_whole: bool) -> bool:
+        """Record a workflow's verdict, and return whether it has failed."""
+        # Only the message of a failed task shows whether its failed child is an errback.
+        failed = {t.line.task_id: at for at, t in enumerate(runs) if t.line.state in views.FAILED}
+        senders = {runs[at].line.parent_id for at in failed.values() if runs[at].line.group_id}
+        for at in [failed[each] for each in senders & failed.keys()][:DETAILS_MAX]:
+            failure = read_failure(self._client, runs[at].line)
+            runs[at] = runs[at]._replace(links=failure and failure.embed)
+        completed: set[str] = set()
+        while time.monotonic() < self._deadline:
+            with closing(Graph(runs, {}, completed=completed)) as graph:
+                verdict = Verdict(graph)
+                if more := completed_ids(self._client, verdict.causes, runs) - completed:
+                    completed |= more
+                    continue
+                if (line := verdict.failed_run) and (is_whole or line.sent_ms):
+                    self.failed[id] = line
+                elif is_whole and _is_canceled(verdict, id):
+                    self.canceled.add(id)
+                return id in self.failed
+        self.unchecked.add(id)
+        return False
+
+    def _search(
+        self, wanted: TaskFilter, roots: Mapping[str, int]
+    ) -> Iterator[tuple[str, list[Trace]]]:
+        """After each page, yield its roots with their runs so far. The caller may remove roots."""
+        found: dict[str, list[Trace]] = {}
+        after: tuple[int, ...] | None = ()
+        while roots and after is not None:
+            if time.monotonic() >= self._deadline:
+                self.unchecked.update(roots)
+                return
+            wanted = replace(wanted, root_ids=tuple(roots), since_ms=max(0, min(roots.values())))
+            page = self._client.tasks._search_page(wanted, after, PAGE)
+            after, changed = page.next, {}
+            for row in page.rows:
+                if row.ended_ms >= roots.get(id := row.end.root_id or row.end.task_id, inf):
+                    changed[id] = found.setdefault(id, [])
+                    found[id].append(trace_of_row(row))
+            yield from changed.items()
+
+
+def _is_canceled(verdict: Verdict, id: str) -> bool:
+    """A job has finished if its last step raises an expected error, but not if it was merged."""
+    if verdict.state == views.STOPPED:
+        return any(node.state != EXPECTED or node.next for node in verdict.causes)
+    return any(node.id == id and node.state == "merged" for node in verdict.steps)

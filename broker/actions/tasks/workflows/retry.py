@@ -1,0 +1,89 @@
+"""Selects the failed steps of a workflow for a retry, and finds the obstacles to completing it."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from math import inf
+from typing import Final
+
+from msgspec.structs import replace
+
+from broker.actions.tasks.model.graph import Graph
+from broker.actions.tasks.model.verdict import Verdict as WorkflowVerdict
+from broker.actions.tasks.stages.reader import WorkflowReader
+from broker.actions.tasks.timeline.history import SearchBudget
+from broker.client import Client, TaskRun
+from broker.client.tasks.again import RUNS_MAX, ProgressReporter, Selection, Verdict, select_retries
+from broker.client.tasks.retry_effects import UNKNOWN_CHAIN, EffectReader
+from broker.wire.task_ends import EXPECTED, STATE_NAMES, is_failed_body
+from broker.wire.tasks import TaskFilter
+
+MARGIN_MS: Final = 60_000
+"""How long before the first run of a workflow its failed chord body may have been recorded."""
+_STOPPED: Final = {
+    "revoked": "was revoked or has expired, so it and its later steps must be sent again",
+    EXPECTED: "raised an error that it declares in `throws`: retry it with the state 'expected'",
+}
+_UNSENT: Final = (Verdict.WITHOUT_MESSAGE, Verdict.WITHOUT_QUEUE, Verdict.UNVERIFIED)
+
+
+def select_steps(
+    client: Client, id: str, wanted: TaskFilter, say: ProgressReporter
+) -> tuple[Selection, list[str], dict[str, list[str]]]:
+    """Return the failed steps that match a filter, warnings, and the steps that each would repeat.
+
+    Failed errbacks are not steps, and chord bodies that were never sent need no retry.
+
+    Raises:
+        NotFound: The ID is unknown.
+    """
+    say("reading the workflow")
+    with closing(WorkflowReader(client, id, SearchBudget(inf), RUNS_MAX).read_runs()) as graph:
+        return _select(client, graph, wanted, say)
+
+
+def _select(
+    client: Client, graph: Graph, wanted: TaskFilter, say: ProgressReporter
+) -> tuple[Selection, list[str], dict[str, list[str]]]:
+    verdict, traces = WorkflowVerdict(graph), [t for node in graph.nodes for t in node.traces]
+    lines, errbacks = [each.line for each in traces], set(verdict.errbacks)
+    roots = {line.root_id for line in lines}
+    groups = {f.task_id: f.group_id for each in traces for f in each.followers}
+    groups |= {line.task_id: line.group_id for line in lines if line.group_id}
+    chords: dict[tuple[str, int], str] = {}  #: the chord whose failure each unsent body records
+
+    def is_step(run: TaskRun) -> bool:
+        node = graph.find(run.task_id)
+        if not is_failed_body(run.sent_ms, run.error):
+            return run.root_id in roots and node not in errbacks
+        # The error names the failed part. The body's own chord may be a later one, and unsent.
+        part = run.message.removeprefix("Dependency ").partition(" raised")[0]
+        own = next((each.id for each in (node.awaited if node else ()) if each.is_header), "")
+        chords[run.task_id, run.ended_ms] = group = groups.get(part) or own
+        return bool(group)
+
+    since_ms = min((line.ended_ms or line.sent_ms or 0 for line in lines), default=0) - MARGIN_MS
+    chosen = select_retries(
+        client, replace(wanted, since_ms=max(wanted.since_ms, since_ms)), say, is_step
+    )
+    reader, selected = EffectReader(client), {STATE_NAMES[state] for state in wanted.states}
+    warnings = [
+        f"step {node.task} {_STOPPED[node.state]}"
+        for node in verdict.steps
+        if node.state in _STOPPED and node.state not in selected
+    ]
+    repeated = {}
+    for run, decision in list(chosen.verdicts.items()):
+        node = graph.find(run.task_id)
+        if group := chords.get((run.task_id, run.ended_ms)):
+            del chosen.verdicts[run]
+            warnings += [reader.chord_state(group).warning(run.task)] * (decision in _UNSENT)
+        elif decision in _UNSENT:
+            warnings.append(f"step {run.task} is skipped, so its later steps will not run")
+        elif decision is Verdict.SENT and node and node.line:
+            repeated[run.new_id] = [
+                each.task for each in graph.sent_after(node) if each.task in run.links.steps
+            ]
+            if not run.links.is_known and node.chord_body and not node.line.group_id:
+                warnings.append(f"step {run.task} {UNKNOWN_CHAIN}")
+    return chosen, warnings, repeated
