@@ -177,7 +177,7 @@ def test_part_that_is_completed_from_outside_has_succeeded(shop: Shop) -> None:
         id="outside", group=body.parent.id, group_index=0, chord=shop.total().set(task_id=body.id)
     )
     shop.app.backend.mark_as_done("outside", 1, request)
-    wait_for(shop, body.id, "success", "[fetch+ part+] | total+")
+    wait_for(shop, "outside", "success", "[fetch+ part+] | total+")
 
 
 def test_failed_step_that_is_completed_from_outside_leaves_the_list(shop: Shop) -> None:

@@ -14,7 +14,9 @@ from click.testing import CliRunner
 from broker.actions.tasks.list_schedules import ListSchedule, ListScheduleWarnings
 from broker.actions.tasks.list_workflows import ListWorkflows
 from broker.actions.tasks.retry import Again, retry_task
+from broker.actions.tasks.retry_many import RunAgain
 from broker.actions.tasks.schedule_entries import PauseEntry, RunEntry
+from broker.actions.tasks.workflows import outcomes
 from broker.cli import cli
 from broker.client.tasks import workflow_outcomes
 from kombu_transport.beat import RaftMQScheduler
@@ -142,6 +144,21 @@ def test_ignore_fails_a_chord_but_finishes_a_chain_or_a_replacement(shop):
     ):
         with closing(Job(shop, f"ignore {name}", workflow)) as job:
             job.run(state)
+
+
+def test_long_search_of_failures_ends_with_the_same_verdict(shop, tmp_path, monkeypatch):
+    monkeypatch.setattr(outcomes, "PAGE", 2)
+    monkeypatch.setattr(outcomes, "STOPPED_MAX", 3)
+    fixed = tmp_path / "fixed"
+    parts = [shop.part(fixed=str(fixed)) for _ in range(6)]
+    with closing(Job(shop, "many", group(parts, app=shop.app))) as job:
+        job.run("failed")
+        id = job.runs()[0].task_id
+        shop.stages(id, lambda found: found.failed_steps == 6)
+        job.wait_for("failed")
+        fixed.touch()
+        RunAgain(workflow=id).act(shop.client)
+        job.wait_for("finished")
 
 
 def test_warning_stays_if_a_retry_cannot_complete_the_chord(shop, tmp_path):

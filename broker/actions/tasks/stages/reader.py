@@ -26,6 +26,7 @@ from broker.actions.tasks.timeline.history import (
     SearchBudget,
     completed_ids,
     is_valid_result_key,
+    latest_ended,
     read_failure,
 )
 from broker.actions.tasks.timeline.queues import (
@@ -96,7 +97,7 @@ class WorkflowReader:
         traces, sizes = list(self._traces.values()), self._chord_sizes()
         graph = Graph(traces, sizes, is_changing=is_changing)
         unsuccessful = [node for node in graph.nodes if node.state in (*STOPPING, views.IGNORED)]
-        if completed := completed_ids(self._client, unsuccessful, traces):
+        if completed := completed_ids(self._client, latest_ended(unsuccessful), traces):
             graph.close()
             graph = Graph(traces, sizes, is_changing=is_changing, completed=completed)
         with closing(graph):

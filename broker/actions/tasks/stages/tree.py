@@ -39,7 +39,8 @@ def _is_sent_by_code(node: Node) -> bool:
     """Return whether a task was sent by its parent's own code, and not as its next step."""
     if (parent := node.parent) is None or node.awaited or not parent.was_sent:
         return False
-    return parent.state != REPLACED and not (parent.next and node.group)
+    is_step = node.state == REPLACED and node.next is parent.next  # its heir has the planned ID
+    return not (is_step or parent.state == REPLACED or (parent.next and node.group))
 
 
 def _group_of(node: Node) -> list[Node]:

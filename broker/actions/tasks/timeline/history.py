@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from math import inf
 from typing import Any, Final, NamedTuple, cast
 
@@ -156,27 +156,33 @@ def read_failure(client: Client, line: TaskLine) -> Failure | None:
     return None
 
 
-def completed_ids(client: Client, steps: Sequence[Node], seen: Sequence[Trace]) -> set[str]:
-    """Return the IDs of the latest of these steps that have succeeded without a run in `seen`.
+def latest_ended(steps: Iterable[Node]) -> list[Node]:
+    """Return the `DETAILS_MAX` steps that have ended last."""
+    ended = {node: node.line.ended_ms for node in steps if node.line and node.line.ended_ms}
+    return sorted(ended, key=ended.__getitem__)[-DETAILS_MAX:]
+
+
+def completed_ids(client: Client, steps: Iterable[Node], seen: Iterable[Trace]) -> set[str]:
+    """Return the IDs of these steps that have succeeded without a run in `seen`.
 
     Either the application has stored a success, or a forced retry has finished. Only a note has the
     random ID of such a retry.
     """
-    ended = [(n.line, n.traces) for n in steps if n.line and n.line.ended_ms]
-    ended = sorted(ended, key=lambda each: -(each[0].ended_ms or 0))[:DETAILS_MAX]
-    lines, found = [line for line, _ in ended], set()
-    stored = {t.line.task_id: t for t in _read_results(client, [each.task_id for each in lines])}
-    for line, traces in ended:
-        own = [each for each in traces if each.line.task_id == line.task_id]
-        if (result := stored.get(line.task_id)) and current_line(own, [result]).state == "success":
-            found.add(line.task_id)
-    retries = {retry_id(cast(TaskRun, line)): line.task_id for line in lines}
+    lines = {node.line.task_id: (node.line, node.traces) for node in steps if node.line}
+    found = set()
+    for ids in chunked(lines, RESULTS_PER_REQUEST):
+        for result in _read_results(client, ids):
+            own = [
+                t for t in lines[result.line.task_id][1] if t.line.task_id == result.line.task_id
+            ]
+            if result.line.state == "success" == current_line(own, [result]).state:
+                found.add(result.line.task_id)
+    retries = {retry_id(cast(TaskRun, line)): id for id, (line, _) in lines.items()}
     notes = zip(retries, read_retry_notes(client, retries), strict=True)
     forced = {note.task_id: retries[id] for id, note in notes if note and note.task_id != id}
-    for id in forced.keys() & {each.line.task_id for each in seen}:
-        del forced[id]
-    queued = client.find_tasks(forced) if forced else {}
-    return found | {forced[id] for id in forced if not queued[id]}
+    unseen = forced.keys() - {each.line.task_id for each in seen} if forced else set()
+    queued = client.find_tasks(unseen) if unseen else {}
+    return found | {forced[id] for id in unseen if not queued[id]}
 
 
 def is_valid_result_key(key: str) -> bool:

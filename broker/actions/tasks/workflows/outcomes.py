@@ -9,15 +9,21 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import closing
+from itertools import chain
 from math import inf
 from typing import Final
 
 from msgspec.structs import replace
 
-from broker.actions.tasks.model.graph import Graph
+from broker.actions.tasks.model.graph import Graph, Node
 from broker.actions.tasks.model.verdict import Verdict
 from broker.actions.tasks.stages import views
-from broker.actions.tasks.timeline.history import DETAILS_MAX, completed_ids, read_failure
+from broker.actions.tasks.timeline.history import (
+    DETAILS_MAX,
+    completed_ids,
+    latest_ended,
+    read_failure,
+)
 from broker.actions.tasks.timeline.traces import Trace, trace_of_row
 from broker.actions.tasks.timeline.views import TaskLine
 from broker.client import Client
@@ -57,33 +63,49 @@ class WorkflowOutcomes:
             # Older runs cannot repair a failure, so a long search can end at the first one.
             if len(repeats[id]) >= max(PAGE, 2 * judged.get(id, 0)):
                 judged[id] = len(repeats[id])
-                if self._judge(id, others[id] + repeats[id], is_whole=False):
+                self._judge({id: others[id] + repeats[id]})
+                if id in self.failed and self.failed[id].sent_ms:
                     del failing[id], others[id]
-        for id in others.keys() - self.unchecked:
-            self._judge(id, others[id] + repeats.get(id, []), is_whole=True)
+        self._judge(
+            {
+                id: runs + repeats.get(id, [])
+                for id, runs in others.items()
+                if id not in self.unchecked
+            }
+        )
 
-    def _judge(self, id: str, runs: list[Trace], *, is_whole: bool) -> bool:
-        """Record a workflow's verdict, and return whether it has failed."""
+    def _judge(self, workflows: dict[str, list[Trace]]) -> None:
+        """Record the verdicts of workflows, and revise those whose causes have been completed."""
+        completed: set[str] = set()
+        while workflows:
+            causes = {id: self._record(id, runs, completed) for id, runs in workflows.items()}
+            steps, seen = chain(*causes.values()), chain(*workflows.values())
+            completed |= (more := completed_ids(self._client, steps, seen) - completed)
+            workflows = {
+                id: workflows[id]
+                for id, nodes in causes.items()
+                if any(node.line and node.line.task_id in more for node in nodes)
+            }
+
+    def _record(self, id: str, runs: list[Trace], completed: set[str]) -> list[Node]:
+        self.failed.pop(id, None)
+        self.canceled.discard(id)
+        if time.monotonic() >= self._deadline:
+            self.unchecked.add(id)
+            return []
         # Only the message of a failed task shows whether its failed child is an errback.
         failed = {t.line.task_id: at for at, t in enumerate(runs) if t.line.state in views.FAILED}
         senders = {runs[at].line.parent_id for at in failed.values() if runs[at].line.group_id}
         for at in [failed[each] for each in senders & failed.keys()][:DETAILS_MAX]:
             failure = read_failure(self._client, runs[at].line)
             runs[at] = runs[at]._replace(links=failure and failure.embed)
-        completed: set[str] = set()
-        while time.monotonic() < self._deadline:
-            with closing(Graph(runs, {}, completed=completed)) as graph:
-                verdict = Verdict(graph)
-                if more := completed_ids(self._client, verdict.causes, runs) - completed:
-                    completed |= more
-                    continue
-                if (line := verdict.failed_run) and (is_whole or line.sent_ms):
-                    self.failed[id] = line
-                elif is_whole and _is_canceled(verdict, id):
-                    self.canceled.add(id)
-                return id in self.failed
-        self.unchecked.add(id)
-        return False
+        with closing(Graph(runs, {}, completed=completed)) as graph:
+            verdict = Verdict(graph)
+            if line := verdict.failed_run:
+                self.failed[id] = line
+            elif _is_canceled(verdict, id):
+                self.canceled.add(id)
+            return latest_ended(verdict.causes)
 
     def _search(
         self, wanted: TaskFilter, roots: Mapping[str, int]
