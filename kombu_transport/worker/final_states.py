@@ -14,10 +14,12 @@ from typing import Any, Final
 from billiard.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 from celery import states
 
+from broker.task_model.original_task import ORIGINAL
 from broker.task_model.status import RUN_FIELD, SLACK_MS, result_time_ms
 from kombu_transport.message import RUN_PROPERTY
 from kombu_transport.worker.dead_letters import requeues_on_timeout
 from kombu_transport.worker.extended_results import omitting_unserializable_arguments
+from kombu_transport.worker.original_results import store_for_original
 from kombu_transport.worker.outcome.calls import BEGAN, REDRIVEN_PROPERTY, has_message
 from kombu_transport.worker.workflows import abilities_of
 
@@ -38,6 +40,8 @@ def keeping_later_outcome(store_result: Callable[..., Any], root: object) -> Cal
                 setattr(context, _HAS_STORED, True)
             elif not hasattr(context, _HAS_STORED) and _is_outdated(self, context, state):
                 return result
+            if hasattr(context, ORIGINAL) and state == states.SUCCESS:
+                store_for_original(self, context, result)
         return store(self, task_id, result, state, *args, **options)
 
     return store_unless_outdated

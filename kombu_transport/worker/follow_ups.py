@@ -23,6 +23,7 @@ from celery import group, maybe_signature
 from celery.exceptions import Reject
 from kombu.exceptions import OperationalError
 
+from broker.task_model.original_task import ORIGINAL
 from broker.task_model.workflows import nodes_in, own_tasks
 from kombu_transport.publishing.retries import IS_FOLLOW_UP, is_temporary, publish_with_retries
 from kombu_transport.publishing.steps import Steps, current_steps, digest_of
@@ -108,8 +109,10 @@ def replacing_reliably(on_replace: Callable[..., Any], root: object) -> Callable
     def send_once(self: Any, /, sig: Any, *args: Any, **options: Any) -> Any:
         context, frozen = self.request, current_steps()
         for task in own_tasks(sig) if frozen else ():
-            if task["options"]["task_id"] == context.id:
-                task["options"].update(call_options(context))
+            if (own := task["options"])["task_id"] == context.id:
+                own.update(call_options(context))
+                if original := context.get(ORIGINAL):  # Celery passes on no headers
+                    own["headers"] = {**(own.get("headers") or {}), ORIGINAL: original}
         # A block of its own, because the finalizer sends a claimed replacement that is frozen.
         with Steps(f"{frozen.key}/frozen" if frozen else None) as steps:
             try:

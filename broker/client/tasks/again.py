@@ -234,7 +234,7 @@ def assign_verdicts(
         letters = find_dead_letters(client, some, places)
         for run, note in zip(some, notes, strict=True):
             own = places.get(run.full_id, [])
-            if run.full_id in successful:
+            if note is None and run.full_id in successful:  # a retry stores its result there too
                 verdicts[run] = Verdict.SUCCEEDED
             elif note is not None or places[run.new_id] or not letters.issuperset(own):
                 verdicts[run] = Verdict.ALREADY

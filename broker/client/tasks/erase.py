@@ -26,10 +26,12 @@ from broker.client.tasks.again import (
     ProgressReporter,
     find_dead_letters,
     latest_final_runs,
+    read_retry_notes,
     remove_dead_letters,
     stored_states,
 )
 from broker.client.tasks.erase_messages import search_queue
+from broker.client.tasks.retry_message import retry_id
 from broker.errors import DeadlineExceeded, InvalidArgument, PreconditionFailed
 from broker.task_model.chord_keys import BODY
 from broker.wire import erasure as wire
@@ -282,6 +284,7 @@ class _Erasure:
         self._delete_dead_letters(letters)
         stored = stored_states(client, ids)
         ids -= {id for id, state in stored.items() if state == "SUCCESS"}
+        ids |= self._with_copied_results(runs, stored.keys() - ids)
         unreadable = [run for run in failed if stored.get(run.full_id, "") is None]
         # A success is never overwritten, so it counts at any time, and under a replacement's name.
         anywhere = [run._replace(task="", ended_ms=0) for run in unreadable]
@@ -290,6 +293,14 @@ class _Erasure:
         ids |= {run.task_id for run in runs if run.state not in (*_UNSUCCESSFUL, EndState.RETRY)}
         self._delete_results(ids)
         self.report_running({run.task_id for run in runs if run.state is EndState.RETRY})
+
+    def _with_copied_results(self, runs: Sequence[Erasable], successful: set[str]) -> set[str]:
+        """Return the successful IDs whose result comes from a retry, so no other run has it."""
+        ids = {
+            retry_id(run): id for run in runs if (id := run.long_id or run.task_id) in successful
+        }
+        notes = read_retry_notes(self._client, ids)
+        return {id for id, note in zip(ids.values(), notes, strict=True) if note is not None}
 
     def report_running(self, ids: set[str]) -> set[str]:
         """Report the running tasks that have a checkpoint, and return their IDs."""

@@ -8,11 +8,16 @@ The new task does not join the original chord, because other result backends wou
 extra part. Instead, a header names the part that it replaces, which RaftMQ's backend uses to repair
 the chord.
 
+Another header names the first failed task, whose stored failure the worker replaces on success. It
+is omitted if a chord waits for the task, because a backend that reads the results of the parts
+would then send the body of a chord that the operator was told to send again.
+
 Only JSON bodies are parsed, and argument values are preserved exactly. Nothing is ever unpickled.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -25,9 +30,11 @@ from msgspec import Raw
 from broker.client.tasks.runs import TaskRun
 from broker.protocol import Content, content_of
 from broker.task_model.links import REPAIRS_PART, read_links
+from broker.task_model.original_task import ORIGINAL, Original, read_original
 from broker.task_model.progress import RESUMES
 from broker.task_model.task_json import UNREADABLE, decode_task_json, encode_task_json
 from broker.task_model.workflows import parse_signature
+from broker.wire.erasure import Erasable
 from broker.wire.queues import DEATHS
 from broker.wire.task_ends import KeptMessage
 from broker.wire.unique import RESENT, UNIQUE
@@ -47,7 +54,7 @@ _CODECS: Final[tuple[tuple[Callable[[bytes], Any], Callable[[Any], bytes]], ...]
 )
 
 
-def retry_id(run: TaskRun) -> str:
+def retry_id(run: TaskRun | Erasable) -> str:
     """Return the deterministic task id for the retry of a failed run."""
     return str(uuid5(_RETRY_ID_NAMESPACE, f"{run.ended_ms} {run.task_id}"))
 
@@ -78,10 +85,14 @@ def build_retry_message(old: Content, new_id: str, *, start_over: bool = False) 
     }
     if UNIQUE in headers:
         headers[RESENT] = True
-    if old.headers.get("group") is not None:
-        links = read_links(old.headers, old.body)
-        if links.chord or not links.is_known:  # a plain group has nothing to repair
-            headers[REPAIRS_PART] = [old.headers["group"], old.headers["id"]]
+    links = read_links(old.headers, old.body)
+    # A plain group has nothing to repair.
+    if old.headers.get("group") is not None and (links.chord or not links.is_known):
+        headers[REPAIRS_PART] = [old.headers["group"], old.headers["id"]]
+    if not links.chord:
+        first = read_original(old.headers.get(ORIGINAL), old.headers["id"])
+        first = first or Original(old.headers["id"], int(time.time() * 1000), new_id)
+        headers[ORIGINAL] = list(first._replace(retry_id=new_id))
     properties = {name: value for name, value in old.properties.items() if name != "expiration"}
     properties["correlation_id"] = new_id
     is_json = properties.get("content_type") == "application/json"

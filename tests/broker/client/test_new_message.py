@@ -9,6 +9,7 @@ import pytest
 from broker.client import Content
 from broker.client.tasks.retry_message import build_retry_message, decode_kept_message
 from broker.protocol import encode_content
+from broker.task_model.original_task import ORIGINAL
 from broker.wire.task_ends import KeptMessage
 
 JSON = {"content_type": "application/json", "expiration": "5000", "correlation_id": "old"}
@@ -49,6 +50,14 @@ def test_rerun_drops_fields_specific_to_original_message() -> None:
     part = {"raftmq_repairs_part": ["g", "s"]}
     chain = [{"task": "ship", "options": {"task_id": "s", "headers": part}}]
     assert json.loads(new.body)[2] == {**links, "chain": chain, "chord": None}
+
+
+def test_series_of_retries_names_its_first_task_unless_the_header_was_copied() -> None:
+    first = build_retry_message(Content(JSON, HEADERS, b"[[], {}, {}]"), "second")
+    _, retried_ms, _ = first.headers[ORIGINAL]
+    assert build_retry_message(first, "third").headers[ORIGINAL] == ["old", retried_ms, "third"]
+    child = Content(JSON, {**first.headers, "id": "child"}, first.body)
+    assert build_retry_message(child, "third").headers[ORIGINAL][0] == "child"
 
 
 @pytest.mark.parametrize("body", [b"x\x9c\xff", b"[[NaN], {}]", b"{}", b""])
