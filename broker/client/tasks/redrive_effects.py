@@ -17,6 +17,10 @@ if TYPE_CHECKING:
 
 LETTERS_MAX: Final = 10_000
 """Maximum number of dead letters whose bodies are read."""
+CHAINED_PART: Final = (
+    "a chord's body will not run, because its failed part is a chain, which a dead letter cannot "
+    "repair: use `raftmq task retry TASK_ID` instead, with --force if the task was already redriven"
+)
 
 
 class ObservedAction:
@@ -28,6 +32,7 @@ class ObservedAction:
         self._use_of = Surroundings(client).use_of
         self._reader = EffectReader(client)
         self._links: list[Links] = []
+        self._warnings: dict[str, None] = {}
         self._is_partial = False
 
     def __call__(self, messages: list[MessageView]) -> ActionResult:
@@ -37,13 +42,27 @@ class ObservedAction:
             left = LETTERS_MAX - len(self._links)
             self._is_partial |= len(ids) > left
             letters = messages_by_id(self._client, queue, ids[:left], PREVIEW_MAX)
-            links = [read_links(each.headers, each.body) for each in letters]
+            links = list(map(self._links_of, letters))
             self._reader.read_chords(links)
             self._links += links
         return self._action(messages)
 
+    def _links_of(self, letter: MessageView) -> Links:
+        links = read_links(letter.headers, letter.body)
+        # The chord has counted the chain's last step as failed, and only a retry marks that step
+        # as its replacement. Such a message has no body.
+        if links.body is None or letter.headers.get("group") == links.chord:
+            return links
+        self._warnings[CHAINED_PART] = None
+        return links._replace(body=_without_steps(links.body))
+
     def effects(self) -> RetryEffects | None:
         """Return the effects of the messages so far, or None if there are none."""
         partial = f"only the first {LETTERS_MAX:,} dead letters were checked for errbacks"
-        found = self._reader.effects(self._links, [partial] if self._is_partial else ())
+        warnings = [*self._warnings, partial] if self._is_partial else self._warnings
+        found = self._reader.effects(self._links, warnings)
         return None if found == RetryEffects() else found
+
+
+def _without_steps(links: Links) -> Links:
+    return links._replace(steps=(), body=links.body and _without_steps(links.body))

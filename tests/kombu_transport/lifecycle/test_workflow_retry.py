@@ -253,6 +253,23 @@ def test_redrive_names_errbacks(app, client, start_worker):
         output = CliRunner().invoke(queue_commands, words).output
         assert "errbacks already ran for 2 tasks: refund, alert" in output
         assert "steps that follow: lifecycle.double, lifecycle.total" in output
+        assert "task retry" not in output
+
+
+def test_redrive_of_chain_in_chord_points_to_retry(app, client, start_worker):
+    safe_defaults(app, keep_failed=True)
+    shop = Orders(app, client)
+    start_worker()
+    shop.run(chord([shop.price.s(2) | shop.double.s(), shop.price.s(1)], shop.total.s()))
+    shop.broken = set()
+    words = ["redrive", "celery.failed", "--yes", "--url", app.conf.broker_url]
+    output = CliRunner().invoke(queue_commands, words).output
+    assert "raftmq task retry" in output and "steps that follow: lifecycle.double\n" in output
+    shop.drain()
+    assert shop.bodies == []
+    shop.retry(failures(client)[0].task_id, "--force")
+    shop.drain()
+    assert shop.bodies == [[4, 1]]
 
 
 def test_step_after_redrive_is_not_taken_for_errback_of_same_name(app, client, start_worker):
