@@ -24,7 +24,8 @@ UNCHECKED: Final = "unchecked_schedules"
 ADVICE: Final = "Run `raftmq schedule list`, then start the scheduler or check its log."
 FAILED_ADVICE: Final = (
     "Find the error and the task ID with `raftmq schedule list`, fix the error, and run "
-    "`raftmq task retry --workflow ID`. If there is nothing to retry, use `raftmq schedule run`."
+    "`raftmq task retry --workflow ID`. If there is nothing to retry, use `raftmq schedule run`. "
+    "If the job is not finishing, `raftmq task show ID` shows what it waits for."
 )
 UNCHECKED_ADVICE: Final = "Their failures are not reported, so check `raftmq schedule list`."
 

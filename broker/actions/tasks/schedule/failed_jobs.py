@@ -1,4 +1,4 @@
-"""Finds the schedule entries whose runs fail, for the health checks."""
+"""Finds the schedule entries whose runs fail or do not finish, for the health checks."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from broker.actions.tasks.schedule.outcomes import OutcomeReader, reported_failure
 from broker.actions.tasks.schedule.reader import ScheduleReader
+from broker.actions.tasks.schedule.unfinished_jobs import overdue_run
 from broker.actions.tasks.schedule.views import EntryView
 from broker.client import Client
 from broker.client.session.checks import chunked
@@ -57,7 +58,10 @@ def _warning(vhost: str, entry: EntryView) -> ScheduleWarning | None:
     if entry.error:
         what = "cannot be read, so it does not run"
     elif (run := reported_failure(entry)) is None:
-        return None
+        if (run := overdue_run(entry, int(time.time() * 1000))) is None:
+            return None
+        what = f"is not finishing: a run that was sent {_ago(run.sent_ms)} is still unfinished"
+        step_id = run.task_id
     elif (step := run.failure) is None:
         what = f"could not be sent {_ago(run.sent_ms)}"
     else:
