@@ -23,6 +23,7 @@ from celery import group, maybe_signature
 from celery.exceptions import Reject
 from kombu.exceptions import OperationalError
 
+from broker.task_model.links import REPAIRS_PART
 from broker.task_model.original_task import ORIGINAL
 from broker.task_model.workflows import nodes_in, own_tasks
 from kombu_transport.publishing.retries import IS_FOLLOW_UP, is_temporary, publish_with_retries
@@ -111,8 +112,9 @@ def replacing_reliably(on_replace: Callable[..., Any], root: object) -> Callable
         for task in own_tasks(sig) if frozen else ():
             if (own := task["options"])["task_id"] == context.id:
                 own.update(call_options(context))
-                if original := context.get(ORIGINAL):  # Celery passes on no headers
-                    own["headers"] = {**(own.get("headers") or {}), ORIGINAL: original}
+                for name in (ORIGINAL, REPAIRS_PART):  # Celery passes on no headers
+                    if value := context.get(name):
+                        own["headers"] = {**(own.get("headers") or {}), name: value}
         # A block of its own, because the finalizer sends a claimed replacement that is frozen.
         with Steps(f"{frozen.key}/frozen" if frozen else None) as steps:
             try:

@@ -39,6 +39,7 @@ from kombu_transport.worker.outcome.calls import BEGAN, key_in_call, successor_s
 from kombu_transport.worker.outcome.decision import Verdict, judge
 from kombu_transport.worker.outcome.facts import Claim
 from kombu_transport.worker.retry_state import has_retries_left
+from kombu_transport.worker.shortened_chains import STEPS_LEFT, marking_shortened_chain
 from kombu_transport.worker.stored_failures import STORED_FAILURE, attach_stored_failure
 from kombu_transport.worker.trial_runs import ON_TRIAL, run_trial
 from kombu_transport.worker.unstarted_bodies import require_started
@@ -72,6 +73,7 @@ def guard_tracers(app: Any) -> None:
             note_unguarded_tracer()
         elif not hasattr(cell.cell_contents, _MARK):
             cell.cell_contents = _guarded(task, cell.cell_contents)
+            task.__trace__ = marking_shortened_chain(task.__trace__)
             if (hook := _find_cell(task.__trace__, "task_before_start")) and hook.cell_contents:
                 hook.cell_contents = partial(_call_hook, task, hook.cell_contents)
 
@@ -122,6 +124,7 @@ def _guarded(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
         if claims.is_guarded(task, context):
             _claim_success(task, value)
         setattr(context, HAS_RETURNED, True)
+        STEPS_LEFT.set(len(context.chain or ()))
         if context.callbacks or context.chain:
             successor_steps(context).open()  # until the tracer stores the task's state
         return value

@@ -26,6 +26,7 @@ from broker.wire.task_ends import (
     KEPT_BYTES_MAX,
     MESSAGE_MAX,
     RETRIABLE,
+    SHORTENED_TEXT,
     TRACEBACK_MAX,
     UNKNOWN,
     EndState,
@@ -37,6 +38,7 @@ from broker.wire.task_ends import (
 from kombu_transport.publishing.secret_values import mask_values
 from kombu_transport.worker.expected_errors import declares
 from kombu_transport.worker.run_privacy import carries_unkept_call, frames_only, secrets_of
+from kombu_transport.worker.shortened_chains import ShortenedRuntime
 
 logger = logging.getLogger(__name__)
 
@@ -110,6 +112,7 @@ def record_run(
     delivery = getattr(request.message, "delivery", None)
     if delivery is None or not delivery.message.sent_ms:
         return
+    error = SHORTENED_TEXT if isinstance(ran_s, ShortenedRuntime) else error
     try:
         end = _build_record(request, delivery.message.sent_ms, state, ran_s)
         if isinstance(error, BaseException) or error:  # an exception object can be falsy

@@ -24,7 +24,13 @@ class Shop:
     """An application and its worker, in a dedicated virtual host."""
 
     def __init__(
-        self, cluster: Cluster, folder: Path, backend: str = "", *, acks_late: bool = False
+        self,
+        cluster: Cluster,
+        folder: Path,
+        backend: str = "",
+        *,
+        acks_late: bool = False,
+        pool: str = "threads",
     ) -> None:
         self.vhost = folder.name
         self.url = f"{cluster.url.rstrip('/')}/{self.vhost}"
@@ -35,7 +41,7 @@ class Shop:
         self.worker = Worker(
             self.url,
             folder,
-            pool="threads",
+            pool=pool,
             concurrency=4,
             application="tests.kombu_transport.story_app",
             configuration=settings,

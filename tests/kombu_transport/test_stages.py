@@ -169,6 +169,15 @@ def test_ignored_step_ends_its_chain_early(shop: Shop) -> None:
     assert "nothing to retry" in task_command(shop, "retry", "--workflow", id, "--yes")
 
 
+@pytest.mark.parametrize("pool", ["threads", "prefork"])
+def test_step_that_clears_its_chain_ends_it_early(
+    single: Cluster, tmp_path: Path, shop: Shop, pool: str
+) -> None:
+    with Shop(single, tmp_path, pool=pool) as own:
+        id = (own.part() | own.step("fetch", how="end") | own.step("notify")).apply_async().id
+        assert wait_for(own, id, "ended_early", "part+ | fetch+ | notify-").gaps == []
+
+
 def test_part_that_is_completed_from_outside_has_succeeded(shop: Shop) -> None:
     header = [shop.step("fetch", how="ignore").set(task_id="outside"), shop.part()]
     body = shop.chord(header)

@@ -56,8 +56,12 @@ class RandomWorkflow:
         canvas, text = self.any(depth, self.chain, self.chord, self.group)
         return self.shop.step("nightly", canvas), f"delay({text})"
 
+    def replaced(self, depth):
+        canvas, text = self.any(min(depth, 1), self.step, self.chain, self.group)
+        return self.shop.step("replace", canvas), f"replace({text})"
+
     def any(self, depth, *kinds):
-        kinds = (self.step, self.step, self.sender, *kinds)
+        kinds = (self.step, self.step, self.sender, self.replaced, *kinds)
         return self.source.choice(kinds)(depth - 1) if depth > 0 else self.step()
 
     def several(self, depth, *kinds):
