@@ -167,7 +167,16 @@ KEYS = {
         *("worker", "host", "pid", "vhost", "session", "since_ms", "at_ms", "goodbye", "reason"),
         *("returned", "lost", "tasks", "went_back"),
     },
-    "task stages t": {"state", "sentence", "states", "stages", "errbacks", "failed_steps", "gaps"},
+    "task stages t": {
+        "state",
+        "sentence",
+        "states",
+        "stages",
+        "errbacks",
+        "failed_steps",
+        "gaps",
+        "tree",
+    },
     "task story t": {
         *("id", "sentence", "now_ms", "task", "runs", "events", "parents", "before", "after"),
         *("children", "header", "group", "gaps", "remainder"),

@@ -15,7 +15,7 @@ from broker.actions import key_stats
 from broker.actions.tasks import list_schedules, list_workflows
 from broker.actions.tasks import show_timeline as stories
 from broker.actions.tasks.schedule import failed_jobs, overdue
-from broker.actions.tasks.stages import layout
+from broker.actions.tasks.stages import layout, tree
 from broker.client.tasks import history_lookup
 from broker.client.tasks import stats as client_numbers
 from broker.findings.missing_features import FEATURES_MAX
@@ -49,7 +49,10 @@ LIMITS = {
     "/workers/gone": [workers.GONE_MAX, views.TASKS_SHOWN_MAX],
     "/tasks/{id}": [history_lookup.RUNS_MAX],
     "/tasks/{id}/story": [stories.LISTED_MAX],
-    "/tasks/{id}/stages": [layout.STAGES_MAX],
+    "/tasks/{id}/stages": [
+        layout.STAGES_MAX,
+        tree.TREE_ROWS_MAX,
+    ],
     "/scheduled": [queues.LIMIT_MAX],
     "/schedule": [queues.LIMIT_MAX, list_schedules.LISTED_MAX],
     "/schedule/overdue": [overdue.REPORTED_MAX],
