@@ -30,6 +30,7 @@ from kombu_transport.publishing.celery_wrappers import RETRY_HOOK
 from kombu_transport.publishing.hidden_arguments import CHORD_UNLOCK
 from kombu_transport.publishing.steps import Steps, end_open_steps
 from kombu_transport.runtime.progress import confirm_progress
+from kombu_transport.runtime.thread_parents import HAS_ENDED
 from kombu_transport.runtime.thread_state import as_current_task
 from kombu_transport.worker.degradation import note_unguarded_tracer
 from kombu_transport.worker.ignored_results import is_result_ignored
@@ -38,6 +39,8 @@ from kombu_transport.worker.outcome.calls import BEGAN, key_in_call, successor_s
 from kombu_transport.worker.outcome.decision import Verdict, judge
 from kombu_transport.worker.outcome.facts import Claim
 from kombu_transport.worker.retry_state import has_retries_left
+from kombu_transport.worker.shortened_chains import STEPS_LEFT, marking_shortened_chain
+from kombu_transport.worker.stored_failures import STORED_FAILURE, attach_stored_failure
 from kombu_transport.worker.trial_runs import ON_TRIAL, run_trial
 from kombu_transport.worker.unstarted_bodies import require_started
 from kombu_transport.worker.workflows import abilities_of, failing_rest_of_chain, needs_value
@@ -70,6 +73,7 @@ def guard_tracers(app: Any) -> None:
             note_unguarded_tracer()
         elif not hasattr(cell.cell_contents, _MARK):
             cell.cell_contents = _guarded(task, cell.cell_contents)
+            task.__trace__ = marking_shortened_chain(task.__trace__)
             if (hook := _find_cell(task.__trace__, "task_before_start")) and hook.cell_contents:
                 hook.cell_contents = partial(_call_hook, task, hook.cell_contents)
 
@@ -84,6 +88,7 @@ def _call_hook(task: Any, hook: Callable[..., Any], /, *args: Any, **kwargs: Any
     try:
         return hook(*args, **kwargs)
     except Exception as error:
+        attach_stored_failure(task.request, error)
         claim_error(task, error)
         raise
 
@@ -111,11 +116,15 @@ def _guarded(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
                 confirm_progress()  # its last state is its outcome
                 raise
         except Exception as error:
+            attach_stored_failure(context, error)
             claim_error(task, error)
             raise
+        finally:
+            setattr(context, HAS_ENDED, True)
         if claims.is_guarded(task, context):
             _claim_success(task, value)
         setattr(context, HAS_RETURNED, True)
+        STEPS_LEFT.set(len(context.chain or ()))
         if context.callbacks or context.chain:
             successor_steps(context).open()  # until the tracer stores the task's state
         return value
@@ -307,4 +316,5 @@ def claim_error(task: Any, error: Exception) -> None:
 
 def _abort(task: Any, reason: str = FINISHED_LATE) -> NoReturn:
     logger.warning("Task %s[%s]: %s", task.name, task.request.id, reason)
+    vars(task.request).pop(STORED_FAILURE, None)  # the other run records the outcome
     raise Ignore(reason)

@@ -23,17 +23,25 @@ from tests.support.entry_points import python_path
 class Shop:
     """An application and its worker, in a dedicated virtual host."""
 
-    def __init__(self, cluster: Cluster, folder: Path, backend: str = "") -> None:
+    def __init__(
+        self,
+        cluster: Cluster,
+        folder: Path,
+        backend: str = "",
+        *,
+        acks_late: bool = False,
+        pool: str = "threads",
+    ) -> None:
         self.vhost = folder.name
         self.url = f"{cluster.url.rstrip('/')}/{self.vhost}"
-        settings = {"result_backend": backend or self.url, "task_acks_late": False}
+        settings = {"result_backend": backend or self.url, "task_acks_late": acks_late}
         self.app = Celery("shop", broker=self.url, set_as_current=False)
         self.app.conf.update(settings)
         self.client = Client(self.url)
         self.worker = Worker(
             self.url,
             folder,
-            pool="threads",
+            pool=pool,
             concurrency=4,
             application="tests.kombu_transport.story_app",
             configuration=settings,

@@ -14,7 +14,9 @@ from click.testing import CliRunner
 from broker.actions.tasks.list_schedules import ListSchedule, ListScheduleWarnings
 from broker.actions.tasks.list_workflows import ListWorkflows
 from broker.actions.tasks.retry import Again, retry_task
+from broker.actions.tasks.retry_many import RunAgain
 from broker.actions.tasks.schedule_entries import PauseEntry, RunEntry
+from broker.actions.tasks.workflows import outcomes
 from broker.cli import cli
 from broker.client.tasks import workflow_outcomes
 from kombu_transport.beat import RaftMQScheduler
@@ -133,15 +135,36 @@ def test_job_that_loses_a_step_has_not_finished(shop, tmp_path, how, state):
         assert (job.runs()[0].task_id in failed_ids(shop)) == (state == "failed")
 
 
-def test_ignore_fails_a_chord_and_cancels_a_chain_but_a_replacement_finishes(shop):
+def test_ignore_fails_a_chord_but_finishes_a_chain_or_a_replacement(shop):
     replaced = shop.app.signature("shop.replace", (shop.part(),))
-    for state, workflow in {
-        "failed": chord([shop.part(), shop.part(how="ignore")], shop.total(), app=shop.app),
-        "canceled": chain(shop.part(how="ignore"), shop.part()),
-        "finished": chord([shop.part(), replaced], shop.total(), app=shop.app),
-    }.items():
-        with closing(Job(shop, f"ignore {state}", workflow)) as job:
+    for name, state, workflow in (
+        ("part", "failed", chord([shop.part(how="ignore")], shop.total(), app=shop.app)),
+        ("step", "finished", chain(shop.part(how="ignore"), shop.part())),
+        ("replaced", "finished", chord([shop.part(), replaced], shop.total(), app=shop.app)),
+    ):
+        with closing(Job(shop, f"ignore {name}", workflow)) as job:
             job.run(state)
+
+
+def test_long_search_of_failures_ends_with_the_same_verdict(shop, tmp_path, monkeypatch):
+    monkeypatch.setattr(outcomes, "PAGE", 2)
+    monkeypatch.setattr(outcomes, "STOPPED_MAX", 3)
+    fixed = tmp_path / "fixed"
+    parts = [shop.part(fixed=str(fixed)) for _ in range(6)]
+    with closing(Job(shop, "many", group(parts, app=shop.app))) as job:
+        job.run("failed")
+        id = job.runs()[0].task_id
+        shop.stages(id, lambda found: found.failed_steps == 6)
+        job.wait_for("failed")
+        fixed.touch()
+        RunAgain(workflow=id).act(shop.client)
+        job.wait_for("finished")
+
+
+def test_stored_failure_reaches_the_history_from_a_pool_process(shop):
+    with closing(Job(shop, "stored", shop.part(how="store"))) as job:
+        job.run("failed")
+        assert job.warnings()[0].text.endswith("in shop.part: KeyError.")
 
 
 def test_warning_stays_if_a_retry_cannot_complete_the_chord(shop, tmp_path):
@@ -193,6 +216,20 @@ def test_frequent_job_warns_at_its_third_failure_unless_paused(shop, tmp_path):
             job.wait_for(*["failed"] * count)
             assert len(job.warnings()) == (count == 3)
         PauseEntry(job.name).act(shop.client)
+        assert job.warnings() == []
+
+
+def test_job_warns_while_its_runs_do_not_finish(shop, tmp_path):
+    with closing(Job(shop, tmp_path.name, shop.part(), 0.1, queue=tmp_path.name)) as job:
+        for count in (3, 4):
+            while job.scheduler.schedule[job.name].total_run_count < count:
+                time.sleep(job.scheduler.tick())
+            job.wait_for(*["unfinished"] * count)
+            eventually(lambda n=count: len(job.warnings()) == (n == 4), 20, "the warning")
+        (warning,) = job.warnings()
+        assert "is not finishing" in warning.text and warning.step_id == job.runs()[-1].task_id
+        shop.app.control.add_consumer(tmp_path.name)
+        job.wait_for(*["finished"] * 4)
         assert job.warnings() == []
 
 
