@@ -369,9 +369,9 @@ FEATURES: Final = (
         patches=("celery.worker.worker:WorkController.stop",),
     ),
     Feature(
-        "threads of tasks during an outage",
-        "A task may fail in an outage if it sends another from a thread of its own.",
-        patches=("threading:Thread.start",),
+        "threads of tasks",
+        "A task that is sent from another's thread has no parent, and can fail in an outage.",
+        patches=("threading:Thread.start", "concurrent.futures.thread:ThreadPoolExecutor.submit"),
     ),
     Feature(
         "workers with one name",

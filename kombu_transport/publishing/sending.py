@@ -13,6 +13,7 @@ from typing import Any, Final
 from kombu_transport.publishing.router_headers import keeping_route_headers
 from kombu_transport.publishing.steps import STEPS, current_steps
 from kombu_transport.runtime.progress import confirm_progress
+from kombu_transport.runtime.thread_parents import add_inherited_parent
 
 SENDING: Final[ContextVar[Sending | None]] = ContextVar("raftmq_sending", default=None)
 
@@ -46,6 +47,8 @@ def sending_once(send_task: Callable[..., Any], _: object) -> Callable[..., Any]
     def send_in_one_call(self: Any, /, *args: Any, **options: Any) -> Any:
         if "x-unique-task" in (options.get("headers") or ()):  # the route may name its tenant
             options = keeping_route_headers(self, options)
+        if len(args) <= _TASK_ID_AT:  # otherwise, the parent may be among them
+            add_inherited_parent(options)
         confirm_progress()
         with Sending(self, options) as sending:
             if (steps := current_steps()) is None:

@@ -13,6 +13,8 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any, Final
 
+from kombu_transport.runtime.thread_parents import pass_on_parent
+
 _STARTED_BY_TASK: Final = "_raftmq_started_by_task"
 
 
@@ -38,6 +40,7 @@ def marking_task_threads(start: Callable[..., Any], _: object) -> Callable[..., 
     def mark_and_start(thread: threading.Thread, /, *args: Any, **options: Any) -> Any:
         if acts_for_task():
             setattr(thread, _STARTED_BY_TASK, True)
+        pass_on_parent(thread)
         return start(thread, *args, **options)
 
     return mark_and_start

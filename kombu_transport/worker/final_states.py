@@ -21,6 +21,7 @@ from kombu_transport.worker.dead_letters import requeues_on_timeout
 from kombu_transport.worker.extended_results import omitting_unserializable_arguments
 from kombu_transport.worker.original_results import store_for_original
 from kombu_transport.worker.outcome.calls import BEGAN, REDRIVEN_PROPERTY, has_message
+from kombu_transport.worker.stored_failures import note_stored_state
 from kombu_transport.worker.workflows import abilities_of
 
 _HAS_STORED: Final = "raftmq_has_stored"  #: the run itself has stored a final state
@@ -42,6 +43,7 @@ def keeping_later_outcome(store_result: Callable[..., Any], root: object) -> Cal
                 return result
             if hasattr(context, ORIGINAL) and state == states.SUCCESS:
                 store_for_original(self, context, result)
+        note_stored_state(context, task_id, state, result)
         return store(self, task_id, result, state, *args, **options)
 
     return store_unless_outdated

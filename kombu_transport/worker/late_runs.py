@@ -30,6 +30,7 @@ from kombu_transport.publishing.celery_wrappers import RETRY_HOOK
 from kombu_transport.publishing.hidden_arguments import CHORD_UNLOCK
 from kombu_transport.publishing.steps import Steps, end_open_steps
 from kombu_transport.runtime.progress import confirm_progress
+from kombu_transport.runtime.thread_parents import HAS_ENDED
 from kombu_transport.runtime.thread_state import as_current_task
 from kombu_transport.worker.degradation import note_unguarded_tracer
 from kombu_transport.worker.ignored_results import is_result_ignored
@@ -38,6 +39,7 @@ from kombu_transport.worker.outcome.calls import BEGAN, key_in_call, successor_s
 from kombu_transport.worker.outcome.decision import Verdict, judge
 from kombu_transport.worker.outcome.facts import Claim
 from kombu_transport.worker.retry_state import has_retries_left
+from kombu_transport.worker.stored_failures import STORED_FAILURE, attach_stored_failure
 from kombu_transport.worker.trial_runs import ON_TRIAL, run_trial
 from kombu_transport.worker.unstarted_bodies import require_started
 from kombu_transport.worker.workflows import abilities_of, failing_rest_of_chain, needs_value
@@ -84,6 +86,7 @@ def _call_hook(task: Any, hook: Callable[..., Any], /, *args: Any, **kwargs: Any
     try:
         return hook(*args, **kwargs)
     except Exception as error:
+        attach_stored_failure(task.request, error)
         claim_error(task, error)
         raise
 
@@ -111,8 +114,11 @@ def _guarded(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
                 confirm_progress()  # its last state is its outcome
                 raise
         except Exception as error:
+            attach_stored_failure(context, error)
             claim_error(task, error)
             raise
+        finally:
+            setattr(context, HAS_ENDED, True)
         if claims.is_guarded(task, context):
             _claim_success(task, value)
         setattr(context, HAS_RETURNED, True)
@@ -307,4 +313,5 @@ def claim_error(task: Any, error: Exception) -> None:
 
 def _abort(task: Any, reason: str = FINISHED_LATE) -> NoReturn:
     logger.warning("Task %s[%s]: %s", task.name, task.request.id, reason)
+    vars(task.request).pop(STORED_FAILURE, None)  # the other run records the outcome
     raise Ignore(reason)

@@ -18,6 +18,7 @@ from kombu_transport.runtime.shutdown import (
     note_stop_signal,
 )
 from kombu_transport.runtime.task_threads import marking_task_threads
+from kombu_transport.runtime.thread_parents import submitting_with_parent
 from kombu_transport.runtime.which_broker import is_raftmq_app
 from kombu_transport.worker.control_queue import naming_uniquely
 from kombu_transport.worker.django_chords import counting_until_finished, keeping_counter
@@ -198,6 +199,11 @@ WORKER_PATCHES: Final = (
         "threading:Thread.start",
         marking_task_threads,
         "A task would fail in an outage if it sent another from a thread of its own.",
+    ),
+    Patch(
+        "concurrent.futures.thread:ThreadPoolExecutor.submit",
+        submitting_with_parent,
+        "The tasks that a task sends through a shared executor must stay in its own workflow.",
     ),
     *(
         Patch(

@@ -68,6 +68,7 @@ from kombu_transport.worker.records import (
 )
 from kombu_transport.worker.revocations import is_revoked
 from kombu_transport.worker.settlement import report
+from kombu_transport.worker.stored_failures import record_stored_failure
 from kombu_transport.worker.trial_runs import FailedTrial, record_failed_trial
 from kombu_transport.worker.workflows import (
     ChordBlocked,
@@ -267,14 +268,16 @@ def fail(
     if isinstance(error, Reject) and not (error.requeue and request.task.acks_late):
         worker_state.task_ready(request)
         return finalize(request, Reason.REJECTED, error)
-    state, request.raftmq.error = record_failure(request, exc_info), error
+    request.raftmq.error, has_stored = error, record_stored_failure(request, exc_info)
+    state = EndState.FAILURE if has_stored else record_failure(request, exc_info)
     if isinstance(error, MemoryError) and request.raftmq.lifecycle.runs_in_process and return_ok:
         request.acknowledge()  # Celery only re-raises the error, which most pools ignore
     try:
         if not return_ok:
             return fail_in_main_process(request, error, handle)
         handle()
-        if exc_info.internal and state is EndState.FAILURE and _can_read_result(request):
+        is_tracer_error = exc_info.internal and state is EndState.FAILURE and not has_stored
+        if is_tracer_error and _can_read_result(request):
             finalize(request, Reason.TRACER_ERROR, error)
         return None
     finally:

@@ -25,7 +25,9 @@ def part(self: Any, *args: Any, how: str = "", gate: str = "", fixed: str = "", 
         raise self.retry(exc=TimeoutError("the bank is slow"), countdown=countdown)
     if how in ("fail", "retry") or (fixed and not Path(fixed).exists()):
         raise KeyError("currency")
-    if how == "ignore":
+    if how == "store":
+        self.update_state(state="FAILURE", meta=KeyError("currency"))
+    if how in ("ignore", "store"):
         raise Ignore
     if how == "reject":
         raise Reject

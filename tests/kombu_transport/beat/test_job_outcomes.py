@@ -144,6 +144,12 @@ def test_ignore_fails_a_chord_and_cancels_a_chain_but_a_replacement_finishes(sho
             job.run(state)
 
 
+def test_stored_failure_reaches_the_history_from_a_pool_process(shop):
+    with closing(Job(shop, "stored", shop.part(how="store"))) as job:
+        job.run("failed")
+        assert job.warnings()[0].text.endswith("in shop.part: KeyError.")
+
+
 def test_warning_stays_if_a_retry_cannot_complete_the_chord(shop, tmp_path):
     fixed, body = tmp_path / "fixed", shop.total().set(task_id="unrepaired")
     revoked = shop.part("unconsumed").set(task_id="withdrawn")
@@ -193,6 +199,20 @@ def test_frequent_job_warns_at_its_third_failure_unless_paused(shop, tmp_path):
             job.wait_for(*["failed"] * count)
             assert len(job.warnings()) == (count == 3)
         PauseEntry(job.name).act(shop.client)
+        assert job.warnings() == []
+
+
+def test_job_warns_while_its_runs_do_not_finish(shop, tmp_path):
+    with closing(Job(shop, tmp_path.name, shop.part(), 0.1, queue=tmp_path.name)) as job:
+        for count in (3, 4):
+            while job.scheduler.schedule[job.name].total_run_count < count:
+                time.sleep(job.scheduler.tick())
+            job.wait_for(*["unfinished"] * count)
+            eventually(lambda n=count: len(job.warnings()) == (n == 4), 20, "the warning")
+        (warning,) = job.warnings()
+        assert "is not finishing" in warning.text and warning.step_id == job.runs()[-1].task_id
+        shop.app.control.add_consumer(tmp_path.name)
+        job.wait_for(*["finished"] * 4)
         assert job.warnings() == []
 
 

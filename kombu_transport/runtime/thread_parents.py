@@ -1,0 +1,79 @@
+"""Makes a running task the parent of the tasks that its threads send.
+
+Celery knows the parent only in the task's own thread, so other threads would start new workflows.
+A thread inherits the task that started it, and a call in an executor the task that submitted it.
+Both last only while that task runs, because the thread may go on to serve others.
+
+Applications on other brokers use this module too, so it must not import the rest of RaftMQ.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+import weakref
+from collections.abc import Callable
+from functools import partial, wraps
+from typing import Any, Final
+
+HAS_ENDED: Final = "raftmq_has_ended"
+"""The request attribute that is set when the task's function has returned or raised."""
+
+_PARENT: Final = "_raftmq_parent"  #: a thread's weak reference to a request, or None
+_SERVES_TASKS: Final = "_raftmq_serves_tasks"
+
+
+class _Process:
+    has_parents = False  #: spares other processes the lookup, which can create a dummy thread
+
+
+def pass_on_parent(thread: threading.Thread) -> None:
+    """Let a thread that is about to start inherit the caller's task."""
+    if (parent := _reference()) is not None:
+        setattr(thread, _PARENT, parent)
+
+
+def submitting_with_parent(submit: Callable[..., Any], _: object) -> Callable[..., Any]:
+    """Wrap `ThreadPoolExecutor.submit`, because tasks can share an executor's threads."""
+
+    @wraps(submit)
+    def submit_with_parent(executor: Any, call: Any, /, *args: Any, **options: Any) -> Any:
+        parent = _reference()
+        is_affected = parent is not None or hasattr(executor, _SERVES_TASKS)
+        # A subclass may pickle the call for another interpreter.
+        if is_affected and type(executor).__module__ == "concurrent.futures.thread":
+            setattr(executor, _SERVES_TASKS, True)
+            call = partial(_call_with_parent, parent, call)
+        return submit(executor, call, *args, **options)
+
+    return submit_with_parent
+
+
+def _call_with_parent(parent: Any, call: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+    setattr(threading.current_thread(), _PARENT, parent)
+    return call(*args, **options)
+
+
+def add_inherited_parent(options: dict[str, Any]) -> None:
+    """Add the IDs that Celery would add in the task's own thread to the options of `send_task`."""
+    if _Process.has_parents and _own_request() is None and (request := _inherited_request()):
+        options["root_id"] = options.get("root_id") or request.root_id or request.id
+        options["parent_id"] = options.get("parent_id") or request.id
+
+
+def _reference() -> weakref.ref[Any] | None:
+    if (request := _own_request() or _inherited_request()) is None:
+        return None
+    _Process.has_parents = True
+    return weakref.ref(request)  # a thread must not keep the task's arguments
+
+
+def _own_request() -> Any:
+    task = sys.modules["celery._state"].get_current_worker_task()  # Celery is optional
+    return None if task is None else task.request
+
+
+def _inherited_request() -> Any:
+    parent = _Process.has_parents and getattr(threading.current_thread(), _PARENT, None)
+    request = parent() if parent else None
+    return None if hasattr(request, HAS_ENDED) else request

@@ -1,0 +1,60 @@
+"""Tests which workflow a task joins if it is sent from another task's thread."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from broker.client import TaskFilter
+from tests.kombu_transport.lifecycle.support import WAIT_S, history_of
+
+pytestmark = pytest.mark.slow
+
+
+def test_threads_inherit_the_task_that_they_work_for_while_it_runs(app, client, start_worker):
+    has_shared, may_end, has_ended = (threading.Event() for _ in range(3))
+    requests = []
+
+    @app.task(name="child", shared=False)
+    def child():
+        pass
+
+    def send(id, after=None):
+        assert after is None or after.wait(WAIT_S)
+        child.apply_async(task_id=id)
+
+    @app.task(name="first", bind=True, shared=False)
+    def first(task):
+        requests.append(task.request)  # as a traceback or a monitoring tool may
+        threading.Thread(target=send, args=("late", has_ended)).start()
+        (thread := threading.Thread(target=send, args=("thread",))).start()
+        thread.join()
+        shared.submit(send, "first call").result()
+        has_shared.set()
+        may_end.wait(WAIT_S)
+
+    @app.task(name="second", shared=False)
+    def second():
+        shared.submit(send, "second call").result()
+
+    start_worker(pool="threads", concurrency=2)
+    with ThreadPoolExecutor(1) as shared:
+        first.apply_async(task_id="first", root_id="root")
+        assert has_shared.wait(WAIT_S)
+        shared.submit(send, "call without task").result()
+        second.apply_async(task_id="second").get(WAIT_S)
+    may_end.set()
+    history_of(client, "first", 1)
+    has_ended.set()
+    for id, expected in {
+        "thread": ("root", "first"),
+        "first call": ("root", "first"),
+        "second call": ("second", "second"),
+        "call without task": ("call without task", ""),
+        "late": ("late", ""),
+    }.items():
+        history_of(client, id, 1)
+        (run,) = client.tasks.runs(TaskFilter(task_id=id))
+        assert (run.root_id, run.parent_id) == expected, id
