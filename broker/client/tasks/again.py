@@ -230,13 +230,15 @@ def assign_verdicts(
         say(f"checking {at * BATCH:,} of {len(verdicts):,} failed runs")
         notes = client.results.get_many(SENT_KEY + run.new_id for run in some)
         successful = succeeded_ids(client, [run.full_id for run in some])
+        successful |= succeeded_ids(client, [e.new_id for e in some if e.full_id in successful])
         places = client.find_tasks(id for run in some for id in (run.full_id, run.new_id) if id)
         letters = find_dead_letters(client, some, places)
         for run, note in zip(some, notes, strict=True):
             own = places.get(run.full_id, [])
-            if note is None and run.full_id in successful:  # a retry stores its result there too
+            is_retried = note is not None or places[run.new_id] or run.new_id in successful
+            if run.full_id in successful and not is_retried:  # a retry stores its result there too
                 verdicts[run] = Verdict.SUCCEEDED
-            elif note is not None or places[run.new_id] or not letters.issuperset(own):
+            elif is_retried or not letters.issuperset(own):
                 verdicts[run] = Verdict.ALREADY
             elif own:
                 chosen.letters[run.task_id] = own
