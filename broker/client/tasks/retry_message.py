@@ -21,20 +21,18 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Protocol
 from uuid import UUID, uuid5
 
 import msgspec
 from msgspec import Raw
 
-from broker.client.tasks.runs import TaskRun
 from broker.protocol import Content, content_of
 from broker.task_model.links import REPAIRS_PART, read_links
 from broker.task_model.original_task import ORIGINAL, Original, read_original
 from broker.task_model.progress import RESUMES
 from broker.task_model.task_json import UNREADABLE, decode_task_json, encode_task_json
 from broker.task_model.workflows import parse_signature
-from broker.wire.erasure import Erasable
 from broker.wire.queues import DEATHS
 from broker.wire.task_ends import KeptMessage
 from broker.wire.unique import RESENT, UNIQUE
@@ -54,7 +52,15 @@ _CODECS: Final[tuple[tuple[Callable[[bytes], Any], Callable[[Any], bytes]], ...]
 )
 
 
-def retry_id(run: TaskRun | Erasable) -> str:
+class _Run(Protocol):
+    @property
+    def task_id(self) -> str: ...
+
+    @property
+    def ended_ms(self) -> int | None: ...
+
+
+def retry_id(run: _Run) -> str:
     """Return the deterministic task id for the retry of a failed run."""
     return str(uuid5(_RETRY_ID_NAMESPACE, f"{run.ended_ms} {run.task_id}"))
 
