@@ -47,6 +47,8 @@ from broker.actions.tasks.timeline.traces import (
 )
 from broker.actions.tasks.timeline.views import GroupStory, Story, StoryEvent, TaskLine, TaskList
 from broker.client import Client
+from broker.client.tasks.again import read_retry_note
+from broker.client.tasks.retry_message import retry_id
 from broker.errors import NotFound
 from broker.wire.status import timestamp_text
 from broker.wire.task_ends import Follower
@@ -147,6 +149,9 @@ class TimelineBuilder:
 
     def _for_task(self, runs: list[Trace], leads: list[Trace]) -> Story:
         task = current_line(runs, self._past.results([self._id]))
+        own = current_line(runs, [])
+        if task.state == "success" != own.state and read_retry_note(self._client, retry_id(own)):
+            task = own  # the stored result is a copy of its retry's
         followers = current_traces(runs)[self._id].followers
         lines, obstacle = [each.line for each in runs], self._now.stall_reason
         awaited = _follower(leads, self._id)
