@@ -43,6 +43,7 @@ def attach_stored_failure(context: Any, error: BaseException) -> None:
 
 
 def _describe(value: Any) -> tuple[str, str]:
+    parts: object
     if isinstance(value, BaseException):
         name, parts = type(value).__name__, value.args
     elif isinstance(value, Mapping) and isinstance(value.get("exc_type"), str):
