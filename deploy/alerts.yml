@@ -123,7 +123,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A task is retried far more often than it finishes: {{ $labels.task }}."
-          advice: Find the cause with `raftmq task list --state retry`, and check the task's dependencies.
+          advice: Find the cause with `raftmq task list --state retried`, and check the task's dependencies.
           runbook: docs/operations/runbook.md#a-task-crashes-or-keeps-retrying
 
       - alert: RaftMQTasksSlower

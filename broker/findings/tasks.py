@@ -54,7 +54,7 @@ def _check_crash_loops(seen: CheckInput) -> CheckResults:
 
 @rule(
     "operations/runbook.md#a-task-crashes-or-keeps-retrying",
-    "Find the cause with `raftmq task list --state retry`, and check the task's dependencies.",
+    "Find the cause with `raftmq task list --state retried`, and check the task's dependencies.",
     "RaftMQTaskRetryStorm",
     f"{OF_TASK} (raftmq_task_recent_retries)",
     "> 0",

@@ -29,18 +29,20 @@ export function sumEffects(list) {
     unknown: sum("unknown"),
     errbacks: sumCounts(all("errbacks")),
     next_steps: sumCounts(all("next_steps")),
+    repeated_steps: sumCounts(all("repeated_steps")),
     warnings: [...new Set(all("warnings").flat())],
   };
 }
 
 /** Return [text, task names, class] for each sentence about these effects. */
 function sentencesOf(effects) {
-  const { after_errback, errbacks, next_steps, unknown, warnings } = sumEffects([effects]);
-  const [steps, warning] = [Object.keys(next_steps), "warning note"];
+  const { after_errback, errbacks, next_steps, repeated_steps, unknown, warnings } = sumEffects([effects]);
+  const [steps, repeated, warning] = [Object.keys(next_steps), Object.keys(repeated_steps), "warning note"];
   return [
     ...warnings.map((text) => [text[0].toUpperCase() + text.slice(1), [], warning]),
     after_errback && [`Errbacks already ran for ${plural(after_errback, "task")}: `, Object.keys(errbacks), warning],
     unknown && [`Errbacks and later steps are unknown for ${plural(unknown, "task")} (message too large, not kept, compressed or not JSON)`, [], warning],
+    repeated.length && ["Steps that were already sent and will run again: ", repeated, warning],
     steps.length && ["Steps that follow: ", steps, ""],
   ].filter(Boolean);
 }

@@ -2,7 +2,7 @@
 
 import { html, useState } from "./vendor/preact.js";
 import { LONG_MS, hasRole, pathOf, setFields, useLive, useRoute, vhostIn } from "./live.js";
-import { Field, Heading, Name, RequestStatus, Time, errorText, exact, span } from "./parts.js";
+import { ErrorText, Field, Heading, Name, RequestStatus, Time, errorText, exact, span } from "./parts.js";
 import { breakable } from "./line_breaks.js";
 import { StateBadge } from "./icons.js";
 import { TimeRangeSelector, Vhosts, taskLink } from "./scope.js";
@@ -45,7 +45,7 @@ function WorkflowList({ vhost, filters }) {
     {
       name: "Workflow",
       cell: (each) => html`<div class="workflow">
-        <${Name} of=${each.name || each.id} href=${taskLink(vhost, each.id)} />
+        <${Name} of=${each.name || each.id} isTask=${Boolean(each.name)} href=${taskLink(vhost, each.id)} />
         <span class="faint">${each.kind}<span class="narrow-inline">, ${ageOf(each, data)}</span></span>
       </div>`,
     },
@@ -74,11 +74,11 @@ function WorkflowList({ vhost, filters }) {
 
 const failedColumns = (vhost) => [
   { name: "Workflow", cell: ({ id, name, step }) => html`<div class="workflow">
-    <${Name} of=${name} href=${taskLink(vhost, step.task_id)} /><span class="faint"><${Name} of=${id} /></span>
+    <${Name} of=${name} isTask href=${taskLink(vhost, step.task_id)} /><span class="faint"><${Name} of=${id} /></span>
   </div>` },
   { name: "Failed", cell: ({ step }) => html`<${Time} ms=${step.ended_ms} />` },
   { name: "Step", rank: 2, cell: ({ step }) => html`<${Name} of=${step.task} />` },
-  { name: "Error", wraps: true, cell: ({ step }) => html`<bdi class="error">${breakable(errorText(step))}</bdi>` },
+  { name: "Error", wraps: true, cell: ({ step }) => html`<span class="error"><${ErrorText} of=${errorText(step)} /></span>` },
 ];
 
 const ageOf = ({ started_ms }, { now_ms }) => span(started_ms && (now_ms - started_ms) / 1000);

@@ -14,7 +14,7 @@ from broker.actions.tasks.run_filters import Since, TaskName
 from broker.actions.tasks.workflows.views import OpenWorkflows, Workflow
 from broker.actions.times import check_time, now_ms, resolve_time_ms
 from broker.errors import ConfigError
-from broker.tables import Columns, format_item_table
+from broker.tables import Columns, format_item_table, with_short_names
 from broker.wire.access import Role
 from broker.wire.status import age_text, excerpt, printable, timestamp_text
 
@@ -98,7 +98,7 @@ class ListWorkflows(ReadAction):
         columns: Columns = {
             "ID": lambda each: each.id,
             "KIND": lambda each: each.kind,
-            "NAME": lambda each: each.name or None,
+            "TASK": lambda each: each.name or None,
             "AGE": age,
             "FINISHED": lambda each: f"{each.finished:,} of {each.size:,}{_bound(each.is_exact)}",
             "FAILED": lambda each: f"{each.failed:,}{_bound(each.is_failed_exact)}",
@@ -110,9 +110,9 @@ class ListWorkflows(ReadAction):
         if answer.failed:
             columns = {
                 "ID": lambda each: each.id,
-                "NAME": lambda each: each.name,
+                "TASK": lambda each: each.name,
                 "FAILED AT": lambda each: timestamp_text(each.step.ended_ms),
-                "STEP": lambda each: each.step.text,
+                "STEP": lambda each: with_short_names(each.step.text, [each.step.task]),
             }
             table = format_item_table(answer.failed, columns, kept=len(columns))
             lines = [*lines, ""] if OPEN in self._states else []

@@ -34,6 +34,7 @@ from broker.client.tasks.retry_effects import EffectReader
 from broker.client.tasks.retry_message import build_retry_message, decode_kept_message
 from broker.errors import NotFound, PreconditionFailed, Refused
 from broker.protocol import task_key
+from broker.task_model.labels import label_of
 from broker.task_model.links import UNKNOWN_LINKS
 from broker.task_model.progress import RESUMES
 from broker.wire.keys import KEY
@@ -216,8 +217,8 @@ def _from_result(
         why = "the history has no failed run of this task"
         if past.end is not None:
             why = (
-                f"its state is {past.end.state}, and the history stores messages only for failed "
-                "tasks; to retry the failed tasks that it sent, run "
+                f"its state is {label_of(past.end.state)}, and the history stores messages "
+                "only for failed tasks; to retry the failed tasks that it sent, run "
                 f"`{command_line('task retry', workflow=id)}`"
             )
         raise Refused(f"{error}; {why}", error.code) from error

@@ -13,6 +13,7 @@ from broker.client import Client
 from broker.client.session.checks import chunked
 from broker.findings.rules import ScheduleWarning
 from broker.findings.schedules import FAILED, FAILED_ADVICE, unchecked_warning, vhost_text
+from broker.task_model.labels import label_of
 from broker.wire.status import age_text, excerpt
 from broker.wire.tasks import ROOTS_MAX
 
@@ -67,7 +68,7 @@ def _warning(vhost: str, entry: EntryView) -> ScheduleWarning | None:
     else:
         why = step.message.split()[0].rstrip(",") if step.state == "revoked" else step.error
         what = f"failed {_ago(step.ended_ms)} in {excerpt(step.task, 120)}"
-        what, step_id = f"{what}: {excerpt(why or step.state)}", step.task_id
+        what, step_id = f"{what}: {excerpt(why or label_of(step.state))}", step.task_id
     job = f"'{excerpt(entry.name, 120)}' of {excerpt(entry.scheduler)}{vhost_text(vhost)}"
     return ScheduleWarning(
         check=FAILED,

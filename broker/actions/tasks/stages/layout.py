@@ -40,15 +40,17 @@ def lay_out(graph: Graph, id: str, gaps: Sequence[str]) -> WorkflowStages:
     verdict, current = Verdict(graph, gaps), graph.find(id)
     stages, steps = _stages(verdict.steps), verdict.steps
     is_alone = sum(len(box.nodes) for boxes in stages for box in boxes) < 2
+    tree = tree_rows(steps, current)
+    is_branching = bool(tree) and any(len(boxes) > 1 for boxes in stages)
     return WorkflowStages(
         state=verdict.state,
-        sentence=_headline(verdict, stages),
+        sentence=_headline(verdict, stages, is_numbered=not is_branching),
         states=_counts(steps),
         stages=[] if is_alone and not verdict.errbacks else _folded(stages, current),
         errbacks=_rows(verdict.errbacks),
         failed_steps=sum(node.state in views.FAILED and node.was_sent for node in steps),
         gaps=verdict.gaps,
-        tree=tree_rows(steps, current),
+        tree=tree,
     )
 
 
@@ -172,12 +174,12 @@ def _state(nodes: list[Node]) -> str:
     return min({node.state for node in nodes if node.count}, key=urgency, default=nodes[0].state)
 
 
-def _headline(verdict: Verdict, stages: list[list[_Box]]) -> str:
+def _headline(verdict: Verdict, stages: list[list[_Box]], *, is_numbered: bool) -> str:
     at, causes = "", set(verdict.causes)
     for number, boxes in enumerate(stages, 1):
         if node := next((n for box in boxes for n in box.nodes if n in causes), None):
             at = f" at {node.task}"
-            if not verdict.gaps and len(stages) > 1:  # missing tasks could change the numbers
+            if is_numbered and len(stages) > 1 and not verdict.gaps:  # gaps could change them
                 at += f" (stage {number:,} of {len(stages):,})"
             break
     root = next(iter(verdict.steps), None)

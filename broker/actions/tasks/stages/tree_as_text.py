@@ -11,7 +11,7 @@ from broker.tables import Cell, short_name, table
 from broker.task_model.labels import label_of
 from broker.wire.status import count_text, duration_text
 
-INDENTED_MAX: Final = 8
+INDENTED_MAX: Final = 12
 """Maximum number of levels that are indented. A deeper task is preceded by its depth."""
 
 
