@@ -1,7 +1,7 @@
 """Reports that a beat scheduler of any kind is running, so that a health check notices its end.
 
-A separate thread opens a session for each report. It takes no lock and shares nothing with the
-scheduler, which therefore neither waits for a report nor is affected by its failure.
+A separate thread opens a session for each report, and takes no lock. The scheduler therefore
+neither waits for a report nor is affected by its failure.
 """
 
 from __future__ import annotations
@@ -32,17 +32,35 @@ RETRY_S: Final = 5.0
 
 
 def start_presence(scheduler: Any) -> None:
-    """Report a scheduler's presence until the calling thread, which runs the scheduler, ends."""
-    report = partial(_report_regularly, scheduler, threading.current_thread())
+    """Report a scheduler's presence while it ticks, until the calling thread ends."""
+    report = partial(_report_regularly, scheduler, _Ticks(scheduler), threading.current_thread())
     daemon_thread(report, "raftmq-beat-presence").start()
 
 
-def _report_regularly(scheduler: Any, owner: threading.Thread) -> None:
+class _Ticks:
+    """Observes a scheduler's loop, because its process can outlive a hung query or lock."""
+
+    def __init__(self, scheduler: Any) -> None:
+        self._tick, self._due = scheduler.tick, time.monotonic()
+        scheduler.tick = self._tick_and_note
+
+    @property
+    def is_overdue(self) -> bool:
+        return time.monotonic() > self._due + REPORT_S
+
+    def _tick_and_note(self, *args: Any, **options: Any) -> Any:
+        interval = self._tick(*args, **options)
+        self._due = time.monotonic() + max(interval or 0, 0)
+        return interval
+
+
+def _report_regularly(scheduler: Any, ticks: _Ticks, owner: threading.Thread) -> None:
     is_own, has_failed = isinstance(scheduler, RaftMQScheduler), False
     while owner.is_alive():
         delay_s = RETRY_S
         try:
-            if not is_own or scheduler.duties.is_active():  # every worker may be a standby
+            is_standby = is_own and not scheduler.duties.is_active()  # as every worker may be
+            if not (is_standby or ticks.is_overdue):
                 _report(scheduler.app, "" if is_own else type(scheduler).__name__)
                 delay_s, has_failed = REPORT_S, False
         except (RaftMQError, OSError) as error:

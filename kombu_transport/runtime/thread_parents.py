@@ -40,13 +40,16 @@ def submitting_with_parent(submit: Callable[..., Any], _: object) -> Callable[..
     def submit_with_parent(executor: Any, call: Any, /, *args: Any, **options: Any) -> Any:
         parent = _reference()
         is_affected = parent is not None or hasattr(executor, _SERVES_TASKS)
-        # A subclass may pickle the call for another interpreter.
-        if is_affected and type(executor).__module__ == "concurrent.futures.thread":
+        if is_affected and not _pickles_calls(executor):
             setattr(executor, _SERVES_TASKS, True)
             call = partial(_call_with_parent, parent, call)
         return submit(executor, call, *args, **options)
 
     return submit_with_parent
+
+
+def _pickles_calls(executor: Any) -> bool:
+    return any(kind.__name__ == "InterpreterPoolExecutor" for kind in type(executor).__mro__)
 
 
 def _call_with_parent(parent: Any, call: Callable[..., Any], /, *args: Any, **options: Any) -> Any:

@@ -68,6 +68,7 @@ from kombu_transport.worker.records import (
 )
 from kombu_transport.worker.revocations import is_revoked
 from kombu_transport.worker.settlement import report
+from kombu_transport.worker.shortened_chains import ShortenedRuntime
 from kombu_transport.worker.stored_failures import record_stored_failure
 from kombu_transport.worker.trial_runs import FailedTrial, record_failed_trial
 from kombu_transport.worker.workflows import (
@@ -138,6 +139,8 @@ def on_pool_result(request: Any, result: Any, **kwargs: Any) -> None:
     record_run(request, EndState.SUCCESS, ran_s=runtime)
     discard_checkpoint(request)
     claims.release(request)
+    if isinstance(runtime, ShortenedRuntime):  # an event's serializer may accept only plain types
+        result = (*result[:2], float(runtime))
     try:
         request.on_success(result, **kwargs)
     finally:

@@ -284,18 +284,18 @@ class _Erasure:
         self._delete_dead_letters(letters)
         stored = stored_states(client, ids)
         ids -= {id for id, state in stored.items() if state == "SUCCESS"}
-        ids |= self._with_copied_results(runs, stored.keys() - ids)
-        unreadable = [run for run in failed if stored.get(run.full_id, "") is None]
+        ids |= (copied := self._with_copied_results(runs, stored.keys() - ids))
+        doubtful = [e for e in failed if e.full_id in copied or stored.get(e.full_id, "") is None]
         # A success is never overwritten, so it counts at any time, and under a replacement's name.
-        anywhere = [run._replace(task="", ended_ms=0) for run in unreadable]
+        anywhere = [run._replace(task="", ended_ms=0) for run in doubtful]
         _, succeeded = latest_final_runs(client, anywhere)
-        ids -= {run.full_id for run in unreadable if run.task_id in succeeded}
+        ids -= {run.full_id for run in doubtful if run.task_id in succeeded}
         ids |= {run.task_id for run in runs if run.state not in (*_UNSUCCESSFUL, EndState.RETRY)}
         self._delete_results(ids)
         self.report_running({run.task_id for run in runs if run.state is EndState.RETRY})
 
     def _with_copied_results(self, runs: Sequence[Erasable], successful: set[str]) -> set[str]:
-        """Return the successful IDs whose result comes from a retry, so no other run has it."""
+        """Return the successful IDs whose result may be the copy that a retry has stored."""
         ids = {
             retry_id(run): id for run in runs if (id := run.long_id or run.task_id) in successful
         }

@@ -13,14 +13,14 @@ from celery.exceptions import Reject
 from celery.worker import state as worker_state
 from kombu.exceptions import KombuError
 
-from broker.client import Client, TaskFilter
+from broker.client import TaskFilter
 from broker.errors import InvalidArgument
-from broker.task_model.dead_letters import is_dead_place
 from broker.task_model.status import RETURNED_FIELD, RUN_FIELD, SLACK_MS, result_time_ms
 from broker.task_model.workflows import parse_links, parse_signature
 from broker.wire.queues import DEAD_LETTER, DEATHS, Ending, removal_reason
 from broker.wire.task_ends import EndState
 from kombu_transport.message import Message
+from kombu_transport.publishing.broker_requests import is_live, live_messages
 from kombu_transport.reconnection import waiting_until_stopping
 from kombu_transport.worker.dead_letters import drops_on_failure, retries_on_worker_lost
 from kombu_transport.worker.django_chords import reading_primary
@@ -157,7 +157,7 @@ class Evidence:
         steps, _ = parse_links({"chain": self._request._context.chain})
         if not (steps and (next_id := parse_signature(steps[0]).options.get("task_id"))):
             return str(states.PENDING)
-        is_queued = _live_messages(self._message.client, next_id)
+        is_queued = live_messages(self._message.client, next_id)
         return str(states.RECEIVED if is_queued else self._read(next_id)["status"])
 
     def _read(self, task_id: str) -> dict[str, Any]:
@@ -176,11 +176,11 @@ class Evidence:
 
     def has_other_message(self) -> bool:
         delivery = self._message.delivery
-        found = _live_messages(self._message.client, self._request.id)
+        found = live_messages(self._message.client, self._request.id)
         return any((each.queue, each.id) != (delivery.queue, delivery.message.id) for each in found)
 
     def is_redriven(self) -> bool:
-        found = _live_messages(self._message.client, self._request.id)
+        found = live_messages(self._message.client, self._request.id)
         return any(each.queue == self._message.delivery.queue for each in found)
 
     def adopt_run(self) -> bool:
@@ -226,7 +226,7 @@ class Evidence:
     def first_call_is_unfinished(self) -> bool:
         client, task_id = self._message.client, self._message.delivery.message.detail
         # The broker does not keep the message while a 0.1.0 worker runs it, so check reports too.
-        return any(map(_is_live, client.trace_task(task_id))) or any(
+        return any(map(is_live, client.trace_task(task_id))) or any(
             running == task_id
             for session in client.inspect("sessions")
             if session["connected"]
@@ -269,12 +269,3 @@ def origin_of(meta: dict[str, Any], message: Message) -> Origin:
     else:  # only a redriven dead letter is known to have an earlier failure
         is_own = meta["status"] not in states.PROPAGATE_STATES or DEATHS not in message.headers
     return Origin.LIKELY_OWN if is_own else Origin.NONE
-
-
-def _live_messages(client: Client, task_id: str) -> list[Any]:
-    return [each for each in client.find_tasks([task_id])[task_id] if _is_live(each)]
-
-
-def _is_live(place: Any) -> bool:
-    """Return whether a message in the broker can still run, that is, it is not a dead letter."""
-    return not is_dead_place(place.queue, place.state)

@@ -5,16 +5,20 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+import threading
 from contextlib import ExitStack, closing
 from importlib.util import find_spec
 
 import pytest
+from celery import Celery
+from celery.beat import Scheduler
 
 from broker.actions.tasks.list_schedules import ListSchedule, ListScheduleWarnings
 from broker.actions.tasks.schedule_entries import ForgetSchedule, PauseEntry
 from broker.client import Client, scheduler_presence
 from broker.client.scheduler_presence import Presence, read_presences, record_presence
 from broker.errors import NotFound
+from kombu_transport.beat import presence
 from tests.end_to_end.http_calls import client_of
 from tests.kombu_transport.beat.beat_app import LINES
 from tests.kombu_transport.beat.support import make_late, scheduler_of
@@ -130,6 +134,32 @@ def test_next_scheduler_of_any_kind_clears_the_warning(url, client, start, words
     eventually(lambda: read_presences(client.results)["shop"].at_ms, 10, "the rest of the report")
     assert stop(process) == 0
     check_absence(client, "shop", "PersistentScheduler" if words == "beat" else "RaftMQScheduler")
+
+
+def test_scheduler_that_hangs_stops_reporting(url, client, monkeypatch):
+    monkeypatch.setattr(presence, "REPORT_S", 0.2)
+    monkeypatch.setattr(presence, "RETRY_S", 0.05)
+    monkeypatch.setattr(scheduler_presence, "ABSENT_S", 0.5)
+    may_tick, is_over = threading.Event(), threading.Event()
+
+    class Blocking(Scheduler):
+        def tick(self):
+            return may_tick.wait() and 0.05
+
+    def run():
+        presence.start_presence(scheduler := Blocking(app, lazy=True))
+        while not is_over.wait(scheduler.tick()):
+            pass
+
+    with Celery("shop", broker=url, set_as_current=False) as app, ExitStack() as stack:
+        (thread := threading.Thread(target=run)).start()
+        for step in (thread.join, may_tick.set, is_over.set):
+            stack.callback(step)
+        for _ in range(2):
+            may_tick.set()
+            wait_for_report(client)
+            may_tick.clear()
+            eventually(lambda: warnings(client), 10, "the warning")
 
 
 def test_report_expires_by_the_clock_of_the_cluster(client, monkeypatch):

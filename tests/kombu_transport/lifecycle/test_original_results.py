@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from celery import chord, group
+from celery.exceptions import Ignore
 
 from broker.actions.tasks.retry import Again, retry_task
 from broker.client import TaskFilter
@@ -118,6 +119,31 @@ def test_id_that_no_longer_holds_the_failure_keeps_its_state(shop, monkeypatch):
         shop.then = lambda task, change=change: [change(task.request.parent_id), 7][1]
         shop.wait_for(shop.retry(first), 7)
         assert shop.outcome(first) == state
+
+
+def test_id_that_was_sent_again_keeps_the_result_of_its_new_call(shop):
+    first = shop.flaky.delay().id
+    history_of(shop.client, first, 1)
+    shop.then = lambda task: [shop.price.apply_async([3], task_id=first), 7][1]
+    shop.wait_for(shop.retry(first), 7)
+    history_of(shop.client, first, 2)
+    shop.wait_for(first, 3)
+    erase_runs(shop.client, TaskFilter(task="flaky"))
+    assert shop.outcome(first) == 3
+
+
+@pytest.mark.parametrize("shop", ["raftmq", long_case("redis")], indirect=True)
+def test_copy_replaces_a_failure_with_custom_data(shop):
+    def store_and_ignore(task):
+        task.update_state(state="FAILURE", meta={"reason": "declined"})
+        raise Ignore
+
+    shop.then = store_and_ignore
+    first = shop.flaky.delay().id
+    history_of(shop.client, first, 1)
+    shop.then = lambda task: 7
+    shop.wait_for(shop.retry(first), 7)
+    assert shop.outcome(first) == 7
 
 
 @pytest.mark.parametrize("compression", [None, long_case("zlib")])

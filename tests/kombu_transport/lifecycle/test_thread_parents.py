@@ -40,7 +40,7 @@ def test_threads_inherit_the_task_that_they_work_for_while_it_runs(app, client, 
         shared.submit(send, "second call").result()
 
     start_worker(pool="threads", concurrency=2)
-    with ThreadPoolExecutor(1) as shared:
+    with type("Own", (ThreadPoolExecutor,), {})(1) as shared:
         first.apply_async(task_id="first", root_id="root")
         assert has_shared.wait(WAIT_S)
         shared.submit(send, "call without task").result()
