@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.support.cluster import eventually, free_port
+from tests.support.redis_results import forget_subscriptions
 
 
 def redis_is_installed() -> bool:
@@ -31,6 +32,7 @@ def redis_server(folder: Path, *, durable: bool) -> Iterator[str]:
         eventually(lambda: listens(port), 10, "Redis")
         yield f"redis://127.0.0.1:{port}/0"
     finally:
+        forget_subscriptions(port)
         server.terminate()
         server.wait(10)
 

@@ -358,6 +358,3 @@ def test_chord_with_redis_backend_is_listed_but_not_repaired(
         assert story.remainder.retry_continues is False
         shop.story(retry(shop, step), "succeeded")
         assert states(shop, step.id) == {"not_sent"}
-        # Otherwise, results that are garbage collected later unsubscribe from the stopped Redis.
-        shop.app.backend.result_consumer.stop()
-        shop.app.backend.result_consumer._pubsub = None

@@ -120,9 +120,7 @@ class Deployment(ExitStack):
             from django.core.management import call_command
 
             call_command("migrate", verbosity=0)
-        elif setup.backend:  # or discarded results unsubscribe from a dead server
-            self.callback(setattr, app.backend.result_consumer, "_pubsub", None)
-        else:
+        elif not setup.backend:
             self.callback(lambda: app.backend.link.client().close())
         return app
 

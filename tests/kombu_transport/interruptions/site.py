@@ -49,8 +49,6 @@ class Site(ExitStack):
         app = Celery(broker=url, backend=self.results or url, set_as_current=False)
         app.conf.update(settings)
         self.callback(app.pool.force_close_all)
-        if self.results.startswith("redis"):  # or discarded results unsubscribe from a dead server
-            self.callback(setattr, app.backend.result_consumer, "_pubsub", None)
         return app
 
     def worker(self, name="w1", *, proxied=False, options=None, settings=None, path=None, **how):

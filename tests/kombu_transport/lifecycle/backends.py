@@ -16,6 +16,7 @@ import pytest
 
 from tests.support.cluster import eventually
 from tests.support.ports import free_port
+from tests.support.redis_results import forget_subscriptions
 from tests.third_party.libraries.redis_server import serving
 
 
@@ -26,13 +27,10 @@ def backend_settings(backend: str, url: str, folder: Path) -> Iterator[dict[str,
     if backend == "redis":
         program = shutil.which("redis-server") or pytest.skip("needs redis-server")
         with serving(Path(program), folder) as port:
-            yield {
-                **settings,
-                "result_backend": f"redis://127.0.0.1:{port}",
-                # A result that is garbage collected after Redis has stopped tries to unsubscribe.
-                # With retries, that blocks an arbitrary thread of a later test for 20 s.
-                "result_backend_transport_options": {"retry_policy": {"max_retries": 0}},
-            }
+            try:
+                yield {**settings, "result_backend": f"redis://127.0.0.1:{port}"}
+            finally:
+                forget_subscriptions(port)
     elif backend == "django":
         with postgresql(folder) as database:
             yield {**settings, "result_backend": "django-db", "database": database}

@@ -47,9 +47,7 @@ class Flaky(Shop):
 
 
 @pytest.fixture
-def shop(request, app, url, client, tmp_path, monkeypatch):
-    # Otherwise, results that outlive Redis would raise errors when they unsubscribe.
-    monkeypatch.setattr("celery.backends.redis.ResultConsumer.consume_from", lambda *_: None)
+def shop(request, app, url, client, tmp_path):
     with backend_settings(getattr(request, "param", "raftmq"), url, tmp_path) as settings:
         app.conf.update(settings)
         shop = Flaky(app, client)
