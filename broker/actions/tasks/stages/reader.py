@@ -39,6 +39,7 @@ from broker.actions.tasks.timeline.queues import (
 from broker.actions.tasks.timeline.traces import Trace
 from broker.actions.tasks.timeline.views import UNLOCK
 from broker.client import Client
+from broker.client.tasks.retry_message import retry_id
 from broker.task_model.chord_keys import CHORD_KEY
 from broker.task_model.headers import string_in
 from broker.wire.live_tasks import LiveTask
@@ -198,7 +199,7 @@ class WorkflowReader:
 
     def _read_finished(self) -> list[str]:
         """Read the runs, and the links of some failed ones. Return the IDs of their retries."""
-        self._add(TimelineBuilder(self._client, self._id, 1, self._limits).find_related())
+        self._add(TimelineBuilder(self._client, self._id, 1, self._past).find_related())
         self._read_history()
         failed = [
             key for key, t in self._traces.items() if t.line.state in STOPPING and t.line.ended_ms
@@ -206,9 +207,11 @@ class WorkflowReader:
         named = {self._traces[key].line.task: key for key in failed}
         retries = []
         for key in islice(dict.fromkeys([*named.values(), *failed]), DETAILS_MAX):
-            if failure := read_failure(self._client, self._traces[key].line):
-                self._traces[key] = self._traces[key]._replace(links=failure.embed)
-                retries.append(failure.retry_id)
+            trace = self._traces[key]
+            if trace.is_kept and (failure := read_failure(self._client, trace.line)):
+                self._traces[key] = trace._replace(links=failure.embed)
+            if trace.line.state != "revoked":
+                retries.append(retry_id(trace.line))
             if self._limits.is_exhausted():
                 break
         return retries

@@ -79,15 +79,13 @@ class TimelineBuilder:
     """Builds the timeline for a single ID."""
 
     def __init__(
-        self, client: Client, id: str, limit: int, budget: SearchBudget | None = None
+        self, client: Client, id: str, limit: int, past: HistoryReader | None = None
     ) -> None:
-        """Prepare a timeline with at most `limit` tasks in each list."""
+        """Prepare a timeline with at most `limit` tasks in each list, in the budget of `past`."""
         self._client, self._id, self._limit = client, id, limit
-        self._limits = budget or SearchBudget()
-        self._past, self._now = (
-            HistoryReader(client, self._limits),
-            QueueReader(client, self._limits),
-        )
+        self._past = past or HistoryReader(client, SearchBudget())
+        self._limits = self._past.limits
+        self._now = QueueReader(client, self._limits)
         self._now_ms = int(time.time() * 1000)
 
     def build(self) -> Story:

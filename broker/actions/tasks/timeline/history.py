@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Sequence
 from math import inf
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple
 
 from broker.actions.tasks.history_as_text import missing_runs_text
 from broker.actions.tasks.model.graph import Node
@@ -17,9 +17,9 @@ from broker.actions.tasks.timeline.traces import (
     trace_of_row,
 )
 from broker.actions.tasks.timeline.views import TaskLine
-from broker.client import Client, TaskRun
-from broker.client.session.checks import KEY_BYTES_MAX, chunked
-from broker.client.tasks.again import read_retry_notes
+from broker.client import Client
+from broker.client.session.checks import KEY_BYTES_MAX, chunked, decode_or_none
+from broker.client.tasks.again import SENT_KEY, Note
 from broker.client.tasks.gaps import find_gap
 from broker.client.tasks.retry_message import decode_kept_message, retry_id
 from broker.task_model.links import UNKNOWN_LINKS, Links, read_links
@@ -33,6 +33,7 @@ TIME_BUDGET_S: Final = 8.0
 STEP_ROWS: Final = 500
 RESULTS_MAX: Final = 1000
 RESULTS_PER_REQUEST: Final = 20
+COMPLETIONS_PER_REQUEST: Final = 250
 DETAILS_MAX: Final = 20
 """Maximum number of a workflow's kept messages, stored results and chord sizes that are read."""
 
@@ -69,7 +70,7 @@ class HistoryReader:
     """Reads finished runs, stored results and disconnected workers from the cluster."""
 
     def __init__(self, client: Client, limits: SearchBudget) -> None:
-        self._client, self._limits = client, limits
+        self._client, self.limits = client, limits
         size = client.tasks.size()
         self.is_kept, self.oldest_ms = size.keep_ms > 0, size.oldest_ms
         self._size = size
@@ -81,7 +82,7 @@ class HistoryReader:
         gap = find_gap(self._size, TaskFilter(since_ms=since_ms)) if self.is_kept else None
         if gap is not None:
             text = missing_runs_text(gap)
-            self._limits.note_gap(f"{text[0].upper()}{text[1:]} from the history.")
+            self.limits.note_gap(f"{text[0].upper()}{text[1:]} from the history.")
 
     def runs(
         self,
@@ -95,7 +96,7 @@ class HistoryReader:
         if not self.is_kept:
             return FoundRuns([], False)
         found: list[Trace] = []
-        ends = self._limits.search_deadline(seconds)
+        ends = self.limits.search_deadline(seconds)
         after: tuple[int, ...] | None = ()
         while after is not None and len(found) < most:
             limit = min(STEP_ROWS, most - len(found))
@@ -103,7 +104,7 @@ class HistoryReader:
             found += map(trace_of_row, step.rows)
             after = step.next
             if after is not None and len(found) < most and time.monotonic() >= ends:
-                self._limits.note_gap("The search timed out before covering the whole history.")
+                self.limits.note_gap("The search timed out before covering the whole history.")
                 break
         return FoundRuns(found, after is None)
 
@@ -117,18 +118,14 @@ class HistoryReader:
         Only the first `RESULTS_MAX` IDs are looked up, and only until the time limit.
         """
         found: list[Trace] = []
-        ends = self._limits.search_deadline()
-        for ids in chunked(task_ids[:RESULTS_MAX], RESULTS_PER_REQUEST):
-            found += _read_results(self._client, ids)
+        ends = self.limits.search_deadline()
+        valid = (id for id in task_ids[:RESULTS_MAX] if is_valid_result_key(RESULT_KEY + id))
+        for ids in chunked(valid, RESULTS_PER_REQUEST):
+            values = self._client.results.get_many(RESULT_KEY + id for id in ids)
+            found += filter(None, map(trace_of_result, ids, values))
             if time.monotonic() >= ends:
                 break
         return found
-
-
-def _read_results(client: Client, task_ids: Sequence[str]) -> list[Trace]:
-    ids = [id for id in task_ids if is_valid_result_key(RESULT_KEY + id)]
-    values = client.results.get_many(RESULT_KEY + id for id in ids)
-    return list(filter(None, map(trace_of_result, ids, values)))
 
 
 class Failure(NamedTuple):
@@ -168,21 +165,31 @@ def completed_ids(client: Client, steps: Iterable[Node], seen: Iterable[Trace]) 
     Either the application has stored a success, or a forced retry has finished. Only a note has the
     random ID of such a retry.
     """
-    lines = {node.line.task_id: (node.line, node.traces) for node in steps if node.line}
-    found = set()
-    for ids in chunked(lines, RESULTS_PER_REQUEST):
-        for result in _read_results(client, ids):
-            own = [
-                t for t in lines[result.line.task_id][1] if t.line.task_id == result.line.task_id
-            ]
-            if result.line.state == "success" == current_line(own, [result]).state:
-                found.add(result.line.task_id)
-    retries = {retry_id(cast(TaskRun, line)): id for id, (line, _) in lines.items()}
-    notes = zip(retries, read_retry_notes(client, retries), strict=True)
-    forced = {note.task_id: retries[id] for id, note in notes if note and note.task_id != id}
+    ended = {node.line.task_id: (retry_id(node.line), node) for node in steps if node.line}
+    found: set[str] = set()
+    forced: dict[str, str] = {}
+    for some in chunked(ended, COMPLETIONS_PER_REQUEST):
+        notes = [SENT_KEY + ended[id][0] for id in some]
+        keys = [*notes, *filter(is_valid_result_key, (RESULT_KEY + id for id in some))]
+        values = dict(zip(keys, client.results.get_many(keys), strict=True))
+        for id in some:
+            new_id, node = ended[id]
+            if _has_stored_success(node, id, values.get(RESULT_KEY + id)):
+                found.add(id)
+            if (note := decode_or_none(values[SENT_KEY + new_id], Note)) and note.task_id != new_id:
+                forced[note.task_id] = id
     unseen = forced.keys() - {each.line.task_id for each in seen} if forced else set()
     queued = client.find_tasks(unseen) if unseen else {}
     return found | {forced[id] for id in unseen if not queued[id]}
+
+
+def _has_stored_success(step: Node, id: str, data: bytes | None) -> bool:
+    # Nearly all of these results are failures, whose tracebacks are slow to decode and redact.
+    result = trace_of_result(id, data) if data and b"SUCCESS" in data else None
+    if result is None or result.line.state != "success":
+        return False
+    own = [each for each in step.traces if each.line.task_id == id]
+    return current_line(own, [result]).state == "success"
 
 
 def is_valid_result_key(key: str) -> bool:

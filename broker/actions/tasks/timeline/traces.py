@@ -46,6 +46,7 @@ class Trace(NamedTuple):
     followers: tuple[Follower, ...] = ()
     evidence: Evidence = status.NO_EVIDENCE
     links: Any = None  #: the third element of a JSON message's body, not yet validated
+    is_kept: bool = False  #: the history has the message of this run
 
 
 def trace_of_row(row: EndedTask) -> Trace:
@@ -62,7 +63,8 @@ def trace_of_row(row: EndedTask) -> Trace:
         message=end.message,
         traceback=end.traceback,
     )
-    return Trace(line, end.followers, status.run_evidence(line.state, end.sent_ms, row.ended_ms))
+    evidence = status.run_evidence(line.state, end.sent_ms, row.ended_ms)
+    return Trace(line, end.followers, evidence, is_kept=end.kept is not None)
 
 
 def trace_of_message(message: MessageView, around: Surroundings) -> Trace:

@@ -77,7 +77,8 @@ def _select(
         node = graph.find(run.task_id)
         if group := chords.get((run.task_id, run.ended_ms)):
             del chosen.verdicts[run]
-            warnings += [reader.chord_state(group).warning(run.task)] * (decision in _UNSENT)
+            if decision in _UNSENT:
+                warnings.append(reader.chord_state(group).warning(run.task))
         elif decision in _UNSENT:
             warnings.append(f"step {run.task} is skipped, so its later steps will not run")
         elif decision is Verdict.SENT and node and node.line:
