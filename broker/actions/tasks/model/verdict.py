@@ -8,7 +8,8 @@ from typing import Final
 from broker.actions.tasks.model.errbacks import find_errbacks
 from broker.actions.tasks.model.graph import Graph, Node
 from broker.actions.tasks.stages import views
-from broker.actions.tasks.timeline.views import RUNNING, UNKNOWN, TaskLine
+from broker.actions.tasks.timeline.traces import Trace
+from broker.actions.tasks.timeline.views import RUNNING, UNKNOWN, UNLOCK, TaskLine
 
 ACCIDENTS: Final = ("expired", "dropped", "purged", "deleted with its queue")
 """How the reason of a revoked task starts if its removal was not aimed at that task."""
@@ -64,6 +65,22 @@ class Verdict:
         bodies = [node.line for node in self.steps if node.line and not node.was_sent]
         lines = list(filter(None, map(_accident_of, self.causes))) or bodies
         return max(lines, key=lambda e: (bool(e.sent_ms), e.ended_ms or 0), default=None)
+
+
+def evident_failure(runs: Sequence[Trace]) -> Trace | None:
+    """Return the `Verdict.failed_run` of finished runs, or None if only their graph can decide it.
+
+    The dashboard and the health checks poll many workflows, and a graph costs several times as much
+    as reading its runs. It is needed only if a retry, a rerun or an errback may follow a failure.
+    """
+    stopped = {each.line.task_id for each in runs if each.line.state in views.STOPPING}
+    related = [t for t in runs if t.line.task_id in stopped or t.line.parent_id in stopped]
+    if len(related) > len(stopped) or any(each.line.parent_id in stopped for each in related):
+        return None
+    failed = [t for t in related if t.line.state in views.FAILED and t.line.sent_ms]
+    last_ms = max((each.line.ended_ms or 0 for each in failed), default=0)
+    latest = [each for each in failed if each.line.ended_ms == last_ms]
+    return latest[0] if len(latest) == 1 and latest[0].line.task != UNLOCK else None
 
 
 def _is_stop(node: Node) -> bool:

@@ -7,6 +7,7 @@ history keeps each failure together with its retry and the later runs of its ID.
 from __future__ import annotations
 
 import time
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import closing
 from itertools import chain
@@ -16,7 +17,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from broker.actions.tasks.model.graph import Graph, Node
-from broker.actions.tasks.model.verdict import Verdict
+from broker.actions.tasks.model.verdict import Verdict, evident_failure
 from broker.actions.tasks.stages import views
 from broker.actions.tasks.timeline.history import (
     DETAILS_MAX,
@@ -28,8 +29,8 @@ from broker.actions.tasks.timeline.traces import Trace, trace_of_row
 from broker.actions.tasks.timeline.views import TaskLine
 from broker.client import Client
 from broker.client.session.checks import chunked
-from broker.wire.task_ends import EXPECTED, FINAL_STATES, STOPPED
-from broker.wire.tasks import ROOTS_MAX, TaskFilter
+from broker.wire.task_ends import EXPECTED, FAILED, FINAL_STATES, STOPPED
+from broker.wire.tasks import ROOTS_MAX, EndedTask, TaskFilter
 
 PAGE: Final = 250
 STOPPED_MAX: Final = 2000
@@ -51,15 +52,21 @@ class WorkflowOutcomes:
     def _check(self, roots: dict[str, int]) -> None:
         others: dict[str, list[Trace]] = {}
         failing: dict[str, int] = {}  #: since the oldest failure
-        for id, runs in self._search(TaskFilter(states=STOPPED), left := dict(roots)):
-            others[id] = [each for each in runs if each.line.state not in views.FAILED]
-            ends = [each.line.ended_ms or 0 for each in runs if each.line.state in views.FAILED]
-            failing |= {id: min(ends)} if ends else {}
-            if len(runs) > STOPPED_MAX:
+        counts: Counter[str] = Counter()
+        for id, rows in self._search(TaskFilter(states=STOPPED), left := dict(roots)):
+            runs = others.setdefault(id, [])
+            for row in rows:
+                if row.end.state in FAILED:  # the next search returns it again
+                    failing[id] = min(row.ended_ms, failing.get(id, row.ended_ms))
+                else:
+                    runs.append(trace_of_row(row))
+            counts[id] += len(rows)
+            if counts[id] > STOPPED_MAX:
                 failing[id] = left.pop(id)
         repeats: dict[str, list[Trace]] = {}
         judged: dict[str, int] = {}
-        for id, repeats[id] in self._search(TaskFilter(states=FINAL_STATES, repeats=True), failing):
+        for id, rows in self._search(TaskFilter(states=FINAL_STATES, repeats=True), failing):
+            repeats.setdefault(id, []).extend(map(trace_of_row, rows))
             # Older runs cannot repair a failure, so a long search can end at the first one.
             if len(repeats[id]) >= max(PAGE, 2 * judged.get(id, 0)):
                 judged[id] = len(repeats[id])
@@ -93,12 +100,15 @@ class WorkflowOutcomes:
         if time.monotonic() >= self._deadline:
             self.unchecked.add(id)
             return []
+        if (run := evident_failure(runs)) and run.line.task_id not in completed:
+            self.failed[id] = run.line
+            return [Node(run.line.task_id, line=run.line, traces=[run])]
         # Only the message of a failed task shows whether its failed child is an errback.
         failed = {t.line.task_id: at for at, t in enumerate(runs) if t.line.state in views.FAILED}
         senders = {runs[at].line.parent_id for at in failed.values() if runs[at].line.group_id}
         for at in [failed[each] for each in senders & failed.keys()][:DETAILS_MAX]:
-            failure = read_failure(self._client, runs[at].line)
-            runs[at] = runs[at]._replace(links=failure and failure.embed)
+            if runs[at].is_kept and (failure := read_failure(self._client, runs[at].line)):
+                runs[at] = runs[at]._replace(links=failure.embed)
         with closing(Graph(runs, {}, completed=completed)) as graph:
             verdict = Verdict(graph)
             if line := verdict.failed_run:
@@ -109,9 +119,8 @@ class WorkflowOutcomes:
 
     def _search(
         self, wanted: TaskFilter, roots: Mapping[str, int]
-    ) -> Iterator[tuple[str, list[Trace]]]:
-        """After each page, yield its roots with their runs so far. The caller may remove roots."""
-        found: dict[str, list[Trace]] = {}
+    ) -> Iterator[tuple[str, list[EndedTask]]]:
+        """Yield the rows of each page by root. The caller may remove roots."""
         after: tuple[int, ...] | None = ()
         while roots and after is not None:
             if time.monotonic() >= self._deadline:
@@ -119,12 +128,12 @@ class WorkflowOutcomes:
                 return
             wanted = replace(wanted, root_ids=tuple(roots), since_ms=max(0, min(roots.values())))
             page = self._client.tasks._search_page(wanted, after, PAGE)
-            after, changed = page.next, {}
+            after = page.next
+            found: dict[str, list[EndedTask]] = defaultdict(list)
             for row in page.rows:
                 if row.ended_ms >= roots.get(id := row.end.root_id or row.end.task_id, inf):
-                    changed[id] = found.setdefault(id, [])
-                    found[id].append(trace_of_row(row))
-            yield from changed.items()
+                    found[id].append(row)
+            yield from found.items()
 
 
 def _is_canceled(verdict: Verdict, id: str) -> bool:
