@@ -17,6 +17,7 @@ from click.testing import CliRunner
 
 from broker.actions.tasks.list_workflows import ListWorkflows
 from broker.actions.tasks.model.graph import Node
+from broker.actions.tasks.retry_many import RunAgain
 from broker.actions.tasks.stages import reader
 from broker.actions.tasks.stages.views import WorkflowStages
 from broker.actions.tasks.timeline import queues
@@ -202,6 +203,15 @@ def test_failed_step_that_is_completed_from_outside_leaves_the_list(shop: Shop) 
     shop.app.backend.mark_as_done(id, 1)
     wait_for(shop, id, "success", "part+ | part+")
     assert not is_listed()
+
+
+def test_retry_has_no_warning_about_a_step_that_was_completed_from_outside(shop: Shop) -> None:
+    id = (shop.part() | shop.part().set(expires=-1)).apply_async().id
+    shop.stages(id, lambda found: found.state == "stopped")
+    assert RunAgain(workflow=id).act(shop.client).effects.warnings
+    shop.app.backend.mark_as_done(id, 1)
+    wait_for(shop, id, "success", "part+ | part+")
+    assert RunAgain(workflow=id).act(shop.client).effects.warnings == []
 
 
 def test_graph_is_freed_without_garbage_collection(shop: Shop) -> None:

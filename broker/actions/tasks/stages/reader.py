@@ -82,7 +82,7 @@ class WorkflowReader:
     def read_runs(self) -> Graph:
         """Like `read`, but return the graph, and search the queues only for retries."""
         self._add(self._now.find(self._read_finished()))
-        return Graph(list(self._traces.values()), {})
+        return self._build_graph({})
 
     def read(self) -> WorkflowStages:
         """Return the workflow's stages, or raise `NotFound` if the ID is unknown."""
@@ -95,19 +95,22 @@ class WorkflowReader:
         is_changing = len(self._traces) > count
         self._read_history()
         self._past.note_deleted_runs(self._start_ms())
-        traces, sizes = list(self._traces.values()), self._chord_sizes()
-        graph = Graph(traces, sizes, is_changing=is_changing)
-        unsuccessful = [node for node in graph.nodes if node.state in (*STOPPING, views.IGNORED)]
-        if completed := completed_ids(self._client, latest_ended(unsuccessful), traces):
-            graph.close()
-            graph = Graph(traces, sizes, is_changing=is_changing, completed=completed)
-        with closing(graph):
+        with closing(self._build_graph(self._chord_sizes(), is_changing=is_changing)) as graph:
             found = lay_out(graph, self._id, self._limits.gaps)
         if len(self._roots) > ROOTS_MAX and self._groups:
             note = "Tasks that the first group's members sent with `delay` may not be included"
             note += ", unless they have failed."
             return replace(found, gaps=[*found.gaps, note])
         return found
+
+    def _build_graph(self, sizes: dict[str, int], *, is_changing: bool = False) -> Graph:
+        traces = list(self._traces.values())
+        graph = Graph(traces, sizes, is_changing=is_changing)
+        unsuccessful = [node for node in graph.nodes if node.state in (*STOPPING, views.IGNORED)]
+        if completed := completed_ids(self._client, latest_ended(unsuccessful), traces):
+            graph.close()
+            return Graph(traces, sizes, is_changing=is_changing, completed=completed)
+        return graph
 
     def _add(self, traces: Iterable[Trace]) -> None:
         for trace in traces:
