@@ -50,7 +50,7 @@ function sentencesOf(effects) {
 export const withEffects = (text, effects) => [text, ...sentencesOf(effects).map(([start, names]) => `${start}${names.join(", ")}.`)].join(" ");
 
 export const RetryEffects = ({ of }) => sentencesOf(of).map(([start, names, kind]) => html`<p key=${start} class=${kind}>
-  <span>${start}${names.map((name, i) => html`${i > 0 && ", "}<b><${Name} of=${name} /></b>`)}.</span>
+  <span>${start}${names.map((name, i) => html`${i > 0 && ", "}<b><${Name} of=${name} isTask /></b>`)}.</span>
 </p>`);
 
 /** of: the state of `usePreview`. */

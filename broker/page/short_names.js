@@ -44,7 +44,7 @@ function register(name, update) {
   const updates = alike.get(name) ?? new Set();
   const updateAlike = () => alike.forEach((all) => all.forEach((each) => each()));
   shown.set(last, alike.set(name, updates.add(update)));
-  if (updates.size === 1 && alike.size > 1) updateAlike();
+  if (alike.size > 1) (updates.size === 1 ? updateAlike : update)(); // it may have been rendered before the others registered
   return () => {
     updates.delete(update);
     if (updates.size) return;

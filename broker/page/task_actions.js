@@ -26,6 +26,7 @@ export function RetryTaskDialog({ task, vhost, close }) {
   };
   return html`<${Confirm} title="Retry this task?" button=${force ? "Retry anyway" : "Retry"} ready=${preview.isDone} atOnce work=${work} close=${close}>
     ${wasSent && html`<p class="warning note">This task has already been retried.</p>`}
+    ${task.state === "SUCCESS" && html`<p class="warning note">This task has already succeeded.</p>`}
     <${PreviewedEffects} of=${preview} />
     <p>${details.progress && !start_over
       ? "The new task resumes from the last checkpoint, with the same name and arguments."

@@ -67,7 +67,7 @@ function OneTask({ id, vhost }) {
         <code class="faint id">${id}</code>
         <${Vhosts} vhost=${vhost} />
         ${name && html`<a key="name" class="button" href=${nameLink(vhost, name)}>All runs of this task</a>`}
-        ${ended && !isUnsent(data) && html`<button key="again" onClick=${() => setDecision("again")}>${data.state === "SUCCESS" && stages.data?.failed_steps ? "Run again…" : "Retry…"}</button>`}
+        ${ended && !isUnsent(data) && html`<button key="again" onClick=${() => setDecision("again")}>${hasSucceeded ? "Run again…" : "Retry…"}</button>`}
         ${data?.found.length > 0 && !ended && !data.revoked_in_flight && html`<button key="revoke" class="danger" onClick=${() => setDecision("revoke")}>Revoke…</button>`}
         ${may && isRunning && html`<button key="terminate" class="danger" onClick=${() => setDecision("terminate")}>Terminate…</button>`}
       </div>

@@ -41,6 +41,7 @@ function WorkflowList({ vhost, filters }) {
   const view = pathOf(["workflows"], { vhost, ...filters });
   const { data, fault } = useLive(pathOf(["workflows"], { vhost, limit, ...filters }), 5000, { view, within: LONG_MS, share: 30 });
   if (!data) return html`<div><${RequestStatus} fault=${fault} /></div>`;
+  const noMatch = (filters.name || filters.since) && "No workflows match the filters. A name must be a full or short task name, or a pattern such as *part*.";
   const columns = [
     {
       name: "Workflow",
@@ -56,13 +57,13 @@ function WorkflowList({ vhost, filters }) {
   ];
   return html`<div class="story workflows">
     <${RequestStatus} fault=${fault} data=${data} />
-    <section hidden=${!data.failed?.length && filters.state !== "failed"}>
+    <section hidden=${!data.failed?.length && (noMatch ? filters.state === "open" : filters.state !== "failed")}>
       <h2>Recently failed</h2>
-      <${Table} label="Failed workflows" columns=${failedColumns(vhost)} rows=${data.failed ?? []} id=${(each) => each.id} empty="No failed workflows were found." />
+      <${Table} label="Failed workflows" columns=${failedColumns(vhost)} rows=${data.failed ?? []} id=${(each) => each.id} empty=${noMatch || "No failed workflows were found."} />
     </section>
     <section hidden=${filters.state === "failed"}>
       <h2>Open</h2>
-      <${Table} label="Open workflows" columns=${columns} rows=${data.workflows} id=${(each) => each.id} empty="No open workflows were found." />
+      <${Table} label="Open workflows" columns=${columns} rows=${data.workflows} id=${(each) => each.id} empty=${noMatch || "No open workflows were found."} />
     </section>
     <p class="more" hidden=${!data.has_more && !data.has_more_failed}>
       There may be more. ${limit < LISTED_MAX && html`<button onClick=${() => setLimit(Math.min(LISTED_MAX, 4 * limit))}>Show more</button>`}

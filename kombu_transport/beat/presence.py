@@ -33,7 +33,7 @@ RETRY_S: Final = 5.0
 
 def start_presence(scheduler: Any) -> None:
     """Report a scheduler's presence while it ticks, until the calling thread ends."""
-    report = partial(_report_regularly, scheduler, _Ticks(scheduler), threading.current_thread())
+    report = partial(_report_regularly, threading.current_thread(), scheduler, _Ticks(scheduler))
     daemon_thread(report, "raftmq-beat-presence").start()
 
 
@@ -54,7 +54,7 @@ class _Ticks:
         return interval
 
 
-def _report_regularly(scheduler: Any, ticks: _Ticks, owner: threading.Thread) -> None:
+def _report_regularly(owner: threading.Thread, scheduler: Any, ticks: _Ticks) -> None:
     is_own, has_failed = isinstance(scheduler, RaftMQScheduler), False
     while owner.is_alive():
         delay_s = RETRY_S

@@ -27,7 +27,7 @@ class _Process:
     has_parents = False  #: spares other processes the lookup, which can create a dummy thread
 
 
-def pass_on_parent(thread: threading.Thread) -> None:
+def pass_on_parent(thread: threading.Thread, /) -> None:
     """Let a thread that is about to start inherit the caller's task."""
     if (parent := _reference()) is not None:
         setattr(thread, _PARENT, parent)
