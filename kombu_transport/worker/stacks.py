@@ -102,7 +102,8 @@ def _stack_of(frame: FrameType | None) -> Stack:
 def _from_task_inward(places: list[Place]) -> Stack:
     """Drop the frames of the worker and of Celery's tracer, and limit the size of the rest."""
     in_tracer = [file in (_TRACER, guard_tracers.__code__.co_filename) for file, _, _ in places]
-    first = in_tracer.index(True) if True in in_tracer else 0
+    tracers = (at for at, place in enumerate(places) if place[::2] == (_TRACER, "trace_task"))
+    first = next(tracers, 0)  # other code may wrap the tracer
     while first < len(places) - 1 and in_tracer[first]:
         first += 1
     kept = [

@@ -56,7 +56,8 @@ def _describe(value: Any) -> tuple[str, str]:
 
 def record_stored_failure(request: Any, info: Any) -> bool:
     """Record the failure that an `ExceptionInfo` carries, and return whether it has one."""
-    if not hasattr(error := unwrap_error(info), STORED_FAILURE):
+    error = unwrap_error(info)
+    if not (isinstance(error, Ignore) and STORED_FAILURE in vars(error)):
         return False
     name, message = getattr(error, STORED_FAILURE)
     traceback = str(info.traceback or "")

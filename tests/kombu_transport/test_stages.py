@@ -180,7 +180,6 @@ def test_step_that_clears_its_chain_ends_it_early(
     with Shop(single, tmp_path, pool=pool) as own:
         id = (own.part() | own.step("fetch", how="end") | own.step("notify")).apply_async().id
         assert wait_for(own, id, "ended_early", "part+ | fetch+ | notify-").gaps == []
-        own.story(id, "stays pending, because shop.fetch ended its chain")
 
 
 def test_part_that_is_completed_from_outside_has_succeeded(shop: Shop) -> None:

@@ -32,7 +32,7 @@ class Flaky(Shop):
                 raise KeyError
             return self.then(task)
 
-        self.flaky = app.task(flaky, name="flaky", bind=True, shared=False)
+        self.flaky = app.task(flaky, name="original.flaky", bind=True, shared=False)
 
     def retry(self, id, **options):
         eventually(lambda: "failure" in history_of(self.client, id, 1), WAIT_S, "the failure")
@@ -83,7 +83,7 @@ def test_copy_calls_no_callback_and_is_erased_with_the_failed_run(shop):
     shop.wait_for(shop.retry(first), [7])
     shop.settle()
     assert (shop.outcome(first), shop.bodies) == ([7], [[7]])
-    erase_runs(shop.client, TaskFilter(task="flaky"))
+    erase_runs(shop.client, TaskFilter(task="original.flaky"))
     assert shop.outcome(first) == "PENDING"
 
 
@@ -126,7 +126,7 @@ def test_id_that_was_sent_again_keeps_the_result_of_its_new_call(shop):
     shop.wait_for(shop.retry(first), 7)
     history_of(shop.client, first, 2)
     shop.wait_for(first, 3)
-    erase_runs(shop.client, TaskFilter(task="flaky"))
+    erase_runs(shop.client, TaskFilter(task="original.flaky"))
     assert shop.outcome(first) == 3
 
 

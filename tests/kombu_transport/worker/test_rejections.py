@@ -224,12 +224,11 @@ def test_chord_ends_once_full_shard_can_count_its_part(tmp_path, task):
                     client.results.chord_part("other", str(number), b"")
             app.control.add_consumer("later")
             (log,) = tmp_path.glob("*.log")
-            eventually(lambda: "results_per_shard_max" in log.read_text(), WAIT_S, "the rejection")
+            # A late part is counted as failed if there is space before the finalizer has it.
+            text, count = ("Cannot handle the", 2) if task == "produce" else ("per_shard_max", 1)
+            eventually(lambda: log.read_text().count(text) >= count, WAIT_S, "the rejections")
             client.results.chord_end("other")
-            if task == "produce_early":
-                assert result.get(timeout=WAIT_S) == 2
-            else:
-                assert_fails(result, "rejected")
+            assert result.get(timeout=WAIT_S) == 2
 
 
 def test_chord_over_default_limit_finishes_with_raised_limit(tmp_path):

@@ -16,7 +16,7 @@ from broker.actions.tasks.timeline import views
 from broker.actions.tasks.timeline.traces import is_redelivery
 from broker.actions.tasks.timeline.views import StoryEvent, TaskLine
 from broker.wire.status import age_text, duration_text
-from broker.wire.task_ends import SHORTENED_TEXT, truncate_text
+from broker.wire.task_ends import truncate_text
 
 StallReason: TypeAlias = Callable[[str], str]
 """A function that returns why a named queue is not delivering, or "" if it is."""
@@ -143,8 +143,6 @@ def unsent_sentence(name: str, before: TaskLine, obstacle: StallReason, now_ms: 
     how = state_text(before, obstacle, now_ms).rstrip(".")
     if before.state in views.UNSUCCESSFUL:
         return f"{name} was not sent because {before.task} {how}."
-    if before.message == SHORTENED_TEXT:
-        return f"{name} was not sent, and stays pending, because {before.task} ended its chain."
     if before.state in views.FINAL_STATES:
         return f"{name} was not found. It follows {before.task}, which {how}."
     return f"{name} has not been sent. It follows {before.task}, which {how}."
