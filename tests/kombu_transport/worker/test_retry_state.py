@@ -122,6 +122,7 @@ def with_later_state(self):
 def until_retried(self):
     if not self.request.retries:
         raise self.retry(countdown=0)
+    assert first_ended.wait(20)  # Celery's own write of `RETRY` is not ordered with this run
     print("retried")
 
 @app.task(bind=True)
