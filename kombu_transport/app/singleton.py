@@ -15,10 +15,13 @@ expires.
 
 from __future__ import annotations
 
+import asyncio
+import inspect
 import logging
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, Final, NoReturn
 
 from celery import Task, states
@@ -54,6 +57,7 @@ from kombu_transport.publishing.secret_values import mask_values
 from kombu_transport.reconnection import wait_until_stopping
 from kombu_transport.runtime.locks import get_app_link, get_lock_client
 from kombu_transport.runtime.tenants import scope_of_call, scoped_name
+from kombu_transport.runtime.thread_state import as_current_task
 from kombu_transport.worker.ignored_results import is_result_ignored
 
 # --- Lock names ---
@@ -353,12 +357,35 @@ class SingletonTask(Task):
         run = self._wrapped_call()
         if request.called_directly or request.is_eager or request.get(_LOCK) is not None:
             return run(*args, **kwargs)
+        result = self._call_with_lock(partial(run, *args, **kwargs), args, kwargs)
+        if not inspect.iscoroutine(result):
+            return result
+        later: Any = self._await_with_lock(result, request, args, kwargs)
+        later.__qualname__ = result.__qualname__
+        return later
+
+    async def _await_with_lock(self, body: Any, request: Any, args: Any, kwargs: Any) -> Any:
+        """Take the lock again for a body that a pool such as celery-aio-pool runs afterward."""
+        loop = asyncio.get_running_loop()
+
+        def wait_for_body() -> Any:
+            return asyncio.run_coroutine_threadsafe(body, loop).result()
+
+        locked = as_current_task(self, request)(self._call_with_lock)
+        try:
+            return await asyncio.to_thread(locked, wait_for_body, args, kwargs)
+        finally:
+            if inspect.getcoroutinestate(body) == inspect.CORO_CREATED:  # the lock was busy
+                body.close()
+
+    def _call_with_lock(self, call: Callable[[], Any], args: Any, kwargs: Any) -> Any:
+        request = self.request
         lock, began = self._singleton_lock(args, kwargs), time.monotonic()
         try:
             while not acquire_or_abort(self, lock, began):
                 lock = self._singleton_lock(args, kwargs)  # its client may have failed
-            setattr(request, _LOCK, lock)
-            result = run(*args, **kwargs)
+            setattr(request, _LOCK, lock.latest())  # a coroutine can check it in another thread
+            result = call()
             with _hiding_secret_name(request):
                 _release_after_success(self.app, lock)
         except BaseException as error:
