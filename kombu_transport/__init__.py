@@ -9,6 +9,7 @@ for Celery applications:
     task_state(app, id)      look up a task's state in the result backend and the broker
     is_cancelled()           check whether the current task has been revoked
     app_cache(app, name)     get a cache shared by all workers, with in-process copies
+    async_task               run an `async def` function as a task
     SingletonTask, singleton define tasks that run one at a time per key
     unique                   define tasks whose waiting calls are merged into one run
     resumable                define long tasks that continue from their last checkpoint
@@ -26,6 +27,7 @@ from kombu_transport.old_paths import MOVED_MODULES, MovedModuleFinder
 from kombu_transport.register import register, register_schemes  # noqa: F401  `register` is public
 
 if TYPE_CHECKING:
+    from kombu_transport.app.async_task import async_task
     from kombu_transport.app.cache import app_cache
     from kombu_transport.app.resumable import resumable, run_interrupted
     from kombu_transport.app.settings import safe_defaults
@@ -43,6 +45,7 @@ __all__ = [
     "SingletonTask",
     "TaskState",
     "app_cache",
+    "async_task",
     "is_cancelled",
     "publish_together",
     "report_worker",
@@ -61,6 +64,7 @@ sys.meta_path.append(MovedModuleFinder())
 _LATE = {
     "Hold": "kombu_transport.worker.hold",
     "app_cache": "kombu_transport.app.cache",
+    "async_task": "kombu_transport.app.async_task",
     "is_cancelled": "kombu_transport.worker.cancellation",
     "safe_defaults": "kombu_transport.app.settings",
     "report_worker": "kombu_transport.worker.report",

@@ -12,11 +12,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Generator
 from contextlib import suppress
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, ParamSpec, TypeVar
 
-from celery._state import get_current_app, get_current_task
+from celery._state import get_current_app
 from celery.backends.base import DisabledBackend
 from celery.exceptions import TimeoutError as CeleryTimeoutError
 from celery.result import EagerResult, ResultBase, assert_will_not_block
@@ -29,15 +29,36 @@ from kombu_transport.results.awaiting import THREADS_MAX, in_thread, receive_res
 from kombu_transport.results.backend import RaftMQBackend
 from kombu_transport.results.consumer import has_failed, leaf_results
 from kombu_transport.results.timeouts import timeout_error
+from kombu_transport.runtime.async_resources import resource
+from kombu_transport.runtime.async_runs import CURRENT_RUN
 from kombu_transport.runtime.tenants import in_callers_schema
-from kombu_transport.runtime.thread_state import as_current_task
+from kombu_transport.runtime.thread_state import CallerState
 
-__all__ = ["send", "wait"]
+__all__ = ["resource", "run_sync", "send", "wait"]
 
 POLL_S: Final = 0.5
 """Seconds between checks for a result in a backend other than RaftMQ's."""
 
 _IS_SENDING: Final = ContextVar("raftmq_is_sending", default=False)
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+
+
+async def run_sync(function: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+    """Call a blocking function from an async task, in the thread that Celery gave that task.
+
+    `await run_sync(self.retry, countdown=5)` is the awaitable form of `self.retry(countdown=5)`,
+    and likewise for `update_state` and `replace`. A task's calls run one at a time, and never wait
+    for those of other tasks. A call that has started cannot be canceled.
+
+    Raises:
+        ConfigError: The caller is not part of an async task.
+    """
+    if (run := CURRENT_RUN.get()) is None:
+        raise ConfigError("run_sync() works only in an async task; use asyncio.to_thread() here")
+    call = partial(function, *args, **kwargs)
+    return await asyncio.wrap_future(run.submit(copy_context().run, call))
 
 
 async def send(task: Any, /, **options: Any) -> Any:
@@ -69,15 +90,11 @@ async def send(task: Any, /, **options: Any) -> Any:
 
 def _in_callers_state(call: Callable[[], Any]) -> Callable[[], Any]:
     """Wrap `call` so that another thread runs it with this thread's application and task."""
-    app, task = get_current_app(), get_current_task()
-    request = None if task is None else task.request
+    caller = CallerState()
 
     def run() -> Any:
         _IS_SENDING.set(True)
-        app.set_current()
-        if task is None:
-            return call()
-        with as_current_task(task, request):
+        with caller:
             return call()
 
     return run

@@ -21,6 +21,7 @@ from broker.system.signatures import read_signature
 from broker.task_model.progress import VALUE_BYTES_MAX, Checkpoint
 from kombu_transport.app.resumable_run import MEMORY, MemoryStore, Run, as_new_call, copy_call
 from kombu_transport.app.unique import is_task_decorator, reject_unique_and_resumable
+from kombu_transport.runtime.async_runs import ASYNC_MARK
 from kombu_transport.runtime.transactions import watch_transactions
 from kombu_transport.worker.checkpoints import is_resumable
 from kombu_transport.worker.time_budget import mark_call_limit, mark_task_limit
@@ -57,7 +58,8 @@ def resumable(task: Callable[..., Any], **options: Any) -> Callable[[Callable[..
     def decorate(function: Callable[..., Any]) -> Any:
         if hasattr(function, "delay"):
             raise ConfigError("@resumable replaces @app.task, and cannot be combined with @unique")
-        if inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function):
+        is_coroutine = inspect.iscoroutinefunction(function) or hasattr(function, ASYNC_MARK)
+        if is_coroutine or inspect.isgeneratorfunction(function):
             raise ConfigError("a resumable task cannot be a coroutine or a generator")
         methods = _Methods(function)
 

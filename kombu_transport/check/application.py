@@ -16,6 +16,7 @@ from broker.client.session.url import SCHEME, TLS_SCHEME, Address, parse_url
 from broker.errors import ConfigError
 from broker.wire.access import GUEST
 from kombu_transport.check.batches import check_batches
+from kombu_transport.check.coroutines import check_coroutines
 from kombu_transport.check.routing import check_routing
 from kombu_transport.check.safe_option import check_safe_option
 from kombu_transport.check.side_effects import check_side_effects
@@ -57,7 +58,7 @@ _BROKERS: Final = {
 def check_app(app: Any) -> list[Finding]:
     """Return all findings for an application whose tasks have been imported."""
     found = (*_check_celery(app), *check_batches(app), *_check_features(app))
-    return [*found, *_check_redis_backend(app)]
+    return [*found, *check_coroutines(app), *_check_redis_backend(app)]
 
 
 def log_at_startup(app: Any, consumer: Any = None) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from kombu_transport.check.task_options import may_receive
 from kombu_transport.config.findings import Finding, report
 from kombu_transport.config.rules import Level, Rule
 from kombu_transport.runtime.safe_settings import uses_safe_defaults
@@ -18,7 +19,7 @@ def check_batches(app: Any, consumer: Any = None) -> Iterator[Finding]:
         ):
             continue
         limit = _prefetch_limit(app.conf, consumer)
-        if 0 < limit < task.flush_every and (consumer is None or _may_receive(app, task)):
+        if 0 < limit < task.flush_every and (consumer is None or may_receive(app, task)):
             found = report(Rule.SMALL_BATCHES, f"task {name!r}")
             # Without the safe defaults, the batches did not fill with the previous broker either.
             yield found if uses_safe_defaults(app) else found._replace(level=Level.NOTE)
@@ -32,15 +33,3 @@ def _prefetch_limit(conf: Any, consumer: Any) -> int:
         slots = getattr(worker, "max_concurrency", None) or worker.concurrency
         multiplier = consumer.prefetch_multiplier
     return int(slots) * (1 if conf.get("worker_disable_prefetch") else int(multiplier))
-
-
-def _may_receive(app: Any, task: Any) -> bool:
-    try:
-        route = app.amqp.router.lookup_route(task.name, (), {}, {}, task) or {}
-    except Exception:  # noqa: BLE001  a router function that needs the call's arguments
-        return True
-    queue = getattr(task, "queue", None) or route.get("queue")
-    if queue is None and route:  # routed by exchange
-        return True
-    name = getattr(queue, "name", queue) or app.conf.task_default_queue
-    return name in app.amqp.queues.consume_from

@@ -25,3 +25,16 @@ def declares(task: Any, option: str) -> bool:
 
 def is_annotated(task: Any, option: str) -> bool:
     return any(option in each for each in resolve_all(task.app.annotations, task))
+
+
+def may_receive(app: Any, task: Any) -> bool:
+    """Return whether a task may be routed to a queue of this process's worker."""
+    try:
+        route = app.amqp.router.lookup_route(task.name, (), {}, {}, task) or {}
+    except Exception:  # noqa: BLE001  a router function that needs the call's arguments
+        return True
+    queue = getattr(task, "queue", None) or route.get("queue")
+    if queue is None and route:  # routed by exchange
+        return True
+    name = getattr(queue, "name", queue) or app.conf.task_default_queue
+    return name in app.amqp.queues.consume_from

@@ -374,6 +374,12 @@ class Rule(Enum):
         "without `safe_defaults`)",
         is_logged=True,
     )
+    UNAWAITED = Difference(
+        Level.ERROR,
+        "Celery does not await a coroutine, so this task fails without running. Put "
+        "`@raftmq.async_task` below its task decorator.",
+        case="an `async def` task that neither its pool nor its task class awaits",
+    )
     TENANT_SCHEMAS = Difference(
         Level.NOTE,
         "If you use RaftMQ's singleton locks, deduplication IDs or memoized results, tenants share "

@@ -26,6 +26,9 @@ class PendingState(Protocol):
         """Never retry the write in another session."""
 
 
+OWN_THREAD: Final = "raftmq_own_thread"
+"""The request attribute with the thread of a run whose code also runs in other threads."""
+
 _IS_FORKED: Final = "raftmq_is_forked"
 
 _latest: Final[dict[Any, PendingState]] = {}
@@ -40,18 +43,23 @@ def is_current_run(request: Any) -> bool:
     return not (request.is_eager or hasattr(request, _IS_FORKED))
 
 
+def _run_key() -> Any:
+    task = get_current_worker_task()
+    return get_ident() if task is None else getattr(task.request, OWN_THREAD, None) or get_ident()
+
+
 def track_progress(write: PendingState) -> None:
-    _latest[get_ident()] = write
+    _latest[_run_key()] = write
 
 
 def latest_progress() -> Any:
     """Return the current task's latest write, or None."""
-    return _latest.get(get_ident())
+    return _latest.get(_run_key()) if _latest else None
 
 
 def abandon_progress() -> None:
     """Stop tracking the current task's latest write, because another state replaces it."""
-    if (own := _latest.pop(get_ident(), None)) is not None:
+    if _latest and (own := _latest.pop(_run_key(), None)) is not None:
         own.abandon()
 
 

@@ -96,6 +96,11 @@ def _current_tenant() -> Any:
     return getattr(connections[get_tenant_database_alias()], "tenant", None)
 
 
+def callers_tenant() -> Any:
+    """Return this thread's django-tenants tenant, or None."""
+    return _current_tenant() if _has_django_tenants() else None
+
+
 def uses_schemas() -> bool:
     """Return whether tasks carry their schema in a header, which tenant-schemas-celery adds."""
     return "tenant_schemas_celery.task" in sys.modules
@@ -117,7 +122,7 @@ def selected_schema() -> str:
 
 def other_schemas() -> list[str]:
     """Query the schemas of all django-tenants tenants except the current one."""
-    if not _has_django_tenants() or (tenant := _current_tenant()) is None:
+    if (tenant := callers_tenant()) is None:
         return []
     from django_tenants.utils import get_tenant_model
 

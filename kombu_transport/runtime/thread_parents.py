@@ -33,6 +33,11 @@ def pass_on_parent(thread: threading.Thread, /) -> None:
         setattr(thread, _PARENT, parent)
 
 
+def forget_parent() -> None:
+    """Keep the calling thread, which serves many tasks, from acting for the one that started it."""
+    setattr(threading.current_thread(), _PARENT, None)
+
+
 def submitting_with_parent(submit: Callable[..., Any], _: object) -> Callable[..., Any]:
     """Wrap `ThreadPoolExecutor.submit`, because tasks can share an executor's threads."""
 

@@ -29,6 +29,30 @@ def as_current_task(task: Any, request: Any) -> Iterator[None]:
         yield
 
 
+class CallerState:
+    """This thread's application and tasks. Other threads can enter it, also at the same time."""
+
+    def __init__(self) -> None:
+        from celery import _state
+
+        self._app, self._stack = _state.get_current_app(), getattr(_state, "_task_stack", None)
+        running = [_state.get_current_task()] if self._stack is None else self._stack.stack
+        self.tasks = [(task, task.request) for task in running if task is not None]
+
+    def __enter__(self) -> None:
+        self._app.set_current()
+        for task, request in self.tasks:
+            if self._stack is not None:
+                self._stack.push(task)
+            task.request_stack.push(request)
+
+    def __exit__(self, *_: object) -> None:
+        for task, _request in reversed(self.tasks):
+            task.request_stack.pop()
+            if self._stack is not None:
+                self._stack.pop()
+
+
 @contextmanager
 def renewed_connections(*, reuse: bool) -> Iterator[None]:
     """Close this thread's Django database connections before and after the block.

@@ -15,6 +15,7 @@ from __future__ import annotations
 import copy
 import logging
 import sys
+from asyncio import CancelledError
 from collections.abc import Callable
 from functools import partial, wraps
 from typing import Any, TypeVar
@@ -29,6 +30,7 @@ from broker.task_model.workflows import nodes_in, own_tasks
 from kombu_transport.publishing.retries import IS_FOLLOW_UP, is_temporary, publish_with_retries
 from kombu_transport.publishing.steps import Steps, current_steps, digest_of
 from kombu_transport.publishing.stream import BLOCK
+from kombu_transport.runtime.async_runs import CURRENT_RUN
 from kombu_transport.worker.cancellation import is_cancelled
 from kombu_transport.worker.late_runs import claiming_replacement, claiming_retry
 from kombu_transport.worker.outcome.calls import (
@@ -154,6 +156,8 @@ def _reraise_termination() -> None:
     is_exit = type(error).__name__ in ("SystemExit", "GreenletExit")  # greenlet is optional
     if error is not None and is_exit and is_cancelled():
         raise error
+    if (run := CURRENT_RUN.get()) is not None and run.is_terminated and is_cancelled():
+        raise CancelledError
 
 
 def send_follow_up(app: Any, publish: Callable[..., T], *args: Any, **options: Any) -> T:

@@ -13,6 +13,8 @@ import logging
 from collections import deque
 from datetime import datetime
 from functools import partial
+from signal import SIGTERM
+from types import SimpleNamespace
 from typing import Any, Final
 
 from billiard.exceptions import WorkerLostError
@@ -27,11 +29,14 @@ from celery.worker.request import Request
 from broker.wire.task_ends import CRASH_ERROR, EndState
 from kombu_transport.errors import is_permanent
 from kombu_transport.publishing.argument_policy import redact_headers
+from kombu_transport.runtime.async_runs import terminate_run
 from kombu_transport.runtime.run_states import Event, Phase
+from kombu_transport.runtime.shutdown import is_handling_signal
 from kombu_transport.worker import runs
 from kombu_transport.worker.checkpoints import (
     is_resumable,
 )
+from kombu_transport.worker.coroutines import has_coroutine
 from kombu_transport.worker.dead_letters import (
     has_failed_permanently,
     keep,
@@ -210,17 +215,25 @@ class TrackedRequest(Request):
     def terminate(self, *args: Any, **kwargs: Any) -> None:
         if self.raftmq.lifecycle is not None:
             report(self.message, Event.STOP)
-        super().terminate(*args, **kwargs)
+        if has_coroutine(self):  # it is revoked once the coroutine has ended
+            self.raftmq.signum = SIGTERM
+            terminate_run(self.message)
+        else:
+            super().terminate(*args, **kwargs)
 
-    def cancel(self, *args: Any, **kwargs: Any) -> None:
+    def cancel(self, pool: Any, *args: Any, **kwargs: Any) -> None:
         if self.raftmq.lifecycle is None:
-            super().cancel(*args, **kwargs)
+            super().cancel(pool, *args, **kwargs)
             return
         report(self.message, Event.CANCEL)
+        if has_coroutine(self):
+            pool = SimpleNamespace(terminate_job=lambda *_: terminate_run(self.message))
         try:
-            super().cancel(*args, **kwargs)
+            super().cancel(pool, *args, **kwargs)
         except NotImplementedError:
             if not _is_inside_task(self.id):
+                if is_handling_signal():  # the error ends the cold shutdown's loop over requests
+                    _cancel_coroutines()
                 raise
             # A cold shutdown interrupted the task in the solo pool. Propagating
             # `NotImplementedError` would mark the task as failed.
@@ -289,6 +302,13 @@ def _is_overdue_unique_task(request: TrackedRequest) -> bool:
         and "expiration" in request.message.properties  # otherwise the queue has no expiry
         and datetime.now(request.expires.tzinfo) > request.expires
     )
+
+
+def _cancel_coroutines() -> None:
+    for request in tuple(worker_state.active_requests):
+        is_async = isinstance(request, TrackedRequest) and has_coroutine(request)
+        if is_async and report(request.message, Event.CANCEL):
+            terminate_run(request.message)
 
 
 def _is_inside_task(task_id: str) -> bool:

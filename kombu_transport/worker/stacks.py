@@ -20,6 +20,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
+from itertools import takewhile
 from pathlib import Path
 from types import FrameType
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -31,6 +32,7 @@ from broker.system.native_threads import lock, start_thread, thread_ids
 from broker.wire.redaction import redact
 from broker.wire.running_tasks import FRAMES_MAX, TEXT_MAX, Frame
 from kombu_transport.runtime.shared_memory import WorkerMemory
+from kombu_transport.worker.coroutines import STEP_CODE, with_coroutine
 from kombu_transport.worker.late_runs import guard_tracers
 
 POLL_S: Final = 0.5
@@ -95,8 +97,9 @@ def _outward(frame: FrameType | None) -> Iterator[FrameType]:
 
 
 def _stack_of(frame: FrameType | None) -> Stack:
-    places = [(f.f_code.co_filename, f.f_lineno or 0, f.f_code.co_name) for f in _outward(frame)]
-    return _from_task_inward(places[::-1])
+    frames, note = with_coroutine([*_outward(frame)][::-1])
+    places = [(f.f_code.co_filename, f.f_lineno or 0, f.f_code.co_name) for f in frames]
+    return _from_task_inward(places)._replace(note=note)
 
 
 def _from_task_inward(places: list[Place]) -> Stack:
@@ -226,10 +229,15 @@ def _dump_stack(pid: int, poller: int, dump: int, task_thread: int) -> Stack | N
             if text and not more:
                 break
             text += more
+    stack = None
     for thread in text.decode(errors="replace").split("\n\n"):
+        found = _DUMPED_FRAME.findall(thread)
+        places = [(file, int(line), function) for file, line, function in reversed(found)]
+        if (step := (STEP_CODE.co_filename, STEP_CODE.co_name)) in (p[::2] for p in places):
+            inner = list(takewhile(lambda place: place[0] != step[0], reversed(places)))
+            stack = _from_task_inward(inner[::-1])  # an async task's coroutine is running
+            break
         if re.match(rf"\s*Thread 0x0*{task_thread:x} ", thread):
-            found = _DUMPED_FRAME.findall(thread)
-            places = [(file, int(line), function) for file, line, function in reversed(found)]
-            note = "The process is not running Python code; the last call probably holds the GIL."
-            return _from_task_inward(places)._replace(note=note)
-    return None
+            stack = _from_task_inward(places)
+    note = "The process is not running Python code; the last call probably holds the GIL."
+    return stack and stack._replace(note=note)

@@ -42,6 +42,7 @@ from kombu_transport.runtime import shared_memory
 from kombu_transport.runtime.run_states import Event
 from kombu_transport.worker.cancellation import mark_revoked
 from kombu_transport.worker.checkpoints import is_resumable
+from kombu_transport.worker.coroutines import has_coroutine, is_stuck
 from kombu_transport.worker.hang_limits import Usual, checkpoint_due_s, read_usual, time_limit_of
 from kombu_transport.worker.remote_control import RemoteControl
 from kombu_transport.worker.report import (
@@ -186,11 +187,12 @@ class TaskMonitor:
             return
         hung, pool = [], self._consumer.pool
         for ran_s, request in sorted(runs, key=lambda each: -each[0]):
-            if self._hung_after_s and ran_s >= max(
-                self._hung_after_s, time_limit_of(request, pool)
-            ):
+            if not self._hung_after_s or ran_s < self._hung_after_s:
+                break
+            is_hung = is_stuck(request.message, self._hung_after_s)
+            if is_hung or (is_hung is None and ran_s >= time_limit_of(request, pool)):
                 usual = self._usual_of(io, request.task.name, ran_s)
-                if usual is not None and self._is_hung(io, request, ran_s, usual):
+                if usual is not None and (is_hung or self._is_hung(io, request, ran_s, usual)):
                     name = sanitize_name(request.task.name)
                     hung.append(HungRun(request.id, name, int(ran_s), usual.p95_s))
         self._hung = hung[:REPORTED_TASKS_MAX]
@@ -255,6 +257,8 @@ class TaskMonitor:
             return self._read_stack(request)
         if verb not in (wire.CHECK, wire.TERMINATE):
             return WorkerReply(error="it does not support this request; upgrade RaftMQ there")
+        if has_coroutine(request):
+            return self._cancel_coroutine(request, dry_run=verb == wire.CHECK)
         is_unpatched = pool.is_green and self._spawn is None
         if is_unpatched or getattr(pool.terminate_job, "__func__", None) is BasePool.terminate_job:
             name = type(pool).__module__.rpartition(".")[2]
@@ -294,6 +298,17 @@ class TaskMonitor:
             if self._ends(request):
                 return WorkerReply(note=f"sending its process {signum.name}")
         return WorkerReply(error="the task was revoked, but its process has not exited yet")
+
+    def _cancel_coroutine(self, request: Any, *, dry_run: bool) -> WorkerReply:
+        if not dry_run:
+            mark_revoked(request.id)
+            request.terminate(self._consumer.pool)
+            if not self._ends(request):
+                return WorkerReply(
+                    error="the task was revoked, but its coroutine has not ended. Run `raftmq task "
+                    f"stack` to see why, or kill the worker (process {os.getpid()})"
+                )
+        return WorkerReply(note="canceling its coroutine")
 
     def _kill_greenlet(self, request: Any, *, dry_run: bool) -> WorkerReply:
         blocked = f"a task is blocking its event loop, so no greenlet can be killed. {_RESTART}"

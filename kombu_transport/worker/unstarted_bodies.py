@@ -25,7 +25,7 @@ def require_started(task: Any, value: Any) -> Any:
         value.close()
         raise TypeError(
             f"the coroutine {value.__qualname__} did not run, because Celery does not await what "
-            f"task {task.name} returns. Call it with `asyncio.run()` in a `def` task"
+            f"task {task.name} returns. Put `@raftmq.async_task` below the task's decorator"
         )
     function = inspect.unwrap(task.run)
     has_yield = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)

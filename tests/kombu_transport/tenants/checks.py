@@ -90,6 +90,12 @@ def no_notes():
     for_each(lambda: Note.objects.all().delete())
 
 
+def test_async_task_keeps_its_schema_in_queries_threads_and_the_tasks_that_it_sends():
+    for tenant, result in zip(TENANTS, for_each(lambda: tasks.read_async.delay(1)), strict=True):
+        owners, sent = result.get(SOON_S)
+        assert owners + values(map(app.AsyncResult, sent)) == [tenant] * 4
+
+
 CALLS = {
     "delay": lambda: read.delay(1),
     "by name": lambda: app.send_task(read.name, [1]),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import time
@@ -11,7 +12,8 @@ from django.apps import apps
 from django.db import connection
 from tenant_schemas_celery.app import CeleryApp
 
-from kombu_transport import Hold, app_cache, singleton, unique
+from kombu_transport import Hold, app_cache, async_task, singleton, unique
+from kombu_transport.aio import send
 
 try:
     from django.tasks import task as django_task
@@ -40,6 +42,16 @@ def is_first(text):
 @app.task
 def read(invoice):
     return owner_of(invoice)
+
+
+@app.task
+@async_task
+async def read_async(invoice):
+    """Return the owner as the ORM and a thread see it, and the IDs of two tasks that read it."""
+    await asyncio.sleep(0.1)
+    owners = [(await Invoice.objects.aget(pk=invoice)).owner]
+    owners.append(await asyncio.to_thread(owner_of, invoice))
+    return owners, [read.delay(invoice).id, (await send(read.s(invoice))).id]
 
 
 @django_task

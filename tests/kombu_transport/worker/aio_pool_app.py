@@ -1,15 +1,30 @@
 """Tasks for a worker that uses celery-aio-pool."""
 
 import asyncio
+from functools import partial
 
 from celery import Task
 
-from kombu_transport import resumable
+from kombu_transport import async_task, resumable, singleton
 from tests.kombu_transport.interruptions.app import app, run
 
 
 @app.task(name="coroutine", shared=False)
 async def coroutine(name):
+    await asyncio.sleep(0)
+    return run(name)
+
+
+@singleton(partial(app.task, name="singleton"), shared=False, bind=True)
+async def with_lock(self, name):
+    await asyncio.sleep(0)
+    assert self.check_lock() > 0
+    return run(name)
+
+
+@app.task(name="decorated", shared=False)
+@async_task
+async def decorated(name):
     await asyncio.sleep(0)
     return run(name)
 

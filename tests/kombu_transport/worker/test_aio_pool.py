@@ -40,7 +40,9 @@ def app(site):
     return site.producer()
 
 
-@pytest.mark.parametrize("task", ["early", "late", "coroutine", "resumable"])
+@pytest.mark.parametrize(
+    "task", ["early", "late", "coroutine", "singleton", "decorated", "resumable"]
+)
 def test_task_continues_its_chain(app, task):
     assert order(app, task, task).delay().get(timeout=WAIT_S) == f"after-{task}"
 
