@@ -35,7 +35,7 @@ def async_task(function: Callable[_P, Coroutine[Any, Any, _T]]) -> Callable[_P, 
     """Let Celery run an `async def` function. Put it below `@app.task` or `@shared_task`.
 
     All async tasks of a process share one event loop, and so can share connection pools. A worker
-    with `--pool threads --concurrency 200` runs 200 of them at once. A time limit cancels the
+    with `--pool threads --concurrency 200` runs 200 of them concurrently. A time limit cancels the
     coroutine, and the task then fails with Celery's exception. It works with any broker.
 
     Raises:
