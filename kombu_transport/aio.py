@@ -29,6 +29,7 @@ from kombu_transport.results.awaiting import THREADS_MAX, in_thread, receive_res
 from kombu_transport.results.backend import RaftMQBackend
 from kombu_transport.results.consumer import has_failed, leaf_results
 from kombu_transport.results.timeouts import timeout_error
+from kombu_transport.runtime.async_django import adopt_locals
 from kombu_transport.runtime.async_resources import resource
 from kombu_transport.runtime.async_runs import CURRENT_RUN
 from kombu_transport.runtime.tenants import in_callers_schema
@@ -57,7 +58,11 @@ async def run_sync(function: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.k
     """
     if (run := CURRENT_RUN.get()) is None:
         raise ConfigError("run_sync() works only in an async task; use asyncio.to_thread() here")
-    call = partial(function, *args, **kwargs)
+
+    def call() -> _T:
+        adopt_locals()
+        return function(*args, **kwargs)
+
     return await asyncio.wrap_future(run.submit(copy_context().run, call))
 
 

@@ -85,10 +85,12 @@ def _time_limits(task: Any) -> list[tuple[float, Exception]]:
         return []
     hard, soft = request.timelimit or (None, None)
     default_hard, default_soft = getattr(task.app, _WORKER_LIMITS, (None, None))
+    hard = hard or task.time_limit or default_hard
+    soft = soft or task.soft_time_limit or default_soft
     limits: list[tuple[float, Exception]] = []
-    if soft := soft or task.soft_time_limit or default_soft:
+    if soft and not (hard and float(hard) <= float(soft)):
         limits.append((float(soft), SoftTimeLimitExceeded(soft)))
-    if hard := hard or task.time_limit or default_hard:
+    if hard:
         error = TimeLimitExceeded(hard)
         limits.append((float(hard), Reject(error, True) if requeues_on_timeout(task) else error))
     return limits

@@ -17,12 +17,9 @@ from functools import wraps
 from typing import Any, Final, NamedTuple, TypeVar
 
 from broker.errors import ConfigError
-from kombu_transport.runtime.async_runs import Process
+from kombu_transport.runtime.async_runs import EXIT_S, Process
 
 logger = logging.getLogger(__name__)
-
-CLOSE_S: Final = 5.0
-"""Time for which an exiting process waits until its resources are closed."""
 
 _T = TypeVar("_T")
 
@@ -89,10 +86,10 @@ def close_resources(**_: object) -> None:
     if loop is None or Process.runs or not any(owner is loop for owner, _ in list(_held)):
         return
     try:
-        asyncio.run_coroutine_threadsafe(_close_all(loop), loop).result(CLOSE_S)
+        asyncio.run_coroutine_threadsafe(_close_all(loop), loop).result(EXIT_S)
     except FutureTimeoutError:
         names = [function.__qualname__ for owner, function in list(_held) if owner is loop]
-        logger.warning("resources were not closed within %g s: %s", CLOSE_S, ", ".join(names))
+        logger.warning("resources were not closed within %g s: %s", EXIT_S, ", ".join(names))
 
 
 async def _close_all(loop: asyncio.AbstractEventLoop) -> None:

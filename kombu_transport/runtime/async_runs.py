@@ -5,24 +5,24 @@
     runs the coroutine's blocking calls    time limits cancel the coroutine
     returns its value, or raises its error
 
-A run ends only when its coroutine has ended. Whatever would stop the waiting thread cancels the
-coroutine instead, and is raised once the coroutine has cleaned up.
+A run ends only when its coroutine and its blocking calls have ended. Whatever would stop the
+waiting thread cancels the coroutine instead, and is raised once the coroutine has cleaned up.
 """
 
 from __future__ import annotations
 
 import asyncio
-import builtins
-import sys
+import socket
 import threading
 import time
 from collections.abc import Callable, Coroutine, Generator, Iterable
+from concurrent import futures
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial
-from queue import SimpleQueue
-from typing import Any, ClassVar, Final, NamedTuple, TypeVar
+from queue import Empty, SimpleQueue
+from typing import Any, ClassVar, Final, NamedTuple, TypeVar, cast
 
 from billiard.exceptions import SoftTimeLimitExceeded
 from celery._state import get_current_worker_task
@@ -30,6 +30,7 @@ from celery.exceptions import Retry, TaskPredicate
 from celery.utils.threads import get_ident
 
 from broker.system.native_threads import after_fork, start_thread, thread_ids
+from kombu_transport.runtime.async_django import adopt_locals, forgetting_loop, send_queries_to
 from kombu_transport.runtime.progress import OWN_THREAD
 from kombu_transport.runtime.tenants import callers_tenant, in_schema
 from kombu_transport.runtime.thread_parents import forget_parent
@@ -38,12 +39,14 @@ from kombu_transport.runtime.thread_state import CallerState, renewed_connection
 ASYNC_MARK: Final = "raftmq_is_async"
 """The attribute of a function that `async_task` has made. `functools.wraps` passes it on."""
 
+EXIT_S: Final = 5.0
+"""Time for which an exiting process waits for a coroutine's cleanup, and then for its resources."""
+
 CURRENT_RUN: Final[ContextVar[AsyncRun | None]] = ContextVar("raftmq_async_run", default=None)
 
 _T = TypeVar("_T")
 _IS_TERMINATED: Final = "raftmq_is_terminated"  #: a message property
 _INTERRUPTS: Final = (SoftTimeLimitExceeded, SystemExit, KeyboardInterrupt)
-_GROUP: Final[Any] = getattr(builtins, "BaseExceptionGroup", ())  # since Python 3.11
 
 
 class RunTerminated(BaseException):
@@ -143,14 +146,16 @@ class _CallersExecutor(ThreadPoolExecutor):
 
     def submit(self, call: Any, /, *args: Any, **options: Any) -> Future[Any]:
         run = CURRENT_RUN.get()
-        if run is None or (caller := run.caller) is None:
+        if run is None or (caller := run.caller) is None or call is socket.getaddrinfo:
             return super().submit(call, *args, **options)
 
         def call_as_task() -> Any:
             with renewed_connections(reuse=True), caller, run.in_tenant():
                 return call(*args, **options)
 
-        return super().submit(call_as_task)
+        run.other_calls.add(future := super().submit(call_as_task))
+        future.add_done_callback(run.other_calls.discard)
+        return future
 
 
 class AsyncRun(Executor):
@@ -160,12 +165,14 @@ class AsyncRun(Executor):
         self.coroutine = coroutine
         self.caller: CallerState | None = CallerState()  #: None once the run has ended
         self.stopped_at: float | None = None
+        self.other_calls: set[Future[Any]] = set()  #: those that are in the loop's executor
         self._tenant, self._thread = callers_tenant(), thread_ids()[0]
         self._loop = _started_loop()
         self._calls: SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = SimpleQueue()
         self._task: asyncio.Task[None] | None = None
         self._timers: list[asyncio.TimerHandle] = []
         self._reason: BaseException | None = None  #: why the coroutine was canceled
+        self._exits_at: float | None = None
         self._value: Any = None
         self._error: BaseException | None = asyncio.CancelledError()  # if it never starts
 
@@ -182,12 +189,13 @@ class AsyncRun(Executor):
             if _IS_TERMINATED in properties:
                 self.stop(RunTerminated())
             self._loop.call_soon_threadsafe(self._start, limits)
-            self._serve_until_ended()
+            with forgetting_loop():
+                self._serve_until_ended()
             return self._outcome()
         finally:
             if is_outermost:
                 Process.runs.pop(id(properties), None)
-            if self.caller is not None:
+            if self.caller is not None and not self.is_terminated:
                 self.stop(RunTerminated())
             self._value = self._error = None  # the run's background tasks still refer to it
 
@@ -195,23 +203,34 @@ class AsyncRun(Executor):
         while True:
             try:
                 while self.caller is not None or not self._calls.empty():
-                    if (call := self._calls.get()) is not None:
+                    if (call := self._calls.get(timeout=self._time_left_s())) is not None:
                         self._serve(*call)
+                if others := [each for each in tuple(self.other_calls) if not each.done()]:
+                    futures.wait(others, self._time_left_s())
+                return
+            except Empty:
                 return
             except BaseException as interrupt:  # from a signal handler
                 if self.is_terminated:  # the user insists
                     raise
                 self.stop(interrupt)
 
+    def _time_left_s(self) -> float | None:
+        """A process that is told to exit must do so, even if the coroutine is blocked."""
+        if self._exits_at is None and isinstance(self._reason, SystemExit | KeyboardInterrupt):
+            self._exits_at = time.monotonic() + EXIT_S
+        return None if self._exits_at is None else max(0, self._exits_at - time.monotonic())
+
     def _serve(self, future: Future[Any], call: Callable[[], Any]) -> None:
         if not future.set_running_or_notify_cancel():
             return
         try:
             future.set_result(call())
-        except _INTERRUPTS as interrupt:
-            self.stop(interrupt)
-            future.set_exception(asyncio.CancelledError())
         except BaseException as error:  # noqa: BLE001  the coroutine handles it
+            is_main = threading.current_thread() is threading.main_thread()
+            if is_main and isinstance(error, _INTERRUPTS):  # from a signal handler
+                self.stop(error)
+                error = asyncio.CancelledError()
             future.set_exception(error)
 
     def _outcome(self) -> Any:
@@ -264,7 +283,8 @@ class AsyncRun(Executor):
 
     async def _main(self) -> None:
         try:
-            _send_django_calls_to(self)
+            adopt_locals()
+            send_queries_to(self)
             with self.in_tenant():
                 self._value, self._error = await self.coroutine, None
         except BaseException as error:  # noqa: BLE001  the task's thread raises it
@@ -278,27 +298,14 @@ class AsyncRun(Executor):
         for timer in self._timers:
             timer.cancel()
         self.coroutine.close()  # it may not have started
-        self.caller = None
+        self.caller, self._task, self._timers = None, None, []  # they refer to the run's context
         self._calls.put(None)
-
-
-def _send_django_calls_to(run: AsyncRun) -> None:
-    """Have Django's async ORM use the task's own thread, with its connection and tenant.
-
-    By default, all coroutines would share one. Since asgiref 3.14, this is what
-    `ThreadSensitiveContext(executor=run)` does.
-    """
-    if (asgiref := sys.modules.get("asgiref.sync")) is None:
-        return
-    asgiref.SyncToAsync.thread_sensitive_context.set(context := asgiref.ThreadSensitiveContext())
-    asgiref.SyncToAsync.context_to_thread_executor[context] = run
-    if hasattr(asgiref.AsyncToSync.executors, "current"):  # of an eager caller, who is waiting
-        del asgiref.AsyncToSync.executors.current
 
 
 def _for_celery(error: BaseException) -> BaseException:
     """Return the exception that tells Celery what has really happened."""
-    if isinstance(error, _GROUP) and (found := error.subgroup(TaskPredicate)) is not None:
+    is_group = any(kind.__name__ == "BaseExceptionGroup" for kind in type(error).__mro__)
+    if is_group and (found := cast(Any, error).subgroup(TaskPredicate)) is not None:
         return _for_celery(found.exceptions[0])  # a retry in a `TaskGroup` has been sent
     task = get_current_worker_task()
     if task and isinstance(error, Retry) and error.sig is None and error.when is None:

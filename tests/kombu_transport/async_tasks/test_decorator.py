@@ -2,23 +2,28 @@
 
 import asyncio
 import functools
+import gc
 import inspect
 import os
 import sys
 import threading
+import time
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
 
 import pydantic
 import pytest
+from asgiref.local import Local
 from asgiref.sync import async_to_sync, sync_to_async
 from celery import Celery, Task, current_app, current_task
-from celery.exceptions import Retry
+from celery.exceptions import Retry, SoftTimeLimitExceeded
 
 from broker.errors import ConfigError
 from kombu_transport.check.application import check_app
 from kombu_transport.config.rules import Rule
 from kombu_transport.runtime.async_resources import close_resources
+from kombu_transport.runtime.async_runs import CURRENT_RUN
 from raftmq import async_task, resumable, singleton
 from raftmq.aio import resource, run_sync, send
 
@@ -123,6 +128,71 @@ def test_blocking_calls_run_in_the_tasks_own_thread(task):
 
     assert call()
     assert view()
+
+
+def test_run_is_freed_when_it_has_ended(task):
+    runs = []
+
+    @task
+    async def query():
+        runs.append(weakref.ref(CURRENT_RUN.get()))
+        CURRENT_RUN.get().stop(SoftTimeLimitExceeded())  # whose traceback refers to the context
+        await sync_to_async(time.time)()
+
+    for _ in range(3):
+        with pytest.raises(SoftTimeLimitExceeded):
+            query()
+    gc.collect()
+    assert [each() for each in runs[:2]] == [None, None]  # the loop may still hold the last
+
+
+def test_run_ends_only_after_its_calls_in_other_threads(task):
+    events, has_started = [], threading.Event()
+
+    def work():
+        has_started.set()
+        time.sleep(0.2)
+        events.append("call")
+
+    @task
+    async def impatient():
+        call = asyncio.ensure_future(asyncio.to_thread(work))
+        await run_sync(has_started.wait)
+        call.cancel()
+
+    impatient()
+    assert events == ["call"]
+
+
+def test_asgiref_sees_the_callers_locals_and_forgets_the_loop(task):
+    local = Local()
+
+    def language():
+        return getattr(local, "language", None)
+
+    @task
+    async def read():
+        before = language(), await run_sync(language), await sync_to_async(language)()
+        return {*before, language(), await run_sync(language)}, asyncio.get_running_loop()
+
+    @async_to_sync
+    async def own_loop():
+        return asyncio.get_running_loop()
+
+    local.language = "de"
+    languages, shared_loop = read()
+    assert languages == {"de"}
+    assert own_loop() is not shared_loop
+
+
+def test_coroutine_can_catch_the_exit_of_a_blocking_call(task):
+    @task
+    async def command():
+        with pytest.raises(SystemExit):
+            await run_sync(sys.exit, 2)
+        return "continued"
+
+    assert at_once(lambda _: command(), 1) == ["continued"]
 
 
 def test_thread_of_task_cannot_wait_for_itself(task):

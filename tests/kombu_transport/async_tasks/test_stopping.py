@@ -5,6 +5,7 @@ import signal
 import time
 import urllib.request
 
+import psutil
 import pytest
 from celery.exceptions import SoftTimeLimitExceeded, TaskRevokedError, TimeLimitExceeded
 
@@ -120,9 +121,17 @@ def test_stack_of_pool_process_shows_the_blocking_coroutine(single, deployment, 
     worker.kill()
 
 
+def test_terminated_pool_process_exits_although_its_loop_is_blocked(deployment):
+    deployment.worker("prefork").wait_ready()
+    result = deployment.start("block_loop")
+    process = int((deployment.folder / "events").read_text().split()[0])
+    result.revoke(terminate=True)
+    eventually(lambda: not psutil.pid_exists(process), WAIT_S, "the process to exit")
+
+
 def test_coroutine_that_ignores_its_cancellation_is_hung_and_not_finished(single, deployment):
     deployment.worker("threads").wait_ready()
-    late = deployment.start("ignore_cancellation", time_limit=0.5)
+    late = deployment.start("ignore_cancellation", time_limit=0.5, soft_time_limit=0.6)
     eventually(lambda: late.id in hung_warnings(single), WAIT_S, "a warning")
     revoked = deployment.start("ignore_cancellation")
     assert "has not ended" in error_of(single, f"task terminate {revoked.id} --yes")

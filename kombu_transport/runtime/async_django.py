@@ -1,0 +1,47 @@
+"""Connects an async task to asgiref, on which Django's async ORM and active language depend.
+
+Each function does nothing unless the application has imported asgiref.
+"""
+
+from __future__ import annotations
+
+import sys
+import weakref
+from collections.abc import Iterator
+from concurrent.futures import Executor
+from contextlib import contextmanager
+from contextvars import copy_context
+
+
+def send_queries_to(executor: Executor) -> None:
+    """Have `sync_to_async` use an executor in the current context, which must keep it alive.
+
+    By default, all coroutines would share one thread, connection and tenant. Since asgiref 3.14,
+    this is what `ThreadSensitiveContext(executor=executor)` does.
+    """
+    if (asgiref := sys.modules.get("asgiref.sync")) is None:
+        return
+    asgiref.SyncToAsync.thread_sensitive_context.set(key := asgiref.ThreadSensitiveContext())
+    # The table's keys are weak, but an executor that refers to this context would keep its key.
+    asgiref.SyncToAsync.context_to_thread_executor[key] = weakref.proxy(executor)
+    if hasattr(asgiref.AsyncToSync.executors, "current"):  # of an eager caller, which is waiting
+        del asgiref.AsyncToSync.executors.current
+
+
+def adopt_locals() -> None:
+    """Make the `asgiref.local.Local` values of a context from another thread visible here."""
+    if (restore := getattr(sys.modules.get("asgiref.sync"), "_restore_context", None)) is not None:
+        restore(copy_context())
+
+
+@contextmanager
+def forgetting_loop() -> Iterator[None]:
+    """Keep a later `async_to_sync` in this thread from running on the loop that it serves now."""
+    asgiref = sys.modules.get("asgiref.sync")
+    state = {} if asgiref is None else vars(asgiref.SyncToAsync.threadlocal)
+    before = state.copy()
+    try:
+        yield
+    finally:
+        state.clear()
+        state.update(before)
