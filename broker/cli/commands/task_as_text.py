@@ -149,9 +149,22 @@ def _result_fields(result: TaskResult, *, has_run: bool) -> dict[str, Cell]:
     value = _json(result.result) if result.traceback is None else None
     if not result.is_readable:
         value = "(not shown, because it is compressed or not JSON)"
+    if error := _error_text(result):
+        cells["error"], value = error, None
     if has_run:
-        return {"result": None if result.status == "FAILURE" else value}
+        return {"result": None if result.status == "FAILURE" else error or value}
     return {name: cell for name, cell in {**cells, "result": value}.items() if cell is not None}
+
+
+def _error_text(result: TaskResult) -> str:
+    """Return the class and message of a stored exception, or "" if the result is not one."""
+    from broker.actions.tasks.show import RAISED
+    from broker.actions.tasks.timeline.traces import exception_message
+
+    error = result.result
+    if result.status not in RAISED or not isinstance(error, dict) or "exc_type" not in error:
+        return ""
+    return ": ".join(filter(None, (str(error["exc_type"]), exception_message(error))))
 
 
 def _retry_fields(seen: TaskView, run: TaskRun | None) -> list[tuple[str, Cell]]:

@@ -150,19 +150,23 @@ def trace_of_result(task_id: str, data: bytes | None) -> Trace | None:
     # The exception of an unsent task is another task's, and may repeat that task's secrets.
     if stored.get(status.UNSENT_FIELD) or error.get("exc_type") == CHORD_ERROR:
         error, stored = {**error, "exc_message": ""}, {**stored, "traceback": ""}
-    said = error.get("exc_message") or ""
-    message = " ".join(map(str, said)) if isinstance(said, list) else str(said)
     line = TaskLine(
         task_id=task_id,
         task=sanitize_name(stored.get("name")),
         state=state,
         worker=sanitize_name(stored.get("worker")),
         error=sanitize_name(error.get("exc_type")),
-        message=truncate_text(redact(message), MESSAGE_MAX),
+        message=truncate_text(redact(exception_message(error)), MESSAGE_MAX),
         traceback=redact(str(stored.get("traceback") or ""))[-TRACEBACK_MAX:],
         note="from its stored result",
     )
     return Trace(line, (), evidence)
+
+
+def exception_message(error: dict[str, Any]) -> str:
+    """Return the message of an exception that Celery has stored as a result."""
+    args = error.get("exc_message") or ""
+    return " ".join(map(str, args)) if isinstance(args, list) else str(args)
 
 
 def unsent_line(follower: Follower) -> TaskLine:
