@@ -21,7 +21,7 @@ from broker.actions.tasks.retry_many import RunAgain
 from broker.actions.tasks.stages import reader
 from broker.actions.tasks.stages.views import WorkflowStages
 from broker.actions.tasks.timeline import queues
-from broker.actions.tasks.timeline.history import SearchBudget
+from broker.actions.tasks.timeline.history import FoundRuns, HistoryReader, SearchBudget
 from broker.cli import cli
 from broker.wire.tasks import TaskFilter
 from tests.kombu_transport.shop import Shop
@@ -170,16 +170,28 @@ def test_ignored_step_ends_its_chain_early(shop: Shop) -> None:
     id = (shop.step("fetch", how="ignore") | shop.part()).apply_async().id
     found = wait_for(shop, id, "ended_early", "fetch(ignored) | part-")
     assert found.sentence == "The workflow ended early at shop.fetch (stage 1 of 2)."
+    shop.story(id, "shop.part was not sent because the workflow ended early at shop.fetch")
     assert "nothing to retry" in task_command(shop, "retry", "--workflow", id, "--yes")
 
 
 @pytest.mark.parametrize("pool", ["threads", "prefork"])
 def test_step_that_clears_its_chain_ends_it_early(
-    single: Cluster, tmp_path: Path, shop: Shop, pool: str
+    single: Cluster, tmp_path: Path, shop: Shop, pool: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with Shop(single, tmp_path, pool=pool) as own:
         id = (own.part() | own.step("fetch", how="end") | own.step("notify")).apply_async().id
         assert wait_for(own, id, "ended_early", "part+ | fetch+ | notify-").gaps == []
+        sentence = "shop.notify was not sent because the workflow ended early at shop.fetch,"
+        assert own.story(id).sentence.startswith(sentence)
+
+        def reversed_runs(*args: Any, **kwargs: Any) -> FoundRuns:
+            """The prefork pool may record a step after its successor."""
+            traces, is_complete = runs(*args, **kwargs)
+            return FoundRuns(traces[::-1], is_complete)
+
+        runs = HistoryReader.runs
+        monkeypatch.setattr(HistoryReader, "runs", reversed_runs)
+        assert own.story(id).sentence.startswith(sentence)
 
 
 def test_part_that_is_completed_from_outside_has_succeeded(shop: Shop) -> None:

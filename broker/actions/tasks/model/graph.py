@@ -358,6 +358,12 @@ def enclosing_body(task: TaskLine, followers: tuple[Follower, ...]) -> Follower 
     return None
 
 
+def ends_chain(run: TaskLine) -> bool:
+    """Return whether a run has left the later steps of its chain unsent on purpose."""
+    is_ignored = run.state == views.IGNORED and run.message != REPLACED_TEXT
+    return is_ignored or run.message == SHORTENED_TEXT
+
+
 def _sent_ms(node: Node) -> int:
     return age_key(node.traces[0])[0]
 
@@ -369,7 +375,7 @@ def _choose_line(node: Node, completed: Collection[str]) -> None:
         latest = (each for id, each in current.items() if id not in retried)
         trace = max(latest, key=age_key, default=trace)
     node.line, node.task, node.state = trace.line, trace.line.task, node.state or trace.line.state
-    node.ends_chain = node.state == views.IGNORED or node.message == SHORTENED_TEXT
+    node.ends_chain = ends_chain(trace.line)
     if node.state != REPLACED and trace.line.task_id in completed:
         node.state, node.ends_chain = SUCCESS, not trace.line.group_id
 

@@ -34,7 +34,8 @@ def timeline_text(story: Story, *, with_details: bool = True, workflow: str = ""
 
 
 def _own_sections(story: Story, with_details: bool) -> Iterator[str]:
-    yield with_short_names(story.sentence, [story.task.task] if story.task else [])
+    named = filter(None, (story.task, *story.before))
+    yield with_short_names(story.sentence, (line.task for line in named))
     if (task := story.task) is not None:
         if with_details:
             yield "\n".join(fields((("id", task.task_id), ("arguments", task.arguments or None))))

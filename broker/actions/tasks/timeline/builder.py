@@ -327,9 +327,9 @@ class TimelineBuilder:
         return self._timeline(sentence, task=task, before=before, header=header, parents=parents)
 
     def _predecessors(self, leads: list[Trace]) -> list[TaskLine]:
-        """Return the preceding tasks that have neither succeeded nor been replaced by a retry.
+        """Return the preceding tasks that have not passed on their chain, unless through a retry.
 
-        If all of them have succeeded, return only the latest one.
+        If all of them have, return only the one that was recorded last.
         """
         if not leads:
             return []
@@ -341,7 +341,9 @@ class TimelineBuilder:
             ids.append(each.task_id)
         with closing(Graph(leads + self._now.find(ids), {})) as graph:
             unfinished = [
-                n.line for n in graph.nodes if n.line and n.state not in (SUCCESS, REPLACED)
+                node.line
+                for node in graph.nodes
+                if node.line and (node.ends_chain or node.state not in (SUCCESS, REPLACED))
             ]
         return sorted(unfinished, key=attention_key) or [newest.line]
 

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from msgspec.structs import replace
 
+from broker.actions.tasks.model.graph import ends_chain
 from broker.actions.tasks.timeline import views
 from broker.actions.tasks.timeline.traces import is_redelivery
 from broker.actions.tasks.timeline.views import StoryEvent, TaskLine
@@ -143,6 +144,10 @@ def unsent_sentence(name: str, before: TaskLine, obstacle: StallReason, now_ms: 
     how = state_text(before, obstacle, now_ms).rstrip(".")
     if before.state in views.UNSUCCESSFUL:
         return f"{name} was not sent because {before.task} {how}."
+    if ends_chain(before):
+        return (
+            f"{name} was not sent because the workflow ended early at {before.task}, which {how}."
+        )
     if before.state in views.FINAL_STATES:
         return f"{name} was not found. It follows {before.task}, which {how}."
     return f"{name} has not been sent. It follows {before.task}, which {how}."
