@@ -228,6 +228,22 @@ def test_filters_apply_before_the_limit(shop: Shop, idle: str) -> None:
             names(**invalid)
 
 
+@pytest.mark.parametrize("steps", [["fetch"], ["prepare", "fetch"]])
+def test_failed_chord_has_the_name_that_it_had_while_open(
+    shop: Shop, tmp_path: Path, steps: list[str]
+) -> None:
+    last = shop.step(steps[-1], how="fail", gate=str(tmp_path / "gate"))
+    part = chain(*map(shop.step, steps[:-1]), last) if steps[1:] else last
+    body = shop.chord([part, shop.part()])
+    try:
+        assert listed(shop)[body.parent.id].name == TOTAL
+    finally:
+        (tmp_path / "gate").touch()
+    shop.stages(body.id, lambda found: found.state == "failure")
+    (newest,) = ListWorkflows(limit=1, state="failed").act(shop.client).failed
+    assert (newest.name, newest.step.task) == (TOTAL, "shop.fetch")
+
+
 def test_cli_and_http_api_list_same_workflows(single: Cluster, shop: Shop, idle: str) -> None:
     body = chord([shop.part(idle)], shop.app.signature("\x1b[2J"), app=shop.app).apply_async()
     text = CliRunner().invoke(cli, ["task", "workflows", "--url", shop.url]).output

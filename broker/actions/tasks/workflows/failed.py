@@ -6,10 +6,11 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
+from broker.actions.tasks.model.graph import enclosing_body
 from broker.actions.tasks.model.verdict import ACCIDENTS
 from broker.actions.tasks.timeline.history import HistoryReader, SearchBudget
 from broker.actions.tasks.timeline.traces import Trace
-from broker.actions.tasks.timeline.views import TaskLine
+from broker.actions.tasks.timeline.views import GROUP, TaskLine
 from broker.actions.tasks.workflows.outcomes import WorkflowOutcomes
 from broker.actions.tasks.workflows.views import FailedStep, FailedWorkflow
 from broker.client import Client
@@ -39,7 +40,8 @@ def find_failed_workflows(
     traces.sort(key=lambda each: -(each.line.ended_ms or 0))
     if len(removed) == REMOVED_MAX:
         limits.note_gap(f"Only the newest {REMOVED_MAX} removed tasks were searched for workflows.")
-    rows = (_view(step, past, limits) for step in _failed_steps(client, traces, limits))
+    known = {each.line.task_id: each for each in reversed(traces)}
+    rows = (_view(step, known, past) for step in _failed_steps(client, traces, limits))
     named = (
         e
         for e in rows
@@ -90,9 +92,15 @@ def _is_step(trace: Trace) -> bool:
     return bool(line.group_id or trace.followers or has_sender or is_body)
 
 
-def _view(step: TaskLine, past: HistoryReader, limits: SearchBudget) -> FailedWorkflow:
-    name = step.task
-    if step.root_id != step.task_id and not limits.is_exhausted():
-        first = past.runs(TaskFilter(task_id=step.root_id), 1).traces
-        name = first[0].line.task if first else name
+def _view(step: TaskLine, known: dict[str, Trace], past: HistoryReader) -> FailedWorkflow:
+    root = known.get(step.root_id)
+    if root is None and not past.limits.is_exhausted():
+        root = next(iter(past.runs(TaskFilter(task_id=step.root_id), 1).traces), None)
+    name = step.task if root is None else _name(root)
     return FailedWorkflow(step.root_id, name, convert_struct(FailedStep, step))
+
+
+def _name(root: Trace) -> str:
+    """Each part of a chord may be a root, so a chord is named after its body, as while open."""
+    body = enclosing_body(root.line, root.followers)
+    return body.task if body and body.task not in ("", GROUP) else root.line.task

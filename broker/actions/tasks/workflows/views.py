@@ -48,7 +48,10 @@ class FailedWorkflow(msgspec.Struct, frozen=True):
     """A workflow that has stopped at one or more steps."""
 
     id: str  #: the ID of its first task
-    name: str  #: the name of that task, or of the failed step if the first was not found
+    name: str
+    """The name of that task or, if it is a part of a chord, of the chord's body. If the first task
+    was not found, the name of the failed step.
+    """
     step: FailedStep  #: the latest of its failed steps
 
 
