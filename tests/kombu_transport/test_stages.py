@@ -26,7 +26,7 @@ from broker.cli import cli
 from broker.wire.tasks import TaskFilter
 from tests.kombu_transport.shop import Shop
 from tests.kombu_transport.workflow_shapes import build, sketch
-from tests.support.cluster import Cluster
+from tests.support.cluster import Cluster, eventually
 from tests.support.entry_points import entry_points_installed
 from tests.support.full_history import fill_history
 
@@ -164,6 +164,26 @@ def test_long_chain_is_folded_around_its_failure(shop: Shop) -> None:
 def test_ignored_part_stops_workflow_and_lone_task_has_no_stages(shop: Shop) -> None:
     wait_for(shop, shop.chord([shop.part(how="ignore")]).id, "stopped", "[part(ignored)] | total-")
     wait_for(shop, shop.part().delay().id, "success", "")
+
+
+def test_retry_warns_of_a_chord_that_waits_for_an_ignored_part(shop: Shop) -> None:
+    id = shop.chord([shop.step("fetch", how="ignore"), shop.part(how="fail")]).id
+    wait_for(shop, id, "failure", "[fetch(ignored) part!] | total-")
+    assert RunAgain(workflow=id, dry_run=True).act(shop.client).effects.warnings == [
+        "step shop.fetch raised Ignore or ended its chain early, so its chord is still waiting"
+    ]
+
+
+def test_revoked_part_is_the_cause_if_the_body_is_a_group(shop: Shop) -> None:
+    since_ms = int(time.time() * 1000)
+    shop.app.control.revoke("revoked-part")
+    header = group([shop.part(), shop.step("fetch").set(task_id="revoked-part")], app=shop.app)
+    body = group([shop.step("parse"), shop.step("parse")], app=shop.app)
+    id = shop.step("send", header | body).apply_async().id
+    failures = TaskFilter(task="shop.parse", since_ms=since_ms)
+    eventually(lambda: list(shop.client.tasks.runs(failures)), 20, "the body to fail")
+    found = shop.stages(id, lambda found: found.state != "running")
+    assert found.state == "stopped" and "at shop.fetch" in found.sentence
 
 
 def test_ignored_step_ends_its_chain_early(shop: Shop) -> None:

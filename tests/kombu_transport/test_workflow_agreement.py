@@ -5,7 +5,9 @@ from __future__ import annotations
 import re
 import time
 from collections import Counter
+from datetime import datetime, timezone
 from random import Random
+from uuid import uuid4
 
 import pytest
 from celery import chain, chord, group
@@ -15,6 +17,7 @@ from broker.actions.tasks.retry_many import RunAgain
 from broker.actions.tasks.schedule.outcomes import OutcomeReader
 from broker.actions.tasks.schedule.views import JobRun, RunState
 from broker.actions.tasks.show_timeline import ShowStages, ShowTimeline
+from broker.wire.task_ends import CHORD_ERROR
 from broker.wire.tasks import TaskFilter
 from tests.kombu_transport.shop import Shop
 from tests.support.cluster import eventually
@@ -94,10 +97,40 @@ class RandomWorkflow:
         stages = ShowStages(self.id).act(client)
         found = {"stages": stages.state != "success", "list": not ids.isdisjoint(listed)}
         if self.is_job:
-            job = JobRun(self.id, self.sent_ms, RunState.UNKNOWN)
-            (job,) = OutcomeReader(client, time.monotonic() + 20)._check([job])
-            found["job"] = job.state is not RunState.FINISHED
+            found["job"] = self.job_state() is not RunState.FINISHED
         return found, stages
+
+    def job_state(self):
+        job = JobRun(self.id, self.sent_ms, RunState.UNKNOWN)
+        return OutcomeReader(self.shop.client, time.monotonic() + 20)._check([job])[0].state
+
+
+class InterruptedWorkflow(RandomWorkflow):
+    """A job with broken steps, and one step that raises `Ignore`, is revoked or has expired."""
+
+    def __init__(self, shop, seed, fixed):
+        self.how = ("ignore", "revoked", "expired")[seed % 3]
+        self.interrupted_at = 1 + seed // 3 % 4
+        super().__init__(shop, 2 * seed + 1001, fixed)
+
+    def step(self, _=0):
+        if self.size + 1 != self.interrupted_at:
+            return super().step()
+        self.size += 1
+        step = self.shop.step("report", how=self.how, label=f"{self.seed}/")
+        if self.how == "expired":
+            step.set(expires=datetime(2000, 1, 1, tzinfo=timezone.utc))
+        elif self.how == "revoked":
+            step.set(task_id=str(uuid4()))
+            self.shop.app.control.revoke(step.id)
+        return step, self.how.upper()
+
+    def all_runs(self):
+        return list(self.shop.client.tasks.runs(TaskFilter(root_id=self.id)))
+
+    def is_interrupted(self):
+        runs = (run for run in self.all_runs() if run.task == "shop.report")
+        return any(run.state in ("ignored", "revoked") for run in runs)
 
 
 def wait_until_idle(shop):
@@ -164,4 +197,44 @@ def test_views_and_retry_prediction_agree(shop, tmp_path, first):
             del found["list"]
         if set(found.values()) != {not is_complete}:
             problems.append(f"{each}: {is_complete=} {found} {stages.sentence} {warnings}")
+    assert not problems, "\n".join(problems)
+
+
+@pytest.mark.parametrize(
+    "first", [0, *(pytest.param(n, marks=pytest.mark.long) for n in range(BATCH, 90, BATCH))]
+)
+def test_views_agree_after_ignore_revocation_or_expiry(shop, tmp_path, first):
+    fixed, client, problems = tmp_path / "fixed", shop.client, []
+    workflows = [InterruptedWorkflow(shop, seed, fixed) for seed in range(first, first + BATCH)]
+    wait_until_idle(shop)
+    was_interrupted = [each.is_interrupted() for each in workflows]
+    fixed.touch()
+    retries = [RunAgain(workflow=each.id).act(client) for each in workflows]
+    wait_until_idle(shop)
+    listed = ListWorkflows(limit=200).act(client)
+    failed_ids, open_ids = ({e.id for e in some} for some in (listed.failed, listed.workflows))
+    for each, retry, is_known in zip(workflows, retries, was_interrupted, strict=True):
+        stages = ShowStages(each.id).act(client)
+        is_stopped = stages.state == "stopped"
+        if not each.is_interrupted():
+            states = ["success"]
+        elif each.how == "ignore":  # only a chord keeps waiting for it
+            states = ["success", "ended_early", "stopped"]
+        else:
+            states = ["stopped"]
+        job, warnings, runs = each.job_state(), retry.effects.warnings, each.all_runs()
+        # A revocation is no accident, but the chord that it breaks has failed.
+        last_errors = {run.task_id: run.error for run in reversed(runs)}.values()
+        is_canceled = each.how == "revoked" and CHORD_ERROR not in last_errors
+        outcome = RunState.CANCELED if is_canceled else RunState.FAILED
+        is_waiting = each.how == "ignore" and any(run.group_id in open_ids for run in runs)
+        found = {
+            "stages": stages.state in states,
+            "job": job is (outcome if is_stopped else RunState.FINISHED),
+            "list": (each.id in failed_ids or is_waiting) == (job is RunState.FAILED),
+            "prediction": bool(warnings) == is_stopped or (is_stopped and not is_known),
+        }
+        if not all(found.values()):
+            failed = [name for name in found if not found[name]]
+            problems.append(f"{each}: {failed} {stages.sentence} {job} {warnings}")
     assert not problems, "\n".join(problems)

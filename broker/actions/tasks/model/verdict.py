@@ -41,10 +41,15 @@ class Verdict:
             )
         is_cut = any(node.state == views.NOT_RUN and node.next is None for node in tasks)
         early = [node for node in tasks if is_cut and node.ends_chain]
+        #: steps that have ended early, but for which a chord keeps waiting
+        self.blockers = [node for node in early if node.chord_body]
+        stops = [*filter(_is_stop, tasks), *self.blockers]
+        failed = [node for node in tasks if node.state in views.FAILED]
         self.state = views.SUCCESS if tasks else UNKNOWN
         for state, self.causes in (
-            (views.FAILURE, [node for node in tasks if node.state in views.FAILED]),
-            (views.STOPPED, [*filter(_is_stop, tasks), *(n for n in early if n.chord_body)]),
+            (views.FAILURE, failed if any(node.was_sent for node in failed) else []),
+            (views.STOPPED, stops),
+            (views.FAILURE, failed),  # chord bodies, without a part that explains their failure
             (RUNNING, [node for node in tasks if node.state in views.ACTIVE]),
             (UNKNOWN, []),
             (views.ENDED_EARLY, early),
@@ -86,7 +91,7 @@ def evident_failure(runs: Sequence[Trace]) -> Trace | None:
 def _is_stop(node: Node) -> bool:
     """A call that another has absorbed stops nothing, unless it is the root or has later steps."""
     is_merged = node.message.startswith(_MERGES) and node.parent and not node.next
-    return node.state in views.STOPPING and not is_merged
+    return node.state in views.STOPPING and node.state not in views.FAILED and not is_merged
 
 
 def _accident_of(node: Node) -> TaskLine | None:

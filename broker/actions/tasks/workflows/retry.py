@@ -24,6 +24,7 @@ _STOPPED: Final = {
     "revoked": "was revoked or has expired, so it and its later steps must be sent again",
     EXPECTED: "raised an error that it declares in `throws`: retry it with the state 'expected'",
 }
+_BLOCKS_CHORD: Final = "raised Ignore or ended its chain early, so its chord is still waiting"
 _UNSENT: Final = (Verdict.WITHOUT_MESSAGE, Verdict.WITHOUT_QUEUE, Verdict.UNVERIFIED)
 
 
@@ -72,6 +73,7 @@ def _select(
         for node in verdict.steps
         if node.state in _STOPPED and node.state not in selected
     ]
+    warnings += [f"step {node.task} {_BLOCKS_CHORD}" for node in verdict.blockers]
     repeated = {}
     for run, decision in list(chosen.verdicts.items()):
         node = graph.find(run.task_id)
