@@ -39,6 +39,7 @@ def failure(message: str, error: str = "E", task: str = "shop.pay") -> TaskEnd:
         ("HTTPSConnectionPool(host='api')", "HTTPSConnectionPool(host='api')"),
         ("getUserById raised XmlHttpRequestError", "getUserById raised XmlHttpRequestError"),
         ("psycopg2 has no b64decode or OAuth2Token", "psycopg# has no b#decode or OAuth#Token"),
+        ("HTTP 502 Bad Gateway for page 17", "HTTP 502 Bad Gateway for page #"),
         ("no column shop_orderItem.unit_price", "no column shop_orderItem.unit_price"),
     ],
 )
