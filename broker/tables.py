@@ -5,6 +5,7 @@ steps until it fits:
 
 1. Task names, in a column whose header ends in TASK, are shortened. See `fit_output`.
 2. Long text is truncated. Identifiers are not, because other commands take them as arguments.
+   A failure cause is wrapped within its column, because it is both.
 3. Columns are hidden: first the empty ones, then from the right. A final line lists them.
 4. If the columns that must be kept are still too wide, each row continues on an indented line.
 """
@@ -18,7 +19,7 @@ import textwrap
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
-from itertools import count
+from itertools import count, zip_longest
 from typing import Any
 
 import msgspec
@@ -36,10 +37,11 @@ MIN_CELL_WIDTH = 36  #: text is truncated to this width before a column is hidde
 TIGHT_CELL_WIDTH = 24  #: and to this width before a row takes another line
 KEPT_COLUMNS = 2  #: leading columns that identify the row and are never hidden
 IDENTIFIERS = frozenset(
-    {"APPLICATION", "CAUSE", "DOMAIN", "ENTRY", "EXAMPLE", "EXCHANGE", "ID", "KEY", "NAME"}
+    {"APPLICATION", "DOMAIN", "ENTRY", "EXAMPLE", "EXCHANGE", "ID", "KEY", "NAME"}
     | {"NODE", "PAGE", "POLICY", "QUEUE", "TASK", "TO", "USER", "VHOST", "WORKER"}
 )
 """The last words of the headers of columns that are never truncated."""
+WRAPPED = "CAUSE"  #: the column whose text is wrapped instead of truncated
 _EMPTY_CELLS = frozenset(("-", "", "0", "0.0", "no"))
 _GAP = "  "
 _CONTINUATION = "    "
@@ -76,6 +78,25 @@ def with_short_names(sentence: str, tasks: Iterable[str]) -> str:
     return one_line(_DOTTED_NAME.sub(lambda found: short.get(found[0], found[0]), sentence))
 
 
+def dotted_names(text: str) -> list[str]:
+    """Return the words of a text that have the form of a task's full name."""
+    return _DOTTED_NAME.findall(text)
+
+
+def wrapped(text: str, lines_max: int | None = None) -> str:
+    """Return a line wrapped to the terminal width, with its continuation indented."""
+    if not (width := terminal_width()):
+        return text
+    return textwrap.fill(
+        text,
+        max(width, MIN_CELL_WIDTH + len(_CONTINUATION)),  # an ID must stay in one piece
+        subsequent_indent=_CONTINUATION,
+        break_on_hyphens=False,
+        max_lines=lines_max,
+        placeholder="…",
+    )
+
+
 def table(
     headers: Sequence[str],
     rows: Sequence[Sequence[Cell]],
@@ -101,7 +122,8 @@ def table(
     bands = _fit(columns, width) if width else [columns]
     lines = []
     for row in zip(*map(_band_lines, bands), strict=True):
-        lines += [row[0], *(_CONTINUATION + line for line in row[1:] if line.strip("- "))]
+        rest = (line for band in row[1:] for line in band if line.strip("- "))
+        lines += [*row[0], *(_CONTINUATION + line for line in rest)]
     shown = [column for band in bands for column in band]
     if width and (hidden := [column.header for column in columns if column not in shown]):
         lines += textwrap.wrap(f"(hidden to fit: {', '.join(hidden)})", width)
@@ -156,14 +178,10 @@ class _Column:
 
     @property
     def width(self) -> int:
-        return max(map(len, self.texts))
+        return max(len(line) for text in self.texts for line in text.split("\n"))
 
     def least_width(self, text_width: int) -> int:
         return self.width if self.subject in IDENTIFIERS else min(self.width, text_width)
-
-    def lines(self) -> list[str]:
-        width = self.width
-        return [text.rjust(width) if self.is_number else text.ljust(width) for text in self.texts]
 
     def short_texts(self) -> list[str]:
         """Return the texts with short task names. The indentation of a tree is preserved."""
@@ -171,11 +189,17 @@ class _Column:
         return [self.header, *(text.removesuffix(name) + short_name(name) for text, name in names)]
 
     def cut(self, width: int) -> None:
-        self.texts = [c if len(c) <= width else c[: width - 1] + "…" for c in self.texts]
+        if self.subject == WRAPPED:
+            self.texts = [textwrap.fill(c, width, break_on_hyphens=False) for c in self.texts]
+        else:
+            self.texts = [c if len(c) <= width else c[: width - 1] + "…" for c in self.texts]
 
 
-def _band_lines(band: list[_Column]) -> list[str]:
-    return [_GAP.join(row).rstrip() for row in zip(*(c.lines() for c in band), strict=True)]
+def _band_lines(band: list[_Column]) -> list[list[str]]:
+    """Return the lines of each row. It has several only if a cell is wrapped."""
+    form = _GAP.join(f"{{:{'>' if each.is_number else '<'}{each.width}}}" for each in band)
+    rows = zip(*([text.split("\n") for text in each.texts] for each in band), strict=True)
+    return [[form.format(*x).rstrip() for x in zip_longest(*row, fillvalue="")] for row in rows]
 
 
 def _total(widths: Iterable[int]) -> int:

@@ -10,6 +10,7 @@ import msgspec
 from click.core import ParameterSource
 
 from broker.actions.tasks.pauses import set_aside_hint
+from broker.actions.tasks.retry_as_text import effect_lines
 from broker.cli.confirmation import confirm
 from broker.cli.connection import connected, options, per_second, seconds
 from broker.cli.progress import ProgressLine
@@ -149,7 +150,7 @@ def change_messages(
                 return
             least = "at least " if count >= COUNT_MAX else ""
             what = f"{least}{count_text(count, 'message')} in queue '{queue}'"
-            for line in effects.lines() if (effects := preview.effects()) else ():
+            for line in effect_lines(effects) if (effects := preview.effects()) else ():
                 echo(line, err=True)
             confirm(f"{verb.capitalize()} {what}?", yes=False)
         action = ObservedAction(client, verb, sel.action_of(client, queue, verb, target))
@@ -241,5 +242,5 @@ def _print_outcome(
         echo(f"{_PAST_TENSE[verb]} {count_text(outcome.done, 'message')}")
     for why, count in outcome.skipped.items():
         echo(f"skipped {count_text(count, 'message')}, because {why}")
-    for line in effects.lines() if effects else ():
+    for line in effect_lines(effects) if effects else ():
         echo(line)

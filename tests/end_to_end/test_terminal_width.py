@@ -133,6 +133,29 @@ def test_task_list_shows_unambiguous_name_error_and_id_at_80_columns(command: Co
         assert run["task_id"] in shown and ERROR in run["message"]
 
 
+def test_failures_have_two_header_lines_and_whole_causes(command: Command) -> None:
+    table = command("task failures", 80).partition("\n\n")[0].splitlines()
+    assert " ".join(table[:2]).split() == ["RUNS", "TASK", "CAUSE", "RETRIES", "EXAMPLE"]
+    assert max(map(len, table)) <= 80 and "…" not in "".join(table)
+
+
+@pytest.mark.parametrize("id", [ROOT, PART, STOPPED])
+def test_stages_fit_with_one_line_per_row(command: Command, id: str) -> None:
+    shown = command(f"task stages {id}", 80)
+    assert max(map(len, shown.splitlines())) <= 80
+    assert re.search(r"^(STAGE .*)?TASK +STATE", shown, re.M)
+
+
+@pytest.mark.parametrize("selection", [STOPPED, f"--workflow {STOPPED}"])
+def test_retry_has_short_names_only_on_a_terminal(command: Command, selection: str) -> None:
+    line = f"task retry {selection} --dry-run"
+    shown = command(line, 80)
+    steps = ", ".join(NAMES[at].rpartition(".")[2] for at in (6, 9))
+    assert f"steps that follow: {steps}\n" in shown and "archive.apps" not in shown
+    assert f"steps that follow: {NAMES[6]}, {NAMES[9]}\n" in command(line)
+    assert NAMES[6] in json.loads(command(f"{line} --json", 80))["effects"]["next_steps"]
+
+
 def test_piped_table_is_complete(command: Command) -> None:
     header, row = command(f"task list --task-id {FAILED}").splitlines()[2:]
     assert header.endswith("KEY") and NAMES[BROKEN] in row
@@ -153,7 +176,7 @@ def test_task_show_starts_with_its_task_and_folds_successful_branches(command: C
     ]
     at = next(number for number, line in enumerate(lines) if line.startswith("Workflow:"))
     assert lines[at + 1].startswith(f"task_file_page_content_extract_15 {FAILED}: ConnectionError")
-    assert [re.findall(r"^( *\S.*?)  +(\w+)", line)[0] for line in lines[at + 3 :]] == [
+    assert [re.findall(r"^( *\S.*?)  +(\w+)", line)[0] for line in lines[at + 5 :]] == [
         ("task_file_page_content_extract_0", "succeeded"),
         ("  task_file_index_0", "succeeded"),
         ("    task_file_index_1", "succeeded"),

@@ -13,6 +13,7 @@ from broker.actions.fields import ONLY_HTTP, InCommand
 from broker.actions.progress import report_progress
 from broker.actions.shell_words import command_line
 from broker.actions.tasks.history_as_text import gap_text
+from broker.actions.tasks.retry_as_text import shortened
 from broker.actions.tasks.run_filters import RunFilters
 from broker.actions.times import DEPLOY
 from broker.errors import ConfigError
@@ -167,7 +168,7 @@ class RunAgain(RunFilters, kw_only=True):
 
     def _effect_lines(self, seen: RerunView) -> list[str]:
         verdict = ["this does not complete the workflow"] if self._is_incomplete(seen) else []
-        return seen.effects.lines() + verdict
+        return _shortened(seen, *seen.effects.lines()) + verdict
 
     def plan(self, client: Client) -> Plan:
         seen = self._retry(client, dry_run=True)
@@ -197,7 +198,8 @@ class RunAgain(RunFilters, kw_only=True):
         # Pin the period, so that tasks that fail during the confirmation prompt are not included.
         self.since, self.until = str(seen.since_ms), str(seen.until_ms)
         names = [f"{count:,} {printable(name)}" for name, count in seen.names.items()]
-        notes = [", ".join(names[:NAMES_SHOWN]) + (", ..." if names[NAMES_SHOWN:] else "")]
+        more = ", ..." if names[NAMES_SHOWN:] else ""
+        notes = _shortened(seen, ", ".join(names[:NAMES_SHOWN]) + more)
         if seen.lost:
             notes.append(f"{seen.lost:,} lost with a worker, possibly after running partway")
         if others:
@@ -240,10 +242,15 @@ def _other_obstacles(client: Client, id: str, *, has_retries: bool) -> list[str]
     return [f"no selected step can be retried. {found.sentence.removesuffix('.')}"]
 
 
+def _shortened(seen: RerunView, *lines: str) -> list[str]:
+    return shortened(lines, seen.effects, (*seen.names, *seen.skipped_effects.errbacks))
+
+
 def _skipped_text(seen: RerunView) -> str:
     errbacks = seen.skipped_effects
+    (names,) = _shortened(seen, f"({', '.join(errbacks.errbacks)})")
     reasons = (
-        (errbacks.after_errback, f"whose errbacks ran ({printable(', '.join(errbacks.errbacks))})"),
+        (errbacks.after_errback, f"whose errbacks ran {names}"),
         (seen.skipped_errbacks - errbacks.after_errback, "whose errbacks are unknown"),
         (seen.already, "already retried"),
         (seen.succeeded, "since succeeded"),

@@ -10,6 +10,7 @@ import msgspec
 
 from broker.actions.messages_as_text import note_of
 from broker.actions.shell_words import command_line, quoted
+from broker.actions.tasks.retry_as_text import effect_lines
 from broker.actions.tasks.retry_many import RunAgain
 from broker.actions.tasks.show_timeline import LISTED_DEFAULT, LISTED_MAX, ShowStages, ShowTimeline
 from broker.actions.tasks.stages.views import WorkflowStages
@@ -208,7 +209,7 @@ def _show_text(seen: TaskView, story: Story | None, workflow: WorkflowStages | N
 
     if story is None:
         return task_text(seen)
-    stages = f"Workflow: {stages_text(workflow)}" if workflow and workflow.stages else ""
+    stages = stages_text(workflow, "Workflow: ") if workflow and workflow.stages else ""
     if workflow and workflow.tree:  # it shows the path to the task
         story = msgspec.structs.replace(story, parents=[])
     if seen.state == "UNKNOWN":
@@ -254,7 +255,7 @@ def again(
     shown = {name: value for name, value in new._asdict().items() if value is not None}
     shown |= {"dry_run": True} if dry_run else {}
     print_result(shown, as_json, new.task_id or "would retry 1 task; nothing was changed")
-    for line in new.effects.lines() if new.effects and not as_json else ():
+    for line in effect_lines(new.effects) if new.effects and not as_json else ():
         echo(line, err=not dry_run)  # scripts read the new ID from standard output
     if new.already and not as_json:
         echo(

@@ -67,6 +67,16 @@ def test_identifiers_are_not_truncated_and_kept_columns_continue_on_next_line() 
     ]
 
 
+def test_failure_cause_is_wrapped_within_its_column() -> None:
+    row = (7, "ConnectionError: HTTP 502 Bad Gateway from the OCR service", "id")
+    assert table(("RUNS", "CAUSE", "EXAMPLE"), [row], 42, kept=3).splitlines() == [
+        "RUNS  CAUSE                      EXAMPLE",
+        "   7  ConnectionError: HTTP 502  id",
+        "      Bad Gateway from the OCR",
+        "      service",
+    ]
+
+
 def test_short_names_are_unambiguous_across_tables(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("broker.tables.terminal_width", lambda: 20)
     wide = ["a_long_package.mail.send", "a_long_package.mail.read", "x.sms.read", "sms.read"]

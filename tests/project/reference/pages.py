@@ -124,8 +124,8 @@ warning.
 
 In a terminal, a table that is too wide shows each task name as its shortest ending that is \
 unambiguous in the output. It then truncates text, hides columns, and finally continues each row \
-on an indented line. IDs and names are never truncated. Output to a file or pipe has every \
-column in full.
+on an indented line. IDs, names and failure causes are never truncated. Output to a file or \
+pipe has every column in full.
 
 Suggested commands in the output repeat your `--context` or `--url`, with the password masked.
 """

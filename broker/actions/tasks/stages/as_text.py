@@ -10,16 +10,25 @@ from broker.actions.tasks.history_as_text import run_error_text
 from broker.actions.tasks.stages import views
 from broker.actions.tasks.stages.tree_as_text import tree_text
 from broker.actions.tasks.stages.views import StageBox, StageRow, WorkflowStages
-from broker.tables import Columns, format_item_table, one_line, short_name, with_short_names
+from broker.tables import (
+    Columns,
+    format_item_table,
+    one_line,
+    short_name,
+    with_short_names,
+    wrapped,
+)
 from broker.task_model.labels import label_of
 from broker.wire.status import count_text
 
+ERROR_LINES_MAX: Final = 3
+"""A task's name and ID can fill the first line, which leaves two for its error."""
 _COLUMNS: Final[Columns] = {
     name: itemgetter(at) for at, name in enumerate(("STAGE", "KIND", "TASK", "STATE", "ID"))
 }
 
 
-def stages_text(workflow: WorkflowStages) -> str:
+def stages_text(workflow: WorkflowStages, prefix: str = "") -> str:
     """Format a workflow: its headline, its errors, and its tree or stages with their errbacks."""
     boxes = [box for stage in workflow.stages for box in stage.boxes]
     headline = with_short_names(workflow.sentence, (row.task for box in boxes for row in box.rows))
@@ -32,19 +41,18 @@ def stages_text(workflow: WorkflowStages) -> str:
     for stage in () if workflow.tree else workflow.stages:
         number = "-".join(map(str, sorted({stage.number, stage.last_number})))
         rows += [row for box in stage.boxes for row in _box_rows(number, box)]
-    rows += [("", "errback", row.task, _states(row), row.task_id) for row in workflow.errbacks]
+    rows += [("errback", "task", row.task, _states(row), row.task_id) for row in workflow.errbacks]
     tables = [tree_text(workflow.tree)] if workflow.tree else []
-    tables += [format_item_table(rows, _COLUMNS, kept=4)] if rows else []
-    gaps = (one_line(f"Incomplete: {gap}") for gap in workflow.gaps)
-    return "\n".join((headline, *map(one_line, errors), *tables, *gaps))
+    tables += [format_item_table(rows, _COLUMNS, ("STAGE", "TASK", "STATE"))] if rows else []
+    lines = [wrapped(prefix + headline), *(wrapped(one_line(e), ERROR_LINES_MAX) for e in errors)]
+    gaps = (wrapped(one_line(f"Incomplete: {gap}")) for gap in workflow.gaps)
+    return "\n".join((*lines, *tables, *gaps))
 
 
 def _box_rows(number: str, box: StageBox) -> Iterator[tuple[str, ...]]:
     kind = "task" if box.kind == views.TASKS_BOX else box.kind.replace("_", " ")
     for at, row in enumerate(box.rows):
         name = row.task or "(unknown)"
-        if box.after and not at:
-            name = f"{short_name(name)} (after {short_name(box.after)})"
         if at:
             yield "", "", name, _states(row), ""
         else:
@@ -53,6 +61,8 @@ def _box_rows(number: str, box: StageBox) -> Iterator[tuple[str, ...]]:
         yield number, kind, "(unknown)", label_of(box.state), ""
     if box.omitted_rows:
         yield "", "", f"... and {count_text(box.omitted_rows, 'more name')}", "", ""
+    if box.after:
+        yield "", "", f"  (after {short_name(box.after)})", "", ""
 
 
 def _states(row: StageRow) -> str:

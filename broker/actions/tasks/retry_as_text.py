@@ -1,0 +1,20 @@
+"""Terminal output for the preview and the result of a retry or a redrive."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from broker.tables import dotted_names, fit_output, with_short_names
+from broker.wire.retry_effects import RetryEffects
+
+
+def effect_lines(effects: RetryEffects) -> list[str]:
+    """Describe the effects of a retry, with short task names on a terminal."""
+    return shortened(effects.lines(), effects)
+
+
+def shortened(lines: Sequence[str], effects: RetryEffects, tasks: Iterable[str] = ()) -> list[str]:
+    """Return lines in which `tasks` and the tasks in `effects` have short names on a terminal."""
+    names = [*tasks, *effects.errbacks, *effects.next_steps, *effects.repeated_steps]
+    names += dotted_names(" ".join(effects.warnings))
+    return fit_output(lambda: "\n".join(with_short_names(x, names) for x in lines)).splitlines()
