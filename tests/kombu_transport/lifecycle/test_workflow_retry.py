@@ -196,7 +196,7 @@ def test_workflow_retry_reports_step_that_it_cannot_retry(app, client, start_wor
 
     start_worker()
     result = shop.run(chord([skip.s(), shop.price.s(1)], shop.total.s()))
-    assert_incomplete(shop, result.id, "stopped at skip")
+    assert_incomplete(shop, result.id, "step skip raised Ignore")
 
 
 def test_workflow_retry_completes_chord_under_key_prefix(app, client, start_worker):
