@@ -6,7 +6,7 @@
 
 import { html, useEffect, useRef, useState } from "./vendor/preact.js";
 import { request, pollNow, hasRole, pathOf, useLive } from "./live.js";
-import { Dialog, Entry, exact, plural } from "./parts.js";
+import { Dialog, Entry, exact, plural, withCommands } from "./parts.js";
 import { RetryEffects, sumEffects, withEffects } from "./retry_effects.js";
 
 const COUNTED_MAX = 10000; // the dry run stops counting at this many messages
@@ -66,7 +66,7 @@ export function Confirm({ title, button, danger, name, ready = true, total, atOn
   const lines = at.warnings ?? Object.entries(at.skipped).map(([why, count]) => `${exact(count)}: ${why}`);
   return html`<${Dialog} title=${title} close=${() => close(true)}>
     <p>${at.text} ${at.warnings ? "Warnings:" : "Skipped:"}</p>
-    <ul>${lines.map((line) => html`<li key=${line}>${line}</li>`)}</ul>
+    <ul>${lines.map((line) => html`<li key=${line}>${withCommands(line)}</li>`)}</ul>
     <div class="buttons"><button class="main" onClick=${() => close(true)}>Close</button></div>
   <//>`;
 }

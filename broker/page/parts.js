@@ -91,6 +91,9 @@ export function Name({ of, href, isTask }) {
 /** An error in a list. It takes at most two lines, and its tooltip has the whole text. */
 export const ErrorText = ({ of, title = of }) => html`<bdi class="error-text" title=${title}>${breakable(of)}</bdi>`;
 
+/** Render the commands that a node's sentence quotes in backticks as code. Other backticks may be user text, and stay. */
+export const withCommands = (text) => text.split(/`((?:celery|raftmq) [^`]+)`/).map((part, i) => (i % 2 ? html`<code>${part}</code>` : part));
+
 // --- Notices and headings --------------------------------------------------------------------
 
 // These components always return an element, even a hidden one, because Preact misorders the

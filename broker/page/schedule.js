@@ -70,9 +70,14 @@ const DueTime = ({ ms, now }) => html`<span><${Time} ms=${ms} /> <span class="fa
 const lastRunMs = (entry) => entry.runs?.[0]?.sent_ms ?? entry.last_ms;
 
 function entryColumns({ schedulers, now_ms: now }, vhost, open) {
-  const next = (entry) => (entry.paused ? html`<span class="word warning">paused</span>` : entry.is_overdue
-    ? html`<span class="word critical" title=${new Date(entry.next_ms).toString()}>overdue by ${span((now - entry.next_ms) / 1000)}</span>`
-    : html`<${DueTime} ms=${entry.next_ms} now=${now} />`);
+  const next = (entry) => {
+    if (entry.paused) return html`<span class="word warning">paused</span>`;
+    if (entry.is_overdue) return html`<span class="word critical" title=${new Date(entry.next_ms).toString()}>overdue by ${span((now - entry.next_ms) / 1000)}</span>`;
+    // Another kind of scheduler may send an entry of beat_schedule, but never a stored one.
+    if (entry.next_ms && !entry.is_in_code && !schedulers.some((each) => each.name === entry.scheduler && each.active))
+      return html`<div class="lines"><span class="word warning">will not be sent</span><span class="faint">needs <code>beat -S raftmq</code></span></div>`;
+    return html`<${DueTime} ms=${entry.next_ms} now=${now} />`;
+  };
   return [
     {
       name: "Entry",

@@ -9,9 +9,10 @@ import pytest
 
 from broker.client import Client
 from broker.client.schedule_store import ScheduleStore
+from broker.client.scheduler_presence import Presence, record_presence
 from broker.client.schedules import Entry
 from tests.browser.conftest import Open
-from tests.browser.pages import confirm
+from tests.browser.pages import confirm, expect
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.browser
@@ -33,8 +34,11 @@ def test_entry_is_created_edited_paused_run_and_deleted(
             confirm(page, button)
             dialog.get_by_text(outcome).wait_for()
             dialog.get_by_text("No scheduler is active for shop").wait_for()
+            expect(dialog.locator("code")).to_have_text("celery -A app beat -S raftmq")
             confirm(page, "Close")
 
+        other = Presence(int(time.time() * 1000), "web1:7", "DatabaseScheduler")
+        record_presence(client.results, "shop", other)
         page.get_by_role("button", name="Add an entry…").click()
         dialog.get_by_label("Name", exact=True).fill("late")
         dialog.get_by_label("Task", exact=True).fill("shop.report")
@@ -54,6 +58,7 @@ def test_entry_is_created_edited_paused_run_and_deleted(
         dialog.get_by_label("Run every").fill("2h")
         submit("Save entry")
         row.get_by_text("every 2 hours").wait_for()
+        expect(row).to_contain_text("will not be sent")
         assert store.get(NAME).kwargs == {"ids": ["a"], "n": 12345678901234567890}
 
         for verb, button in (("Pause", "Pause…"), ("Run", "Run now…"), ("Resume", "Resume…")):
