@@ -26,20 +26,25 @@ export function Dead() {
           onClick=${() => setDecision({ group, change })}
         >${phrase(change[1], "")}…</button>`)}
     </span>`;
+  // A dead letter does not carry its task's error, which is in the task history.
+  const why = ({ reason, queue, task }) => html`<span class="dead-reason">
+    <span title=${reasonText(reason)}>${reason === "rejected" && queue === "celery.failed" ? "failed" : reason}</span>
+    ${reason === "rejected" && task && hasRole(vhost, "app") && html` <a href=${linkTo(["failures"], { vhost, task, since: "all" })}>View errors</a>`}
+  </span>`;
   const columns = [
     {
       name: "Task",
       cell: (group) => html`<${Name}
         of=${group.task || "not a task"}
         href=${linkTo(["queues", vhost, group.queue], { state: group.state, task: group.task })}
-      />`,
+      /><div class="narrow">${why(group)}${buttons(group)}</div>`,
     },
     { name: "Messages", cell: (group) => html`<${Count} of=${group.count} />`, number: true },
-    { name: "Reason", cell: (group) => html`<span title=${reasonText(group.reason)}>${group.reason}</span>`, rank: 2 },
+    { name: "Reason", cell: why, rank: 2 },
     { name: "Original queue", cell: (group) => html`<${Name} of=${group.origin || group.queue} />`, rank: 2 },
     { name: "Queue", cell: (group) => html`<${Name} of=${group.queue} />`, rank: 3 },
     { name: "Newest", cell: (group) => html`<${Time} ms=${group.newest_ms} />`, rank: 2 },
-    { name: "", cell: buttons, number: true },
+    { name: "", cell: buttons, number: true, rank: 2 },
   ];
   return html`
     <${Heading} title="Dead letters">

@@ -72,7 +72,11 @@ def test_dialogs_name_errbacks_and_bulk_retry_skips_them(open_page, shop, vhost,
     with running_worker(shop.app):
         id = shop.run((shop.price.s(2) | shop.double.s()).on_error(errback)).parent.id
         shop.run(shop.price.s(4))
-    page = open_page(f"#/queues/{vhost}/celery.failed")
+    page = open_page(f"#/dead?vhost={vhost}", phone=True)
+    expect(page.get_by_role("button", name="Delete…")).to_be_in_viewport(ratio=1)
+    page.get_by_role("link", name="View errors").click()
+    page.get_by_role("link", name="KeyError").wait_for()
+    go(page, f"#/queues/{vhost}/celery.failed")
     check("Redrive all…", "effects-redrive")
     confirm(page, "Cancel")
     go(page, f"#/tasks?vhost={vhost}&task_id={id}")

@@ -113,7 +113,7 @@ def test_thousand_dead_letters_are_requeued_in_five_clicks(
         reject(client, "orders", 1)
         page.locator("tbody").get_by_role("link", name=TASK).wait_for()
         page.get_by_role("status").wait_for(state="detached")
-        for key in ("j", "Tab", "Tab", "Enter"):
+        for key in ("j", "Tab", "Tab", "Tab", "Enter"):
             page.keyboard.press(key)
         page.get_by_role("button", name="Redrive it").wait_for()
         page.keyboard.press("Tab")
