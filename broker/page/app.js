@@ -4,6 +4,7 @@ import { html, render, useEffect, useState } from "./vendor/preact.js";
 import { request, loadUser, updateConnection, hasRole, here, learnVhosts, linkTo, useRoute, useConnection, useLive } from "./live.js";
 import { revealBidiControls } from "./bidi.js";
 import { showFullNamesOnFocus } from "./short_names.js";
+import { breakable } from "./line_breaks.js";
 import { Dialog, Heading, Time, ago } from "./parts.js";
 import { SectionPages, Sections } from "./navigation.js";
 import { Overview } from "./overview.js";
@@ -95,7 +96,7 @@ function App() {
     <main class=${link.since ? "stale" : ""}>
       ${link.login ? html`<${Login} />` : known && html`<${Page} parts=${parts} query=${query} />`}
     </main>
-    ${said && html`<p class="said" role="status">${said}</p>`}
+    ${said && html`<p class="said" role="status">${breakable(said)}</p>`}
     <footer>
       ${cluster && html`Cluster <bdi>${cluster.cluster}</bdi>. `}
       ${link.me?.security === false && "Security is off: anyone who can reach this address has full access. "}

@@ -148,7 +148,7 @@ export function RetryWorkflowDialog({ vhost, id, close }) {
   const names = Object.entries(sumCounts([preview.seen?.names, preview.seen?.skipped_names]));
   return html`<${BulkRetry} preview=${preview} noun="failed step" gap=${preview.seen?.gap} isWorkflow close=${close}>
     <ul>
-      ${names.slice(0, LISTED).map(([name, count]) => html`<li key=${name}>${exact(count)} × <b><${Name} of=${name} /></b></li>`)}
+      ${names.slice(0, LISTED).map(([name, count]) => html`<li key=${name}>${exact(count)} × <b><${Name} of=${name} isTask /></b></li>`)}
       ${names.length > LISTED && html`<li>${plural(names.length - LISTED, "other task name")}</li>`}
     </ul>
   <//>`;

@@ -2,6 +2,7 @@
 
 import { html, useEffect, useState } from "./vendor/preact.js";
 import { Name, plural } from "./parts.js";
+import { breakable } from "./line_breaks.js";
 
 /** Run `load(signal)` once, when a dialog opens. Returns {isDone, seen} or {isDone, fault}. */
 export function usePreview(load) {
@@ -50,7 +51,7 @@ function sentencesOf(effects) {
 export const withEffects = (text, effects) => [text, ...sentencesOf(effects).map(([start, names]) => `${start}${names.join(", ")}.`)].join(" ");
 
 export const RetryEffects = ({ of }) => sentencesOf(of).map(([start, names, kind]) => html`<p key=${start} class=${kind}>
-  <span>${start}${names.map((name, i) => html`${i > 0 && ", "}<b><${Name} of=${name} isTask /></b>`)}.</span>
+  <span>${breakable(start)}${names.map((name, i) => html`${i > 0 && ", "}<b><${Name} of=${name} isTask /></b>`)}.</span>
 </p>`);
 
 /** of: the state of `usePreview`. */

@@ -23,6 +23,15 @@ NAMES = {
 expect = sync_api.expect
 PAY, PACK, MAIL, REPORT = "shop.orders.pay", "shop.orders.pack", "shop.mail.confirm", "shop.report"
 MARKUP = "<img src=x onerror=alert(1)>"
+VISIBLE_TEXT = """(element) => {
+  const texts = document.createTreeWalker(element, NodeFilter.SHOW_TEXT), range = new Range();
+  let visible = "";
+  while (texts.nextNode()) {
+    range.selectNode(texts.currentNode);
+    if (range.getBoundingClientRect().width) visible += texts.currentNode.data;
+  }
+  return visible;
+}"""
 
 
 def settle(page: Any) -> None:

@@ -9,21 +9,19 @@ import pytest
 from tests.browser.archive import TREE_SIZE, Archive, archive
 from tests.browser.archive_app import OCR
 from tests.browser.conftest import Open
-from tests.browser.pages import expect, rows
+from tests.browser.pages import VISIBLE_TEXT, expect, rows
 
 __all__ = ["archive"]
 
 pytestmark = pytest.mark.browser
 
 LAPTOP = {"width": 1440, "height": 900}
-VISIBLE_TEXT = """(element) => {
-  const texts = document.createTreeWalker(element, NodeFilter.SHOW_TEXT), range = new Range();
-  let visible = "";
-  while (texts.nextNode()) {
-    range.selectNode(texts.currentNode);
-    if (range.getBoundingClientRect().width) visible += texts.currentNode.data;
-  }
-  return visible;
+SHOW_NAMES = """async (names) => {
+  const base = document.querySelector("script[type=module]").src;
+  const { h, render } = await import(new URL("vendor/preact.js", base));
+  const { Name } = await import(new URL("parts.js", base));
+  const place = Object.assign(document.createElement("div"), { id: "names" });
+  render(names.map((of) => h(Name, { of, isTask: true })), document.body.appendChild(place));
 }"""
 IS_LAST_LINE_VISIBLE = """(box) => {
   const { left, bottom } = box.querySelector("pre").getBoundingClientRect();

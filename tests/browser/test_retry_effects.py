@@ -13,7 +13,7 @@ from broker.client import Client
 from broker.testing.celery_worker import running_worker
 from kombu_transport import safe_defaults
 from raftmq import resumable
-from tests.browser.pages import MARKUP, confirm, expect, fits, go
+from tests.browser.pages import MARKUP, VISIBLE_TEXT, confirm, expect, fits, go
 from tests.kombu_transport.lifecycle.failing_chord import Orders
 from tests.support.cluster import Cluster
 from tests.support.entry_points import entry_points_installed
@@ -66,6 +66,7 @@ def test_dialogs_name_errbacks_and_bulk_retry_skips_them(open_page, shop, vhost,
         page.get_by_role("button", name=button).first.click()
         expect(page.get_by_role("dialog")).to_contain_text(f"ran for 1 task: {MARKUP}.")
         expect(page.get_by_role("dialog")).to_contain_text("Steps that follow: lifecycle.double.")
+        assert "Steps that follow: double." in page.get_by_role("dialog").evaluate(VISIBLE_TEXT)
         photograph(page, pictures / picture)
 
     errback = shop.app.task(shop.double.run, name=MARKUP, shared=False).si(1)
@@ -90,7 +91,8 @@ def test_dialogs_name_errbacks_and_bulk_retry_skips_them(open_page, shop, vhost,
     page.locator(f"tr:has(a[href*='id={id}&'])").get_by_role("checkbox").check()
     check("Retry 1 selected…", "effects-selected")
     confirm(page, "Retry 1")
-    page.get_by_text("1 task was retried. Errbacks already ran").wait_for()
+    toast = page.get_by_role("status").filter(has_text="1 task was retried. Errbacks already ran")
+    assert toast.evaluate(VISIBLE_TEXT).endswith("Steps that follow: double.")
 
 
 def test_workflow_dialog_completes_chord_once_selected(open_page, shop, vhost, pictures):
