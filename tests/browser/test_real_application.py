@@ -101,6 +101,13 @@ def test_names_are_as_short_as_the_page_allows(open_page: Open, archive: Archive
     assert search.input_value().strip() == name
 
 
+def test_repeated_name_is_unambiguous_when_first_shown(open_page: Open) -> None:
+    names = ["mail.send", "sms.send", "mail.send"]
+    page = open_page()
+    page.evaluate(SHOW_NAMES, names)
+    assert [each.evaluate(VISIBLE_TEXT) for each in page.locator("#names > *").all()] == names
+
+
 def test_errors_in_lists_take_two_lines(open_page: Open, archive: Archive) -> None:
     page = open_page()
     page.set_viewport_size({"width": 1000, "height": 900})
