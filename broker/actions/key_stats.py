@@ -24,6 +24,7 @@ from broker.errors import ConfigError, NotFound
 from broker.tables import Columns, format_item_table
 from broker.wire.key_runs import KeyRuns
 from broker.wire.keys import KEYS_PER_QUEUE_MAX, TOP_KEYS, KeysView, KeyView, key_error
+from broker.wire.queues import OPERATOR_QUEUES
 from broker.wire.status import age_text, count_text, printable, timestamp_text
 
 if TYPE_CHECKING:
@@ -184,6 +185,8 @@ class ShowKeyStats(ReadAction, kw_only=True):
         queues = own_queues(client, self.queue) if self.queue else own_queues(client, having="keys")
         if self.queue and not queues:
             client.queue_keys(self.queue, 1)  # raises the usual error for a missing queue
+        if not self.queue:  # dead letters are not a backlog
+            queues = [each for each in queues if each.name not in OPERATOR_QUEUES]
         if warning := partial_text(queues):
             notes.append(warning)
         queues.sort(key=lambda each: -each.ready)

@@ -10,6 +10,8 @@ import { Table } from "./tables.js";
 
 const ROWS = 50;
 
+const KEY_SOURCE = "A task's fairness key is its x-key header, which raftmq_scope does not set.";
+
 const LIMITS = {
   "running-per-key": "key concurrency limit",
   "rate-per-key": "key rate limit",
@@ -101,11 +103,12 @@ function KeyTable({ vhost, queue, hasQueues, children }) {
       id=${(k) => JSON.stringify([k.queue, k.key])}
       sort=${`-${ORDERS[sort]}`}
       onSort=${choose}
-      empty=${key ? `This key has no messages, and no runs ${SPANS[since].words}.` : "No messages have a fairness key. Set one with the x-key header."}
+      empty=${key ? `This key has no messages, and no runs ${SPANS[since].words}.` : `No messages have a fairness key. ${KEY_SOURCE}`}
     />`}
     <p class="faint" hidden=${!data?.keys.length && !data?.notes.length}>
       ${data?.has_more && `Showing the top ${data.keys.length} keys. `}
       ${data?.has_runs && html`Runs, failures and worker time are counted since <${Time} ms=${data.since_ms - (data.since_ms % 1000)} />. `}
+      ${data?.keys.some((k) => !k.key) && `${KEY_SOURCE} `}
       ${data?.notes.join(" ")}
     </p>
     ${dialog && html`<${dialog.Change} of=${dialog.of} close=${() => setDialog(null)} />`}

@@ -95,7 +95,7 @@ def test_keys_are_sorted_by_worker_time_and_link_to_tasks(
 ) -> None:
     with Client(cluster.url) as client:
         record_runs(client, "busy", [("slow", EndState.FAILURE, 30), ("big", EndState.SUCCESS, 10)])
-        fill(client, "busy", {"big": 5})
+        fill(client, "busy", {"big": 5, None: 1})
     page = open_page("#/tenants?queue=busy")
     first = page.get_by_role("table").get_by_role("row").nth(1)
     assert first.get_by_role("link", name="5").get_attribute("href") == (
@@ -103,3 +103,4 @@ def test_keys_are_sorted_by_worker_time_and_link_to_tasks(
     )
     page.get_by_role("button", name="Worker time").click()
     first.get_by_role("cell", name="30 s 75%").wait_for()
+    page.get_by_text("x-key header, which raftmq_scope does not set").wait_for()

@@ -117,6 +117,8 @@ def test_stats_combine_backlog_and_history(single: Cluster, client: Client) -> N
         ("ann", 3, 5, 2, 1, 5),
         ("bob", 2, 1, 0, 0, 60),
     ]
+    fill(client, "celery.failed", {"ann": 4})
+    assert rows("queue=celery.failed", "ready") == [("ann", 4)]
     assert rows("sort=busy&limit=1", "ready") == [("bob", 2)]
     assert rows("key=ann", "queue", "runs") == [("ann", "mail", 5), ("ann", "sms", 1)]
     assert rows("key=ann&until=1h", "runs") == [("ann", 0)]
