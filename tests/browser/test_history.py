@@ -361,7 +361,7 @@ def test_dashboard_screenshot_for_docs_is_generated(
     with Cluster(tmp_path / "cluster") as cluster:
         cluster.wait_ready()
         with Shop(cluster.url, tmp_path) as shop, shop.worker():
-            page = chromium.new_page(viewport={"width": 1280, "height": 1020})
+            page = chromium.new_page(viewport={"width": 1280, "height": 1004})
             began, is_broken = time.monotonic(), False
             while (age_s := time.monotonic() - began) < PICTURE_S:
                 if age_s > 0.6 * PICTURE_S and not is_broken:
