@@ -29,7 +29,7 @@ export function Dead() {
   // A dead letter does not carry its task's error, which is in the task history.
   const why = ({ reason, queue, task }) => html`<span class="dead-reason">
     <span title=${reasonText(reason)}>${reason === "rejected" && queue === "celery.failed" ? "failed" : reason}</span>
-    ${reason === "rejected" && task && hasRole(vhost, "app") && html` <a href=${linkTo(["failures"], { vhost, task, since: "all" })}>View errors</a>`}
+    ${reason === "rejected" && task && hasRole(vhost, "app") && html`<a href=${linkTo(["failures"], { vhost, task, since: "all" })}>View errors</a>`}
   </span>`;
   const columns = [
     {

@@ -21,6 +21,8 @@ const SKIP_REASONS = {
 export const RETRY_EFFECT =
   "Each task gets a new ID and the same arguments. It runs from the start, unless it is resumable and has a checkpoint. Fix the error before retrying.";
 
+export const lostNote = (count) => count > 0 && html`<p class="warning note">Lost with a worker and possibly partially executed: ${exact(count)}.</p>`;
+
 export const countOf = (causes) => causes.reduce((sum, each) => sum + each.count, 0);
 
 /** Count the runs that may still need a retry. Folded causes report no retries. */
@@ -111,7 +113,7 @@ function BulkRetry({ preview: { seen, fault }, noun, nothing, gap, isWorkflow, c
   };
   return html`<${Confirm} title=${`Retry ${plural(count || held, noun)}?`} button=${count ? `Retry ${exact(count)}` : "Retry"} ready=${count > 0} atOnce work=${work} close=${close}>
     ${children}${leftOut}
-    ${lost > 0 && html`<p class="warning note">Lost with a worker and possibly partially executed: ${exact(lost)}.</p>`}
+    ${lostNote(lost)}
     ${notes}
     ${held > 0 && html`<label class="check">
       <input type="checkbox" checked=${isIncluded} onChange=${(event) => setIncluded(event.target.checked)} />

@@ -4,7 +4,7 @@ import { html, useState } from "./vendor/preact.js";
 import { LONG_MS, pathOf, request } from "./live.js";
 import { Name, exact, plural } from "./parts.js";
 import { Confirm } from "./confirm.js";
-import { RETRY_EFFECT } from "./retry.js";
+import { RETRY_EFFECT, lostNote } from "./retry.js";
 import { PreviewedEffects, sumEffects, usePreview, withEffects } from "./retry_effects.js";
 import { REVOKE_EFFECT } from "./task_actions.js";
 
@@ -79,7 +79,7 @@ export function RetrySelected({ vhost, tasks, ...more }) {
   };
   const lost = tasks.filter((run) => run.state === "lost").length;
   return html`<${ConfirmSelected} verb="Retry" tasks=${tasks} ready=${preview.isDone} work=${work} ...${more}>
-    ${lost > 0 && html`<p class="warning note">Lost with a worker and possibly partially executed: ${exact(lost)}.</p>`}
+    ${lostNote(lost)}
     <${PreviewedEffects} of=${preview} />
     <p>${RETRY_EFFECT}</p>
   <//>`;
