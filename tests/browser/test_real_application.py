@@ -9,21 +9,19 @@ import pytest
 from tests.browser.archive import TREE_SIZE, Archive, archive
 from tests.browser.archive_app import OCR
 from tests.browser.conftest import Open
-from tests.browser.pages import expect, rows
+from tests.browser.pages import VISIBLE_TEXT, expect, rows
 
 __all__ = ["archive"]
 
 pytestmark = pytest.mark.browser
 
 LAPTOP = {"width": 1440, "height": 900}
-VISIBLE_TEXT = """(element) => {
-  const texts = document.createTreeWalker(element, NodeFilter.SHOW_TEXT), range = new Range();
-  let visible = "";
-  while (texts.nextNode()) {
-    range.selectNode(texts.currentNode);
-    if (range.getBoundingClientRect().width) visible += texts.currentNode.data;
-  }
-  return visible;
+SHOW_NAMES = """async (names) => {
+  const base = document.querySelector("script[type=module]").src;
+  const { h, render } = await import(new URL("vendor/preact.js", base));
+  const { Name } = await import(new URL("parts.js", base));
+  const place = Object.assign(document.createElement("div"), { id: "names" });
+  render(names.map((of) => h(Name, { of, isTask: true })), document.body.appendChild(place));
 }"""
 IS_LAST_LINE_VISIBLE = """(box) => {
   const { left, bottom } = box.querySelector("pre").getBoundingClientRect();
@@ -101,6 +99,13 @@ def test_names_are_as_short_as_the_page_allows(open_page: Open, archive: Archive
     search = page.get_by_label("Search tasks by argument")
     search.press("Control+V")
     assert search.input_value().strip() == name
+
+
+def test_repeated_name_is_unambiguous_when_first_shown(open_page: Open) -> None:
+    names = ["mail.send", "sms.send", "mail.send"]
+    page = open_page()
+    page.evaluate(SHOW_NAMES, names)
+    assert [each.evaluate(VISIBLE_TEXT) for each in page.locator("#names > *").all()] == names
 
 
 def test_errors_in_lists_take_two_lines(open_page: Open, archive: Archive) -> None:
