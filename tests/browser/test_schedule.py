@@ -33,7 +33,7 @@ def test_entry_is_created_edited_paused_run_and_deleted(
         def submit(button: str, outcome: str = " was ") -> None:
             confirm(page, button)
             dialog.get_by_text(outcome).wait_for()
-            dialog.get_by_text("No scheduler is active for shop").wait_for()
+            dialog.get_by_text("No RaftMQ scheduler is active for shop").wait_for()
             expect(dialog.locator("code")).to_have_text("celery -A app beat -S raftmq")
             confirm(page, "Close")
 

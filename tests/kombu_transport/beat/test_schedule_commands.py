@@ -57,7 +57,7 @@ def test_entry_is_set_shown_paused_run_and_deleted(url: str, client: Client) -> 
     words = ("set", "a/b", "shop.total", "--cron", "30 7 * * *", "--args", "[17]")
     words += ("--queue", "slow", "--priority", "0", "--timezone", "Europe/Berlin", "--spread", "5m")
     assert "no application is known yet; pass --app" in run(url, *words, fails=True)
-    assert "No scheduler is active for shop" in run(url, *words, "--app", "shop")
+    assert "No RaftMQ scheduler is active for shop" in run(url, *words, "--app", "shop")
     assert "is unchanged" in run(url, *words)
     entry = ScheduleStore(client, "shop").get("a/b")
     assert (entry.args, entry.options, entry.spread) == (
@@ -113,7 +113,7 @@ def test_set_prints_its_interpretation_and_the_next_runs(url: str) -> None:
     words = ("set", "a", "t", "--app", "shop")
     assert (
         "schedule: once at 2130-01-31 08:00:00 (Asia/Tokyo) "
-        "next runs: Tue 2130-01-31 08:00:00+09:00 No scheduler"
+        "next runs: Tue 2130-01-31 08:00:00+09:00 No RaftMQ scheduler"
     ) in run(url, *words, "--at", "2130-01-31 8:00", "--timezone", "asia/tokyo")
     assert run_json(url, *words, "--every", "1d30m")["schedule"] == "every 1470 minutes"
     words += ("--cron", "0 9 * * 7", "--timezone", "utc")

@@ -63,8 +63,8 @@ class Target:
         warnings = [note] if note else []
         if lock is None or not lock.holders:
             warnings.append(
-                f"No scheduler is active for {excerpt(self.application)}, so its tasks are not "
-                "sent. Start one with `celery -A app beat -S raftmq`."
+                f"No RaftMQ scheduler is active for {excerpt(self.application)}, so its tasks are "
+                "not sent. Start one with `celery -A app beat -S raftmq`."
             )
         return ChangeView(self.application, self.name, int(is_changed), task_id, warnings)
 
