@@ -231,13 +231,14 @@ class RunAgain(RunFilters, kw_only=True):
 
 
 def _other_obstacles(client: Client, id: str, *, has_retries: bool) -> list[str]:
-    """Return a warning if a workflow with nothing to retry has nevertheless failed or stopped."""
+    """Return a warning if a workflow with nothing to retry has failed, stopped or is unknown."""
     from broker.actions.tasks.stages.reader import WorkflowReader
     from broker.actions.tasks.stages.views import FAILURE, STOPPED
+    from broker.actions.tasks.timeline.views import UNKNOWN
 
     found = WorkflowReader(client, id).read()
     # An incomplete search may have missed a queued retry.
-    if found.state not in (FAILURE, STOPPED) or (found.gaps and has_retries):
+    if found.state not in (FAILURE, STOPPED, UNKNOWN) or (found.gaps and has_retries):
         return []
     return [f"no selected step can be retried. {found.sentence.removesuffix('.')}"]
 
