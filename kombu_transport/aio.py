@@ -51,13 +51,11 @@ async def run_sync(function: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.k
 
     `await run_sync(self.retry, countdown=5)` is the awaitable form of `self.retry(countdown=5)`,
     and likewise for `update_state` and `replace`. A task's calls run one at a time, and never wait
-    for those of other tasks. A call that has started cannot be canceled.
-
-    Raises:
-        ConfigError: The caller is not part of an async task.
+    for those of other tasks. A call that has started cannot be canceled. Outside an async task,
+    this is `asyncio.to_thread`.
     """
     if (run := CURRENT_RUN.get()) is None:
-        raise ConfigError("run_sync() works only in an async task; use asyncio.to_thread() here")
+        return await asyncio.to_thread(function, *args, **kwargs)
 
     def call() -> _T:
         adopt_locals()
@@ -105,7 +103,13 @@ def _in_callers_state(call: Callable[[], Any]) -> Callable[[], Any]:
     return run
 
 
-async def wait(result: Any, timeout: float | None = None, *, propagate: bool = True) -> Any:
+async def wait(
+    result: Any,
+    timeout: float | None = None,
+    *,
+    propagate: bool = True,
+    disable_sync_subtasks: bool = True,
+) -> Any:
     """Wait for a task or a group, and return what `result.get()` would return.
 
     `await result` is short for `await wait(result)`. Canceling the wait does not revoke the task.
@@ -114,6 +118,8 @@ async def wait(result: Any, timeout: float | None = None, *, propagate: bool = T
         result: An `AsyncResult` or a `GroupResult`.
         timeout: Seconds after which Celery's `TimeoutError` is raised, or None for no limit.
         propagate: Whether to raise the exception of a failed task instead of returning it.
+        disable_sync_subtasks: Whether to raise `RuntimeError` inside a task, as `get()` does,
+            because tasks that wait for others can occupy all of a worker's slots.
     """
     if not isinstance(result, ResultBase):
         raise ConfigError(
@@ -124,7 +130,8 @@ async def wait(result: Any, timeout: float | None = None, *, propagate: bool = T
     members = list(leaf_results(result))
     parents = _parents_of(result) if propagate else []
     if _unfinished(members) and not (propagate and any(map(has_failed, parents + members))):
-        assert_will_not_block()
+        if disable_sync_subtasks:
+            assert_will_not_block()
         receiving = asyncio.ensure_future(_receive(members, parents, until_failure=propagate))
         try:
             # Unlike with `wait_for`, the timeout cannot be mistaken for an error of the backend.

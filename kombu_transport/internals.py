@@ -484,6 +484,15 @@ FEATURES: Final = (
         unchecked=("celery.result:ResultBase.__await__",),
         module="kombu_transport.aio",
     ),
+    Feature(
+        "async tasks",
+        "An async task may lack its request in SQLAlchemy's greenlets, or Django's language.",
+        unchecked=(
+            "celery.utils.threads:LocalStack().__ident_func__",
+            "asgiref.sync:_restore_context",
+        ),
+        module="kombu_transport.app.async_task",
+    ),
     # --- configuration and tools ----------------------------------------------------------
     SAFE_OPTION,
     Feature(

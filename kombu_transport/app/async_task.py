@@ -8,10 +8,11 @@ from __future__ import annotations
 import atexit
 import inspect
 from collections.abc import Callable, Coroutine
+from contextlib import nullcontext
 from functools import partial, wraps
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final, ParamSpec, TypeVar, cast
 
-from celery import signals
+from celery import Task, signals
 from celery._state import get_current_task
 from celery.exceptions import Reject, SoftTimeLimitExceeded, TimeLimitExceeded
 from celery.utils.log import current_process_index
@@ -22,6 +23,7 @@ from broker.system.signatures import read_signature
 from kombu_transport.check.task_options import may_receive
 from kombu_transport.runtime.async_resources import close_resources
 from kombu_transport.runtime.async_runs import ASYNC_MARK, AsyncRun, Process, is_async
+from kombu_transport.runtime.thread_state import as_current_task
 from kombu_transport.worker.dead_letters import requeues_on_timeout
 
 _P = ParamSpec("_P")
@@ -46,7 +48,7 @@ def async_task(function: Callable[_P, Coroutine[Any, Any, _T]]) -> Callable[_P, 
     if hasattr(function, "delay"):
         raise ConfigError(f"write @async_task below the decorator that makes {name} a task")
     if hasattr(function, ASYNC_MARK) or not _returns_coroutine(function):
-        raise ConfigError(f"@async_task needs an `async def` function without `yield`, not {name}")
+        raise ConfigError(f"@async_task cannot run {name}: it needs `async def`, without `yield`")
 
     @wraps(function)
     def run(*args: _P.args, **kwargs: _P.kwargs) -> _T:
@@ -55,11 +57,13 @@ def async_task(function: Callable[_P, Coroutine[Any, Any, _T]]) -> Callable[_P, 
         if Process.thread == thread_ids()[0]:
             raise ConfigError(
                 f"a coroutine cannot call async task {name} directly or eagerly, because that "
-                "blocks their event loop. Use `await raftmq.aio.send(task.s(...))`"
+                "blocks their event loop. Await `send(task.s(...))` or `run_sync(task, ...)` from "
+                "raftmq.aio"
             )
-        limits = _time_limits(get_current_task())
-        value: _T = AsyncRun(function(*args, **kwargs)).wait(limits)
-        return value
+        task = get_current_task()
+        is_bound = task is None and args and isinstance(args[0], Task)  # a test has called `run`
+        with as_current_task(args[0], cast(Any, args[0]).request) if is_bound else nullcontext():
+            return cast(_T, AsyncRun(function(*args, **kwargs)).wait(_time_limits(task)))
 
     # Celery checks a call's arguments against this. Other decorators may add arguments.
     if not hasattr(function, "__wrapped__"):

@@ -1,7 +1,7 @@
 """Connection pools and clients that are opened on first use, and last as long as their loop.
 
-Each is held by an asyncio task of its own. Canceling its first user therefore cannot interrupt the
-opening, and libraries that must be entered and left in one task work.
+Each is held by an asyncio task of its own, because some libraries must be entered and left in one
+task. If the caller that opens it is canceled, the next waiting one starts again.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from functools import wraps
 from typing import Any, Final, NamedTuple, TypeVar
 
 from broker.errors import ConfigError
+from broker.system.signatures import read_signature
 from kombu_transport.runtime.async_runs import EXIT_S, Process
 
 logger = logging.getLogger(__name__)
@@ -42,42 +43,55 @@ def resource(function: Callable[[], AsyncIterator[_T]]) -> Callable[[], Coroutin
     next call tries again. Any other event loop, such as a web server's, gets its own instance.
 
     Raises:
-        ConfigError: The function is not an asynchronous generator.
+        ConfigError: The function has arguments, or is not an asynchronous generator.
     """
-    if not inspect.isasyncgenfunction(function):
-        raise ConfigError("@resource needs an `async def` function that yields the resource")
+    if not inspect.isasyncgenfunction(function) or read_signature(function).parameters:
+        raise ConfigError(
+            "@resource needs an `async def` function without arguments that yields the resource"
+        )
 
     @wraps(function, assigned=("__module__", "__name__", "__qualname__", "__doc__"))
     async def get() -> Any:
-        loop = asyncio.get_running_loop()
-        if (held := _held.get((loop, function))) is None:
-            # An empty context, because the resource belongs to no task, tenant or trace.
-            holder = Context().run(loop.create_task, _hold(loop, function))
-            held = _held[loop, function] = _Held(loop.create_future(), holder)
-        return await asyncio.shield(held.value)
+        key = asyncio.get_running_loop(), function
+        while (held := _held.get(key)) is not None:
+            if not held.value.done():
+                await asyncio.wait([held.value])
+            if not held.value.cancelled():
+                return held.value.result()
+        held = _open(key)
+        try:
+            return await asyncio.shield(held.value)
+        finally:
+            if not held.value.done():  # the caller's time limit applies to the opening too
+                held.holder.cancel()
 
     return get
 
 
-async def _hold(loop: asyncio.AbstractEventLoop, function: Any) -> None:
-    key = loop, function
-    if key not in _held:  # an eager task factory has started this before `get` could register it
-        await asyncio.sleep(0)
-    value = _held[key].value
-    try:
+def _open(key: tuple[asyncio.AbstractEventLoop, Any]) -> _Held:
+    loop, function = key
+    value = loop.create_future()
+
+    async def hold() -> None:
         async with asynccontextmanager(function)() as opened:
             _held[key] = _held.pop(key)
             value.set_result(opened)
             with suppress(asyncio.CancelledError):  # the code after `yield` must run
                 await loop.create_future()
-    except Exception as error:
-        if value.done():
-            logger.exception("resource %s has failed", function.__qualname__)
+
+    def forget(holder: asyncio.Task[None]) -> None:
+        del _held[key]
+        if holder.cancelled() or (error := holder.exception()) is None:
+            value.cancel()
+        elif value.done():
+            logger.error("resource %s has failed", function.__qualname__, exc_info=error)
         else:
             value.set_exception(error)
-    finally:
-        del _held[key]
-        value.cancel()
+
+    # An empty context, because the resource belongs to no task, tenant or trace.
+    held = _held[key] = _Held(value, Context().run(asyncio.Task, hold(), loop=loop))
+    held.holder.add_done_callback(forget, context=Context())
+    return held
 
 
 def close_resources(**_: object) -> None:

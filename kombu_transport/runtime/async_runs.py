@@ -11,7 +11,9 @@ waiting thread cancels the coroutine instead, and is raised once the coroutine h
 
 from __future__ import annotations
 
+import _thread
 import asyncio
+import logging
 import socket
 import threading
 import time
@@ -22,7 +24,7 @@ from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, ClassVar, Final, NamedTuple, TypeVar, cast
+from typing import Any, ClassVar, Final, NamedTuple, TypeVar
 
 from billiard.exceptions import SoftTimeLimitExceeded
 from celery._state import get_current_worker_task
@@ -35,6 +37,8 @@ from kombu_transport.runtime.progress import OWN_THREAD
 from kombu_transport.runtime.tenants import callers_tenant, in_schema
 from kombu_transport.runtime.thread_parents import forget_parent
 from kombu_transport.runtime.thread_state import CallerState, renewed_connections
+
+logger = logging.getLogger(__name__)
 
 ASYNC_MARK: Final = "raftmq_is_async"
 """The attribute of a function that `async_task` has made. `functools.wraps` passes it on."""
@@ -65,6 +69,7 @@ class Process:
 
     loop: asyncio.AbstractEventLoop | None = None
     thread = 0
+    greenlet: object = None  #: how Celery identifies that thread
     step: Step | None = None
     runs: ClassVar[dict[int, AsyncRun]] = {}  #: by the `id` of a worker's message properties
     _lock = threading.Lock()
@@ -93,12 +98,17 @@ def _started_loop() -> asyncio.AbstractEventLoop:
 
 
 def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
-    Process.thread = thread_ids()[0]
+    Process.greenlet, Process.thread = get_ident(), thread_ids()[0]
     forget_parent()
     asyncio.set_event_loop(loop)
     while True:  # one task must not stop the loop of all others
         with suppress(SystemExit, KeyboardInterrupt):
             loop.run_forever()
+
+
+def _stack_key() -> object:
+    """Celery keeps its stacks per greenlet, but SQLAlchemy's greenlets are part of a step."""
+    return Process.greenlet if _thread.get_ident() == Process.thread else get_ident()
 
 
 def _create_task(loop: Any, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
@@ -168,6 +178,7 @@ class AsyncRun(Executor):
         self.other_calls: set[Future[Any]] = set()  #: those that are in the loop's executor
         self._tenant, self._thread = callers_tenant(), thread_ids()[0]
         self._loop = _started_loop()
+        self.caller.identify_threads_by(_stack_key)
         self._calls: SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = SimpleQueue()
         self._task: asyncio.Task[None] | None = None
         self._timers: list[asyncio.TimerHandle] = []
@@ -226,6 +237,8 @@ class AsyncRun(Executor):
             return
         try:
             future.set_result(call())
+        except StopIteration as error:  # a future of asyncio would never complete
+            future.set_exception(RuntimeError(f"the call raised {error!r}"))
         except BaseException as error:  # noqa: BLE001  the coroutine handles it
             is_main = threading.current_thread() is threading.main_thread()
             if is_main and isinstance(error, _INTERRUPTS):  # from a signal handler
@@ -302,11 +315,20 @@ class AsyncRun(Executor):
         self._calls.put(None)
 
 
-def _for_celery(error: BaseException) -> BaseException:
-    """Return the exception that tells Celery what has really happened."""
-    is_group = any(kind.__name__ == "BaseExceptionGroup" for kind in type(error).__mro__)
-    if is_group and (found := cast(Any, error).subgroup(TaskPredicate)) is not None:
-        return _for_celery(found.exceptions[0])  # a retry in a `TaskGroup` has been sent
+def _errors_in(error: Any) -> list[BaseException]:
+    if any(kind.__name__ == "BaseExceptionGroup" for kind in type(error).__mro__):  # or a backport
+        return [each for inner in error.exceptions for each in _errors_in(inner)]
+    return [error]
+
+
+def _for_celery(raised: BaseException) -> BaseException:
+    """Return the exception that tells Celery what has happened. It cannot match or store groups."""
+    errors = _errors_in(raised)
+    error = next((each for each in errors if isinstance(each, TaskPredicate)), errors[0])
+    if len(errors) > 1:
+        logger.warning(
+            "An async task raised %d errors, and reports one", len(errors), exc_info=raised
+        )
     task = get_current_worker_task()
     if task and isinstance(error, Retry) and error.sig is None and error.when is None:
         unsent = RuntimeError(

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -38,6 +38,12 @@ class CallerState:
         self._app, self._stack = _state.get_current_app(), getattr(_state, "_task_stack", None)
         running = [_state.get_current_task()] if self._stack is None else self._stack.stack
         self.tasks = [(task, task.request) for task in running if task is not None]
+
+    def identify_threads_by(self, key: Callable[[], object]) -> None:
+        """Set the function with which Celery finds a thread's part of these tasks' stacks."""
+        for stack in (self._stack, *(task.request_stack for task, _ in self.tasks)):
+            if stack is not None:
+                stack.__ident_func__ = key
 
     def __enter__(self) -> None:
         self._app.set_current()

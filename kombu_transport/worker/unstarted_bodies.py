@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from celery import Task
 
+from kombu_transport.runtime.async_runs import is_async
 from kombu_transport.worker.ignored_results import is_result_ignored
 from kombu_transport.worker.workflows import needs_value
 
@@ -23,9 +24,10 @@ def require_started(task: Any, value: Any) -> Any:
         return value
     if inspect.iscoroutine(value) and inspect.getcoroutinestate(value) == inspect.CORO_CREATED:
         value.close()
+        fix = "Add `await`" if is_async(task) else "Put `@raftmq.async_task` below its decorator"
         raise TypeError(
             f"the coroutine {value.__qualname__} did not run, because Celery does not await what "
-            f"task {task.name} returns. Put `@raftmq.async_task` below the task's decorator"
+            f"task {task.name} returns. {fix}"
         )
     function = inspect.unwrap(task.run)
     has_yield = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)

@@ -152,7 +152,8 @@ class TerminateTask(Action):
     """Stop a running task and mark it as revoked, so that it is not redelivered.
 
     The prefork pool kills and replaces the task's process, and gevent and eventlet kill its
-    greenlet. The threads and solo pools cannot stop a task, so the request is rejected.
+    greenlet. The threads and solo pools can only cancel an async task, and reject the request for
+    any other.
     """
 
     command = "task terminate"

@@ -8,8 +8,8 @@ from functools import partial
 
 from celery.exceptions import SoftTimeLimitExceeded
 
-from raftmq import async_task, singleton
-from raftmq.aio import resource, run_sync
+from raftmq import aio, async_task, singleton
+from raftmq.aio import resource, run_sync, send
 from tests.support.celery_app import app, append
 
 EVENTS = "RAFTMQ_TEST_EVENTS"
@@ -100,6 +100,13 @@ def sleep(seconds):
 @async_task
 async def double(number):
     return 2 * number
+
+
+@app.task(name="awaits")
+@async_task
+async def awaits(is_allowed):
+    result = await send(double.s(21), countdown=0.2)
+    return await aio.wait(result, disable_sync_subtasks=not is_allowed)
 
 
 @app.task(name="calls", bind=True)

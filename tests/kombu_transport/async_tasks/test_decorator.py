@@ -18,6 +18,7 @@ from asgiref.local import Local
 from asgiref.sync import async_to_sync, sync_to_async
 from celery import Celery, Task, current_app, current_task
 from celery.exceptions import Retry, SoftTimeLimitExceeded
+from sqlalchemy.util import greenlet_spawn
 
 from broker.errors import ConfigError
 from kombu_transport.check.application import check_app
@@ -202,8 +203,50 @@ def test_thread_of_task_cannot_wait_for_itself(task):
 
     with pytest.raises(RuntimeError, match="cannot wait for a call in that same thread"):
         nested()
-    with pytest.raises(ConfigError, match="only in an async task"):
-        asyncio.run(run_sync(print))
+
+
+def test_run_sync_works_outside_a_task_and_reports_an_exhausted_iterator(task):
+    @task
+    async def exhaust():
+        await run_sync(next, iter(()))
+
+    assert asyncio.run(run_sync(threading.get_ident)) != threading.get_ident()
+    with pytest.raises(RuntimeError, match="StopIteration"):
+        exhaust()
+
+
+def test_greenlets_of_sqlalchemy_see_the_request(task):
+    @task(bind=True)
+    async def listen(self):
+        return await greenlet_spawn(lambda: (self.request.id, current_task.name))
+
+    assert listen.apply(task_id="own").get() == ("own", listen.name)
+
+
+def test_unit_test_can_set_the_request_or_await_the_body(task):
+    @task(bind=True, autoretry_for=(OSError,))
+    async def attempt(self):
+        return self.request.retries
+
+    attempt.push_request(retries=2)
+    assert attempt.run() == 2
+    assert asyncio.run(inspect.unwrap(attempt.run)(attempt)) == 2
+
+
+@needs_groups
+def test_autoretry_matches_the_first_error_of_a_task_group(task, caplog):
+    @task(bind=True, autoretry_for=(ConnectionError,))
+    async def grouped(self):
+        async def fail(error):
+            raise error
+
+        async with asyncio.TaskGroup() as group:
+            for error in () if self.request.retries else (ConnectionError(), KeyError("other")):
+                group.create_task(fail(error))
+        return self.request.retries
+
+    assert grouped.delay().get() == 1
+    assert "KeyError: 'other'" in caplog.text
 
 
 @needs_groups
@@ -286,7 +329,7 @@ def test_eager_task_is_awaited_with_send_and_not_called_on_the_loop(task):
         return child() if is_direct else (await send(child.s(), task_id="child")).result
 
     assert parent.delay(False).get() == "child"
-    with pytest.raises(ConfigError, match=r"await raftmq\.aio\.send"):
+    with pytest.raises(ConfigError, match=r"Await `send\("):
         parent.delay(True).get()
 
 
@@ -352,9 +395,9 @@ async def generator():
 @pytest.mark.parametrize(
     ("declare", "advice"),
     [
-        (lambda app: async_task(lambda: None), "needs an `async def` function"),
+        (lambda app: async_task(lambda: None), "it needs `async def`"),
         (lambda app: async_task(generator), "without `yield`"),
-        (lambda app: async_task(async_task(coroutine)), "needs an `async def` function"),
+        (lambda app: async_task(async_task(coroutine)), "it needs `async def`"),
         (lambda app: async_task(functools.partial(coroutine)), "`__name__`"),
         (lambda app: async_task(app.task(coroutine, shared=False)), "below the decorator"),
         (lambda app: resumable(app.task, bind=True)(async_task(coroutine)), "cannot be a corou"),
@@ -412,27 +455,32 @@ def test_resources_open_once_outside_any_task_and_close_in_reverse_order(task):
     assert events == [("engine", False), "sessions closed", "engine closed"]
 
 
-def test_resource_is_opened_again_after_an_error_but_not_after_a_timeout(task):
-    attempts, is_up = [], asyncio.Event()
+def test_resource_is_opened_again_after_an_error_or_its_openers_timeout(task):
+    attempts = []
 
     @resource
     async def database():
         attempts.append(None)
         if len(attempts) == 1:
             raise ConnectionRefusedError
-        await is_up.wait()
+        await asyncio.sleep(3600 if len(attempts) == 2 else 0)
         yield len(attempts)
+
+    async def later():
+        while len(attempts) < 2:  # noqa: ASYNC110
+            await asyncio.sleep(0)
+        return await database()
 
     @task
     async def use():
         with pytest.raises(ConnectionRefusedError):
             await database()
-        with pytest.raises(asyncio.TimeoutError):
-            await asyncio.wait_for(database(), 0.01)
-        is_up.set()
-        return await database()
+        opener, waiter = asyncio.create_task(database()), asyncio.create_task(later())
+        await asyncio.wait([opener, waiter], timeout=0.05)
+        opener.cancel()
+        return await asyncio.wait_for(waiter, 20)
 
-    assert use() == 2
+    assert use() == 3
 
 
 def test_another_loop_gets_its_own_resource(task):

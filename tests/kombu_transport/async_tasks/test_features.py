@@ -32,6 +32,12 @@ def test_blocking_methods_work_in_a_coroutine(shared, way):
     assert [each.get(WAIT_S) for each in results] == [42] * 4
 
 
+def test_task_awaits_a_subtask_only_if_it_asks_to(shared):
+    assert shared.app.send_task("awaits", (True,)).get(WAIT_S) == 42
+    with pytest.raises(RuntimeError, match="within a task"):
+        shared.app.send_task("awaits", (False,)).get(WAIT_S)
+
+
 def test_singleton_holds_its_lock_until_the_coroutine_ends(shared):
     results = [shared.app.send_task("alone") for _ in range(4)]
     assert len({each.get(WAIT_S) for each in results} - {0}) == 4
