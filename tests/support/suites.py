@@ -57,6 +57,7 @@ LOWEST_WITH_SLOW = (
 NEWEST = (
     *("kombu_transport/modern", "kombu_transport/app", "kombu_transport/publishing"),
     *("kombu_transport/worker", "broker/client/cache", "broker/system/test_signatures.py"),
+    "kombu_transport/async_tasks",
 )
 """The fast tests in these paths also run with the newest Python."""
 NEWEST_WITH_SLOW = (
