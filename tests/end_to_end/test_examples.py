@@ -8,12 +8,15 @@ import re
 import signal
 import subprocess
 import sys
+import threading
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import datetime
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
@@ -44,7 +47,14 @@ def run(cluster: Cluster, *words: str, **more: str) -> str:
 
 @contextmanager
 def worker_of(
-    cluster: Cluster, directory: Path, example: str, *, queue: str = "celery", **more: str
+    cluster: Cluster,
+    directory: Path,
+    example: str,
+    *,
+    queue: str = "celery",
+    pool: str = "prefork",
+    concurrency: int = 1,
+    **more: str,
 ) -> Iterator[Worker]:
     """Start an example's worker with `more` added to its environment, and wait for it."""
     with Worker(
@@ -52,6 +62,8 @@ def worker_of(
         directory,
         application=f"examples.{example}.tasks",
         queue=queue,
+        pool=pool,
+        concurrency=concurrency,
         environment={"RAFTMQ_URL": cluster.url, **more},
     ) as worker:
         worker.wait_ready()
@@ -78,6 +90,31 @@ def test_resumable_example_survives_restart(calm_cluster: Cluster, tmp_path: Pat
         assert "was interrupted" in worker.log()
         worker.start()
         assert re.search(r"page \d+ of 15\nthe sum is 120", printed.result())
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[str]:
+    """The URL of a server for the files in `tmp_path`."""
+    handler = partial(SimpleHTTPRequestHandler, directory=tmp_path)
+    with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.05,)).start()
+        yield f"http://127.0.0.1:{server.server_port}"
+        server.shutdown()
+
+
+def test_async_example_fetches_and_stores_pages(
+    calm_cluster: Cluster, tmp_path: Path, site: str
+) -> None:
+    for module in ("aiosqlite", "fastapi", "httpx"):
+        pytest.importorskip(module)
+    (tmp_path / "menu").write_text("tea")
+    more = {"PAGES_SITE": site, "PAGES_DATABASE": f"sqlite+aiosqlite:///{tmp_path}/pages.sqlite3"}
+    with worker_of(
+        calm_cluster, tmp_path, "async_tasks", pool="threads", concurrency=100, **more
+    ) as worker:
+        printed = run(calm_cluster, "-m", "examples.async_tasks.visit", "menu", "wine", **more)
+        assert re.fullmatch(r"menu: status 200, 3 bytes\nwine: status 404, \d+ bytes\n", printed)
+        assert worker.stop() == 0
 
 
 def test_kombu_example_publishes_and_consumes(calm_cluster: Cluster) -> None:
