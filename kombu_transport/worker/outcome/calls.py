@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 from hashlib import blake2b
 from typing import Any, Final
 
-from broker.errors import RaftMQError
+from broker.errors import RaftMQError, SessionExpired
 from broker.task_model.workflows import TASK, parse_signature
 from broker.wire.queues import DEATHS
 from kombu_transport.errors import BrokerUnavailable
@@ -154,6 +154,8 @@ def detect_redrive(message: Message) -> None:
     try:
         if parked := message.client.results.get(_note_key(message), timeout=TIMEOUT_S):
             message.properties[REDRIVEN_PROPERTY] = int(parked)
+    except SessionExpired:
+        pass  # the message has been requeued, so its next delivery sends whatever this run cannot
     except (RaftMQError, BrokerUnavailable) as error:
         logger.warning("Task %s may repeat its successors: %s", message.headers["id"], error)
         message.properties[REDRIVEN_PROPERTY] = _now_ms()

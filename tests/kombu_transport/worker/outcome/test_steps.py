@@ -28,7 +28,7 @@ from kombu_transport.transport_patches import TRANSPORT_PATCHES
 from kombu_transport.worker.follow_ups import send_successors
 from kombu_transport.worker.late_runs import guard_tracers
 from kombu_transport.worker.outcome import claims
-from kombu_transport.worker.outcome.calls import CALL_PROPERTY, REDRIVEN_PROPERTY
+from kombu_transport.worker.outcome.calls import CALL_PROPERTY, REDRIVEN_PROPERTY, detect_redrive
 from kombu_transport.worker.patches import WORKER_PATCHES
 from tests.support.cluster import eventually
 
@@ -410,3 +410,23 @@ def test_rerun_leaves_its_chord_as_it_is_but_a_new_call_restarts_it(sender):
     assert results.chord_progress(key).ended
     sender.run(chain=[workflow], message=2)
     assert (sender.names(), results.chord_progress(key)[:2]) == (["a", "b"], (0, 2))
+
+
+@pytest.mark.parametrize(("failure", "count"), [("session ended", 1), ("client closed", 2)])
+def test_failed_redrive_check_repeats_steps_only_if_the_delivery_may_be_the_last(
+    sender, failure, count
+):
+    """A worker that was cut off starts a delivery that another worker has run in the meantime."""
+    sender.task.delay()
+    with sender.app.connection_for_read() as connection:
+        stale = connection.default_channel.basic_get(sender.queue)
+        if failure == "session ended":
+            sender.client.end_session(stale.client.session)
+            eventually(lambda: stale.client.error, 10, "the session to end")
+        else:
+            stale.client.close()
+        detect_redrive(stale)
+    marks = {name: value for name, value in stale.properties.items() if name == REDRIVEN_PROPERTY}
+    for properties in ({}, marks):
+        sender.run(properties=properties, callbacks=[sender.step("next")])
+    assert sender.names().count("next") == count
