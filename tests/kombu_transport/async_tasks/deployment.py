@@ -17,8 +17,9 @@ WAIT_S = 30
 class Deployment(ExitStack):
     """Each worker has a queue of its own."""
 
-    def __init__(self, url, folder):
+    def __init__(self, url, folder, module="app"):
         super().__init__()
+        self.application = f"tests.kombu_transport.async_tasks.{module}"
         self.url, self.folder, self.queue = url, folder, uuid.uuid4().hex
         self.app = Celery(broker=url, backend=url, set_as_current=False)
         self.app.conf.task_default_queue = self.queue
@@ -36,7 +37,7 @@ class Deployment(ExitStack):
             pool=pool,
             concurrency=2 if pool == "prefork" else 8,
             queue=self.queue,
-            application="tests.kombu_transport.async_tasks.app",
+            application=self.application,
             arguments=("--without-gossip", *arguments),
             configuration={
                 "result_backend": self.url,
