@@ -5,14 +5,17 @@ Workers of an earlier release import this module too.
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import os
 import random
 import signal
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import partial, wraps
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +25,7 @@ from celery.backends.base import Backend
 from celery.exceptions import TimeLimitExceeded
 from celery.worker.request import Request as CeleryRequest
 
+import raftmq
 from kombu_transport.message import RUN_PROPERTY
 from tests.chaos.workflows.canvas import DIRECT_ERRBACK, REJECTING_TASK, TASK, build
 from tests.chaos.workflows.history import (
@@ -34,7 +38,15 @@ from tests.chaos.workflows.history import (
     Request,
     Run,
 )
-from tests.chaos.workflows.plan import REPLACING, TIME_LIMITS, Ending, FaultKind, steps_in
+from tests.chaos.workflows.plan import (
+    REPLACING,
+    TIME_LIMITS,
+    Ending,
+    FaultKind,
+    Script,
+    Step,
+    steps_in,
+)
 from tests.chaos.workflows.settings import SETUP, Setup, configure, current_round, round_folder
 from tests.support.celery_app import URL
 
@@ -55,7 +67,7 @@ def record(event) -> None:
 @dataclass
 class ActiveRun:
     run: Run
-    fault_point: int
+    script: Script
     points: int = 0
 
 
@@ -73,7 +85,7 @@ def reach(point: str) -> None:
         return
     active.points += 1
     kind = steps[active.run.step].fault
-    if kind is None or active.points != active.fault_point:
+    if kind is None or active.points != active.script.fault_point:
         return
     if kind in TIME_LIMITS:
         time.sleep(HANG_S)
@@ -164,21 +176,19 @@ def start_run(name: str, attempt: int, task_id: str, message: str, args: Any) ->
     return run, number
 
 
-def run_step(task, *args, name):
-    step, request = steps[name], task.request
+def start_step(request, step: Step, args: Any) -> ActiveRun:
     attempt = request.retries
     if step.script(0, 0).ending is Ending.LOOP:
         attempt = request.get("replaced_task_nesting") or 0
     identity = request.properties.get(RUN_PROPERTY) or [request.properties["delivery_tag"]]
     message = f"{request.delivery_info['routing_key']}/{identity[-1]}"
-    run, number = start_run(name, attempt, request.id, message, args)
-    script = step.script(attempt, number)
-    ACTIVE.set(ActiveRun(run, script.fault_point))
-    time.sleep(script.seconds)
-    reach("in the function")
-    if step.child:
-        build(app, step.child).delay()
-    ending = script.ending
+    run, number = start_run(step.name, attempt, request.id, message, args)
+    ACTIVE.set(active := ActiveRun(run, step.script(attempt, number)))
+    return active
+
+
+def end_step(task, step: Step, active: ActiveRun) -> str:
+    run, ending = active.run, active.script.ending
     if ending is Ending.RAISE and step.is_fixed and current_round(folder) > 1:
         ending = Ending.RETURN
     record(Decision(run.id, ending))
@@ -191,6 +201,50 @@ def run_step(task, *args, name):
     elif ending in REPLACING:
         task.replace(build(app, step.replacements[REPLACING.index(ending)]))
     return run.id
+
+
+def run_step(task, *args, name):
+    active = start_step(task.request, step := steps[name], args)
+    time.sleep(active.script.seconds)
+    reach("in the function")
+    if step.child:
+        build(app, step.child).delay()
+    return end_step(task, step, active)
+
+
+async def await_step(task, *args, name):
+    """Like `run_step`, but each blocking call is made in a random one of the possible ways."""
+    from raftmq.aio import run_sync, send
+
+    async def block(function, *args):
+        return function(*args)
+
+    step, active = steps[name], ACTIVE.get()
+    # A time limit's signal interrupts only the task's own thread, so a run must hang there.
+    may_hang = step.fault in TIME_LIMITS
+    ways = [run_sync] if may_hang else [run_sync, block, asyncio.to_thread]
+    await asyncio.sleep(active.script.seconds)
+    if may_hang and active.script.fault_point == 1:
+        await asyncio.sleep(HANG_S)
+    await random.choice(ways)(reach, "in the function")
+    if step.child:
+        child = build(app, step.child)
+        senders = [partial(way, child.delay) for way in ways]
+        await random.choice(senders if may_hang else [*senders, partial(send, child)])()
+    return await random.choice(ways)(end_step, task, step, active)
+
+
+def step_function() -> Callable[..., str]:
+    if not (setup.is_async and hasattr(raftmq, "async_task")):  # 0.4.0 lacks it
+        return run_step
+
+    @wraps(wait := raftmq.async_task(await_step))
+    def start_and_wait(task, *args, name):
+        # Celery's thread needs `ACTIVE` later, and would not see what the coroutine has set.
+        start_step(task.request, steps[name], args)
+        return wait(task, *args, name=name)
+
+    return start_and_wait
 
 
 def run_direct_errback(request, error, traceback, *, name):
@@ -218,6 +272,6 @@ app.set_default()
 app.loader.on_process_cleanup = finish_run
 Backend.store_result = store_and_reach
 options = {"bind": True, "Request": TimedRequest, "max_retries": None, "shared": False}
-app.task(run_step, name=TASK, **options)
-app.task(run_step, name=REJECTING_TASK, acks_on_failure_or_timeout=False, **options)
+app.task(step_function(), name=TASK, **options)
+app.task(step_function(), name=REJECTING_TASK, acks_on_failure_or_timeout=False, **options)
 app.task(run_direct_errback, name=DIRECT_ERRBACK, shared=False)

@@ -67,7 +67,9 @@ class Deployment(ExitStack):
         old = check_out(self.folder / "release", V0_4) if needs_old else ROOT
         if options.broker == "raftmq":
             url, proxied = self._start_cluster(old)
-        setup = Setup(url, backend, database, options.fault_kinds, workflows)
+        setup = Setup(
+            url, backend, database, options.fault_kinds, workflows, options.tasks == "async"
+        )
         (self.folder / "setup.json").write_bytes(msgspec.json.encode(setup))
         codes = [ROOT] * (WORKERS - options.old_workers) + [old] * options.old_workers
         self.workers = [

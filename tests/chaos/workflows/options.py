@@ -17,6 +17,7 @@ class Options:
     workflows: int = 72
     only: int | None = None
     pool: str = "prefork"
+    tasks: str = "sync"
     broker: str = "raftmq"
     backend: str = "raftmq"
     faults: tuple[str, ...] = ("all",)
@@ -28,6 +29,8 @@ class Options:
             raise ValueError("--broker redis needs --faults none and another --backend")
         if self.pool != "prefork" and self.fault_kinds & {*TIME_LIMITS}:
             raise ValueError("time limits need --pool prefork")
+        if self.pool == "gevent" and self.tasks == "async":
+            raise ValueError("--tasks async needs --pool prefork or threads")
 
     @property
     def fault_kinds(self) -> frozenset[FaultKind]:
@@ -52,6 +55,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--workflows", type=int, help=f"number of workflows per seed ({Options.workflows})")
     add("--only", type=int, help="run only the workflow with this number")
     add("--pool", choices=["prefork", "threads", "gevent"])
+    add("--tasks", choices=["sync", "async"], help="async runs the steps as coroutines")
     add("--broker", choices=["raftmq", "redis"], help="redis checks the generator and the model")
     add("--backend", choices=["raftmq", "redis", "django"], help="the result backend")
     add("--faults", nargs="+", choices=["all", "none", *FAULT_NAMES], help="kinds of fault (all)")

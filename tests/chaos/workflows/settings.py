@@ -26,6 +26,7 @@ class Setup(Struct, frozen=True):
     database: dict[str, Any] | None  #: for Django's backend
     faults: frozenset[FaultKind]
     workflows: list[Workflow]
+    is_async: bool
 
 
 def configure(app: Celery, setup: Setup, url: str) -> None:

@@ -9,8 +9,9 @@ from celery import VERSION
 
 from tests.chaos.workflows.options import FAULT_NAMES, Options
 from tests.chaos.workflows.run import run
+from tests.kombu_transport.lifecycle.workers import python_path_for
 from tests.support.cluster import ROOT, python_environment
-from tests.support.long_variants import long_case
+from tests.support.long_variants import long_case, long_cases
 
 pytestmark = pytest.mark.slow
 
@@ -42,6 +43,18 @@ def test_fault_repeats_only_the_runs_that_it_hits(tmp_path):
     ids=["nodes", "threads", "gevent", "redis", "django", "old workers", "held", "model on redis"],
 )
 def test_reported_command_passes(options):
+    run_command(options)
+
+
+@pytest.mark.parametrize("celery", long_cases(["5.5", "5.6", "5.7"]))
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_async_steps_pass(pool, celery):
+    path = python_path_for(celery) or pytest.skip(f"needs Celery {celery}")
+    run_command(replace(SHORT, tasks="async", pool=pool, faults=("all",)), PYTHONPATH=path)
+
+
+def run_command(options, **variables):
     """Runs in a process of its own, because Django can be configured only once."""
     _, *words = options.command().split()
-    subprocess.run([sys.executable, *words], cwd=ROOT, env=python_environment(), check=True)
+    environment = python_environment(**variables)
+    subprocess.run([sys.executable, *words], cwd=ROOT, env=environment, check=True)
