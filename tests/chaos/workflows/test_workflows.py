@@ -50,7 +50,9 @@ def test_reported_command_passes(options):
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_async_steps_pass(pool, celery):
     path = python_path_for(celery) or pytest.skip(f"needs Celery {celery}")
-    run_command(replace(SHORT, tasks="async", pool=pool, faults=("all",)), PYTHONPATH=path)
+    # Before 5.7, Celery forgets the time limits of running tasks when it reconnects.
+    faults = ("all",) if celery == "5.7" else tuple(f for f in FAULT_NAMES if "limit" not in f)
+    run_command(replace(SHORT, tasks="async", pool=pool, faults=faults), PYTHONPATH=path)
 
 
 def run_command(options, **variables):
