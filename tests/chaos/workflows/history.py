@@ -99,7 +99,8 @@ class EventLog:
     def read_new(self) -> list[Event]:
         with self._path.open("a+b") as file:
             file.seek(self._offset)
-            lines = [line for line in file if line.endswith(b"\n")]
+            # Iterating over the file could return the rest of a half-written line as another one.
+            lines = [line for line in file.read().splitlines(True) if line.endswith(b"\n")]
         self._offset += sum(map(len, lines))
         return [msgspec.json.decode(line, type=Event) for line in lines]
 
