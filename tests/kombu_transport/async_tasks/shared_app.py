@@ -53,7 +53,8 @@ def end_span(task, **_):
 
 @resource
 async def http():
-    async with httpx.AsyncClient(timeout=None, trust_env=False) as client:
+    limits = httpx.Limits(keepalive_expiry=None)
+    async with httpx.AsyncClient(limits=limits, timeout=None, trust_env=False) as client:
         yield client
 
 

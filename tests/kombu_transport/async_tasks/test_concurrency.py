@@ -29,7 +29,7 @@ PARENTS = {
     "first-sent": ["first"],
     "left": ["first"],
     "right": ["first"],
-    "body": ["left", "right"],
+    "body": ["left", "right", "first"],  # the last one before Celery 5.7
 }
 """The steps of a workflow, and those that may have sent each."""
 
