@@ -131,9 +131,9 @@ class TaskConsumer(Consumer):
         lifecycle = self._lifecycle
         if lifecycle is None or (lifecycle.untracked and _runs_untracked(message, lifecycle)):
             return super()._receive_callback(message, *args, **options)
+        if message.delivery.message.count > 1 and message.is_task and not detect_redrive(message):
+            return None
         message.assign_to(lifecycle)
-        if message.delivery.message.count > 1 and message.is_task:
-            detect_redrive(message)
         if not self._may_decline:  # Celery would discard a call that the request rejects
             message.may_decline = False
         if message.ending:

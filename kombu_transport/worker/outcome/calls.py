@@ -149,16 +149,20 @@ def note_parking(message: Message) -> None:
         message.client.results.put_nowait(_note_key(message), b"%d" % _now_ms(), ttl=NOTE_S)
 
 
-def detect_redrive(message: Message) -> None:
-    """Set `REDRIVEN_PROPERTY` on a redelivered message that was or may have been parked."""
+def detect_redrive(message: Message) -> bool:
+    """Set `REDRIVEN_PROPERTY` on a redelivered message that was or may have been parked.
+
+    Returns False if the delivery must not start, because its session has ended.
+    """
     try:
         if parked := message.client.results.get(_note_key(message), timeout=TIMEOUT_S):
             message.properties[REDRIVEN_PROPERTY] = int(parked)
     except SessionExpired:
-        pass  # the message has been requeued, so its next delivery sends whatever this run cannot
+        return False  # the message has been requeued, and its next delivery checks again
     except (RaftMQError, BrokerUnavailable) as error:
         logger.warning("Task %s may repeat its successors: %s", message.headers["id"], error)
         message.properties[REDRIVEN_PROPERTY] = _now_ms()
+    return True
 
 
 def _note_key(message: Message) -> str:

@@ -425,8 +425,9 @@ def test_failed_redrive_check_repeats_steps_only_if_the_delivery_may_be_the_last
             eventually(lambda: stale.client.error, 10, "the session to end")
         else:
             stale.client.close()
-        detect_redrive(stale)
+        may_start = detect_redrive(stale)
     marks = {name: value for name, value in stale.properties.items() if name == REDRIVEN_PROPERTY}
-    for properties in ({}, marks):
+    assert may_start == (failure != "session ended")
+    for properties in [{}, marks] if may_start else [{}]:
         sender.run(properties=properties, callbacks=[sender.step("next")])
     assert sender.names().count("next") == count
