@@ -1,0 +1,1 @@
+"""The benchmark of `async def` tasks, and its soak test."""

@@ -1,0 +1,77 @@
+"""Starts the HTTP server, the producers and the workers."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from http.client import HTTPConnection
+from pathlib import Path
+
+from tests.bench.peers import Peer
+from tests.bench.production_load import python_process
+from tests.bench.redis_server import listens
+from tests.support.cluster import eventually, free_port
+
+PACKAGE = "tests.bench.async_tasks"
+TIMEOUT_S = 300
+
+
+@dataclass(frozen=True, slots=True)
+class HttpServer:
+    """A running `http_server`."""
+
+    port: int
+    pid: int
+
+    @property
+    def url(self) -> str:
+        return f"http://127.0.0.1:{self.port}/"
+
+    def reset(self) -> None:
+        self._get("/reset")
+
+    def wait_for(self, responses: int, log: Path) -> None:
+        """Wait for that many responses since the reset, or exit with the end of a worker's log."""
+        try:
+            self._get(f"/until/{responses}")
+        except TimeoutError:
+            raise SystemExit(f"A worker failed or hangs:\n{log.read_text()[-5000:]}") from None
+
+    def _get(self, path: str) -> None:
+        connection = HTTPConnection("127.0.0.1", self.port, timeout=TIMEOUT_S)
+        try:
+            connection.request("GET", path)
+            connection.getresponse().read()
+        finally:
+            connection.close()
+
+
+@contextmanager
+def http_server(broker: Peer, folder: Path) -> Iterator[HttpServer]:
+    """Run the HTTP server from the broker's checkout."""
+    port = free_port()
+    command = "-m", f"{PACKAGE}.http_server", str(port)
+    with python_process(broker, folder / "http.log", *command) as process:
+        eventually(lambda: listens(port), 30, "the HTTP server")
+        yield HttpServer(port, process.pid)
+
+
+def publish(broker: Peer, log: Path, application: str, settings: dict[str, str]) -> None:
+    """Run an application's producer to its end."""
+    with python_process(broker, log, "-m", f"{PACKAGE}.{application}", **settings) as producer:
+        if producer.wait(TIMEOUT_S):
+            raise SystemExit(f"A producer failed:\n{log.read_text()}")
+
+
+def celery_worker(application: str, slots: int) -> list[str]:
+    """Return Python's arguments for a worker with the threads pool."""
+    command = f"-m celery -A {PACKAGE}.{application} worker --without-mingle --loglevel WARNING"
+    return [*command.split(), "--pool", "threads", "--concurrency", str(slots)]
+
+
+def with_children(process: subprocess.Popen[bytes]) -> list[int]:
+    """Return the IDs of a process and its children."""
+    children = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text()
+    return [process.pid, *map(int, children.split())]
