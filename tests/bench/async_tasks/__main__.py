@@ -120,14 +120,14 @@ def measure(
     processes.publish(broker, given.folder / "producer.log", contender.application, settings)
     server.reset()
     with python_process(broker, log, *contender.worker(slots), **settings) as worker:
-        server.wait_for(untimed, log)
+        server.wait_for(untimed, worker, log)
         pids = processes.with_children(worker)
         with Meter(broker.target.pids) as meter:
             before = sum(map(process_cpu_s, pids))
-            server.wait_for(untimed + given.tasks, log)
+            server.wait_for(untimed + given.tasks, worker, log)
             meter.more_client_cpu_s = worker_s = sum(map(process_cpu_s, pids)) - before
         memory = max(map(resident_mb, pids))
-        server.wait_for(given.tasks + 2 * untimed, log)
+        server.wait_for(given.tasks + 2 * untimed, worker, log)
         worker.terminate()  # after a kill, the broker would have work during the next measurement
         worker.wait(processes.TIMEOUT_S)
     if "Traceback" in (output := log.read_text()):

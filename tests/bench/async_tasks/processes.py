@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import select
+import socket
 import subprocess
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from http.client import HTTPConnection
 from pathlib import Path
 
 from tests.bench.peers import Peer
@@ -30,22 +32,21 @@ class HttpServer:
         return f"http://127.0.0.1:{self.port}/"
 
     def reset(self) -> None:
-        self._get("/reset")
+        with self._request("/reset") as connection:
+            connection.recv(1024)
 
-    def wait_for(self, responses: int, log: Path) -> None:
+    def wait_for(self, responses: int, worker: subprocess.Popen[bytes], log: Path) -> None:
         """Wait for that many responses since the reset, or exit with the end of a worker's log."""
-        try:
-            self._get(f"/until/{responses}")
-        except TimeoutError:
-            raise SystemExit(f"A worker failed or hangs:\n{log.read_text()[-5000:]}") from None
+        deadline = time.monotonic() + TIMEOUT_S
+        with self._request(f"/until/{responses}") as connection:
+            while not select.select([connection], [], [], 1)[0]:
+                if worker.poll() is not None or time.monotonic() > deadline:
+                    raise SystemExit(f"A worker exited or hangs:\n{log.read_text()[-5000:]}")
 
-    def _get(self, path: str) -> None:
-        connection = HTTPConnection("127.0.0.1", self.port, timeout=TIMEOUT_S)
-        try:
-            connection.request("GET", path)
-            connection.getresponse().read()
-        finally:
-            connection.close()
+    def _request(self, path: str) -> socket.socket:
+        connection = socket.create_connection(("127.0.0.1", self.port))
+        connection.sendall(f"GET {path} HTTP/1.1\r\n\r\n".encode())
+        return connection
 
 
 @contextmanager

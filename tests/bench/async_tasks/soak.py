@@ -3,6 +3,9 @@
 One worker with `safe_defaults` runs the tasks of `soak_app` and stores their results. Of every 100,
 two fail, two retry, and one reaches its soft time limit during a query. The tasks are published in
 tenths, and the worker is sampled when it has finished each.
+
+glibc caches up to 240 KiB of freed memory per thread, and 200 threads fill those caches slowly.
+To see the memory without them, set GLIBC_TUNABLES=glibc.malloc.tcache_count=0.
 """
 
 from __future__ import annotations
@@ -57,7 +60,7 @@ def soak(broker: Peer, server: HttpServer, folder: Path, settings: dict[str, str
         with python_process(broker, log, *command, **settings) as worker:
             for done in range(tenth, 11 * tenth, tenth):
                 processes.publish(broker, folder / "producer.log", "soak_app", settings)
-                server.wait_for(done, log)
+                server.wait_for(done, worker, log)
                 _wait_for_failures(log, done)
                 samples.append(_usage(worker.pid, database))
                 print(f"{done:>9,} tasks: {samples[-1]}", flush=True)
