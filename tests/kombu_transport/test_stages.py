@@ -21,12 +21,12 @@ from broker.actions.tasks.retry_many import RunAgain
 from broker.actions.tasks.stages import reader
 from broker.actions.tasks.stages.views import WorkflowStages
 from broker.actions.tasks.timeline import queues
-from broker.actions.tasks.timeline.history import SearchBudget
+from broker.actions.tasks.timeline.history import FoundRuns, HistoryReader, SearchBudget
 from broker.cli import cli
 from broker.wire.tasks import TaskFilter
 from tests.kombu_transport.shop import Shop
 from tests.kombu_transport.workflow_shapes import build, sketch
-from tests.support.cluster import Cluster
+from tests.support.cluster import Cluster, eventually
 from tests.support.entry_points import entry_points_installed
 from tests.support.full_history import fill_history
 
@@ -166,20 +166,52 @@ def test_ignored_part_stops_workflow_and_lone_task_has_no_stages(shop: Shop) -> 
     wait_for(shop, shop.part().delay().id, "success", "")
 
 
+def test_retry_warns_of_a_chord_that_waits_for_an_ignored_part(shop: Shop) -> None:
+    id = shop.chord([shop.step("fetch", how="ignore"), shop.part(how="fail")]).id
+    wait_for(shop, id, "failure", "[fetch(ignored) part!] | total-")
+    assert RunAgain(workflow=id, dry_run=True).act(shop.client).effects.warnings == [
+        "step shop.fetch raised Ignore or ended its chain early, so its chord is still waiting"
+    ]
+
+
+def test_revoked_part_is_the_cause_if_the_body_is_a_group(shop: Shop) -> None:
+    since_ms = int(time.time() * 1000)
+    shop.app.control.revoke("revoked-part")
+    header = group([shop.part(), shop.step("fetch").set(task_id="revoked-part")], app=shop.app)
+    body = group([shop.step("parse"), shop.step("parse")], app=shop.app)
+    id = shop.step("send", header | body).apply_async().id
+    failures = TaskFilter(task="shop.parse", since_ms=since_ms)
+    eventually(lambda: list(shop.client.tasks.runs(failures)), 20, "the body to fail")
+    found = shop.stages(id, lambda found: found.state != "running")
+    assert found.state == "stopped" and "at shop.fetch" in found.sentence
+
+
 def test_ignored_step_ends_its_chain_early(shop: Shop) -> None:
     id = (shop.step("fetch", how="ignore") | shop.part()).apply_async().id
     found = wait_for(shop, id, "ended_early", "fetch(ignored) | part-")
     assert found.sentence == "The workflow ended early at shop.fetch (stage 1 of 2)."
+    shop.story(id, "shop.part was not sent because the workflow ended early at shop.fetch")
     assert "nothing to retry" in task_command(shop, "retry", "--workflow", id, "--yes")
 
 
 @pytest.mark.parametrize("pool", ["threads", "prefork"])
 def test_step_that_clears_its_chain_ends_it_early(
-    single: Cluster, tmp_path: Path, shop: Shop, pool: str
+    single: Cluster, tmp_path: Path, shop: Shop, pool: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with Shop(single, tmp_path, pool=pool) as own:
         id = (own.part() | own.step("fetch", how="end") | own.step("notify")).apply_async().id
         assert wait_for(own, id, "ended_early", "part+ | fetch+ | notify-").gaps == []
+        sentence = "shop.notify was not sent because the workflow ended early at shop.fetch,"
+        assert own.story(id).sentence.startswith(sentence)
+
+        def reversed_runs(*args: Any, **kwargs: Any) -> FoundRuns:
+            """The prefork pool may record a step after its successor."""
+            traces, is_complete = runs(*args, **kwargs)
+            return FoundRuns(traces[::-1], is_complete)
+
+        runs = HistoryReader.runs
+        monkeypatch.setattr(HistoryReader, "runs", reversed_runs)
+        assert own.story(id).sentence.startswith(sentence)
 
 
 def test_part_that_is_completed_from_outside_has_succeeded(shop: Shop) -> None:
