@@ -5,7 +5,7 @@ two fail, two retry, and one reaches its soft time limit during a query. The tas
 tenths, and the worker is sampled when it has finished each.
 
 glibc caches up to 240 KiB of freed memory per thread, and 200 threads fill those caches slowly.
-To see the memory without them, set GLIBC_TUNABLES=glibc.malloc.tcache_count=0.
+That would hide a leak, so they are off unless GLIBC_TUNABLES is set, even to an empty string.
 """
 
 from __future__ import annotations
@@ -56,7 +56,8 @@ def soak(broker: Peer, server: HttpServer, folder: Path, settings: dict[str, str
     command = processes.celery_worker("soak_app", int(settings["ASYNC_SLOTS"]))
     with postgresql(folder) as entry:
         database = "postgresql://{USER}@{HOST}:{PORT}/{NAME}".format_map(entry)
-        settings = {**settings, "ASYNC_DATABASE": database}
+        tunables = os.environ.get("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0")
+        settings = {**settings, "ASYNC_DATABASE": database, "GLIBC_TUNABLES": tunables}
         with python_process(broker, log, *command, **settings) as worker:
             for done in range(tenth, 11 * tenth, tenth):
                 processes.publish(broker, folder / "producer.log", "soak_app", settings)
