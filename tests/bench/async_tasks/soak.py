@@ -56,8 +56,7 @@ def soak(broker: Peer, server: HttpServer, folder: Path, settings: dict[str, str
     command = processes.celery_worker("soak_app", int(settings["ASYNC_SLOTS"]))
     with postgresql(folder) as entry:
         database = "postgresql://{USER}@{HOST}:{PORT}/{NAME}".format_map(entry)
-        tunables = os.environ.get("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0")
-        settings = {**settings, "ASYNC_DATABASE": database, "GLIBC_TUNABLES": tunables}
+        settings = {**settings, "ASYNC_DATABASE": database}
         with python_process(broker, log, *command, **settings) as worker:
             for done in range(tenth, 11 * tenth, tenth):
                 processes.publish(broker, folder / "producer.log", "soak_app", settings)
