@@ -42,6 +42,7 @@ FOREIGN = {
     *("AWS_SECRET_ACCESS_KEY", "AllowEncodedSlashes", "HTTPS_PROXY", "Init", "NoDecode"),
     *("ProxyPass", "SSL_CERT_FILE", "TimeoutStopSec", "celery_active_worker_count"),
     *("celery_queue_length", "consumer_timeout", "proxy_pass", "somaxconn", "unset_key"),
+    *("GLIBC_TUNABLES", "malloc", "tcache_count"),
     # Examples, placeholders and other text.
     *("OLD_URL", "SoldOut", "Tab", "Unreleased", "customer_id", "deploy/secrets", "dev0"),
     *("max_tokens", "my_task", "raftmq/NAME", "reset_token"),

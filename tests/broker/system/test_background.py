@@ -27,9 +27,12 @@ READ_BY_CALLER = [
     "broker/server/startup.py: ensure_future",
     "broker/system/futures.py: create_task",
     "kombu_transport/aio.py: ensure_future",
+    "kombu_transport/app/singleton.py: run_coroutine_threadsafe",
     "kombu_transport/declaring.py: ThreadPoolExecutor",
     "kombu_transport/results/awaiting.py: ThreadPoolExecutor",
     "kombu_transport/results/awaiting.py: ensure_future",
+    "kombu_transport/runtime/async_resources.py: run_coroutine_threadsafe",
+    "kombu_transport/runtime/async_runs.py: ThreadPoolExecutor",
 ]
 """The tasks and executors whose results, and therefore errors, are read where they are started."""
 
