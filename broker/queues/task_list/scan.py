@@ -50,7 +50,7 @@ DEAD_SAMPLES_MAX: Final = 4
 """Number of further messages read at the head of a queue that starts with a dead letter."""
 _MAY_HAVE: Final[Mapping[Stage, Callable[[Queue], object]]] = {
     Stage.IN_FLIGHT: lambda queue: queue.checked_out,
-    Stage.WAITING: lambda queue: queue.filled or queue.attributes,
+    Stage.WAITING: lambda queue: queue.filled or queue.attributes or queue.pending_finalizations,
     Stage.DELAYED: lambda queue: queue.attributes,
 }
 """Cheap tests that rule out most queues, because every step visits all of a shard's queues."""

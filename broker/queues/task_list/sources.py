@@ -13,6 +13,7 @@ from broker.queues.pages import in_flight_count, removed_in_flight
 from broker.queues.queue import Queue
 from broker.queues.set_aside.waits import ASIDE_MS
 from broker.structures.due_times import DueTimes
+from broker.structures.sorted_ids import SortedIds
 from broker.wire.unique import HELD_MS
 
 Pair: TypeAlias = tuple[int, int]
@@ -48,7 +49,7 @@ def in_flight_sources(queue: Queue, session: int) -> Iterator[Source]:
 def waiting_sources(
     queue: Queue, scheduler: FairScheduler | None, key: FairnessKey | None
 ) -> Iterator[Source]:
-    """Yield a queue's ready and set-aside messages. `key` restricts the ready ones to that key."""
+    """Yield a queue's ready, set-aside and lost tasks. `key` restricts the ready ones."""
     for priority, ready in enumerate(queue.by_priority):
         if not ready:
             continue
@@ -59,6 +60,8 @@ def waiting_sources(
             yield Source(
                 scheduler.ready_count(key, priority), partial(_by_id, page), has_one_key=True
             )
+    if (pending := queue.pending_finalizations) is not None:
+        yield Source(len(pending.marked), partial(_sorted_after, pending.marked.ids))
     for times in due_times_of(queue):
         for due in (HELD_MS, *(() if queue.aside is None else queue.aside.by_due)):
             page = partial(_ids_due_at, times, due)
@@ -79,6 +82,10 @@ def due_times_of(queue: Queue) -> list[DueTimes]:
 
 def _ids_due_at(times: DueTimes, due: int, after: int, limit: int) -> list[int]:
     return [id for at, id in times.page((due, after), limit) if at == due]
+
+
+def _sorted_after(ids: SortedIds, start: Pair) -> Iterator[Pair]:
+    return ((0, id) for id in ids.at_least(start[1] + 1))
 
 
 def _by_id(page: Callable[[int, int], Sequence[int]], start: Pair) -> Iterator[Pair]:
