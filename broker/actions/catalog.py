@@ -27,6 +27,7 @@ from broker.actions import (
 from broker.actions.action import Action, ActionDefinition
 from broker.actions.tasks import (
     deploys,
+    dismiss,
     erase,
     history,
     list_schedules,
@@ -56,6 +57,7 @@ CLIENT_ACTIONS: Final[tuple[type[Action], ...]] = (
     *policies.ACTIONS,
     *messages.ACTIONS,
     *revoke.ACTIONS,
+    *dismiss.ACTIONS,
     *running.ACTIONS,
     *pauses.ACTIONS,
     *list_tasks.ACTIONS,

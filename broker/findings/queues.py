@@ -26,7 +26,7 @@ _FOR_WORKERS = ", ".join(f'queue!="{name}"' for name in sorted(OPERATOR_QUEUES))
 
 @rule(
     "operations/runbook.md#delivery-is-paused-after-a-restore",
-    "Remove the tasks that must not run again, then run `raftmq cluster resume`.",
+    "Run `raftmq task dismiss` for the tasks that have finished, then `raftmq cluster resume`.",
 )
 def _check_restore_pause(seen: CheckInput) -> CheckResults:
     if (backup_ms := seen.status.restore_pause_ms) is not None:

@@ -91,6 +91,7 @@ class QueueMachine(Machine):
             c.Wake: self._change_waiting,
             c.Move: self._change_waiting,
             c.Revoke: self._revoke,
+            c.Dismiss: self._dismiss,
             c.QueueDrop: self._drop,
             c.QueueCreate: self._create,
             c.Configure: self._configure,
@@ -754,6 +755,25 @@ class QueueMachine(Machine):
                 removed, marked = removed + waited, marked + held
             queue.deliver()
         return removed, marked
+
+    def _dismiss(self, command: c.Dismiss) -> Answer:
+        keys = [key & ~AWAITED | flag for key in command.keys for flag in (0, AWAITED)]
+        if not (ids := sorted(self._state.keys.find_any(keys))):
+            return 0
+        queues = [
+            queue
+            for queue in self._state.queues.values()
+            if queue.vhost == command.vhost
+            and (not queue.is_surely_empty or queue.pending_finalizations)
+        ]
+        removed = {(queue.name, id) for queue in queues for id in queue.remove_calls(ids)}
+        gone = {id for _, id in removed}
+        for (vhost, name), each in self._state.ends.by_name.items():  # also of deleted queues
+            if vhost == command.vhost and each:
+                removed.update((name, id) for id in each.dismiss(sorted(gone.union(ids)), gone))
+        for queue in queues:
+            queue.deliver()  # a message that blocked delivery may have been removed
+        return len(removed)
 
     def _drop(self, command: c.QueueDrop) -> Answer:
         queue = self._state.queues.get(command.queue)

@@ -23,7 +23,8 @@ from broker.wire.peers import ReplyRecord
 from broker.wire.task_ends import KEPT_BYTES_MAX
 
 SelectionOperation: TypeAlias = p.RemoveMessages | p.WakeMessages | p.MoveMessages
-MessageOperation: TypeAlias = SelectionOperation | p.Browse | p.FindTasks | p.RevokeTasks
+_TaskOperation: TypeAlias = p.FindTasks | p.RevokeTasks | p.DismissTasks
+MessageOperation: TypeAlias = SelectionOperation | p.Browse | _TaskOperation
 
 KEYS_PER_QUESTION: Final = 4
 """Maximum number of task keys in one query to a shard.
@@ -52,7 +53,7 @@ class MessagePlanner:
                 return fault or name_fault("task_id", id) or name_fault("key", key)
             case p.FindTasks(task_ids=ids):
                 return _too_many_error("task_ids", ids, wire.TASKS_MAX) or _too_long_error(ids)
-            case p.RevokeTasks(keys=keys):
+            case p.RevokeTasks(keys=keys) | p.DismissTasks(keys=keys):
                 return _too_many_error("keys", keys, wire.REVOKED_MAX) or _invalid_id_error(
                     "keys", keys
                 )
@@ -131,6 +132,15 @@ class MessagePlanner:
                 case ReplyRecord(value=(int() as here, int() as held)):
                     removed, marked = removed + here, marked + held
         return p.Replied(operation.seq, (removed, marked))
+
+    def dismiss(self, caller: plans.Caller, operation: p.DismissTasks) -> plans.Saga:
+        """Dismiss tasks shard by shard."""
+        removed, command = 0, convert_struct(c.Dismiss, operation, caller)
+        for shard in range(1, self._limits.shards):
+            match (yield plans.Send(shard, encode(command))):
+                case ReplyRecord(value=int() as here):
+                    removed += here
+        return p.Replied(operation.seq, removed)
 
     def _missing_destination_error(self, vhost: str, exchange: str, key: str | None) -> str:
         """Return an error message if a move's destination is not in the local topology, or ""."""

@@ -578,6 +578,10 @@ class Queue(QueueBase):
                 self._schedule_finalization(id, Ending.DELETED, by)
         return count
 
+    def remove_calls(self, ids: Iterable[int]) -> list[int]:
+        """Remove the listed messages that are waiting, and return those that were removed."""
+        return [id for id in ids if Queue.remove_waiting(self, (id,))]
+
     def wake(self, ids: Iterable[int]) -> int:
         """Make the listed scheduled or parked messages ready, and return the count."""
         attributes = self.attributes

@@ -61,6 +61,7 @@ ADMIN_ACTIONS: Final[Mapping[type, str]] = {
     p.WakeMessages: "requeue messages",
     p.MoveMessages: "move messages",
     p.RevokeTasks: "revoke tasks",
+    p.DismissTasks: "dismiss tasks",
     p.BreakLock: "break lock",
     p.FlushCache: "flush cache",
     p.KeepHistory: "keep history",

@@ -433,6 +433,23 @@ class Revoke(ClientCommand, frozen=True, tag=23):
     by: str = ""  #: as in `Purge`
 
 
+class DismissTasks(ClientOperation, frozen=True, tag=175):
+    """Remove waiting messages by task key, without finalizing them. Reply: the number removed."""
+
+    keys: Ids  #: see `task_key`
+
+
+class Dismiss(ClientCommand, frozen=True, tag=175):
+    """Remove waiting messages by task key, without finalizing them. Returns the number removed.
+
+    This includes tasks that were lost or removed, and are waiting to be finalized, and the calls
+    that were merged into the listed tasks.
+    """
+
+    keys: tuple[int, ...]  #: see `protocol.task_key`
+    vhost: str
+
+
 class Browse(ClientOperation, frozen=True, tag=26):
     """Browse a page of a queue's messages. Reply: a `PageView`."""
 
@@ -833,11 +850,11 @@ class FindQuestion(msgspec.Struct, frozen=True, array_like=True):
 
 _ConsumerOperation: TypeAlias = Consume | CreditConsumer | Cancel | SettleMessages | AttachSession
 _SelectionOperation: TypeAlias = PurgeQueue | RemoveMessages | WakeMessages | MoveMessages | Browse
-_TaskOperation: TypeAlias = RevokeTasks | FindTasks
+_TaskOperation: TypeAlias = RevokeTasks | DismissTasks | FindTasks
 _MessageOperation: TypeAlias = Publish | FetchMessage | _SelectionOperation | _TaskOperation
 QueueOperation: TypeAlias = _ConsumerOperation | _MessageOperation
 _ConsumerCommand: TypeAlias = Subscribe | Credit | Unsubscribe | Fetch | Settle | Attach
-_SelectionCommand: TypeAlias = Purge | Remove | Wake | Move | Revoke
+_SelectionCommand: TypeAlias = Purge | Remove | Wake | Move | Revoke | Dismiss
 _QueueCommand: TypeAlias = QueueCreate | Configure | Count | Retire | QueueDrop | Transferred
 _EndsCommand: TypeAlias = EndsBegin | EndsSort | EndsWake | EndsForget
 MessageCommand: TypeAlias = (

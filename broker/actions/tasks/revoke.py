@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
@@ -31,7 +32,8 @@ class RevokeTasks(Action):
     """Revoke tasks by removing their waiting messages from all queues.
 
     A worker discards a task that it has reserved. A running task continues, but is dropped if it is
-    requeued; to stop it, use `raftmq task terminate`.
+    requeued; to stop it, use `raftmq task terminate`. A chord fails if one of its parts is revoked,
+    and calls its errbacks; `raftmq task dismiss` avoids that.
     """
 
     command = "task revoke"
@@ -50,6 +52,7 @@ class RevokeTasks(Action):
 
     def plan(self, client: Client) -> Plan:
         from broker.client.tasks.revocable import preview_revocation
+        from broker.client.tasks.waiting_links import WaitingLinks
 
         seen = preview_revocation(client, self.task_ids)
         shown = {"removed": seen.removed, "marked": seen.marked}
@@ -60,7 +63,9 @@ class RevokeTasks(Action):
             return Plan(nothing, shown, is_noop=True)
         tasks = "1 task" if len(self.task_ids) == 1 else f"{len(self.task_ids):,} tasks"
         counts = f"{seen.removed} waiting, {seen.marked} in flight"
-        return Plan(f"revoke {tasks} ({counts})", shown)
+        links = WaitingLinks(client, seen.unfinished)
+        cautions = link_lines("errbacks that will run", links.chord_errbacks(), links.unknown)
+        return Plan(f"revoke {tasks} ({counts})", shown, cautions=cautions)
 
     def act(self, client: Client) -> RevokedView:
         from broker.client.tasks.revocable import preview_revocation
@@ -73,6 +78,16 @@ class RevokeTasks(Action):
         held = f"marked {answer.marked} in flight as revoked"
         shown = {"removed": answer.removed, "marked": answer.marked}
         return Report(f"removed {count_text(answer.removed, 'waiting message')}, {held}", shown)
+
+
+def link_lines(label: str, counts: Mapping[str, int], unknown: int) -> tuple[str, ...]:
+    """List the names of linked tasks, and say if some messages could not be read."""
+    names = (name if count == 1 else f"{name} ({count:,})" for name, count in counts.items())
+    lines = [f"{label}: {', '.join(names)}"] if counts else []
+    if unknown:
+        tasks = count_text(unknown, "task")
+        lines += [f"{label} are unknown for {tasks} with a large, compressed or non-JSON message"]
+    return tuple(lines)
 
 
 class ForgetTask(Action):

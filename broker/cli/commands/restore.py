@@ -88,7 +88,7 @@ def restore(file: Path, cluster_id: str, paused: bool, **settings: Any) -> None:
     click.echo(f"\n{backlog}\n")
     if paused or restored.is_paused:
         click.echo(
-            "Delivery is paused. After starting the nodes, remove the tasks that must not run "
+            "Delivery is paused. After starting the nodes, dismiss the tasks that must not run "
             "again, then run `raftmq cluster resume`. Commands show one virtual host at a time: "
             "see `raftmq manual backup#resume-delivery`."
         )

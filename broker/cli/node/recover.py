@@ -124,7 +124,7 @@ def _recover_in_place(config: Config, accept_loss: str | None) -> None:
             f"{error}. Every node still has its data: fix the cause, and run this command again"
         ) from error
     click.echo(
-        "\nThe cluster is recovered, and delivery is paused. Remove the tasks that must not run "
+        "\nThe cluster is recovered, and delivery is paused. Dismiss the tasks that must not run "
         "again, and then run `raftmq cluster resume`. Each node keeps its previous data in "
         f"{KEPT_PREFIX}* in its data directory until you delete it."
     )

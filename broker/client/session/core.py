@@ -47,6 +47,7 @@ from broker.wire.locks import VerifyLock
 from broker.wire.metadata import ResumeDelivery
 from broker.wire.mutes import MuteOperation, required_release
 from broker.wire.queue_history import ReadQueueHistory
+from broker.wire.queues import DismissTasks
 from broker.wire.results import ListChords
 from broker.wire.set_aside import PauseTask
 from broker.wire.tasks import ListFailures, RecordRun, SearchHistory, TaskOperation
@@ -63,6 +64,7 @@ _REQUIRED_FEATURE: Final[Mapping[type, int]] = {
     **dict.fromkeys((VerifyLock, ListCached), Release.V0_3),
     **dict.fromkeys(get_args(MuteOperation), Release.V0_3),
     **dict.fromkeys((ResumeDelivery, *BACKUP_CHANGES), Release.V0_4),
+    DismissTasks: Release.V0_5,
 }
 """The feature level that a node needs in order to decode each type of operation."""
 

@@ -66,13 +66,13 @@ class EffectReader:
             self._resolve(links)
 
     def _read_bodies(self, groups: Iterable[str]) -> None:
-        for some in chunked(filter(_fits_in_key, groups), BATCH):
+        for some in chunked(filter(fits_in_key, groups), BATCH):
             stored = self._results.get_many(CHORD_KEY + id + REPAIR + BODY for id in some)
             for id, body in zip(some, stored, strict=True):
                 self._bodies[id] = read_body_links(body) if body else None
 
     def chord_state(self, group: str) -> ChordState:
-        if not _fits_in_key(group):
+        if not fits_in_key(group):
             return ChordState.ABSENT
         if group not in self._bodies:
             self._read_bodies([group])
@@ -130,19 +130,19 @@ class EffectReader:
             listed[NAMES_MAX:] = [f"and {count_text(len(rest), 'other problem')}"]
         return RetryEffects(
             after_errback=after_errback,
-            errbacks=_limited(errbacks),
-            next_steps=_limited(steps),
+            errbacks=limited(errbacks),
+            next_steps=limited(steps),
             unknown=unknown,
             warnings=listed,
-            repeated_steps=_limited(Counter(repeated)),
+            repeated_steps=limited(Counter(repeated)),
         )
 
 
-def _fits_in_key(group: str) -> bool:
+def fits_in_key(group: str) -> bool:
     return len((CHORD_KEY + group + REPAIR + PREFIXED).encode()) <= KEY_BYTES_MAX
 
 
-def _limited(counts: Mapping[str, int]) -> dict[str, int]:
+def limited(counts: Mapping[str, int]) -> dict[str, int]:
     items = list(counts.items())
     rest = sum(count for _, count in items[NAMES_MAX:])
     return dict(items[:NAMES_MAX]) | ({OTHERS: rest} if rest else {})

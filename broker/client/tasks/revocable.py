@@ -31,7 +31,7 @@ class RevocationPreview(NamedTuple):
 def preview_revocation(client: Client, task_ids: Iterable[str]) -> RevocationPreview:
     """Return what revoking these tasks would do now, ignoring messages that are being moved."""
     found = client.find_tasks(task_ids)
-    messages = dict(_read_messages(client, (each for places in found.values() for each in places)))
+    messages = dict(read_messages(client, (each for places in found.values() for each in places)))
     use_of = Surroundings(client).use_of
     removed = marked = 0
     unfinished: dict[str, None] = {}
@@ -55,8 +55,8 @@ def preview_revocation(client: Client, task_ids: Iterable[str]) -> RevocationPre
     return RevocationPreview(removed, marked, list(unfinished))
 
 
-def _read_messages(
-    client: Client, places: Iterable[Found]
+def read_messages(
+    client: Client, places: Iterable[Found], preview: int = 0
 ) -> Iterator[tuple[tuple[str, int], MessageView]]:
     """Yield messages by (queue, ID)."""
     by_queue: dict[str, list[int]] = {}
@@ -64,5 +64,5 @@ def _read_messages(
         by_queue.setdefault(place.queue, []).append(place.id)
     for queue, ids in by_queue.items():
         with suppress(Refused):  # the queue was deleted
-            for message in messages_by_id(client, queue, ids):
+            for message in messages_by_id(client, queue, ids, preview):
                 yield (queue, message.id), message

@@ -22,7 +22,7 @@ its deleted predecessor.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import chain, islice, zip_longest
 from typing import Any, Final, NamedTuple
@@ -240,6 +240,27 @@ class PendingFinalizations:
         """Cancel the finalization of a parked message, because its task will run after all."""
         if self.unsorted.remove(id) or self.waiting.remove(id):
             self.forget(id)
+
+    def dismiss(self, ids: Iterable[int], removed: Collection[int]) -> list[int]:
+        """Stop tracking tasks, and the calls that were merged into them or into `removed` messages.
+
+        Return all that were tracked and not in flight.
+        """
+        dismissed = [id for id in ids if self._untrack(id)]
+        winners = {*dismissed, *removed}
+        while winners:  # a merged call may have had calls merged into it
+            merged = [id for id, first in self.merged.items() if first.message in winners]
+            dismissed += (merged := [id for id in merged if self._untrack(id)])
+            winners = set(merged)
+        return dismissed
+
+    def _untrack(self, id: int) -> bool:
+        was_marked = self.marked.pop(id, None) is not None
+        was_following = self.following.pop(id, None) is not None
+        if not (was_marked or was_following or self.unsorted.remove(id) or self.waiting.remove(id)):
+            return False
+        self.forget(id)
+        return True
 
     def forget(self, id: int) -> None:
         """Delete the remaining bookkeeping for a message that is no longer pending."""

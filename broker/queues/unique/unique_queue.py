@@ -384,6 +384,15 @@ class UniqueQueue(KeyedQueue):
             count += super().remove_waiting([self._detach(id)], by)
         return count
 
+    def remove_calls(self, ids: Iterable[int]) -> list[int]:
+        """Also remove the older calls of their copies, for which the listed ones would run."""
+        wanted = dict.fromkeys(ids)
+        for hash in dict.fromkeys(copy[0] for id in [*wanted] if (copy := self.calls.copy_of(id))):
+            calls = list(self.calls.copies.get(hash, ()))
+            newest = max((at for at, id in enumerate(calls) if id in wanted), default=0)
+            wanted.update(dict.fromkeys(calls[:newest]))
+        return super().remove_calls(map(self._detach, wanted))
+
     def purge_messages(self, ids: Iterable[int], by: str) -> None:
         """Remove the listed calls. The other calls of their copies may belong to other keys."""
         super().purge_messages(map(self._detach, ids), by)
