@@ -48,12 +48,9 @@ def test_every_mutating_cli_action_is_audited(cluster: Cluster) -> None:
         fill(client, "q", {"k": 1})
         client.declare_exchange("e", "direct")
         client.add_user("ann", {"/": "app"}, "a long password")
-        done(
-            cluster.nodes[0],
-            "POST",
-            "/tasks",
-            {"task": "t", "task_id": "t", "queue": "of-application"},
-        )
+        for id in ("t", "finished"):
+            task = {"task": "t", "task_id": id, "queue": "of-application"}
+            done(cluster.nodes[0], "POST", "/tasks", task)
         other.declare_queue("of-application", passive=True)
         session = max(
             each["id"] for each in client.inspect("sessions") if not each["client"]["name"]
@@ -75,6 +72,7 @@ def test_every_mutating_cli_action_is_audited(cluster: Cluster) -> None:
             "task discard": "pay --yes",
             "task resume": "pay --rate 10/s",
             "task revoke": "t --yes",
+            "task dismiss": "finished --yes",
             "task history-limits": "--keep 30d --yes",
             "deploy mark": "v1",
             "schedule set": "report shop.report --every 1h --app shop",
