@@ -47,7 +47,7 @@ secret: ""
 #     shop: {secret: shop-password, vhost: shop, role: app}
 users: {}
 
-# Scheduled backups to an existing PersistentVolumeClaim, for example with schedule "0 3 * * *".
+# Scheduled backups to an existing PersistentVolumeClaim, for example with schedule "0 4 * * *".
 # The newest `keep` files are kept, and the claim needs space for one more. A backup gets the same
 # resources as a node, and is stopped after six hours.
 backup:

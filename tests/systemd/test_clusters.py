@@ -71,7 +71,7 @@ def test_two_commands_give_secured_cluster_that_survives_reboot(network, names):
         assert node.run("systemctl --failed --no-legend") == ""
         assert unit_property(node, "raftmq", "NRestarts") == "0"
         assert unit_property(node, "raftmq-backup.timer", "ActiveState") == "active"
-        assert "*-*-* 03:00:00" in unit_property(node, "raftmq-backup.timer", "TimersCalendar")
+        assert "*-*-* 04:00:00" in unit_property(node, "raftmq-backup.timer", "TimersCalendar")
 
     for node in nodes:
         node.crash()

@@ -65,5 +65,5 @@ spec:
             - name: tmp
               emptyDir: {}
 {{- else if $backup.claim }}
-{{- fail "backup.claim needs backup.schedule, such as \"0 3 * * *\". To stop the backups, clear both" }}
+{{- fail "backup.claim needs backup.schedule, such as \"0 4 * * *\". To stop the backups, clear both" }}
 {{- end }}

@@ -1,17 +1,20 @@
-"""Tests that `deploy/raftmq.service` is valid and sandboxes the node."""
+"""Tests that the systemd units are valid, sandbox the node and schedule its backups."""
 
 from __future__ import annotations
 
 import re
 import shutil
 import subprocess
+from datetime import date, datetime, time, timedelta
 from pathlib import Path
+from zoneinfo import ZoneInfo, available_timezones
 
 import pytest
 
 from tests.support.cluster import ROOT
 
 UNIT = ROOT / "deploy" / "raftmq.service"
+TIMER = UNIT.with_name("raftmq-backup.timer")
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd")
@@ -49,3 +52,13 @@ def test_unit_restarts_a_failed_node_unless_it_needs_an_operator() -> None:
     unit, service = (set(part.splitlines()) for part in UNIT.read_text().split("[Service]"))
     assert "StartLimitIntervalSec=0" in unit
     assert {"Restart=on-failure", "RestartPreventExitStatus=2"} <= service
+
+
+def test_backup_time_occurs_once_a_day_in_every_time_zone() -> None:
+    [clock] = re.findall(r"^OnCalendar=(.*)", TIMER.read_text(), flags=re.MULTILINE)
+    first = datetime.combine(date.today(), time.fromisoformat(clock))
+    runs = [first + timedelta(days) for days in range(366)]
+    # The two folds of a time differ only if the clocks skip or repeat it.
+    folds = [(run, run.replace(fold=1)) for run in runs]
+    zones = map(ZoneInfo, available_timezones())
+    assert not [z for z in zones if any(z.utcoffset(a) != z.utcoffset(b) for a, b in folds)]
