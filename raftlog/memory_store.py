@@ -37,6 +37,7 @@ class MemoryGroup:
     )
 
     incarnation = FIRST_INCARNATION
+    page_bytes = 4096
 
     def __init__(self, membership: Membership | Iterable[int] = ()) -> None:
         """Create an empty log with the given initial membership or voter IDs."""

@@ -38,14 +38,16 @@ FORMAT = 1
 """Format version of individual records."""
 
 PART_BYTES = 4080
-"""Size of the largest value that fits in one LMDB page after its 16-byte header.
+"""Size of the largest value that fits in an LMDB page of 4 KiB after its 16-byte header.
 
 LMDB stores a larger value in consecutive pages and scans its entire free list to find them. When
 deleting a large backlog has fragmented the free list, each scan takes 100 ms or more
 (docs/internals/decisions.md), whereas a single free page is found immediately.
+
+The size is part of the disk format, so it stays the same with larger pages.
 """
 
-_PAGE_BYTES = 4096
+_PAGE_HEAD_BYTES = 16
 _NODE_BYTES = 10
 """LMDB's header and pointer for each key in a page."""
 
@@ -158,17 +160,25 @@ def split_record(key: bytes, record: bytes) -> Iterator[tuple[bytes, bytes | mem
         yield key + part_number(number), view[at : at + PART_BYTES]
 
 
-def body_disk_bytes(size: int) -> int:
+def body_disk_bytes(size: int, page_bytes: int) -> int:
     """Return about how much disk space each of many bodies or entries of this size takes.
 
-    A page split leaves the old page little more than half full, and never as full as it was. A
-    body of which only two would fit in a page therefore takes a whole one.
+    Nodes can differ in `page_bytes`, so replicated state must never depend on the result.
     """
     parts, rest = divmod(size + SEAL_BYTES, PART_BYTES)
     overhead = KEY_BYTES + _PART.size + _NODE_BYTES
-    fitting = PART_BYTES // (rest + overhead)
-    per_page = max(1, min(fitting - 1, (fitting + 3) // 2))
-    return parts * (_PAGE_BYTES + 2 * overhead) + _PAGE_BYTES // per_page
+    whole = parts and parts * (_page_share(PART_BYTES + overhead, page_bytes) + 2 * overhead)
+    return whole + _page_share(rest + overhead, page_bytes)
+
+
+def _page_share(size: int, page_bytes: int) -> int:
+    """Return how much of a page each of many items of this size takes.
+
+    A page split leaves the old page little more than half full, and never as full as it was. An
+    item of which only two would fit in a page therefore takes a whole one.
+    """
+    fitting = (page_bytes - _PAGE_HEAD_BYTES) // size
+    return page_bytes // max(1, min(fitting - 1, (fitting + 3) // 2))
 
 
 def count_parts(record_bytes: int) -> int:

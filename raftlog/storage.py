@@ -71,6 +71,11 @@ class GroupStorage(Storage, Protocol):
         """A number that distinguishes this group from earlier groups with the same ID."""
         ...
 
+    @property
+    def page_bytes(self) -> int:
+        """The store's page size, which is that of the machine that created it."""
+        ...
+
     def entry(self, index: int, *, cache: bool = True) -> Entry:
         """Return an entry from the log, or a compacted entry whose record is retained.
 

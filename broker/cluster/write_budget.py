@@ -55,9 +55,13 @@ class WriteBudget:
             self._refused.pop(shard, None)
         return True
 
-    def take_prefix(self, shard: int, append: AppendRequest) -> AppendRequest | None:
+    def take_prefix(
+        self, shard: int, append: AppendRequest, page_bytes: int
+    ) -> AppendRequest | None:
         """Charge and return as much of an append as fits, or None if no entry does."""
-        sizes = list(accumulate(body_disk_bytes(len(entry.data)) for entry in append.entries))
+        sizes = list(
+            accumulate(body_disk_bytes(len(each.data), page_bytes) for each in append.entries)
+        )
         count = max(1, bisect_right(sizes, self.left))
         if not self.take(shard, sizes[count - 1]):
             return None

@@ -289,7 +289,8 @@ class PeerDispatcher:
             self.receiver.handle_offer(peer, shard, opened)
         else:
             if type(opened) is AppendRequest and opened.entries:
-                if (prefix := cluster.budget.take_prefix(group, opened)) is None:
+                prefix = cluster.budget.take_prefix(group, opened, shard.storage.page_bytes)
+                if prefix is None:
                     return
                 opened = prefix
             shard.raft.step(opened)

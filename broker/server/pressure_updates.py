@@ -120,8 +120,11 @@ class PressureUpdater:
                 beyond_limit = cluster.config.spare_bytes if gauge.resource == STORE else 0
                 margin = ERROR_SHARE * min(gauge.free, gauge.reserve)
                 left = min(left, gauge.free - margin + beyond_limit)
-        sizes = (size for shard in cluster.shards.values() for size in shard.raft._unstable_sizes())
-        unstable = sum(map(body_disk_bytes, sizes))
+        unstable = sum(
+            body_disk_bytes(size, shard.storage.page_bytes)
+            for shard in cluster.shards.values()
+            for size in shard.raft._unstable_sizes()
+        )
         cluster.budget.reset(cluster.now_ms, left - unstable, snapshot_bytes)
 
     def _weigh_shortages(self, nodes: list[str]) -> None:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import math
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
@@ -193,8 +194,9 @@ class SpaceService(Service):
         for number, (_, usage) in estimates.items():
             if self._cluster.peers and (led := self._cluster.led_shard(number)):
                 with suppress(CorruptRecord, BatchError, IndexError):  # left to the scrubber
+                    body_cost = partial(body_disk_bytes, page_bytes=led.storage.page_bytes)
                     # `usage` omits the log, but samples bodies of mixed sizes more evenly.
-                    stored = max(copied_bytes(led, body_disk_bytes), usage.copy_bytes)
+                    stored = max(copied_bytes(led, body_cost), usage.copy_bytes)
                     size = ShardSize(stored, sum(each.memory for each in usage.owners))
                     self._cluster.shard_sizes[number] = size
                 yield COST_PER_TICK // 4

@@ -69,13 +69,14 @@ class SweepWrite(NamedTuple):
     drop_bodies: list[int]
 
 
-def _fit_in_entry(sizes: Iterable[int], entry_size: int) -> bool:
+def _fit_in_entry(sizes: Iterable[int], entry_size: int, page_bytes: int) -> bool:
     """Return whether separate bodies of these sizes take no more disk space than their entry.
 
     They fill their pages poorly. If that were ignored, deleting just over half of a backlog could
     overflow a full disk.
     """
-    return sum(map(body_disk_bytes, sizes)) <= body_disk_bytes(entry_size)
+    separate = sum(body_disk_bytes(size, page_bytes) for size in sizes)
+    return separate <= body_disk_bytes(entry_size, page_bytes)
 
 
 class Sweeper:
@@ -214,7 +215,8 @@ class Sweeper:
             size, kept, trimmable = self._measure_entry(index, ids[at:end], removed)
             weighed += 1
             is_too_large = self.is_critical and sum(kept) > copy_max
-            if 2 * sum(kept) < size and not is_too_large and _fit_in_entry(kept, size):
+            is_wanted = 2 * sum(kept) < size and not is_too_large
+            if is_wanted and _fit_in_entry(kept, size, storage.page_bytes):
                 self._copy_out(index, ids[at:end], removed, swept)
                 copied += sum(kept) + sum(trimmable)
             at = end
@@ -260,7 +262,8 @@ class Sweeper:
             body = bytes(batch.command(c.offset_of(id)))
             copies.append((id, self._trimmer.trim(id, body) if id in removed else body))
         # Trimming may have left the removed tasks whole.
-        if _fit_in_entry((len(body) for _, body in copies), len(data)):
+        sizes = (len(body) for _, body in copies)
+        if _fit_in_entry(sizes, len(data), self._shard.storage.page_bytes):
             swept.bodies.extend(copies)
             swept.drop_entries.append(index)
 

@@ -50,7 +50,8 @@ def estimate_usage(shard: Shard) -> Generator[int, None, ShardUsage]:
         if sizes or memory:
             size = count * sum(sizes) // (len(sizes) or 1)
             found.append(convert_struct(Usage, owner, count=items, bytes=size, memory=memory))
-            copy_bytes += count * sum(map(body_disk_bytes, sizes)) // (len(sizes) or 1)
+            stored = sum(body_disk_bytes(each, shard.storage.page_bytes) for each in sizes)
+            copy_bytes += count * stored // (len(sizes) or 1)
     return ShardUsage(found, copy_bytes)
 
 

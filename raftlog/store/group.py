@@ -41,6 +41,10 @@ class StoreReader(Protocol):
         """The store's LMDB databases."""
 
     @property
+    def page_bytes(self) -> int:
+        """The page size of the LMDB file."""
+
+    @property
     def tail(self) -> EntryCache:
         """Cache of recently written entries."""
 
@@ -93,6 +97,7 @@ class LmdbGroup:
         "log_bytes",
         "merged_index",
         "number",
+        "page_bytes",
         "state",
     )
 
@@ -104,6 +109,7 @@ class LmdbGroup:
         `sizes` lists the data size of each log entry.
         """
         self.number = number
+        self.page_bytes = store.page_bytes
         self.state = state  #: the current durable state
         self.merged_index = state.last_index  #: later entries are only in the journal
         self.log_bytes = sum(sizes)  #: total data size of the uncompacted entries

@@ -116,6 +116,7 @@ class LmdbStore:
         "_lock",
         "journaled",
         "low_space_bytes",
+        "page_bytes",
         "path",
         "reads",
         "records",
@@ -127,6 +128,7 @@ class LmdbStore:
     def __init__(self, path: Path, env: lmdb.Environment, lock: int, cache_bytes: int) -> None:
         """Initialize the store. Use `LmdbStore.open` instead of calling this directly."""
         self.path = path
+        self.page_bytes: int = env.stat()["psize"]
         self.records = Records(path)
         self.storages: dict[int, LmdbGroup] = {}
         # Reads get a separate quarter of the cache so that they cannot evict recent writes.

@@ -75,7 +75,8 @@ class SnapshotReceiver:
             )
             return
         bodies = record.bodies if isinstance(record, Bodies) else ()
-        stored = max(size, sum([body_disk_bytes(len(body)) for _, body in bodies]))
+        page_bytes = self._cluster.shards[0].storage.page_bytes
+        stored = max(size, sum([body_disk_bytes(len(body), page_bytes) for _, body in bodies]))
         if self._cluster.is_out or not self._cluster.budget.take(record.group, stored):
             return
         if transfer.accept_part(record, self._cluster.now_ms):

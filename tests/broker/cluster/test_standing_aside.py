@@ -14,6 +14,7 @@ from broker.results.machine import ResultMachine
 from broker.wire.features import Release
 from broker.wire.peers import Cause, Groups, RaftRecord, decode_peer_frame, encode_peer_frame
 from broker.wire.pressure import DISK, MEMORY, STORE, Gauge
+from raftlog.memory_store import MemoryGroup
 from raftlog.messages import AppendRequest, Entry
 from tests.broker.cluster.membership import ask
 from tests.broker.cluster.rebuilding import (
@@ -394,9 +395,19 @@ def test_append_is_cut_to_the_entries_that_fit(left, count):
     entries = tuple(Entry(index, 1, 0, bytes(1400)) for index in (1, 2, 3))
     budget = WriteBudget()
     budget.reset(0, left, 0)
-    prefix = budget.take_prefix(1, AppendRequest(1, 2, 1, 0, 0, 3, entries))
+    prefix = budget.take_prefix(1, AppendRequest(1, 2, 1, 0, 0, 3, entries), 4096)
     assert (prefix.entries if prefix else ()) == entries[:count]
     assert (budget.left, budget.is_refusing) == (left - 4096 * count, not count)
+
+
+@pytest.mark.parametrize(("page_bytes", "factor"), [(4096, 1), (16_384, 2)])
+def test_size_of_a_copy_follows_the_page_size(monkeypatch, page_bytes, factor):
+    monkeypatch.setattr(MemoryGroup, "page_bytes", page_bytes)
+    cluster = SmallDisks(shards=2)
+    producer(cluster).call(publish(body=bytes(1 << 20)))
+    sizes = cluster.engines["n1"]._cluster.shard_sizes
+    cluster.run_until(lambda: 1 in sizes and sizes[1].bytes > 1 << 20)
+    assert sizes[1].bytes == pytest.approx(factor << 20, rel=0.1)
 
 
 @pytest.mark.slow
