@@ -158,7 +158,6 @@ class ResourceMonitor:
             counters.disk_free = None
             return []
         file = self._store.file_usage()
-        self._engine.pressure.stored_bytes = file.size - file.free
         growth = {STORE: (config.store_bytes_max, config.store_bytes_max - file.size)}
         if disk.f_blocks:
             growth[DISK] = disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize
@@ -169,17 +168,28 @@ class ResourceMonitor:
         usable = self._free_pages.usable(file, is_at_end=is_at_end)
         # Small writes fit into any gap and are enough to drain most backlogs.
         usable = max(usable, min(file.free, max(reserves.values()) // 4))
+        unbacked = self._unbacked_bytes(usable, growth[DISK][1]) if DISK in growth else 0
+        self._engine.pressure.stored_bytes = file.size - file.free + unbacked
         foreign = max(0, (disk.f_blocks - disk.f_bavail) * disk.f_frsize - file.size)
         return [
             Gauge(
                 resource=name,
                 capacity=whole,
-                free=max(0, free + usable),
+                free=max(0, free + usable - (unbacked if name == DISK else 0)),
                 reserve=reserves[name],
                 foreign=foreign if name == DISK else 0,
             )
             for name, (whole, free) in growth.items()
         ]
+
+    def _unbacked_bytes(self, usable: int, disk_free: int) -> int:
+        """Return how much of the usable free pages the disk might have no blocks to overwrite.
+
+        With copy-on-write, free pages count only up to the disk's free space. If overwriting them
+        uses that up, as after a snapshot, publishes stop while half of the reserve remains.
+        Ignoring them all would reject publishes permanently once a backlog has filled the disk.
+        """
+        return usable - disk_free if usable > disk_free and self._store.copy_on_write.check() else 0
 
     def _measure_memory(self, may_release: bool) -> list[Gauge]:
         limit, used = self._memory_limit, own_memory()

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import lmdb
 
+from raftlog.store.copy_on_write import CopyOnWriteDetector
 from raftlog.store.environment import free_bytes, free_map_bytes
 from raftlog.store.records import DATABASES, Records
 
@@ -30,13 +31,17 @@ def file_usage(env: lmdb.Environment, records: Records) -> FileUsage:
     return FileUsage(size, max(0, size - used_bytes(env, records)), info["last_txnid"])
 
 
-def measure_free_space(env: lmdb.Environment, records: Records, path: Path) -> FreeSpace:
+def measure_free_space(
+    env: lmdb.Environment, records: Records, path: Path, detector: CopyOnWriteDetector
+) -> FreeSpace:
     """Return the remaining capacity: the file's free pages plus its possible growth.
 
     The file never shrinks, so after a backlog it can have plenty of free pages even on a full disk.
+    With copy-on-write, they may need as much disk space as new pages.
     """
-    free_inside = file_usage(env, records).free
-    return FreeSpace(free_inside + free_map_bytes(env), free_inside + free_bytes(path))
+    free_inside, disk_free = file_usage(env, records).free, free_bytes(path)
+    on_disk = disk_free + (0 if detector.check() else free_inside)
+    return FreeSpace(free_inside + free_map_bytes(env), on_disk)
 
 
 def used_bytes(env: lmdb.Environment, records: Records) -> int:

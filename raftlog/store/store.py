@@ -36,6 +36,7 @@ from raftlog.group_state import GroupState, Identity, dropped_state, new_state
 from raftlog.messages import Entry, Membership
 from raftlog.record import DIRECTORY_FORMAT, GROUP_MAX, JOURNAL_SINCE
 from raftlog.store.capacity import FileUsage, FreeSpace, file_usage, measure_free_space
+from raftlog.store.copy_on_write import CopyOnWriteDetector
 from raftlog.store.disk_sync import sync_directory
 from raftlog.store.environment import (
     DATA_FILE,
@@ -114,6 +115,7 @@ class LmdbStore:
         "_journal_fits",
         "_later",
         "_lock",
+        "copy_on_write",
         "journaled",
         "low_space_bytes",
         "page_bytes",
@@ -129,6 +131,7 @@ class LmdbStore:
         """Initialize the store. Use `LmdbStore.open` instead of calling this directly."""
         self.path = path
         self.page_bytes: int = env.stat()["psize"]
+        self.copy_on_write = CopyOnWriteDetector(path / DATA_FILE)
         self.records = Records(path)
         self.storages: dict[int, LmdbGroup] = {}
         # Reads get a separate quarter of the cache so that they cannot evict recent writes.
@@ -318,7 +321,7 @@ class LmdbStore:
         determined.
         """
         with translating_errors(self.path):
-            return measure_free_space(self._env, self.records, self.path)
+            return measure_free_space(self._env, self.records, self.path, self.copy_on_write)
 
     def file_usage(self) -> FileUsage:
         """Return LMDB file usage statistics. May raise `StoreCorrupt` or `StoreFailed`."""

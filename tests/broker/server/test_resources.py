@@ -1,10 +1,15 @@
 """Tests for measuring a node's data file, memory limit and CPU throttling."""
 
+import os
+from types import SimpleNamespace
+
 import pytest
 
 from broker.config import Config
 from broker.server.resources import FreePages, ResourceMonitor
 from broker.system.process_limits import memory_limit, throttled_seconds, throttling_files
+from broker.wire.pressure import DISK, STORE
+from raftlog.store import copy_on_write
 from raftlog.store.capacity import FileUsage
 from raftlog.store.store import Identity, LmdbStore
 from raftlog.write import GroupWrite
@@ -52,3 +57,25 @@ def test_monitored_store_reuses_deleted_space_in_the_next_write(tmp_path):
         store.write([GroupWrite(0, drop_bodies=[1])])
         store.write([GroupWrite(0, bodies=[(2, body)])])
         assert store.group(0).body(2) == body
+
+
+@pytest.mark.parametrize("kind", [0, copy_on_write.BTRFS, copy_on_write.ZFS])
+@pytest.mark.parametrize("disk_free", [0, 1 << 20, 1 << 30])
+def test_copy_on_write_limits_free_pages_to_free_disk_space(tmp_path, monkeypatch, kind, disk_free):
+    monkeypatch.setattr(copy_on_write, "file_system_type", lambda _: kind)
+    engine = SimpleNamespace(counters=SimpleNamespace(), pressure=SimpleNamespace())
+    config = Config(node_id="n1", data_dir=str(tmp_path))
+    with LmdbStore.open(tmp_path, Identity("cluster", "n1"), {0: (1,)}, 1 << 23, 1) as store:
+        store.write([GroupWrite(0, bodies=[(1, bytes(2 << 20))])])
+        store.write([GroupWrite(0, drop_bodies=[1])])
+        disk = SimpleNamespace(f_frsize=1, f_blocks=1 << 31, f_bavail=disk_free)
+        monkeypatch.setattr(os, "statvfs", lambda _: disk)
+        gauges = ResourceMonitor(config, engine, store)._measure_storage()
+        file, on_disk = store.file_usage(), store.free_space().on_disk
+    counted = min(file.free, disk_free) if kind else file.free
+    assert {each.resource: each.free for each in gauges} == {
+        DISK: disk_free + counted,
+        STORE: config.store_bytes_max - file.size + file.free,
+    }
+    assert engine.pressure.stored_bytes == file.size - counted
+    assert on_disk == disk_free + (0 if kind else file.free)
