@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import shutil
+import stat
 import subprocess
 import sys
 import sysconfig
@@ -27,6 +29,10 @@ PREPARE: Final = (
     ("systemctl", "daemon-reload"),
 )
 """Idempotent commands that put the written files into effect."""
+_OTHER_PYTHON: Final = (
+    "create the environment again with a Python from the system's packages, or from uv with "
+    "UV_PYTHON_INSTALL_DIR=/opt/python; see `raftmq manual cluster#install-three-nodes`"
+)
 _REINSTALL: Final = "install RaftMQ in /opt/raftmq; see `raftmq manual cluster#install-three-nodes`"
 
 
@@ -38,7 +44,9 @@ def check_system() -> None:
     """Raise `ConfigError` without root or systemd."""
     instead = "To only see or write the files, use --dry-run or --root DIR"
     if not is_root():
-        raise ConfigError(f"installing a service requires root: run this with sudo. {instead}")
+        # sudo has its own search path, which lacks /usr/local/bin on RHEL.
+        command = f"sudo {shlex.quote(str(_own_program().absolute()))} ..."
+        raise ConfigError(f"installing a service requires root: run `{command}`. {instead}")
     if not os.path.isdir("/run/systemd/system"):
         raise ConfigError(
             "this machine does not run systemd; for containers, see `raftmq manual kubernetes`. "
@@ -49,12 +57,14 @@ def check_system() -> None:
             raise ConfigError(f"{program}, a part of systemd, is not on the path")
 
 
+def _own_program() -> Path:
+    own = Path(sys.argv[0])
+    return own if own.name == "raftmq" else Path(sysconfig.get_path("scripts"), "raftmq")
+
+
 def find_program(root: Path) -> str:
     """Return the path of the `raftmq` command for the units below `root`."""
-    own = Path(sys.argv[0])
-    if own.name != "raftmq":
-        own = Path(sysconfig.get_path("scripts"), "raftmq")
-    usual = root / layout.PROGRAM.lstrip("/")
+    own, usual = _own_program(), root / layout.PROGRAM.lstrip("/")
     if usual.exists() and (root != Path("/") or usual.resolve() == own.resolve()):
         return layout.PROGRAM
     if not re.fullmatch(r"[\w/.+@-]+", program := str(own.resolve())):
@@ -64,9 +74,17 @@ def find_program(root: Path) -> str:
 
 def check_program(program: str) -> None:
     """Raise `ConfigError` unless the service can run the command, in its sandbox and as a user."""
-    for path in (Path(each).resolve() for each in (program, sys.executable, __file__)):
-        for hidden in filter(path.is_relative_to, HIDDEN):
-            raise ConfigError(f"the service cannot read {path} in {hidden}: {_REINSTALL}")
+    # An environment only links to its Python, which uv and pyenv put in a home directory.
+    for what, paths, fix in (
+        ("RaftMQ", (program, __file__), _REINSTALL),
+        ("the environment's Python", (sys.executable, sys.base_prefix), _OTHER_PYTHON),
+    ):
+        for path in (Path(each).resolve() for each in paths):
+            for hidden in filter(path.is_relative_to, HIDDEN):
+                raise ConfigError(
+                    f"the service cannot read {what} at {path}, because its sandbox hides "
+                    f"{hidden}: {fix}"
+                )
     try:
         subprocess.run(
             [program, "--version"],
@@ -80,6 +98,13 @@ def check_program(program: str) -> None:
             timeout=COMMAND_S,
         )
     except (OSError, subprocess.SubprocessError) as error:
+        python = Path(sys.base_prefix).resolve()
+        for each in (*python.parents, python):
+            if not each.stat().st_mode & stat.S_IXOTH:
+                raise ConfigError(
+                    f"only root can read the environment's Python at {python}, because of the "
+                    f"permissions of {each}: correct them, or {_OTHER_PYTHON}"
+                ) from error
         raise ConfigError(
             f"only root can run {program}: run `chmod -R a+rX {sys.prefix}`, or {_REINSTALL}"
         ) from error

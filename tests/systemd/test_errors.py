@@ -80,7 +80,13 @@ def test_existing_data_is_not_replaced(machine):
 
 def test_lack_of_root_is_rejected(machine):
     machine.run(f"useradd -m alice; install -o alice -m 600 {FILE} ~alice")
-    assert_rejected(machine, f"cd ~alice; runuser -u alice -- {NEW}", "requires root", "sudo")
+    assert_rejected(machine, f"cd ~alice; runuser -u alice -- {NEW}", "sudo /opt/raftmq/bin/raftmq")
+
+
+def test_python_in_home_directory_is_rejected(machine):
+    """As with uv, the environment is in the right place, but links to a Python in /root."""
+    machine.run("cp /usr/bin/python3 .; ln -sf /root/python3 /opt/raftmq/bin/python3")
+    assert_rejected(machine, NEW, "Python at /root/python3", "UV_PYTHON_INSTALL_DIR")
 
 
 def test_lack_of_systemd_is_rejected(machine):

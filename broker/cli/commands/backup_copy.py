@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -18,6 +19,8 @@ from broker.cli.settings.env_file import COPY_COMMAND
 _SHELL: Final = "/bin/sh"
 _SCRIPT: Final = f'eval "unset {COPY_COMMAND}; ${COPY_COMMAND}"'
 """Reads the command from the environment, because all users can see a process's arguments."""
+_SNAPS: Final = ("/snap/bin", "/var/lib/snapd/snap/bin")
+_STATUS: Final = Path("/proc/self/status")
 
 
 def copy_backup(file: Path, command: str, variables: Mapping[str, str], timeout_s: float) -> None:
@@ -63,4 +66,20 @@ def _run(command: str, environment: Mapping[str, str], timeout_s: float) -> str:
             with suppress(ProcessLookupError):
                 os.killpg(shell.pid, signal.SIGKILL)
             raise
+    if code and (snap := _blocked_snap(command, environment.get("PATH", os.defpath))):
+        return (
+            f"exited with {code}. {snap} is a snap, and snaps cannot start in a sandbox such as "
+            "the backup service's: install that program from another kind of package"
+        )
     return f"exited with {code}" if code else ""
+
+
+def _blocked_snap(command: str, search_path: str) -> str:
+    """Return the path of a snap in `command`, if this process cannot give it its privileges."""
+    with suppress(OSError):
+        if b"NoNewPrivs:\t1" in _STATUS.read_bytes():
+            for word in re.findall(r"[\w/.+-]+", command):
+                found = shutil.which(word, path=os.pathsep.join((search_path, *_SNAPS)))
+                if found and Path(found).resolve().name == "snap":  # snapd's launcher
+                    return found
+    return ""

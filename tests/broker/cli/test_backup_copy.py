@@ -8,6 +8,7 @@ import select
 import pytest
 from click import ClickException
 
+from broker.cli.commands import backup_copy
 from broker.cli.commands.backup_copy import copy_backup
 from broker.cli.settings.env_file import COPY_COMMAND, read_env_file
 
@@ -73,3 +74,27 @@ def test_timeout_kills_the_commands_children(file):
         with pytest.raises(ClickException, match="stopped after 2 s"):
             copy_backup(file, "sleep 60 >pipe & wait", {}, 2)
         assert select.select([pipe], [], [], 20)[0], "a writer is still running"
+
+
+@pytest.mark.parametrize(
+    ("command", "no_new_privileges", "is_blamed"),
+    [
+        ("uploader hunter2", 1, True),
+        ("cat file|./snaps/uploader hunter2", 1, True),
+        ("uploader hunter2", 0, False),
+        ("false hunter2", 1, False),
+    ],
+)
+def test_failure_names_snap_in_sandbox(file, monkeypatch, command, no_new_privileges, is_blamed):
+    launcher, snaps, status = map(file.with_name, ("snap", "snaps", "status"))
+    launcher.write_text("#!/bin/sh\nexit 1\n")
+    launcher.chmod(0o755)
+    snaps.mkdir()
+    (snaps / "uploader").symlink_to(launcher)
+    status.write_text(f"Name:\traftmq\nNoNewPrivs:\t{no_new_privileges}\n")
+    monkeypatch.setattr(backup_copy, "_SNAPS", (str(snaps),))
+    monkeypatch.setattr(backup_copy, "_STATUS", status)
+    with pytest.raises(ClickException, match="exited with") as raised:
+        copy_backup(file, command, {}, 60)
+    assert ("snaps/uploader is a snap" in str(raised.value)) is is_blamed
+    assert "hunter2" not in str(raised.value)
