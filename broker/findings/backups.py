@@ -56,7 +56,7 @@ def backup_suggestions(backup: BackupStatus | None) -> list[str]:
     if backup.last_ms:
         text = f"the last backup was at {timestamp_text(backup.last_ms)}, but no job is tracked"
     advice = (
-        "`raftmq install` schedules one for about a minute after the installation, and then daily; "
+        "`raftmq install` starts one after the installation, and then daily; "
         "if you have no such job, schedule `raftmq backup DIRECTORY --every 1d`"
     )
     return [f"{text}: {advice}"]

@@ -14,7 +14,7 @@ USER: Final = "raftmq"
 PROGRAM: Final = "/opt/raftmq/bin/raftmq"  #: as the shipped units have it
 SERVICE: Final = "raftmq.service"
 BACKUP_TIMER: Final = "raftmq-backup.timer"
-UNITS: Final = (SERVICE, "raftmq-backup.service", BACKUP_TIMER)
+UNITS: Final = (SERVICE, "raftmq-retry.service", "raftmq-backup.service", BACKUP_TIMER)
 
 DATA: Final = "var/lib/raftmq"
 SETTINGS: Final = "etc/raftmq.env"

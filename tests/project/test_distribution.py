@@ -111,7 +111,12 @@ def test_wheel_contains_no_files_from_previous_build(checkout: Path) -> None:
     assert {f"{package}/__init__.py" for package in PACKAGES} <= {*names}
     assert not (checkout / "build").exists()  # building an older version would reuse its files
 
-    units = ("raftmq.service", "raftmq-backup.service", "raftmq-backup.timer")
+    units = (
+        "raftmq.service",
+        "raftmq-retry.service",
+        "raftmq-backup.service",
+        "raftmq-backup.timer",
+    )
     assert {
         "broker/manual/docs/operations/runbook.md",
         *(f"broker/manual/deploy/{unit}" for unit in units),

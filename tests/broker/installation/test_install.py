@@ -214,3 +214,15 @@ def test_first_installation_replaces_context_of_uninstalled_node(tmp_path):
     install(tmp_path)
     saved = contexts.read(file)
     assert HOSTS[0] in saved.urls[saved.current] and saved.urls["old"] == "raftmq://old"
+
+
+def test_upgrade_replaces_units_and_adds_new_ones(tmp_path, monkeypatch):
+    init(tmp_path, HOSTS[0])
+    with monkeypatch.context() as earlier:
+        earlier.setattr(layout, "UNITS", (layout.SERVICE, layout.BACKUP_TIMER))
+        earlier.setattr(layout, "PROGRAM", "=")  # any other contents
+        install(tmp_path, "--new")
+    assert "Keeping" not in install(tmp_path)
+    install(tmp_path, root="new")
+    units = "etc/systemd/system"
+    assert snapshot(tmp_path / "root" / units) == snapshot(tmp_path / "new" / units)

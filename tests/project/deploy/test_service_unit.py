@@ -11,6 +11,7 @@ from zoneinfo import ZoneInfo, available_timezones
 
 import pytest
 
+from broker.installation.layout import UNITS
 from tests.support.cluster import ROOT
 
 UNIT = ROOT / "deploy" / "raftmq.service"
@@ -30,7 +31,7 @@ def test_unit_meets_systemd_security_threshold() -> None:
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd")
-@pytest.mark.parametrize("name", [UNIT.name, "raftmq-backup.service", "raftmq-backup.timer"])
+@pytest.mark.parametrize("name", UNITS)
 def test_unit_passes_systemd_verify(tmp_path: Path, name: str) -> None:
     # `systemd-analyze verify` requires the executables to exist.
     for each in UNIT.parent.glob("raftmq*.*"):
