@@ -43,7 +43,7 @@ from broker.cli.dev.command import dev
 from broker.cli.dev.demo import demo
 from broker.cli.early_options import OPTIONS, move_options
 from broker.cli.environment import ENV_FILE, load_env_file, load_settings
-from broker.cli.install.command import install
+from broker.cli.install.command import install, uninstall
 from broker.cli.node.run import node
 from broker.cli.output import SENTENCE_MAX, Group
 from broker.cli.terminal import echo
@@ -63,7 +63,7 @@ SECTIONS: Final[dict[str, tuple[click.Command, ...]]] = {
     "Tasks and workers": (task, worker, schedule, deploy),
     "Queues and messages": (queue, message, publish, get, exchange, key, policy, definitions),
     "Monitoring": (status, top, doctor, warning, webhook, session, bench),
-    "Cluster operations": (init, install, node, cluster, backup, restore),
+    "Cluster operations": (init, install, uninstall, node, cluster, backup, restore),
     "Security": (user, security, secrets),
     "Locks and cache": (lock, cache),
 }

@@ -47,6 +47,7 @@ class Counters:
     snapshots_failed: int = 0
     snapshot_bytes_sent: int = 0
     snapshot_bytes_received: int = 0
+    trusted_cas: tuple[str, ...] = ()
     certificate_left_s: float | None = None
     """Seconds until the node's certificate expires, or None if it has no certificate."""
     expiring_ca: str = ""  #: see `Signs`

@@ -159,6 +159,7 @@ _NO_COUNTERS: Final = (
     "services",
     "certificate_left_s",
     "expiring_ca",
+    "trusted_cas",
     "disk_free",
     "store_free",
     "failed_jobs",

@@ -31,7 +31,7 @@ LOCAL_NAMES: Final = ("localhost", "127.0.0.1", "::1")
 
 
 class KeyPair(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A certificate and its private key, in PEM format."""
+    """A certificate and its private key, in PEM format. A CA's key is "" if it was lost."""
 
     certificate: str
     key: str
@@ -85,7 +85,7 @@ def issue_certificate(ca: KeyPair, names: Iterable[str], days: int | None = None
 def certificate_fault(pem: bytes, cas: Iterable[KeyPair], names: Iterable[str]) -> str:
     """Return why a certificate that `issue_certificate` made needs renewal, or ""."""
     certificate = x509.load_pem_x509_certificate(pem)
-    if all(certificate.issuer != load_pair(ca)[0].subject for ca in cas):
+    if all(certificate.issuer != load_certificate(ca).subject for ca in cas):
         return "its CA is no longer in the cluster file"
     if certificate.not_valid_after_utc < datetime.now(timezone.utc):
         return "it has expired"
@@ -95,8 +95,29 @@ def certificate_fault(pem: bytes, cas: Iterable[KeyPair], names: Iterable[str]) 
 
 def encode_ca_data(cas: Iterable[KeyPair]) -> str:
     """Return the value of the URL option `ca_data`."""
-    der = b"".join(load_pair(ca)[0].public_bytes(serialization.Encoding.DER) for ca in cas)
+    der = b"".join(load_certificate(ca).public_bytes(serialization.Encoding.DER) for ca in cas)
     return urlsafe_b64encode(der).decode().rstrip("=")
+
+
+def without_keys(pem: str) -> list[KeyPair]:
+    """Return the CAs in a file of certificates. Raise `ValueError` if it is invalid."""
+    found = x509.load_pem_x509_certificates(pem.encode())
+    return [KeyPair(each.public_bytes(serialization.Encoding.PEM).decode(), "") for each in found]
+
+
+def ca_name(ca: KeyPair) -> str:
+    """Return the common name of a CA from `create_ca`."""
+    return str(load_certificate(ca).subject.get_attributes_for_oid(NameOID.COMMON_NAME)[0].value)
+
+
+def load_certificate(pair: KeyPair) -> x509.Certificate:
+    """Parse a certificate, and check it against its key if it has one. Raise `ValueError`."""
+    if pair.key:
+        return load_pair(pair)[0]
+    try:
+        return x509.load_pem_x509_certificate(pair.certificate.encode())
+    except ValueError as error:
+        raise ValueError("a certificate cannot be read") from error
 
 
 def load_pair(pair: KeyPair) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from hashlib import sha256
 from itertools import combinations, count
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Final
 from urllib.parse import quote
 
 import msgspec
@@ -22,15 +22,16 @@ from broker.client.session.url import Address
 from broker.config import NODE_NAME, PORT, PORT_MAX, PORTS, is_local_host, join_address
 from broker.errors import ConfigError
 from broker.installation.atomic_files import write_file
-from broker.installation.certificates import KeyPair, create_ca, encode_ca_data, load_pair
+from broker.installation.certificates import KeyPair, create_ca, encode_ca_data, load_certificate
 from broker.installation.hosts import parse_address, parse_host
 from broker.metadata.nodes import NODES_MAX
 from broker.security.credentials import MIN_LENGTHS, generate_password
 from broker.system.text_files import as_utf_8, read_limited
 from broker.wire.access import APP_NAME
 
-FORMAT: Final = 1
-CAS_MAX: Final = 2
+FORMAT: Final = 2
+"""Format 2 allows CAs without a key. Other files are written as format 1, which 0.4.0 reads."""
+CAS_MAX: Final = 8
 PORT_RANGE: Final = range(1024, PORT_MAX - len(PORTS) + 2)
 """Valid client ports. The service has no privileges, and also uses the next two."""
 
@@ -75,7 +76,7 @@ class ClusterFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     cluster_secret: str
     admin_password: str
     app_password: str
-    cas: Annotated[tuple[KeyPair, ...], msgspec.Meta(min_length=1, max_length=CAS_MAX)]
+    cas: tuple[KeyPair, ...]
     """All are trusted, and the last one issues certificates."""
 
     def __repr__(self) -> str:
@@ -83,7 +84,7 @@ class ClusterFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
     @property
     def has_grown(self) -> bool:
-        """Whether nodes were added. The cluster then exists, even if its founders are lost."""
+        """Whether the nodes have changed. The cluster then exists, even without its founders."""
         return not all(node.founder for node in self.nodes)
 
     def application_url(self, addresses: Sequence[str] = ()) -> str:
@@ -133,6 +134,23 @@ def add_nodes(cluster: ClusterFile, addresses: Iterable[str]) -> ClusterFile:
     return replace(cluster, nodes=nodes)
 
 
+def remove_nodes(cluster: ClusterFile, names: Iterable[str]) -> ClusterFile:
+    """Return the cluster without the nodes that have these IDs or hosts. Raise `ConfigError`."""
+    removed = set()
+    for name in names:
+        spellings = {name, name.lower()}
+        found = {each for each in cluster.nodes if spellings & {each.id, each.host, each.address}}
+        if len(found) != 1:
+            known = ", ".join(map(str, cluster.nodes))
+            how_many = "more than one" if found else "no"
+            raise ConfigError(f"the cluster file has {how_many} node {name!r}; it has {known}")
+        removed |= found
+    # The remaining founders must not be able to create a second cluster without the others.
+    nodes = tuple(replace(each, founder=False) for each in cluster.nodes if each not in removed)
+    check_nodes(nodes)
+    return replace(cluster, nodes=nodes)
+
+
 def check_nodes(nodes: Sequence[NodeEntry]) -> None:
     """Raise `ConfigError` unless the nodes can form a cluster."""
     if not 1 <= len(nodes) <= NODES_MAX:
@@ -154,7 +172,8 @@ def check_nodes(nodes: Sequence[NodeEntry]) -> None:
 
 def write_cluster_file(path: Path, cluster: ClusterFile) -> None:
     """Create or replace a cluster file. Raise `ConfigError` if that fails."""
-    cluster = replace(cluster, revision=cluster.revision + 1)
+    format = 1 if all(ca.key for ca in cluster.cas) else FORMAT
+    cluster = replace(cluster, format=format, revision=cluster.revision + 1)
     encoded = msgspec.json.encode(replace(cluster, checksum=_checksum(cluster)))
     try:
         write_file(path, msgspec.json.format(encoded) + b"\n")
@@ -169,20 +188,23 @@ def read_cluster_file(path: Path) -> ClusterFile:
     except OSError as error:
         raise ConfigError(f"cannot read the cluster file {path}: {error.strerror}") from error
     try:
-        if (found := msgspec.json.decode(data, type=_Header).format) == FORMAT:
-            return _validate(msgspec.json.decode(data, type=ClusterFile))
+        if (found := msgspec.json.decode(data, type=_Header).format) in (1, FORMAT):
+            return validate(msgspec.json.decode(data, type=ClusterFile))
     except (msgspec.DecodeError, ValueError, ConfigError, RecursionError) as error:
         raise ConfigError(
             f"{path} is damaged, or is not a file from `raftmq init`: {error}"
         ) from error
-    raise ConfigError(f"{path} has format {found}, but this version reads {FORMAT}: upgrade RaftMQ")
+    raise ConfigError(
+        f"{path} has format {found}, but this version reads up to {FORMAT}: upgrade RaftMQ"
+    )
 
 
 class _Header(msgspec.Struct, frozen=True):
     format: int
 
 
-def _validate(cluster: ClusterFile) -> ClusterFile:
+def validate(cluster: ClusterFile) -> ClusterFile:
+    """Return the cluster with normalized names. Raise `ValueError` or `ConfigError`."""
     if cluster.checksum not in ("", _checksum(cluster)):
         raise ValueError(
             "its checksum does not match. Copy it again, or, if you edited it, delete the "
@@ -196,8 +218,10 @@ def _validate(cluster: ClusterFile) -> ClusterFile:
         if len(secret) < least or not secret.isprintable() or secret != secret.strip():
             raise ValueError(f"{name} must be one line of at least {least} characters")
     check_nodes(cluster.nodes)
+    if not 1 <= len(cluster.cas) <= CAS_MAX or not cluster.cas[-1].key:
+        raise ValueError(f"it must have 1 to {CAS_MAX} CAs, and the key of the last")
     for ca in cluster.cas:
-        load_pair(ca)
+        load_certificate(ca)
     return replace(cluster, aliases=tuple(map(parse_host, cluster.aliases)))
 
 

@@ -35,7 +35,9 @@ def select_ca(cluster: ClusterFile, *, new: bool) -> KeyPair:
             "the cluster file has only one CA: omit --new-ca, or see "
             "`raftmq manual kubernetes#change-the-ca`"
         )
-    return cluster.cas[-1 if new else 0]
+    if not (ca := cluster.cas[-1 if new else 0]).key:
+        raise ConfigError("the key of the old CA was lost: distribute the new CA, and add --new-ca")
+    return ca
 
 
 def write_compose_secrets(

@@ -179,7 +179,8 @@ class Plan:
             )
         node = next((each for each in nodes if each.id == id), None)
         if node is None:
-            raise ConfigError(f"the cluster file has no node {id!r}, only {known}")
+            advice = "" if self.is_first else ". If it was removed, run `raftmq uninstall`"
+            raise ConfigError(f"the cluster file has no node {id!r}, only {known}{advice}")
         if own and node not in own and not self.request.root:
             raise ConfigError(f"this machine has the address of {own[0]}, not that of {node}")
         return node

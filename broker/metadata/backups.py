@@ -7,6 +7,7 @@ so that one machine's success cannot hide another's failure.
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import Final
 
 from msgspec.structs import replace
@@ -35,13 +36,12 @@ class Backups:
         self._context = context
         self.record = BackupRecord()
 
-    def status(self, unix_ms: int) -> BackupStatus:
+    def status(self, unix_ms: int, without: Container[str] = ()) -> BackupStatus:
+        jobs = tuple(job for job in self.record.jobs if job.name not in without)
         overdue = tuple(
-            job.name
-            for job in self.record.jobs
-            if unix_ms - job.ran_ms > OVERDUE_INTERVALS * job.every_ms
+            job.name for job in jobs if unix_ms - job.ran_ms > OVERDUE_INTERVALS * job.every_ms
         )
-        return convert_struct(BackupStatus, self.record, overdue=overdue)
+        return convert_struct(BackupStatus, self.record, jobs=jobs, overdue=overdue)
 
     def finish(self, command: BackupFinish) -> None:
         now_ms = self._context.now_ms

@@ -433,6 +433,7 @@ class Node:
     def _report_expiry(self, certificates: Certificates) -> None:
         self.engine.counters.certificate_left_s = certificates.left_s
         self.engine.counters.expiring_ca = certificates.expiring_ca
+        self.engine.counters.trusted_cas = certificates.trusted_cas
 
     def _handle_sighup(self) -> None:
         if TERMINAL.has_closed():

@@ -21,6 +21,7 @@ from broker.sessions.pauses import latest_pause_changes
 from broker.sessions.service import Services
 from broker.sessions.sessions import LocalSessions
 from broker.version import __version__
+from broker.wire.backups import BackupStatus
 from broker.wire.base import convert_struct
 from broker.wire.features import Release
 from broker.wire.plans import TOPOLOGY
@@ -153,7 +154,8 @@ class StatusReporter:
             rebuilds=list(rebuilds.statuses(self._cluster).values()),
             forks=cluster.forks_seen(),
             mutes=cluster.mutes.active(cluster.unix_ms),
-            backup=cluster.backups.status(cluster.unix_ms) if has_backup_record else None,
+            backup=self._backup_status() if has_backup_record else None,
+            trusted_cas=list(cluster.counters.trusted_cas),
         )
 
         def make() -> NodeStatus:
@@ -161,6 +163,14 @@ class StatusReporter:
             return msgspec.structs.replace(status, sessions=sessions(), queues=queues(), **fields)
 
         return make
+
+    def _backup_status(self) -> BackupStatus:
+        """Leave out the jobs of removed nodes. `raftmq install` names each job after its node."""
+        cluster = self._cluster
+        gone = {
+            node.name for node in cluster.members.in_state(NodeState.LEAVING, NodeState.REMOVED)
+        }
+        return cluster.backups.status(cluster.unix_ms, without=gone)
 
     def cluster(self) -> ClusterStatus:
         """Return the cluster's members and their shards, as reported by the shard leaders."""

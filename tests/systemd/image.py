@@ -50,7 +50,7 @@ def built_image(checkout):
     check_prerequisites()
     CACHE.mkdir(mode=0o700, exist_ok=True)
     with _run_directory() as directory:
-        wheel = _build_wheel(checkout, Path(directory))
+        wheel = build_wheel(checkout, Path(directory))
         release = platform.freedesktop_os_release()["VERSION_CODENAME"]
         base = _cached("base", release + PACKAGES, lambda root: _bootstrap(release, root))
         dependencies = _cached(
@@ -106,7 +106,7 @@ def _requirements(checkout):
     return setup["options"]["install_requires"] + setup["options.extras_require"]["server"]
 
 
-def _build_wheel(checkout, directory):
+def build_wheel(checkout, directory):
     """Build from a copy, because setuptools writes to the source tree."""
     source = directory / "source"
     git = ("git", "-c", f"safe.directory={checkout}", "-C", checkout)

@@ -1,4 +1,4 @@
-"""The `raftmq init` command, which creates or extends a cluster file. It contacts no node."""
+"""The `raftmq init` command, which creates, changes or recovers a cluster file."""
 
 from __future__ import annotations
 
@@ -36,6 +36,8 @@ if TYPE_CHECKING:
 )
 @click.option("--no-resolve", is_flag=True, help="Accept hosts that this machine cannot resolve.")
 @click.option("--add", is_flag=True, help="Add the hosts or aliases to an existing file.")
+@click.option("--remove", is_flag=True, help="Remove the hosts or node IDs from an existing file.")
+@click.option("--recover", is_flag=True, help="Replace a lost file. Run it as root on a node.")
 @click.option("--show-url", is_flag=True, help="Only print the application's URL again.")
 @click.option("--add-ca", is_flag=True, help="Add a new CA to an existing file, to rotate it.")
 @click.option("--remove-old-ca", is_flag=True, help="Finish that rotation.")
@@ -56,16 +58,23 @@ def init(
 
     addresses = split_names(",".join(hosts))
     mode = _select_mode(modes, has_hosts=bool(addresses), has_aliases=bool(aliases))
-    if not mode and os.path.lexists(file):
+    if mode in ("", "recover") and os.path.lexists(file):
         raise ConfigError(
             f"{file} already exists, and has its cluster's secrets. Use --add to add nodes, "
             "--show-url to print its URL, or another --file for a new cluster"
         )
-    if mode:
-        cluster = cluster_file.add_nodes(cluster_file.read_cluster_file(file), addresses)
+    earlier: tuple[NodeEntry, ...] = ()
+    if mode == "recover":
+        from broker.cli.install.recovery import recover_cluster
+
+        earlier = (cluster := recover_cluster()).nodes
+    elif mode:
+        earlier = (cluster := cluster_file.read_cluster_file(file)).nodes
+        change = cluster_file.remove_nodes if mode == "remove" else cluster_file.add_nodes
+        cluster = change(cluster, addresses)
     else:
         cluster = cluster_file.create_cluster(file.stem, addresses)
-    added = cluster.nodes[len(cluster.nodes) - len(addresses) :]
+    added, removed = _without(cluster.nodes, earlier), _without(earlier, cluster.nodes)
     if not no_resolve:
         _check_resolvable(added)
     names = dict.fromkeys([*cluster.aliases, *map(parse_host, split_names(",".join(aliases)))])
@@ -74,7 +83,7 @@ def init(
         click.echo(cluster.application_url())
         return
     cluster_file.write_cluster_file(file, cluster)
-    echo(_next_steps(file, cluster, added, mode), err=True)
+    echo(_next_steps(file, cluster, added, removed, mode), err=True)
     echo("\nUse this secret URL, in quotes, as Celery's broker and result backend:\n", err=True)
     click.echo(cluster.application_url())
     echo(
@@ -85,12 +94,21 @@ def init(
     )
 
 
+def _without(nodes: tuple[NodeEntry, ...], others: tuple[NodeEntry, ...]) -> tuple[NodeEntry, ...]:
+    ids = {each.id for each in others}
+    return tuple(each for each in nodes if each.id not in ids)
+
+
 def _select_mode(modes: dict[str, bool], *, has_hosts: bool, has_aliases: bool) -> str:
     """Return the name of the option that works on an existing file, or "" for a new one."""
     mode, *others = [name for name, is_set in modes.items() if is_set] or [""]
     if others:
-        raise click.UsageError("use only one of --add, --show-url, --add-ca and --remove-old-ca")
-    if mode not in ("", "add"):
+        options = " and ".join(f"--{each.replace('_', '-')}" for each in (mode, *others))
+        raise click.UsageError(f"use only one of {options}")
+    if mode == "remove":
+        if has_aliases or not has_hosts:
+            raise click.UsageError("--remove takes the hosts or IDs of nodes, and no alias")
+    elif mode not in ("", "add"):
         if has_hosts or has_aliases:
             raise click.UsageError(f"--{mode.replace('_', '-')} takes no host or alias")
     elif not (has_hosts or (mode and has_aliases)):
@@ -124,18 +142,39 @@ def _rotate_ca(cluster: ClusterFile, mode: str) -> ClusterFile:
     return cluster
 
 
-def _next_steps(file: Path, cluster: ClusterFile, added: tuple[NodeEntry, ...], mode: str) -> str:
+def _next_steps(
+    file: Path,
+    cluster: ClusterFile,
+    added: tuple[NodeEntry, ...],
+    removed: tuple[NodeEntry, ...],
+    mode: str,
+) -> str:
     flag = {"": " --new", "add": "" if added else " --renew"}.get(mode, "")
     lines = [
-        f"{'Updated' if mode else 'Wrote'} {file} for cluster '{cluster.name}'.",
+        f"{'Wrote' if mode in ('', 'recover') else 'Updated'} {file} for cluster '{cluster.name}'.",
         "Keep it secret and safe, because a restore needs it.",
-        f"Copy it to {', '.join(node.host for node in added or cluster.nodes)}, and run as root:",
-        f"\n    raftmq install {quoted(file.name)}{flag}",
     ]
+    lines += [
+        f"\nGive the URL below to all applications. If {node.host} has the only backup copy "
+        "command, set that on another machine. Then run as root on any node:\n\n"
+        f"    raftmq cluster remove {node.id}\n\n"
+        f"On {node.host}, unless it is lost:\n\n    raftmq uninstall\n"
+        for node in removed
+    ]
+    hosts = ", ".join(node.host for node in added or cluster.nodes)
+    lines.append(f"Copy {'the file' if removed else 'it'} to {hosts}, and run as root:")
+    lines.append(f"\n    raftmq install {quoted(file.name)}{flag}")
     if not mode and len(added) == 1:
         lines.append("\nFor Compose or Helm, run `raftmq secrets` instead.")
     if mode == "add" and added:
         lines.append("\nThen do the same on the existing machines, to update their list of nodes.")
+        lines.append("To move a node instead, continue with `raftmq init --remove OLD_HOST`.")
+    if mode == "recover":
+        lines.append(
+            "\nThe old CA's key was lost with the file, so this one has a second CA. Nothing has "
+            "been renewed.\nAll nodes and all URLs need both CAs before you add, replace or renew "
+            "any node: install the file on every machine, and give every application this URL."
+        )
     if mode == "add_ca":
         lines.append("\nThen continue with `raftmq manual security#change-the-ca`.")
     if len(cluster.nodes) == 2:

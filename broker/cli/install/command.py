@@ -1,14 +1,17 @@
-"""The options of `raftmq install`. The work is imported late, because it needs the server."""
+"""The options of `raftmq install` and `uninstall`. Their work is imported late."""
 
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import click
 
 from broker.cli.commands.secrets import CERTIFICATE_DAYS
+from broker.cli.confirmation import dry_run_option, yes_option
 from broker.cli.node.platform_check import reject_windows
 from broker.errors import ConfigError, RaftMQError
 
@@ -67,12 +70,43 @@ def install(file: Path, dry_run: bool, **options: Any) -> None:
 
     umask = os.umask(0o022)  # the service must be able to enter the directories
     try:
-        install_node(file, Request(**options), dry_run=dry_run)
+        with _repeatable():
+            install_node(file, Request(**options), dry_run=dry_run)
+    finally:
+        os.umask(umask)
+
+
+@click.command("uninstall")
+@click.option("--delete-data", is_flag=True, help="Also delete the node's data.")
+@click.option("--delete-backups", is_flag=True, help="Also delete this machine's backups.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Do not check that the node has left its cluster, as when the whole cluster ends.",
+)
+@dry_run_option
+@yes_option
+def uninstall(**options: bool) -> None:
+    """Stop this machine's node, and delete its units, settings and secrets.
+
+    Run this as root, after `raftmq cluster remove`. It waits up to two minutes for a node that is
+    still handing over its data, and refuses to uninstall a member. The data and the backups are
+    kept unless an option deletes them, which also works afterward.
+    """
+    reject_windows()
+    from broker.cli.install.removal import uninstall_node
+
+    with _repeatable():
+        uninstall_node(**options)
+
+
+@contextmanager
+def _repeatable() -> Iterator[None]:
+    try:
+        yield
     except ConfigError:
         raise
     except (OSError, RaftMQError) as error:
         raise click.ClickException(
             f"{error}\nFix the cause, and then run this command again."
         ) from error
-    finally:
-        os.umask(umask)

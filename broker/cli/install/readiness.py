@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import socket
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
+from tempfile import NamedTemporaryFile
 from typing import Final
 
 import msgspec
@@ -14,39 +13,31 @@ from msgspec.structs import replace
 
 from broker.actions.nodes import AddNode
 from broker.cli.http_client import error_text, fetch, waiting_reason
+from broker.cli.install.members import TRUST, admin_login, connection_faults
 from broker.cli.node_requests import RESPONSE_TIMEOUT_S
 from broker.cli.progress import ProgressLine, progress_hidden
 from broker.cli.terminal import echo
 from broker.config import WILDCARDS, join_address
 from broker.errors import ConfigError
 from broker.installation import layout, systemd
+from broker.installation.certificates import ca_name
 from broker.installation.cluster_file import NodeEntry
 from broker.installation.plan import Plan
 from broker.installation.systemd import InstallationFailed
-from broker.security.credentials import read_password
 from broker.security.tls import TlsFiles
-from broker.system.futures import call_in_thread
+from broker.version import __version__
 from broker.wire.access import ADMIN_NAME, APP_NAME
-from broker.wire.status import decode_cluster
+from broker.wire.status import decode_cluster, decode_status
 
 READY_S: Final = 120.0
 POLL_S: Final = 0.5
-CONNECT_S: Final = 3.0
-_TRUST: Final = TlsFiles(ca=f"/{layout.CA}")
 REJECTED_LOGINS_MAX: Final = 6
 """A new node can be ready a moment before it has the cluster's users."""
 
 
 def listening(nodes: Sequence[NodeEntry]) -> list[NodeEntry]:
     """Return the nodes whose peer ports accept a connection."""
-
-    def accepts(node: NodeEntry) -> bool:
-        with suppress(OSError), socket.create_connection((node.host, node.peer_port), CONNECT_S):
-            return True
-        return False
-
-    probes = {node: call_in_thread(partial(accepts, node), "raftmq-probe") for node in nodes}
-    return [node for node in nodes if probes[node].result()]
+    return [node for node, fault in connection_faults(nodes).items() if not fault]
 
 
 def is_waiting(node: NodeEntry) -> bool:
@@ -58,7 +49,7 @@ def is_waiting(node: NodeEntry) -> bool:
 
 
 def _fetch_anonymously(address: str, path: str) -> tuple[int, bytes]:
-    return fetch(f"https://{address}", path, trust=_TRUST, login=("", b""))
+    return fetch(f"https://{address}", path, trust=TRUST, login=("", b""))
 
 
 def await_node(plan: Plan, *, expects_others: bool) -> None:
@@ -95,11 +86,37 @@ def await_node(plan: Plan, *, expects_others: bool) -> None:
             f"The node is ready. Try `raftmq status`, or https://{dashboard}/ as '{ADMIN_NAME}' "
             f"with the password in /{layout.ADMIN_PASSWORD}."
         )
-    running = listening(plan.others)
-    for node in (each for each in plan.others if each not in running):
+    for node, fault in connection_faults(plan.others).items():
+        if fault:
+            echo(f"{node} {fault}.")
+    if not why and (version := probe.version()) not in ("", __version__):
+        check = f"    raftmq cluster check-stop {plan.node.id} --wait 5m\n" * (len(plan.others) > 1)
         echo(
-            f"{node} does not respond on port {node.peer_port}: install it, or check the firewall."
+            f"\nThe node still runs {version}, but this package is {__version__}. To finish the "
+            f"upgrade, run this on one machine at a time:\n\n{check}    systemctl restart raftmq\n"
         )
+
+
+def check_new_ca(plan: Plan) -> None:
+    """Reject a certificate from a CA that a running node does not trust. Raise `ConfigError`."""
+    cluster = plan.cluster
+    if len(cluster.cas) == 1 or layout.CERTIFICATE not in plan.changes.files:
+        return
+    login, name = (ADMIN_NAME, cluster.admin_password.encode()), ca_name(cluster.cas[-1])
+    with NamedTemporaryFile("w") as cas:  # this machine may have no files yet
+        cas.write(cluster.shared_files()["ca.crt"])
+        cas.flush()
+        for node in listening(plan.others):
+            url, trusted = f"https://{join_address(node.host, node.http_port)}", []
+            with suppress(OSError, msgspec.DecodeError):
+                _, body = fetch(url, "/status", trust=TlsFiles(ca=cas.name), login=login)
+                trusted = decode_status(body).trusted_cas  # earlier versions do not report them
+            if trusted and name not in trusted:
+                raise ConfigError(
+                    f"{node} does not trust the cluster file's new CA yet, and would reject this "
+                    "node. First run `raftmq install` with this file, without --renew, on all "
+                    "existing machines, allow them 10 s, and give all applications the file's URL"
+                )
 
 
 class _Probe:
@@ -111,7 +128,7 @@ class _Probe:
         self._own = join_address(
             plan.own_host if host in WILDCARDS else host, plan.port("http_port")
         )
-        self._login = ADMIN_NAME, read_password(f"/{layout.ADMIN_PASSWORD}", "the admin password")
+        self._login = admin_login()
         self._rejected_logins = 0
         self._is_up = False
         self._may_be_unknown = not (plan.has_data or plan.founds)
@@ -140,10 +157,16 @@ class _Probe:
         # With three replicas, any two missing nodes can be the majority of a shard.
         return len(others) - len(listening(others)) > (1 if len(others) > 1 else 0)
 
+    def version(self) -> str:
+        """Return the running node's version, or "" if it has just stopped responding."""
+        with suppress(OSError):
+            return decode_status(self._request(self._own, "/status")).version
+        return ""
+
     def rejects_application(self) -> bool:
         login = APP_NAME, self._plan.cluster.app_password.encode()
         url = f"https://{self._own}"
-        return fetch(url, "/me", RESPONSE_TIMEOUT_S, trust=_TRUST, login=login)[0] == 401
+        return fetch(url, "/me", RESPONSE_TIMEOUT_S, trust=TRUST, login=login)[0] == 401
 
     def _register(self) -> str:
         """Add the node to the cluster unless it is a member. Return why that has failed, or ""."""
@@ -174,7 +197,7 @@ class _Probe:
     def _request(self, address: str, path: str, body: bytes | None = None) -> bytes:
         """Send a request as the admin. Raise `OSError` if a later one may succeed."""
         url = f"https://{address}"
-        code, answer = fetch(url, path, RESPONSE_TIMEOUT_S, body, trust=_TRUST, login=self._login)
+        code, answer = fetch(url, path, RESPONSE_TIMEOUT_S, body, trust=TRUST, login=self._login)
         self._rejected_logins += code in (401, 403, 429)
         if self._rejected_logins > REJECTED_LOGINS_MAX:
             which = "backup's" if self._plan.request.backup else "current"

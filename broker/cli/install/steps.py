@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from broker.cli import contexts
 from broker.cli.commands.manual import files as shipped_files
 from broker.cli.dev.local_cluster import port_is_free
-from broker.cli.install.readiness import await_node, is_waiting, listening
+from broker.cli.install.readiness import await_node, check_new_ca, is_waiting, listening
 from broker.cli.install.restore import plan_restore, restore_data
 from broker.cli.settings.env_file import COPY_COMMAND
 from broker.cli.terminal import echo
@@ -40,6 +40,7 @@ def install_node(file: Path, request: Request, *, dry_run: bool) -> None:
         if is_live:
             systemd.check_program(program)
             _check_ports(plan)
+            check_new_ca(plan)
             if not (backup or plan.founds or plan.has_data):
                 _check_cluster_exists(plan)
         saved = None if dry_run else contexts.read(_contexts_path(plan))
@@ -98,7 +99,7 @@ def _check_cluster_exists(plan: Plan) -> None:
         why += ". This node has run before, so check that its volume is mounted"
         new = "see `raftmq manual installation#uninstall-a-node`"
     elif plan.cluster.has_grown:
-        new = "use --new with a new file from `raftmq init`, because this one has added nodes"
+        new = "use --new with a new file from `raftmq init`, because this one's cluster existed"
     else:
         new = "add --new"
     raise ConfigError(

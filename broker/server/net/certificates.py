@@ -15,7 +15,7 @@ import ssl
 import time
 from collections.abc import Callable
 from datetime import datetime, timezone
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from broker.config import Config, split_address
 from broker.errors import ConfigError, ResourceUnusable
@@ -112,6 +112,15 @@ class Certificates:
                 raise ConfigError(f"{host}, {how}, is not a valid host name") from error
         self._server, self._peer = server, peer
         self._ends, self.expiring_ca = expiry
+        subjects: list[Any] = [ca["subject"] for ca in peer.get_ca_certs() if self._trust.ca]
+        #: the common names of the CAs in `--tls-ca`
+        self.trusted_cas = tuple(
+            name
+            for parts in subjects
+            for part in parts
+            for key, name in part
+            if key == "commonName"
+        )
 
 
 _OWN_CERTIFICATE_ERRORS: Final = {

@@ -6,14 +6,16 @@ from urllib.parse import urlsplit
 
 import click
 import pytest
+from msgspec.structs import replace
 
 from broker.client.session.url import parse_url
 from broker.errors import ConfigError
 from broker.installation import hosts
-from broker.installation.certificates import create_ca
-from broker.installation.cluster_file import read_cluster_file
+from broker.installation.certificates import create_ca, without_keys
+from broker.installation.cluster_file import read_cluster_file, write_cluster_file
+from broker.installation.containers import select_ca
 from broker.system.host_names import Resolver
-from tests.broker.installation.commands import HOSTS, init, snapshot
+from tests.broker.installation.commands import HOSTS, init, invoke, snapshot
 from tests.support.commands import raftmq
 
 
@@ -64,6 +66,39 @@ def test_invalid_init_writes_nothing(tmp_path, words, error):
     with pytest.raises((ConfigError, click.UsageError), match=error):
         init(tmp_path, "--no-resolve", *words)
     assert not snapshot(tmp_path)
+
+
+def test_removing_a_node_prints_the_remaining_commands_and_forbids_founding(tmp_path):
+    before = init(tmp_path, *HOSTS)
+    for words, error in ((["n4"], "no node 'n4'"), (HOSTS, "1 to 64"), ([], "takes the hosts")):
+        with pytest.raises((ConfigError, click.UsageError), match=error):
+            init(tmp_path, "--remove", *words)
+    assert read_cluster_file(tmp_path / "raftmq.cluster") == before
+    output = invoke("init", "--file", tmp_path / "raftmq.cluster", "--remove", HOSTS[1])
+    commands = [line.strip() for line in output.splitlines() if line.startswith("    ")]
+    assert commands == [
+        "raftmq cluster remove n2",
+        "raftmq uninstall",
+        "raftmq install raftmq.cluster",
+    ]
+    cluster = read_cluster_file(tmp_path / "raftmq.cluster")
+    assert [node.id for node in cluster.nodes] == ["n1", "n3"] and cluster.has_grown
+    assert (cluster.format, cluster.revision) == (1, before.revision + 1)
+
+
+def test_file_has_format_2_only_while_a_ca_lacks_its_key(tmp_path):
+    cluster, file = init(tmp_path, *HOSTS), tmp_path / "raftmq.cluster"
+    lost = without_keys(cluster.cas[0].certificate)
+    write_cluster_file(file, replace(cluster, cas=tuple(lost)))
+    with pytest.raises(ConfigError, match="the key of the last"):
+        read_cluster_file(file)
+    write_cluster_file(file, replace(cluster, cas=(*lost, create_ca())))
+    recovered = read_cluster_file(file)
+    assert recovered.format == 2
+    assert recovered.shared_files()["ca.crt"].startswith(cluster.shared_files()["ca.crt"])
+    with pytest.raises(ConfigError, match="add --new-ca"):
+        select_ca(recovered, new=False)
+    assert init(tmp_path, "--remove-old-ca").format == 1
 
 
 def test_init_rejects_unknown_host(tmp_path, monkeypatch):
@@ -122,7 +157,7 @@ def test_format_1_is_read_with_its_checksum_or_after_an_edit(tmp_path):
     del values["checksum"]
     assert read(nodes=[{"id": "n1", "host": "b"}]).nodes[0].address == "b:7650"
     for changes, error in (
-        ({"format": 2}, "upgrade RaftMQ"),
+        ({"format": 3}, "upgrade RaftMQ"),
         ({"name": "a\nRAFTMQ_PORT=1"}, "not a valid name"),
         ({"app_password": "short"}, "at least 8"),
         ({"cas": [{"certificate": ca.certificate, "key": create_ca().key}]}, "does not match"),

@@ -1,0 +1,123 @@
+"""The steps of `raftmq uninstall`. Every check comes before the first change.
+
+The settings are deleted after the data, and the record last. A second run after an interruption
+therefore still finds both, and needs no check once the node has no settings to start with.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from broker.cli import contexts
+from broker.cli.confirmation import confirm
+from broker.cli.install.members import http_addresses, read_members
+from broker.cli.progress import ProgressLine
+from broker.cli.terminal import echo
+from broker.config import variable
+from broker.errors import ConfigError
+from broker.installation import layout, systemd
+from broker.installation.atomic_files import is_root
+from broker.installation.changes import Changes, Record, read_record
+
+LEAVING_S: Final = 120.0
+BACKUPS: Final = Path("/var/lib/raftmq-backup")
+_ROOT: Final = Path("/")
+_UNITS: Final = [f"etc/systemd/system/{name}" for name in layout.UNITS]
+_FILES: Final = (
+    *(layout.SETTINGS, *_UNITS, layout.SYSUSERS, layout.TMPFILES, *layout.PRIVATE_FILES),
+    *(layout.CA, layout.CERTIFICATE, layout.FIRST_START, layout.RECORD),
+)
+
+
+def uninstall_node(
+    *, delete_data: bool, delete_backups: bool, force: bool, dry_run: bool, yes: bool
+) -> None:
+    """Uninstall the node. Raise `ConfigError` if a check fails."""
+    if not (is_root() and os.path.isdir("/run/systemd/system")):
+        raise ConfigError("run this as root, on a machine that `raftmq install` has set up")
+    with systemd.installation_lock():
+        record = read_record(_ROOT)
+        if record is None and any((_ROOT / name).exists() for name in (layout.SETTINGS, *_UNITS)):
+            raise ConfigError("`raftmq install` has not set up this node, so remove it by hand")
+        settings = Changes(_ROOT, record).read_settings(layout.SETTINGS) if record else {}
+        if record is not None and settings and not force:
+            _check_removed(record.node, http_addresses(settings))
+        data = Path(settings.get(variable("data_dir")) or f"/{layout.DATA}")
+        stored = {data: delete_data, BACKUPS: delete_backups}
+        stored = {path: is_deleted for path, is_deleted in stored.items() if _entries(path)}
+        emptied = [path for path, is_deleted in stored.items() if is_deleted]
+        files = [_ROOT / name for name in _FILES if record and (_ROOT / name).exists()]
+        listed = ", ".join(map(str, [*files, *(f"everything in {path}" for path in emptied)]))
+        if dry_run or not listed:
+            echo(f"Would delete {listed}." if listed else "No node is installed here.")
+        else:
+            confirm(f"Delete {listed}?", yes=yes, alone=not (emptied or force))
+            _delete(record, emptied, files)
+            echo(f"Deleted {listed}.")
+        for path in stored.keys() - emptied:
+            option = "--delete-backups" if path == BACKUPS else "--delete-data"
+            echo(f"Keeping {path}, which has task data and password hashes; {option} deletes it.")
+        if not dry_run and (others := _entries(_ROOT / layout.DIRECTORY)):
+            echo(f"Keeping your own {', '.join(map(str, others))}.")
+
+
+def _check_removed(node: str, addresses: list[str]) -> None:
+    deadline, anyway = time.monotonic() + LEAVING_S, "To end the whole cluster, add --force"
+    with ProgressLine() as say:
+        while True:
+            try:
+                states = {each.node: each.state for each in read_members(addresses).nodes}
+            except ConfigError as error:
+                raise ConfigError(
+                    f"cannot check that {node} has been removed: {error}. {anyway}"
+                ) from error
+            if (state := states.get(node, "removed")) == "removed":
+                return
+            if state != "leaving":
+                raise ConfigError(
+                    f"{node} is still part of its cluster: run `raftmq cluster remove {node}` "
+                    f"first. {anyway}"
+                )
+            if time.monotonic() > deadline:
+                raise ConfigError(
+                    f"{node} is still handing over its data: run this again once `raftmq cluster "
+                    "members` shows it as removed"
+                )
+            say(f"waiting for {node} to hand over its data")
+            time.sleep(1)
+
+
+def _delete(record: Record | None, emptied: list[Path], files: list[Path]) -> None:
+    for unit in reversed(layout.UNITS):
+        if (_ROOT / "etc/systemd/system" / unit).exists():
+            systemd.run("systemctl", "disable", "--now", unit)
+    for entry in (each for path in emptied for each in _entries(path)):  # it may be a mount point
+        if entry.is_dir() and not entry.is_symlink():
+            shutil.rmtree(entry)
+        else:
+            entry.unlink()
+    if record is None:
+        return
+    path = Path(os.path.expanduser("~root"), ".config", "raftmq", "contexts.json")
+    saved = contexts.read(path)
+    if record.context and saved.urls.get(record.cluster) == record.context:
+        del saved.urls[record.cluster]
+        saved.current = saved.current if saved.current in saved.urls else ""
+        contexts.write(saved, path)
+    for file in files:
+        if file == _ROOT / layout.RECORD:
+            systemd.run("systemctl", "daemon-reload")
+        file.unlink()
+    for directory in (layout.STATE, layout.DIRECTORY):
+        with suppress(OSError):  # it has the operator's own files
+            (_ROOT / directory).rmdir()
+
+
+def _entries(directory: Path) -> list[Path]:
+    found = sorted(directory.iterdir()) if directory.is_dir() else []
+    return [each for each in found if each.name != "lost+found"]
