@@ -492,5 +492,5 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A regular backup of {{ $labels.job }} has failed or is overdue.
-          advice: Check the backup job's log and settings, and run the job again. If you removed the job, its machine or its copy command on purpose, run `raftmq cluster unwatch-backups`, with `--job NAME` for a named job.
+          advice: Check the backup job's log and settings, and run the job again. If you removed the job or its copy command on purpose, run `raftmq cluster unwatch-backups`, with `--job NAME` for a named job.
           runbook: docs/operations/runbook.md#a-backup-failed-or-is-overdue

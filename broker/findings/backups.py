@@ -9,9 +9,9 @@ from broker.wire.status import duration_text, timestamp_text
 
 @rule(
     "operations/runbook.md#a-backup-failed-or-is-overdue",
-    "Check the backup job's log and settings, and run the job again. If you removed the job, its "
-    "machine or its copy command on purpose, run `raftmq cluster unwatch-backups`, with "
-    "`--job NAME` for a named job.",
+    "Check the backup job's log and settings, and run the job again. If you removed the job or "
+    "its copy command on purpose, run `raftmq cluster unwatch-backups`, with `--job NAME` for a "
+    "named job.",
     "RaftMQBackupMissed",
     "max by (job) (raftmq_backup_missed)",
     "== 1",

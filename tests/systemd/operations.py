@@ -7,6 +7,7 @@ from tests.systemd.machines import poll
 
 FILE = "raftmq.cluster"
 INSTALL = f"raftmq install {FILE}"
+OWN_FILES = ("/var/lib/raftmq", "/var/lib/systemd/timers", "/tmp/systemd-", "/var/tmp/systemd-")
 
 
 def copy_file(source, *machines, name=FILE):
@@ -79,10 +80,14 @@ def file_tree(machine):
 
 def assert_rejected(machine, command, *phrases):
     """Check that a command fails with a message that has these phrases, and changes no file."""
-    before = file_tree(machine)
+    before, node = file_tree(machine), unit_property(machine, "raftmq", "MainPID")
     done = machine.attempt(command)
     print(f"{machine.name}# {command}\n{done.stdout}{done.stderr}")
     assert done.returncode in (1, 2) and "Traceback" not in done.stderr
     assert [phrase for phrase in phrases if phrase not in done.stderr] == []
-    assert file_tree(machine) ^ before == set()
+    changed = file_tree(machine) ^ before
+    if node not in ("", "0"):  # a running node and its backup job write their own files
+        assert unit_property(machine, "raftmq", "MainPID") == node
+        changed = {line for line in changed if not line.startswith(OWN_FILES)}
+    assert changed == set()
     return done.stderr

@@ -60,6 +60,12 @@ def test_node_moves_to_new_machine_under_load(network):
     assert_rejected(c, "raftmq uninstall", "still part of its cluster", "raftmq cluster remove n3")
     assert_rejected(client, "raftmq init --remove e", "no node 'e'")
 
+    # Removing a node only from the file frees its ID there, but not in the cluster.
+    client.run(f"cp {FILE} saved; raftmq init --remove c")
+    init(client, d, options="--add")
+    assert_rejected(d, INSTALL, "n3 is still running on c")
+    client.run(f"mv saved {FILE}")
+
     init(client, d, options="--add")
     install(d)
     remove, uninstall, update = printed_commands(client.run("raftmq init --remove c 2>&1"))
@@ -166,7 +172,7 @@ def test_cluster_of_previous_release_upgrades_by_printed_steps(network, tmp_path
     for node in nodes:
         install_package(node, new)
         output = install(node)
-        assert f"still runs 0.4.0, but this package is {__version__}" in output
+        assert f"still runs 0.4.0, but this package is {__version__.partition('+')[0]}" in output
         node.run("\n".join(printed_commands(output)))
         wait_until_ready(node)
         assert "still runs" not in install(node)

@@ -81,5 +81,5 @@ def _blocked_snap(command: str, search_path: str) -> str:
             for word in re.findall(r"[\w/.+-]+", command):
                 found = shutil.which(word, path=os.pathsep.join((search_path, *_SNAPS)))
                 if found and Path(found).resolve().name == "snap":  # snapd's launcher
-                    return found
+                    return str(found)
     return ""

@@ -26,6 +26,11 @@ CONNECT_S: Final = 3.0
 TRUST: Final = TlsFiles(ca=f"/{layout.CA}")
 
 
+def listening(nodes: Sequence[NodeEntry]) -> list[NodeEntry]:
+    """Return the nodes whose peer ports accept a connection."""
+    return [node for node, fault in connection_faults(nodes).items() if not fault]
+
+
 def connection_faults(nodes: Sequence[NodeEntry]) -> dict[NodeEntry, str]:
     """Return for each node why its peer port accepts no connection, or ""."""
     probes = {node: call_in_thread(partial(_try, node), "raftmq-probe") for node in nodes}

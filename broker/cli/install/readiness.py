@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
 from contextlib import suppress
-from tempfile import NamedTemporaryFile
 from typing import Final
 
 import msgspec
@@ -13,18 +11,16 @@ from msgspec.structs import replace
 
 from broker.actions.nodes import AddNode
 from broker.cli.http_client import error_text, fetch, waiting_reason
-from broker.cli.install.members import TRUST, admin_login, connection_faults
+from broker.cli.install.members import TRUST, admin_login, connection_faults, listening
 from broker.cli.node_requests import RESPONSE_TIMEOUT_S
 from broker.cli.progress import ProgressLine, progress_hidden
 from broker.cli.terminal import echo
 from broker.config import WILDCARDS, join_address
 from broker.errors import ConfigError
 from broker.installation import layout, systemd
-from broker.installation.certificates import ca_name
 from broker.installation.cluster_file import NodeEntry
 from broker.installation.plan import Plan
 from broker.installation.systemd import InstallationFailed
-from broker.security.tls import TlsFiles
 from broker.version import __version__
 from broker.wire.access import ADMIN_NAME, APP_NAME
 from broker.wire.status import decode_cluster, decode_status
@@ -33,11 +29,6 @@ READY_S: Final = 120.0
 POLL_S: Final = 0.5
 REJECTED_LOGINS_MAX: Final = 6
 """A new node can be ready a moment before it has the cluster's users."""
-
-
-def listening(nodes: Sequence[NodeEntry]) -> list[NodeEntry]:
-    """Return the nodes whose peer ports accept a connection."""
-    return [node for node, fault in connection_faults(nodes).items() if not fault]
 
 
 def is_waiting(node: NodeEntry) -> bool:
@@ -90,33 +81,11 @@ def await_node(plan: Plan, *, expects_others: bool) -> None:
         if fault:
             echo(f"{node} {fault}.")
     if not why and (version := probe.version()) not in ("", __version__):
-        check = f"    raftmq cluster check-stop {plan.node.id} --wait 5m\n" * (len(plan.others) > 1)
+        check = f"raftmq cluster check-stop {plan.node.id} --wait 5m && " * (len(plan.others) > 1)
         echo(
             f"\nThe node still runs {version}, but this package is {__version__}. To finish the "
-            f"upgrade, run this on one machine at a time:\n\n{check}    systemctl restart raftmq\n"
+            f"upgrade, run this on one machine at a time:\n\n    {check}systemctl restart raftmq\n"
         )
-
-
-def check_new_ca(plan: Plan) -> None:
-    """Reject a certificate from a CA that a running node does not trust. Raise `ConfigError`."""
-    cluster = plan.cluster
-    if len(cluster.cas) == 1 or layout.CERTIFICATE not in plan.changes.files:
-        return
-    login, name = (ADMIN_NAME, cluster.admin_password.encode()), ca_name(cluster.cas[-1])
-    with NamedTemporaryFile("w") as cas:  # this machine may have no files yet
-        cas.write(cluster.shared_files()["ca.crt"])
-        cas.flush()
-        for node in listening(plan.others):
-            url, trusted = f"https://{join_address(node.host, node.http_port)}", []
-            with suppress(OSError, msgspec.DecodeError):
-                _, body = fetch(url, "/status", trust=TlsFiles(ca=cas.name), login=login)
-                trusted = decode_status(body).trusted_cas  # earlier versions do not report them
-            if trusted and name not in trusted:
-                raise ConfigError(
-                    f"{node} does not trust the cluster file's new CA yet, and would reject this "
-                    "node. First run `raftmq install` with this file, without --renew, on all "
-                    "existing machines, allow them 10 s, and give all applications the file's URL"
-                )
 
 
 class _Probe:

@@ -43,7 +43,10 @@ def uninstall_node(
     with systemd.installation_lock():
         record = read_record(_ROOT)
         if record is None and any((_ROOT / name).exists() for name in (layout.SETTINGS, *_UNITS)):
-            raise ConfigError("`raftmq install` has not set up this node, so remove it by hand")
+            raise ConfigError(
+                "`raftmq install` has not set up this node, so remove it by hand: see "
+                "`raftmq manual installation#uninstall-a-node`"
+            )
         settings = Changes(_ROOT, record).read_settings(layout.SETTINGS) if record else {}
         if record is not None and settings and not force:
             _check_removed(record.node, http_addresses(settings))

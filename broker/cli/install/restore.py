@@ -18,7 +18,7 @@ from broker.actions.shell_words import quoted
 from broker.backup.create import verify_backup
 from broker.backup.file_format import Backup
 from broker.cli.commands.restore import CLUSTER_ID_BYTES, PAUSED_SUFFIX
-from broker.cli.install.readiness import listening
+from broker.cli.install.members import listening
 from broker.cli.progress import ProgressLine
 from broker.cli.terminal import echo
 from broker.config import Config, variable

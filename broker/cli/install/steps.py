@@ -12,7 +12,9 @@ from msgspec.structs import replace
 from broker.cli import contexts
 from broker.cli.commands.manual import files as shipped_files
 from broker.cli.dev.local_cluster import port_is_free
-from broker.cli.install.readiness import await_node, check_new_ca, is_waiting, listening
+from broker.cli.install.members import listening
+from broker.cli.install.peer_checks import check_peers
+from broker.cli.install.readiness import await_node, is_waiting
 from broker.cli.install.restore import plan_restore, restore_data
 from broker.cli.settings.env_file import COPY_COMMAND
 from broker.cli.terminal import echo
@@ -40,7 +42,7 @@ def install_node(file: Path, request: Request, *, dry_run: bool) -> None:
         if is_live:
             systemd.check_program(program)
             _check_ports(plan)
-            check_new_ca(plan)
+            check_peers(plan)
             if not (backup or plan.founds or plan.has_data):
                 _check_cluster_exists(plan)
         saved = None if dry_run else contexts.read(_contexts_path(plan))
