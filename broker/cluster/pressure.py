@@ -161,7 +161,7 @@ class Pressure:
         self.aside_text = ""  #: why this node stands aside, and until when
         self.outvoted: set[str] = set()  #: this node's scarce resources that the cluster ignores
         self.ignored_ms: dict[str, int] = {}  #: node -> when its shortage was last ignored
-        self.stored_bytes = 0  #: the part of the data file that counts as used; a rebuild frees it
+        self.stored_bytes = 0  #: the used part of the data file, which a rebuild would free
         self.is_disk_critical = False  #: see `Cluster.is_disk_critical`
         self.usage: list[Usage] = []  #: space used in this node's replicas, largest first
         self.admitted = 0  #: total bytes that this node's clients have sent to shards

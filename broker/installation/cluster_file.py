@@ -10,7 +10,7 @@ import re
 import secrets
 from collections.abc import Iterable, Sequence
 from hashlib import sha256
-from itertools import combinations, count
+from itertools import combinations
 from pathlib import Path
 from typing import Final
 from urllib.parse import quote
@@ -30,7 +30,9 @@ from broker.system.text_files import as_utf_8, read_limited
 from broker.wire.access import APP_NAME
 
 FORMAT: Final = 2
-"""Format 2 allows CAs without a key. Other files are written as format 1, which 0.4.0 reads."""
+"""Format 2 adds removed nodes and CAs without a key. A file that has neither is written as
+format 1, which 0.4.0 reads.
+"""
 CAS_MAX: Final = 8
 PORT_RANGE: Final = range(1024, PORT_MAX - len(PORTS) + 2)
 """Valid client ports. The service has no privileges, and also uses the next two."""
@@ -78,6 +80,8 @@ class ClusterFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     app_password: str
     cas: tuple[KeyPair, ...]
     """All are trusted, and the last one issues certificates."""
+    removed: tuple[NodeEntry, ...] | msgspec.UnsetType = msgspec.UNSET
+    """Former nodes, whose IDs only the same address gets again."""
 
     def __repr__(self) -> str:
         return f"<cluster file of {self.name}>"
@@ -86,6 +90,11 @@ class ClusterFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     def has_grown(self) -> bool:
         """Whether the nodes have changed. The cluster then exists, even without its founders."""
         return not all(node.founder for node in self.nodes)
+
+    @property
+    def has_all_keys(self) -> bool:
+        """Whether no CA's key was lost with an earlier file."""
+        return all(ca.key for ca in self.cas)
 
     def application_url(self, addresses: Sequence[str] = ()) -> str:
         """Return the URL with the application's login. `addresses` replace those of the nodes."""
@@ -124,31 +133,44 @@ def create_cluster(label: str, addresses: Iterable[str]) -> ClusterFile:
 
 def add_nodes(cluster: ClusterFile, addresses: Iterable[str]) -> ClusterFile:
     """Return the cluster with a node for each HOST or HOST:PORT. Raise `ConfigError`."""
-    numbers = [int(node.id[1:]) for node in cluster.nodes if re.fullmatch(r"n\d+", node.id)]
-    added = (
-        NodeEntry(f"n{number}", *parse_address(address), founder=not cluster.nodes)
-        for number, address in zip(count(max(numbers, default=0) + 1), addresses)
-    )
-    nodes = (*cluster.nodes, *added)
+    nodes, removed = list(cluster.nodes), list(cluster.removed or ())
+    for address in addresses:
+        number = max(map(_number, (*nodes, *removed)), default=0) + 1
+        node = NodeEntry(f"n{number}", *parse_address(address), founder=not cluster.nodes)
+        if former := next((each for each in removed if each.address == node.address), None):
+            removed.remove(node := former)
+        nodes.append(node)
+    return with_nodes(cluster, nodes, removed)
+
+
+def with_nodes(
+    cluster: ClusterFile, nodes: Sequence[NodeEntry], removed: Iterable[NodeEntry]
+) -> ClusterFile:
+    """Return the cluster with these nodes, and the removed ones with the highest numbers."""
     check_nodes(nodes)
-    return replace(cluster, nodes=nodes)
+    former = tuple(sorted(removed, key=_number)[-NODES_MAX:])
+    return replace(cluster, nodes=tuple(nodes), removed=former or msgspec.UNSET)
+
+
+def _number(node: NodeEntry) -> int:
+    return int(node.id[1:]) if re.fullmatch(r"n\d+", node.id) else 0
 
 
 def remove_nodes(cluster: ClusterFile, names: Iterable[str]) -> ClusterFile:
     """Return the cluster without the nodes that have these IDs or hosts. Raise `ConfigError`."""
-    removed = set()
-    for name in names:
+    # The remaining founders must not be able to create a second cluster without the others.
+    nodes = [replace(each, founder=False) for each in cluster.nodes]
+    removed = list(cluster.removed or ())
+    for name in dict.fromkeys(names):
         spellings = {name, name.lower()}
-        found = {each for each in cluster.nodes if spellings & {each.id, each.host, each.address}}
+        found = [each for each in nodes if spellings & {each.id, each.host, each.address}]
         if len(found) != 1:
-            known = ", ".join(map(str, cluster.nodes))
+            known = ", ".join(map(str, nodes))
             how_many = "more than one" if found else "no"
             raise ConfigError(f"the cluster file has {how_many} node {name!r}; it has {known}")
-        removed |= found
-    # The remaining founders must not be able to create a second cluster without the others.
-    nodes = tuple(replace(each, founder=False) for each in cluster.nodes if each not in removed)
-    check_nodes(nodes)
-    return replace(cluster, nodes=nodes)
+        nodes.remove(found[0])
+        removed += found
+    return with_nodes(cluster, nodes, removed)
 
 
 def check_nodes(nodes: Sequence[NodeEntry]) -> None:
@@ -172,7 +194,7 @@ def check_nodes(nodes: Sequence[NodeEntry]) -> None:
 
 def write_cluster_file(path: Path, cluster: ClusterFile) -> None:
     """Create or replace a cluster file. Raise `ConfigError` if that fails."""
-    format = 1 if all(ca.key for ca in cluster.cas) else FORMAT
+    format = 1 if cluster.has_all_keys and not cluster.removed else FORMAT
     cluster = replace(cluster, format=format, revision=cluster.revision + 1)
     encoded = msgspec.json.encode(replace(cluster, checksum=_checksum(cluster)))
     try:

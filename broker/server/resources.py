@@ -158,6 +158,7 @@ class ResourceMonitor:
             counters.disk_free = None
             return []
         file = self._store.file_usage()
+        self._engine.pressure.stored_bytes = file.size - file.free
         growth = {STORE: (config.store_bytes_max, config.store_bytes_max - file.size)}
         if disk.f_blocks:
             growth[DISK] = disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize
@@ -169,7 +170,6 @@ class ResourceMonitor:
         # Small writes fit into any gap and are enough to drain most backlogs.
         usable = max(usable, min(file.free, max(reserves.values()) // 4))
         unbacked = self._unbacked_bytes(usable, growth[DISK][1]) if DISK in growth else 0
-        self._engine.pressure.stored_bytes = file.size - file.free + unbacked
         foreign = max(0, (disk.f_blocks - disk.f_bavail) * disk.f_frsize - file.size)
         return [
             Gauge(

@@ -60,12 +60,6 @@ def test_node_moves_to_new_machine_under_load(network):
     assert_rejected(c, "raftmq uninstall", "still part of its cluster", "raftmq cluster remove n3")
     assert_rejected(client, "raftmq init --remove e", "no node 'e'")
 
-    # Removing a node only from the file frees its ID there, but not in the cluster.
-    client.run(f"cp {FILE} saved; raftmq init --remove c")
-    init(client, d, options="--add")
-    assert_rejected(d, INSTALL, "n3 is still running on c")
-    client.run(f"mv saved {FILE}")
-
     init(client, d, options="--add")
     install(d)
     remove, uninstall, update = printed_commands(client.run("raftmq init --remove c 2>&1"))
@@ -84,9 +78,14 @@ def test_node_moves_to_new_machine_under_load(network):
     assert c.run("systemctl list-units --all --no-legend --state=active,failed 'raftmq*'") == ""
     assert "raftmq-" not in c.run("raftmq context list")
 
+    client.run(f"cp {FILE} saved")
+    init(client, c, options="--add")
+    assert_rejected(c, INSTALL, "from before its removal", "--delete-data")
+    client.run(f"mv saved {FILE}")
+
     a.crash()
     poll(lambda: query(b, "status").get("failures_tolerated") == 0, "the crash to be noticed")
-    assert_rejected(b, "raftmq cluster remove n4 --yes --dry-run && raftmq cluster remove n4 --yes")
+    assert_rejected(b, "raftmq cluster remove n4 --yes", "majority")
     application = Application(client, client.run("raftmq init --show-url"))
     assert application.result(application.send()) == "42"
 
@@ -94,7 +93,7 @@ def test_node_moves_to_new_machine_under_load(network):
 def test_uninstalled_machine_can_be_installed_again(network):
     [a] = network.boot("a")
     create_cluster(a, a)
-    a.run("systemctl start raftmq-backup; touch /etc/raftmq/own.pem")
+    a.run("systemctl start raftmq-backup; echo own > /etc/raftmq/tls.crt")
     assert_rejected(a, "raftmq uninstall", "--force")
     assert_rejected(a, "raftmq uninstall --force", "--yes")
     assert "/etc/raftmq/admin.password" in a.run("raftmq uninstall --force --dry-run")
@@ -102,15 +101,24 @@ def test_uninstalled_machine_can_be_installed_again(network):
     a.run("mount --bind /etc/raftmq/ca.crt /etc/raftmq/ca.crt")
     assert "run this command again" in a.attempt("raftmq uninstall --force --yes").stderr
     a.run("umount /etc/raftmq/ca.crt")
-    assert "Keeping your own /etc/raftmq/own.pem" in a.run("raftmq uninstall")
-    a.run(f"rm {FILE} /etc/raftmq/own.pem")
+    assert "Keeping your own /etc/raftmq/tls.crt" in a.run("raftmq uninstall")
+    a.run(f"rm {FILE} /etc/raftmq/tls.crt")
     url = init(a, a)
     assert_rejected(a, f"{INSTALL} --new", "already has the data")
+    locked = "flock /var/lib/raftmq/node.lock raftmq uninstall --delete-data --yes"
+    assert_rejected(a, locked, "locked by another process")
     a.run("raftmq uninstall --delete-data --yes")
     assert backups(a)
     install(a, "--new")
     application = Application(a, url)
     application.assert_runs(application.send())
+
+
+def test_running_node_is_adopted_after_losing_its_record(network):
+    a, b = network.boot("a", "b")
+    create_cluster(a, a, b)
+    a.run("rm /etc/raftmq/installed.json")
+    assert "The node is ready" in install(a)
 
 
 def test_cluster_whose_file_is_lost_gets_another_and_adds_a_node(network):

@@ -154,10 +154,13 @@ def _next_steps(
         f"{'Wrote' if mode in ('', 'recover') else 'Updated'} {file} for cluster '{cluster.name}'.",
         "Keep it secret and safe, because a restore needs it.",
     ]
+    if removed:
+        lines.append(
+            "\nGive the URL below to all applications. If a removed machine has the only backup "
+            "copy command, set that on another. Then follow these steps in order."
+        )
     lines += [
-        f"\nGive the URL below to all applications. If {node.host} has the only backup copy "
-        "command, set that on another machine. Then run as root on any node:\n\n"
-        f"    raftmq cluster remove {node.id}\n\n"
+        f"\nAs root on any node:\n\n    raftmq cluster remove {node.id}\n\n"
         f"On {node.host}, unless it is lost:\n\n    raftmq uninstall\n"
         for node in removed
     ]
@@ -168,7 +171,8 @@ def _next_steps(
         lines.append("\nFor Compose or Helm, run `raftmq secrets` instead.")
     if mode == "add" and added:
         lines.append("\nThen do the same on the existing machines, to update their list of nodes.")
-        lines.append("To move a node instead, continue with `raftmq init --remove OLD_HOST`.")
+        if len(cluster.nodes) - len(added) > 1:  # `uninstall` needs another node in its list
+            lines.append("To move a node instead, continue with `raftmq init --remove OLD_HOST`.")
     if mode == "recover":
         lines.append(
             "\nThe old CA's key was lost with the file, so this one has a second CA. Nothing has "

@@ -14,6 +14,7 @@ from broker.cli.commands.secrets import CERTIFICATE_DAYS
 from broker.cli.confirmation import dry_run_option, yes_option
 from broker.cli.node.platform_check import reject_windows
 from broker.errors import ConfigError, RaftMQError
+from raftlog.store_errors import StoreError
 
 
 @click.command("install")
@@ -106,7 +107,7 @@ def _repeatable() -> Iterator[None]:
         yield
     except ConfigError:
         raise
-    except (OSError, RaftMQError) as error:
+    except (OSError, RaftMQError, StoreError) as error:
         raise click.ClickException(
             f"{error}\nFix the cause, and then run this command again."
         ) from error

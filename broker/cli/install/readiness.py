@@ -83,8 +83,8 @@ def await_node(plan: Plan, *, expects_others: bool) -> None:
     if not why and (version := probe.version()) not in ("", __version__):
         check = f"raftmq cluster check-stop {plan.node.id} --wait 5m && " * (len(plan.others) > 1)
         echo(
-            f"\nThe node still runs {version}, but this package is {__version__}. To finish the "
-            f"upgrade, run this on one machine at a time:\n\n    {check}systemctl restart raftmq\n"
+            f"\nThe node still runs {version}, but this package is {__version__}. To switch to "
+            f"it, run this on one machine at a time:\n\n    {check}systemctl restart raftmq\n"
         )
 
 

@@ -18,7 +18,7 @@ from broker.installation import layout
 from broker.installation.atomic_files import is_root
 from broker.installation.certificates import create_ca, without_keys
 from broker.installation.changes import Changes, read_record
-from broker.installation.cluster_file import FORMAT, ClusterFile, NodeEntry, validate
+from broker.installation.cluster_file import FORMAT, ClusterFile, NodeEntry, validate, with_nodes
 from broker.wire.access import APP_NAME
 
 REVISION_LEAD: Final = 1000
@@ -34,8 +34,12 @@ def recover_cluster() -> ClusterFile:
     installed = Changes(Path("/"), record)
     settings = installed.read_settings(layout.SETTINGS)
     own, *_ = http_addresses(settings)
-    members = [each for each in read_members([own]).nodes if each.state != "removed"]
-    places = [(each.node, *split_address(each.address)) for each in members]
+    nodes: list[NodeEntry] = []
+    removed: list[NodeEntry] = []
+    for member in read_members([own]).nodes:
+        host, peer_port = split_address(member.address)
+        is_gone = member.state in ("leaving", "removed")
+        (removed if is_gone else nodes).append(NodeEntry(member.node, host, peer_port - 1))
 
     def first_line(name: str) -> str:
         return (installed.read(name) or "").strip().partition("\n")[0].strip()
@@ -46,7 +50,7 @@ def recover_cluster() -> ClusterFile:
                 format=FORMAT,
                 revision=record.revision + REVISION_LEAD,
                 name=record.cluster,
-                nodes=tuple(NodeEntry(id, host, peer_port - 1) for id, host, peer_port in places),
+                nodes=tuple(nodes),
                 aliases=tuple(split_names(settings.get(variable("http_names"), ""))),
                 cluster_secret=first_line(layout.CLUSTER_SECRET),
                 admin_password=first_line(layout.ADMIN_PASSWORD),
@@ -67,4 +71,4 @@ def recover_cluster() -> ClusterFile:
             f"the current password of '{APP_NAME}' to it, or a new one from `raftmq user password "
             f"{APP_NAME} --keep-old 7d`"
         )
-    return cluster
+    return with_nodes(cluster, nodes, removed)

@@ -23,10 +23,12 @@ from broker.errors import ConfigError
 from broker.installation import layout, systemd
 from broker.installation.atomic_files import is_root
 from broker.installation.changes import Changes, Record, read_record
+from raftlog.store.environment import take_lock
 
 LEAVING_S: Final = 120.0
-BACKUPS: Final = Path("/var/lib/raftmq-backup")
 _ROOT: Final = Path("/")
+DATA: Final = _ROOT / layout.DATA
+BACKUPS: Final = Path("/var/lib/raftmq-backup")
 _UNITS: Final = [f"etc/systemd/system/{name}" for name in layout.UNITS]
 _FILES: Final = (
     *(layout.SETTINGS, *_UNITS, layout.SYSUSERS, layout.TMPFILES, *layout.PRIVATE_FILES),
@@ -47,14 +49,14 @@ def uninstall_node(
                 "`raftmq install` has not set up this node, so remove it by hand: see "
                 "`raftmq manual installation#uninstall-a-node`"
             )
-        settings = Changes(_ROOT, record).read_settings(layout.SETTINGS) if record else {}
+        installed = Changes(_ROOT, record) if record else None
+        settings = installed.read_settings(layout.SETTINGS) if installed else {}
         if record is not None and settings and not force:
             _check_removed(record.node, http_addresses(settings))
-        data = Path(settings.get(variable("data_dir")) or f"/{layout.DATA}")
-        stored = {data: delete_data, BACKUPS: delete_backups}
+        stored = {DATA: delete_data, BACKUPS: delete_backups}
         stored = {path: is_deleted for path, is_deleted in stored.items() if _entries(path)}
         emptied = [path for path, is_deleted in stored.items() if is_deleted]
-        files = [_ROOT / name for name in _FILES if record and (_ROOT / name).exists()]
+        files = _installed_files(installed) if installed else []
         listed = ", ".join(map(str, [*files, *(f"everything in {path}" for path in emptied)]))
         if dry_run or not listed:
             echo(f"Would delete {listed}." if listed else "No node is installed here.")
@@ -65,12 +67,23 @@ def uninstall_node(
         for path in stored.keys() - emptied:
             option = "--delete-backups" if path == BACKUPS else "--delete-data"
             echo(f"Keeping {path}, which has task data and password hashes; {option} deletes it.")
+        data = settings.get(variable("data_dir"), "")
+        if data.startswith("/") and not Path(data).is_relative_to(DATA):
+            echo(f"Keeping {data}, which has task data and password hashes; delete it yourself.")
         if not dry_run and (others := _entries(_ROOT / layout.DIRECTORY)):
             echo(f"Keeping your own {', '.join(map(str, others))}.")
+        if files:
+            echo("If this machine has a copy of the cluster file, delete that too.")
+
+
+def _installed_files(installed: Changes) -> list[Path]:
+    own = filter(installed.is_edited, (layout.CA, layout.CERTIFICATE, layout.KEY))
+    kept = {_ROOT / name for name in own}
+    return [path for name in _FILES if (path := _ROOT / name).exists() and path not in kept]
 
 
 def _check_removed(node: str, addresses: list[str]) -> None:
-    deadline, anyway = time.monotonic() + LEAVING_S, "To end the whole cluster, add --force"
+    deadline, anyway = time.monotonic() + LEAVING_S, "To uninstall it anyway, add --force"
     with ProgressLine() as say:
         while True:
             try:
@@ -99,6 +112,8 @@ def _delete(record: Record | None, emptied: list[Path], files: list[Path]) -> No
     for unit in reversed(layout.UNITS):
         if (_ROOT / "etc/systemd/system" / unit).exists():
             systemd.run("systemctl", "disable", "--now", unit)
+    if DATA in emptied:
+        os.close(take_lock(DATA))  # a node may run under another supervisor
     for entry in (each for path in emptied for each in _entries(path)):  # it may be a mount point
         if entry.is_dir() and not entry.is_symlink():
             shutil.rmtree(entry)

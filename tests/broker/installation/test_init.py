@@ -83,10 +83,19 @@ def test_removing_a_node_prints_the_remaining_commands_and_forbids_founding(tmp_
     ]
     cluster = read_cluster_file(tmp_path / "raftmq.cluster")
     assert [node.id for node in cluster.nodes] == ["n1", "n3"] and cluster.has_grown
-    assert (cluster.format, cluster.revision) == (1, before.revision + 1)
+    assert (cluster.format, cluster.revision) == (2, before.revision + 1)
 
 
-def test_file_has_format_2_only_while_a_ca_lacks_its_key(tmp_path):
+def test_only_the_same_host_gets_the_id_of_a_removed_node(tmp_path):
+    init(tmp_path, *HOSTS)
+    init(tmp_path, "--remove", "n3", "n1")
+    assert init(tmp_path, "--add", "127.0.0.9").nodes[-1].id == "n4"
+    cluster = init(tmp_path, "--add", HOSTS[2], HOSTS[0])
+    assert [node.id for node in cluster.nodes] == ["n2", "n4", "n3", "n1"]
+    assert cluster.format == 1 and "removed" not in (tmp_path / "raftmq.cluster").read_text()
+
+
+def test_file_has_format_2_while_a_ca_lacks_its_key(tmp_path):
     cluster, file = init(tmp_path, *HOSTS), tmp_path / "raftmq.cluster"
     lost = without_keys(cluster.cas[0].certificate)
     write_cluster_file(file, replace(cluster, cas=tuple(lost)))

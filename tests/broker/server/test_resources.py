@@ -77,5 +77,5 @@ def test_copy_on_write_limits_free_pages_to_free_disk_space(tmp_path, monkeypatc
         DISK: disk_free + counted,
         STORE: config.store_bytes_max - file.size + file.free,
     }
-    assert engine.pressure.stored_bytes == file.size - counted
+    assert engine.pressure.stored_bytes == file.size - file.free
     assert on_disk == disk_free + (0 if kind else file.free)
