@@ -137,6 +137,8 @@ def add_nodes(cluster: ClusterFile, addresses: Iterable[str]) -> ClusterFile:
     for address in addresses:
         number = max(map(_number, (*nodes, *removed)), default=0) + 1
         node = NodeEntry(f"n{number}", *parse_address(address), founder=not cluster.nodes)
+        if known := [each for each in cluster.nodes if each.host == node.host]:
+            raise ConfigError(f"the cluster file already has {known[0]}")
         if former := next((each for each in removed if each.address == node.address), None):
             removed.remove(node := former)
         nodes.append(node)
@@ -208,7 +210,11 @@ def read_cluster_file(path: Path) -> ClusterFile:
     try:
         data = as_utf_8(read_limited(path))
     except OSError as error:
-        raise ConfigError(f"cannot read the cluster file {path}: {error.strerror}") from error
+        is_missing = isinstance(error, FileNotFoundError)
+        advice = ". If every copy is lost, see `raftmq init --recover`" * is_missing
+        raise ConfigError(
+            f"cannot read the cluster file {path}: {error.strerror}{advice}"
+        ) from error
     try:
         if (found := msgspec.json.decode(data, type=_Header).format) in (1, FORMAT):
             return validate(msgspec.json.decode(data, type=ClusterFile))

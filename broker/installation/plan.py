@@ -175,7 +175,8 @@ class Plan:
                 return own[0]
             raise ConfigError(
                 f"{'more than one' if own else 'none'} of {known} has an address of this machine. "
-                f"If a host is mistyped, {EDIT_HOSTS}. Otherwise, as behind NAT, pass --node-id"
+                f"If a host is mistyped, {EDIT_HOSTS}. For a new machine, run `raftmq init --add`. "
+                "Otherwise, as behind NAT, pass --node-id"
             )
         node = next((each for each in nodes if each.id == id), None)
         if node is None:

@@ -10,7 +10,7 @@ RECORD_COMMANDS = "strace -f --seccomp-bpf -e trace=execve -s 4096 -o commands.l
 
 def assert_no_leaks(machine):
     cluster = json.loads(machine.path(FILE).read_text())
-    ca_keys = [_private_part(ca["key"]) for ca in cluster["cas"]]
+    ca_keys = [_private_part(ca["key"]) for ca in cluster["cas"] if ca["key"]]
     assert _files_with(machine, ca_keys) == [f"/root/{FILE}"]
 
     secrets = [cluster[name] for name in ("cluster_secret", "admin_password", "app_password")]

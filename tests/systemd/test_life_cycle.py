@@ -80,6 +80,8 @@ def test_node_moves_to_new_machine_under_load(network):
 
     client.run(f"cp {FILE} saved")
     init(client, c, options="--add")
+    copy_file(client, a)
+    assert "n3 (c) was removed: run `raftmq init --remove n3`" in install(a)
     assert_rejected(c, INSTALL, "from before its removal", "--delete-data")
     client.run(f"mv saved {FILE}")
 
@@ -135,6 +137,7 @@ def test_cluster_whose_file_is_lost_gets_another_and_adds_a_node(network):
     assert "need both CAs" in a.run(f"{RECORD_COMMANDS} raftmq init --recover 2>&1")
     assert_rejected(a, "raftmq init --recover", "already exists")
     assert_no_leaks(a)
+    b.run("raftmq init --recover --file other.cluster")
 
     url = init(a, d, options="--add")
     copy_file(a, b, c)
@@ -149,6 +152,8 @@ def test_cluster_whose_file_is_lost_gets_another_and_adds_a_node(network):
         poll(lambda node=node: len(query(node, "status")["trusted_cas"]) == 2, "the new CA")
     install(d)
     wait_until_whole(a, b, c, d)
+    b.run("raftmq init --file other.cluster --add d")
+    assert_rejected(b, "raftmq install other.cluster", "n4 (d) has a certificate from a CA")
     a.crash()
     Application(client, url).assert_runs(task)
 

@@ -61,7 +61,7 @@ def init(
     if mode in ("", "recover") and os.path.lexists(file):
         raise ConfigError(
             f"{file} already exists, and has its cluster's secrets. Use --add to add nodes, "
-            "--show-url to print its URL, or another --file for a new cluster"
+            "--show-url to print its URL, or --file to write another file"
         )
     earlier: tuple[NodeEntry, ...] = ()
     if mode == "recover":
@@ -164,13 +164,18 @@ def _next_steps(
         f"On {node.host}, unless it is lost:\n\n    raftmq uninstall\n"
         for node in removed
     ]
-    hosts = ", ".join(node.host for node in added or cluster.nodes)
-    lines.append(f"Copy {'the file' if removed else 'it'} to {hosts}, and run as root:")
+    # A new node's certificate comes from the last CA, which the other nodes must trust by then.
+    is_ordered = mode == "add" and bool(added) and len(cluster.cas) > 1
+    targets = (*_without(cluster.nodes, added), *added) if is_ordered else added or cluster.nodes
+    hosts = ", ".join(node.host for node in targets)
+    order = ", in this order" * is_ordered
+    lines.append(f"Copy {'the file' if removed else 'it'} to {hosts}, and run as root{order}:")
     lines.append(f"\n    raftmq install {quoted(file.name)}{flag}")
     if not mode and len(added) == 1:
         lines.append("\nFor Compose or Helm, run `raftmq secrets` instead.")
     if mode == "add" and added:
-        lines.append("\nThen do the same on the existing machines, to update their list of nodes.")
+        if not is_ordered:
+            lines.append("\nThen do the same on the other machines, to update their list of nodes.")
         if len(cluster.nodes) - len(added) > 1:  # `uninstall` needs another node in its list
             lines.append("To move a node instead, continue with `raftmq init --remove OLD_HOST`.")
     if mode == "recover":
@@ -178,6 +183,8 @@ def _next_steps(
             "\nThe old CA's key was lost with the file, so this one has a second CA. Nothing has "
             "been renewed.\nAll nodes and all URLs need both CAs before you add, replace or renew "
             "any node: install the file on every machine, and give every application this URL."
+            "\nIts password is from /etc/raftmq/app.password. If you have changed it with "
+            "--keep-old, write the new one there, delete this file, and recover it again."
         )
     if mode == "add_ca":
         lines.append("\nThen continue with `raftmq manual security#change-the-ca`.")

@@ -1,4 +1,4 @@
-"""Rejects an installation that the running nodes would not accept.
+"""Rejects an installation after which this node and the running ones would not accept each other.
 
 A node that is down is no obstacle, because a machine must be installable while others are missing.
 """
@@ -6,18 +6,18 @@ A node that is down is no obstacle, because a machine must be installable while 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from tempfile import NamedTemporaryFile
 from typing import Final, TypeVar
 
 import msgspec
 
 from broker.cli.http_client import fetch
-from broker.cli.install.members import listening
+from broker.cli.install.members import TRUST, listening
 from broker.cli.terminal import echo
 from broker.config import join_address
 from broker.errors import ConfigError
-from broker.installation import layout
+from broker.installation import layout, systemd
 from broker.installation.certificates import ca_name
 from broker.installation.cluster_file import NodeEntry
 from broker.installation.plan import Plan
@@ -28,15 +28,17 @@ from broker.wire.status import decode_cluster, decode_status
 _T = TypeVar("_T")
 _FIRST: Final = (
     "First run `raftmq install` with this file, without --renew, on all existing machines, follow "
-    "its output, allow 10 s, and give all applications the file's URL"
+    "its output, and give all applications the file's URL. Nodes load a new CA within 10 s"
 )
 
 
 def check_peers(plan: Plan) -> None:
-    """Raise `ConfigError` if the running nodes would reject this one."""
+    """Raise `ConfigError` if the running nodes would reject this one, or it would reject them."""
     if len(plan.cluster.cas) > 1 and layout.CERTIFICATE in plan.changes.files:
         _check_ca_is_trusted(plan)
-    if plan.is_first and plan.has_data:
+    if layout.CA in plan.changes.files and not plan.is_first:
+        _check_cas_are_kept(plan)
+    if plan.has_data and (plan.is_first or not systemd.is_active()):
         _check_data_is_current(plan)
 
 
@@ -54,8 +56,26 @@ def _check_ca_is_trusted(plan: Plan) -> None:
         echo(f"warning: {doubt}", err=True)
 
 
+def _check_cas_are_kept(plan: Plan) -> None:
+    with _trust_of(plan) as trust:
+        for node in listening(plan.others):
+            if not _responds(node, trust) and _responds(node, TRUST):
+                raise ConfigError(
+                    f"{node} has a certificate from a CA that this cluster file lacks. If there "
+                    "is another file, use that one. If you are changing the CA, first run `raftmq "
+                    f"install --renew` on {node.host}, and allow its node 10 s to load the result"
+                )
+
+
+def _responds(node: NodeEntry, trust: TlsFiles) -> bool:
+    with suppress(OSError):
+        fetch(_url_of(node), "/ready", trust=trust, login=("", b""))
+        return True
+    return False
+
+
 def _check_data_is_current(plan: Plan) -> None:
-    """`raftmq uninstall` keeps the data, with which a removed node would only exit again."""
+    """Reject the data of a removed node, with which it would only exit again."""
     for _, cluster in _ask_others(plan, "/cluster/members", decode_cluster):
         members = cluster.nodes if cluster else ()
         if any((each.node, each.state) == (plan.node.id, "removed") for each in members):
@@ -70,12 +90,23 @@ def _ask_others(
 ) -> Iterator[tuple[NodeEntry, _T | None]]:
     """Yield each running node with its response, or with None if the request fails."""
     login = ADMIN_NAME, plan.cluster.admin_password.encode()
-    with NamedTemporaryFile("w") as cas:  # this machine may have no files yet
-        cas.write(plan.cluster.shared_files()["ca.crt"])
-        cas.flush()
+    with _trust_of(plan) as trust:
         for node in listening(plan.others):
-            url, response = f"https://{join_address(node.host, node.http_port)}", None
+            response = None
             with suppress(OSError, msgspec.DecodeError):
-                code, body = fetch(url, path, trust=TlsFiles(ca=cas.name), login=login)
+                code, body = fetch(_url_of(node), path, trust=trust, login=login)
                 response = decode(body) if code == 200 else None
             yield node, response
+
+
+@contextmanager
+def _trust_of(plan: Plan) -> Iterator[TlsFiles]:
+    """Yield the CAs of the cluster file, which this machine may not have yet."""
+    with NamedTemporaryFile("w") as cas:
+        cas.write(plan.cluster.shared_files()["ca.crt"])
+        cas.flush()
+        yield TlsFiles(ca=cas.name)
+
+
+def _url_of(node: NodeEntry) -> str:
+    return f"https://{join_address(node.host, node.http_port)}"

@@ -78,7 +78,9 @@ def await_node(plan: Plan, *, expects_others: bool) -> None:
             f"with the password in /{layout.ADMIN_PASSWORD}."
         )
     for node, fault in connection_faults(plan.others).items():
-        if fault:
+        if node.id in probe.removed:
+            echo(f"{node} was removed: run `raftmq init --remove {node.id}`, or install it again.")
+        elif fault:
             echo(f"{node} {fault}.")
     if not why and (version := probe.version()) not in ("", __version__):
         check = f"raftmq cluster check-stop {plan.node.id} --wait 5m && " * (len(plan.others) > 1)
@@ -100,6 +102,7 @@ class _Probe:
         self._login = admin_login()
         self._rejected_logins = 0
         self._is_up = False
+        self.removed: set[str] = set()  #: IDs, once the node is ready
         self._may_be_unknown = not (plan.has_data or plan.founds)
 
     def check(self) -> str:
@@ -112,6 +115,7 @@ class _Probe:
             members = decode_cluster(self._request(self._own, "/cluster/members"))
         except OSError as error:
             return self._register() or f"it does not respond ({error})"
+        self.removed = {each.node for each in members.nodes if each.state == "removed"}
         own = next((each for each in members.nodes if each.node == self._plan.node.id), None)
         is_member = own is not None and own.state == "member"
         is_done = is_member and (members.settled or self._plan.has_data or self._plan.founds)

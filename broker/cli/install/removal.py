@@ -61,7 +61,8 @@ def uninstall_node(
         if dry_run or not listed:
             echo(f"Would delete {listed}." if listed else "No node is installed here.")
         else:
-            confirm(f"Delete {listed}?", yes=yes, alone=not (emptied or force))
+            risk = "The node may still be a member, which its cluster then loses. " * force
+            confirm(f"{risk}Delete {listed}?", yes=yes, alone=not (emptied or force))
             _delete(record, emptied, files)
             echo(f"Deleted {listed}.")
         for path in stored.keys() - emptied:

@@ -149,7 +149,10 @@ def _start(plan: Plan, program: str, file: Path, backup: Path | None) -> None:
     elif systemd.is_active() and any(
         name == layout.SETTINGS or name.endswith(layout.SERVICE) for name in changes.files
     ):
-        echo("The new settings apply at the next restart: `raftmq manual cluster#restart-nodes`.")
+        echo(
+            "The new settings apply at the next restart: `raftmq manual cluster#restart-nodes`. "
+            "A new list of nodes needs none."
+        )
     if backup:
         restore_data(plan, program, file, backup)
     if not (changes.record.is_enabled and plan.has_data):

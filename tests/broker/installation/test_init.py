@@ -95,6 +95,15 @@ def test_only_the_same_host_gets_the_id_of_a_removed_node(tmp_path):
     assert cluster.format == 1 and "removed" not in (tmp_path / "raftmq.cluster").read_text()
 
 
+def test_node_is_added_last_while_the_file_has_two_cas(tmp_path):
+    init(tmp_path, *HOSTS)
+    init(tmp_path, "--add-ca")
+    output = invoke("init", "--file", tmp_path / "raftmq.cluster", "--add", "127.0.0.9")
+    assert f"to {', '.join(HOSTS)}, 127.0.0.9, and run as root, in this order:" in output
+    with pytest.raises(ConfigError, match="already has n4"):
+        init(tmp_path, "--add", "127.0.0.9")
+
+
 def test_file_has_format_2_while_a_ca_lacks_its_key(tmp_path):
     cluster, file = init(tmp_path, *HOSTS), tmp_path / "raftmq.cluster"
     lost = without_keys(cluster.cas[0].certificate)
