@@ -1,7 +1,9 @@
 """An operator's commands, and checks of their results."""
 
 import json
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from itertools import chain
 
 from tests.systemd.machines import poll
 
@@ -46,13 +48,15 @@ def query(machine, command):
 
 
 def wait_until_whole(*machines):
-    """Wait until every machine votes in every shard, and return the members by name."""
+    """Wait until every machine votes and no shard lacks a voter. Return the members by name."""
 
     def members():
         cluster = query(machines[-1], "cluster members")
         nodes = {each["node"]: each for each in cluster.get("nodes", ())}
-        votes = {frozenset(each["votes"]) for each in nodes.values()}
-        return cluster.get("settled") and len(nodes) == len(machines) and len(votes) == 1 and nodes
+        votes = [each["votes"] for each in nodes.values()]
+        fewest = min(Counter(chain.from_iterable(votes)).values(), default=0)
+        is_whole = len(nodes) == len(machines) and all(votes) and fewest >= min(3, len(nodes))
+        return cluster.get("settled") and is_whole and nodes
 
     wait_until_ready(*machines)
     return poll(members, f"{len(machines)} members")
