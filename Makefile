@@ -259,9 +259,9 @@ evidence: $(DEV_TOOLS)
 
 BENCHMARKS := async-tasks backlog backup busy-worker cache capacity catch-up chords churn crowd \
 	deep-queue depth failover fleet free-pages full-disks history keys locks low-priority memory \
-	memory-limit outbox overload paused-tasks price production-load rebuild report results scale \
-	schedule schedule-checks shapes size slow-disk steps store stored-schedules task-list \
-	versions wakeups workers write-thread
+	memory-limit outbox overload paused-tasks price production-load rebuild report results \
+	revocations scale schedule schedule-checks shapes size slow-disk steps store stored-schedules \
+	task-list versions wakeups workers write-thread
 BENCH := $(BIN)/python -m tests.bench
 
 # A benchmark is the module of that name in tests/bench, unless bench.NAME gives its command.
