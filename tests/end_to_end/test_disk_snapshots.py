@@ -10,6 +10,7 @@ from broker.client import Client
 from broker.errors import StorageFull
 from raftmq import Delivery
 from tests.support.cluster import Cluster, eventually
+from tests.support.commands import raftmq
 from tests.support.loop_disk import loop_disk
 
 pytestmark = pytest.mark.long
@@ -69,7 +70,7 @@ def test_node_rejects_publishes_in_time_after_snapshot(tmp_path, kind):
         cluster.wait_ready()
 
 
-@pytest.mark.parametrize("kind", ["ext4", "xfs", "btrfs"])
+@pytest.mark.parametrize("kind", ["ext4", "xfs"])
 def test_full_disk_without_snapshot_is_reused(tmp_path, kind):
     with (
         loop_disk(tmp_path / "n1", kind, DISK_BYTES),
@@ -83,3 +84,25 @@ def test_full_disk_without_snapshot_is_reused(tmp_path, kind):
             wait_until_pages_are_free(cluster.node("n1"))
         print(counts)
         assert min(counts) > 0.7 * counts[0]
+
+
+def test_compaction_frees_a_btrfs_disk_that_overwrites_have_filled(tmp_path):
+    """btrfs keeps a whole extent until all of it is overwritten, so each backlog costs space."""
+    with (
+        loop_disk(tmp_path / "n1", "btrfs", DISK_BYTES) as disk,
+        Cluster(tmp_path, 1, settings=SETTINGS) as cluster,
+    ):
+        cluster.wait_ready()
+        node, counts = cluster.node("n1"), []
+        for _ in range(4):
+            counts.append(fill(cluster.url))
+            assert drain(cluster.url) >= counts[-1]
+            wait_until_pages_are_free(node)
+        assert counts[1] > 0.7 * counts[0]
+        cluster.kill(node)
+        done = raftmq("node", "compact", "--data-dir", str(node.data_dir), cwd=tmp_path)
+        assert done.returncode == 0, done.stderr
+        subprocess.run(["btrfs", "filesystem", "sync", disk], check=True)
+        cluster.restart(node)
+        cluster.wait_ready()
+        assert fill(cluster.url) > 0.7 * counts[0]
