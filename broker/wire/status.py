@@ -471,7 +471,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     missing_nodes: list[str] = []  #: in a cluster-wide status, the nodes whose report is missing
     #: null while the node is not ready, or until the cluster is upgraded to 0.4.0
     backup: BackupStatus | None = None
-    trusted_cas: list[str] = []  #: common names of the CAs in `--tls-ca`; []: none, or before 0.5.0
+    trusted_cas: list[str] = []  #: common names of the trusted CAs; []: none, or before 0.5.0
 
     @property
     def is_rebuilding(self) -> bool:

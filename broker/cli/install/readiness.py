@@ -10,6 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.actions.nodes import AddNode
+from broker.actions.shell_words import quoted
 from broker.cli.http_client import error_text, fetch, waiting_reason
 from broker.cli.install.members import TRUST, admin_login, connection_faults, listening
 from broker.cli.node_requests import RESPONSE_TIMEOUT_S
@@ -79,7 +80,8 @@ def await_node(plan: Plan, *, expects_others: bool) -> None:
         )
     for node, fault in connection_faults(plan.others).items():
         if node.id in probe.removed:
-            echo(f"{node} was removed: run `raftmq init --remove {node.id}`, or install it again.")
+            fix = f"raftmq init --remove {quoted(node.id)}"
+            echo(f"{node} was removed: run `{fix}`, or install it again.")
         elif fault:
             echo(f"{node} {fault}.")
     if not why and (version := probe.version()) not in ("", __version__):
