@@ -32,6 +32,7 @@ def send_workflows(app):
     """Return a chain, a chord, and a chain whose first step keeps running."""
 
     def step(label, name="work"):
+        app.tasks.pop(name, None)  # other test modules share their tasks with every application
         return app.signature(name, (label,), immutable=True)
 
     refund = step("refund", "refund")

@@ -70,8 +70,8 @@ for number, block in enumerate(blocks):
         exec(compile(block, f"program {number}", "exec"), globals())
 """
 
-LONG = ("dev", "demo", "node", "init", "install", "secrets")
-"""Commands that run indefinitely or set up their own cluster. They are tested separately."""
+LONG = ("dev", "demo", "node", "init", "install", "uninstall", "secrets")
+"""Commands that run indefinitely, or set up or remove a node. They are tested separately."""
 
 CHANGES = tuple(["cluster", each] for each in ("add", "promote", "rebalance", "remove"))
 

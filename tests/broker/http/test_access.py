@@ -51,6 +51,7 @@ async def request_status(client: TestClient, route: Endpoint, auth: dict[str, st
         more = {
             "/tasks": {"task": "a"},
             "/tasks/revoke": {"task_ids": ["a"]},
+            "/tasks/dismiss": {"task_ids": ["a"]},
             "/tasks/pause": {"name": "a"},
             "/tasks/discard": {"name": "a"},
             "/tasks/resume": {"name": "a"},

@@ -97,7 +97,7 @@ def test_every_counter_is_exported_as_metric() -> None:
         "disk_free",
         "store_free",
     )
-    apart += ("failed_jobs", "diverged_shards")
+    apart += ("failed_jobs", "diverged_shards", "trusted_cas")
     plain = [name.name for name in fields(Counters) if name.name not in apart]
     for number, name in enumerate(plain, start=1):
         setattr(view.counters, name, number)

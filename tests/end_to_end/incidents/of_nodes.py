@@ -26,6 +26,7 @@ from tests.end_to_end.rebuilds import (
 )
 from tests.support.certificates import Authority, settings_of
 from tests.support.cluster import Cluster, eventually
+from tests.support.commands import raftmq
 from tests.support.host import real_readings
 from tests.support.lost_disk import empty, wipe
 
@@ -195,6 +196,13 @@ def scrape_without_login(site):
         urllib.request.urlopen(f"{site.nodes[0].http_url}/metrics", timeout=WAIT_S)
     yield
     assert site.nodes[0].metric("raftmq_ready") == 1
+
+
+def lost_cluster_file(site):
+    """The fix needs installed machines, so tests/systemd/test_life_cycle.py applies it."""
+    done = raftmq("init", "--add", "127.0.0.2", cwd=site.nodes[0].data_dir.parent)
+    assert done.returncode and "raftmq init --recover" in done.stderr
+    yield
 
 
 def lost_majority(site):

@@ -158,6 +158,9 @@ INCIDENTS: dict[str, list[Incident]] = {
             settings=LOGINS,
         ),
     ],
+    "The cluster file is lost": [
+        Incident(nodes.lost_cluster_file, undetectable="no node reads the file"),
+    ],
     "Most disks are lost": [
         Incident(
             nodes.lost_majority,
