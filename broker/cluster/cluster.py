@@ -175,6 +175,7 @@ class Cluster:
         """
         self.open_to_everybody: Callable[[], str] = str  #: see `NodeStatus`
         self.ignores_require_security: Callable[[], bool] = bool  #: see `Signs`
+        self.has_exited: Callable[..., bool] = lambda *process_key: False
         self.verdict: DataVerdict | None = None  #: why this node must stop using its data
         self.shard_zero = shards[TOPOLOGY]
         self.is_replaying = self.shard_zero.applied < self.shard_zero.raft.commit

@@ -106,6 +106,7 @@ class Engine:
         ignores_require_security: Callable[[], bool] = bool,
         wake: Callable[[], None] = lambda: None,
         unsent_bytes: Callable[[], dict[bytes | str, int]] = dict,
+        has_exited: Callable[..., bool] = lambda *process_key: False,
     ) -> None:
         """Open the node's shards and connect its components.
 
@@ -130,6 +131,7 @@ class Engine:
             ignores_require_security: See `Signs`.
             wake: Schedules a loop iteration because there is output to send.
             unsent_bytes: See `Cluster.unsent_bytes`.
+            has_exited: Returns whether a client's process is known to have exited.
         """
         self._wake = wake
         self._config, self._store, self._random = config, store, random
@@ -154,7 +156,7 @@ class Engine:
             founding_factor=founding_factor,
         )
         cluster.unsent_bytes, cluster.warn = unsent_bytes, warn or log
-        cluster.open_to_everybody = open_to_everybody
+        cluster.open_to_everybody, cluster.has_exited = open_to_everybody, has_exited
         cluster.ignores_require_security = ignores_require_security
         self.counters = cluster.counters
         self.webhooks = cluster.webhooks

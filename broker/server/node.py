@@ -85,6 +85,7 @@ from broker.server.write_thread import WriteThread
 from broker.shard.opening import voters
 from broker.system.background import failed_jobs, reporting_failure
 from broker.system.futures import start_task
+from broker.system.processes import has_exited
 from broker.wire.access import AuditRecord
 from broker.wire.peers import Cause
 from broker.wire.plans import TOPOLOGY
@@ -193,6 +194,7 @@ class Node:
             ignores_require_security=self._exposure.is_exempt,
             wake=self._wake,
             unsent_bytes=self._transport.unsent_bytes,
+            has_exited=has_exited,
         )
         self.engine.fork = Marker.KEEP.read(Path(config.data_dir))
         if self._is_new:

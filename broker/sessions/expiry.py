@@ -6,7 +6,8 @@ leader, or the node itself, then measures the grace period from the time it dete
 
 A closed connection is evidence of a crash, but silence is not. A client can therefore request a
 longer grace period for when its connection times out or its session is orphaned. The evidence is
-replicated, so it still counts if the node fails next.
+replicated, so it still counts if the node fails next. If both crash at once, they probably shared a
+machine, where the missing process is evidence too.
 
 Grace periods are paused while the cluster cannot accept reconnections (see `grace_clock.py`).
 Reconnect storms add at most `grace_pause_ms_max` in total, so a dead client's session always
@@ -32,6 +33,7 @@ from broker.wire.commands import (
 from broker.wire.features import Release
 from broker.wire.metadata import SILENCE_GRACE
 from broker.wire.plans import TOPOLOGY
+from broker.wire.status import process_key
 
 
 class _GraceStart(NamedTuple):
@@ -128,9 +130,13 @@ class SessionExpiry:
         away_ms = cluster.now_ms - away.since_ms - paused_ms - (clock.outage_ms - away.outage_ms)
         requested = record.client.get(SILENCE_GRACE, "") if is_silent else ""
         longer_ms = min(int(requested), cluster.config.grace_ms_max) if requested.isdecimal() else 0
-        if longer_ms > record.grace_ms:
-            self._sessions.unresponsive[session] = away_ms >= record.grace_ms
-        return away_ms >= max(record.grace_ms, longer_ms)
+        is_due = away_ms >= record.grace_ms
+        if longer_ms <= record.grace_ms or (
+            is_due and cluster.has_exited(*process_key(record.client))
+        ):
+            return is_due
+        self._sessions.unresponsive[session] = is_due
+        return away_ms >= longer_ms
 
     def _close_local(self) -> None:
         now, submit = self._cluster.now_ms, self._cluster.submit

@@ -3,8 +3,13 @@
 from __future__ import annotations
 
 import ctypes
+import signal
+import subprocess
+import sys
 import time
 from collections.abc import Callable
+from contextlib import ExitStack
+from subprocess import PIPE
 
 import pytest
 
@@ -147,3 +152,36 @@ def wait_get(channel: Channel, queue: str, timeout_s: float = 15.0) -> Delivery:
     delivery = eventually(lambda: channel.get(queue), timeout_s, f"a message in {queue!r}")
     assert delivery is not None
     return delivery
+
+
+HOLDS_MESSAGE = """
+import sys
+from raftmq import Client
+client = Client(sys.argv[1], grace=1.0, silence_grace=600.0)
+print(client.channel().get(sys.argv[2]).payload.decode(), flush=True)
+sys.stdin.read()
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs PID namespaces")
+def test_crash_is_detected_although_clients_node_never_saw_it(cluster: Cluster) -> None:
+    node = cluster.nodes[0]
+    with Client(cluster.url_of(cluster.nodes[1])) as other, ExitStack() as stack:
+        holders = {}
+        for queue in "suspended", "killed":
+            other.declare_queue(queue)
+            other.publish(b"held", routing_key=queue)
+            command = [sys.executable, "-c", HOLDS_MESSAGE, cluster.url_of(node), queue]
+            holders[queue] = holder = subprocess.Popen(command, stdin=PIPE, stdout=PIPE)
+            stack.enter_context(holder)
+            stack.callback(holder.kill)
+            assert holder.stdout.readline() == b"held\n"
+        for holder in holders.values():
+            holder.send_signal(signal.SIGSTOP)
+        cluster.kill(node)
+        holders["killed"].kill()
+        holders["killed"].wait()
+
+        channel = other.channel()
+        assert wait_get(channel, "killed", 30).redelivered
+        assert channel.get("suspended") is None

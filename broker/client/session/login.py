@@ -9,8 +9,6 @@ Files are reread at each login, so passwords can be rotated without restarting t
 
 from __future__ import annotations
 
-import os
-import zlib
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -31,7 +29,6 @@ PASSWORD_KEY: Final = "password"
 
 PROGRAM_MAX: Final = 60
 """Maximum length of a program's name, in characters."""
-_PID_NAMESPACE: Final = "/proc/self/ns/pid"
 _CELERY_SUBCOMMANDS: Final = ("worker", "beat", "flower", "events")
 
 
@@ -43,15 +40,6 @@ def program_name(words: Sequence[str]) -> str:
         name = " ".join([name, *[word for word in words[1:] if word in _CELERY_SUBCOMMANDS][:1]])
     name = "python" if name in ("", "-c", "-") else name
     return name[:PROGRAM_MAX].encode("utf-8", "replace").decode()
-
-
-def pid_namespace() -> str:
-    """Identify the container or machine in which this process's ID is unique, or return ""."""
-    try:
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text()
-        return f"{zlib.crc32(f'{boot}{os.stat(_PID_NAMESPACE).st_ino}'.encode()):08x}"
-    except OSError:
-        return ""
 
 
 class LoginData(NamedTuple):

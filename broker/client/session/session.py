@@ -30,7 +30,7 @@ from broker.client.session.core import SessionCore
 from broker.client.session.io_thread import IoThread, raise_copy, shut_down_context
 from broker.client.session.lease_clock import lease_clock
 from broker.client.session.link import Link, LinkFactory
-from broker.client.session.login import Login, LoginData, pid_namespace, program_name
+from broker.client.session.login import Login, LoginData, program_name
 from broker.client.session.sender import Build
 from broker.client.session.tls_link import PlaintextLink
 from broker.client.session.url import Address, parse_url
@@ -40,6 +40,7 @@ from broker.protocol import Inspect
 from broker.system.at_exit import at_exit
 from broker.system.host_names import Resolver
 from broker.system.native_threads import after_fork
+from broker.system.processes import pid_namespace
 from broker.version import __version__
 from broker.wire.metadata import SILENCE_GRACE
 from broker.wire.status import PID_NAMESPACE
