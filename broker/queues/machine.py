@@ -751,7 +751,10 @@ class QueueMachine(Machine):
         for queue in self._state.queues.values() if ids or awaited else ():
             if queue.is_surely_empty or command.vhost not in (None, queue.vhost):
                 continue
-            for waited, held in (queue.revoke(ids, command.by), queue.mark_revoked(awaited)):
+            for waited, held in (
+                queue.revoke(ids, command.by),
+                queue.revoke_members(awaited, command.by),
+            ):
                 removed, marked = removed + waited, marked + held
             queue.deliver()
         return removed, marked

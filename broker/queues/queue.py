@@ -51,7 +51,7 @@ from broker.queues.waiting import (
 )
 from broker.wire.commands import Outcome
 from broker.wire.effects import Deliver, QueueExpired, TransferStarted
-from broker.wire.features import Feature
+from broker.wire.features import Feature, Release
 from broker.wire.queues import REMOVED, UNROUTABLE_TASKS, Ending, Reason, Transfer
 from broker.wire.set_aside import RESTORE_RULE
 from broker.wire.settings import PRIORITY_MAX, Overflow, QueueSettings
@@ -628,6 +628,15 @@ class Queue(QueueBase):
         This check is fast, but it can be false even though the queue is empty.
         """
         return not self.filled and not self.checked_out and self.attributes is None
+
+    def revoke_members(self, ids: Collection[int], by: str) -> tuple[int, int]:
+        """Revoke members of groups, and mark those that `revoke` would not have finalized."""
+        if not (self._reserves_voided_for_workers and self.context.features >= Release.V0_5):
+            return self.mark_revoked(ids)
+        parked = {} if self.attributes is None else self.attributes.parked
+        waited, _ = self.mark_revoked([id for id in ids if id in parked])
+        removed, marked = self.revoke(ids, by)
+        return waited + removed, marked
 
     def mark_revoked(self, ids: Iterable[int]) -> tuple[int, int]:
         """Mark messages as revoked, so that their next consumer finalizes them.

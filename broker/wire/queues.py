@@ -30,8 +30,8 @@ from broker.wire.unique import HELD_TEXT, SUPERSEDED
 AWAITED = 1 << 63
 """Bit in a task key that marks a member of a group, whose final state other tasks depend on.
 
-When such a task is revoked, its message is still delivered, with a mark, so that the consumer can
-record the revocation in the result backend.
+When such a task is revoked, its message is still delivered, so that the consumer can record the
+revocation in the result backend, even if that consumer does not finalize removed tasks.
 """
 
 
@@ -43,8 +43,7 @@ def task_key(task_id: str, *, awaited: bool = False) -> int:
     Args:
         task_id: The Celery task id.
         awaited: Whether the task is in a group, so that other tasks depend on its final state.
-            Revoking such a task marks its message instead of removing it. Searches find the
-            task with either key.
+            See `AWAITED`. Searches find the task with either key.
     """
     key = int.from_bytes(blake2b(task_id.encode(), digest_size=8).digest(), "little") >> 1
     return key | AWAITED if awaited else key

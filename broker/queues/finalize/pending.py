@@ -11,8 +11,8 @@ through these fields of `PendingFinalizations`:
 4. `out`: The task is in flight to a worker, whose acknowledgement removes it. A merged call that
    has no result yet is requeued and returns to `following`.
 
-A *marked* task is one that was lost, exceeded the delivery limit, or was revoked as a member of a
-group. It waits in `marked` and is then delivered to a worker, which sends the history record.
+A *marked* task is one that was lost, exceeded the delivery limit, or was revoked without being
+removed (see `Queue.revoke_members`). It waits in `marked` for a worker, which records it.
 
 The state machine has no access to message bodies, so the shard leader reads and classifies them;
 see `leader.py`. The state is keyed by queue name, so that a redeclared queue finalizes the tasks of

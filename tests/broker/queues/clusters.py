@@ -87,8 +87,8 @@ class BrowsingCluster(ThreeNodes):
 class RemovalCluster:
     """Three-node cluster with the queue "q" and a session that publishes and removes tasks."""
 
-    def __init__(self, arguments: dict[str, Any] | None = None) -> None:
-        self.cluster = TaskCluster()
+    def __init__(self, arguments: dict[str, Any] | None = None, **settings: Any) -> None:
+        self.cluster = TaskCluster(**settings)
         self.ann = self.cluster.worker(queues=())
         self.ask(p.DeclareQueue, "q", arguments=arguments)
 

@@ -16,6 +16,7 @@ from broker.queues.finalize.pending import HOUR_MS, IN_FLIGHT_MAX, OVERTAKING_MA
 from broker.queues.reconciler import QueueReconciler
 from broker.wire import commands as c
 from broker.wire.commands import Outcome
+from broker.wire.features import Release
 from broker.wire.queues import ENDS_TASKS, Ending, QueueTally
 from tests.broker.queues.clusters import ALONE, NEW, SAME, RemovalCluster, message_id
 from tests.broker.queues.machines import machine as new_machine
@@ -93,8 +94,11 @@ def test_finalization_is_delivered_only_to_capable_workers() -> None:
     assert shop.ask(p.FetchMessage, "q") is None and shop.tally().ready == 0
     assert shop.bodies() == 3
     earlier = shop.consumer({ENDS_TASKS: True})
-    assert shop.got(earlier) == [("lost", Ending.LOST, ""), ("member", Ending.REVOKED, "")]
-    assert shop.got(shop.consumer()) == [("purged", Ending.PURGED, WHO)]
+    assert shop.got(earlier) == [("lost", Ending.LOST, "")]
+    assert sorted(shop.got(shop.consumer())) == [
+        ("member", Ending.WITHDRAWN, WHO),
+        ("purged", Ending.PURGED, WHO),
+    ]
 
 
 def test_paused_queue_delivers_finalizations() -> None:
@@ -170,6 +174,41 @@ def test_finalizations_and_ready_tasks_do_not_starve_each_other() -> None:
     assert sum(bool(ending) for _, ending, _ in shop.got(shop.consumer())) == (
         IN_FLIGHT_MAX - OVERTAKING_MAX
     )
+
+
+@pytest.mark.parametrize(
+    ("older", "ahead"),
+    [({}, [Ending.WITHDRAWN] * OVERTAKING_MAX), ({"n3": Release.V0_4}, [Ending.REVOKED] * 150)],
+)
+def test_revoked_members_share_allowance_once_all_nodes_are_upgraded(older, ahead) -> None:
+    shop = RemovalCluster(older=older)
+    shop.leave(shop.consumer())
+    shop.send(*(ids := [str(number) for number in range(150)]), group="g")
+    shop.send("new")
+    assert tuple(shop.ask(p.RevokeTasks, tuple(map(p.task_key, ids)))) == (150, 0)
+    shop.cluster.run(6)
+    worker = shop.consumer(window=200)
+    endings = [ending for _ in range(3) for _, ending, _ in shop.got(worker)]
+    assert endings[: endings.index(0)] == ahead
+    assert len(endings) == 151 and shop.bodies() == 0
+
+
+def test_revoked_member_is_finalized_even_if_it_was_in_flight_or_parked() -> None:
+    shop = RemovalCluster({"x-delivery-limit": 0})
+    shop.send("parked", group="g")
+    shop.got(plain := shop.consumer(None), Outcome.REQUEUE)
+    shop.leave(plain)
+    shop.send("in flight", group="g")
+    worker = shop.consumer(window=1)
+    assert shop.got(worker, None) == [("in flight", 0, "")]
+    keys = p.task_key("parked"), p.task_key("in flight")
+    assert tuple(shop.ask(p.RevokeTasks, keys)) == (1, 1)
+    worker.send(p.Goodbye())
+    assert sorted(shop.got(shop.consumer())) == [
+        ("in flight", Ending.WITHDRAWN, ""),
+        ("parked", Ending.REVOKED, ""),
+    ]
+    assert shop.bodies() == 0
 
 
 def test_pending_finalizations_are_limited_in_number_and_age(

@@ -8,6 +8,7 @@ from broker import protocol as p
 from broker.queues import state_view, task_keys, views
 from broker.queues.machine import QueueMachine
 from broker.wire.commands import Outcome
+from broker.wire.features import Release
 from tests.broker.queues.clusters import BrowsingCluster, RemovalCluster, payload
 
 
@@ -77,7 +78,7 @@ def test_lookup_among_many_queues_examines_only_those_of_message(
 def test_lookup_among_many_queues_finds_revoked_member_of_deleted_queue(
     monkeypatch: pytest.MonkeyPatch, state: str
 ) -> None:
-    shop = RemovalCluster()
+    shop = RemovalCluster(older={"n3": Release.V0_4})
     shop.leave(shop.consumer())
     shop.send("a", group="g")
     shop.ask(p.RevokeTasks, (p.task_key("a"),))
