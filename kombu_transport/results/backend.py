@@ -65,6 +65,7 @@ from kombu_transport.results.unconfirmed import (
     UnconfirmedWrites,
     may_skip_confirm,
 )
+from kombu_transport.results.unsent_states import UnsentStates
 from kombu_transport.runtime.link import (
     LinkOptions,
     SharedClient,
@@ -182,6 +183,7 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
             else self.prepare_expires(failure_expires, type=int)
         )
         self._writer = ResultWriter(self)
+        self._unsent_states = UnsentStates()
         self.unconfirmed = UnconfirmedWrites(self.link, partial(self.ensured, for_task=True))
         self._member_states = MemberStates(self)
         self._polled = PolledTasks()
@@ -412,6 +414,12 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
             how["final"] = True
         elif RUN_FIELD in meta:
             how["_fencing"] = fencing_of(request, state)
+        if UNSENT_FIELD in meta and self._unsent_states.start(
+            len(data),
+            lambda: self.client.results.put_nowait(name, data, **how),
+            partial(self._put_state, name, meta, state, request),
+        ):
+            return
         is_own = is_current_run(request) and request.id == meta["task_id"]
         try:
             self._write_state(name, data, how, state, request if is_own else None)
@@ -490,6 +498,7 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         if (own := latest_progress()) is not None and own.key in keys:
             confirm_progress()
         self.unconfirmed.settle_keys(keys)
+        self._unsent_states.settle()
 
     def mark_as_done(
         self,
@@ -526,6 +535,11 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
     def settle(self) -> None:
         """Wait until all results that this thread has sent are confirmed."""
         self._writer.settle()
+        self._unsent_states.settle()
+
+    def _call_task_errbacks(self, *args: Any, **options: Any) -> Any:
+        self._unsent_states.settle()  # an errback may read them
+        return super()._call_task_errbacks(*args, **options)
 
     def mark_as_retry_early(self, request: Any, error: Any, traceback: str) -> None:
         """Store `RETRY` before the retry is published, and skip Celery's later write."""
@@ -593,6 +607,10 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
     def _forget(self, task_id: Any, *args: Any, **options: Any) -> None:
         if not delete_with_group(self, self.get_key_for_task(task_id)):
             super()._forget(task_id, *args, **options)
+
+    @property
+    def _is_unmodified(self) -> bool:
+        return type(self) is RaftMQBackend
 
     @property
     def _forgets_in_bulk(self) -> bool:

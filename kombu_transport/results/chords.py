@@ -47,7 +47,7 @@ from kombu_transport.runtime.shutdown import is_draining
 from kombu_transport.runtime.thread_state import as_current_task
 from kombu_transport.worker.follow_ups import send_follow_up
 from kombu_transport.worker.outcome.calls import body_steps
-from kombu_transport.worker.workflows import MAY_WAIT_FOR_CHORD, ChordBlocked
+from kombu_transport.worker.workflows import MAY_END_CHORD, MAY_WAIT_FOR_CHORD, ChordBlocked
 
 logger = logging.getLogger(__name__)
 
@@ -259,6 +259,7 @@ class ChordMixin:
 
         The cluster never grants the claim on such a chord, so the first rejected part fails it.
         """
+        _check_may_end(key)
         marker, own, ttl = key + _ABORTED, str_to_bytes(part), self._chord_ttl() or KEEP_S
         self.ensured(lambda results: results.put(marker, own, ttl=ttl, final=True))
         if self.ensured(lambda results: results.get(marker)) != own:
@@ -334,6 +335,7 @@ class ChordMixin:
             time.sleep(CLAIM_RETRY_S)
             progress = self.ensured(report_part)
         if progress.claimed:
+            _check_may_end(key)
             task = self.app.current_task
             with body_steps(key, body, task.request if task else None):
                 self._finish(group_id, key, maybe_signature(body, app=self.app))
@@ -430,6 +432,11 @@ class ChordMixin:
         if expires is not None:
             expires = self.prepare_expires(expires, type=int)
         return float((self.expires if expires is None else expires) or 0)
+
+
+def _check_may_end(key: str) -> None:
+    if not MAY_END_CHORD.get():
+        raise ChordBlocked(f"another thread must finish {key}")
 
 
 def _raise_unless_task_can_wait(group_id: Any) -> None:

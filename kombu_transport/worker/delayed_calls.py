@@ -1,4 +1,4 @@
-"""A timer that runs delayed calls in sequence, in a thread that exits when none are pending."""
+"""A timer that runs delayed calls in threads that exit when none are pending."""
 
 from __future__ import annotations
 
@@ -8,34 +8,36 @@ import logging
 import threading
 import time
 from collections.abc import Callable
+from contextlib import nullcontext, suppress
 
 logger = logging.getLogger(__name__)
 
 
 class DelayedCalls:
-    """A timer that runs calls in a background thread.
+    """A timer that runs calls in the background: in sequence, unless it may use several `threads`.
 
     Celery's own timer is unsuitable, because with most pools it would block the task consumer.
     """
 
-    def __init__(self, thread_name: str) -> None:
-        self._thread_name = thread_name
+    def __init__(self, thread_name: str, threads: int = 1) -> None:
+        self._thread_name, self._threads_max = thread_name, threads
         self._calls: list[tuple[float, int, Callable[[], object]]] = []
         self._numbers = itertools.count()
         self._changed = threading.Condition()
-        self._is_running = False
+        self._threads = 0
 
     def __bool__(self) -> bool:
         """Return whether any call is pending or running."""
-        return self._is_running
+        return self._threads > 0
 
     def add(self, delay_s: float, call: Callable[[], object]) -> None:
         from broker.system.background import daemon_thread  # other brokers must not import it
 
         with self._changed:
-            if not self._is_running:  # first, so that nothing changes if the thread cannot start
-                daemon_thread(self._run, self._thread_name).start()
-                self._is_running = True
+            if self._threads < self._threads_max:  # first, in case the thread cannot start
+                with suppress(RuntimeError) if self._threads else nullcontext():
+                    daemon_thread(self._run, self._thread_name).start()
+                    self._threads += 1
             heapq.heappush(self._calls, (time.monotonic() + delay_s, next(self._numbers), call))
             self._changed.notify()
 
@@ -52,5 +54,5 @@ class DelayedCalls:
                 if (delay := self._calls[0][0] - time.monotonic()) <= 0:
                     return heapq.heappop(self._calls)[2]
                 self._changed.wait(delay)
-            self._is_running = False
+            self._threads -= 1
             return None

@@ -2,6 +2,10 @@
 
 It asks `outcome.decision` for a plan, carries out the steps, and then settles the message. While
 the result backend is failing, it tries again in the background, without occupying a prefetch slot.
+
+Tasks are removed by the thousand, and each write to RaftMQ's backend waits for a commit. Threads
+therefore store those states in advance. They run no code of the application, and leave everything
+else, including errors, to the ordinary attempt that follows.
 """
 
 from __future__ import annotations
@@ -9,6 +13,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
@@ -20,20 +25,31 @@ from celery.exceptions import TimeLimitExceeded
 from broker.wire.queues import REMOVED, removal_reason
 from broker.wire.task_ends import EndState
 from kombu_transport.runtime.run_states import Event
+from kombu_transport.runtime.thread_state import as_current_task
 from kombu_transport.worker.checkpoints import discard_checkpoint
 from kombu_transport.worker.delayed_calls import DelayedCalls
 from kombu_transport.worker.fences import fence_run
 from kombu_transport.worker.finalization import task_context
 from kombu_transport.worker.late_runs import is_interruption
+from kombu_transport.worker.offloading import Offloader
 from kombu_transport.worker.outcome import decision
 from kombu_transport.worker.outcome.evidence import Evidence, facts_of
-from kombu_transport.worker.outcome.facts import Abilities, Facts, Outcome, Plan, Settle, Step
+from kombu_transport.worker.outcome.facts import (
+    Abilities,
+    Cause,
+    Facts,
+    Outcome,
+    Plan,
+    Settle,
+    Step,
+)
 from kombu_transport.worker.outcome.plans import Execution, is_hopeless, logging_errors
 from kombu_transport.worker.outcome.reasons import Reason
 from kombu_transport.worker.settlement import report
 from kombu_transport.worker.workflows import (
     ChordBlocked,
     has_many_followers,
+    leaving_chords_open,
     without_waiting_for_chords,
 )
 
@@ -47,6 +63,8 @@ GIVE_UP_S: Final = 600
 At most 100 removed tasks per queue are in flight, so tasks whose state can never be stored would
 block the rest.
 """
+REMOVAL_THREADS: Final = 32
+_ONLY_STORES: Final = frozenset((Step.STORE, Step.CALL_ERRBACKS, Step.ANNOUNCE))
 PASS_ON_S: Final = 5.0
 KILL_S: Final = 1.0
 """Time for the pool to kill a process. It reports a hard time limit first."""
@@ -60,7 +78,7 @@ class _Job:
     discard: Callable[[], object] | None
     deadline: float
     failures: int = 0
-    #: kept between attempts once it sends successors, which no other outcome may then contradict
+    #: kept once it has stored a state or sends successors, which no other outcome may contradict
     execution: Execution | None = None
 
 
@@ -70,6 +88,7 @@ class Finalizer:
     def __init__(self) -> None:
         self._retries = DelayedCalls("raftmq-finalizer")
         self._releases = DelayedCalls("raftmq-releases")
+        self._removals = Offloader("raftmq-removals", REMOVAL_THREADS)
 
     def finalize(
         self,
@@ -111,9 +130,17 @@ class Finalizer:
         if is_timed_out and message.is_connected:
             # Its process may hold locks, or still claim a chord.
             self._defer(KILL_S, job)
+        elif _may_store_in_advance(job) and (hub := message.lifecycle.consumer.hub):
+            report(message, Event.DEFER)
+            self._removals.add(hub, partial(_store_in_advance, job), partial(self._start, job))
+        else:
+            self._start(job)
+
+    def _start(self, job: _Job) -> None:
+        message = job.request.message
         # Defer the work if it could block: an unavailable backend can stall each call for many
         # seconds.
-        elif self._retries or _has_many_dependents(request):
+        if job.execution is None and (self._retries or _has_many_dependents(job.request)):
             self._defer(0, job)
         elif message.is_connected or not message.ending:
             try:
@@ -141,11 +168,8 @@ class Finalizer:
             execution = job.execution or Execution(request, job.reason, plan)  # if nothing is known
             try:
                 if job.execution is None:
-                    facts = facts_of(request, rule.cause, job.outcome, rule.calls_errbacks)
-                    evidence = Evidence(request, job.outcome.result)
-                    plan = evidence.answer(decision.decide(facts))
-                    execution = Execution(request, job.reason, plan, evidence.winner)
-                    job.execution = execution if _continues_workflow(plan) else None
+                    execution = _decide(job)
+                    job.execution = execution if _continues_workflow(execution.plan) else None
                 execution.write()
             # Any result backend may raise. Unhandled, the error would crash every worker that
             # receives this message.
@@ -191,6 +215,32 @@ class Finalizer:
             elif plan.settle is Settle.REMOVE and job.discard is not None:
                 job.discard()
         report(message, Event.FINALIZED)
+
+
+def _decide(job: _Job) -> Execution:
+    request, rule = job.request, job.reason.value
+    facts = facts_of(request, rule.cause, job.outcome, rule.calls_errbacks)
+    evidence = Evidence(request, job.outcome.result)
+    plan = evidence.answer(decision.decide(facts))
+    return Execution(request, job.reason, plan, evidence.winner)
+
+
+def _may_store_in_advance(job: _Job) -> bool:
+    is_removed = job.request.message.ending >= REMOVED and job.reason.value.cause is Cause.REMOVED
+    return is_removed and getattr(job.request.task.backend, "_is_unmodified", False)
+
+
+def _store_in_advance(job: _Job) -> None:
+    request = job.request
+    with (
+        suppress(Exception),
+        as_current_task(request.task, request._context),
+        leaving_chords_open(),
+    ):
+        execution = _decide(job)
+        if request.message.is_connected and _ONLY_STORES.issuperset(execution.plan.steps):
+            execution.write()
+            job.execution = execution
 
 
 def _outcome_of(

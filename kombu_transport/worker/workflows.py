@@ -14,7 +14,7 @@ from __future__ import annotations
 import itertools
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import wraps
 from typing import Any, Final
@@ -40,7 +40,7 @@ RECORD_TIMEOUT_S: Final = 5.0
 FEW_FOLLOWERS: Final = 50
 """Maximum number of dependent tasks that are marked as failed without using a background thread.
 
-Each one costs a round trip to the result backend.
+Each one costs a write to the result backend.
 """
 
 CAN_RECOUNT: Final = "can_repeat"
@@ -50,6 +50,7 @@ MAY_WAIT_FOR_CHORD: Final = ContextVar("raftmq_may_wait_for_chord", default=True
 """False in a worker's own threads. The chord may be claimed by a pool process that the main loop
 has yet to kill, or whose session has yet to expire.
 """
+MAY_END_CHORD: Final = ContextVar("raftmq_may_end_chord", default=True)
 
 
 class ChordBlocked(ConnectionError):
@@ -67,6 +68,20 @@ def without_waiting_for_chords() -> Iterator[None]:
         yield
     finally:
         MAY_WAIT_FOR_CHORD.reset(token)
+
+
+@contextmanager
+def leaving_chords_open() -> Iterator[None]:
+    """Have RaftMQ's backend raise `ChordBlocked` instead of sending a body or calling errbacks.
+
+    The session keeps its claim, so counting the same part again finishes the chord.
+    """
+    token = MAY_END_CHORD.set(False)
+    try:
+        with without_waiting_for_chords():
+            yield
+    finally:
+        MAY_END_CHORD.reset(token)
 
 
 def has_many_followers(request: Any) -> bool:
@@ -126,7 +141,8 @@ def failing_rest_of_chain(mark_as_failure: Callable[..., Any], _: object) -> Cal
         skipped = _parts_to_count_again(self, tasks_of_chain(delegated))
         request.chain = delegated
         try:
-            marked = mark_as_failure(*arguments, *args, **options)
+            with _pipelining(self):
+                marked = mark_as_failure(*arguments, *args, **options)
         finally:
             request.chain = chain
         for part in skipped:
@@ -245,10 +261,15 @@ def _fail(backend: Any, tasks: Iterable[Any], error: BaseException, state: str) 
         for context in contexts
         if context.chord and (is_idempotent or not _is_ready(backend, context.id))
     ]
-    for context in contexts:
-        backend.store_result(context.id, error, state, request=context)
+    with _pipelining(backend):
+        for context in contexts:
+            backend.store_result(context.id, error, state, request=context)
     for context in parts:
         backend.on_chord_part_return(context, state, error)
+
+
+def _pipelining(backend: Any) -> AbstractContextManager[None]:
+    return getattr(backend, "_unsent_states", nullcontext())  # RaftMQ's backend
 
 
 def _context_of(task: Mapping[str, Any]) -> Any:

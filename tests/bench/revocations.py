@@ -10,7 +10,6 @@ compiler.
 
 Cases:
     list      one `app.control.revoke()` for all tasks, as from `GroupResult.revoke()`
-    singly    one such call per task
     operator  without a broadcast to the workers, as from `raftmq task revoke`
     chord     likewise, for the parts of a chord
     chain     nothing is revoked, but the first step of a chain fails

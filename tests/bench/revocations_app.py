@@ -74,7 +74,6 @@ def _send_chain(count: int) -> list[str]:
 Case = tuple[Callable[[int], list[str]], Callable[[list[str]], object] | None]
 CASES: dict[str, Case] = {
     "list": (_send_group, lambda ids: app.control.revoke(ids)),
-    "singly": (_send_group, lambda ids: [app.control.revoke(id) for id in ids]),
     "operator": (_send_group, _as_operator),
     "chord": (_send_chord, _as_operator),
     "chain": (_send_chain, None),

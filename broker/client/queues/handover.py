@@ -17,6 +17,7 @@ from broker.client.queues.prefetch import ChannelWindow, ConsumerCredit
 from broker.client.queues.read_ahead import BYTES_MAX, EXTRA_MAX, WAIT_MS_MAX
 from broker.protocol import MEMORY_SHARD, MessageDelivery
 from broker.wire.commands import Outcome
+from broker.wire.queues import REMOVED
 
 PAUSE_MS = 50
 """Time without read-ahead in which a released message that may not be buffered can return."""
@@ -40,7 +41,8 @@ class Handover:
         ahead, size = window.ahead, len(message.payload)
         # A small backlog, such as that of a few chains, fits into the window entirely.
         is_extra = ahead.extra > 0 and window.unsettled >= window.limit
-        ahead.record_arrival(size, has_backlog=message.has_backlog or is_extra)
+        is_removed = message.ending >= REMOVED  # the shard does not report a backlog of these
+        ahead.record_arrival(size, has_backlog=message.has_backlog or is_extra or is_removed)
         if size * ahead.extra > BYTES_MAX or not _may_buffer(window, message):
             ahead.backlog, ahead.paused_until_ms = 0, self.clock() + PAUSE_MS
             self.stop_read_ahead(window)
@@ -67,7 +69,7 @@ class Handover:
         credit = delivery.consumer.credit
         if credit is not None and delivery in credit.begun:
             self.send_windows(window.end_begun(credit, delivery))
-        if window.ahead.is_pool and not has_run:
+        if window.ahead.is_pool and not has_run and delivery.message.ending < REMOVED:
             window.ahead.backlog = 0  # the process may still be busy
         elif window.may_read_ahead:
             window.ahead.record_run(delivery._since_ms, self.clock())
@@ -170,7 +172,7 @@ def _may_buffer(window: ChannelWindow, message: MessageDelivery) -> bool:
         for each in ahead.kept
     ):
         return False  # only the shard can order them, as that depends on the queue's settings
+    if ahead.allowed or message.ending >= REMOVED:
+        return True
     # A buffered unique task would stop absorbing new calls, and a redelivered one may be poison.
-    return ahead.allowed or (
-        message.may_buffer and not (message.is_unique or message.ending or message.count > 1)
-    )
+    return message.may_buffer and not (message.is_unique or message.ending or message.count > 1)

@@ -8,6 +8,14 @@ from tests.support.cluster import eventually
 WAIT_S = 30.0
 
 
+def echo(value=None):
+    return value
+
+
+def define(app, function=echo, name="work", **options):
+    return app.task(function, name=f"lifecycle.{name}", shared=False, lazy=False, **options)
+
+
 def lose_next_task(url: str, queue: str = "celery", **options) -> tuple[int, int]:
     """Simulate a worker that starts the next task and then disconnects.
 

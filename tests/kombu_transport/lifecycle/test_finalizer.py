@@ -15,22 +15,14 @@ from broker.client import TaskFilter
 from broker.errors import AccessRefused
 from broker.wire.queues import ENDS_TASKS, WORKER
 from kombu_transport import task_state
-from tests.kombu_transport.lifecycle.support import WAIT_S, history_of, lose_next_task
+from tests.kombu_transport.lifecycle.support import WAIT_S, define, history_of, lose_next_task
 from tests.support.cluster import eventually
 
 pytestmark = pytest.mark.slow
 
 
-def echo(value=None):
-    return value
-
-
 def add_up(values):
     return sum(values)
-
-
-def define(app, function=echo, name="work", **options):
-    return app.task(function, name=f"lifecycle.{name}", shared=False, lazy=False, **options)
 
 
 @pytest.fixture
