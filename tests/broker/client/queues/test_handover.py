@@ -5,13 +5,16 @@ from __future__ import annotations
 from collections import deque
 
 import pytest
+from msgspec.structs import replace
 
+from broker.client.queues.consuming import ConsumerManager
 from broker.client.queues.deliveries import Delivery
 from broker.client.queues.prefetch import ChannelWindow
 from broker.client.queues.read_ahead import BYTES_MAX, EXTRA_MAX
 from broker.queues.machine import QueueMachine
 from broker.wire import commands as cmd
 from broker.wire.commands import Outcome
+from broker.wire.queues import Ending
 from tests.broker.client.model import Broker
 
 COMMIT_MS = 4
@@ -370,3 +373,17 @@ def test_ordered_queue_keeps_its_rank_when_it_is_consumed_again() -> None:
     pool.turn()
     pool.run(50)
     assert set(pool.run(100)) == {"q0"}
+
+
+@pytest.mark.parametrize(("ending", "is_read_ahead"), [(Ending.PURGED, True), (Ending.LOST, False)])
+def test_removed_tasks_are_read_ahead(monkeypatch, ending, is_read_ahead) -> None:
+    on_delivery = ConsumerManager._on_delivery
+
+    def as_finalization(self, message):
+        on_delivery(self, replace(message, ending=ending, has_backlog=False, may_buffer=False))
+
+    monkeypatch.setattr(ConsumerManager, "_on_delivery", as_finalization)
+    pool = Pool(2, 500)
+    pool.acks_early, pool.run_ms = True, lambda number: 0
+    pool.run(200)
+    assert pool.extra_max >= 16 if is_read_ahead else not pool.extra_max
