@@ -1,10 +1,13 @@
-"""`make bench-shapes`: compares common Celery workloads on three nodes and on Redis.
+"""`make bench-shapes`: compares common Celery workloads on three nodes, Redis and PostgreSQL.
 
     python -m tests.bench.shapes --only chain-50,forget-group --rounds 5
     python -m tests.bench.shapes --write
 
 RaftMQ has the recommended configuration and 2 ms more per fsync. Redis persists nothing, and runs
 with the same Celery settings and with Celery's defaults. Needs Redis, a C compiler and `ss`.
+
+PostgreSQL has one synchronous standby and the same disk delay; see `shapes_app` for its settings.
+It is included if the server and the `pgmq` package are installed.
 
 One client and one prefork worker with two processes run each workload, without a network delay.
 A backlog is queued while both processes are occupied, and only its draining is timed.
@@ -28,10 +31,12 @@ from tests.bench.busy_worker import Contestant, cloud_disks, rotated, started
 from tests.bench.io_totals import DiskTotals, traffic_bytes
 from tests.bench.optimized_python import run_optimized
 from tests.bench.peers import Peer
+from tests.bench.postgresql_server import postgresql_is_installed, postgresql_server
 from tests.bench.production_load import count, some_of
 from tests.bench.redis_server import redis_is_installed
 from tests.bench.shapes_app import CELERY_DEFAULTS, SHAPES
 from tests.bench.shapes_report import Cost, Results
+from tests.bench.workloads import Target
 from tests.end_to_end.stalls import c_compiler
 from tests.support.cluster import ROOT
 
@@ -59,7 +64,17 @@ def _start_brokers(stack: ExitStack, folder: Path, disk: DiskTotals) -> list[Pee
     stack.enter_context(cloud_disks([raftmq], folder))
     redis = start("redis")
     name = f"{redis.name}, Celery's defaults"
-    return [raftmq, redis, replace(start("redis"), name=name, settings={CELERY_DEFAULTS: "1"})]
+    brokers = [raftmq, redis, replace(start("redis"), name=name, settings={CELERY_DEFAULTS: "1"})]
+    if not postgresql_is_installed():
+        print("Skipping PostgreSQL: it needs the server, Kombu 5.7 and the pgmq package.")
+        return brokers
+    folder.chmod(0o711)
+    with patch.dict(os.environ, LD_PRELOAD=disk.environment["LD_PRELOAD"]):
+        url, pids, version = stack.enter_context(postgresql_server(folder / "postgresql"))
+    results = url.replace("pgmq", "db+postgresql+psycopg", 1)
+    postgresql = Peer(f"PostgreSQL {version}, 2 servers", Target(url, pids, 0, 0), results)
+    stack.enter_context(cloud_disks([postgresql], folder))
+    return [*brokers, postgresql]
 
 
 def measure(names: Sequence[str], rounds: int, folder: Path) -> Results:
@@ -81,6 +96,8 @@ def measure(names: Sequence[str], rounds: int, folder: Path) -> Results:
             for name in names:
                 print(f"round {number + 1} of {rounds}: {name}", flush=True)
                 for each in [raftmq] if SHAPES[name].is_paced else rotated(contestants, number):
+                    if SHAPES[name].needs_control and each.name.startswith("PostgreSQL"):
+                        continue
                     cost = _run(each, name, totals) if each is raftmq else _run(each, name)
                     results[name][each.name].append(cost)
     return results

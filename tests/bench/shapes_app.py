@@ -41,6 +41,23 @@ app = Celery(
     backend=os.environ.get("STEADY_RESULTS_URL"),
     set_as_current=False,
 )
+ON_POSTGRESQL = app.conf.broker_url.startswith("pgmq")
+POLL_S = 0.005
+WAIT_S = POLL_S if ON_POSTGRESQL else 0.5
+"""The `interval` of `get()`. Only the database backend polls."""
+POSTGRESQL_SETTINGS = {
+    "broker_transport_options": {
+        "init_extension": False,
+        "wait_time_seconds": 0,
+        "polling_interval": POLL_S,
+        "use_notify": True,
+        "notify_throttle_interval_ms": 0,
+    },
+    "worker_enable_remote_control": False,  # PGMQ rejects the long name of a reply queue
+    "result_chord_retry_interval": 0.1,
+    "database_engine_options": {"pool_pre_ping": False},
+}
+"""Added to Celery's defaults. Late acknowledgement, long polling and more prefetch were slower."""
 
 
 def _run(seconds: float, _argument: str = "") -> None:
@@ -108,19 +125,19 @@ def _backlog_with_events(count: int) -> Phases:
 
 def _workflow(build: Callable[[list[Any]], Any], count: int) -> Phases:
     yield
-    build([empty.s() for _ in range(count)]).delay().get()
+    build([empty.s() for _ in range(count)]).delay().get(interval=WAIT_S)
     yield
 
 
 def _progress(count: int) -> Phases:
     yield
-    report.delay(count).get()
+    report.delay(count).get(interval=WAIT_S)
     yield
 
 
 def _forget(count: int) -> Phases:
     results = group([empty.s() for _ in range(count)]).delay()
-    results.get()
+    results.get(interval=WAIT_S)
     yield
     results.forget()
     yield
@@ -139,7 +156,7 @@ def _round_trips(count: int, size: int = 0) -> Phases:
     arguments = [_random_text(size) for _ in range(count)]
     yield
     for argument in arguments:
-        empty.delay(argument).get()
+        empty.delay(argument).get(interval=WAIT_S)
     yield
 
 
@@ -165,6 +182,7 @@ class Shape(NamedTuple):
     units: int  #: the tasks or calls in a round
     phases: Callable[[int], Phases]
     is_paced: bool = False  #: its time is fixed, so only RaftMQ's counters are of interest
+    needs_control: bool = False  #: it cannot run on PostgreSQL
 
 
 SHAPES = {
@@ -179,7 +197,7 @@ SHAPES = {
     "track-started": Shape(
         "Backlog with `track_started`", 120, partial(_backlog, task=with_started)
     ),
-    "task-events": Shape("Backlog with task events", 120, _backlog_with_events),
+    "task-events": Shape("Backlog with task events", 120, _backlog_with_events, needs_control=True),
     "after-return": Shape("Backlog with `after_return`", 120, partial(_backlog, task=with_handler)),
     "update-state": Shape("`update_state()` in a loop", 400, _progress),
     "forget-group": Shape("`forget()` of a group of 200", 200, _forget),
@@ -201,11 +219,13 @@ SHAPES = {
 def _release_results() -> None:
     """Have Redis's client unsubscribe and read its pending messages before the next shape."""
     gc.collect()
-    empty.delay().get()
+    empty.delay().get(interval=WAIT_S)
 
 
 def main() -> None:
     """Run the phases that standard input requests."""
+    if ON_POSTGRESQL:  # otherwise only a forked process keeps its database connection
+        app.backend.session_manager.forked = True
     phases = None
     for name in map(str.strip, sys.stdin):
         if phases is None:
@@ -223,7 +243,9 @@ def main() -> None:
 if "BUSY_WORKLOAD" in os.environ:  # signals are global, and the benchmark imports this module
     app.set_default()
     worker_ready.connect(lambda **_: Path(f"ready-{os.getpid()}").touch(), weak=False)
-    if CELERY_DEFAULTS not in os.environ:
+    if ON_POSTGRESQL:
+        app.conf.update(POSTGRESQL_SETTINGS)
+    elif CELERY_DEFAULTS not in os.environ:
         safe_defaults(app)
 if __name__ == "__main__":
     main()

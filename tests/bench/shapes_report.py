@@ -48,6 +48,9 @@ def times(results: Results, names: Iterable[str], *, ratios: bool = True) -> str
     for name in (name for name in names if not SHAPES[name].is_paced):
         cells = [SHAPES[name].title]
         for broker, rounds in results[name].items():
+            if not rounds:
+                cells.append("not measured")
+                continue
             ms = 1e3 * median(each.seconds for each in rounds)
             cells.append(f"{ms:.1f}" if ms >= 1 else f"{ms:.2f}")
             if ratios and broker != first:

@@ -14,7 +14,7 @@ import pytest
 from tests.bench.io_totals import DiskTotals, traffic_bytes
 from tests.bench.shapes import arguments
 from tests.bench.shapes_app import SHAPES
-from tests.bench.shapes_report import PAGES, Cost, write
+from tests.bench.shapes_report import PAGES, Cost, times, write
 from tests.support.cluster import ROOT
 
 WRITES = """
@@ -86,3 +86,8 @@ def test_invalid_options_are_rejected_before_starting_brokers(
     with pytest.raises(SystemExit):
         arguments(words)
     assert message in capsys.readouterr().err
+
+
+def test_shape_that_a_broker_cannot_run_is_reported_as_not_measured() -> None:
+    table = times({"task-events": {"A": [Cost(0.002)], "B": []}}, ["task-events"])
+    assert table.endswith("| 2.0 | not measured |")
