@@ -12,20 +12,16 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from tests.support.cluster import eventually, free_port
+from tests.support.postgresql import postgresql_programs
 
 USER = "bench"
-
-
-def _programs() -> Path | None:
-    debian = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
-    initdb = shutil.which("initdb") or next(iter(debian), None)
-    return Path(initdb).resolve().parent if initdb else None
 
 
 def postgresql_is_installed() -> bool:
     """Return whether the server, the `pgmq` package and Kombu's transport are installed."""
     return bool(
-        _programs() and all(map(importlib.util.find_spec, ("pgmq", "kombu.transport.pgmq")))
+        postgresql_programs()
+        and all(map(importlib.util.find_spec, ("pgmq", "kombu.transport.pgmq")))
     )
 
 
@@ -34,12 +30,15 @@ def postgresql_server(folder: Path) -> Iterator[tuple[str, list[int], str]]:
     """Run both servers, and yield the transport's URL, their process IDs and their version.
 
     Their settings are PostgreSQL's defaults, except that a commit waits for the standby's fsync.
-    Under root they run as `nobody`, who needs access to the parents of `folder`.
+    Under root they run as an unprivileged user, who needs access to the parents of `folder`.
     """
     import psycopg
     from pgmq import install_pgmq_from_sql
 
-    programs, owner = _programs(), "nobody" if os.geteuid() == 0 else None  # it refuses root
+    programs, owner = (
+        postgresql_programs(),
+        "nobody" if os.geteuid() == 0 else None,
+    )  # it refuses root
     folder.mkdir()
     if owner:
         shutil.chown(folder, owner)

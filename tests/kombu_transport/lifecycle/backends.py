@@ -16,6 +16,7 @@ import pytest
 
 from tests.support.cluster import eventually
 from tests.support.ports import free_port
+from tests.support.postgresql import postgresql_programs
 from tests.support.redis_results import forget_subscriptions
 from tests.third_party.libraries.redis_server import serving
 
@@ -43,17 +44,27 @@ def postgresql(folder: Path) -> Iterator[dict[str, Any]]:
     """Run a PostgreSQL server, and yield its entry for Django's `DATABASES`."""
     import psycopg
 
-    debian = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
-    initdb = shutil.which("initdb") or next(iter(debian), None) or pytest.skip("needs PostgreSQL")
+    programs = postgresql_programs() or pytest.skip("needs PostgreSQL")
     user = "nobody" if os.geteuid() == 0 else None  # PostgreSQL refuses to run as root
     port = free_port()
     with tempfile.TemporaryDirectory() as data, (folder / "postgresql.log").open("wb") as log:
         if user:
             shutil.chown(data, user)
         options = {"user": user, "cwd": data, "stdout": log, "stderr": log}
-        creation = [initdb, "-D", data, "-U", "tests", "-A", "trust", "-E", "UTF8", "--no-sync"]
+        creation = [
+            programs / "initdb",
+            "-D",
+            data,
+            "-U",
+            "tests",
+            "-A",
+            "trust",
+            "-E",
+            "UTF8",
+            "--no-sync",
+        ]
         subprocess.run(creation, check=True, **options)
-        program = Path(initdb).resolve().with_name("postgres")
+        program = programs / "postgres"
         listening = ["-h", "127.0.0.1", "-p", str(port), "-k", ""]
         server = subprocess.Popen([program, "-D", data, "-F", *listening], **options)
 
