@@ -6,8 +6,8 @@ leader, or the node itself, then measures the grace period from the time it dete
 
 A closed connection is evidence of a crash, but silence is not. A client can therefore request a
 longer grace period for when its connection times out or its session is orphaned. The evidence is
-replicated, so it still counts if the node fails next. If both crash at once, they probably shared a
-machine, where the missing process is evidence too.
+replicated, so it still counts if the node fails next. If both crash together, they probably shared
+a machine, where the missing process is evidence too.
 
 Grace periods are paused while the cluster cannot accept reconnections (see `grace_clock.py`).
 Reconnect storms add at most `grace_pause_ms_max` in total, so a dead client's session always
