@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from broker.client import Client
 from broker.server.audit_writer import AuditWriter
 from broker.server.markers import Marker
 from broker.server.resources import BALLAST_FILE
@@ -16,6 +18,7 @@ from tests.end_to_end.disks import DISK_OF_ONE_BYTES, fill_disk, small
 from tests.end_to_end.rebuilds import request_rebuild, wait_logged, wait_rebuilt
 from tests.end_to_end.traffic import assert_each_once, publish, receive
 from tests.support.cluster import READY_S, Cluster, eventually
+from tests.support.host import fixed_space
 from tests.support.lost_disk import empty
 
 pytestmark = pytest.mark.slow
@@ -43,12 +46,14 @@ def take_last_byte(cluster: Cluster, disk: Path) -> Path:
 def test_failed_write_does_not_end_process(
     tmp_path: Path, disk: Path, settings: dict[str, str]
 ) -> None:
-    with Cluster(tmp_path, settings=settings) as cluster:
+    """A node that measures the full disk in time stands aside instead, and no write fails."""
+    with Cluster(tmp_path, settings=settings | fixed_space(disk)) as cluster:
         cluster.wait_ready()
         node = cluster.node("n3")
         with celery_load(cluster.url, tmp_path) as load:
-            publish(cluster.url, "work", range(200))
             other = take_last_byte(cluster, disk)
+            with Client(cluster.url) as client:  # larger than the free pages of the data file
+                client.results.put("large", os.urandom(4 << 20))
             wait_logged(node, PAUSE)
             load.wait_more()
             other.unlink()

@@ -39,6 +39,11 @@ def real_readings(*readings: Literal["space", "latency", "memory", "cpu"]) -> di
     return {"TEST_REAL_READINGS": " ".join(readings)}
 
 
+def fixed_space(disk: Path) -> dict[str, str]:
+    """Return the settings for a cluster whose nodes never notice that a mounted disk is full."""
+    return {_DEVICES: f"{os.environ[_DEVICES]} {disk.stat().st_dev}"}
+
+
 def usable_cores(root: Path = Path("/")) -> float:
     """Return the number of cores that this process's CPU affinity and cgroup quotas allow."""
     # Programs that run on earlier releases import this module too.
