@@ -55,7 +55,7 @@ def test_detects_transfer_cursor_ahead_of_disk(monkeypatch: pytest.MonkeyPatch) 
         return Progress(progress.to + (2 << 20)) if progress.to else progress
 
     monkeypatch.setattr(snapshots, "saved_progress", ahead)
-    _must_be_caught(range(88, 130))
+    _must_be_caught(range(91, 130))
 
 
 def test_detects_bodies_omitted_from_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:

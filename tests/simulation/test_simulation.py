@@ -116,7 +116,7 @@ def test_detects_leader_that_stays_leader_without_receiving_session_updates(
     """Its only path to the metadata leader is a node that, like an old release, does not relay."""
     monkeypatch.setattr(Detours, "_third", lambda self, peer, peers: None)
     monkeypatch.setattr(LeadershipHandover, "tick", lambda self: None)
-    _majority_must_catch(range(70, 150))
+    _majority_must_catch(range(111, 191))
 
 
 @pytest.mark.slow

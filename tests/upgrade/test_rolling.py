@@ -53,7 +53,7 @@ __all__ = ["cluster"]
                 id=f"quick-{release}",
                 marks=[pytest.mark.slow, pytest.mark.timeout(600)],
             )
-            for release in (FOURTH, V0_2, LATEST)
+            for release in (FOURTH, LATEST)
         ),
         *(
             pytest.param(

@@ -23,7 +23,7 @@ def test_checker_detects_lost_and_duplicated_tasks() -> None:
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_tasks_survive_faults(tmp_path: Path) -> None:
     report = run(tmp_path, seconds=25, seed=4)
     assert report.violations == []

@@ -23,6 +23,7 @@ from tests.kombu_transport.app import singleton_app as tasks
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import Cluster, eventually
 from tests.support.entry_points import entry_points_installed, python_path
+from tests.support.long_variants import long_case
 
 SOON_S = 30.0
 slow = pytest.mark.slow
@@ -97,7 +98,7 @@ def max_concurrency(path: Path) -> int:
 
 
 @slow
-@pytest.mark.parametrize("pool", ["prefork", "threads", "gevent"])
+@pytest.mark.parametrize("pool", ["prefork", "threads", long_case("gevent")])
 def test_concurrent_runs_per_key_stay_within_limit(
     triple: Cluster, app: Celery, tmp_path: Path, pool: str
 ) -> None:

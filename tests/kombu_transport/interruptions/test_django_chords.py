@@ -2,7 +2,6 @@
 
 from collections import Counter
 from functools import partial
-from itertools import product
 
 import pytest
 from celery import VERSION, group
@@ -179,7 +178,10 @@ def test_worker_does_not_wait_for_lock_of_timed_out_process(site):
 @pytest.mark.parametrize(
     ("ending", "crash", "celery"),
     [
-        *product(["return", "raise"], ["before process", "before worker"], [None]),
+        ("return", "before process", None),
+        long_case("return", "before worker", None),
+        long_case("raise", "before process", None),
+        ("raise", "before worker", None),
         ("return", "after worker", None),
         ("return", "after process", "5.6"),
     ],
@@ -246,7 +248,7 @@ def test_partly_sent_chord_is_sent_again(site, way):
     assert site.runs() == Counter(["x", *"ab", *["after"] * (way == "chain"), "last", "undo-body"])
 
 
-@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+@pytest.mark.parametrize("pool", ["prefork", long_case("gevent")])
 def test_chord_waits_for_part_that_time_limit_has_requeued(site, pool):
     app = site.start().producer()
     site.worker(pool=pool, concurrency=2, queue="celery,last", settings=django_settings(site))
