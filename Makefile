@@ -291,7 +291,7 @@ bench: $(DEV_TOOLS)
 
 # --- Packaging -----------------------------------------------------------------------------------
 
-VENDOR := broker/page/vendor
+VENDOR := broker/dashboard/vendor
 
 .PHONY: release image vendor clean
 # HOME_PAGE=https://...: the repository's public URL, if `git remote` does not provide it.

@@ -15,6 +15,9 @@ for Celery applications:
     resumable                define long tasks that continue from their last checkpoint
     schedules(app)           create, pause and run periodic tasks at run time
     Hold(seconds)            raise in a task to requeue it and put its fairness key on hold
+
+To read the transport, start with `channel.py`, which publishes and consumes. `message.py` converts
+messages, and `connection.py` owns the session. The rest of a worker is in `worker/`.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ if TYPE_CHECKING:
     from kombu_transport.together import publish_together
     from kombu_transport.worker.cancellation import is_cancelled
     from kombu_transport.worker.hold import Hold
-    from kombu_transport.worker.report import report_worker
+    from kombu_transport.worker.monitoring.report import report_worker
 
 __all__ = [
     "Hold",
@@ -67,7 +70,7 @@ _LATE = {
     "async_task": "kombu_transport.app.async_task",
     "is_cancelled": "kombu_transport.worker.cancellation",
     "safe_defaults": "kombu_transport.app.settings",
-    "report_worker": "kombu_transport.worker.report",
+    "report_worker": "kombu_transport.worker.monitoring.report",
     "SingletonTask": "kombu_transport.app.singleton",
     "singleton": "kombu_transport.app.singleton",
     "TaskState": "kombu_transport.app.task_state",

@@ -53,8 +53,8 @@ from kombu_transport.publishing.argument_policy import (
 )
 from kombu_transport.results.backend import RaftMQBackend as ResultBackend
 from kombu_transport.runtime.client import address_of_app
-from kombu_transport.worker.declining import UnknownFunction
-from kombu_transport.worker.signatures import CallCheck, signature_check
+from kombu_transport.worker.deploys.declining import UnknownFunction
+from kombu_transport.worker.deploys.signatures import CallCheck, signature_check
 
 try:
     from django.tasks import DEFAULT_TASK_QUEUE_NAME, TaskContext, TaskResult, TaskResultStatus

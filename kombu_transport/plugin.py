@@ -41,7 +41,7 @@ from kombu_transport.django_support.import_schedules_command import import_sched
 from kombu_transport.install import install_for_apps
 from kombu_transport.name_collision import collision_message
 from kombu_transport.patching import install
-from kombu_transport.worker.report import add_worker_options
+from kombu_transport.worker.monitoring.report import add_worker_options
 
 if TYPE_CHECKING:
     from broker.client import Client, MessageView
@@ -367,7 +367,7 @@ def dead(
     **_: Any,
 ) -> None:
     """Show parked messages and the contents of dead-letter queues."""
-    from broker.client.tasks.surroundings import Surroundings
+    from broker.client.tasks.status_context import Surroundings
     from broker.task_model.dead_letters import death_queue, death_reason, is_dead_letter
 
     names = [queue["name"] for queue in _queues(client, queues)]

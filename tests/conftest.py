@@ -38,8 +38,8 @@ pytest.register_assert_rewrite(
     *("tests.browser", "tests.end_to_end", "tests.kombu_transport", "tests.upgrade"),
     *(
         "tests.broker.backup",
-        "tests.broker.cluster",
-        "tests.broker.tasks",
+        "tests.broker.core.cluster",
+        "tests.broker.services.history",
         "tests.support.commands",
     ),
 )

@@ -10,8 +10,8 @@ from msgspec import Meta
 from broker.actions.action import Action, DoneView, Plan, ReadAction, Report
 from broker.actions.caches_as_text import format_cached_key, totals_lines
 from broker.actions.fields import InCommand
-from broker.cache.totals import CacheTotals, totals
 from broker.errors import Code, NotFound, refusal
+from broker.services.cache.totals import CacheTotals, totals
 from broker.tables import table
 from broker.wire.access import Role
 from broker.wire.cache import CachedView, CacheView, deletion_error

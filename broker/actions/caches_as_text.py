@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.cache.totals import CacheTotals
+from broker.services.cache.totals import CacheTotals
 from broker.tables import Cell, Columns, fields, format_item_table, format_listing
 from broker.wire.cache import CachedView, CacheParty, CacheWaiter
 from broker.wire.status import count_text, duration_text, process_text

@@ -16,7 +16,7 @@ from broker.actions.action import (
     Report,
 )
 from broker.actions.fields import ONLY_COMMAND
-from broker.metadata.routing import PREDECLARED
+from broker.core.metadata.routing import PREDECLARED
 from broker.tables import Columns, format_item_table, kind_text, pairs
 from broker.wire.access import Role
 from broker.wire.status import ExchangeStatus

@@ -12,7 +12,7 @@ from broker.actions.action import ReadAction
 from broker.actions.fields import InCommand
 from broker.actions.locks_as_text import format_lock
 from broker.actions.shell_words import command_line
-from broker.locks.graph import lock_text
+from broker.services.locks.graph import lock_text
 from broker.wire.locks import LockView
 from broker.wire.secret_locks import HIDDEN, displayed_name
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.locks.graph import party_text
+from broker.services.locks.graph import party_text
 from broker.tables import Cell, Columns, fields, format_listing
 from broker.wire.locks import LockHolder, LockView
 from broker.wire.status import age_text, timestamp_text

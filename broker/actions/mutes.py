@@ -13,8 +13,8 @@ from broker.actions.shell_words import command_line
 from broker.actions.tasks.pauses import full_task_name, known_task_names, similar_task_name
 from broker.actions.times import parse_duration_ms
 from broker.errors import ConfigError, NotFound
-from broker.findings.hung_tasks import hung_by_name
-from broker.findings.mutes import parse_target, subject_kind
+from broker.health.hung_tasks import hung_by_name
+from broker.health.mutes import parse_target, subject_kind
 from broker.tables import Columns, format_item_table
 from broker.wire import mutes as wire
 from broker.wire.access import ALL_VHOSTS, Role

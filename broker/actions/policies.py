@@ -9,8 +9,8 @@ from msgspec import Meta
 from broker.actions.action import Action, DoneView, Plan, ReadAction, Report, Settings
 from broker.actions.policy_effects import PolicyEffects, list_policies, predict_effects
 from broker.actions.policy_effects import queues_losing_messages as queues_losing_messages
+from broker.core.metadata.policy_conflicts import PolicyConflict
 from broker.errors import NotFound
-from broker.metadata.policy_conflicts import PolicyConflict
 from broker.tables import Columns, format_item_table, pairs
 from broker.wire.access import Role
 from broker.wire.base import convert_struct

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from broker.metadata.pattern import Pattern, PatternFault
-from broker.metadata.policy_conflicts import PolicyConflict, PolicyResolver, Resource
+from broker.core.metadata.pattern import Pattern, PatternFault
+from broker.core.metadata.policy_conflicts import PolicyConflict, PolicyResolver, Resource
 from broker.wire.status import ExchangeStatus, PolicyStatus, QueueStatus, printable
 
 if TYPE_CHECKING:

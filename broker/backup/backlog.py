@@ -8,14 +8,14 @@ from typing import Final, NamedTuple
 from broker.backup.file_format import Backup
 from broker.backup.overdue_entries import RestoredValues, overdue_entries
 from broker.backup.restored_state import RestoredCluster, load_machine
-from broker.cache.machine import CacheMachine
-from broker.metadata.machine import MetadataMachine
-from broker.metadata.records import QueueRecord
-from broker.metadata.restore_pause import is_exempt
-from broker.queues.machine import QueueMachine
-from broker.queues.pages import tally
-from broker.queues.queue import Queue
-from broker.shard.machine import ShardMachine
+from broker.core.metadata.machine import MetadataMachine
+from broker.core.metadata.records import QueueRecord
+from broker.core.metadata.restore_pause import is_exempt
+from broker.core.shard.machine import ShardMachine
+from broker.services.cache.machine import CacheMachine
+from broker.services.queues.machine import QueueMachine
+from broker.services.queues.pages import tally
+from broker.services.queues.queue import Queue
 from broker.tables import table
 from broker.wire.plans import TOPOLOGY
 from broker.wire.status import count_text, timestamp_text

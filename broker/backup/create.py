@@ -25,7 +25,7 @@ from broker.backup.file_format import (
     ShardEnd,
 )
 from broker.backup.restored_state import bodies_of, rebuild_cluster
-from broker.cluster.backup import (
+from broker.core.cluster.backup import (
     BackupAnswer,
     BackupProgress,
     BackupRequest,
@@ -34,8 +34,8 @@ from broker.cluster.backup import (
     CheckpointPart,
     EntriesPart,
 )
+from broker.core.shard.shard import has_commands
 from broker.errors import Unavailable
-from broker.shard.shard import has_commands
 from broker.wire.commands import Batch
 from broker.wire.plans import TOPOLOGY
 from broker.wire.status import printable, timestamp_text

@@ -3,7 +3,7 @@
     "raftmq backup\\n" | record | record | ...       record: length u32 | CRC-32 u32 | msgpack
 
     BackupHeader                                    source cluster and RaftMQ version
-    CheckpointPart, BodiesPart, EntriesPart ...     for all shards (see broker/cluster/backup.py)
+    CheckpointPart, BodiesPart, EntriesPart ...     for all shards (see core/cluster/backup.py)
     BackupEnd                                       the cut-off for each shard, and a file digest
 
 Integers are little-endian. A backup is written under a temporary name and renamed only after it has
@@ -25,7 +25,7 @@ from zlib import crc32
 
 import msgspec
 
-from broker.cluster.backup import BodiesPart, CheckpointPart, EntriesPart
+from broker.core.cluster.backup import BodiesPart, CheckpointPart, EntriesPart
 from broker.errors import ConfigError, RaftMQError
 from raftlog.store.disk_sync import sync_directory, sync_file
 

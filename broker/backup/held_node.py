@@ -23,8 +23,8 @@ from broker.backup.file_format import MODE, Backup
 from broker.backup.restore import restore_data_directory
 from broker.backup.restored_state import rebuild_cluster
 from broker.backup.surviving_disks import StoreReader
-from broker.cluster.members.identity import ClusterIdentity
 from broker.config import Config
+from broker.core.cluster.members.identity import ClusterIdentity
 from broker.errors import ConfigError, Unavailable
 from broker.server.joining import stored_owner
 from broker.server.markers import Marker

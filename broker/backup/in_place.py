@@ -22,8 +22,8 @@ import msgspec
 from broker.backup.create import create_backup
 from broker.backup.recovery_links import RecoveryLinks
 from broker.backup.surviving_disks import DiskSource, Survivors
-from broker.cluster.backup import BackupAnswer, BackupRequest
 from broker.config import Config, join_address
+from broker.core.cluster.backup import BackupAnswer, BackupRequest
 from broker.errors import ConfigError, Unavailable
 from broker.server.markers import Marker
 from broker.server.recovery import messages as m

@@ -18,14 +18,14 @@ from broker.actions.tasks.schedule.stored import stored_entry_view
 from broker.actions.tasks.schedule.views import EntryView
 from broker.backup.file_format import Backup
 from broker.backup.restored_state import RestoredShard, bodies_of
-from broker.cache.machine import CacheMachine, StoredValue
 from broker.client import schedules
 from broker.client.schedule_store import bucket_keys, stored_record_key
 from broker.client.schedules import DescribedEntry, Description, Entry, Record
 from broker.client.session.checks import decode_or_none
-from broker.results.machine import FoundResult, ResultMachine
-from broker.results.routes import key_digest
-from broker.shard.machine import ShardMachine
+from broker.core.shard.machine import ShardMachine
+from broker.services.cache.machine import CacheMachine, StoredValue
+from broker.services.results.machine import FoundResult, ResultMachine
+from broker.services.results.routes import key_digest
 from broker.wire import commands as c
 from broker.wire.cache import APPLICATIONS_KEY, ENTRIES_CACHE, RUNS_CACHE
 from broker.wire.placement import cache_key

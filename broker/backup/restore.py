@@ -24,14 +24,14 @@ from broker.backup.restored_state import (
     load_machine,
     pause_cluster,
 )
-from broker.cluster.members.identity import encode_identity, founding_identity
-from broker.cluster.members.membership import NAME
 from broker.config import Config
+from broker.core.cluster.members.identity import encode_identity, founding_identity
+from broker.core.cluster.members.membership import NAME
+from broker.core.shard.opening import voters
 from broker.errors import ConfigError
 from broker.server.exposure import EXEMPT, OFF, ON, SECURED
 from broker.server.node import RESTORED
 from broker.server.queue_history_files import delete_queue_history
-from broker.shard.opening import voters
 from broker.wire.access import AuditRecord
 from broker.wire.plans import TOPOLOGY
 from broker.wire.status import timestamp_text

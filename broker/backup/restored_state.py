@@ -22,18 +22,18 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.backup.file_format import Backup, CorruptBackup, ShardEnd
-from broker.cluster.backup import BodiesPart, CheckpointPart, EntriesPart
 from broker.config import Config
+from broker.core.cluster.backup import BodiesPart, CheckpointPart, EntriesPart
+from broker.core.metadata.machine import MetadataMachine
+from broker.core.metadata.restore_pause import is_exempt, with_restore_pause
+from broker.core.shard.contract import MachineState
+from broker.core.shard.machine import ShardMachine
+from broker.core.shard.opening import new_machine
+from broker.core.shard.sessions import SessionState
+from broker.core.shard.shard import has_commands
 from broker.errors import FormatTooNew
-from broker.metadata.machine import MetadataMachine
-from broker.metadata.restore_pause import is_exempt, with_restore_pause
-from broker.queues.machine import QueueMachine
 from broker.server.services import MACHINES
-from broker.shard.contract import MachineState
-from broker.shard.machine import ShardMachine
-from broker.shard.opening import new_machine
-from broker.shard.sessions import SessionState
-from broker.shard.shard import has_commands
+from broker.services.queues.machine import QueueMachine
 from broker.wire.backups import BackupRecord
 from broker.wire.base import SessionDown
 from broker.wire.commands import (

@@ -12,21 +12,21 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from broker.cluster.backup import (
+from broker.config import Config, raft_id
+from broker.core.cluster.backup import (
     BackupAnswer,
     BackupProgress,
     BackupRequest,
     BackupTicket,
     ShardReader,
 )
-from broker.cluster.members.identity import ClusterIdentity
-from broker.config import Config, raft_id
+from broker.core.cluster.members.identity import ClusterIdentity
+from broker.core.shard.opening import open_shard
+from broker.core.shard.shard import Shard
 from broker.errors import ConfigError
 from broker.server.recovery.messages import NodeReport, ReplicaReport
 from broker.server.recovery.reports import report_store
 from broker.server.services import MACHINES
-from broker.shard.opening import open_shard
-from broker.shard.shard import Shard
 from broker.version import __version__
 from broker.wire.plans import TOPOLOGY
 from broker.wire.status import timestamp_text

@@ -14,8 +14,8 @@ from broker.cli.addresses import NodeSearch
 from broker.cli.http_client import error_text
 from broker.cli.node_requests import RESPONSE_TIMEOUT_S
 from broker.errors import AccessRefused, RaftMQError
-from broker.findings.rules import ScheduleWarning
-from broker.findings.schedules import checked_vhosts, unchecked_warning
+from broker.health.rules import ScheduleWarning
+from broker.health.schedules import checked_vhosts, unchecked_warning
 from broker.wire.status import NodeStatus
 
 if TYPE_CHECKING:

@@ -12,6 +12,8 @@
             event.ack()
 
 For asyncio, see `raftmq.AsyncLocks` and `raftmq.AsyncCache`.
+
+Start with `client.py`, which combines `session/` with the calls of each service.
 """
 
 import sys
@@ -31,8 +33,8 @@ from broker.client.queues.topology import Policy, QueueInfo
 from broker.client.result_watches import Watcher
 from broker.client.results import Asked, ChordProgress, Results
 from broker.client.session.url import Address, parse_url
-from broker.client.tasks.again import run_again
 from broker.client.tasks.erase import erase_runs
+from broker.client.tasks.retry import run_again
 from broker.client.tasks.runs import TaskRun
 from broker.protocol import Content
 from broker.wire.commands import Outcome

@@ -33,6 +33,7 @@ OLD_PATHS = {
 """Maps submodules of `broker.client` to the public names that have moved out of them."""
 
 RENAMED_MODULES = {
+    "tasks.again": "broker.client.tasks.retry",
     "tasks.numbers": "broker.client.tasks.stats",
     "tasks.status": "broker.task_model.status",
 }

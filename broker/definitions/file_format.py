@@ -15,13 +15,13 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
+from broker.core.metadata.policies import ALTERNATE, policy_fault
+from broker.core.metadata.routing import KINDS, PREDECLARED
 from broker.definitions.arguments import PACKED, pack_arguments, unpack_arguments
 from broker.definitions.rabbitmq_patterns import translate_pattern
 from broker.definitions.rabbitmq_permissions import Permissions
 from broker.definitions.schedules import ScheduleDefinition, definition_of, entry_of
 from broker.errors import ConfigError
-from broker.metadata.policies import ALTERNATE, policy_fault
-from broker.metadata.routing import KINDS, PREDECLARED
 from broker.system.json_errors import json_fault
 from broker.wire.access import ALL_VHOSTS, ROLES
 from broker.wire.base import convert_struct

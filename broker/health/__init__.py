@@ -2,7 +2,7 @@
 
 `run_health_checks` examines the cluster status and each node's health indicators (`Signs`), and
 returns a `Finding` for each problem. The dashboard, `raftmq status` and `raftmq doctor` display the
-results.
+results. Start with `rules.py`. The checks are in a module per subject, such as `queues.py`.
 
 `make docs` generates the Prometheus alerts (deploy/alerts.yml), the Grafana dashboard and the
 manual's alert table from the same rules. An alert can require a problem to persist, whereas a
@@ -18,7 +18,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from broker.findings import (
+from broker.health import (
     availability,
     backups,
     chords,
@@ -35,9 +35,9 @@ from broker.findings import (
     usage,
     webhooks,
 )
-from broker.findings.limits import limit_usage
-from broker.findings.mutes import MuteReport, find_targets, mute_name, select_input
-from broker.findings.rules import (
+from broker.health.limits import limit_usage
+from broker.health.mutes import MuteReport, find_targets, mute_name, select_input
+from broker.health.rules import (
     CRITICAL,
     REGISTERED,
     AlertRule,
@@ -47,7 +47,7 @@ from broker.findings.rules import (
     NodePair,
     Severity,
 )
-from broker.findings.sections import help_for
+from broker.health.sections import help_for
 from broker.wire.base import convert_struct
 from broker.wire.mutes import Mute
 from broker.wire.status import NodeStatus, Signs

@@ -13,8 +13,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from broker.findings.observations import RULES_BY_NAME, Observation
-from broker.findings.rules import CRITICAL
+from broker.health.observations import RULES_BY_NAME, Observation
+from broker.health.rules import CRITICAL
 from broker.wire.webhooks import WarningEvent, WarningKey
 
 CHECK_S: Final = 15

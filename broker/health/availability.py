@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.findings.rules import CRITICAL, WARNING, CheckInput, CheckResults, Scope, rule
+from broker.health.rules import CRITICAL, WARNING, CheckInput, CheckResults, Scope, rule
 from broker.wire.status import REBUILDING, count_text
 
 _SILENT: Final = "up == 0 and on (job, instance) max_over_time(raftmq_ready[7d])"

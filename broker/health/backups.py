@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker.findings.rules import WARNING, CheckInput, CheckResults, rule
+from broker.health.rules import WARNING, CheckInput, CheckResults, rule
 from broker.wire.backups import NO_COPY, BackupStatus
 from broker.wire.status import duration_text, timestamp_text
 

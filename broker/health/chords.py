@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from urllib.parse import quote, urlencode
 
-from broker.findings.rules import WARNING, CheckInput, CheckResults, rule
+from broker.health.rules import WARNING, CheckInput, CheckResults, rule
 from broker.wire.status import age_text, count_text, excerpt
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from broker.config import FILES_CLIENTS_MIN, FILES_SPARE
-from broker.findings.rules import (
+from broker.health.rules import (
     CLOCK_SKEW_MS,
     MEMBERS_LEAST,
     ROUND_TRIP_MS,
@@ -13,7 +13,7 @@ from broker.findings.rules import (
     Scope,
     rule,
 )
-from broker.findings.text import list_text
+from broker.health.text import list_text
 from broker.wire.status import age_text, timestamp_text
 
 

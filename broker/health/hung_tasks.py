@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Final
 from urllib.parse import quote, urlencode
 
-from broker.findings.rules import WARNING, CheckInput, CheckResults, Scope, rule
+from broker.health.rules import WARNING, CheckInput, CheckResults, Scope, rule
 from broker.wire.running_tasks import HungRun, hung_runs
 from broker.wire.status import SessionStatus, age_text, count_text, duration_text, excerpt
 

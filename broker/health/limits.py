@@ -1,6 +1,6 @@
 """Health checks for the limits on things that accumulate.
 
-Each such limit has a row here, and is measured in `broker.queues.limit_usage`, in
+Each such limit has a row here, and is measured in `broker.services.queues.limit_usage`, in
 `broker.server.limit_usage` or through `NodeLimits`.
 """
 
@@ -10,8 +10,8 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
-from broker.findings.rules import WARNING, CheckInput, CheckResults, Scope, rule
-from broker.findings.text import queue_link, queue_names
+from broker.health.rules import WARNING, CheckInput, CheckResults, Scope, rule
+from broker.health.text import queue_link, queue_names
 from broker.wire.limit_usage import WARNING_RATIO, LimitUsage, is_near
 from broker.wire.status import NodeStatus, QueueStatus, Signs
 

@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from broker.findings.rules import NAMES_MAX, WARNING, CheckInput, CheckResults, Scope, rule
+from broker.health.rules import NAMES_MAX, WARNING, CheckInput, CheckResults, Scope, rule
 from broker.wire.status import SessionStatus, count_text, excerpt
 
 FEATURES_MAX: Final = 100

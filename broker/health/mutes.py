@@ -13,8 +13,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from broker.findings.limits import OTHER_LIMITS
-from broker.findings.rules import REGISTERED, AlertRule, CheckInput, Finding, Scope, check_name
+from broker.health.limits import OTHER_LIMITS
+from broker.health.rules import REGISTERED, AlertRule, CheckInput, Finding, Scope, check_name
 from broker.wire.access import ALL_VHOSTS
 from broker.wire.mutes import Mute, MuteTarget
 from broker.wire.status import QueueStatus, Signs, excerpt

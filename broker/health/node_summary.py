@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from broker.findings import (
+from broker.health import (
     ALERTS,
     availability,
     cluster,
@@ -19,8 +19,8 @@ from broker.findings import (
     report_mutes,
     run_health_checks,
 )
-from broker.findings.mutes import MuteReport, mute_name
-from broker.findings.rules import CRITICAL, WARNING, Finding, Scope
+from broker.health.mutes import MuteReport, mute_name
+from broker.health.rules import CRITICAL, WARNING, Finding, Scope
 from broker.wire.status import NodeStatus, Signs
 
 _MODULES: Final = {each.__name__ for each in (availability, cluster, nodes, rebuilds)}

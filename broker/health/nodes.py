@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker.findings.rules import (
+from broker.health.rules import (
     COMMIT_MS,
     CRITICAL,
     DISK_FREE,
@@ -20,7 +20,7 @@ from broker.findings.rules import (
     Severity,
     rule,
 )
-from broker.findings.text import list_text
+from broker.health.text import list_text
 from broker.wire.pressure import MEMORY, Level, bytes_text, foreign_text, owner_text
 from broker.wire.status import NodeStatus, age_text, count_text, percent_text
 

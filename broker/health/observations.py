@@ -8,10 +8,10 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from broker.findings import ALERTS
-from broker.findings.limits import OTHER_LIMITS
-from broker.findings.mutes import select_input
-from broker.findings.rules import (
+from broker.health import ALERTS
+from broker.health.limits import OTHER_LIMITS
+from broker.health.mutes import select_input
+from broker.health.rules import (
     CRITICAL,
     AlertRule,
     CheckInput,
@@ -20,7 +20,7 @@ from broker.findings.rules import (
     Scope,
     check_name,
 )
-from broker.findings.schedules import subject_of
+from broker.health.schedules import subject_of
 from broker.wire.status import NodeStatus, Signs, excerpt
 from broker.wire.webhooks import WarningEvent, WarningKey
 

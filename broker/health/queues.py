@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from urllib.parse import quote
 
-from broker.findings.rules import (
+from broker.health.rules import (
     FLOOD,
     FLOOD_SHARE,
     HAS_LEADER,
@@ -17,7 +17,7 @@ from broker.findings.rules import (
     Scope,
     rule,
 )
-from broker.findings.text import is_or_are, queue_link, queue_names
+from broker.health.text import is_or_are, queue_link, queue_names
 from broker.wire.queues import FAILED_TASKS, OPERATOR_QUEUES, UNROUTABLE_TASKS
 from broker.wire.status import age_text, count_text, percent_text, timestamp_text
 

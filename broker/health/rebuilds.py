@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker.findings.rules import CRITICAL, WARNING, CheckInput, CheckResults, Scope, rule
+from broker.health.rules import CRITICAL, WARNING, CheckInput, CheckResults, Scope, rule
 from broker.wire.status import all_rebuilds, count_text
 
 

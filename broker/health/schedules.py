@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 from urllib.parse import quote, urlencode
 
-from broker.findings.rules import WARNING, CheckInput, CheckResults, ScheduleWarning, Scope, rule
+from broker.health.rules import WARNING, CheckInput, CheckResults, ScheduleWarning, Scope, rule
 from broker.wire.status import NodeStatus, excerpt
 from broker.wire.task_ends import NAME_MAX
 from broker.wire.webhooks import WarningKey

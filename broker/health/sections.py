@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.findings.rules import AlertRule
+from broker.health.rules import AlertRule
 
 _MEMORY: Final = ("because its memory", "memory-is-full")
 _SECTIONS: Final = {

@@ -9,8 +9,8 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from broker.findings.rules import UNCONSUMED_S, WARNING, CheckInput, CheckResults, Scope, rule
-from broker.findings.text import is_or_are
+from broker.health.rules import UNCONSUMED_S, WARNING, CheckInput, CheckResults, Scope, rule
+from broker.health.text import is_or_are
 from broker.wire.set_aside import (
     ARGUMENTS,
     PAUSED,

@@ -6,15 +6,15 @@ from collections.abc import Sequence
 from functools import partial
 from urllib.parse import urlencode
 
-from broker.findings.rules import OF_TASK, WARNING, CheckInput, CheckResults, Scope, rule
-from broker.findings.task_checks import (
+from broker.health.rules import OF_TASK, WARNING, CheckInput, CheckResults, Scope, rule
+from broker.health.task_checks import (
     crash_loops,
     failing_tasks,
     gone_workers,
     retry_storms,
     slow_tasks,
 )
-from broker.findings.text import list_text
+from broker.health.text import list_text
 from broker.wire.status import count_text, excerpt
 from broker.wire.task_ends import WORKER_LOST_CAUSE
 from broker.wire.tasks import GoneWorker

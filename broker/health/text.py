@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from urllib.parse import quote
 
-from broker.findings.rules import NAMES_MAX
+from broker.health.rules import NAMES_MAX
 from broker.wire.status import QueueStatus
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker.findings.rules import (
+from broker.health.rules import (
     CERTIFICATE_DAYS,
     CRITICAL,
     DISCONNECTED_RATIO,
@@ -15,7 +15,7 @@ from broker.findings.rules import (
     Scope,
     rule,
 )
-from broker.findings.text import list_text
+from broker.health.text import list_text
 from broker.wire.status import age_text, count_text, process_key
 
 

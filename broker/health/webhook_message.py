@@ -7,10 +7,10 @@ from typing import Final
 
 import msgspec
 
-from broker.findings.observations import RULES_BY_NAME
-from broker.findings.rules import Scope
-from broker.findings.schedules import dashboard_page
-from broker.findings.sections import help_for
+from broker.health.observations import RULES_BY_NAME
+from broker.health.rules import Scope
+from broker.health.schedules import dashboard_page
+from broker.health.sections import help_for
 from broker.wire.status import excerpt, printable
 from broker.wire.webhooks import WarningEvent
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker.findings.rules import WARNING, CheckInput, CheckResults, rule
+from broker.health.rules import WARNING, CheckInput, CheckResults, rule
 from broker.wire.webhooks import webhook_name
 
 

@@ -26,14 +26,14 @@ from urllib.parse import urlsplit
 import msgspec
 from aiohttp import web
 
+from broker.core.metadata.users import UserRecord
+from broker.core.sessions.logins import Origin
 from broker.errors import AccessRefused, Unavailable
 from broker.http.auditing import handle_with_audit
 from broker.http.client_pool import ANONYMOUS_ADMIN, RequestUser
 from broker.http.cookies import COOKIE, Ticket, derive_key, sign_ticket, verify_cookie
 from broker.http.responses import BadRequest, error, exception_response, response
-from broker.metadata.users import UserRecord
 from broker.security.credentials import verify_password
-from broker.sessions.logins import Origin
 from broker.wire.access import ALL_VHOSTS, NODE, AuditRecord, PasswordHash, Role
 
 COOKIE_S: Final = 12 * 3600

@@ -15,9 +15,9 @@ from aiohttp import web
 
 from broker.client import Client
 from broker.client.session.login import LoginData
+from broker.core.metadata.users import role_in
+from broker.core.sessions.logins import OWN_KEY
 from broker.http.responses import error, response
-from broker.metadata.users import role_in
-from broker.sessions.logins import OWN_KEY
 from broker.wire.access import ALL_VHOSTS, NODE, Role
 
 CLIENTS_MAX: Final = 32

@@ -84,8 +84,8 @@ class StaticFile:
 
 
 def read_files() -> dict[str, StaticFile]:
-    """Load all dashboard files, keyed by their path relative to `broker/page/`."""
-    page = files("broker") / "page"
+    """Load all dashboard files, keyed by their path relative to `broker/dashboard/`."""
+    page = files("broker") / "dashboard"
     return {
         folder + each.name: StaticFile(
             each.name, _strip_comments(folder + each.name, each.read_bytes())

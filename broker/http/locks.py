@@ -11,7 +11,7 @@ from broker.actions.locks import ShowLock, displayed_locks, find_lock
 from broker.client import Client
 from broker.errors import Code, Refused
 from broker.http.responses import BadRequest, TextResponse, or_not_found
-from broker.locks.graph import deadlock_text, graph_dot, graph_text, lock_text
+from broker.services.locks.graph import deadlock_text, graph_dot, graph_text, lock_text
 from broker.wire.locks import Broken, DeadlockView, LockPage, WaitEdge
 from broker.wire.secret_locks import HIDDEN, displayed_name, is_secret
 

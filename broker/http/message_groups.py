@@ -12,7 +12,7 @@ from broker.client.queues.selection import Selection, messages_in
 from broker.client.queues.statuses import own_queues
 from broker.client.session.checks import check_name
 from broker.client.tasks.scheduled import by_due_time, is_scheduled, newest_calls
-from broker.client.tasks.surroundings import Surroundings
+from broker.client.tasks.status_context import Surroundings
 from broker.http.client_pool import UserClient
 from broker.http.overview import ClusterHandlers
 from broker.task_model.dead_letters import death_queue, death_reason, is_dead_letter

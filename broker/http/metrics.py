@@ -28,12 +28,12 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 from prometheus_client.samples import Sample
 
-from broker.cache.metrics import CacheCounts, cache_families
-from broker.cluster.counters import Counters
-from broker.locks.metrics import LockCounts, lock_families
-from broker.queues.metrics import QueueCounts, queue_families
-from broker.structures.metrics import with_samples
-from broker.tasks.metrics import task_families
+from broker.core.cluster.counters import Counters
+from broker.core.structures.metrics import with_samples
+from broker.services.cache.metrics import CacheCounts, cache_families
+from broker.services.history.metrics import task_families
+from broker.services.locks.metrics import LockCounts, lock_families
+from broker.services.queues.metrics import QueueCounts, queue_families
 from broker.wire.backups import BackupStatus
 from broker.wire.status import NodeStatus, ShardStatus, Signs
 

@@ -16,18 +16,18 @@ import msgspec
 from aiohttp import web
 
 from broker.actions.nodes import LeaderChange, NodeChange, ReplicaChange
-from broker.cluster.backup import BackupPull, BackupTicket
-from broker.cluster.counters import Counters, NodeLimits
-from broker.cluster.members.changes import OK, MembershipChanges
 from broker.config import split_address
+from broker.core.cluster.backup import BackupPull, BackupTicket
+from broker.core.cluster.counters import Counters, NodeLimits
+from broker.core.cluster.members.changes import OK, MembershipChanges
+from broker.core.sessions.combined_status import GatheredStatus
+from broker.core.sessions.queries import BackupQueries
+from broker.core.shard.contract import Refusal
 from broker.errors import Code, Refused
 from broker.http.access import ACCESS
 from broker.http.cached_response import CachedResponse
 from broker.http.metrics import CONTENT_TYPE, Measurement, measure, render_metrics
 from broker.http.responses import BadRequest, error, response
-from broker.sessions.combined_status import GatheredStatus
-from broker.sessions.queries import BackupQueries
-from broker.shard.contract import Refusal
 from broker.system.futures import resolve
 from broker.version import __version__
 from broker.wire.status import (

@@ -21,14 +21,14 @@ from typing import Any, Final, Protocol, TypeVar
 import msgspec
 from aiohttp import web
 
+from broker.core.sessions.combined_status import GatheredStatus
 from broker.errors import Code, Refused, Unavailable
-from broker.findings import Finding, MuteReport, limit_usage, report_mutes, run_health_checks
-from broker.findings.node_summary import add_node_summaries
-from broker.findings.task_checks import filter_by_vhosts
+from broker.health import Finding, MuteReport, limit_usage, report_mutes, run_health_checks
+from broker.health.node_summary import add_node_summaries
+from broker.health.task_checks import filter_by_vhosts
 from broker.http.cached_response import SNAPSHOT_CACHE_THRESHOLD_S, cache_time_s
 from broker.http.client_pool import UserClient
 from broker.http.last_hour import LastHour, last_hour
-from broker.sessions.combined_status import GatheredStatus
 from broker.wire.access import ALL_VHOSTS
 from broker.wire.status import QueueStatus, RebuildStatus, SessionStatus, Signs, all_rebuilds
 

@@ -17,7 +17,7 @@ from broker.actions.backups import RecordBackup
 from broker.actions.catalog import actions_of
 from broker.actions.tasks.new_task import NewTask
 from broker.actions.tasks.retry import Again
-from broker.cluster.backup import BackupPull
+from broker.core.cluster.backup import BackupPull
 from broker.http import (
     access,
     cached_values,

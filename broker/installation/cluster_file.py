@@ -20,11 +20,11 @@ from msgspec.structs import replace
 
 from broker.client.session.url import Address
 from broker.config import NODE_NAME, PORT, PORT_MAX, PORTS, is_local_host, join_address
+from broker.core.metadata.nodes import NODES_MAX
 from broker.errors import ConfigError
 from broker.installation.atomic_files import write_file
 from broker.installation.certificates import KeyPair, create_ca, encode_ca_data, load_certificate
 from broker.installation.hosts import parse_address, parse_host
-from broker.metadata.nodes import NODES_MAX
 from broker.security.credentials import MIN_LENGTHS, generate_password
 from broker.system.text_files import as_utf_8, read_limited
 from broker.wire.access import APP_NAME

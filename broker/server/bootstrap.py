@@ -16,8 +16,9 @@ from functools import partial
 import msgspec
 from msgspec.structs import replace as replace_fields
 
-from broker.cluster.founders import FounderAgreement, NextStep
-from broker.cluster.members.identity import (
+from broker.config import Config, single_node_members, split_address
+from broker.core.cluster.founders import FounderAgreement, NextStep
+from broker.core.cluster.members.identity import (
     JOIN_BYTE,
     ClusterIdentity,
     JoinAnswer,
@@ -27,7 +28,8 @@ from broker.cluster.members.identity import (
     encode_join,
     founding_identity,
 )
-from broker.config import Config, single_node_members, split_address
+from broker.core.shard.limits import limits_as_dict
+from broker.core.shard.opening import initial_limits
 from broker.server.exposure import check_exposure
 from broker.server.joining import (
     SILENT_MAX,
@@ -39,8 +41,6 @@ from broker.server.net.certificates import Certificates, log_incoming_tls_failur
 from broker.server.net.peer_auth import PeerAuthenticator
 from broker.server.net.router_socket import Port
 from broker.server.net.socket_watcher import SocketWatcher
-from broker.shard.limits import limits_as_dict
-from broker.shard.opening import initial_limits
 from broker.wire.peers import PeerProtocolError, decode_peer_frame
 from broker.wire.zmtp import UNKNOWN_SENDER_BYTES_MAX
 

@@ -8,11 +8,11 @@ from collections.abc import Callable
 from typing import Final
 
 from broker.config import Config
+from broker.core.sessions.logins import ClientAuth, Origin
 from broker.security.credentials import Secret, admin_password, hash_password
 from broker.server.audit_writer import AuditWriter
 from broker.server.exposure import ADMIN_PASSWORD_OPTION, is_local
 from broker.server.net.router_socket import Port
-from broker.sessions.logins import ClientAuth, Origin
 
 OWN_KEY_BYTES: Final = 32
 log = logging.getLogger("raftmq.node")

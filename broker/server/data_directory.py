@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from broker.cluster.members.data_state import Contents
+from broker.core.cluster.members.data_state import Contents
 from broker.server.markers import Marker
 from raftlog.store.environment import DATA_FILE
 from raftlog.store.peek import is_new, peek_disk_id

@@ -24,27 +24,37 @@ from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
-from broker.cluster import election_order
-from broker.cluster.clock import Clock
-from broker.cluster.cluster import Cluster
-from broker.cluster.handover import LeadershipHandover
-from broker.cluster.leaders import Leaders
-from broker.cluster.leadership import ShardLeadership
-from broker.cluster.limits import LimitPropagator
-from broker.cluster.members import rebuilds
-from broker.cluster.members.changes import MembershipChanges
-from broker.cluster.members.data_state import Contents, DataState, DataVerdict
-from broker.cluster.members.identity import (
+from broker.config import Config, Peer
+from broker.core.cluster import election_order
+from broker.core.cluster.clock import Clock
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.handover import LeadershipHandover
+from broker.core.cluster.leaders import Leaders
+from broker.core.cluster.leadership import ShardLeadership
+from broker.core.cluster.limits import LimitPropagator
+from broker.core.cluster.members import rebuilds
+from broker.core.cluster.members.changes import MembershipChanges
+from broker.core.cluster.members.data_state import Contents, DataState, DataVerdict
+from broker.core.cluster.members.identity import (
     ClusterIdentity,
     JoinAnswer,
     decode_join_request,
     encode_join,
 )
-from broker.config import Config, Peer
-from broker.metadata.users import UserRecord
+from broker.core.metadata.users import UserRecord
+from broker.core.sessions.audit_log import AuditLog
+from broker.core.sessions.clients import Clients
+from broker.core.sessions.combined_status import GatheredStatus
+from broker.core.sessions.logins import LOCAL, Authenticator, Check, ClientAuth
+from broker.core.sessions.metadata_changes import MetadataChanges
+from broker.core.sessions.queries import BackupQueries
+from broker.core.sessions.sessions import LocalSessions
+from broker.core.shard.limits import limits_as_dict
+from broker.core.shard.maintenance import Maintenance
+from broker.core.shard.memory import MemoryShard
+from broker.core.shard.opening import new_machine, open_shard, open_shards
+from broker.core.shard.shard import Shard
 from broker.protocol import MEMORY_SHARD
-from broker.queues.machine import QueueMachine
-from broker.queues.service import QueueService
 from broker.server.fast_path import FollowerFastPath
 from broker.server.iteration import IterationRunner
 from broker.server.peer_frames import PeerDispatcher
@@ -52,18 +62,8 @@ from broker.server.periodic import ANNOUNCE_MS, PeriodicWork
 from broker.server.pressure_updates import PressureUpdater
 from broker.server.services import MACHINES, OBSERVERS, SERVICES
 from broker.server.tick_schedule import TickSchedule
-from broker.sessions.audit_log import AuditLog
-from broker.sessions.clients import Clients
-from broker.sessions.combined_status import GatheredStatus
-from broker.sessions.logins import LOCAL, Authenticator, Check, ClientAuth
-from broker.sessions.metadata_changes import MetadataChanges
-from broker.sessions.queries import BackupQueries
-from broker.sessions.sessions import LocalSessions
-from broker.shard.limits import limits_as_dict
-from broker.shard.maintenance import Maintenance
-from broker.shard.memory import MemoryShard
-from broker.shard.opening import new_machine, open_shard, open_shards
-from broker.shard.shard import Shard
+from broker.services.queues.machine import QueueMachine
+from broker.services.queues.service import QueueService
 from broker.wire.access import PasswordHash
 from broker.wire.base import Command
 from broker.wire.commands import encode

@@ -1,6 +1,6 @@
 """Erases deleted data from the files of a stopped node, for `raftmq node compact --erase-deleted`.
 
-First, deleted data is removed from each shard's records (see `broker.shard.erasure`). Then the
+First, deleted data is removed from each shard's records (see `broker.core.shard.erasure`). Then the
 remaining records are written to a new data file, which replaces the old file and the journal.
 """
 
@@ -13,15 +13,15 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from broker.queues.machine import QueueMachine
-from broker.results.archive.erasure import block_rewrites
+from broker.core.shard.erasure import erasing_writes
+from broker.core.shard.shard import Shard, has_commands
 from broker.server.joining import stored_owner
 from broker.server.offline_replay import replay_committed
 from broker.server.recovery.files import kept_copies
 from broker.server.recovery.reports import MAP_BYTES, open_stopped
 from broker.server.replaced_data import REPLACED
-from broker.shard.erasure import erasing_writes
-from broker.shard.shard import Shard, has_commands
+from broker.services.queues.machine import QueueMachine
+from broker.services.results.archive.erasure import block_rewrites
 from broker.wire import commands as c
 from raftlog.messages import Entry
 from raftlog.store.compaction import Sizes, compact_directory, verify_intact

@@ -11,8 +11,8 @@ Leaders have no fast path. It would save only 6 of the 500 µs that a leader spe
 
 from __future__ import annotations
 
-from broker.cluster.cluster import Cluster
-from broker.shard.shard import Shard
+from broker.core.cluster.cluster import Cluster
+from broker.core.shard.shard import Shard
 from broker.wire.plans import TOPOLOGY
 from raftlog.ready import Ready, Role
 

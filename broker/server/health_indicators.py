@@ -13,20 +13,20 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from broker.cache.metrics import CacheCounts
-from broker.cluster.clock import stopped_time
-from broker.cluster.cluster import Cluster
-from broker.cluster.counters import DataReport
-from broker.cluster.members import rebuilds
-from broker.queues.machine import QueueMachine
-from broker.queues.metrics import QueueCounts
-from broker.results.machine import ResultMachine
-from broker.results.stalled_chords import StalledChordFinder
+from broker.core.cluster.clock import stopped_time
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.counters import DataReport
+from broker.core.cluster.members import rebuilds
+from broker.core.sessions.lost_clients_log import LostWorkers
+from broker.core.sessions.node_status import readiness
+from broker.core.sessions.service import Host, Service
+from broker.core.shard.limits import limits_as_dict
 from broker.server.limit_usage import LimitMeter
-from broker.sessions.lost_clients_log import LostWorkers
-from broker.sessions.node_status import readiness
-from broker.sessions.service import Host, Service
-from broker.shard.limits import limits_as_dict
+from broker.services.cache.metrics import CacheCounts
+from broker.services.queues.machine import QueueMachine
+from broker.services.queues.metrics import QueueCounts
+from broker.services.results.machine import ResultMachine
+from broker.services.results.stalled_chords import StalledChordFinder
 from broker.version import __version__
 from broker.wire.features import Release
 from broker.wire.status import Hour, Signs

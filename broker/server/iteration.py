@@ -5,16 +5,16 @@ See `engine.py` for the order in which they are called.
 
 from __future__ import annotations
 
-from broker.cluster.clock import Clock
-from broker.cluster.cluster import Cluster
-from broker.cluster.leadership import ShardLeadership
+from broker.core.cluster.clock import Clock
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.leadership import ShardLeadership
+from broker.core.sessions.clients import Clients
+from broker.core.sessions.metadata_changes import MetadataChanges
+from broker.core.shard.machine import ShardMachine
+from broker.core.shard.maintenance import Maintenance
+from broker.core.shard.shard import Shard
 from broker.server.fast_path import FollowerFastPath
 from broker.server.peer_frames import PeerDispatcher
-from broker.sessions.clients import Clients
-from broker.sessions.metadata_changes import MetadataChanges
-from broker.shard.machine import ShardMachine
-from broker.shard.maintenance import Maintenance
-from broker.shard.shard import Shard
 from broker.wire.peers import RaftRecord, TermStart
 from raftlog.messages import (
     AppendRequest,

@@ -1,7 +1,7 @@
 """Joins a new node to a cluster by repeating the join request until the node is a member.
 
 The final response contains everything the node needs to start. If the name has had a data
-directory, the node asks to be rebuilt; see `broker.cluster.members.rebuilds`.
+directory, the node asks to be rebuilt; see `broker.core.cluster.members.rebuilds`.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ from typing import NamedTuple
 
 import msgspec
 
-from broker.cluster.members.data_state import Contents
-from broker.cluster.members.identity import (
+from broker.config import Config, Peer, join_address, parse_addresses
+from broker.core.cluster.members.data_state import Contents
+from broker.core.cluster.members.identity import (
     ClusterIdentity,
     decode_identity,
     decode_join_response,
     encode_join,
 )
-from broker.cluster.members.membership import NAME
-from broker.cluster.members.own_request import JoinRequest, config_from_identity
-from broker.config import Config, Peer, join_address, parse_addresses
+from broker.core.cluster.members.membership import NAME
+from broker.core.cluster.members.own_request import JoinRequest, config_from_identity
 from broker.security.credentials import Secret
 from broker.server.exposure import forbids_anonymous
 from broker.server.net.certificates import peer_context

@@ -1,6 +1,7 @@
 """Measures the limits of the cluster, its shards and its sessions, for health checks.
 
-Each shard's leader measures that shard. Queues measure their own; see `broker.queues.limit_usage`.
+Each shard's leader measures that shard. Queues measure their own; see
+`broker.services.queues.limit_usage`.
 """
 
 from __future__ import annotations
@@ -9,18 +10,18 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
-from broker.cache.machine import CacheMachine
-from broker.cache.schedule_usage import ScheduleMeter
-from broker.cluster.cluster import Cluster
-from broker.cluster.counters import NodeLimits
-from broker.locks.machine import LockMachine
-from broker.metadata.nodes import NODES_MAX
-from broker.metadata.users import USERS_MAX
-from broker.queues.machine import QueueMachine
-from broker.results.machine import ResultMachine
-from broker.shard.machine import ShardMachine
-from broker.tasks.erasure import PENDING_MAX
-from broker.tasks.machine import TaskMachine
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.counters import NodeLimits
+from broker.core.metadata.nodes import NODES_MAX
+from broker.core.metadata.users import USERS_MAX
+from broker.core.shard.machine import ShardMachine
+from broker.services.cache.machine import CacheMachine
+from broker.services.cache.schedule_usage import ScheduleMeter
+from broker.services.history.erasure import PENDING_MAX
+from broker.services.history.machine import TaskMachine
+from broker.services.locks.machine import LockMachine
+from broker.services.queues.machine import QueueMachine
+from broker.services.results.machine import ResultMachine
 from broker.wire.limit_usage import LimitUsage
 from broker.wire.mutes import MUTES_MAX, MUTES_PER_VHOST_MAX
 from broker.wire.plans import TOPOLOGY

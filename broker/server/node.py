@@ -29,18 +29,19 @@ from typing import TYPE_CHECKING, NoReturn
 import msgspec
 from msgspec.structs import replace
 
-from broker.cluster.disk_speed import STALLED_MS_MIN
-from broker.cluster.members.data_state import DataState, DataVerdict
-from broker.cluster.members.identity import (
+from broker.config import WILDCARDS, Config, join_address
+from broker.core.cluster.disk_speed import STALLED_MS_MIN
+from broker.core.cluster.members.data_state import DataState, DataVerdict
+from broker.core.cluster.members.identity import (
     JOIN_BYTE,
     ClusterIdentity,
     decode_identity,
     encode_identity,
     wrong_factor_message,
 )
-from broker.cluster.members.membership import NAME
-from broker.cluster.members.own_membership import REMOVED_CODE, WIPED_CODE
-from broker.config import WILDCARDS, Config, join_address
+from broker.core.cluster.members.membership import NAME
+from broker.core.cluster.members.own_membership import REMOVED_CODE, WIPED_CODE
+from broker.core.shard.opening import voters
 from broker.errors import ConfigError, FormatTooNew, StateDiffered, StateDiffers
 from broker.security.credentials import Secret
 from broker.server.audit_writer import AuditWriter
@@ -82,7 +83,6 @@ from broker.server.startup import (
 )
 from broker.server.web_users import WebUsers
 from broker.server.write_thread import WriteThread
-from broker.shard.opening import voters
 from broker.system.background import failed_jobs, reporting_failure
 from broker.system.futures import start_task
 from broker.system.processes import has_exited

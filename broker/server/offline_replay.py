@@ -13,11 +13,11 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.config import Config
-from broker.metadata.machine import MetadataMachine
+from broker.core.metadata.machine import MetadataMachine
+from broker.core.shard.limits import Limits, limits_as_dict
+from broker.core.shard.opening import initial_limits, open_shard
+from broker.core.shard.shard import Shard
 from broker.server.services import MACHINES
-from broker.shard.limits import Limits, limits_as_dict
-from broker.shard.opening import initial_limits, open_shard
-from broker.shard.shard import Shard
 from broker.wire.plans import TOPOLOGY
 from raftlog.randomness import SeededRandom
 from raftlog.store.store import LmdbStore

@@ -18,14 +18,14 @@ from typing import NamedTuple
 
 import msgspec
 
-from broker.cluster.members.identity import (
+from broker.config import Config, Peer, join_address
+from broker.core.cluster.members.identity import (
     ClusterIdentity,
     JoinAnswer,
     JoinAsk,
     decode_join_response,
     encode_join,
 )
-from broker.config import Config, Peer, join_address
 from broker.server.joining import connect_to_peer, proofs_of
 from broker.server.net.socket_watcher import SocketWatcher
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from broker.core.sessions.logins import Check
 from broker.security.credentials import verify_password
 from broker.server.allocator import return_large_blocks
 from broker.server.engine import Engine
-from broker.sessions.logins import Check
 from broker.system.background import report_failure
 from broker.system.futures import start_task
 from broker.wire.access import PasswordHash

@@ -6,28 +6,28 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, get_args
 
-from broker.cluster.backup import QUESTION, BackupRequest, BackupSource
-from broker.cluster.cluster import Cluster
-from broker.cluster.detours import Detours
-from broker.cluster.fork_check import ForkCheck
-from broker.cluster.members.changes import MembershipChanges
-from broker.cluster.members.join_requests import JoinRequests
-from broker.cluster.members.membership import NodeList
-from broker.cluster.members.planned_rebuild import PlannedRebuild
-from broker.cluster.members.rebalance import Rebalancer
-from broker.cluster.peers import RemoteNode
-from broker.cluster.repair_source import RepairSource
-from broker.cluster.replica_audit import Auditor
-from broker.cluster.snapshots.receiver import SnapshotReceiver
-from broker.cluster.snapshots.sender import SnapshotSender
-from broker.cluster.write_counts import WriteCounts
+from broker.core.cluster.backup import QUESTION, BackupRequest, BackupSource
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.detours import Detours
+from broker.core.cluster.fork_check import ForkCheck
+from broker.core.cluster.members.changes import MembershipChanges
+from broker.core.cluster.members.join_requests import JoinRequests
+from broker.core.cluster.members.membership import NodeList
+from broker.core.cluster.members.planned_rebuild import PlannedRebuild
+from broker.core.cluster.members.rebalance import Rebalancer
+from broker.core.cluster.peers import RemoteNode
+from broker.core.cluster.repair_source import RepairSource
+from broker.core.cluster.replica_audit import Auditor
+from broker.core.cluster.snapshots.receiver import SnapshotReceiver
+from broker.core.cluster.snapshots.sender import SnapshotSender
+from broker.core.cluster.write_counts import WriteCounts
+from broker.core.sessions.clients import Clients
+from broker.core.sessions.operations import FULL
+from broker.core.sessions.queries import WEIGHT_PER_ITERATION
+from broker.core.shard.shard import Shard
 from broker.errors import Code
 from broker.protocol import MEMORY_SHARD
 from broker.server.fast_path import FollowerFastPath
-from broker.sessions.clients import Clients
-from broker.sessions.operations import FULL
-from broker.sessions.queries import WEIGHT_PER_ITERATION
-from broker.shard.shard import Shard
 from broker.wire import peers as wire
 from broker.wire.access import AccessCommand
 from broker.wire.base import ClientCommand

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from broker.cluster.clock import TickProposer
-from broker.cluster.cluster import Cluster
-from broker.cluster.leadership import ShardLeadership
-from broker.cluster.limits import LimitPropagator
-from broker.cluster.link_log import PeerLog
-from broker.cluster.members.promotion import AutoPromotion
-from broker.cluster.members.stand_ins import StandIns
+from broker.core.cluster.clock import TickProposer
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.leadership import ShardLeadership
+from broker.core.cluster.limits import LimitPropagator
+from broker.core.cluster.link_log import PeerLog
+from broker.core.cluster.members.promotion import AutoPromotion
+from broker.core.cluster.members.stand_ins import StandIns
+from broker.core.sessions.clients import Clients
 from broker.server.peer_frames import PeerDispatcher
-from broker.sessions.clients import Clients
 from broker.wire.plans import TOPOLOGY
 
 ANNOUNCE_MS = 400

@@ -11,13 +11,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from broker.cluster import space_quorum
-from broker.cluster.cluster import Cluster
-from broker.cluster.leadership import ShardLeadership
-from broker.cluster.pressure import CHECKPOINT_COPIES, Stance, is_short
-from broker.cluster.standing_aside import StandingAside
-from broker.sessions.admission import MEMORY_COPIES
-from broker.shard.maintenance import Maintenance, Urgency
+from broker.core.cluster import space_quorum
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.leadership import ShardLeadership
+from broker.core.cluster.pressure import CHECKPOINT_COPIES, Stance, is_short
+from broker.core.cluster.standing_aside import StandingAside
+from broker.core.sessions.admission import MEMORY_COPIES
+from broker.core.shard.maintenance import Maintenance, Urgency
 from broker.wire.features import Release
 from broker.wire.pressure import MEMORY, REMOVED, STORE, Gauge, Level
 from raftlog.record import body_disk_bytes

@@ -9,8 +9,8 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from broker.cluster.members.data_state import DataState
 from broker.config import Config
+from broker.core.cluster.members.data_state import DataState
 from broker.http.aiohttp_version import aiohttp_warning
 from broker.server.bootstrap import with_callers
 from broker.server.data_directory import DataChanged, OpenFile

@@ -22,7 +22,7 @@ from typing import Final
 
 import msgspec
 
-from broker.queues.history.tiers import HistorySlice, HistoryTiers, Tier
+from broker.services.queues.history.tiers import HistorySlice, HistoryTiers, Tier
 from broker.system.background import daemon_thread
 from broker.wire.queue_history import KEPT_MS
 from raftlog.store.environment import FILE_MODE

@@ -8,11 +8,11 @@ import time
 from pathlib import Path
 from typing import Final
 
-from broker.cluster.counters import DataReport
-from broker.cluster.members.data_state import Contents, DataState, DataVerdict
-from broker.cluster.members.identity import ClusterIdentity
-from broker.cluster.pressure import room
-from broker.cluster.standing_aside import REBUILT
+from broker.core.cluster.counters import DataReport
+from broker.core.cluster.members.data_state import Contents, DataState, DataVerdict
+from broker.core.cluster.members.identity import ClusterIdentity
+from broker.core.cluster.pressure import room
+from broker.core.cluster.standing_aside import REBUILT
 from broker.server.data_directory import OpenFile, examine, has_changed
 from broker.server.engine import Engine
 from broker.server.markers import Marker

@@ -12,7 +12,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
-from broker.cluster.members.data_state import Contents
+from broker.core.cluster.members.data_state import Contents
 from broker.server.data_directory import DataChanged, has_changed, stamp_of
 from broker.server.markers import Marker
 from raftlog.store.disk_sync import sync_directory

@@ -13,8 +13,8 @@ from collections import deque
 from pathlib import Path
 from typing import Final
 
-from broker.cluster.forecast import Forecast
 from broker.config import Config
+from broker.core.cluster.forecast import Forecast
 from broker.server.allocator import release_free_memory
 from broker.server.engine import Engine
 from broker.server.pressure_updates import URGENT_RESERVES

@@ -7,15 +7,15 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.cache.service import CacheService
-from broker.locks.service import LockService
-from broker.metadata.machine import MetadataMachine
-from broker.queues.service import QueueService
-from broker.results.service import ResultService
-from broker.server.history import HistoryService
+from broker.core.metadata.machine import MetadataMachine
+from broker.core.shard.contract import Machine
+from broker.server.health_indicators import HistoryService
 from broker.server.space import SpaceService
-from broker.shard.contract import Machine
-from broker.tasks.service import TaskService
+from broker.services.cache.service import CacheService
+from broker.services.history.service import TaskService
+from broker.services.locks.service import LockService
+from broker.services.queues.service import QueueService
+from broker.services.results.service import ResultService
 
 SERVICES: Final = (ResultService, CacheService, LockService, QueueService, TaskService)
 """The services, in the order in which their state machines advance time and close sessions.

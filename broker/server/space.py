@@ -19,15 +19,15 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from broker.cluster.pressure import HYSTERESIS, scarcity
-from broker.cluster.snapshots.copy_size import copied_bytes
-from broker.cluster.space_quorum import binds
-from broker.queues.machine import QueueMachine
-from broker.results.machine import ResultMachine
-from broker.sessions.service import Host, Service
-from broker.shard.shard import Shard
-from broker.shard.usage import ShardUsage, estimate_usage
-from broker.tasks.maintenance import trim
+from broker.core.cluster.pressure import HYSTERESIS, scarcity
+from broker.core.cluster.snapshots.copy_size import copied_bytes
+from broker.core.cluster.space_quorum import binds
+from broker.core.sessions.service import Host, Service
+from broker.core.shard.shard import Shard
+from broker.core.shard.usage import ShardUsage, estimate_usage
+from broker.services.history.maintenance import trim
+from broker.services.queues.machine import QueueMachine
+from broker.services.results.machine import ResultMachine
 from broker.wire.commands import BatchError, EndsForget, ResultsEvict
 from broker.wire.pressure import (
     HISTORY,

@@ -19,6 +19,7 @@ from typing import Final, cast
 import msgspec
 
 from broker.config import Config, join_address
+from broker.core.sessions.handshake import ANY_HOST
 from broker.errors import Code
 from broker.protocol import (
     Denied,
@@ -42,7 +43,6 @@ from broker.server.recovery.messages import (
     decode_request,
     encode_recovery,
 )
-from broker.sessions.handshake import ANY_HOST
 from broker.wire.zmtp import UNKNOWN_SENDER_BYTES_MAX
 from raftlog.store.peek import peek
 

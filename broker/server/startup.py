@@ -13,9 +13,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from broker.cluster.members.data_state import Contents, DataState, DataVerdict, decide
-from broker.cluster.members.identity import ClusterIdentity, founding_identity
 from broker.config import Config, join_address
+from broker.core.cluster.members.data_state import Contents, DataState, DataVerdict, decide
+from broker.core.cluster.members.identity import ClusterIdentity, founding_identity
 from broker.errors import ConfigError, ResourceUnusable, StateDiffered
 from broker.server.bootstrap import bootstrap_cluster, with_callers
 from broker.server.data_directory import DataChanged, examine, has_changed, wait_until_quiet

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.cluster.cluster import SLEEP_MS_MAX, Cluster
-from broker.cluster.pressure import Stance
-from broker.shard.shard import Shard
+from broker.core.cluster.cluster import SLEEP_MS_MAX, Cluster
+from broker.core.cluster.pressure import Stance
+from broker.core.shard.shard import Shard
 from raftlog.ready import Role
 
 IDLE_TICKS_MAX: Final = 4

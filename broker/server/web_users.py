@@ -7,13 +7,13 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
+from broker.core.sessions.audit_log import RECORDS, merge_recent_records
+from broker.core.sessions.combined_status import GatheredStatus
+from broker.core.sessions.logins import Origin
 from broker.errors import AccessRefused, Code, ResourceExhausted, Unavailable
 from broker.security.credentials import Secret
 from broker.server.engine import Engine
 from broker.server.exposure import Exposure
-from broker.sessions.audit_log import RECORDS, merge_recent_records
-from broker.sessions.combined_status import GatheredStatus
-from broker.sessions.logins import Origin
 from broker.system.futures import resolve
 from broker.wire.access import AuditRecord
 

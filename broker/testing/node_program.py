@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING
 
 import uvloop
 
-from broker.cluster.members.identity import founding_identity
 from broker.config import Config, Peer
+from broker.core.cluster.members.identity import founding_identity
 from broker.server.node import Node
 from broker.system.background import daemon_thread
 

@@ -184,7 +184,7 @@ class Tick(Command, frozen=True, tag=32):
 class TimeElapsed(Command, frozen=True, tag=165):
     """Advance rate limits and holds by a measured time, because the shard's time is stopped.
 
-    It is always the first command of its entry; see `broker.shard.rate_clock`.
+    It is always the first command of its entry; see `broker.core.shard.rate_clock`.
     """
 
     ms: int  #: time since the previous entry, or less

@@ -24,9 +24,9 @@ A value is either opaque bytes or a 64-bit integer that can be incremented. Its 
 the command that wrote it, or 0 if there is no value. Operations that change a key return a
 `Written`.
 
-A change is proposed only after all sessions have dropped their copies; see `broker.cache.service`.
-The writer then keeps a copy unless the key is `crowded`, which means that several sessions are
-writing it. For the full design, see docs/internals/leases.md.
+A change is proposed only after all sessions have dropped their copies; see
+`broker.services.cache.service`. The writer then keeps a copy unless the key is `crowded`, which
+means that several sessions are writing it. For the full design, see docs/internals/leases.md.
 
 Numeric values and field order are part of the protocol and the storage format.
 """

@@ -1,7 +1,7 @@
 """Feature levels, which keep a release's new behavior off until every node supports it.
 
 Each release has one level. A node advertises its own in `PeerFrame.features`, and each shard's log
-records the level that is in effect; see `broker.cluster.versions`.
+records the level that is in effect; see `broker.core.cluster.versions`.
 """
 
 from __future__ import annotations

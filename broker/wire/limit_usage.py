@@ -1,4 +1,4 @@
-"""How much of a limit is in use. Nodes measure it, and `broker.findings.limits` reports it."""
+"""How much of a limit is in use. Nodes measure it, and `broker.health.limits` reports it."""
 
 from __future__ import annotations
 

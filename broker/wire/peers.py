@@ -50,7 +50,7 @@ class RaftRecord(Record, frozen=True, tag=1):
     group: int
     incarnation: int
     message: memoryview  #: a view into the received frame
-    terms: tuple[TermStart, ...] = ()  #: see `broker.cluster.fork_check`
+    terms: tuple[TermStart, ...] = ()  #: see `broker.core.cluster.fork_check`
 
 
 class Forward(Record, frozen=True, tag=2):
@@ -368,7 +368,7 @@ class PeerFrame(msgspec.Struct, frozen=True, array_like=True):
     holds_upgrade: bool = False
     incarnation: int = 0  #: the sender's; see `NodeRecord.incarnation`
     no_auto_repair: bool = False  #: the sender has this setting
-    writes: int | None = None  #: the sender's write count; see `broker.cluster.write_counts`
+    writes: int | None = None  #: the sender's write count; see `broker.core.cluster.write_counts`
     target_writes: int = 0  #: the highest write count that `target_disk` has reported
     fork: str = ""  #: the evidence, if the sender's log contradicts that of a leader
     founding_factor: int = 0  #: the replication factor in the sender's cluster identity

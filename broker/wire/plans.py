@@ -35,7 +35,7 @@ class Send(msgspec.Struct, frozen=True, gc=False):
 
 
 class Query(NamedTuple):
-    """A read-only query and its destination; see `broker.sessions.queries`."""
+    """A read-only query and its destination; see `broker.core.sessions.queries`."""
 
     place: Place
     kind: str

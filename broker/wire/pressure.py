@@ -26,7 +26,7 @@ REMOVED: Final = "removed tasks"
 class Level(IntEnum):
     """How close a resource, such as disk space or memory, is to running out.
 
-    See `broker.sessions.admission` for the operations that are rejected at each level.
+    See `broker.core.sessions.admission` for the operations that are rejected at each level.
     """
 
     NORMAL = 0

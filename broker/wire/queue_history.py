@@ -77,7 +77,7 @@ class QueueTable(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The rows of one shard's queues in one interval. The default is a gap."""
 
     idle_samples: int = 0  #: number of samples in which the queues without a row were idle
-    rows: bytes = b""  #: see `broker.queues.history.tables`
+    rows: bytes = b""  #: see `broker.services.queues.history.tables`
 
 
 class ShardSample(msgspec.Struct, frozen=True, array_like=True):

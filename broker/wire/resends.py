@@ -26,7 +26,7 @@ class Resend(msgspec.Struct, frozen=True, array_like=True, gc=False):
     step: _Number = 0
     """A hash that identifies a workflow step that two workers may send, or 0."""
     step_ms: _Number = 0
-    """How long the queue remembers `step` below `Release.V0_5`; see `broker.queues.steps`."""
+    """How long the queue remembers `step` below `Release.V0_5`; see `queues/step_ids.py`."""
 
 
 def resend_of(value: object) -> Resend | None:

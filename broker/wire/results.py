@@ -2,8 +2,8 @@
 
 Each operation is defined next to its command. In operations, `key` and `group` are names of 1 to
 `key_bytes_max` bytes in the session's virtual host. In commands, these names and the names of chord
-parts are 15-byte digests (see `broker.results.routes`). `ttl_ms` is a time to live, measured in log
-time, where 0 means no expiry.
+parts are 15-byte digests (see `broker.services.results.routes`). `ttl_ms` is a time to live,
+measured in log time, where 0 means no expiry.
 """
 
 from __future__ import annotations
@@ -264,7 +264,7 @@ class ResultsSeal(ToResults, frozen=True, tag=141):
     """Move results from memory into an archive block, whose data is stored in this command.
 
     Each result has a slot in the block. If a result has changed since the leader read it, its slot
-    stays vacant. See `broker.results.archive`.
+    stays vacant. See `broker.services.results.archive`.
     """
 
     keys: bytes  #: the concatenated digests of all slots

@@ -2,7 +2,7 @@
 
 A worker *declines* a task that it has not registered, or whose arguments do not fit. The queue then
 offers it to workers with other code. An operator *pauses* a task name in a whole virtual host.
-`broker/queues/set_aside/` describes how a queue handles both.
+`broker/services/queues/set_aside/` describes how a queue handles both.
 """
 
 from __future__ import annotations

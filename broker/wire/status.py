@@ -308,7 +308,7 @@ class StalledChords(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Signs(msgspec.Struct, frozen=True, kw_only=True):
-    """A node's health indicators; see `broker.findings`."""
+    """A node's health indicators; see `broker.health`."""
 
     commit_ms: float = 0.0  #: mean time to persist a loop iteration, over the last 5 minutes
     elections: int = 0
@@ -401,7 +401,7 @@ class TaskStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ShardTasks(msgspec.Struct, frozen=True, kw_only=True):
-    """The task statistics of one shard; see `broker.findings.task_checks`."""
+    """The task statistics of one shard; see `broker.health.task_checks`."""
 
     now_ms: int
     tasks: list[TaskStatus] = []
@@ -552,7 +552,7 @@ _TIME_UNITS = (("day", 86_400), ("hour", 3600), ("minute", 60))
 
 
 def _in_largest_unit(seconds: float) -> tuple[float, str]:
-    """Convert to the largest unit that gives a value of at least 2, as `page/parts.js` does."""
+    """Convert to the largest unit that gives a value of at least 2, as the dashboard does."""
     fitting = ((seconds / size, unit[0]) for unit, size in _TIME_UNITS if seconds >= 2 * size)
     return next(fitting, (max(0, seconds), "s"))
 

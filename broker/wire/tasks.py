@@ -166,7 +166,7 @@ class HistorySeal(Command, frozen=True, tag=130):
 
     first: int
     count: int
-    summary: bytes  #: lets a search skip the block; see `tasks/blocks.py`
+    summary: bytes  #: lets a search skip the block; see `history/blocks.py`
     value: bytes  #: the rows, compressed
     revision: int = 0  #: number of erasures that the shard had applied when the block was packed
     replaces: int = 0  #: if set, the command id of the block that this one replaces instead

@@ -2,7 +2,7 @@
 
 A publisher sets the headers below. Its node validates them and writes a `UniqueCall` to the log as
 the option `UNIQUE_LOGGED`, because the state machine does not read payloads. The queue's behavior
-is described in `broker/queues/unique/`.
+is described in `broker/services/queues/unique/`.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ from kombu_transport.check.task_options import may_receive
 from kombu_transport.runtime.async_resources import close_resources
 from kombu_transport.runtime.async_runs import ASYNC_MARK, AsyncRun, Process, is_async
 from kombu_transport.runtime.thread_state import as_current_task
-from kombu_transport.worker.dead_letters import requeues_on_timeout
+from kombu_transport.worker.failures.dead_letters import requeues_on_timeout
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")

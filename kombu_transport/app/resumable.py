@@ -23,8 +23,8 @@ from kombu_transport.app.resumable_run import MEMORY, MemoryStore, Run, as_new_c
 from kombu_transport.app.unique import is_task_decorator, reject_unique_and_resumable
 from kombu_transport.runtime.async_runs import ASYNC_MARK
 from kombu_transport.runtime.transactions import watch_transactions
-from kombu_transport.worker.checkpoints import is_resumable
-from kombu_transport.worker.time_budget import mark_call_limit, mark_task_limit
+from kombu_transport.worker.deploys.checkpoints import is_resumable
+from kombu_transport.worker.deploys.time_budget import mark_call_limit, mark_task_limit
 
 _REQUIRED: Final = {"acks_late": True, "reject_on_worker_lost": True}
 _AMOUNT_MAX: Final = 1 << 53

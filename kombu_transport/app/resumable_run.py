@@ -16,7 +16,7 @@ from broker.system.signatures import read_signature
 from broker.task_model.progress import CALL, Checkpoint
 from kombu_transport.publishing.groups import flush_block
 from kombu_transport.runtime.transactions import CommitGate, open_transactions, watch_transactions
-from kombu_transport.worker.checkpoints import Cause, CheckpointStore, Interrupted
+from kombu_transport.worker.deploys.checkpoints import Cause, CheckpointStore, Interrupted
 
 logger = logging.getLogger("kombu_transport.app.resumable")  # its released name
 

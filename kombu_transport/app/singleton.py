@@ -58,7 +58,7 @@ from kombu_transport.reconnection import wait_until_stopping
 from kombu_transport.runtime.locks import get_app_link, get_lock_client
 from kombu_transport.runtime.tenants import scope_of_call, scoped_name
 from kombu_transport.runtime.thread_state import as_current_task
-from kombu_transport.worker.ignored_results import is_result_ignored
+from kombu_transport.worker.recording.ignored_results import is_result_ignored
 
 # --- Lock names ---
 #

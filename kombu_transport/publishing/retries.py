@@ -4,7 +4,7 @@
     a node is critically full     retry for `SPACE_WAIT_S`
     the rejection is permanent    do not retry
 
-See `worker.follow_ups` for the definition of follow-up messages. Each message is retried
+See `worker.canvas.follow_ups` for the definition of follow-up messages. Each message is retried
 individually, so the tasks of a group that were already confirmed are not resent.
 """
 

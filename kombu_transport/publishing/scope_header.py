@@ -18,7 +18,7 @@ def with_scope(headers: dict[str, Any]) -> dict[str, Any]:
     if sending is None or SCOPE in headers or scope_function(sending.app) is None:
         return headers
     request = request_with(SCOPE)
-    if request is not None and request.called_directly:  # see `finalization.task_context`
+    if request is not None and request.called_directly:  # see `callback_context.task_context`
         return {**headers, **_tenant_headers(request.headers)}
     scope = scope_of_call(sending.app, headers)
     return headers if scope is None else {**headers, SCOPE: scope}

@@ -84,7 +84,7 @@ from kombu_transport.runtime.progress import (
 from kombu_transport.runtime.retry_policy import SpaceWait, pause_s
 from kombu_transport.runtime.task_threads import acts_for_task
 from kombu_transport.runtime.thread_state import as_current_task
-from kombu_transport.worker.fences import fencing_of
+from kombu_transport.worker.recording.fences import fencing_of
 
 logger = logging.getLogger(__name__)
 

@@ -45,9 +45,13 @@ from kombu_transport.results.unconfirmed import GOES_AHEAD, UnconfirmedWrites
 from kombu_transport.runtime.retry_policy import SpaceWait
 from kombu_transport.runtime.shutdown import is_draining
 from kombu_transport.runtime.thread_state import as_current_task
-from kombu_transport.worker.follow_ups import send_follow_up
-from kombu_transport.worker.outcome.calls import body_steps
-from kombu_transport.worker.workflows import MAY_END_CHORD, MAY_WAIT_FOR_CHORD, ChordBlocked
+from kombu_transport.worker.canvas.follow_ups import send_follow_up
+from kombu_transport.worker.outcome.unsent_steps import (
+    MAY_END_CHORD,
+    MAY_WAIT_FOR_CHORD,
+    ChordBlocked,
+)
+from kombu_transport.worker.step_keys import body_steps
 
 logger = logging.getLogger(__name__)
 

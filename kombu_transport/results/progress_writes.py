@@ -14,7 +14,7 @@ from typing import Final
 from broker.errors import RaftMQError, Refused, StorageFull, Unavailable
 from broker.wire.features import Release
 from kombu_transport.results.unconfirmed import PendingWrite
-from kombu_transport.worker.pending_results import WriteOutcome
+from kombu_transport.worker.recording.pending_results import WriteOutcome
 
 RETRY_S: Final = 0.5
 

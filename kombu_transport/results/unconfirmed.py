@@ -41,8 +41,8 @@ from kombu_transport.runtime.link import SharedClient
 from kombu_transport.runtime.progress import is_current_run, reset_progress_after_fork
 from kombu_transport.runtime.tenants import scope_function
 from kombu_transport.runtime.thread_state import renewed_connections
-from kombu_transport.worker.pending_results import WriteOutcome, mark, result_slot
-from kombu_transport.worker.signatures import application_method
+from kombu_transport.worker.deploys.signatures import application_method
+from kombu_transport.worker.recording.pending_results import WriteOutcome, mark, result_slot
 
 logger = logging.getLogger(__name__)
 

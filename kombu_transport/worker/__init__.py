@@ -1,9 +1,21 @@
 """Celery worker extensions that give every task a final state and a task history entry.
 
-    startup     the bootstep that installs the modules below in a worker
-    consumer    receives messages, and sends those that must not run to the finalizer
-    request     reports the start and outcome of each run
-    finalizer   stores a final state for tasks that cannot store their own
+Start with `startup.py`, which installs everything, and then `execution/`. Each row imports only
+from the rows below it:
 
-Workers on other brokers also import `startup`, so this file must not import anything.
+    startup, patches     the bootsteps, and the wrappers around Celery's methods
+    bootsteps/           optional services of a worker, such as its beat thread
+    execution/           receives a task, and follows its run to the end
+    finalizing/          gives a final state to a task that could not store its own
+    failures/            counts crashes, and keeps failed tasks as dead letters
+    monitoring/          status reports, hung tasks and an operator's requests
+    canvas/              sends the next steps of chains and chords
+    scoped_runs          enters the tenant's context around a run
+    outcome/             decides which outcome counts after a crash or a redelivery
+    deploys/             declines calls that this code cannot run, and checkpoints long tasks
+    recording/           the result and the history row of a run
+    settlement           acknowledges or rejects the message
+    revocations          keeps a revoked task from starting; `cancellation` tells a running one
+
+Workers on other brokers also import `startup`, so no `__init__.py` here may import anything.
 """

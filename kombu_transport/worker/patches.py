@@ -20,27 +20,27 @@ from kombu_transport.runtime.shutdown import (
 from kombu_transport.runtime.task_threads import marking_task_threads
 from kombu_transport.runtime.thread_parents import submitting_with_parent
 from kombu_transport.runtime.which_broker import is_raftmq_app
-from kombu_transport.worker.control_queue import naming_uniquely
-from kombu_transport.worker.django_chords import counting_until_finished, keeping_counter
-from kombu_transport.worker.final_states import keeping_later_outcome
-from kombu_transport.worker.follow_ups import (
+from kombu_transport.worker.bootsteps.control_queue import naming_uniquely
+from kombu_transport.worker.canvas.django_chords import counting_until_finished, keeping_counter
+from kombu_transport.worker.canvas.follow_ups import (
     calling_errbacks_once,
     replacing_once,
     replacing_reliably,
     retrying_reliably,
     retrying_until_sent,
 )
-from kombu_transport.worker.late_runs import (
+from kombu_transport.worker.canvas.redis_chords import counting_until_ended
+from kombu_transport.worker.execution.time_limits import postponing_in_outage
+from kombu_transport.worker.finalizing.final_states import keeping_later_outcome
+from kombu_transport.worker.monitoring.report import uses_raftmq
+from kombu_transport.worker.outcome.late_runs import (
     ending_successors,
     failing_unless_claimed,
     keeping_final_state,
 )
-from kombu_transport.worker.redis_chords import counting_until_ended
-from kombu_transport.worker.report import uses_raftmq
-from kombu_transport.worker.retry_state import skipping_stored_retry
+from kombu_transport.worker.outcome.unsent_steps import failing_whole_body
+from kombu_transport.worker.recording.retry_state import skipping_stored_retry
 from kombu_transport.worker.revocations import matching_received_stamps
-from kombu_transport.worker.time_limits import postponing_in_outage
-from kombu_transport.worker.workflows import failing_whole_body
 
 
 def only_with_raftmq(wrapper: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:

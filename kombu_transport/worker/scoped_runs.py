@@ -30,7 +30,7 @@ from kombu_transport.runtime.scope_context import (
     scope_context,
 )
 from kombu_transport.runtime.thread_state import as_current_task, renewed_connections
-from kombu_transport.worker.late_runs import AROUND_FUNCTION, claim_error
+from kombu_transport.worker.outcome.late_runs import AROUND_FUNCTION, claim_error
 
 logger = logging.getLogger(__name__)
 

@@ -18,7 +18,7 @@ from broker.errors import RaftMQError
 from broker.wire.queues import DEAD_LETTER, Ending
 from kombu_transport.message import Message
 from kombu_transport.runtime.run_states import Effect, Event, Phase, Settlement, advance
-from kombu_transport.worker.outcome.calls import note_parking
+from kombu_transport.worker.step_keys import note_parking
 
 logger = logging.getLogger(__name__)
 

@@ -23,19 +23,19 @@ from kombu_transport.runtime import shared_memory
 from kombu_transport.runtime.shutdown import is_stopping, note_stop_signal
 from kombu_transport.runtime.task_threads import note_pool, note_pool_process
 from kombu_transport.runtime.which_broker import has_raftmq_transport, is_raftmq_app
-from kombu_transport.worker.beat_thread import BeatThread
+from kombu_transport.worker.bootsteps.beat_thread import BeatThread
+from kombu_transport.worker.bootsteps.gossip_pacing import pace_heartbeats
+from kombu_transport.worker.bootsteps.outbox_thread import OutboxThread
+from kombu_transport.worker.bootsteps.start_order import PresentSteps
 from kombu_transport.worker.cancellation import CANCELLATION_PATCHES, add_is_cancelled_method
 from kombu_transport.worker.degradation import check_features
-from kombu_transport.worker.gossip_pacing import pace_heartbeats
-from kombu_transport.worker.outbox_thread import OutboxThread
-from kombu_transport.worker.pending_results import wait_for_pending
-from kombu_transport.worker.prefetch import (
+from kombu_transport.worker.execution.prefetch import (
     apply_disable_prefetch,
     configure_task_channel,
     is_prefork,
 )
-from kombu_transport.worker.present_steps import PresentSteps
-from kombu_transport.worker.report import Report, connection_of, uses_raftmq
+from kombu_transport.worker.monitoring.report import Report, connection_of, uses_raftmq
+from kombu_transport.worker.recording.pending_results import wait_for_pending
 
 logger = logging.getLogger(__name__)
 
@@ -84,9 +84,9 @@ def prepare_pool_process() -> None:
     memory = shared_memory.current
     # The solo pool sends the same signal in the worker's own process.
     if memory is not None and (is_spawned or memory.pid != os.getpid()) and is_raftmq_app(app):
-        from kombu_transport.worker.late_runs import guard_tracers
+        from kombu_transport.worker.monitoring.stacks import serve_stacks
+        from kombu_transport.worker.outcome.late_runs import guard_tracers
         from kombu_transport.worker.scoped_runs import scope_tracers
-        from kombu_transport.worker.stacks import serve_stacks
 
         note_pool_process()
         _adopt_worker_login(app)
@@ -131,8 +131,8 @@ def _patch_worker(consumer: Any) -> None:
     install((*TRANSPORT_PATCHES, *WORKER_PATCHES, *SESSION_PATCHES), **roots)
     if missing_names(TRACKING, **roots):  # the imports below could fail too
         return
-    from kombu_transport.worker.consumer import CONSUMER_PATCHES
-    from kombu_transport.worker.lifecycle import Lifecycle
+    from kombu_transport.worker.execution.consumer import CONSUMER_PATCHES
+    from kombu_transport.worker.execution.lifecycle import Lifecycle
 
     consumer.raftmq = Lifecycle(consumer)
     install(CONSUMER_PATCHES, **roots)
@@ -184,7 +184,7 @@ class ExtendWorker(bootsteps.StartStopStep):
             return
         from broker.client.tasks.revocations import Revocations
         from broker.errors import RaftMQError
-        from kombu_transport.worker.control_queue import warn_of_shared_name
+        from kombu_transport.worker.bootsteps.control_queue import warn_of_shared_name
         from kombu_transport.worker.revocations import note_revocations
 
         connection = connection_of(consumer)
@@ -210,7 +210,7 @@ class ExtendWorker(bootsteps.StartStopStep):
         if uses_raftmq(consumer):
             connection_of(consumer).is_stopping = True
             if hasattr(consumer, "raftmq") and is_stopping():
-                from kombu_transport.worker.runs import release_unstarted
+                from kombu_transport.worker.execution.runs import release_unstarted
 
                 release_unstarted(consumer.raftmq)
 

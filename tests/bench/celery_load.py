@@ -19,7 +19,7 @@ from functools import partial
 import msgspec
 
 from broker import protocol as p
-from broker.results.routes import DEFERRED_VALUE
+from broker.services.results.routes import DEFERRED_VALUE
 from broker.wire.task_ends import RESULT_KEY, EndState, TaskEnd
 from tests.bench.light_client import LightClients, LightConnection, LoadError
 

@@ -19,9 +19,9 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
+from broker.core.shard.limits import Limits
+from broker.core.shard.machine import ShardMachine
 from broker.server.services import MACHINES
-from broker.shard.limits import Limits
-from broker.shard.machine import ShardMachine
 from broker.wire import commands as c
 from broker.wire.effects import Deliver
 from broker.wire.settings import QueueSettings

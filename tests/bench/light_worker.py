@@ -20,7 +20,7 @@ from broker import protocol as p
 from broker.wire import zmtp
 from broker.wire.queues import Outcome
 from broker.wire.task_ends import RESULT_KEY, EndState, TaskEnd
-from kombu_transport.worker.gossip_pacing import CELERY_INTERVAL_S, PacedDispatcher
+from kombu_transport.worker.bootsteps.gossip_pacing import CELERY_INTERVAL_S, PacedDispatcher
 from tests.bench.light_client import LightClients, LightConnection
 
 QUEUE = "celery"

@@ -28,8 +28,8 @@ from broker.client import Client
 from broker.client.session.calls import Call
 from broker.config import Config
 from broker.errors import Deadlock
-from broker.locks.routes import lock_shard
 from broker.protocol import AcquireLock, AnyOperation, OpenLease
+from broker.services.locks.routes import lock_shard
 from tests.bench.alternation import alternating, cluster_and_redis, redis_client, show
 from tests.bench.depth import memory
 from tests.bench.meter import Latencies, process_cpu_s

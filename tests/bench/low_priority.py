@@ -22,8 +22,8 @@ from broker.client.core import ClientCore
 from broker.client.queues.deliveries import Delivery
 from broker.client.session.calls import Call
 from broker.config import Config, Peer
-from broker.sessions.service import tag_of
-from broker.shard.opening import voters
+from broker.core.sessions.service import tag_of
+from broker.core.shard.opening import voters
 from broker.wire.commands import Outcome, Settle
 from broker.wire.results import PutResult
 from raftlog.store.store import Identity, LmdbStore

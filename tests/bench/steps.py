@@ -19,15 +19,15 @@ from uuid import uuid4
 import msgspec
 
 from broker.client import Client, Delivery
-from broker.queues.machine import QueueMachine
-from broker.queues.steps import GENERATION_STEPS
+from broker.services.queues.machine import QueueMachine
+from broker.services.queues.step_ids import GENERATION_STEPS
 from broker.wire.features import NEWEST
 from broker.wire.queues import ENDS_TASKS, QueueCreate
 from broker.wire.resends import RESEND
 from broker.wire.task_ends import RESULT_KEY, EndState, TaskEnd
 from tests.bench.celery_load import celery_payload
 from tests.bench.meter import process_cpu_s, resident_mb
-from tests.broker.queues.machines import machine
+from tests.broker.services.queues.machines import machine
 from tests.support.cluster import Cluster
 
 TASK = "shop.pack"

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from broker import protocol as p
+from broker.core.sessions.logins import ClientAuth, Origin
 from broker.security.credentials import hash_password, verify_password
-from broker.sessions.logins import ClientAuth, Origin
 from broker.wire.access import AuditRecord, Role, SetUser
 from tests.broker.three_nodes import NODES, ThreeNodes
 

@@ -12,9 +12,9 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from broker import protocol as p
-from broker.locks.routes import lock_shard
-from broker.metadata.machine import MetadataMachine
-from broker.queues.machine import QueueMachine
+from broker.core.metadata.machine import MetadataMachine
+from broker.services.locks.routes import lock_shard
+from broker.services.queues.machine import QueueMachine
 from broker.wire.peers import Forward, decode_peer_frame, encode_peer_frame
 from tests.broker.lock_cluster import LockClient, LockCluster
 

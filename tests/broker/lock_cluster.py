@@ -17,12 +17,12 @@ from typing import Any
 import msgspec
 
 from broker import protocol as p
-from broker.locks.leases import LeaseRenewals
-from broker.locks.lock import SessionLease
-from broker.locks.machine import LockMachine
-from broker.locks.service import LockService
+from broker.core.shard.shard import Shard
 from broker.server.engine import Engine
-from broker.shard.shard import Shard
+from broker.services.locks.leases import LeaseRenewals
+from broker.services.locks.lock import SessionLease
+from broker.services.locks.machine import LockMachine
+from broker.services.locks.service import LockService
 from broker.wire.locks import Mode
 from tests.broker.three_nodes import NODES, ThreeNodes, service_of
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from broker import protocol as p
-from tests.broker.cluster.slow_disks import TICKS_PER_S
+from tests.broker.core.cluster.slow_disks import TICKS_PER_S
 from tests.broker.three_nodes import NODES, ThreeNodes, hello
 
 

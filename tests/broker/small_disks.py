@@ -5,7 +5,7 @@ from collections import Counter, defaultdict, deque
 from broker import protocol as p
 from broker.errors import Refused, is_storage_full
 from broker.wire.pressure import DISK, Gauge
-from tests.broker.tasks.task_cluster import TaskCluster
+from tests.broker.services.history.task_cluster import TaskCluster
 from tests.support.stored_bytes import stored_bytes
 
 CAPACITY = 20 << 20

@@ -7,7 +7,7 @@ import pytest
 from broker import protocol as p
 from broker.client.core import ClientCore
 from broker.client.session.calls import Call
-from broker.metadata.machine import MetadataMachine
+from broker.core.metadata.machine import MetadataMachine
 from broker.wire.locks import LockOutcome
 from broker.wire.pressure import Level
 from tests.broker.lock_cluster import SHARD, TTL_MS, LockCluster

@@ -22,9 +22,9 @@ from broker.cli.settings.names import (
     names_of,
     nearest,
 )
-from broker.cluster.members.identity import encode_identity, founding_identity
-from broker.cluster.members.membership import NAME
 from broker.config import Config, Peer, option
+from broker.core.cluster.members.identity import encode_identity, founding_identity
+from broker.core.cluster.members.membership import NAME
 from raftlog.store.store import Identity, LmdbStore
 from tests.broker.cli.runner import Run, check, run
 from tests.support.certificates import Authority, require_openssl, settings_of

@@ -17,14 +17,14 @@ from typing import TypeVar
 import msgspec
 
 from broker import protocol as p
-from broker.cluster.members.membership import NodeList
 from broker.config import Config, Peer
+from broker.core.cluster.members.membership import NodeList
+from broker.core.sessions.logins import LOCAL, ClientAuth
+from broker.core.sessions.service import Service
+from broker.core.shard.opening import voters
+from broker.core.shard.shard import Shard
 from broker.errors import StateDiffers
 from broker.server.engine import Engine
-from broker.sessions.logins import LOCAL, ClientAuth
-from broker.sessions.service import Service
-from broker.shard.opening import voters
-from broker.shard.shard import Shard
 from broker.wire.peers import AnyRecord, decode_peer_frame, encode_peer_frame
 from raftlog.memory_store import MemoryStore
 from raftlog.write import GroupWrite
@@ -278,5 +278,5 @@ def drop_records(frame: bytes, is_lost: Callable[[AnyRecord], bool]) -> bytes:
 
 def write_older_logs(monkeypatch) -> None:
     """Record no feature level and leave the replicas uneven, like releases before 0.2.0."""
-    monkeypatch.setattr("broker.cluster.limits.raise_level", lambda cluster, shard: None)
+    monkeypatch.setattr("broker.core.cluster.limits.raise_level", lambda cluster, shard: None)
     monkeypatch.setattr(NodeList, "_spread_first_copies", lambda self: None)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from broker.wire.failure_folding import CAUSES_MAX
-from tests.broker.tasks.support import word
+from tests.broker.services.history.support import word
 from tests.browser.conftest import Open
 from tests.browser.pages import expect, rows
 from tests.browser.shop import Shop

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from broker.client import Client, Content
-from broker.findings.rules import UNCONSUMED_S
+from broker.health.rules import UNCONSUMED_S
 from broker.wire.task_ends import EndState
 from tests.browser.conftest import Open
 from tests.end_to_end.tenants import LATER, fill, ready_by_key, record_runs

@@ -9,8 +9,8 @@ import msgspec
 
 from broker.client import Client
 from broker.config import Config
-from broker.locks.graph import lock_text, party_text
-from broker.locks.routes import lock_shard
+from broker.services.locks.graph import lock_text, party_text
+from broker.services.locks.routes import lock_shard
 from tests.chaos.faults import Faults
 from tests.chaos.histories.check import check
 from tests.chaos.judge import history_of

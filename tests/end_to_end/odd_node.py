@@ -6,9 +6,9 @@ affects only one node.
 
 from __future__ import annotations
 
-import broker.shard.opening
+import broker.core.shard.opening
 from broker.cli import main
-from broker.shard.machine import ShardMachine
+from broker.core.shard.machine import ShardMachine
 from broker.wire.commands import AnyCommand, Enqueue
 from broker.wire.effects import Effect
 
@@ -22,5 +22,5 @@ class FaultyMachine(ShardMachine):
 
 
 if __name__ == "__main__":
-    broker.shard.opening.ShardMachine = FaultyMachine  # type: ignore[misc,attr-defined]
+    broker.core.shard.opening.ShardMachine = FaultyMachine  # type: ignore[misc,attr-defined]
     main()

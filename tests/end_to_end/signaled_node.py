@@ -7,7 +7,7 @@ import os
 import signal
 
 from broker.cli import main
-from broker.cluster.members.own_request import JoinRequest
+from broker.core.cluster.members.own_request import JoinRequest
 from raftlog.store.store import LmdbStore
 
 STEPS = {

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 
 from broker.backup import directory
 from broker.cli import cli
-from broker.findings.backups import backup_suggestions
+from broker.health.backups import backup_suggestions
 from broker.wire.backups import JOBS_MAX
 from tests.end_to_end.backup_warning import expect_warning, run
 from tests.end_to_end.http_calls import done

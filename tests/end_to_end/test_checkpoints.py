@@ -9,7 +9,7 @@ import pytest
 
 from broker.client import Client, Delivery
 from broker.config import Config, Peer
-from broker.shard.opening import voters
+from broker.core.shard.opening import voters
 from raftlog.store.store import Identity, LmdbStore
 from raftlog.store.verify import verify_directory
 from tests.support.cluster import Cluster, eventually

@@ -14,7 +14,7 @@ from broker.actions.catalog import CLIENT_ACTIONS
 from broker.actions.tasks import worker_control
 from broker.actions.tasks.pauses import ListPausedTasks
 from broker.cli import cli
-from broker.findings.schedules import overdue_text
+from broker.health.schedules import overdue_text
 from broker.wire.access import Role
 from tests.end_to_end.http_calls import client_of
 from tests.end_to_end.operations import TASK, publish

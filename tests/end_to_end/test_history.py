@@ -11,7 +11,7 @@ from celery import chord
 from kombu import Queue
 
 from broker.client import TaskFilter, run_again
-from broker.client.tasks import again
+from broker.client.tasks import retry
 from broker.wire.queues import FAILED_TASKS
 from tests.end_to_end.http_calls import call, done
 from tests.end_to_end.queries import LIMIT_S
@@ -194,12 +194,12 @@ def test_task_is_retried_once_unless_forced(shop: Shop) -> None:
 def test_retry_interrupted_before_it_is_recorded_creates_no_duplicate(shop: Shop) -> None:
     ((_, order),) = shop.failed("died").items()
     shop.fix_orders()
-    stale = again.select_retries(shop.client, TaskFilter(key="died"))
+    stale = retry.select_retries(shop.client, TaskFilter(key="died"))
     (pair,) = shop.json("task", "retry", "--key", "died", "--yes")["tasks"]
     assert shop.times("paid", order) == 1
-    assert shop.client.results.delete(again.SENT_KEY + pair["new_id"])
+    assert shop.client.results.delete(retry.SENT_KEY + pair["new_id"])
     assert run_again(shop.client, TaskFilter(key="died"), dry_run=True)["already"] == 1
-    again.send_retries(shop.client, stale)
+    retry.send_retries(shop.client, stale)
     assert shop.times("paid", order) == 1
 
 
@@ -213,9 +213,9 @@ def test_task_that_has_since_succeeded_is_not_retried(
     shop.app.send_task(PAY, (order,), task_id=id)
     shop.ended(2, task_id=id)
     shop.client.results.delete(f"celery-task-meta-{id}")  # as with another result backend
-    monkeypatch.setattr(again, "SEARCH_US", 1e9 if by == "name" else -1e9)
-    chosen = again.select_retries(shop.client, TaskFilter(key=key))
-    assert list(chosen.verdicts.values()) == [again.Verdict.SUCCEEDED]
+    monkeypatch.setattr(retry, "SEARCH_US", 1e9 if by == "name" else -1e9)
+    chosen = retry.select_retries(shop.client, TaskFilter(key=key))
+    assert list(chosen.verdicts.values()) == [retry.Verdict.SUCCEEDED]
     assert "has succeeded since" in shop.cli_output("task", "retry", id, code=1)
     assert shop.times("paid", order) == 1
 
@@ -274,12 +274,12 @@ def test_retry_skips_dead_letter_that_was_redriven_after_being_selected(shop: Sh
     ((id, order),) = shop.failed("back").items()
     shop.fix_orders()
     shop.app.send_task(PAY, (order,), task_id=id, queue=FAILED_TASKS, headers=DEATH)
-    chosen = again.select_retries(shop.client, TaskFilter(key="back"))
+    chosen = retry.select_retries(shop.client, TaskFilter(key="back"))
     assert chosen.counts()["sent"] == 1
     (letter,) = shop.client.find_tasks([id])[id]
     shop.client.move_messages(FAILED_TASKS, [letter.id], "", "celery")
     shop.ended(2, task_id=id)
-    again.send_retries(shop.client, chosen)
+    retry.send_retries(shop.client, chosen)
     assert (chosen.counts()["already"], shop.times("paid", order)) == (1, 1)
 
 

@@ -10,7 +10,7 @@ import pytest
 from broker.actions.queues import queue_status
 from broker.client import Client, TaskFilter, erase_runs
 from broker.protocol import Content, encode_content
-from broker.queues.pages import CALL_IDS_MAX
+from broker.services.queues.pages import CALL_IDS_MAX
 from broker.wire.unique import QUIET, UNIQUE
 from tests.end_to_end.operations import run, wait_until
 from tests.support.cluster import Cluster

@@ -17,8 +17,8 @@ from broker.client import Client
 from broker.client.session.calls import Call
 from broker.config import Config
 from broker.errors import Deadlock, LockLost, RaftMQError
-from broker.locks.routes import lock_shard
 from broker.protocol import AcquireLock, AnyOperation, OpenLease
+from broker.services.locks.routes import lock_shard
 from tests.end_to_end.queries import LIMIT_S, http, raftmq, read, total
 from tests.support.cluster import Cluster, eventually
 

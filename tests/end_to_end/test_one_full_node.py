@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from broker.client import Client
-from broker.cluster.standing_aside import REBUILD_AFTER_MS
+from broker.core.cluster.standing_aside import REBUILD_AFTER_MS
 from broker.errors import StorageFull
 from tests.end_to_end.celery_load import celery_load
 from tests.end_to_end.disks import damage_the_state, fill_disk, small

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from broker.actions.queue_history import ShowQueueHistory
 from broker.client import Client, Content
-from broker.queues.history.tiers import TOTALS, HistoryTiers
 from broker.server.queue_history_files import QueueHistoryFiles
+from broker.services.queues.history.tiers import TOTALS, HistoryTiers
 from tests.end_to_end.queries import raftmq
 from tests.support.cluster import Cluster, ClusterNode, eventually
 from tests.support.queue_history import PEAK, add_past_week

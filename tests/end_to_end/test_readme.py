@@ -43,7 +43,7 @@ def test_readme_example_prints_the_sum(tmp_path):
 def test_every_node_serves_the_dashboard(calm_cluster):
     for node in calm_cluster.nodes:
         with urlopen(Request(node.http_url, headers={"Accept": "text/html"}), timeout=30) as page:
-            assert page.read() == (ROOT / "broker" / "page" / "index.html").read_bytes()
+            assert page.read() == (ROOT / "broker" / "dashboard" / "index.html").read_bytes()
 
 
 @pytest.mark.long

@@ -12,7 +12,7 @@ from importlib.util import find_spec
 import pytest
 from celery import VERSION
 
-from broker.findings.missing_features import FEATURES_MAX
+from broker.health.missing_features import FEATURES_MAX
 from kombu_transport.beat import RaftMQScheduler
 from kombu_transport.channel import Channel
 from kombu_transport.internals import FEATURES, TRACKING
@@ -20,8 +20,8 @@ from kombu_transport.message import Message
 from kombu_transport.results.backend import RaftMQBackend
 from kombu_transport.results.consumer import ResultConsumer
 from kombu_transport.transport import Transport
-from kombu_transport.worker.consumer import TaskConsumer
-from kombu_transport.worker.request import TrackedRequest
+from kombu_transport.worker.execution.consumer import TaskConsumer
+from kombu_transport.worker.execution.request import TrackedRequest
 from tests.kombu_transport.patch_tables import TABLES, patches_in
 from tests.support.cluster import ROOT, python_environment
 

@@ -15,8 +15,8 @@ import pytest
 from kombu_transport.beat import RaftMQScheduler
 from kombu_transport.message import Message
 from kombu_transport.results.backend import RaftMQBackend
-from kombu_transport.worker.consumer import TaskConsumer, with_task_consumer
-from kombu_transport.worker.request import TrackedRequest
+from kombu_transport.worker.execution.consumer import TaskConsumer, with_task_consumer
+from kombu_transport.worker.execution.request import TrackedRequest
 from tests.end_to_end.operations import error_of
 from tests.kombu_transport.patch_tables import TABLES, patches_in
 from tests.support.celery_worker import Worker

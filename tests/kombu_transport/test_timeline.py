@@ -17,8 +17,8 @@ from broker.actions.tasks.show_timeline import ShowTimeline
 from broker.actions.tasks.timeline import groups, key_waits, queues
 from broker.actions.tasks.timeline.builder import SLACK_MS
 from broker.cli import cli
+from broker.core.structures.entry_times import RESOLUTION_MS
 from broker.errors import NotFound
-from broker.structures.entry_times import RESOLUTION_MS
 from broker.wire.queues import Outcome
 from broker.wire.tasks import TaskFilter
 from tests.kombu_transport.shop import Shop

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from broker.cache.directory import KeyDirectory
-from broker.cache.machine import CacheMachine
-from broker.cache.service import CacheService
-from broker.cache.sharers import Copies
 from broker.client.cache import reads_writes
 from broker.client.cache.coherence import CacheCoherence
 from broker.client.cache.copies import CopyTable
 from broker.client.cache.leases import DirectoryLeases
 from broker.client.cache.ownership import Ownership
 from broker.client.cache.reads_writes import CacheReads, CacheWrites
+from broker.services.cache.directory import KeyDirectory
+from broker.services.cache.machine import CacheMachine
+from broker.services.cache.service import CacheService
+from broker.services.cache.sharers import Copies
 from tests.mutants.edit import edit, edit_everywhere
 from tests.mutants.judges import CACHE, COPIES
 from tests.mutants.mutant import mutant

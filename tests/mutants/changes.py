@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from broker.backup import surviving_disks
-from broker.cluster import replica_audit
+from broker.core.cluster import replica_audit
 from raftlog import leader, membership, quorum, raft
 from raftlog.leader import Leader
 from raftlog.raft import Raft

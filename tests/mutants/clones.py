@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from broker.cluster.fork_check import ForkCheck
-from broker.cluster.members.addresses import PeerAddresses
-from broker.cluster.members.clones import CloneCheck
-from broker.cluster.members.membership import NodeList
-from broker.cluster.write_counts import WriteCounts
+from broker.core.cluster.fork_check import ForkCheck
+from broker.core.cluster.members.addresses import PeerAddresses
+from broker.core.cluster.members.clones import CloneCheck
+from broker.core.cluster.members.membership import NodeList
+from broker.core.cluster.write_counts import WriteCounts
 from tests.mutants.edit import edit
 from tests.mutants.judges import CLONES, STAGING
 from tests.mutants.mutant import mutant

@@ -6,8 +6,9 @@ import pytest
 
 from kombu_transport.runtime import run_states
 from kombu_transport.runtime.run_states import TABLE, Effect, Event, Phase, Row
-from kombu_transport.worker import request_hooks, runs, settlement
-from kombu_transport.worker.finalizer import Finalizer
+from kombu_transport.worker import settlement
+from kombu_transport.worker.execution import request_hooks, runs
+from kombu_transport.worker.finalizing.finalizer import Finalizer
 from tests.mutants.edit import edit
 from tests.mutants.judges import RUN_ORDERS
 from tests.mutants.mutant import mutant

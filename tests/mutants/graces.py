@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from broker.sessions.expiry import SessionExpiry
-from broker.sessions.grace_clock import GraceClock
-from broker.sessions.handshake import Handshakes
+from broker.core.sessions.expiry import SessionExpiry
+from broker.core.sessions.grace_clock import GraceClock
+from broker.core.sessions.handshake import Handshakes
 from tests.mutants.edit import edit
 from tests.mutants.judges import GRACES
 from tests.mutants.mutant import mutant

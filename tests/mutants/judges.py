@@ -7,7 +7,7 @@ import io
 
 import pytest
 
-from tests.broker.locks.lock_walk import LockWalk
+from tests.broker.services.locks.lock_walk import LockWalk
 from tests.mutants.mutant import Judge
 from tests.raftlog import network
 from tests.simulation import fanout, scenario
@@ -55,13 +55,16 @@ STEPS = Judge(
 )
 """Raft golden scripts and step tests, for bugs that a simulated group rarely or never exposes."""
 
-MACHINES = Judge("machines", lambda seed: _run_tests("tests/broker/shard/test_scripts.py"), seeds=1)
+MACHINES = Judge(
+    "machines", lambda seed: _run_tests("tests/broker/core/shard/test_scripts.py"), seeds=1
+)
 """State machine scripts and property tests, for inputs that the broker never produces."""
 
 TRANSFERS = Judge(
     "transfers",
     lambda seed: _run_tests(
-        "tests/broker/queues/test_transfers.py", "tests/broker/cluster/test_time_entries.py"
+        "tests/broker/services/queues/test_transfers.py",
+        "tests/broker/core/cluster/test_time_entries.py",
     ),
     seeds=1,
 )
@@ -70,24 +73,26 @@ TRANSFERS = Judge(
 QUESTIONS = Judge(
     "questions",
     lambda seed: _run_tests(
-        "tests/broker/sessions/test_queries.py",
-        "tests/broker/sessions/test_searches.py",
-        "tests/broker/queues/test_browsing.py",
-        "tests/broker/queues/test_task_lookup.py",
-        "tests/broker/queues/test_task_keys.py",
+        "tests/broker/core/sessions/test_queries.py",
+        "tests/broker/core/sessions/test_searches.py",
+        "tests/broker/services/queues/test_browsing.py",
+        "tests/broker/services/queues/test_task_lookup.py",
+        "tests/broker/services/queues/test_task_keys.py",
     ),
     seeds=1,
 )
 """Three-engine tests that query queues while leaders fail and frames are lost."""
 
 GRACES = Judge(
-    "graces", lambda seed: _run_tests("tests/broker/sessions/test_reconnect_storms.py"), seeds=1
+    "graces",
+    lambda seed: _run_tests("tests/broker/core/sessions/test_reconnect_storms.py"),
+    seeds=1,
 )
 """Three-engine tests of reconnect storms and of clients that return as the grace period ends."""
 
 EARLY_RESPONSES = Judge(
     "early responses",
-    lambda seed: _run_tests("tests/broker/sessions/test_early_responses.py"),
+    lambda seed: _run_tests("tests/broker/core/sessions/test_early_responses.py"),
     seeds=1,
 )
 """Three-engine tests in which a response reaches a client's new node before its retry does."""
@@ -111,7 +116,7 @@ LATE_ACKS = Judge(
 RESUMABLE_TESTS = Judge(
     "resumable tests",
     lambda _: _run_tests(
-        "tests/kombu_transport/worker/test_time_budget.py",
+        "tests/kombu_transport/worker/deploys/test_time_budget.py",
         "tests/kombu_transport/app/test_resumable_sqlalchemy.py",
         "tests/kombu_transport/app/test_resumable_decorator.py",
     ),
@@ -127,7 +132,9 @@ CHECKPOINT_ERASURE = Judge(
 """Tests that erase the checkpoints of a real worker."""
 
 UNENDED = Judge(
-    "unended", lambda seed: _run_tests("tests/broker/queues/test_pending_finalizations.py"), seeds=1
+    "unended",
+    lambda seed: _run_tests("tests/broker/services/queues/test_pending_finalizations.py"),
+    seeds=1,
 )
 """Three-engine tests of the finalization of purged, merged and other removed tasks."""
 
@@ -141,11 +148,13 @@ RUN_ORDERS = Judge(
 )
 """Every order of the events of one delivery in a worker."""
 
-COUNTS = Judge("counts", lambda seed: _run_tests("tests/broker/tasks/test_machine.py"), seeds=1)
+COUNTS = Judge(
+    "counts", lambda seed: _run_tests("tests/broker/services/history/test_machine.py"), seeds=1
+)
 """Tests of one shard's task history and statistics, including checkpoints."""
 
 RETENTION = Judge(
-    "retention", lambda seed: _run_tests("tests/broker/tasks/test_retention.py"), seeds=1
+    "retention", lambda seed: _run_tests("tests/broker/services/history/test_retention.py"), seeds=1
 )
 """Three-engine tests of a full task history, in which failures outlive successes."""
 
@@ -153,7 +162,7 @@ LEASE_TESTS = ("test_leases", "test_news", "test_lease_storm")
 
 LEASES = Judge(
     "leases",
-    lambda seed: _run_tests(*(f"tests/broker/locks/{name}.py" for name in LEASE_TESTS)),
+    lambda seed: _run_tests(*(f"tests/broker/services/locks/{name}.py" for name in LEASE_TESTS)),
     seeds=1,
 )
 """Three-engine tests of lease renewal under clock drift and leader changes."""
@@ -169,7 +178,7 @@ LOCK_WALKS = Judge("lock walks", lambda seed: LockWalk(seed).run(300), seeds=100
 COPIES = Judge(
     "copies",
     lambda seed: _run_tests(
-        "tests/broker/client/cache/test_coherence.py", "tests/broker/cache/test_service.py"
+        "tests/broker/client/cache/test_coherence.py", "tests/broker/services/cache/test_service.py"
     ),
     seeds=1,
 )
@@ -213,33 +222,36 @@ FULL_NODES = Judge(
 
 STANDING_ASIDE = Judge(
     "standing aside",
-    lambda _: _run_tests("tests/broker/cluster/test_standing_aside.py", "-k", "evict or forgotten"),
+    lambda _: _run_tests(
+        "tests/broker/core/cluster/test_standing_aside.py", "-k", "evict or forgotten"
+    ),
     seeds=1,
 )
 """Engine tests of full nodes with results and forks, which the repair simulation lacks."""
 
 STAND_INS = Judge(
-    "stand-ins", lambda _: _run_tests("tests/broker/cluster/test_stand_ins.py"), seeds=1
+    "stand-ins", lambda _: _run_tests("tests/broker/core/cluster/test_stand_ins.py"), seeds=1
 )
 """Engine tests of which spares replace an absent node, and when."""
 
 REPLICA_MOVES = Judge(
     "replica moves",
     lambda _: _run_tests(
-        "tests/broker/cluster/test_completed_moves.py", "tests/broker/cluster/test_replica_count.py"
+        "tests/broker/core/cluster/test_completed_moves.py",
+        "tests/broker/core/cluster/test_replica_count.py",
     ),
     seeds=1,
 )
 """Engine tests in which nodes fail while the voters of a shard change."""
 
-CLONES = Judge("clones", lambda _: _run_tests("tests/broker/cluster/test_clones.py"), seeds=1)
+CLONES = Judge("clones", lambda _: _run_tests("tests/broker/core/cluster/test_clones.py"), seeds=1)
 """Three-engine tests of a second process with a node's identity."""
 
 STAGING = Judge("staging", lambda _: _run_tests("tests/simulation/repair/test_clones.py"), seeds=1)
 """Cluster simulation with cloned and moved nodes, on fixed schedules."""
 
 OLD_DISKS = Judge(
-    "old disks", lambda _: _run_tests("tests/broker/cluster/test_old_disks.py"), seeds=1
+    "old disks", lambda _: _run_tests("tests/broker/core/cluster/test_old_disks.py"), seeds=1
 )
 """Three-engine tests of forks, which need more concurrent faults than the simulation allows."""
 
@@ -251,7 +263,9 @@ RULES = Judge("rules", lambda seed: rules.run(seed, CHAOS_MS), seeds=40)
 
 KEY_TESTS = Judge(
     "key tests",
-    lambda seed: _run_tests("tests/broker/queues/keys", "--hypothesis-seed", str(seed)),
+    lambda seed: _run_tests(
+        "tests/broker/services/queues/fairness", "--hypothesis-seed", str(seed)
+    ),
     seeds=3,
 )
 """Tests of a queue with fairness keys, against a naive model and with other queue features."""
@@ -261,7 +275,7 @@ KEYS = Judge("keys", lambda seed: keys.run(seed, CHAOS_MS), seeds=40)
 
 UNIQUE_TESTS = Judge(
     "unique tests",
-    lambda seed: _run_tests("tests/broker/queues/unique", "--hypothesis-seed", str(seed)),
+    lambda seed: _run_tests("tests/broker/services/queues/unique", "--hypothesis-seed", str(seed)),
     seeds=3,
 )
 """Tests of unique tasks, against a naive model and with other queue features."""
@@ -270,12 +284,12 @@ UNIQUE = Judge("unique", lambda seed: LEVELS["unique"].run(seed, CHAOS_MS), seed
 """Cluster simulation with unique tasks, which checks that every call is followed by a run."""
 
 SET_ASIDE_TESTS = Judge(
-    "set-aside tests", lambda _: _run_tests("tests/broker/queues/set_aside"), seeds=1
+    "set-aside tests", lambda _: _run_tests("tests/broker/services/queues/set_aside"), seeds=1
 )
 """Tests of paused and declined tasks, alone and with other queue features."""
 
 WEBHOOK_TESTS = Judge(
-    "webhook tests", lambda _: _run_tests("tests/broker/findings/test_announcements.py"), seeds=1
+    "webhook tests", lambda _: _run_tests("tests/broker/health/test_announcements.py"), seeds=1
 )
 """Tests of which warnings the webhook is sent."""
 

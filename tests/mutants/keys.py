@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from broker.client.queues.consuming import ConsumerManager
-from broker.queues import state
-from broker.queues.keys import checkpoint, scheduler
-from broker.queues.keys.commands import KeyCommands
-from broker.queues.keys.keyed_queue import KeyedQueue
-from broker.queues.keys.rate_slots import RateSlots
-from broker.queues.keys.scheduler import FairScheduler
-from broker.queues.queue import Queue
-from broker.queues.queue_base import QueueBase
+from broker.services.queues import state
+from broker.services.queues.fairness import checkpoint, scheduler
+from broker.services.queues.fairness.commands import KeyCommands
+from broker.services.queues.fairness.keyed_queue import KeyedQueue
+from broker.services.queues.fairness.rate_slots import RateSlots
+from broker.services.queues.fairness.scheduler import FairScheduler
+from broker.services.queues.queue import Queue
+from broker.services.queues.queue_base import QueueBase
 from tests.mutants.edit import edit, edit_everywhere
 from tests.mutants.judges import KEY_TESTS, KEYS
 from tests.mutants.mutant import mutant

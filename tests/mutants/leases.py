@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from broker.cluster.clock import AwakeClock
-from broker.locks.leases import LeaseRenewals
-from broker.locks.service import LockService
+from broker.core.cluster.clock import AwakeClock
+from broker.services.locks.leases import LeaseRenewals
+from broker.services.locks.service import LockService
 from tests.mutants.edit import edit
 from tests.mutants.judges import LEASES
 from tests.mutants.mutant import mutant

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from broker.locks import machine as locks
-from broker.locks import requests
-from broker.locks.deadlocks import CycleSearch
-from broker.locks.grants import LockGrants
-from broker.locks.lock import LockEntry
-from broker.locks.machine import LockMachine
-from broker.locks.registry import LockRegistry
-from broker.locks.timers import LockTimers
+from broker.services.locks import machine as locks
+from broker.services.locks import requests
+from broker.services.locks.deadlocks import CycleSearch
+from broker.services.locks.grants import LockGrants
+from broker.services.locks.lock import LockEntry
+from broker.services.locks.machine import LockMachine
+from broker.services.locks.registry import LockRegistry
+from broker.services.locks.timers import LockTimers
 from tests.mutants.edit import edit, edit_everywhere
 from tests.mutants.judges import LOCK_WALKS
 from tests.mutants.mutant import mutant

@@ -7,11 +7,11 @@ import pytest
 from broker.client.locks.leases import Leases
 from broker.client.locks.request_poller import RequestPoller
 from broker.client.locks.requests import LockRequests
-from broker.locks import checkpoint, requests
-from broker.locks import machine as locks
-from broker.locks.grants import LockGrants
-from broker.locks.lock import LockEntry
-from broker.locks.machine import LockMachine
+from broker.services.locks import checkpoint, requests
+from broker.services.locks import machine as locks
+from broker.services.locks.grants import LockGrants
+from broker.services.locks.lock import LockEntry
+from broker.services.locks.machine import LockMachine
 from tests.mutants.edit import edit, edit_everywhere
 from tests.mutants.judges import LOCK_REQUESTS, LOCKS, MACHINES
 from tests.mutants.mutant import mutant

@@ -6,15 +6,15 @@ from typing import Any
 
 import pytest
 
-from broker.metadata.sessions import Registry
-from broker.queues import checkpoint, consumers, message_attributes, state
-from broker.queues.machine import QueueMachine
-from broker.queues.pending_transfers import PendingTransfers
-from broker.queues.queue import Queue
-from broker.queues.ready_ids import ReadyIds
-from broker.shard import machine, sessions
-from broker.shard.machine import ShardMachine
-from broker.shard.sessions import AppliedOperations
+from broker.core.metadata.sessions import Registry
+from broker.core.shard import machine, sessions
+from broker.core.shard.machine import ShardMachine
+from broker.core.shard.sessions import AppliedOperations
+from broker.services.queues import checkpoint, consumers, message_attributes, state
+from broker.services.queues.machine import QueueMachine
+from broker.services.queues.pending_transfers import PendingTransfers
+from broker.services.queues.queue import Queue
+from broker.services.queues.ready_ids import ReadyIds
 from tests.mutants.edit import edit
 from tests.mutants.judges import CLUSTER, GRACES, MACHINES
 from tests.mutants.mutant import mutant

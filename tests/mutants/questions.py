@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from broker.queues.message_routes import MessagePlanner
-from broker.queues.state_view import QueueStateView
-from broker.queues.task_keys import TaskKeyLog
-from broker.queues.views import QueueViews, _PageBuilder
-from broker.sessions.queries import QueryDispatcher
+from broker.core.sessions.queries import QueryDispatcher
+from broker.services.queues.message_routes import MessagePlanner
+from broker.services.queues.state_view import QueueStateView
+from broker.services.queues.task_keys import TaskKeyLog
+from broker.services.queues.views import QueueViews, _PageBuilder
 from tests.mutants.edit import edit
 from tests.mutants.judges import QUESTIONS
 from tests.mutants.mutant import mutant

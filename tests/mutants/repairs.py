@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from broker import config
-from broker.cluster.fork_check import ForkCheck
-from broker.cluster.members import data_state, rebuilds
-from broker.cluster.members.membership import NodeList
-from broker.cluster.write_counts import WriteCounts
+from broker.core.cluster.fork_check import ForkCheck
+from broker.core.cluster.members import data_state, rebuilds
+from broker.core.cluster.members.membership import NodeList
+from broker.core.cluster.write_counts import WriteCounts
 from broker.server.engine import Engine
 from tests.mutants.edit import edit
 from tests.mutants.judges import OLD_DISKS, REPAIR

@@ -8,7 +8,7 @@ from broker.client.tasks import erase
 from kombu_transport.app import resumable_run
 from kombu_transport.app.resumable_run import MemoryStore, Run
 from kombu_transport.runtime.sqlalchemy_transactions import Watcher
-from kombu_transport.worker import time_budget
+from kombu_transport.worker.deploys import time_budget
 from tests.mutants.edit import edit
 from tests.mutants.judges import CHECKPOINT_ERASURE, RESUMABLE_TESTS
 from tests.mutants.mutant import mutant

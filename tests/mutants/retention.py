@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from broker.tasks.failed_ids import FailedIds
-from broker.tasks.machine import TaskMachine
-from broker.tasks.retention import SizeLimit
+from broker.services.history.failed_ids import FailedIds
+from broker.services.history.machine import TaskMachine
+from broker.services.history.retention import SizeLimit
 from tests.mutants.edit import edit
 from tests.mutants.judges import RETENTION
 from tests.mutants.mutant import mutant

@@ -5,17 +5,17 @@ from __future__ import annotations
 import pytest
 
 from broker.client.result_watches import Watches
-from broker.queues import checkpoint, message_attributes
-from broker.queues.consumers import Rotation
-from broker.queues.machine import QueueMachine
-from broker.queues.pending_transfers import PendingTransfers
-from broker.queues.queue import Queue
-from broker.queues.transfers import TransferSender
-from broker.queues.waiting import WaitingMessages
-from broker.results.machine import ResultMachine
-from broker.results.watchers import Watchers
-from broker.sessions.queries import QueryDispatcher
-from broker.shard.sessions import AppliedOperations
+from broker.core.sessions.queries import QueryDispatcher
+from broker.core.shard.sessions import AppliedOperations
+from broker.services.queues import checkpoint, message_attributes
+from broker.services.queues.consumers import Rotation
+from broker.services.queues.machine import QueueMachine
+from broker.services.queues.pending_transfers import PendingTransfers
+from broker.services.queues.queue import Queue
+from broker.services.queues.transfers import TransferSender
+from broker.services.queues.waiting import WaitingMessages
+from broker.services.results.machine import ResultMachine
+from broker.services.results.watchers import Watchers
 from broker.wire.commands import Wake, encode
 from tests.mutants.edit import edit
 from tests.mutants.judges import MACHINES, RULES

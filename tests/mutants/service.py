@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from broker.client.queues.consuming import ConsumerManager
-from broker.metadata import sessions
+from broker.core.metadata import sessions
+from broker.core.sessions.effects import EffectExecutor
+from broker.core.sessions.operations import Operations
+from broker.core.sessions.responses import ShardResponses
+from broker.core.shard.shard import Shard
 from broker.server.iteration import IterationRunner
-from broker.sessions.effects import EffectExecutor
-from broker.sessions.operations import Operations
-from broker.sessions.responses import ShardResponses
-from broker.shard.shard import Shard
 from raftlog.messages import encode_message
 from raftlog.ready import Role
 from raftlog.write import GroupWrite

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from broker.queues.set_aside import release
-from broker.queues.set_aside.leader import PausedTaskFilter
-from broker.queues.set_aside.waits import SetAsideTasks
+from broker.services.queues.set_aside import release
+from broker.services.queues.set_aside.leader import PausedTaskFilter
+from broker.services.queues.set_aside.waits import SetAsideTasks
 from tests.mutants.edit import edit
 from tests.mutants.judges import SET_ASIDE, SET_ASIDE_TESTS
 from tests.mutants.mutant import mutant

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from broker.cluster import space_quorum
-from broker.cluster.standing_aside import StandingAside
-from broker.cluster.write_budget import WriteBudget
+from broker.core.cluster import space_quorum
+from broker.core.cluster.standing_aside import StandingAside
+from broker.core.cluster.write_budget import WriteBudget
 from broker.server.space import SpaceService
 from tests.mutants.edit import edit
 from tests.mutants.judges import FULL_NODES, STANDING_ASIDE

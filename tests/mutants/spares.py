@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from broker.cluster import replica_moves
-from broker.cluster.cluster import Cluster
-from broker.cluster.members import rebalance
-from broker.cluster.members.stand_ins import StandIns
-from broker.metadata.nodes import Members
+from broker.core.cluster import replica_moves
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.members import rebalance
+from broker.core.cluster.members.stand_ins import StandIns
+from broker.core.metadata.nodes import Members
 from tests.mutants.edit import edit, edit_everywhere
 from tests.mutants.judges import REPLICA_MOVES, STAND_INS
 from tests.mutants.mutant import mutant

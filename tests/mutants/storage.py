@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from broker.shard import checkpoints
-from broker.shard.checkpoints import Checkpointer
-from broker.shard.garbage import Sweeper
+from broker.core.shard import checkpoints
+from broker.core.shard.checkpoints import Checkpointer
+from broker.core.shard.garbage import Sweeper
 from raftlog import record
 from raftlog.store import journal as lmdb_journal
 from raftlog.store import journal_record

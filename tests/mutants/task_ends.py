@@ -5,21 +5,22 @@ from __future__ import annotations
 import pytest
 
 from broker.client.queues.consuming import ConsumerManager
-from broker.queues import checkpoint, message_attributes, queue, state
-from broker.queues.deduplication import DeduplicationIndex
-from broker.queues.finalize import delivery as end_delivery
-from broker.queues.finalize import leader as end_sorting
-from broker.queues.finalize import pending
-from broker.queues.finalize.leader import FinalizationProposer
-from broker.queues.finalize.pending import PendingFinalizations
-from broker.queues.machine import QueueMachine
-from broker.queues.queue import Queue
-from broker.tasks.history import ShardHistory
-from broker.tasks.statistics import ShardNumbers
+from broker.services.history.history import ShardHistory
+from broker.services.history.statistics import ShardNumbers
+from broker.services.queues import checkpoint, message_attributes, queue, state
+from broker.services.queues.deduplication import DeduplicationIndex
+from broker.services.queues.finalize import delivery as end_delivery
+from broker.services.queues.finalize import leader as end_sorting
+from broker.services.queues.finalize import pending
+from broker.services.queues.finalize.leader import FinalizationProposer
+from broker.services.queues.finalize.pending import PendingFinalizations
+from broker.services.queues.machine import QueueMachine
+from broker.services.queues.queue import Queue
 from kombu_transport.channel import Channel
-from kombu_transport.worker import consumer, finalizer, runs
-from kombu_transport.worker.outcome.plans import Execution
-from kombu_transport.worker.outcome.reasons import Reason
+from kombu_transport.worker.execution import consumer, runs
+from kombu_transport.worker.finalizing import finalizer
+from kombu_transport.worker.finalizing.plans import Execution
+from kombu_transport.worker.finalizing.reasons import Reason
 from tests.mutants.edit import edit, edit_everywhere
 from tests.mutants.judges import CLUSTER, COUNTS, LATE_ACKS, MACHINES, RULES, TASK_ENDS, UNENDED
 from tests.mutants.mutant import mutant

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from broker.cluster.clock import TickProposer
-from broker.queues.transfers import TransferSender
-from broker.sessions.effects import EffectExecutor
+from broker.core.cluster.clock import TickProposer
+from broker.core.sessions.effects import EffectExecutor
+from broker.services.queues.transfers import TransferSender
 from tests.mutants.edit import edit
 from tests.mutants.judges import TRANSFERS
 from tests.mutants.mutant import mutant

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from broker.queues import state
-from broker.queues.unique import calls
-from broker.queues.unique.calls import UniqueCalls
-from broker.queues.unique.unique_queue import UniqueQueue
+from broker.services.queues import state
+from broker.services.queues.unique import calls
+from broker.services.queues.unique.calls import UniqueCalls
+from broker.services.queues.unique.unique_queue import UniqueQueue
 from tests.mutants.edit import edit, edit_everywhere
 from tests.mutants.judges import UNIQUE, UNIQUE_TESTS
 from tests.mutants.mutant import mutant

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from broker.findings.announcements import WarningTracker
-from broker.metadata.webhooks import Webhooks
+from broker.core.metadata.webhooks import Webhooks
+from broker.health.announcements import WarningTracker
 from tests.mutants.edit import edit
 from tests.mutants.judges import WEBHOOK_TESTS
 from tests.mutants.mutant import mutant

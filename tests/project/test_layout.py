@@ -12,7 +12,8 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 BROKER = ROOT / "broker"
-SERVICES = ("queues", "results", "locks", "cache", "tasks")
+SERVICES = {"history": "tasks"} | {name: name for name in ("queues", "results", "locks", "cache")}
+"""The folder of each service, and its name in the protocol and the client."""
 
 
 def class_names(path: Path) -> list[str]:
@@ -30,13 +31,20 @@ def test_class_names_are_unique_within_package(package: Path) -> None:
     assert [name for name, count in names.items() if count > 1] == []
 
 
-@pytest.mark.parametrize("service", SERVICES)
-def test_every_service_has_standard_files(service: str) -> None:
+@pytest.mark.parametrize(("folder", "service"), SERVICES.items())
+def test_every_service_has_standard_files(folder: str, service: str) -> None:
     for name in ("machine", "routes", "service"):
-        assert (BROKER / service / f"{name}.py").exists()
+        assert (BROKER / "services" / folder / f"{name}.py").exists()
     assert (BROKER / "wire" / f"{service}.py").exists()
     assert any((BROKER / "client" / path).exists() for path in (service, f"{service}.py"))
-    assert (ROOT / "tests" / "broker" / service / "test_machine.py").exists()
+    assert (ROOT / "tests" / "broker" / "services" / folder / "test_machine.py").exists()
+
+
+def test_every_package_has_a_docstring() -> None:
+    sources = ("broker", "kombu_transport", "raftlog", "raftmq")
+    files = [file for source in sources for file in (ROOT / source).rglob("__init__.py")]
+    assert files
+    assert [file for file in files if not ast.get_docstring(ast.parse(file.read_text()))] == []
 
 
 def test_import_rules_have_no_exceptions() -> None:

@@ -1,6 +1,6 @@
 """Tests that every limit either has a warning or is classified here as needing none.
 
-A limit on something that accumulates needs a row in `broker/findings/limits.py`.
+A limit on something that accumulates needs a row in `broker/health/limits.py`.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from dataclasses import fields
 from pathlib import Path
 
 from broker.config import Config
-from broker.findings.limits import OTHER_LIMITS, QUEUE_LIMITS
-from broker.shard.limits import Limits
+from broker.core.shard.limits import Limits
+from broker.health.limits import OTHER_LIMITS, QUEUE_LIMITS
 
 ROOT = Path(__file__).parents[2]
 WARNED = QUEUE_LIMITS | OTHER_LIMITS
@@ -118,8 +118,8 @@ def test_every_limit_is_classified() -> None:
 
 
 def test_every_limit_with_a_warning_is_measured() -> None:
-    files = ("queues/limit_usage", "server/limit_usage", "metadata/topology", "results/watchers")
-    files += ("http/held_locks", "http/taken_messages")
+    files = ("services/queues/limit_usage", "services/results/watchers", "core/metadata/topology")
+    files += ("server/limit_usage", "http/held_locks", "http/taken_messages")
     source = "".join(read(f"broker/{name}.py") for name in files)
     unmeasured = {name for name in WARNED if f'"{name.removesuffix("_per_vhost")}"' not in source}
     assert unmeasured == {"queues_max", "sessions_max"}  # every status has these counts

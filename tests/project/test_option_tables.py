@@ -15,10 +15,10 @@ import pytest
 from kombu.transport.base import RABBITMQ_QUEUE_ARGUMENTS
 
 from broker.config import Config
-from broker.metadata.policies import ALTERNATE
-from broker.metadata.routing import KINDS
-from broker.shard.limits import limits_as_dict
-from broker.shard.opening import initial_limits
+from broker.core.metadata.policies import ALTERNATE
+from broker.core.metadata.routing import KINDS
+from broker.core.shard.limits import limits_as_dict
+from broker.core.shard.opening import initial_limits
 from broker.wire.settings import OVERFLOWS, RULES, QueueSettings, settings_of
 from kombu_transport.check.promises import check_promises
 from kombu_transport.config.options import Options, limits_reconnecting, parse

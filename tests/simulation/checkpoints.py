@@ -9,13 +9,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from broker.cache.machine import CacheMachine
 from broker.config import raft_id
-from broker.queues.machine import QueueMachine
-from broker.results.machine import ResultMachine
+from broker.core.shard.machine import ShardMachine
+from broker.core.shard.opening import new_machine, replicas
 from broker.server.services import MACHINES
-from broker.shard.machine import ShardMachine
-from broker.shard.opening import new_machine, replicas
+from broker.services.cache.machine import CacheMachine
+from broker.services.queues.machine import QueueMachine
+from broker.services.results.machine import ResultMachine
 from broker.wire.commands import Batch, decode, index_of, offset_of
 from raftlog.errors import Compacted
 from raftlog.membership import decode_change, next_membership

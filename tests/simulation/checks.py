@@ -12,10 +12,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from broker.core.shard.machine import ShardMachine
+from broker.core.shard.opening import new_machine
+from broker.core.shard.shard import Shard
 from broker.server.services import MACHINES
-from broker.shard.machine import ShardMachine
-from broker.shard.opening import new_machine
-from broker.shard.shard import Shard
 from raftlog.errors import Compacted
 from raftlog.messages import HardState
 from raftlog.ready import Role

@@ -13,7 +13,7 @@ from random import Random
 
 from broker.client.queues.deliveries import Delivery
 from broker.client.session.calls import Call
-from broker.metadata.machine import MetadataMachine
+from broker.core.metadata.machine import MetadataMachine
 from broker.protocol import BindQueue
 from tests.simulation.client import History, SimClient
 from tests.simulation.faults import CLUSTER

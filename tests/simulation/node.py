@@ -15,10 +15,10 @@ from typing import Protocol
 import msgspec
 
 from broker.config import Config, Peer, raft_id
+from broker.core.shard.opening import voters
+from broker.core.shard.shard import Shard
 from broker.server.engine import Engine
 from broker.server.resources import MEMORY_SHARE
-from broker.shard.opening import voters
-from broker.shard.shard import Shard
 from broker.wire.commands import Batch
 from broker.wire.features import Release
 from broker.wire.peers import Detour, decode_peer_frame, encode_peer_frame

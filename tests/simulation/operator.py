@@ -14,11 +14,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from broker.cluster.members.changes import OK, Verdict
 from broker.config import Config, Peer
+from broker.core.cluster.members.changes import OK, Verdict
+from broker.core.metadata.machine import MetadataMachine
+from broker.core.metadata.nodes import Members, NodeState
 from broker.errors import Code
-from broker.metadata.machine import MetadataMachine
-from broker.metadata.nodes import Members, NodeState
 from tests.simulation.node import SimNode
 
 if TYPE_CHECKING:

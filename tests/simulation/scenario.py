@@ -12,8 +12,8 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from broker.metadata.machine import MetadataMachine
-from broker.metadata.nodes import NodeState
+from broker.core.metadata.machine import MetadataMachine
+from broker.core.metadata.nodes import NodeState
 from tests.simulation.checks import Checker
 from tests.simulation.client import History, SimClient
 from tests.simulation.faults import CLUSTER

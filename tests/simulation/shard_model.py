@@ -19,9 +19,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from broker.metadata.machine import MetadataMachine
-from broker.queues.machine import QueueMachine
-from broker.shard.machine import ShardMachine
+from broker.core.metadata.machine import MetadataMachine
+from broker.core.shard.machine import ShardMachine
+from broker.services.queues.machine import QueueMachine
 from broker.wire.commands import (
     AnyCommand,
     Batch,

@@ -8,10 +8,10 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from broker.cluster.snapshots import incoming_snapshot as snapshots
-from broker.cluster.snapshots.incoming_snapshot import IncomingSnapshot, Progress
-from broker.cluster.snapshots.living_bodies import LiveBodyReader
-from broker.shard.shard import Shard
+from broker.core.cluster.snapshots import incoming_snapshot as snapshots
+from broker.core.cluster.snapshots.incoming_snapshot import IncomingSnapshot, Progress
+from broker.core.cluster.snapshots.live_bodies import LiveBodyReader
+from broker.core.shard.shard import Shard
 from broker.wire.peers import State
 from raftlog.storage import GroupStorage
 from raftlog.write import Mark

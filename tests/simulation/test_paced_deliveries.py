@@ -2,7 +2,7 @@
 
 import pytest
 
-from broker.queues import pacing
+from broker.services.queues import pacing
 from tests.simulation.rules import scenario as rules
 
 pytestmark = pytest.mark.slow

@@ -8,16 +8,16 @@ from __future__ import annotations
 
 import pytest
 
-from broker.cluster.detours import Detours
-from broker.cluster.handover import LeadershipHandover
-from broker.queues.machine import QueueMachine
-from broker.queues.queue import Queue
-from broker.queues.ready_ids import ReadyIds
-from broker.shard import machine
-from broker.shard.checkpoints import Checkpointer
-from broker.shard.contract import Refusal
-from broker.shard.garbage import Sweeper
-from broker.shard.sessions import AppliedOperations, SessionState
+from broker.core.cluster.detours import Detours
+from broker.core.cluster.handover import LeadershipHandover
+from broker.core.shard import machine
+from broker.core.shard.checkpoints import Checkpointer
+from broker.core.shard.contract import Refusal
+from broker.core.shard.garbage import Sweeper
+from broker.core.shard.sessions import AppliedOperations, SessionState
+from broker.services.queues.machine import QueueMachine
+from broker.services.queues.queue import Queue
+from broker.services.queues.ready_ids import ReadyIds
 from broker.wire.commands import Settle, Tick
 from raftlog import leader
 from raftlog.leader import Leader

@@ -27,7 +27,7 @@ WORKERS = Starter(
     *("celery.bin.celery", "celery.apps.worker", "celery.concurrency.prefork"),
     *("celery.worker.request", "celery.events.state", "kombu.matcher"),
     *("kombu_transport.channel", "kombu_transport.results.backend", "kombu_transport.plugin"),
-    *("kombu_transport.worker.consumer", "kombu_transport.worker.startup"),
+    *("kombu_transport.worker.execution.consumer", "kombu_transport.worker.startup"),
     "tests.support.worker_wakeup",
 )
 COLD = Starter()

@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 
 from broker.client import Client, Content
-from broker.queues.history.tables import pack_table, vhost_id
-from broker.queues.history.tiers import HistorySlice, HistoryTiers
 from broker.server.queue_history_files import QueueHistoryFiles
+from broker.services.queues.history.tables import pack_table, vhost_id
+from broker.services.queues.history.tiers import HistorySlice, HistoryTiers
 from broker.wire.queue_history import KEPT_MS, SAMPLE_MS, QueueRow
 from tests.support.cluster import Cluster
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker.locks.transitions import MOVES, OwnerEvent, OwnerState
+from broker.services.locks.transitions import MOVES, OwnerEvent, OwnerState
 
 
 def table() -> str:

@@ -16,7 +16,7 @@ from kombu import Exchange, Queue
 from broker.client.queues.selection import Selection, apply_action, move, redrive
 from broker.wire.queues import ENDS_TASKS
 from broker.wire.unique import QUIET, UNIQUE
-from kombu_transport.worker.report import REPORTED_TASKS_MAX
+from kombu_transport.worker.monitoring.report import REPORTED_TASKS_MAX
 from tests.browser.shop import Shop
 from tests.support.celery_worker import Worker
 from tests.support.cluster import eventually

@@ -12,11 +12,11 @@ from click.testing import CliRunner
 from broker.actions.tasks.retry import FORCE
 from broker.cli import cli
 from broker.client import Client
-from broker.cluster.pressure import shortage_text
+from broker.core.cluster.pressure import shortage_text
+from broker.core.sessions.logins import no_role_message
+from broker.core.sessions.queries import FULL
 from broker.errors import AccessRefused
-from broker.sessions.logins import no_role_message
-from broker.sessions.queries import FULL
-from broker.tasks.workers import NAMELESS
+from broker.services.history.workers import NAMELESS
 from broker.wire.failure_folding import OTHER_ERRORS, OTHER_MESSAGES
 from broker.wire.metadata import SAID_GOODBYE
 from broker.wire.pressure import MEMORY, Gauge

@@ -13,12 +13,12 @@ from celery import Celery
 from broker.backup.file_format import Backup
 from broker.backup.restored_state import rebuild_cluster
 from broker.client import Client, TaskFilter
-from broker.cluster.backup import BodiesPart, CheckpointPart, EntriesPart
 from broker.config import Config
-from broker.metadata.machine import MetadataMachine
+from broker.core.cluster.backup import BodiesPart, CheckpointPart, EntriesPart
+from broker.core.metadata.machine import MetadataMachine
+from broker.core.shard.machine import format_of
+from broker.core.shard.opening import new_machine
 from broker.server.services import MACHINES
-from broker.shard.machine import format_of
-from broker.shard.opening import new_machine
 from kombu_transport import schedules
 from tests.end_to_end.disks import open_store
 from tests.support.archives import open_archive

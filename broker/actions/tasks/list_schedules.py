@@ -10,8 +10,8 @@ from msgspec import Meta
 from broker.actions.action import ReadAction
 from broker.actions.fields import InCommand
 from broker.actions.tasks.schedule.views import OverdueView, ScheduleView
-from broker.findings.rules import ScheduleWarning
-from broker.findings.schedules import OVERDUE
+from broker.health.rules import ScheduleWarning
+from broker.health.schedules import OVERDUE
 from broker.wire.access import Role
 from broker.wire.queues import LIMIT_MAX
 from broker.wire.status import printable

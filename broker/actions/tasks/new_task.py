@@ -15,8 +15,8 @@ from broker.actions.fields import Name, Priority, Seconds
 from broker.actions.shell_words import command_line
 from broker.actions.tasks.show import TaskResult
 from broker.client import Content
+from broker.core.metadata.topics import matches, words_of
 from broker.errors import Code, ConfigError, Refused
-from broker.metadata.topics import matches, words_of
 from broker.protocol import task_key
 from broker.task_model.task_json import encode_task_json
 from broker.wire.secret_arguments import DEFAULT_SECRET_NAMES

@@ -15,7 +15,7 @@ from broker.actions.fields import ONLY_HTTP, InCommand
 from broker.actions.shell_words import command_line
 from broker.actions.times import now_ms
 from broker.errors import ConfigError, InvalidArgument, NotFound, Unavailable
-from broker.findings.set_aside import WaitingTask, waiting_tasks
+from broker.health.set_aside import WaitingTask, waiting_tasks
 from broker.tables import Columns, format_item_table
 from broker.task_model.headers import listed_task_name
 from broker.task_model.mapped_tasks import mapped_task_name

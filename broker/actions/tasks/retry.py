@@ -27,9 +27,9 @@ from broker.actions.tasks.show import TaskResult, result_of
 from broker.actions.tasks.timeline.traces import body_of
 from broker.client import Content, TaskFilter, TaskRun
 from broker.client.queues.messages import Found
-from broker.client.tasks import again
-from broker.client.tasks.again import FailedRun, NewMessage, Selection, Verdict
+from broker.client.tasks import retry
 from broker.client.tasks.history_lookup import TaskHistory, has_failed, read_task_history
+from broker.client.tasks.retry import FailedRun, NewMessage, Selection, Verdict
 from broker.client.tasks.retry_effects import EffectReader
 from broker.client.tasks.retry_message import build_retry_message, decode_kept_message
 from broker.errors import NotFound, PreconditionFailed, Refused
@@ -99,23 +99,23 @@ def retry_task(client: Client, id: str, how: Again, origin: str) -> RetryOutcome
     if how.force and how.dry_run:
         return RetryOutcome("", queue, effects=effects)
     if how.force:
-        again.audit_bulk_retry(client, TaskFilter(task_id=id), 1)
+        retry.audit_bulk_retry(client, TaskFilter(task_id=id), 1)
         new_id = str(uuid4())
         message = build_retry_message(content, new_id, start_over=how.start_over)
         options = {"key": task_key(new_id)}
         client.publish(message, "", queue, mandatory=True, priority=priority, options=options)
-        again.record_retry(client, run, queue, new_id)
+        retry.record_retry(client, run, queue, new_id)
         return RetryOutcome(new_id, queue, effects=effects)
-    chosen = again.assign_verdicts(client, Selection(TaskFilter()), [run], queue=queue)
+    chosen = retry.assign_verdicts(client, Selection(TaskFilter()), [run], queue=queue)
     if chosen.verdicts[run] is Verdict.SENT:
         if kept is None:
             _check_no_steps_lost(client, id, chosen.letters.get(run.task_id, ()))
         if how.dry_run:
             return RetryOutcome("", queue, effects=effects)
-        again.audit_bulk_retry(client, TaskFilter(task_id=id), 1)
+        retry.audit_bulk_retry(client, TaskFilter(task_id=id), 1)
         message = build_retry_message(content, run.new_id, start_over=how.start_over)
         new = NewMessage(run, message, priority)
-        again.send_retry_batch(client, chosen, [new], queue)
+        retry.send_retry_batch(client, chosen, [new], queue)
     outcome = _outcome(client, run, chosen.verdicts[run], queue)
     return outcome if outcome.already else outcome._replace(effects=effects)
 
@@ -130,7 +130,7 @@ def _outcome(client: Client, run: FailedRun, verdict: Verdict, queue: str) -> Re
             f"task '{run.task_id}' may have succeeded since it failed, because later runs have "
             f"been deleted from the history; {FORCE}"
         )
-    note = again.read_retry_note(client, run.new_id)
+    note = retry.read_retry_note(client, run.new_id)
     if note is None:
         raise PreconditionFailed(
             f"task '{run.task_id}' has been queued or run again since it failed; {FORCE}"
@@ -227,7 +227,7 @@ def _from_result(
     if past.end is None or past.end.state == "revoked":
         queue = task.queue if past.end is None else past.end.queue
         run = FailedRun(id, "", queue, ended_ms=0, new_id="", is_lost=False, has_message=False)
-        letters = again.find_dead_letters(client, [run], client.find_tasks([id]))
+        letters = retry.find_dead_letters(client, [run], client.find_tasks([id]))
     if not how.force:
         _check_no_steps_lost(client, id, letters)
     target = retry_target(result, how.queue)
@@ -238,7 +238,7 @@ def _from_result(
             for what in ("exchanges", "bindings")
         )
         kinds = {each["name"]: each["kind"] for each in exchanges}
-        has_queue = again.has_queue(client, task.queue)
+        has_queue = retry.has_queue(client, task.queue)
         target = TaskTarget("", queue_for(task.queue, kinds, bindings, has_queue=has_queue))
     has_succeeded = result is not None and result.status == "SUCCESS"
     effects = None if has_succeeded else RetryEffects(unknown=1)
@@ -247,7 +247,7 @@ def _from_result(
     new_id, content, options = build_task_message(task, origin)
     content.headers |= _displayed_arguments(result, past.last) | _fairness_header(past.last)
     content.headers[RESUMES] = None if how.start_over else id
-    again.audit_bulk_retry(client, TaskFilter(task_id=id), 1)
+    retry.audit_bulk_retry(client, TaskFilter(task_id=id), 1)
     client.publish(content, *target, mandatory=True, priority=task.priority, options=options)
-    again.remove_dead_letters(client, letters)
+    retry.remove_dead_letters(client, letters)
     return RetryOutcome(new_id, target.routing_key, effects=effects)

@@ -123,7 +123,7 @@ class RunAgain(RunFilters, kw_only=True):
 
     def _retry(self, client: Client, *, dry_run: bool) -> RerunView:
         from broker.actions.tasks.workflows.retry import select_steps
-        from broker.client.tasks.again import Verdict, select_retries, send_retries
+        from broker.client.tasks.retry import Verdict, select_retries, send_retries
         from broker.client.tasks.retry_effects import EffectReader
 
         wanted = self.task_filter(client)

@@ -15,7 +15,7 @@ from broker.cli.addresses import HttpEndpoint, NodeSearch, NotReachable, without
 from broker.cli.connection import NoResponse
 from broker.cli.http_client import NoTls, error_text
 from broker.cli.node_requests import RESPONSE_TIMEOUT_S
-from broker.cluster.backup import BackupAnswer, BackupPull, BackupRequest, BackupTicket
+from broker.core.cluster.backup import BackupAnswer, BackupPull, BackupRequest, BackupTicket
 from broker.errors import RaftMQError
 
 T = TypeVar("T")

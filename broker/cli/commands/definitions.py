@@ -22,12 +22,12 @@ from broker.cli.connection import connected, json_option, options, print_result,
 from broker.cli.node_requests import request_any_node
 from broker.cli.output import Group
 from broker.cli.progress import ProgressLine
+from broker.core.metadata.policy_conflicts import Resource
+from broker.core.metadata.routing import PREDECLARED
 from broker.definitions import file_format as files
 from broker.definitions.arguments import FullArgumentIndex
 from broker.definitions.schedules import ScheduleDefinition, definition_of, entry_of
 from broker.errors import AccessRefused, InvalidArgument, Refused
-from broker.metadata.policy_conflicts import Resource
-from broker.metadata.routing import PREDECLARED
 from broker.system.text_files import decode_text, read_limited
 from broker.wire.base import convert_struct
 from broker.wire.rate_spellings import with_canonical_rates

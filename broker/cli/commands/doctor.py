@@ -32,8 +32,9 @@ from broker.cli.node.python_build import warn_if_unoptimized
 from broker.cli.output import RepeatableCommand
 from broker.cli.progress import ProgressLine
 from broker.cli.schedule_warnings import gather_warnings, read_own_warnings
+from broker.core.metadata.policy_conflicts import PolicyConflict
 from broker.errors import AccessRefused, ResourceExhausted
-from broker.findings import (
+from broker.health import (
     DoctorMeasurements,
     Finding,
     MuteReport,
@@ -41,9 +42,8 @@ from broker.findings import (
     report_mutes,
     run_health_checks,
 )
-from broker.findings.backups import backup_suggestions
-from broker.findings.rules import ScheduleWarning
-from broker.metadata.policy_conflicts import PolicyConflict
+from broker.health.backups import backup_suggestions
+from broker.health.rules import ScheduleWarning
 from broker.tables import table
 from broker.wire.pressure import Gauge, Level, bytes_text, foreign_text, owner_text
 from broker.wire.status import (

@@ -21,7 +21,7 @@ from broker.cli.confirmation import confirm, dry_run_option, yes_option
 from broker.cli.connection import connected, json_option, options, print_result, url_option
 from broker.cli.output import Group, RepeatableCommand, print_pages
 from broker.cli.terminal import echo
-from broker.locks.graph import deadlock_text, graph_dot, graph_text, lock_text
+from broker.services.locks.graph import deadlock_text, graph_dot, graph_text, lock_text
 from broker.tables import format_item_table
 from broker.wire.locks import LOCKS_MAX, Broken, LockHolder, LockView
 

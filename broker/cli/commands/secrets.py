@@ -9,7 +9,7 @@ import click
 
 from broker.cli.output import Group
 from broker.cli.terminal import echo
-from broker.metadata.nodes import NODES_MAX
+from broker.core.metadata.nodes import NODES_MAX
 
 CERTIFICATE_DAYS = click.IntRange(30, 3650)
 

@@ -13,8 +13,8 @@ from broker.cli.connection import NoResponse
 from broker.cli.contexts import address_option
 from broker.cli.http_client import access_error
 from broker.cli.output import RepeatableCommand, json_option, print_result
-from broker.findings import Finding, MuteReport, report_mutes, run_health_checks
-from broker.findings.text import list_text
+from broker.health import Finding, MuteReport, report_mutes, run_health_checks
+from broker.health.text import list_text
 from broker.tables import table
 from broker.wire.status import (
     NodeStatus,

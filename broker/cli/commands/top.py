@@ -22,7 +22,7 @@ import msgspec
 from broker.cli.connection import NoResponse, url_option
 from broker.cli.node_requests import request_any_node
 from broker.cli.output import EVERY_S, RepeatableCommand, json_option, print_result, repeat_every
-from broker.findings.node_summary import absent_nodes_warning
+from broker.health.node_summary import absent_nodes_warning
 from broker.tables import Columns, fields, format_item_table
 from broker.wire.status import NodeStatus, QueueStatus, age_text, decode_status, printable
 

@@ -184,7 +184,7 @@ def _exposure(config: Config) -> str:
 def _directory(config: Config) -> str:
     """Describe the data directory, or raise if the node could not start with it."""
     # Imported late to keep startup fast.
-    from broker.cluster.members.identity import founding_identity
+    from broker.core.cluster.members.identity import founding_identity
     from broker.server.joining import stored_owner
     from broker.server.markers import Marker
     from raftlog.group_state import Identity

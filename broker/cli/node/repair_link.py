@@ -11,8 +11,8 @@ import asyncio
 import time
 from types import TracebackType
 
-from broker.cluster.peers import FrameHeader
 from broker.config import Config, join_address
+from broker.core.cluster.peers import FrameHeader
 from broker.errors import ConfigError
 from broker.server.joining import connect_to_peer, proofs_of
 from broker.server.net.certificates import Certificates, log_incoming_tls_failure

@@ -1,0 +1,4 @@
+"""The client's side of the distributed cache, which serves reads from local copies.
+
+Start with `cache.py`, the public class. `coherence.py` drops a copy when the leader recalls it.
+"""

@@ -20,7 +20,8 @@ from broker.client.queues.statuses import own_queues, require_counts
 from broker.client.schedule_store import ScheduleStore, applications
 from broker.client.schedules import Entry, encode_entry
 from broker.client.session.checks import KEY_BYTES_MAX, chunked
-from broker.client.tasks.again import (
+from broker.client.tasks.erase_messages import search_queue
+from broker.client.tasks.retry import (
     BATCH,
     FailedRun,
     ProgressReporter,
@@ -30,7 +31,6 @@ from broker.client.tasks.again import (
     remove_dead_letters,
     stored_states,
 )
-from broker.client.tasks.erase_messages import search_queue
 from broker.client.tasks.retry_message import retry_id
 from broker.errors import DeadlineExceeded, InvalidArgument, PreconditionFailed
 from broker.task_model.chord_keys import BODY

@@ -13,7 +13,7 @@ from broker.client.queues.messages import Found
 from broker.client.queues.selection import Selection, messages_by_id, pages
 from broker.client.queues.statuses import own_queues  # noqa: F401 (former path)
 from broker.client.session.checks import chunked
-from broker.client.tasks.again import ProgressReporter
+from broker.client.tasks.retry import ProgressReporter
 from broker.errors import NotFound, ResourceLocked
 from broker.task_model.dead_letters import is_dead_letter, may_be_delayed, queue_use
 from broker.wire.phrases import Phrase

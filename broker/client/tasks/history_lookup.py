@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from broker.client.tasks.again import read_retry_note
+from broker.client.tasks.retry import read_retry_note
 from broker.client.tasks.retry_message import retry_id
 from broker.client.tasks.runs import TaskRun
 from broker.errors import Refused

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from broker.client.queues.messages import Found, Removed
 from broker.client.tasks.history_lookup import TaskHistory, find_lost_worker, read_task_history
-from broker.client.tasks.surroundings import Surroundings
+from broker.client.tasks.status_context import Surroundings
 from broker.errors import Refused
 from broker.task_model import status
 from broker.task_model.headers import eta_ms

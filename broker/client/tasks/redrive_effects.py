@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from broker.client.queues.selection import Action, ActionResult, messages_by_id
 from broker.client.tasks.retry_effects import EffectReader
-from broker.client.tasks.surroundings import Surroundings
+from broker.client.tasks.status_context import Surroundings
 from broker.task_model.dead_letters import is_dead_letter
 from broker.task_model.links import Links, read_links
 from broker.wire.queues import PREVIEW_MAX, UNROUTABLE_TASKS, MessageView

@@ -35,7 +35,7 @@ from broker.client.session.checks import KEY_BYTES_MAX, chunked, decode_or_none
 from broker.client.tasks.gaps import complete_since
 from broker.client.tasks.retry_message import build_retry_message, decode_kept_message, retry_id
 from broker.client.tasks.runs import TaskRun
-from broker.client.tasks.surroundings import Surroundings
+from broker.client.tasks.status_context import Surroundings
 from broker.errors import InvalidArgument, NotFound, Refused, ResourceLocked
 from broker.protocol import Content, task_key
 from broker.task_model.dead_letters import is_dead_letter

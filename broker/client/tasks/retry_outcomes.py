@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import asdict, replace
 
 from broker.client.session.checks import chunked
-from broker.client.tasks.again import (
+from broker.client.tasks.history_lookup import has_failed
+from broker.client.tasks.retry import (
     BATCH,
     RUNS_MAX,
     FailedRun,
@@ -26,7 +27,6 @@ from broker.client.tasks.again import (
     read_retry_notes,
     succeeded_ids,
 )
-from broker.client.tasks.history_lookup import has_failed
 from broker.client.tasks.retry_message import retry_id
 from broker.client.tasks.runs import TaskRun
 from broker.wire.failure_causes import cause_from

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker.client.queues.messages import Found
 from broker.client.queues.selection import messages_by_id
-from broker.client.tasks.surroundings import Surroundings
+from broker.client.tasks.status_context import Surroundings
 from broker.errors import Refused
 from broker.task_model import status
 from broker.task_model.status import Source, Status

@@ -23,11 +23,11 @@ from typing import Final, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
-from broker.cluster.cluster import Cluster
-from broker.cluster.snapshots.living_bodies import LiveBodyReader
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.snapshots.live_bodies import LiveBodyReader
+from broker.core.shard.contract import Refusal
+from broker.core.shard.shard import Shard
 from broker.errors import Code
-from broker.shard.contract import Refusal
-from broker.shard.shard import Shard
 from broker.wire.commands import last_id
 from raftlog.messages import Entry
 
@@ -74,7 +74,7 @@ class BackupPull(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The request body for fetching one part of a backup."""
 
     ticket: str  #: from `POST /cluster/backup` at the same node
-    wish: BackupRequest  #: the backup's progress in this shard; see `broker/cluster/backup.py`
+    wish: BackupRequest  #: the backup's progress in this shard; see `broker/core/cluster/backup.py`
 
 
 class CheckpointPart(msgspec.Struct, frozen=True, array_like=True, tag=1):

@@ -16,7 +16,7 @@ and once in between if a timer expires before the next one; otherwise a rate lim
 would lose 5% of its throughput.
 
 If a wrong time reaches the log nevertheless, the shard's time stops until the clock catches up, and
-only rate limits and holds continue; see `broker.shard.rate_clock`.
+only rate limits and holds continue; see `broker.core.shard.rate_clock`.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from broker.cluster.cluster import Cluster
-from broker.shard.memory import MemoryShard
-from broker.shard.shard import Shard
-from broker.structures.due_times import NEVER
+from broker.core.cluster.cluster import Cluster
+from broker.core.shard.memory import MemoryShard
+from broker.core.shard.shard import Shard
+from broker.core.structures.due_times import NEVER
 from broker.wire.commands import Tick
 from broker.wire.status import StoppedTime
 

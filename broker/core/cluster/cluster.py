@@ -8,21 +8,21 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from broker.cluster.counters import Counters, MalformedFrames
-from broker.cluster.disk_speed import DiskSpeed
-from broker.cluster.leaders import Leaders
-from broker.cluster.members.data_state import DataVerdict
-from broker.cluster.notices import Notices, Wait
-from broker.cluster.peers import FrameHeader, RemoteNode
-from broker.cluster.pressure import NodePressure, Pressure, Stance
-from broker.cluster.replica_moves import Target, majority
-from broker.cluster.write_budget import WriteBudget
 from broker.config import Config, Peer, join_address, raft_id
-from broker.metadata.machine import MetadataMachine
-from broker.metadata.nodes import NodeRecord, NodeState
+from broker.core.cluster.counters import Counters, MalformedFrames
+from broker.core.cluster.disk_speed import DiskSpeed
+from broker.core.cluster.leaders import Leaders
+from broker.core.cluster.members.data_state import DataVerdict
+from broker.core.cluster.notices import Notices, Wait
+from broker.core.cluster.peers import FrameHeader, RemoteNode
+from broker.core.cluster.pressure import NodePressure, Pressure, Stance
+from broker.core.cluster.replica_moves import Target, majority
+from broker.core.cluster.write_budget import WriteBudget
+from broker.core.metadata.machine import MetadataMachine
+from broker.core.metadata.nodes import NodeRecord, NodeState
+from broker.core.shard.memory import MemoryShard
+from broker.core.shard.shard import Shard
 from broker.protocol import MEMORY_SHARD
-from broker.shard.memory import MemoryShard
-from broker.shard.shard import Shard
 from broker.wire.commands import decode
 from broker.wire.features import NEWEST, Release
 from broker.wire.peers import Cause

@@ -13,8 +13,8 @@ the link recovers.
 
 from __future__ import annotations
 
-from broker.cluster.cluster import Cluster
-from broker.cluster.peers import RemoteNode
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.peers import RemoteNode
 from broker.wire.peers import Detour, PeerFrame
 
 PROBE_MS = 500

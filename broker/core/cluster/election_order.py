@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 
-from broker.cluster.cluster import Cluster
+from broker.core.cluster.cluster import Cluster
 from broker.wire.placement import succession
 from raftlog.node import RawNode, Role
 

@@ -17,9 +17,9 @@ from zlib import crc32
 
 import msgspec
 
-from broker.cluster.cluster import Cluster
-from broker.cluster.write_counts import dismiss_as_outdated
-from broker.shard.shard import Shard
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.write_counts import dismiss_as_outdated
+from broker.core.shard.shard import Shard
 from broker.wire.commands import Audit
 from broker.wire.peers import TermStart
 from raftlog.messages import AppendReply, AppendRequest, Entry, HeartbeatRequest, SnapshotRequest

@@ -20,8 +20,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from enum import Enum
 
-from broker.cluster.members.identity import ClusterIdentity, JoinAnswer, JoinAsk
-from broker.cluster.replica_moves import majority
+from broker.core.cluster.members.identity import ClusterIdentity, JoinAnswer, JoinAsk
+from broker.core.cluster.replica_moves import majority
 from broker.errors import ConfigError
 
 

@@ -17,12 +17,12 @@ A node gives up its shards in five situations:
 
 from __future__ import annotations
 
-from broker.cluster.cluster import Cluster
-from broker.cluster.election_order import timeouts_for_votes
-from broker.cluster.leadership import ShardLeadership
-from broker.cluster.peers import RemoteNode
-from broker.cluster.pressure import Stance
-from broker.shard.shard import Shard
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.election_order import timeouts_for_votes
+from broker.core.cluster.leadership import ShardLeadership
+from broker.core.cluster.peers import RemoteNode
+from broker.core.cluster.pressure import Stance
+from broker.core.shard.shard import Shard
 from broker.wire.placement import succession
 from raftlog.node import RawNode
 from raftlog.ready import Role

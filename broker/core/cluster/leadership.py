@@ -13,10 +13,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from broker.cluster.cluster import Cluster
-from broker.cluster.limits import LimitPropagator
-from broker.cluster.pressure import Stance
-from broker.shard.shard import Shard
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.limits import LimitPropagator
+from broker.core.cluster.pressure import Stance
+from broker.core.shard.shard import Shard
 from broker.wire.peers import Leads
 
 BALANCE_AFTER_MS = 5000

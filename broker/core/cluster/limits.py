@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from broker.cluster.cluster import Cluster
-from broker.cluster.versions import raise_level
-from broker.shard.limits import Limits, limits_as_dict, validate_limit_changes
-from broker.shard.memory import MemoryShard
-from broker.shard.opening import initial_limits
-from broker.shard.shard import Shard
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.versions import raise_level
+from broker.core.shard.limits import Limits, limits_as_dict, validate_limit_changes
+from broker.core.shard.memory import MemoryShard
+from broker.core.shard.opening import initial_limits
+from broker.core.shard.shard import Shard
 from broker.wire.commands import SetLimits, encode
 from broker.wire.plans import TOPOLOGY
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from broker.cluster.cluster import Cluster
-from broker.cluster.peers import RemoteNode
 from broker.config import join_address
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.peers import RemoteNode
 
 RELAY_LOG_DELAY_MS = 2000
 """How long frames are relayed before that is logged. Relaying briefly is normal after a restart."""

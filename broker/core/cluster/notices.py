@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, Generic, NamedTuple, TypeVar
 
-from broker.metadata.nodes import NODES_MAX
+from broker.core.metadata.nodes import NODES_MAX
 
 EXPIRY_MS: Final = 5000
 T = TypeVar("T")

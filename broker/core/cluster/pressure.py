@@ -144,7 +144,7 @@ class NodePressure(NamedTuple):
 
 
 class Stance(Enum):
-    """Whether a node takes part in its shards; see `broker.cluster.standing_aside`."""
+    """Whether a node takes part in its shards; see `broker.core.cluster.standing_aside`."""
 
     IN = auto()
     YIELDING = auto()  #: it hands over its shards and clients
@@ -167,7 +167,7 @@ class Pressure:
         self.admitted = 0  #: total bytes that this node's clients have sent to shards
         self.unchecked_until = 0.0
         """Admission checks can be skipped while `admitted` is below this value."""
-        #: some resource is close to its reserve; see `broker.sessions.admission`
+        #: some resource is close to its reserve; see `broker.core.sessions.admission`
         self.expedites = False
         #: predicted seconds until storage is full; see `Forecast`
         self.full_in_s: float | None = None

@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeVar
 
-from broker.cluster.cluster import Cluster
-from broker.cluster.peers import RemoteNode
-from broker.shard.shard import has_commands
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.peers import RemoteNode
+from broker.core.shard.shard import has_commands
 from broker.wire.commands import Batch, index_of, offset_of
 from broker.wire.peers import EntryPart, EntryPull
 from raftlog.errors import Compacted, Unavailable

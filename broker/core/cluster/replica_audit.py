@@ -15,11 +15,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from broker.cluster.cluster import Cluster
-from broker.cluster.peers import RemoteNode
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.peers import RemoteNode
+from broker.core.shard.machine import HASH_FORMAT, new_hasher
+from broker.core.shard.shard import Shard
 from broker.errors import StateDiffers
-from broker.shard.machine import HASH_FORMAT, new_hasher
-from broker.shard.shard import Shard
 from broker.wire.commands import Audit
 from broker.wire.peers import StateHash
 from raftlog.messages import Membership

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker.cluster.cluster import Cluster
+from broker.core.cluster.cluster import Cluster
 from broker.wire.expected_errors import reports_expected
 from broker.wire.features import Release
 from broker.wire.task_ends import EndState, decode_end, encode_end

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from broker.cluster.cluster import Cluster, ReplicaSet
-from broker.cluster.pressure import is_short, low_mark
+from broker.core.cluster.cluster import Cluster, ReplicaSet
+from broker.core.cluster.pressure import is_short, low_mark
 from broker.wire.plans import TOPOLOGY
 from broker.wire.pressure import MEMORY, Gauge, PressureReport
 

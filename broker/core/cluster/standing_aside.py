@@ -14,9 +14,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from broker.cluster import space_quorum
-from broker.cluster.cluster import Cluster
-from broker.cluster.pressure import Stance, cause_text, free_at, is_short, room
+from broker.core.cluster import space_quorum
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.pressure import Stance, cause_text, free_at, is_short, room
 from broker.wire.peers import Cause
 from broker.wire.pressure import MEMORY, Gauge, bytes_text
 

@@ -17,11 +17,11 @@ ready for them:
 
 from __future__ import annotations
 
-from broker.cluster.cluster import Cluster
-from broker.cluster.members.data_state import DataState, DataVerdict
-from broker.cluster.replica_moves import majority
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.members.data_state import DataState, DataVerdict
+from broker.core.cluster.replica_moves import majority
+from broker.core.shard.shard import Shard
 from broker.errors import ConfigError
-from broker.shard.shard import Shard
 from broker.wire.base import FeaturesReach, SetLimits, UpgradeFinalize
 from broker.wire.features import NEWEST, OLDEST_PEER, Release
 from broker.wire.peers import PeerFrame

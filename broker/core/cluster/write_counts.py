@@ -11,9 +11,9 @@ from typing import Final
 
 import msgspec
 
-from broker.cluster.cluster import Cluster
-from broker.cluster.members.data_state import DataState, DataVerdict
-from broker.cluster.peers import RemoteNode
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.members.data_state import DataState, DataVerdict
+from broker.core.cluster.peers import RemoteNode
 from broker.wire.features import Release
 from broker.wire.peers import Cause, PeerFrame
 from raftlog.storage import GroupStore

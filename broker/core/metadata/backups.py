@@ -12,8 +12,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from broker.core.shard.contract import Context, Refusal
 from broker.errors import Code
-from broker.shard.contract import Context, Refusal
 from broker.wire.backups import (
     JOBS_MAX,
     NO_COPY,

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from broker.metadata.topology import Topology
+from broker.core.metadata.topology import Topology
 from broker.wire import commands as c
 from broker.wire.base import convert_struct, describe_type, displayable_table
 from broker.wire.set_aside import PAUSED_TASKS

@@ -29,17 +29,17 @@ from typing import Any, TypeAlias
 
 import msgspec
 
+from broker.core.metadata.backups import Backups
+from broker.core.metadata.mutes import Mutes
+from broker.core.metadata.nodes import Members, MembersState
+from broker.core.metadata.records import QueueRecord, TopologyState
+from broker.core.metadata.sessions import Registry, SessionRecord
+from broker.core.metadata.topology import Topology
+from broker.core.metadata.users import Access, AccessState
+from broker.core.metadata.webhooks import WebhookRecord, Webhooks
+from broker.core.shard.contract import Answer, Apply, Context, Machine, MachineState, Refusal
+from broker.core.shard.sessions import CachedResponse as Remembered
 from broker.errors import Code
-from broker.metadata.backups import Backups
-from broker.metadata.mutes import Mutes
-from broker.metadata.nodes import Members, MembersState
-from broker.metadata.records import QueueRecord, TopologyState
-from broker.metadata.sessions import Registry, SessionRecord
-from broker.metadata.topology import Topology
-from broker.metadata.users import Access, AccessState
-from broker.metadata.webhooks import WebhookRecord, Webhooks
-from broker.shard.contract import Answer, Apply, Context, Machine, MachineState, Refusal
-from broker.shard.sessions import CachedResponse as Remembered
 from broker.wire import commands as c
 from broker.wire import effects as fx
 from broker.wire.backups import BackupFinish, BackupRecord, BackupsUnwatch

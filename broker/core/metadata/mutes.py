@@ -5,8 +5,8 @@ Expiry needs no log entry: readers skip expired mutes, and the next change remov
 
 from __future__ import annotations
 
+from broker.core.shard.contract import Context, Refusal
 from broker.errors import Code
-from broker.shard.contract import Context, Refusal
 from broker.wire.base import convert_struct
 from broker.wire.mutes import MUTES_MAX, MUTES_PER_VHOST_MAX, Mute, MuteSet
 

@@ -12,8 +12,8 @@ from operator import itemgetter
 
 import msgspec
 
-from broker.metadata.pattern import Pattern, PatternFault
-from broker.metadata.records import PolicyRecord
+from broker.core.metadata.pattern import Pattern, PatternFault
+from broker.core.metadata.records import PolicyRecord
 from broker.wire.base import describe_type
 from broker.wire.commands import Arguments, PolicySet
 from broker.wire.key_limits import KEY_SETTINGS, limits_of

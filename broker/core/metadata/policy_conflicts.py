@@ -11,8 +11,8 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 
-from broker.metadata.pattern import Pattern
-from broker.metadata.policies import ALTERNATE, EXCHANGES, QUEUES, precedence
+from broker.core.metadata.pattern import Pattern
+from broker.core.metadata.policies import ALTERNATE, EXCHANGES, QUEUES, precedence
 from broker.wire.key_limits import KEY_SETTINGS, limits_of
 from broker.wire.settings import settings_of
 from broker.wire.status import PolicyStatus, printable

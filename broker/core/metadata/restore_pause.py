@@ -11,7 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from broker.metadata.records import QueueRecord
+from broker.core.metadata.records import QueueRecord
 from broker.wire.metadata import QueueFlag
 from broker.wire.set_aside import RESTORE_RULE
 from broker.wire.settings import QueueSettings

@@ -16,10 +16,10 @@ from typing import NamedTuple, TypeAlias
 
 import msgspec
 
-from broker.metadata.headers import Condition, condition_of
-from broker.metadata.policies import Policies, alternate_under, settings_under
-from broker.metadata.records import ExchangeRecord, PolicyRecord, QueueRecord
-from broker.metadata.topics import Words, matches, words_of
+from broker.core.metadata.headers import Condition, condition_of
+from broker.core.metadata.policies import Policies, alternate_under, settings_under
+from broker.core.metadata.records import ExchangeRecord, PolicyRecord, QueueRecord
+from broker.core.metadata.topics import Words, matches, words_of
 from broker.wire.commands import Arguments
 from broker.wire.set_aside import TaskRule
 from broker.wire.settings import QueueSettings

@@ -7,8 +7,8 @@ from hmac import compare_digest
 
 import msgspec
 
+from broker.core.shard.contract import Context
 from broker.errors import Code
-from broker.shard.contract import Context
 from broker.wire import commands as c
 from broker.wire import effects as fx
 from broker.wire.base import convert_struct

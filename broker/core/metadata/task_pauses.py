@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from broker.core.shard.contract import Refusal
 from broker.errors import Code
-from broker.shard.contract import Refusal
 from broker.wire.set_aside import PAUSES_MAX, PAUSES_PER_VHOST_MAX, PausedTask, TaskPause, TaskRule
 
 

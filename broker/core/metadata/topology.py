@@ -14,20 +14,20 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from broker.errors import Code
-from broker.metadata import headers as metadata_headers
-from broker.metadata import routing
-from broker.metadata.policies import ALTERNATE, alternate_fault, policy_fault
-from broker.metadata.records import (
+from broker.core.metadata import headers as metadata_headers
+from broker.core.metadata import routing
+from broker.core.metadata.policies import ALTERNATE, alternate_fault, policy_fault
+from broker.core.metadata.records import (
     BindingState,
     ExchangeRecord,
     PolicyRecord,
     QueueRecord,
     TopologyState,
 )
-from broker.metadata.restore_pause import is_exempt, with_restore_pause
-from broker.metadata.task_pauses import TaskPauses
-from broker.shard.contract import Context, Refusal
+from broker.core.metadata.restore_pause import is_exempt, with_restore_pause
+from broker.core.metadata.task_pauses import TaskPauses
+from broker.core.shard.contract import Context, Refusal
+from broker.errors import Code
 from broker.wire import commands as c
 from broker.wire.access import ALL_VHOSTS
 from broker.wire.base import convert_struct, equivalent

@@ -12,8 +12,8 @@ from typing import Final
 
 import msgspec
 
+from broker.core.shard.contract import Context, Refusal
 from broker.errors import Code
-from broker.shard.contract import Context, Refusal
 from broker.wire import access as wire
 
 USERS_MAX: Final = 1000

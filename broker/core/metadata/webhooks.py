@@ -11,8 +11,8 @@ from collections.abc import Iterator
 import msgspec
 from msgspec.structs import replace
 
+from broker.core.shard.contract import Apply, Context, Refusal
 from broker.errors import Code
-from broker.shard.contract import Apply, Context, Refusal
 from broker.wire import webhooks as wire
 from broker.wire.base import Command
 

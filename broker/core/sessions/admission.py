@@ -1,9 +1,9 @@
 """Admission control for operations that add data while a node is low on disk space or memory.
 
 A shard's pressure level is the worst level among its live voters, except those that it can do
-without (see `broker.cluster.space_quorum`). Operations that help drain the backlog are admitted for
-longer than those that add to it. Operations that add no data, such as acknowledgments, purges and
-deletions, are always admitted, as are new sessions and consumers.
+without (see `broker.core.cluster.space_quorum`). Operations that help drain the backlog are
+admitted for longer than those that add to it. Operations that add no data, such as acknowledgments,
+purges and deletions, are always admitted, as are new sessions and consumers.
 
 A backlog of workflows grows at first, because each step publishes the next one to the back of the
 queue. Once workers have used a quarter of the reserve, their messages are therefore prioritized so
@@ -18,9 +18,9 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from broker import protocol as p
-from broker.cluster.cluster import Cluster
-from broker.cluster.pressure import NodePressure, low_mark, scarcity, shortage_text
-from broker.cluster.space_quorum import binds
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.pressure import NodePressure, low_mark, scarcity, shortage_text
+from broker.core.cluster.space_quorum import binds
 from broker.wire.base import ClientOperation
 from broker.wire.plans import Send
 from broker.wire.pressure import MEMORY, Gauge, Level

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from broker.cluster.cluster import Cluster
-from broker.cluster.peers import RemoteNode
-from broker.sessions.handshake import SLOW_WRITE_US
-from broker.sessions.service import Services
-from broker.sessions.sessions import LocalSession
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.peers import RemoteNode
+from broker.core.sessions.handshake import SLOW_WRITE_US
+from broker.core.sessions.service import Services
+from broker.core.sessions.sessions import LocalSession
 
 REDIRECT_FRACTION = (2, 3)
 """Fraction of a client's operations that must go to one other node to trigger a redirect."""

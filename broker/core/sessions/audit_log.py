@@ -16,10 +16,10 @@ from typing import Any, Final
 import msgspec
 
 from broker import protocol as p
-from broker.cluster.cluster import Cluster
-from broker.sessions.logins import ClientAuth
-from broker.sessions.purge_records import CombinedSteps, PurgeRecords
-from broker.sessions.sessions import LocalSession, LocalSessions
+from broker.core.cluster.cluster import Cluster
+from broker.core.sessions.logins import ClientAuth
+from broker.core.sessions.purge_records import CombinedSteps, PurgeRecords
+from broker.core.sessions.sessions import LocalSession, LocalSessions
 from broker.wire.access import (
     AUDIT_ACTIONS_KEPT,
     AUDIT_REJECTIONS_KEPT,

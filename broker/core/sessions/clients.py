@@ -6,31 +6,31 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from broker import protocol as p
-from broker.cluster.clock import AwakeClock
-from broker.cluster.cluster import Cluster
+from broker.core.cluster.clock import AwakeClock
+from broker.core.cluster.cluster import Cluster
+from broker.core.sessions.affinity import Affinity
+from broker.core.sessions.audit_log import AUDITED, AuditLog
+from broker.core.sessions.combined_status import NodeReport
+from broker.core.sessions.effects import EffectExecutor
+from broker.core.sessions.expiry import SessionExpiry
+from broker.core.sessions.first_admin import FirstAdmin
+from broker.core.sessions.grace_clock import GraceClock
+from broker.core.sessions.handshake import Handshakes
+from broker.core.sessions.heartbeats import Heartbeats
+from broker.core.sessions.inspector import Inspector
+from broker.core.sessions.logins import ClientAuth
+from broker.core.sessions.lost_clients_log import LostClients
+from broker.core.sessions.node_status import StatusReporter
+from broker.core.sessions.notices import SessionNotifier
+from broker.core.sessions.operations import Operations
+from broker.core.sessions.queries import QueryDispatcher
+from broker.core.sessions.responses import ShardResponses
+from broker.core.sessions.roles import MINIMUM_ROLE, AccessRules, permission_error_message
+from broker.core.sessions.router import Router
+from broker.core.sessions.service import Host, Service, Services
+from broker.core.sessions.sessions import LocalSession, LocalSessions
+from broker.core.sessions.topology_reads import TopologyReads
 from broker.errors import Code
-from broker.sessions.affinity import Affinity
-from broker.sessions.audit_log import AUDITED, AuditLog
-from broker.sessions.combined_status import NodeReport
-from broker.sessions.effects import EffectExecutor
-from broker.sessions.expiry import SessionExpiry
-from broker.sessions.first_admin import FirstAdmin
-from broker.sessions.grace_clock import GraceClock
-from broker.sessions.handshake import Handshakes
-from broker.sessions.heartbeats import Heartbeats
-from broker.sessions.inspector import Inspector
-from broker.sessions.logins import ClientAuth
-from broker.sessions.lost_clients_log import LostClients
-from broker.sessions.node_status import StatusReporter
-from broker.sessions.notices import SessionNotifier
-from broker.sessions.operations import Operations
-from broker.sessions.queries import QueryDispatcher
-from broker.sessions.responses import ShardResponses
-from broker.sessions.roles import MINIMUM_ROLE, AccessRules, permission_error_message
-from broker.sessions.router import Router
-from broker.sessions.service import Host, Service, Services
-from broker.sessions.sessions import LocalSession, LocalSessions
-from broker.sessions.topology_reads import TopologyReads
 from broker.wire.access import Role
 from broker.wire.plans import Caller
 from broker.wire.running_tasks import INBOX_KEY

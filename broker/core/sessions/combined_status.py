@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec.structs import asdict
 
-from broker.metadata.records import QueueRecord
-from broker.metadata.routing import EffectiveSettings
+from broker.core.metadata.records import QueueRecord
+from broker.core.metadata.routing import EffectiveSettings
+from broker.core.sessions.pauses import PauseDecision, with_pauses
 from broker.protocol import MEMORY_SHARD
-from broker.sessions.pauses import PauseDecision, with_pauses
 from broker.wire.access import AuditRecord
 from broker.wire.base import displayable_table
 from broker.wire.cache import DirectoryView

@@ -7,12 +7,12 @@ The response then goes to the leader of the sending shard.
 
 from __future__ import annotations
 
-from broker.cluster.cluster import Cluster
-from broker.sessions.notices import SessionNotifier
-from broker.sessions.operations import Operations
-from broker.sessions.service import Services
-from broker.sessions.sessions import LocalSessions
-from broker.shard.applied_entry import AppliedEntry
+from broker.core.cluster.cluster import Cluster
+from broker.core.sessions.notices import SessionNotifier
+from broker.core.sessions.operations import Operations
+from broker.core.sessions.service import Services
+from broker.core.sessions.sessions import LocalSessions
+from broker.core.shard.applied_entry import AppliedEntry
 from broker.wire import effects as fx
 from broker.wire.peers import ConfirmRecord, MisroutedRecord, RefuseRecord, ReplyRecord
 from broker.wire.plans import place_of

@@ -18,11 +18,11 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from broker.cluster.cluster import Cluster
-from broker.sessions.grace_clock import GraceClock
-from broker.sessions.lost_clients_log import LostClients
-from broker.sessions.sessions import LocalSessions
-from broker.shard.shard import Shard
+from broker.core.cluster.cluster import Cluster
+from broker.core.sessions.grace_clock import GraceClock
+from broker.core.sessions.lost_clients_log import LostClients
+from broker.core.sessions.sessions import LocalSessions
+from broker.core.shard.shard import Shard
 from broker.wire.commands import (
     SessionClose,
     SessionDisconnect,

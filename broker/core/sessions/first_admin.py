@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Final
 
 from broker import protocol as p
-from broker.cluster.cluster import Cluster
-from broker.sessions.logins import ClientAuth
-from broker.sessions.topology_reads import TopologyReads
-from broker.shard.shard import Shard
+from broker.core.cluster.cluster import Cluster
+from broker.core.sessions.logins import ClientAuth
+from broker.core.sessions.topology_reads import TopologyReads
+from broker.core.shard.shard import Shard
 from broker.wire.access import ALL_VHOSTS, APP_NAME, NODE, Role, UserPut
 from broker.wire.commands import AccessFound, encode
 from broker.wire.plans import TOPOLOGY

@@ -20,8 +20,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from broker.cluster.clock import PAUSE_MS
-from broker.cluster.cluster import Cluster
+from broker.core.cluster.clock import PAUSE_MS
+from broker.core.cluster.cluster import Cluster
 
 STORM_CLIENTS: Final = 20
 """Number of clients that counts as a reconnect storm.

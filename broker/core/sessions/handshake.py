@@ -16,13 +16,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from broker.cluster.cluster import Cluster
 from broker.config import join_address
-from broker.errors import Code
-from broker.metadata.sessions import SessionRecord
-from broker.protocol import VERSION, Beat, Denied, Hello, Welcome, encode_answer, join_answers
-from broker.sessions.audit_log import AuditLog
-from broker.sessions.logins import (
+from broker.core.cluster.cluster import Cluster
+from broker.core.metadata.sessions import SessionRecord
+from broker.core.sessions.audit_log import AuditLog
+from broker.core.sessions.logins import (
     NO_PASSWORD,
     OWN_KEY,
     TLS_REQUIRED,
@@ -32,11 +30,13 @@ from broker.sessions.logins import (
     bad_credentials_message,
     no_role_message,
 )
-from broker.sessions.node_addresses import NodeAddresses
-from broker.sessions.roles import AccessRules
-from broker.sessions.session_limit import too_many_sessions
-from broker.sessions.sessions import ClientLink, LocalSession, LocalSessions
-from broker.sessions.topology_reads import TopologyReads
+from broker.core.sessions.node_addresses import NodeAddresses
+from broker.core.sessions.roles import AccessRules
+from broker.core.sessions.session_limit import too_many_sessions
+from broker.core.sessions.sessions import ClientLink, LocalSession, LocalSessions
+from broker.core.sessions.topology_reads import TopologyReads
+from broker.errors import Code
+from broker.protocol import VERSION, Beat, Denied, Hello, Welcome, encode_answer, join_answers
 from broker.wire import effects as fx
 from broker.wire.access import NODE, Role
 from broker.wire.base import convert_struct

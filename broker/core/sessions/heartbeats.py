@@ -12,10 +12,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from broker import protocol as p
-from broker.cluster.cluster import Cluster
-from broker.sessions.affinity import Affinity
-from broker.sessions.handshake import Handshakes
-from broker.sessions.sessions import LocalSession, LocalSessions
+from broker.core.cluster.cluster import Cluster
+from broker.core.sessions.affinity import Affinity
+from broker.core.sessions.handshake import Handshakes
+from broker.core.sessions.sessions import LocalSession, LocalSessions
 
 BEATS_PER_TICK: Final = 100
 """Heartbeats sent per tick, unless more are needed to send them all within `beat_ms`."""

@@ -8,11 +8,9 @@ from typing import Any, get_args
 
 import msgspec
 
-from broker.cluster.cluster import Cluster
-from broker.errors import Code
-from broker.metadata.listing import FILTERS, filter_fault
-from broker.protocol import Inspect, RefusedAnswer, Replied
-from broker.sessions.combined_status import (
+from broker.core.cluster.cluster import Cluster
+from broker.core.metadata.listing import FILTERS, filter_fault
+from broker.core.sessions.combined_status import (
     CountedQueue,
     GatheredStatus,
     Inspection,
@@ -20,11 +18,13 @@ from broker.sessions.combined_status import (
     queue_statuses,
     report,
 )
-from broker.sessions.node_status import StatusReporter
-from broker.sessions.queue_counter import QueueCounter, in_steps
-from broker.sessions.roles import ADMIN_INSPECT_KINDS, AccessRules
-from broker.sessions.sessions import LocalSession, LocalSessions
-from broker.sessions.steps import StepRunner
+from broker.core.sessions.node_status import StatusReporter
+from broker.core.sessions.queue_counter import QueueCounter, in_steps
+from broker.core.sessions.roles import ADMIN_INSPECT_KINDS, AccessRules
+from broker.core.sessions.sessions import LocalSession, LocalSessions
+from broker.core.sessions.steps import StepRunner
+from broker.errors import Code
+from broker.protocol import Inspect, RefusedAnswer, Replied
 from broker.wire.peers import PeerRequest, PeerResponse
 from broker.wire.status import (
     NodeStatus,

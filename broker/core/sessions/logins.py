@@ -25,12 +25,12 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from broker.cluster.cluster import Cluster
+from broker.core.cluster.cluster import Cluster
+from broker.core.metadata.users import Access, UserRecord
+from broker.core.sessions.login_throttle import LoginThrottle
+from broker.core.sessions.topology_reads import TopologyReads
 from broker.errors import Code
-from broker.metadata.users import Access, UserRecord
 from broker.protocol import Hello
-from broker.sessions.login_throttle import LoginThrottle
-from broker.sessions.topology_reads import TopologyReads
 from broker.wire.access import PASSWORD_BYTES, PASSWORD_COST, AuditRecord, PasswordHash, Role
 
 CONCURRENT_CHECKS_MAX: Final = 2

@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from broker.cluster.cluster import Cluster
+from broker.core.cluster.cluster import Cluster
 from broker.wire.status import LostWorker, excerpt
 
 WORKERS_MAX: Final = 100

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from broker.cluster.limits import LimitPropagator
-from broker.sessions.expiry import SessionExpiry
-from broker.sessions.first_admin import FirstAdmin
-from broker.sessions.handshake import Handshakes
-from broker.sessions.service import Services
-from broker.shard.applied_entry import AppliedEntry
+from broker.core.cluster.limits import LimitPropagator
+from broker.core.sessions.expiry import SessionExpiry
+from broker.core.sessions.first_admin import FirstAdmin
+from broker.core.sessions.handshake import Handshakes
+from broker.core.sessions.service import Services
+from broker.core.shard.applied_entry import AppliedEntry
 from broker.wire import effects as fx
 from broker.wire.commands import FeaturesReach, SetLimits
 

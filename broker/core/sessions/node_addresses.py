@@ -7,8 +7,8 @@ this one. Whenever a node joins, leaves or moves, the next heartbeat carries the
 
 from __future__ import annotations
 
-from broker.cluster.cluster import Cluster
-from broker.sessions.sessions import ClientLink
+from broker.core.cluster.cluster import Cluster
+from broker.core.sessions.sessions import ClientLink
 
 
 class NodeAddresses:

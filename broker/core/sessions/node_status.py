@@ -8,18 +8,18 @@ from functools import partial
 
 import msgspec
 
-from broker.cluster.cluster import Cluster
-from broker.cluster.members import promotion, rebuilds
-from broker.cluster.members.identity import is_accepted_factor
-from broker.cluster.snapshots.copy_size import copied_bytes
 from broker.config import join_address
-from broker.metadata.nodes import NodeRecord, NodeState
-from broker.sessions.audit_log import RECORDS
-from broker.sessions.combined_status import CountedQueue, NodeReport, queue_statuses
-from broker.sessions.handshake import Handshakes
-from broker.sessions.pauses import latest_pause_changes
-from broker.sessions.service import Services
-from broker.sessions.sessions import LocalSessions
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.members import promotion, rebuilds
+from broker.core.cluster.members.identity import is_accepted_factor
+from broker.core.cluster.snapshots.copy_size import copied_bytes
+from broker.core.metadata.nodes import NodeRecord, NodeState
+from broker.core.sessions.audit_log import RECORDS
+from broker.core.sessions.combined_status import CountedQueue, NodeReport, queue_statuses
+from broker.core.sessions.handshake import Handshakes
+from broker.core.sessions.pauses import latest_pause_changes
+from broker.core.sessions.service import Services
+from broker.core.sessions.sessions import LocalSessions
 from broker.version import __version__
 from broker.wire.backups import BackupStatus
 from broker.wire.base import convert_struct

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from broker.cluster.cluster import Cluster
-from broker.cluster.peers import RemoteNode
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.peers import RemoteNode
+from broker.core.sessions.sessions import LocalSessions
 from broker.protocol import AnyAnswer, encode_answer
-from broker.sessions.sessions import LocalSessions
 
 
 class SessionNotifier:

@@ -15,20 +15,20 @@ from typing import Any, Final
 import msgspec
 
 from broker import protocol as p
-from broker.cluster.cluster import Cluster
+from broker.core.cluster.cluster import Cluster
+from broker.core.metadata.listing import FILTERS
+from broker.core.sessions.admission import ADDS_DATA, Admission, prioritize_workflow_step
+from broker.core.sessions.handshake import SEQ_MAX
+from broker.core.sessions.inspector import Inspector
+from broker.core.sessions.queries import QueryDispatcher
+from broker.core.sessions.roles import AccessRules
+from broker.core.sessions.router import USERS, Router
+from broker.core.sessions.service import Services
+from broker.core.sessions.sessions import LocalSession, LocalSessions, PendingGather, RunningSaga
+from broker.core.sessions.topology_reads import TopologyReads
+from broker.core.shard.contract import Refusal
+from broker.core.shard.shard import Shard
 from broker.errors import Code
-from broker.metadata.listing import FILTERS
-from broker.sessions.admission import ADDS_DATA, Admission, prioritize_workflow_step
-from broker.sessions.handshake import SEQ_MAX
-from broker.sessions.inspector import Inspector
-from broker.sessions.queries import QueryDispatcher
-from broker.sessions.roles import AccessRules
-from broker.sessions.router import USERS, Router
-from broker.sessions.service import Services
-from broker.sessions.sessions import LocalSession, LocalSessions, PendingGather, RunningSaga
-from broker.sessions.topology_reads import TopologyReads
-from broker.shard.contract import Refusal
-from broker.shard.shard import Shard
 from broker.wire.base import ClientOperation
 from broker.wire.commands import SAID_GOODBYE, SessionClose, encode
 from broker.wire.mutes import MUTES

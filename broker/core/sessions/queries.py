@@ -26,15 +26,15 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 import msgspec
 
-from broker.cluster.backup import QUESTION, BackupRequest
-from broker.cluster.cluster import Cluster
-from broker.cluster.peers import RemoteNode
+from broker.core.cluster.backup import QUESTION, BackupRequest
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.peers import RemoteNode
+from broker.core.sessions.sessions import LocalSessions
+from broker.core.shard.contract import Refusal
+from broker.core.shard.machine import ShardMachine
+from broker.core.shard.shard import Shard
 from broker.errors import Code
 from broker.protocol import MEMORY_SHARD
-from broker.sessions.sessions import LocalSessions
-from broker.shard.contract import Refusal
-from broker.shard.machine import ShardMachine
-from broker.shard.shard import Shard
 from broker.wire.commands import Enqueue
 from broker.wire.peers import Answered, Question
 from broker.wire.plans import Query, make_query

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
-from broker.cluster.cluster import Cluster
-from broker.sessions.combined_status import CountedQueue
-from broker.sessions.steps import StepRunner
+from broker.core.cluster.cluster import Cluster
+from broker.core.sessions.combined_status import CountedQueue
+from broker.core.sessions.steps import StepRunner
 
 STEP_WEIGHT: Final = 100
 """Work per step, where a queue and each of its listed fairness keys weigh 1: about 2 ms."""

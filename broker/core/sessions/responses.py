@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections import deque
 
-from broker.cluster.cluster import Cluster
-from broker.sessions.operations import Operations
-from broker.sessions.sessions import LocalSessions
+from broker.core.cluster.cluster import Cluster
+from broker.core.sessions.operations import Operations
+from broker.core.sessions.sessions import LocalSessions
 from broker.wire.peers import ConfirmRecord, RefuseRecord, ReplyRecord
 from broker.wire.plans import TOPOLOGY, Place, Result, place_of
 

@@ -12,11 +12,11 @@ from typing import Any, Final, get_args
 import msgspec
 
 from broker import protocol as p
-from broker.cluster.cluster import Cluster
+from broker.core.cluster.cluster import Cluster
+from broker.core.sessions.logins import LOCAL, ClientAuth
+from broker.core.sessions.sessions import LocalSessions
+from broker.core.shard.contract import Refusal
 from broker.errors import Code
-from broker.sessions.logins import LOCAL, ClientAuth
-from broker.sessions.sessions import LocalSessions
-from broker.shard.contract import Refusal
 from broker.wire.access import ALL_VHOSTS, NODE, AccessOperation, Role, cost_error
 from broker.wire.commands import command_for, encode
 from broker.wire.plans import STALE, TOPOLOGY, Caller, Plan, Send

@@ -16,13 +16,13 @@ from typing import Any, Final
 import msgspec
 
 from broker import protocol as p
-from broker.cluster.cluster import Cluster
+from broker.core.cluster.cluster import Cluster
+from broker.core.metadata.listing import FILTERS, filter_fault, listed
+from broker.core.sessions.checks import check_fields
+from broker.core.sessions.roles import AccessRules
+from broker.core.sessions.service import Route, Services
 from broker.errors import Code
-from broker.findings.mutes import parse_target
-from broker.metadata.listing import FILTERS, filter_fault, listed
-from broker.sessions.checks import check_fields
-from broker.sessions.roles import AccessRules
-from broker.sessions.service import Route, Services
+from broker.health.mutes import parse_target
 from broker.wire.access import ACCESS_CHANGES, ALL_VHOSTS, GUEST, NODE, Role
 from broker.wire.backups import BACKUP_CHANGES, BackupOperation, outcome_error
 from broker.wire.base import ClientOperation, convert_struct

@@ -19,17 +19,17 @@ from collections.abc import Callable, Container, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, ClassVar, Concatenate, ParamSpec, TypeAlias, TypeVar
 
-from broker.cluster.clock import AwakeClock
-from broker.cluster.cluster import Cluster
-from broker.metadata.records import QueueRecord
-from broker.sessions.combined_status import CountedQueue
-from broker.sessions.notices import SessionNotifier
-from broker.sessions.queries import QueryDispatcher
-from broker.sessions.sessions import LocalSessions
-from broker.sessions.topology_reads import TopologyReads
-from broker.shard.applied_entry import AppliedEntry
-from broker.shard.contract import Machine
-from broker.shard.shard import Shard
+from broker.core.cluster.clock import AwakeClock
+from broker.core.cluster.cluster import Cluster
+from broker.core.metadata.records import QueueRecord
+from broker.core.sessions.combined_status import CountedQueue
+from broker.core.sessions.notices import SessionNotifier
+from broker.core.sessions.queries import QueryDispatcher
+from broker.core.sessions.sessions import LocalSessions
+from broker.core.sessions.topology_reads import TopologyReads
+from broker.core.shard.applied_entry import AppliedEntry
+from broker.core.shard.contract import Machine
+from broker.core.shard.shard import Shard
 from broker.wire.base import Command
 from broker.wire.plans import Caller, Place, Plan
 from broker.wire.status import QueueContent

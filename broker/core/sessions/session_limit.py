@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.cluster.cluster import Cluster
+from broker.core.cluster.cluster import Cluster
 
 RESERVE_DIVISOR: Final = 10
 """Divisor of `sessions_max` that gives the number of reserved sessions.

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 
-from broker.cluster.cluster import Cluster
+from broker.core.cluster.cluster import Cluster
 
 
 class StepRunner:

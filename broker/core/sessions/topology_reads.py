@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeAlias
 
-from broker.shard.shard import Shard
+from broker.core.shard.shard import Shard
 from raftlog.errors import ReadRefused
 
 ReadCallback: TypeAlias = Callable[[], None]

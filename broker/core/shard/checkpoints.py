@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from broker.shard.shard import ReplayBacklog, Shard
+from broker.core.shard.shard import ReplayBacklog, Shard
 from broker.wire.commands import last_id
 from raftlog.messages import Membership
 from raftlog.write import CHUNK_BYTES_MAX, Mark

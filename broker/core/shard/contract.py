@@ -10,10 +10,10 @@ from typing import Any, ClassVar, NamedTuple, Protocol, TypeAlias
 
 import msgspec
 
-from broker.shard.ended_sessions import EndedSessions, EndedState
-from broker.shard.limits import Limits
-from broker.shard.sessions import AppliedOperations, SessionState
-from broker.shard.sessions import CachedResponse as Remembered
+from broker.core.shard.ended_sessions import EndedSessions, EndedState
+from broker.core.shard.limits import Limits
+from broker.core.shard.sessions import AppliedOperations, SessionState
+from broker.core.shard.sessions import CachedResponse as Remembered
 from broker.wire.base import Command
 from broker.wire.commands import index_of
 from broker.wire.effects import Effect

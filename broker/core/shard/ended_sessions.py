@@ -12,7 +12,7 @@ from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Final, TypeAlias
 
-from broker.shard.sessions import AppliedOperations
+from broker.core.shard.sessions import AppliedOperations
 
 SESSIONS_MAX: Final = 10_000
 OPERATIONS_MAX: Final = 200_000

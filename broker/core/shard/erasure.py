@@ -12,9 +12,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final, TypeAlias
 
-from broker.shard.checkpoints import Checkpointer
-from broker.shard.garbage import COPY_BYTES_MAX
-from broker.shard.shard import Shard
+from broker.core.shard.checkpoints import Checkpointer
+from broker.core.shard.garbage import COPY_BYTES_MAX
+from broker.core.shard.shard import Shard
 from broker.wire import commands as c
 from raftlog.write import GroupWrite
 

@@ -25,9 +25,9 @@ from bisect import bisect_left
 from collections.abc import Container, Iterable
 from typing import NamedTuple
 
-from broker.shard.contract import RELEASED_MAX
-from broker.shard.shard import Shard
-from broker.shard.trimming import SMALL_BYTES, Trimmer
+from broker.core.shard.contract import RELEASED_MAX
+from broker.core.shard.shard import Shard
+from broker.core.shard.trimming import SMALL_BYTES, Trimmer
 from broker.wire import commands as c
 from raftlog.record import body_disk_bytes
 

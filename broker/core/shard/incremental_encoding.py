@@ -11,8 +11,8 @@ from typing import Any, Final
 
 import msgspec
 
-from broker.structures.due_times import DueTimes
-from broker.structures.sorted_ids import SortedPairs
+from broker.core.structures.due_times import DueTimes
+from broker.core.structures.sorted_ids import SortedPairs
 
 PIECE_BYTES: Final = 256 << 10
 ITEMS_PER_PIECE: Final = 2048

@@ -26,8 +26,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from broker.errors import Code, FormatTooNew
-from broker.shard.contract import (
+from broker.core.shard.contract import (
     Answer,
     Apply,
     Context,
@@ -38,12 +37,13 @@ from broker.shard.contract import (
     ReplyAfterEffects,
     SpaceOwner,
 )
-from broker.shard.ended_sessions import EndedSessions
-from broker.shard.limits import Limits, with_changes
-from broker.shard.pieces import encode_in_pieces
-from broker.shard.sessions import AppliedOperations, session_from, session_state
-from broker.shard.sessions import CachedResponse as Remembered
-from broker.structures.entry_times import EntryTimes
+from broker.core.shard.ended_sessions import EndedSessions
+from broker.core.shard.incremental_encoding import encode_in_pieces
+from broker.core.shard.limits import Limits, with_changes
+from broker.core.shard.sessions import AppliedOperations, session_from, session_state
+from broker.core.shard.sessions import CachedResponse as Remembered
+from broker.core.structures.entry_times import EntryTimes
+from broker.errors import Code, FormatTooNew
 from broker.wire.base import (
     Audit,
     ClientCommand,

@@ -16,9 +16,9 @@ from collections.abc import Mapping
 from enum import IntEnum
 
 from broker.config import Config
-from broker.shard.checkpoints import Checkpointer
-from broker.shard.garbage import Sweeper
-from broker.shard.shard import Shard
+from broker.core.shard.checkpoints import Checkpointer
+from broker.core.shard.garbage import Sweeper
+from broker.core.shard.shard import Shard
 from raftlog.write import GroupWrite
 
 CHECK_INTERVAL_MS = 1000

@@ -14,9 +14,9 @@ from typing import ClassVar, Protocol
 
 import msgspec
 
-from broker.shard.applied_entry import AppliedEntry
-from broker.shard.machine import ShardMachine
-from broker.shard.rate_clock import RateClock
+from broker.core.shard.applied_entry import AppliedEntry
+from broker.core.shard.machine import ShardMachine
+from broker.core.shard.rate_clock import RateClock
 from broker.wire import commands as c
 from broker.wire.base import MEMORY_SHARD
 from broker.wire.commands import command_id

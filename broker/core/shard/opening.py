@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from broker.config import Config, raft_id
-from broker.shard.contract import Machine
-from broker.shard.limits import Limits
-from broker.shard.machine import ShardMachine
-from broker.shard.shard import Shard
+from broker.core.shard.contract import Machine
+from broker.core.shard.limits import Limits
+from broker.core.shard.machine import ShardMachine
+from broker.core.shard.shard import Shard
 from broker.wire.placement import preferred_leader, replicas_of, shard_of
 from broker.wire.plans import TOPOLOGY
 from raftlog.config import Config as RaftConfig

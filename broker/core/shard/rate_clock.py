@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.shard.machine import ShardMachine
+from broker.core.shard.machine import ShardMachine
 from broker.wire.base import TimeElapsed
 from broker.wire.features import Release
 

@@ -20,11 +20,11 @@ from typing import Protocol, cast
 
 import msgspec
 
+from broker.core.shard.applied_entry import AppliedEntry
+from broker.core.shard.machine import ShardMachine
+from broker.core.shard.proposals import Inbox
+from broker.core.shard.rate_clock import RateClock
 from broker.errors import FormatTooNew
-from broker.shard.applied_entry import AppliedEntry
-from broker.shard.machine import ShardMachine
-from broker.shard.proposals import Inbox
-from broker.shard.rate_clock import RateClock
 from broker.wire import commands as c
 from broker.wire.commands import decode, encode, encode_batch, index_of, offset_of
 from broker.wire.effects import Effect

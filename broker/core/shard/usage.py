@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import Final, NamedTuple
 
-from broker.shard.contract import SpaceOwner
-from broker.shard.shard import Shard
+from broker.core.shard.contract import SpaceOwner
+from broker.core.shard.shard import Shard
 from broker.wire import commands as c
 from broker.wire.base import convert_struct
 from broker.wire.pressure import Usage

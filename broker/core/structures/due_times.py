@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from heapq import heappop, heappush
 from itertools import chain
 
-from broker.structures.sorted_ids import SortedPairs
+from broker.core.structures.sorted_ids import SortedPairs
 
 
 class DueTimes:

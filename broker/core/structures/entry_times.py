@@ -5,7 +5,7 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left
 
-from broker.structures.sorted_ids import pack_numbers, unpack_numbers
+from broker.core.structures.sorted_ids import pack_numbers, unpack_numbers
 
 SAMPLES_MAX = 8192
 RESOLUTION_MS = 1000

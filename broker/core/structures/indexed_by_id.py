@@ -6,7 +6,7 @@ from array import array
 from collections.abc import Iterable
 from typing import Any, TypeVar
 
-from broker.structures.sorted_ids import SortedIds
+from broker.core.structures.sorted_ids import SortedIds
 
 _V = TypeVar("_V")
 

@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final, NamedTuple, TypeAlias
 
-from broker.structures.sorted_ids import pack_numbers, unpack_numbers
+from broker.core.structures.sorted_ids import pack_numbers, unpack_numbers
 
 CHUNK_MAX: Final = 512
 _NUMBER: Final = 1 << 63

@@ -1,1 +1,4 @@
-"""A node's part in `raftmq node recover --in-place`; see `broker.backup.in_place`."""
+"""A node's part in `raftmq node recover --in-place`; see `broker.backup.in_place`.
+
+Start with `requests.py`.
+"""

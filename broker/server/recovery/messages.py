@@ -9,8 +9,8 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from broker.cluster.backup import BackupRequest
-from broker.cluster.members.identity import ClusterIdentity
+from broker.core.cluster.backup import BackupRequest
+from broker.core.cluster.members.identity import ClusterIdentity
 from raftlog.messages import Membership
 
 RECOVERY_BYTE: Final = b"R"

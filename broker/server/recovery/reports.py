@@ -8,13 +8,13 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from broker.cluster.members.identity import ClusterIdentity
-from broker.metadata.machine import MetadataMachine
+from broker.core.cluster.members.identity import ClusterIdentity
+from broker.core.metadata.machine import MetadataMachine
+from broker.core.shard.shard import Shard, has_commands
 from broker.server.joining import Owner, stored_owner
 from broker.server.markers import Marker
 from broker.server.offline_replay import replay_committed
 from broker.server.recovery.messages import NodeReport, ReplicaReport
-from broker.shard.shard import Shard, has_commands
 from broker.version import __version__
 from broker.wire.commands import Batch
 from broker.wire.plans import TOPOLOGY

@@ -1,1 +1,4 @@
-"""Sends health warnings to a webhook, and calls the heartbeat URL."""
+"""Sends health warnings to a webhook, and calls the heartbeat URL.
+
+Start with `monitor.py`. `broker.health.announcements` decides when a warning is sent.
+"""

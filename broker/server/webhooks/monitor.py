@@ -16,15 +16,15 @@ from broker.actions.tasks.schedule.failed_jobs import FAILED_MAX, find_failed_jo
 from broker.actions.tasks.schedule.overdue import overdue_applications
 from broker.client import Client
 from broker.config import Config
+from broker.core.sessions.combined_status import GatheredStatus
 from broker.errors import RaftMQError, Refused
-from broker.findings.announcements import CHECK_S, MINUTE, WarningTracker
-from broker.findings.observations import Observation, OverdueSchedules, observe
-from broker.findings.rules import ScheduleWarning
-from broker.findings.schedules import VHOSTS_MAX, checked_vhosts, subject_of, unchecked_warning
+from broker.health.announcements import CHECK_S, MINUTE, WarningTracker
+from broker.health.observations import Observation, OverdueSchedules, observe
+from broker.health.rules import ScheduleWarning
+from broker.health.schedules import VHOSTS_MAX, checked_vhosts, subject_of, unchecked_warning
 from broker.http.client_pool import ANONYMOUS_ADMIN, UserClient, own_url
 from broker.server.engine import Engine
 from broker.server.webhooks.sender import WebhookSender
-from broker.sessions.combined_status import GatheredStatus
 from broker.system.background import reporting_failure
 from broker.system.futures import call_in_thread, resolve
 from broker.wire.webhooks import WebhookAnnounce

@@ -9,9 +9,9 @@ from functools import partial
 from typing import Final
 
 from broker.config import Config
-from broker.findings.announcements import MINUTE
-from broker.findings.webhook_message import encode_message
-from broker.metadata.webhooks import WebhookRecord
+from broker.core.metadata.webhooks import WebhookRecord
+from broker.health.announcements import MINUTE
+from broker.health.webhook_message import encode_message
 from broker.server.engine import Engine
 from broker.server.webhooks.request import RequestOutcome, send_request, timed_out
 from broker.system.futures import call_in_thread

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
-from broker.cache.routes import ReadQuestion
-from broker.sessions.queries import DeferredAnswer
+from broker.core.sessions.queries import DeferredAnswer
+from broker.services.cache.routes import ReadQuestion
 from broker.wire.cache import KeyState
 from broker.wire.commands import CacheChange, CacheExpire, CacheWrite
 

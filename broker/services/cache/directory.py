@@ -14,7 +14,7 @@ Meanwhile, other reads and writes of the key wait in arrival order. Writes that 
 at step 3 are proposed together with the first write.
 
 `KEY_STEPS` in `broker.wire.cache` lists the states of a key in the directory, and
-`broker.cache.service` explains why the protocol is safe.
+`broker.services.cache.service` explains why the protocol is safe.
 """
 
 from __future__ import annotations
@@ -25,16 +25,23 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from broker.cache.busy_keys import BusyKey, Name, PendingRead, PendingWrite, Waiting, WaitQueue
-from broker.cache.machine import CacheMachine
-from broker.cache.metrics import CacheCounts
-from broker.cache.routes import ReadQuestion, RenewQuestion
-from broker.cache.sharers import Copies, Sharer
-from broker.cluster.clock import AwakeClock
-from broker.cluster.cluster import Cluster
+from broker.core.cluster.clock import AwakeClock
+from broker.core.cluster.cluster import Cluster
+from broker.core.sessions.queries import DeferredAnswer
+from broker.core.shard.shard import Shard
 from broker.protocol import Invalidated
-from broker.sessions.queries import DeferredAnswer
-from broker.shard.shard import Shard
+from broker.services.cache.busy_keys import (
+    BusyKey,
+    Name,
+    PendingRead,
+    PendingWrite,
+    Waiting,
+    WaitQueue,
+)
+from broker.services.cache.machine import CacheMachine
+from broker.services.cache.metrics import CacheCounts
+from broker.services.cache.routes import ReadQuestion, RenewQuestion
+from broker.services.cache.sharers import Copies, Sharer
 from broker.wire import commands as c
 from broker.wire.cache import KEY_STEPS, CacheLease, KeyAction, KeyEvent, KeyState, Read, Renewed
 from broker.wire.commands import encode

@@ -21,11 +21,19 @@ from typing import Any, Final, NamedTuple, get_args
 
 import msgspec
 
-from broker.cache.owners import JoinedSession, JoinedSessionState, KeyOwners
+from broker.core.shard.contract import (
+    Answer,
+    Apply,
+    Context,
+    Machine,
+    MachineState,
+    Refusal,
+    SpaceOwner,
+)
+from broker.core.structures.key_table import KeyEntry, KeyTable
+from broker.core.structures.sorted_ids import SortedIds, pack_numbers
 from broker.errors import Code
-from broker.shard.contract import Answer, Apply, Context, Machine, MachineState, Refusal, SpaceOwner
-from broker.structures.key_table import KeyEntry, KeyTable
-from broker.structures.sorted_ids import SortedIds, pack_numbers
+from broker.services.cache.owners import JoinedSession, JoinedSessionState, KeyOwners
 from broker.wire import commands as c
 from broker.wire.base import Command
 from broker.wire.cache import OwnedChange, Written

@@ -18,7 +18,7 @@ from prometheus_client.core import (
     Metric,
 )
 
-from broker.structures.metrics import DurationHistogram, with_samples
+from broker.core.structures.metrics import DurationHistogram, with_samples
 from broker.wire.cache import CLIENT_COUNTERS, KEY_STEPS, KeyState
 from broker.wire.status import NodeStatus
 

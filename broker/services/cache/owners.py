@@ -17,9 +17,9 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from broker.core.shard.contract import Refusal
+from broker.core.shard.limits import Limits
 from broker.errors import Code
-from broker.shard.contract import Refusal
-from broker.shard.limits import Limits
 from broker.wire import commands as c
 from broker.wire.base import convert_struct
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.cache.machine import CacheMachine
-from broker.shard.shard import Shard
+from broker.core.shard.shard import Shard
+from broker.services.cache.machine import CacheMachine
 from broker.wire.cache import ENTRIES_CACHE
 from broker.wire.placement import cache_key
 

@@ -21,18 +21,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, get_args
 
-from broker.cache import routes
-from broker.cache.busy_keys import PendingWrite
-from broker.cache.directory import NO_ROOM, KeyDirectory
-from broker.cache.machine import CacheMachine
-from broker.cache.metrics import CacheCounts
-from broker.cache.views import CacheViews
+from broker.core.sessions.queries import DeferredAnswer, QueryDispatcher, View
+from broker.core.sessions.service import Host, Service
+from broker.core.shard.applied_entry import AppliedEntry
+from broker.core.shard.shard import Shard
 from broker.errors import Code
 from broker.protocol import Confirmed, ListCached, TellCopies
-from broker.sessions.queries import DeferredAnswer, QueryDispatcher, View
-from broker.sessions.service import Host, Service
-from broker.shard.applied_entry import AppliedEntry
-from broker.shard.shard import Shard
+from broker.services.cache import routes
+from broker.services.cache.busy_keys import PendingWrite
+from broker.services.cache.directory import NO_ROOM, KeyDirectory
+from broker.services.cache.machine import CacheMachine
+from broker.services.cache.metrics import CacheCounts
+from broker.services.cache.views import CacheViews
 from broker.wire.base import SessionDown
 from broker.wire.cache import CacheCommand, CacheOperation, CacheWrite, Read, Renewed
 from broker.wire.commands import decode

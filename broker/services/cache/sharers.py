@@ -19,7 +19,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from broker.cache.busy_keys import BusyKey
+from broker.services.cache.busy_keys import BusyKey
 
 
 class Copies:

@@ -5,10 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from broker.cache.directory import KeyDirectory
-from broker.cache.machine import CacheMachine
-from broker.cache.metrics import SUMS, CacheCounts
-from broker.cache.routes import (
+from broker.core.cluster.cluster import Cluster
+from broker.core.sessions.queries import (
+    WEIGHT_PER_ITERATION,
+    DeferredAnswer,
+    QueryDispatcher,
+    View,
+    client_of,
+)
+from broker.services.cache.directory import KeyDirectory
+from broker.services.cache.machine import CacheMachine
+from broker.services.cache.metrics import SUMS, CacheCounts
+from broker.services.cache.routes import (
     COUNT,
     COUNTED_MAX,
     LIST,
@@ -17,14 +25,6 @@ from broker.cache.routes import (
     CountKeysQuestion,
     ListQuestion,
     ShowQuestion,
-)
-from broker.cluster.cluster import Cluster
-from broker.sessions.queries import (
-    WEIGHT_PER_ITERATION,
-    DeferredAnswer,
-    QueryDispatcher,
-    View,
-    client_of,
 )
 from broker.wire.cache import CachedView, CacheParty, CacheWaiter, Copier, DirectoryView, KeyPage
 from broker.wire.placement import cache_key

@@ -21,7 +21,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from broker.tasks.history import ROW_BYTES, Row
+from broker.services.history.history import ROW_BYTES, Row
 from broker.wire.failure_causes import failure_of, mask_random_ids, plain_cause_of
 from broker.wire.failure_folding import fold_causes
 from broker.wire.search_words import words_of

@@ -13,15 +13,15 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from broker.core.shard.shard import Shard
 from broker.protocol import ProtocolError, decode_content, headers_of
-from broker.shard.shard import Shard
-from broker.tasks.blocks import BLOCK_ROWS, decode_open_rows, decode_rows, row_numbers
-from broker.tasks.erasure import recent_counts
-from broker.tasks.filters import RowFilter
-from broker.tasks.machine import TaskMachine
-from broker.tasks.search import NEWEST, UNITS_MAX
-from broker.tasks.statistics import ByName
-from broker.tasks.summaries import SummaryCache, block_of
+from broker.services.history.blocks import BLOCK_ROWS, decode_open_rows, decode_rows, row_numbers
+from broker.services.history.erasure import recent_counts
+from broker.services.history.filters import RowFilter
+from broker.services.history.machine import TaskMachine
+from broker.services.history.search import NEWEST, UNITS_MAX
+from broker.services.history.statistics import ByName
+from broker.services.history.summaries import SummaryCache, block_of
 from broker.wire.erasure import Erasable, ErasableQuestion, ErasableStep
 from broker.wire.expected_errors import as_failure
 from broker.wire.phrases import Phrase

@@ -13,12 +13,12 @@ from collections.abc import Iterator
 import msgspec
 from msgspec.structs import replace
 
-from broker.shard.shard import Shard
-from broker.tasks import blocks
-from broker.tasks.erasure import PendingErasure, clear_last_errors, failures_to_clear
-from broker.tasks.history import ERASED_VHOST, erased_row
-from broker.tasks.machine import TaskMachine
-from broker.tasks.summaries import block_of
+from broker.core.shard.shard import Shard
+from broker.services.history import blocks
+from broker.services.history.erasure import PendingErasure, clear_last_errors, failures_to_clear
+from broker.services.history.history import ERASED_VHOST, erased_row
+from broker.services.history.machine import TaskMachine
+from broker.services.history.summaries import block_of
 from broker.wire.erasure import ErasureFinish
 from broker.wire.task_counts import decode_pages, pack_page, unpack_page
 from broker.wire.tasks import HistorySeal, NumbersSeal

@@ -11,7 +11,7 @@ from typing import Final, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
-from broker.tasks.statistics import ByName, ShardNumbers
+from broker.services.history.statistics import ByName, ShardNumbers
 from broker.wire.task_counts import decode_counts
 from broker.wire.tasks import OTHER_TASKS
 

@@ -15,15 +15,15 @@ from typing import Final
 
 import msgspec
 
-from broker.cluster.cluster import Cluster
-from broker.sessions.queries import OnAnswer
-from broker.shard.contract import Refusal
-from broker.shard.shard import Shard
-from broker.structures.sorted_ids import SortedIds
-from broker.tasks import blocks
-from broker.tasks.machine import TaskMachine
-from broker.tasks.search import UNITS_MAX
-from broker.tasks.summaries import block_of
+from broker.core.cluster.cluster import Cluster
+from broker.core.sessions.queries import OnAnswer
+from broker.core.shard.contract import Refusal
+from broker.core.shard.shard import Shard
+from broker.core.structures.sorted_ids import SortedIds
+from broker.services.history import blocks
+from broker.services.history.machine import TaskMachine
+from broker.services.history.search import UNITS_MAX
+from broker.services.history.summaries import block_of
 from broker.wire.plans import Query, make_query
 from broker.wire.task_ends import FAILED, FINAL_STATES, is_rerun
 from broker.wire.tasks import EndedTask

@@ -5,8 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import cache, cached_property, partial
 
-from broker.tasks.blocks import Kind, Summary, fingerprint, kind_of, root_checksums, unpack_roots
-from broker.tasks.summaries import InternedKinds
+from broker.services.history.blocks import (
+    Kind,
+    Summary,
+    fingerprint,
+    kind_of,
+    root_checksums,
+    unpack_roots,
+)
+from broker.services.history.summaries import InternedKinds
 from broker.wire.failure_causes import cause_of, mask_random_ids, plain_cause_of, without_statuses
 from broker.wire.search_words import searchable_text, words_of
 from broker.wire.task_ends import STOPPED, is_derived_id, is_rerun

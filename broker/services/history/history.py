@@ -20,7 +20,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from broker.structures.sorted_ids import SortedIds, pack_numbers, unpack_numbers
+from broker.core.structures.sorted_ids import SortedIds, pack_numbers, unpack_numbers
 from broker.wire.task_ends import EndState, TaskEnd, encode_end
 from broker.wire.tasks import HistoryCheck, HistoryThin
 

@@ -13,8 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
-from broker.errors import Code
-from broker.shard.contract import (
+from broker.core.shard.contract import (
     Apply,
     Context,
     InFlightMessage,
@@ -24,13 +23,14 @@ from broker.shard.contract import (
     SpaceOwner,
     TaskLedger,
 )
-from broker.tasks import erasure
-from broker.tasks.crash_suspects import CrashSuspects
-from broker.tasks.history import HistoryState, ShardHistory, history_from
-from broker.tasks.recent_failures import RecentFailures
-from broker.tasks.recent_retries import RecentRetries
-from broker.tasks.statistics import ShardNumbers
-from broker.tasks.workers import ShardWorkers, WorkersState
+from broker.errors import Code
+from broker.services.history import erasure
+from broker.services.history.crash_suspects import CrashSuspects
+from broker.services.history.history import HistoryState, ShardHistory, history_from
+from broker.services.history.recent_failures import RecentFailures
+from broker.services.history.recent_retries import RecentRetries
+from broker.services.history.statistics import ShardNumbers
+from broker.services.history.workers import ShardWorkers, WorkersState
 from broker.wire import tasks as wire
 from broker.wire.base import Command
 from broker.wire.erasure import ErasureFinish, RunsErase

@@ -15,11 +15,11 @@ from typing import Final
 
 import msgspec
 
-from broker.cluster.cluster import Cluster
-from broker.shard.shard import Shard
-from broker.tasks import blocks
-from broker.tasks.machine import TaskMachine
-from broker.tasks.statistics import Closed, Slices
+from broker.core.cluster.cluster import Cluster
+from broker.core.shard.shard import Shard
+from broker.services.history import blocks
+from broker.services.history.machine import TaskMachine
+from broker.services.history.statistics import Closed, Slices
 from broker.wire.features import Release
 from broker.wire.plans import TOPOLOGY
 from broker.wire.task_counts import pack_page

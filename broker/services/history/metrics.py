@@ -11,10 +11,10 @@ from typing import Final
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from broker.findings.hung_tasks import hung_by_name
-from broker.findings.missing_features import missing_features
-from broker.findings.task_checks import crash_loop_size, failing_share, retry_storm_size, slowdown
-from broker.structures.metrics import with_samples
+from broker.core.structures.metrics import with_samples
+from broker.health.hung_tasks import hung_by_name
+from broker.health.missing_features import missing_features
+from broker.health.task_checks import crash_loop_size, failing_share, retry_storm_size, slowdown
 from broker.wire.plans import TOPOLOGY
 from broker.wire.status import NodeStatus
 

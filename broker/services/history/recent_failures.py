@@ -11,7 +11,7 @@ from collections import Counter, OrderedDict
 from dataclasses import dataclass, field
 from typing import Final
 
-from broker.tasks.trends import MINUTE_MS
+from broker.services.history.trends import MINUTE_MS
 from broker.wire.failure_causes import cause_of
 from broker.wire.status import RECENT_MS
 from broker.wire.task_ends import TaskEnd

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from broker.tasks.statistics import SHARD_NAMES_MAX
+from broker.services.history.statistics import SHARD_NAMES_MAX
 from broker.wire.status import RECENT_MS
 from broker.wire.task_ends import CRASHED, TaskEnd, has_lost_process, outcome_of
 

@@ -16,14 +16,14 @@ from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from broker.cluster.cluster import Cluster
-from broker.shard.shard import Shard
-from broker.tasks import blocks
-from broker.tasks.failed_ids import FailedIds
-from broker.tasks.history import ERASED_VHOST, Row, ShardHistory, size_of
-from broker.tasks.machine import TaskMachine
-from broker.tasks.maintenance import LATE_MS, THIN_SHARE
-from broker.tasks.summaries import block_of
+from broker.core.cluster.cluster import Cluster
+from broker.core.shard.shard import Shard
+from broker.services.history import blocks
+from broker.services.history.failed_ids import FailedIds
+from broker.services.history.history import ERASED_VHOST, Row, ShardHistory, size_of
+from broker.services.history.machine import TaskMachine
+from broker.services.history.maintenance import LATE_MS, THIN_SHARE
+from broker.services.history.summaries import block_of
 from broker.wire.features import Release
 from broker.wire.tasks import THIN_ABOVE, HistoryCheck, HistoryThin
 

@@ -13,9 +13,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from broker.shard.shard import Shard
-from broker.tasks.machine import TaskMachine
-from broker.tasks.statistics import ByName, SealedPage, Slices
+from broker.core.shard.shard import Shard
+from broker.services.history.machine import TaskMachine
+from broker.services.history.statistics import ByName, SealedPage, Slices
 from broker.wire.task_counts import TaskCounts, decode_counts, decode_pages, pack_page, split_page
 from broker.wire.tasks import COARSE_MS, DAY_MS, FINE_MS, SPANS_MS
 

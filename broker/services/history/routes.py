@@ -8,12 +8,12 @@ from typing import Any, Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from broker.cluster.cluster import Cluster
-from broker.cluster.run_records import logged_run_record
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.run_records import logged_run_record
 from broker.errors import Code
-from broker.tasks.search import NEWEST, HistoryQuestion, Step
-from broker.tasks.slice_reader import NumbersQuestion
-from broker.tasks.views import VhostQuestion
+from broker.services.history.search import NEWEST, HistoryQuestion, Step
+from broker.services.history.slice_reader import NumbersQuestion
+from broker.services.history.views import VhostQuestion
 from broker.wire import erasure, plans
 from broker.wire import tasks as wire
 from broker.wire.base import Confirmed, Replied, convert_struct

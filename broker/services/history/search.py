@@ -13,17 +13,17 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from broker.shard.shard import Shard
-from broker.tasks.blocks import (
+from broker.core.shard.shard import Shard
+from broker.services.history.blocks import (
     BLOCK_ROWS,
     Summary,
     decode_causes,
     decode_open_rows,
     numbered_rows,
 )
-from broker.tasks.filters import RowFilter
-from broker.tasks.machine import TaskMachine
-from broker.tasks.summaries import SummaryCache, block_of
+from broker.services.history.filters import RowFilter
+from broker.services.history.machine import TaskMachine
+from broker.services.history.summaries import SummaryCache, block_of
 from broker.wire.failure_causes import failure_of, hides_status
 from broker.wire.key_runs import KeyRuns
 from broker.wire.task_ends import FAILED, EndState

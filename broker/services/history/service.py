@@ -5,23 +5,28 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple, get_args
 
-from broker.sessions.queries import WEIGHT_PER_ITERATION, QueryDispatcher, View
-from broker.sessions.service import Host, Service
-from broker.shard.applied_entry import AppliedEntry
-from broker.shard.shard import Shard
-from broker.tasks import routes
-from broker.tasks.erasable import ErasableSearch
-from broker.tasks.eraser import Eraser
-from broker.tasks.failed_ids import FAILED_IDS, FailedIds, FailedIdsQuestion, read_failed_ids
-from broker.tasks.machine import TaskMachine
-from broker.tasks.maintenance import Sealer, trim
-from broker.tasks.retention import SizeLimit, Thinner
-from broker.tasks.rollups import ROLLUP_BYTES_MAX, Rollups
-from broker.tasks.search import HistoryQuestion, Search
-from broker.tasks.shard_status import snapshot_status
-from broker.tasks.slice_reader import NumbersQuestion, SliceReader
-from broker.tasks.summaries import SummaryCache
-from broker.tasks.views import TaskViews, VhostQuestion
+from broker.core.sessions.queries import WEIGHT_PER_ITERATION, QueryDispatcher, View
+from broker.core.sessions.service import Host, Service
+from broker.core.shard.applied_entry import AppliedEntry
+from broker.core.shard.shard import Shard
+from broker.services.history import routes
+from broker.services.history.erasable import ErasableSearch
+from broker.services.history.eraser import Eraser
+from broker.services.history.failed_ids import (
+    FAILED_IDS,
+    FailedIds,
+    FailedIdsQuestion,
+    read_failed_ids,
+)
+from broker.services.history.machine import TaskMachine
+from broker.services.history.maintenance import Sealer, trim
+from broker.services.history.retention import SizeLimit, Thinner
+from broker.services.history.rollups import ROLLUP_BYTES_MAX, Rollups
+from broker.services.history.search import HistoryQuestion, Search
+from broker.services.history.shard_status import snapshot_status
+from broker.services.history.slice_reader import NumbersQuestion, SliceReader
+from broker.services.history.summaries import SummaryCache
+from broker.services.history.views import TaskViews, VhostQuestion
 from broker.wire import tasks as wire
 from broker.wire.commands import Revoke, Settle, command_id, last_id
 from broker.wire.effects import Reply

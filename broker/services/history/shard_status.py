@@ -8,12 +8,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from broker.shard.shard import Shard
-from broker.tasks.machine import TaskMachine
-from broker.tasks.recent_failures import TaskFailures, most_frequent_cause
-from broker.tasks.recent_retries import Retries
-from broker.tasks.statistics import encode_counts_by_vhost, with_slice
-from broker.tasks.trends import Trend
+from broker.core.shard.shard import Shard
+from broker.services.history.machine import TaskMachine
+from broker.services.history.recent_failures import TaskFailures, most_frequent_cause
+from broker.services.history.recent_retries import Retries
+from broker.services.history.statistics import encode_counts_by_vhost, with_slice
+from broker.services.history.trends import Trend
 from broker.wire.metadata import CLOSED_BY_RESTORE
 from broker.wire.status import GONE_MS, RECENT_MS, ShardTasks, TaskStatus
 from broker.wire.task_counts import decode_counts

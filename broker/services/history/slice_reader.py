@@ -7,11 +7,11 @@ from typing import Final
 
 import msgspec
 
-from broker.shard.shard import Shard
-from broker.tasks.machine import TaskMachine
-from broker.tasks.maintenance import PAGE_BYTES, page_for
-from broker.tasks.rollups import Rollups, read_page
-from broker.tasks.search import ANSWER_BYTES, NEWEST
+from broker.core.shard.shard import Shard
+from broker.services.history.machine import TaskMachine
+from broker.services.history.maintenance import PAGE_BYTES, page_for
+from broker.services.history.rollups import Rollups, read_page
+from broker.services.history.search import ANSWER_BYTES, NEWEST
 from broker.wire.task_counts import pack_page, split_page
 
 PAGES_MAX: Final = 24

@@ -18,7 +18,7 @@ from typing import Final, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
-from broker.tasks.trends import Trend
+from broker.services.history.trends import Trend
 from broker.wire.task_counts import TaskCounts, add_counts
 from broker.wire.task_ends import TaskEnd
 from broker.wire.tasks import COARSE_MS, FINE_MS, OTHER_TASKS, SPANS_MS

@@ -17,9 +17,9 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from broker.shard.shard import Shard
-from broker.structures.sorted_ids import SortedIds
-from broker.tasks.blocks import (
+from broker.core.shard.shard import Shard
+from broker.core.structures.sorted_ids import SortedIds
+from broker.services.history.blocks import (
     Kind,
     Summary,
     decode_prints,
@@ -27,7 +27,7 @@ from broker.tasks.blocks import (
     with_masked_ids,
     with_rare_causes_folded,
 )
-from broker.tasks.machine import TaskMachine
+from broker.services.history.machine import TaskMachine
 from broker.wire.tasks import HistorySeal
 
 READ_AHEAD: Final = 25
@@ -176,7 +176,7 @@ class SummaryCache:
     def causes(self, shard: Shard, id: int, *, fold: bool) -> tuple[bytes, int]:
         """Return a block's encoded failure causes, and the cost of getting them.
 
-        The cost is in units of search work (see `broker.tasks.search`).
+        The cost is in units of search work (see `broker.services.history.search`).
 
         Args:
             fold: Whether to merge rare causes. The result is cached, because dashboards repeat

@@ -6,9 +6,9 @@ from typing import Final
 
 import msgspec
 
-from broker.cluster.cluster import Cluster
-from broker.sessions.queries import View
-from broker.tasks.machine import TaskMachine
+from broker.core.cluster.cluster import Cluster
+from broker.core.sessions.queries import View
+from broker.services.history.machine import TaskMachine
 from broker.wire import tasks as wire
 from broker.wire.features import Release
 

@@ -16,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from broker.shard.contract import InFlightMessage
+from broker.core.shard.contract import InFlightMessage
 from broker.wire.metadata import SAID_GOODBYE
 from broker.wire.task_ends import EndState, TaskEnd
 from broker.wire.tasks import DAY_MS, GoneWorker, LostTask

@@ -17,8 +17,9 @@ from typing import Any, TypeAlias
 
 import msgspec
 
-from broker.locks.lapses import LapsesState
-from broker.locks.lock import (
+from broker.core.structures.sorted_ids import SortedKeys
+from broker.services.locks.lapses import LapsesState
+from broker.services.locks.lock import (
     DeadlockRecord,
     Domain,
     LockEntry,
@@ -27,8 +28,7 @@ from broker.locks.lock import (
     SessionLease,
     Wait,
 )
-from broker.locks.registry import LockRegistry
-from broker.structures.sorted_ids import SortedKeys
+from broker.services.locks.registry import LockRegistry
 from broker.wire.locks import Cycle, LockOutcome, Mode
 
 EndedState: TypeAlias = tuple[int, int, int, Cycle | None]

@@ -21,7 +21,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypeAlias
 
-from broker.locks.lock import LockEntry, LockHold, Owner, Wait
+from broker.services.locks.lock import LockEntry, LockHold, Owner, Wait
 from broker.wire.locks import Cycle, CycleMember, Mode
 
 WaitsOf: TypeAlias = Mapping[Owner, Mapping[int, Wait]]

@@ -10,9 +10,10 @@ and snapshots.
 
 from __future__ import annotations
 
-from broker.locks.deadlocks import CycleLink, cycle_report, find_cycle, member_of
-from broker.locks.lapses import Lapses
-from broker.locks.lock import (
+from broker.core.shard.contract import Context
+from broker.services.locks.deadlocks import CycleLink, cycle_report, find_cycle, member_of
+from broker.services.locks.lapses import Lapses
+from broker.services.locks.lock import (
     TOKEN_SHIFT,
     DeadlockRecord,
     Ended,
@@ -21,11 +22,10 @@ from broker.locks.lock import (
     Owner,
     Wait,
 )
-from broker.locks.metrics import LockCounts
-from broker.locks.registry import LockRegistry
-from broker.locks.timers import LockTimers
-from broker.locks.transitions import HOLDING, MOVES, WAITING, OwnerEvent
-from broker.shard.contract import Context
+from broker.services.locks.metrics import LockCounts
+from broker.services.locks.registry import LockRegistry
+from broker.services.locks.timers import LockTimers
+from broker.services.locks.transitions import HOLDING, MOVES, WAITING, OwnerEvent
 from broker.wire.effects import LockNotification
 from broker.wire.features import Feature
 from broker.wire.locks import Cycle, LockOutcome, Mode

@@ -9,7 +9,7 @@ from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Final, TypeAlias
 
-from broker.locks.lock import LockEntry, LockHold
+from broker.services.locks.lock import LockEntry, LockHold
 
 LAPSES_MAX: Final = 10_000
 """Holds that a shard remembers. Beyond it, those of the oldest lock count as lost."""

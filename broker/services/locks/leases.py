@@ -6,14 +6,14 @@ from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
 from typing import Final, TypeAlias
 
-from broker.cluster.clock import AwakeClock
-from broker.cluster.cluster import SLEEP_MS_MAX, Cluster
-from broker.locks import routes
-from broker.locks.lock import SessionLease
-from broker.locks.machine import LockMachine
-from broker.sessions.queries import QueryDispatcher, View
-from broker.shard.shard import Shard
-from broker.structures.due_times import NEVER
+from broker.core.cluster.clock import AwakeClock
+from broker.core.cluster.cluster import SLEEP_MS_MAX, Cluster
+from broker.core.sessions.queries import QueryDispatcher, View
+from broker.core.shard.shard import Shard
+from broker.core.structures.due_times import NEVER
+from broker.services.locks import routes
+from broker.services.locks.lock import SessionLease
+from broker.services.locks.machine import LockMachine
 from broker.wire.commands import LeaseExpire
 from broker.wire.locks import Cycle
 from broker.wire.plans import TOPOLOGY, bulk_kind

@@ -14,8 +14,8 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypeAlias
 
-from broker.locks.transitions import OwnerState
-from broker.structures.sorted_ids import SortedKeys
+from broker.core.structures.sorted_ids import SortedKeys
+from broker.services.locks.transitions import OwnerState
 from broker.wire.locks import Cycle, LockOutcome, Mode
 
 Owner: TypeAlias = tuple[int, int]

@@ -21,11 +21,12 @@ from typing import Any
 
 import msgspec
 
+from broker.core.shard.contract import Answer, Apply, Context, Machine, MachineState, Refusal
 from broker.errors import Code
-from broker.locks.checkpoint import LocksState, domains_of, registry_from, tenants_of
-from broker.locks.grants import LockGrants
-from broker.locks.lapses import Lapses, LockKey
-from broker.locks.lock import (
+from broker.services.locks.checkpoint import LocksState, domains_of, registry_from, tenants_of
+from broker.services.locks.grants import LockGrants
+from broker.services.locks.lapses import Lapses, LockKey
+from broker.services.locks.lock import (
     DeadlockRecord,
     Ended,
     LockEntry,
@@ -33,11 +34,10 @@ from broker.locks.lock import (
     SessionLease,
     Wait,
 )
-from broker.locks.metrics import LockCounts
-from broker.locks.registry import LockRegistry
-from broker.locks.requests import acquire, break_lock, cancel, convert, release
-from broker.locks.transitions import OwnerEvent
-from broker.shard.contract import Answer, Apply, Context, Machine, MachineState, Refusal
+from broker.services.locks.metrics import LockCounts
+from broker.services.locks.registry import LockRegistry
+from broker.services.locks.requests import acquire, break_lock, cancel, convert, release
+from broker.services.locks.transitions import OwnerEvent
 from broker.wire import commands as c
 from broker.wire.base import Command
 

@@ -17,7 +17,7 @@ from prometheus_client.core import (
     Metric,
 )
 
-from broker.structures.metrics import DurationHistogram, with_samples
+from broker.core.structures.metrics import DurationHistogram, with_samples
 from broker.wire.status import ShardStatus
 
 WAIT_BOUNDS_MS: Final = (10, 30, 100, 300, 1_000, 3_000, 10_000, 30_000, 100_000, 300_000)

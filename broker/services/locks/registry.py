@@ -19,8 +19,16 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterator
 
-from broker.locks.lock import Domain, LockEntry, LockHold, LockSession, Owner, SessionLease, Wait
-from broker.structures.sorted_ids import SortedKeys
+from broker.core.structures.sorted_ids import SortedKeys
+from broker.services.locks.lock import (
+    Domain,
+    LockEntry,
+    LockHold,
+    LockSession,
+    Owner,
+    SessionLease,
+    Wait,
+)
 from broker.wire.locks import Mode
 
 INDEXED_HOLDERS_MAX = 64

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from typing import TypeAlias
 
+from broker.core.shard.contract import Refusal
 from broker.errors import Code
-from broker.locks.grants import LockGrants
-from broker.locks.lock import (
+from broker.services.locks.grants import LockGrants
+from broker.services.locks.lock import (
     Ended,
     LockEntry,
     LockHold,
     SessionLease,
     Wait,
 )
-from broker.locks.transitions import MOVES, WAITING, OwnerEvent, OwnerState, Transition
-from broker.shard.contract import Refusal
+from broker.services.locks.transitions import MOVES, WAITING, OwnerEvent, OwnerState, Transition
 from broker.wire.commands import LockAcquire, LockBreak, LockCancel, LockConvert, LockRelease
 from broker.wire.locks import Cycle, LockOutcome, Mode
 

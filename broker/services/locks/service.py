@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from typing import Any, get_args
 
+from broker.core.sessions.queries import QueryDispatcher
+from broker.core.sessions.service import Host, Service
+from broker.core.shard.applied_entry import AppliedEntry
+from broker.core.shard.shard import Shard
 from broker.errors import Code
-from broker.locks import routes
-from broker.locks.leases import LeaseRenewals, register_requests
-from broker.locks.machine import LockMachine
-from broker.locks.metrics import LockCounts
-from broker.locks.views import LockViews
 from broker.protocol import LockNews
-from broker.sessions.queries import QueryDispatcher
-from broker.sessions.service import Host, Service
-from broker.shard.applied_entry import AppliedEntry
-from broker.shard.shard import Shard
+from broker.services.locks import routes
+from broker.services.locks.leases import LeaseRenewals, register_requests
+from broker.services.locks.machine import LockMachine
+from broker.services.locks.metrics import LockCounts
+from broker.services.locks.views import LockViews
 from broker.wire.commands import LeaseExpire
 from broker.wire.effects import LockNotification
 from broker.wire.features import Release

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from heapq import heapify, heappop, heappush
 
-from broker.locks.lock import LockEntry, Wait
-from broker.locks.registry import LockRegistry
+from broker.services.locks.lock import LockEntry, Wait
+from broker.services.locks.registry import LockRegistry
 
 _SLACK = 64
 

@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
-from broker.cluster.cluster import Cluster
-from broker.locks.lock import DeadlockRecord, LockEntry, LockHold, Wait
-from broker.locks.machine import LockMachine
-from broker.locks.registry import LockRegistry
-from broker.sessions.queries import WEIGHT_PER_ITERATION, QueryDispatcher, View, client_of
+from broker.core.cluster.cluster import Cluster
+from broker.core.sessions.queries import WEIGHT_PER_ITERATION, QueryDispatcher, View, client_of
+from broker.services.locks.lock import DeadlockRecord, LockEntry, LockHold, Wait
+from broker.services.locks.machine import LockMachine
+from broker.services.locks.registry import LockRegistry
 from broker.wire import locks as wire
 from broker.wire.base import convert_struct
 from broker.wire.secret_locks import masked_name

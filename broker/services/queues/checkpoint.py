@@ -9,25 +9,29 @@ from typing import Final
 
 import msgspec
 
-from broker.queues.consumers import (
+from broker.core.shard.contract import Context
+from broker.core.shard.incremental_encoding import defer_binary, defer_sorted
+from broker.core.structures.due_times import QueueTimers
+from broker.services.queues.consumers import (
     ConsumerState,
     Subscription,
     consumer_state,
     restore_consumer,
 )
-from broker.queues.finalize.pending import ShardFinalizations
-from broker.queues.keys.checkpoint import FairSchedulerState, scheduler_state
-from broker.queues.keys.keyed_queue import KeyedQueue
-from broker.queues.message_attributes import AttributesState, attributes_state, restore_attributes
-from broker.queues.pending_transfers import PendingTransfers
-from broker.queues.queue import Queue
-from broker.queues.ready_ids import ReadyIds, restore_ready_ids
-from broker.queues.set_aside.waits import SetAsideState, restore_set_aside, set_aside_state
-from broker.queues.unique.calls import UniqueCallsState, unique_calls_state
-from broker.queues.unique.unique_queue import UniqueQueue
-from broker.shard.contract import Context
-from broker.shard.pieces import defer_binary, defer_sorted
-from broker.structures.due_times import QueueTimers
+from broker.services.queues.fairness.checkpoint import FairSchedulerState, scheduler_state
+from broker.services.queues.fairness.keyed_queue import KeyedQueue
+from broker.services.queues.finalize.pending import ShardFinalizations
+from broker.services.queues.message_attributes import (
+    AttributesState,
+    attributes_state,
+    restore_attributes,
+)
+from broker.services.queues.pending_transfers import PendingTransfers
+from broker.services.queues.queue import Queue
+from broker.services.queues.ready_ids import ReadyIds, restore_ready_ids
+from broker.services.queues.set_aside.waits import SetAsideState, restore_set_aside, set_aside_state
+from broker.services.queues.unique.calls import UniqueCallsState, unique_calls_state
+from broker.services.queues.unique.unique_queue import UniqueQueue
 from broker.wire.base import convert_struct
 from broker.wire.commands import Arguments
 from broker.wire.settings import QueueSettings

@@ -7,10 +7,10 @@ from typing import NamedTuple
 
 import msgspec
 
-from broker.queues.task_ids import TaskIds
-from broker.shard.pieces import defer_pairs, defer_sorted, defer_times
-from broker.structures.due_times import NEVER, DueTimes, restore_due_times
-from broker.structures.sorted_ids import SortedPairs
+from broker.core.shard.incremental_encoding import defer_pairs, defer_sorted, defer_times
+from broker.core.structures.due_times import NEVER, DueTimes, restore_due_times
+from broker.core.structures.sorted_ids import SortedPairs
+from broker.services.queues.task_ids import TaskIds
 
 _EXPIRED_PER_STEP_MAX = 1_000
 """Maximum number of expired deduplication ids that are removed per duplicate check.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from broker.structures.due_times import DueTimes
+from broker.core.structures.due_times import DueTimes
 from broker.wire.settings import PRIORITY_MAX
 
 

@@ -8,12 +8,12 @@ from __future__ import annotations
 from bisect import bisect_left
 from typing import Final
 
-from broker.queues.finalize.pending import MERGED_MAX, UNSORTED_MAX, WAITING_MAX
-from broker.queues.keys.keyed_queue import KeyedQueue
-from broker.queues.queue import Queue
-from broker.queues.set_aside.commands import LISTS_MAX
-from broker.queues.unique.unique_queue import CALLS_PER_COPY_MAX, JOINED_MAX, UniqueQueue
-from broker.shard.machine import ShardMachine
+from broker.core.shard.machine import ShardMachine
+from broker.services.queues.fairness.keyed_queue import KeyedQueue
+from broker.services.queues.finalize.pending import MERGED_MAX, UNSORTED_MAX, WAITING_MAX
+from broker.services.queues.queue import Queue
+from broker.services.queues.set_aside.commands import LISTS_MAX
+from broker.services.queues.unique.unique_queue import CALLS_PER_COPY_MAX, JOINED_MAX, UniqueQueue
 from broker.wire.commands import command_id, last_id
 from broker.wire.keys import KEYS_PER_QUEUE_MAX
 from broker.wire.limit_usage import LimitUsage, is_near

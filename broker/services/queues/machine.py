@@ -7,18 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from itertools import chain, repeat
 from typing import Any
 
-from broker.errors import Code
-from broker.queues.consumers import Subscription, delivery_count_of
-from broker.queues.finalize.pending import WAITING_MAX, PendingFinalizations, cause_at
-from broker.queues.keys.commands import TOO_MANY_KEYS, KeyCommands, can_track_key
-from broker.queues.keys.keyed_queue import KeyedQueue
-from broker.queues.queue import ENDING_BY_REASON, Queue
-from broker.queues.set_aside.commands import SetAsideCommands
-from broker.queues.state import SessionConsumers, ShardQueues
-from broker.queues.state_view import QueueStateView
-from broker.queues.unique.unique_queue import UniqueQueue
-from broker.queues.waiting import FETCHER_ID, PRIORITY_MASK, SINCE_SHIFT, WORKER_ID
-from broker.shard.contract import (
+from broker.core.shard.contract import (
     Answer,
     Apply,
     Context,
@@ -29,8 +18,19 @@ from broker.shard.contract import (
     ReplyAfterEffects,
     SpaceOwner,
 )
-from broker.shard.machine import MISROUTED
-from broker.shard.sessions import CachedResponse as Remembered
+from broker.core.shard.machine import MISROUTED
+from broker.core.shard.sessions import CachedResponse as Remembered
+from broker.errors import Code
+from broker.services.queues.consumers import Subscription, delivery_count_of
+from broker.services.queues.fairness.commands import TOO_MANY_KEYS, KeyCommands, can_track_key
+from broker.services.queues.fairness.keyed_queue import KeyedQueue
+from broker.services.queues.finalize.pending import WAITING_MAX, PendingFinalizations, cause_at
+from broker.services.queues.queue import ENDING_BY_REASON, Queue
+from broker.services.queues.set_aside.commands import SetAsideCommands
+from broker.services.queues.state import SessionConsumers, ShardQueues
+from broker.services.queues.state_view import QueueStateView
+from broker.services.queues.unique.unique_queue import UniqueQueue
+from broker.services.queues.waiting import FETCHER_ID, PRIORITY_MASK, SINCE_SHIFT, WORKER_ID
 from broker.wire import commands as c
 from broker.wire import effects as fx
 from broker.wire.base import Command

@@ -23,17 +23,17 @@ from typing import NamedTuple
 
 import msgspec
 
-from broker.queues.deduplication import (
+from broker.core.shard.incremental_encoding import defer_list, defer_pairs, defer_times
+from broker.core.structures.due_times import NEVER, DueTimes, restore_due_times
+from broker.core.structures.indexed_by_id import IndexedById
+from broker.core.structures.sorted_ids import SortedPairs
+from broker.services.queues.deduplication import (
     DeduplicationIndex,
     FirstCallsState,
     first_calls_state,
     restore_first_calls,
 )
-from broker.queues.delays import ScheduledMessages
-from broker.shard.pieces import defer_list, defer_pairs, defer_times
-from broker.structures.due_times import NEVER, DueTimes, restore_due_times
-from broker.structures.indexed_by_id import IndexedById
-from broker.structures.sorted_ids import SortedPairs
+from broker.services.queues.delays import ScheduledMessages
 from broker.wire.queues import Ending, Reason
 
 _REVOKED = int(Ending.REVOKED)

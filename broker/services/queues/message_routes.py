@@ -10,9 +10,9 @@ import msgspec
 
 from broker import protocol as p
 from broker.config import Config
+from broker.core.metadata.records import QueueRecord
+from broker.core.metadata.topology import Topology
 from broker.errors import Code
-from broker.metadata.records import QueueRecord
-from broker.metadata.topology import Topology
 from broker.protocol import task_key
 from broker.wire import commands as c
 from broker.wire import plans

@@ -16,11 +16,11 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from broker.cluster.cluster import Cluster
+from broker.core.cluster.cluster import Cluster
+from broker.core.sessions.notices import SessionNotifier
+from broker.core.shard.applied_entry import AppliedEntry
 from broker.protocol import MEMORY_SHARD, Replied, Resync
-from broker.queues.machine import QueueMachine
-from broker.sessions.notices import SessionNotifier
-from broker.shard.applied_entry import AppliedEntry
+from broker.services.queues.machine import QueueMachine
 from broker.wire.effects import Deliver
 from broker.wire.queues import ATTACH_INCOMPLETE, Attach
 

@@ -10,13 +10,13 @@ from typing import Final, TypeAlias
 
 from msgspec.structs import replace
 
-from broker.queues.consumers import (
+from broker.services.queues.consumers import (
     delivery_count_of,
 )
-from broker.queues.keys.keyed_queue import KeyedQueue
-from broker.queues.queue import Queue
-from broker.queues.unique.unique_queue import UniqueQueue
-from broker.queues.waiting import PRIORITY_MASK, SINCE_SHIFT
+from broker.services.queues.fairness.keyed_queue import KeyedQueue
+from broker.services.queues.queue import Queue
+from broker.services.queues.unique.unique_queue import UniqueQueue
+from broker.services.queues.waiting import PRIORITY_MASK, SINCE_SHIFT
 from broker.wire.queues import Ending, MessageState, QueueTally, Seen
 from broker.wire.settings import PRIORITY_MAX
 from broker.wire.unique import HELD_MS

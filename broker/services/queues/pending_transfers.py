@@ -11,7 +11,7 @@ from array import array
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from broker.structures.sorted_ids import SortedPairs
+from broker.core.structures.sorted_ids import SortedPairs
 from broker.wire.queues import Transfer
 
 

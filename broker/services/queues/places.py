@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from broker.cluster.cluster import Cluster
-from broker.metadata.records import QueueRecord
-from broker.metadata.routing import Target
+from broker.core.cluster.cluster import Cluster
+from broker.core.metadata.records import QueueRecord
+from broker.core.metadata.routing import Target
+from broker.core.shard.memory import MemoryShard
+from broker.core.shard.shard import Shard
 from broker.protocol import MEMORY_SHARD
-from broker.shard.memory import MemoryShard
-from broker.shard.shard import Shard
 from broker.wire import plans
 
 

@@ -7,21 +7,21 @@ from collections.abc import Sequence
 import msgspec
 
 from broker import protocol as p
-from broker.cluster.cluster import Cluster
+from broker.core.cluster.cluster import Cluster
+from broker.core.metadata.records import QueueRecord
+from broker.core.metadata.routing import Target
+from broker.core.sessions.checks import NESTING_MAX, check_fields, nests_deeper
 from broker.errors import Code
-from broker.metadata.records import QueueRecord
-from broker.metadata.routing import Target
 from broker.protocol import content_fault, headers_of
-from broker.queues.dead_letters import without_merging
-from broker.queues.dedup_task_id import with_task_id
-from broker.queues.keys.limited_tasks import LimitedTaskAdjuster
-from broker.queues.keys.routes import KeyPlanner
-from broker.queues.metrics import QueueCounts
-from broker.queues.places import QueueLocator
-from broker.queues.set_aside.routes import with_paused_task
-from broker.queues.unique.planning import UNIQUE_MARKER, with_unique_call
-from broker.queues.unroutable import as_kept, declare_and_keep
-from broker.sessions.checks import NESTING_MAX, check_fields, nests_deeper
+from broker.services.queues.dead_letters import without_merging
+from broker.services.queues.dedup_task_id import with_task_id
+from broker.services.queues.fairness.limited_tasks import LimitedTaskAdjuster
+from broker.services.queues.fairness.routes import KeyPlanner
+from broker.services.queues.metrics import QueueCounts
+from broker.services.queues.places import QueueLocator
+from broker.services.queues.set_aside.routes import with_paused_task
+from broker.services.queues.unique.planning import UNIQUE_MARKER, with_unique_call
+from broker.services.queues.unroutable import as_kept, declare_and_keep
 from broker.wire import commands as c
 from broker.wire import plans
 from broker.wire.commands import encode

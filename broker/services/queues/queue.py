@@ -28,9 +28,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
-from broker.queues.consumers import COUNT_SHIFT, Subscription, delivery_count_of
-from broker.queues.finalize.delivery import deliver_marked, deliver_removed, settle_removed
-from broker.queues.finalize.pending import (
+from broker.services.queues.consumers import COUNT_SHIFT, Subscription, delivery_count_of
+from broker.services.queues.finalize.delivery import deliver_marked, deliver_removed, settle_removed
+from broker.services.queues.finalize.pending import (
     IN_FLIGHT_MAX,
     OVERTAKING_MAX,
     OVERTAKING_MS,
@@ -38,11 +38,11 @@ from broker.queues.finalize.pending import (
     PendingFinalizations,
     cause_at,
 )
-from broker.queues.queue_base import LATEST_MS, QueueBase
-from broker.queues.ready_ids import ReadyIds
-from broker.queues.set_aside import release
-from broker.queues.set_aside.waits import LAST_DELIVERY, SetAsideTasks, Wait
-from broker.queues.waiting import (
+from broker.services.queues.queue_base import LATEST_MS, QueueBase
+from broker.services.queues.ready_ids import ReadyIds
+from broker.services.queues.set_aside import release
+from broker.services.queues.set_aside.waits import LAST_DELIVERY, SetAsideTasks, Wait
+from broker.services.queues.waiting import (
     PRIORITY_MASK,
     SINCE_SHIFT,
     WORKER_ID,

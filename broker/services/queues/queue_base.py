@@ -6,22 +6,22 @@ from array import array
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from broker.queues.consumers import Rotation, Subscription
-from broker.queues.deduplication import FirstCall
-from broker.queues.finalize.pending import (
+from broker.core.shard.contract import Context
+from broker.core.structures.due_times import NEVER, QueueTimers
+from broker.services.queues.consumers import Rotation, Subscription
+from broker.services.queues.deduplication import FirstCall
+from broker.services.queues.finalize.pending import (
     MERGED_MAX,
     PendingFinalizations,
     ShardFinalizations,
     cause_at,
 )
-from broker.queues.pending_transfers import PendingTransfers
-from broker.queues.set_aside.waits import SetAsideTasks
-from broker.queues.waiting import (
+from broker.services.queues.pending_transfers import PendingTransfers
+from broker.services.queues.set_aside.waits import SetAsideTasks
+from broker.services.queues.waiting import (
     SINCE_SHIFT,
     WaitingMessages,
 )
-from broker.shard.contract import Context
-from broker.structures.due_times import NEVER, QueueTimers
 from broker.wire.commands import Arguments, QueueFlag
 from broker.wire.deduplication import RELEASED_WINDOW_MS, SECOND_WINDOW_MS, RelayIds
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS_LOGGED, Ending

@@ -23,7 +23,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import chain
 
-from broker.structures.sorted_ids import SortedIds, pack_numbers, slice_numbers, unpack_numbers
+from broker.core.structures.sorted_ids import SortedIds, pack_numbers, slice_numbers, unpack_numbers
 
 _COMPACT_MIN = 1024  #: minimum number of consumed ids before the array is compacted
 _MOVED_MAX = 4096  #: maximum number of ids shifted to close a gap

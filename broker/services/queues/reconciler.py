@@ -23,15 +23,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from broker.cluster.cluster import Cluster
-from broker.metadata.records import QueueRecord
+from broker.core.cluster.cluster import Cluster
+from broker.core.metadata.records import QueueRecord
+from broker.core.sessions.sessions import LocalSessions
+from broker.core.sessions.steps import StepRunner
+from broker.core.shard.memory import MemoryShard
+from broker.core.shard.shard import Shard
 from broker.protocol import MEMORY_SHARD
-from broker.queues.machine import QueueMachine
-from broker.queues.places import QueueLocator
-from broker.sessions.sessions import LocalSessions
-from broker.sessions.steps import StepRunner
-from broker.shard.memory import MemoryShard
-from broker.shard.shard import Shard
+from broker.services.queues.machine import QueueMachine
+from broker.services.queues.places import QueueLocator
 from broker.wire import commands as c
 from broker.wire.base import convert_struct
 from broker.wire.commands import encode, index_of

@@ -13,18 +13,22 @@ from typing import Any
 import msgspec
 
 from broker import protocol as p
-from broker.cluster.run_records import logged_run_record
+from broker.core.cluster.run_records import logged_run_record
+from broker.core.metadata.records import QueueRecord
+from broker.core.sessions.checks import check_fields
+from broker.core.sessions.queries import client_of
+from broker.core.sessions.service import Host
 from broker.errors import Code
-from broker.metadata.records import QueueRecord
 from broker.protocol import MEMORY_SHARD
-from broker.queues.keys.routes import KeyPlanner
-from broker.queues.message_routes import MessageOperation, MessagePlanner, SelectionOperation
-from broker.queues.places import QueueLocator
-from broker.queues.set_aside.routes import DeclineLog, decline_command, plan_pause
-from broker.queues.task_list.routes import plan_scan
-from broker.sessions.checks import check_fields
-from broker.sessions.queries import client_of
-from broker.sessions.service import Host
+from broker.services.queues.fairness.routes import KeyPlanner
+from broker.services.queues.message_routes import (
+    MessageOperation,
+    MessagePlanner,
+    SelectionOperation,
+)
+from broker.services.queues.places import QueueLocator
+from broker.services.queues.set_aside.routes import DeclineLog, decline_command, plan_pause
+from broker.services.queues.task_list.routes import plan_scan
 from broker.wire import commands as c
 from broker.wire import plans
 from broker.wire import queues as wire

@@ -6,36 +6,36 @@ from collections.abc import Callable, Container, Iterator
 from typing import Any, get_args
 
 from broker import protocol as p
-from broker.metadata.records import QueueRecord
+from broker.core.metadata.records import QueueRecord
+from broker.core.sessions.combined_status import CountedQueue, Counts
+from broker.core.sessions.queries import WEIGHT_PER_ITERATION, QueryDispatcher
+from broker.core.sessions.service import Host, Service
+from broker.core.shard.applied_entry import AppliedEntry
+from broker.core.shard.shard import Shard
 from broker.protocol import MEMORY_SHARD
-from broker.queues.finalize.leader import FinalizationProposer
-from broker.queues.history.recorder import SAMPLES, HistoryRecorder
-from broker.queues.history.routes import HistoryRoutes
-from broker.queues.keys.keyed_queue import KeyedQueue
-from broker.queues.keys.routes import KeyPlanner
-from broker.queues.keys.views import largest_keys
-from broker.queues.limit_usage import failed_growth, near_limits
-from broker.queues.machine import QueueMachine
-from broker.queues.metrics import QueueCounts
-from broker.queues.pacing import DeliveryPacer
-from broker.queues.pages import joined_calls_set_aside
-from broker.queues.places import QueueLocator
-from broker.queues.publishing import PublishPlanner
-from broker.queues.queue import Queue
-from broker.queues.rates import Rates
-from broker.queues.reconciler import QueueReconciler
-from broker.queues.routes import QueueRoutes
-from broker.queues.set_aside.leader import PausedTaskFilter
-from broker.queues.set_aside.waits import LAST_DELIVERY
-from broker.queues.state_view import QueueStateView
-from broker.queues.transfers import MemoryTransfers, TransferRoutes, TransferSender
-from broker.queues.unresponsive import UnresponsiveConsumers
-from broker.queues.views import QueueViews
-from broker.sessions.combined_status import CountedQueue, Counts
-from broker.sessions.queries import WEIGHT_PER_ITERATION, QueryDispatcher
-from broker.sessions.service import Host, Service
-from broker.shard.applied_entry import AppliedEntry
-from broker.shard.shard import Shard
+from broker.services.queues.fairness.keyed_queue import KeyedQueue
+from broker.services.queues.fairness.routes import KeyPlanner
+from broker.services.queues.fairness.views import largest_keys
+from broker.services.queues.finalize.leader import FinalizationProposer
+from broker.services.queues.history.recorder import SAMPLES, HistoryRecorder
+from broker.services.queues.history.routes import HistoryRoutes
+from broker.services.queues.limit_usage import failed_growth, near_limits
+from broker.services.queues.machine import QueueMachine
+from broker.services.queues.metrics import QueueCounts
+from broker.services.queues.pacing import DeliveryPacer
+from broker.services.queues.pages import joined_calls_set_aside
+from broker.services.queues.places import QueueLocator
+from broker.services.queues.publishing import PublishPlanner
+from broker.services.queues.queue import Queue
+from broker.services.queues.rates import Rates
+from broker.services.queues.reconciler import QueueReconciler
+from broker.services.queues.routes import QueueRoutes
+from broker.services.queues.set_aside.leader import PausedTaskFilter
+from broker.services.queues.set_aside.waits import LAST_DELIVERY
+from broker.services.queues.state_view import QueueStateView
+from broker.services.queues.transfers import MemoryTransfers, TransferRoutes, TransferSender
+from broker.services.queues.unresponsive import UnresponsiveConsumers
+from broker.services.queues.views import QueueViews
 from broker.wire import commands as c
 from broker.wire import effects as fx
 from broker.wire.base import convert_struct

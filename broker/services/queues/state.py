@@ -7,26 +7,26 @@ from typing import Any
 
 import msgspec
 
-from broker.queues.checkpoint import QueueState, queue_state, restore_queue
-from broker.queues.consumers import (
+from broker.core.shard.contract import Context, MachineState
+from broker.core.shard.incremental_encoding import defer_binary
+from broker.core.structures.due_times import QueueTimers
+from broker.services.queues.checkpoint import QueueState, queue_state, restore_queue
+from broker.services.queues.consumers import (
     Subscription,
 )
-from broker.queues.finalize.pending import (
+from broker.services.queues.fairness.checkpoint import restore_scheduler
+from broker.services.queues.fairness.keyed_queue import KeyedQueue
+from broker.services.queues.finalize.pending import (
     ShardFinalizations,
     finalizations_state,
     restore_finalizations,
 )
-from broker.queues.keys.checkpoint import restore_scheduler
-from broker.queues.keys.keyed_queue import KeyedQueue
-from broker.queues.pending_transfers import PendingTransfers
-from broker.queues.queue import Queue
-from broker.queues.steps import StepIndex
-from broker.queues.task_keys import TaskKeyLog, restore_task_key_log
-from broker.queues.unique.calls import restore_unique_calls
-from broker.queues.unique.unique_queue import UniqueQueue
-from broker.shard.contract import Context, MachineState
-from broker.shard.pieces import defer_binary
-from broker.structures.due_times import QueueTimers
+from broker.services.queues.pending_transfers import PendingTransfers
+from broker.services.queues.queue import Queue
+from broker.services.queues.step_ids import StepIndex
+from broker.services.queues.task_keys import TaskKeyLog, restore_task_key_log
+from broker.services.queues.unique.calls import restore_unique_calls
+from broker.services.queues.unique.unique_queue import UniqueQueue
 from broker.wire.key_limits import NO_LIMITS
 from broker.wire.queues import ConsumersSuspend
 

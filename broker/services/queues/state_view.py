@@ -5,18 +5,24 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from itertools import chain, repeat
 
-from broker.queues.finalize.pending import PendingFinalizations
-from broker.queues.keys.demand import demand_of
-from broker.queues.keys.keyed_queue import KeyedQueue
-from broker.queues.keys.purge import preview_step
-from broker.queues.keys.scheduler import FairScheduler
-from broker.queues.pages import browse, describe_message, in_flight_count, oldest_ready_id, tally
-from broker.queues.queue import Queue
-from broker.queues.set_aside.waits import SetAsideTasks
-from broker.queues.state import ShardQueues
-from broker.queues.task_keys import TaskKeyLog
-from broker.queues.unique.unique_queue import UniqueQueue
-from broker.queues.waiting import WORKER_ID
+from broker.services.queues.fairness.demand import demand_of
+from broker.services.queues.fairness.keyed_queue import KeyedQueue
+from broker.services.queues.fairness.purge import preview_step
+from broker.services.queues.fairness.scheduler import FairScheduler
+from broker.services.queues.finalize.pending import PendingFinalizations
+from broker.services.queues.pages import (
+    browse,
+    describe_message,
+    in_flight_count,
+    oldest_ready_id,
+    tally,
+)
+from broker.services.queues.queue import Queue
+from broker.services.queues.set_aside.waits import SetAsideTasks
+from broker.services.queues.state import ShardQueues
+from broker.services.queues.task_keys import TaskKeyLog
+from broker.services.queues.unique.unique_queue import UniqueQueue
+from broker.services.queues.waiting import WORKER_ID
 from broker.wire import effects as fx
 from broker.wire.keys import PurgeQuestion, PurgeStep
 from broker.wire.queues import (

@@ -15,9 +15,9 @@ from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import Any, Final
 
-from broker.queues.queue_base import QueueBase
-from broker.shard.contract import Context
-from broker.shard.pieces import defer_list
+from broker.core.shard.contract import Context
+from broker.core.shard.incremental_encoding import defer_list
+from broker.services.queues.queue_base import QueueBase
 from broker.wire.base import MEMORY_SHARD
 from broker.wire.features import Release
 

@@ -6,7 +6,7 @@ import re
 from dataclasses import dataclass, field
 from uuid import UUID
 
-from broker.structures.sorted_ids import SortedPairs
+from broker.core.structures.sorted_ids import SortedPairs
 
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _LOW_BITS = (1 << 64) - 1

@@ -13,13 +13,13 @@ from collections.abc import Callable, Collection, Iterator
 from itertools import chain
 from weakref import WeakSet
 
-from broker.queues.task_key_index import TaskKeyIndex
-from broker.structures.sorted_ids import (
+from broker.core.structures.sorted_ids import (
     NUMBERS_PER_SLICE,
     pack_numbers,
     slice_numbers,
     unpack_numbers,
 )
+from broker.services.queues.task_key_index import TaskKeyIndex
 
 STEP = 4096  #: entries examined per call of `compact`
 _COMPACTION_MIN = 2 * STEP

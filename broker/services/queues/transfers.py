@@ -27,15 +27,15 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, TypeAlias
 
-from broker.cluster.cluster import Cluster
-from broker.metadata.topology import Topology
+from broker.core.cluster.cluster import Cluster
+from broker.core.metadata.topology import Topology
+from broker.core.sessions.topology_reads import TopologyReads
+from broker.core.shard.shard import Shard
 from broker.protocol import MEMORY_SHARD, headers_of
-from broker.queues.dead_letters import as_moved, dead_letter, is_cycling
-from broker.queues.machine import QueueMachine
-from broker.queues.metrics import QueueCounts
-from broker.queues.places import QueueLocator
-from broker.sessions.topology_reads import TopologyReads
-from broker.shard.shard import Shard
+from broker.services.queues.dead_letters import as_moved, dead_letter, is_cycling
+from broker.services.queues.machine import QueueMachine
+from broker.services.queues.metrics import QueueCounts
+from broker.services.queues.places import QueueLocator
 from broker.wire.commands import Enqueue, Transferred, encode
 from broker.wire.plans import Place
 from broker.wire.queues import Reason, Transfer

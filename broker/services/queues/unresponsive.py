@@ -8,9 +8,9 @@ worker must.
 from __future__ import annotations
 
 from broker import protocol as p
-from broker.queues.machine import QueueMachine
-from broker.sessions.service import Host
-from broker.shard.applied_entry import AppliedEntry
+from broker.core.sessions.service import Host
+from broker.core.shard.applied_entry import AppliedEntry
+from broker.services.queues.machine import QueueMachine
 from broker.wire import commands as c
 from broker.wire.features import Release
 from broker.wire.plans import TOPOLOGY

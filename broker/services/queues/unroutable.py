@@ -11,8 +11,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from broker import protocol as p
-from broker.metadata.records import QueueRecord
-from broker.queues.dead_letters import without_timing
+from broker.core.metadata.records import QueueRecord
+from broker.services.queues.dead_letters import without_timing
 from broker.wire import commands as c
 from broker.wire import plans
 from broker.wire.base import convert_struct

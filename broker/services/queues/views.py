@@ -13,25 +13,25 @@ from datetime import datetime
 from functools import partial
 from typing import Any, Final
 
-from broker.cluster.cluster import Cluster
-from broker.errors import Code
-from broker.protocol import Content, content_of, headers_of
-from broker.queues.dead_letters import MOVED
-from broker.queues.keys.views import keys_view
-from broker.queues.machine import QueueMachine
-from broker.queues.task_keys import INDEX_STEP, UNINDEXED_MAX
-from broker.queues.task_list.retry_index import RetryIndex
-from broker.queues.task_list.scan import TaskScan
-from broker.queues.timeline import timeline_of
-from broker.queues.waiting import WORKER_ID
-from broker.sessions.queries import (
+from broker.core.cluster.cluster import Cluster
+from broker.core.sessions.queries import (
     WEIGHT_PER_ITERATION,
     DeferredAnswer,
     QueryDispatcher,
     View,
     client_of,
 )
-from broker.shard.contract import Refusal
+from broker.core.shard.contract import Refusal
+from broker.errors import Code
+from broker.protocol import Content, content_of, headers_of
+from broker.services.queues.dead_letters import MOVED
+from broker.services.queues.fairness.views import keys_view
+from broker.services.queues.machine import QueueMachine
+from broker.services.queues.task_keys import INDEX_STEP, UNINDEXED_MAX
+from broker.services.queues.task_list.retry_index import RetryIndex
+from broker.services.queues.task_list.scan import TaskScan
+from broker.services.queues.timeline import timeline_of
+from broker.services.queues.waiting import WORKER_ID
 from broker.task_model.dead_letters import was_finalized
 from broker.task_model.headers import string_in
 from broker.wire import queues as wire

@@ -14,9 +14,9 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from broker.queues.consumers import COUNT_MAX
-from broker.queues.message_attributes import MessageAttributes, ParkedMessage
-from broker.queues.ready_ids import ReadyIds
+from broker.services.queues.consumers import COUNT_MAX
+from broker.services.queues.message_attributes import MessageAttributes, ParkedMessage
+from broker.services.queues.ready_ids import ReadyIds
 from broker.wire.queues import Reason
 from broker.wire.settings import PRIORITY_MAX
 

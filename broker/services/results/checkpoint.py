@@ -6,9 +6,9 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from broker.results.archive.blocks import Block
-from broker.results.records import KEY_BYTES, RECORD_BYTES
-from broker.shard.pieces import array_header, encode_binary_pieces
+from broker.core.shard.incremental_encoding import array_header, encode_binary_pieces
+from broker.services.results.archive.blocks import Block
+from broker.services.results.records import KEY_BYTES, RECORD_BYTES
 
 
 class ResultsState(msgspec.Struct, frozen=True, array_like=True):

@@ -23,8 +23,8 @@ from itertools import chain, islice
 
 import msgspec
 
-from broker.results.records import split
-from broker.structures.paged_dict import PagedDict
+from broker.core.structures.paged_dict import PagedDict
+from broker.services.results.records import split
 
 PART_BYTES = 15
 _INDEX_BYTES = 7

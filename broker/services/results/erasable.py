@@ -13,11 +13,11 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
-from broker.results.archive.pages import BlockReader
-from broker.results.machine import ResultMachine
-from broker.results.records import IS_NUMBER, KEY_BYTES, split
-from broker.results.routes import group_digest, key_digest
-from broker.shard.shard import Shard
+from broker.core.shard.shard import Shard
+from broker.services.results.archive.pages import BlockReader
+from broker.services.results.machine import ResultMachine
+from broker.services.results.records import IS_NUMBER, KEY_BYTES, split
+from broker.services.results.routes import group_digest, key_digest
 from broker.task_model.chord_keys import BODY, KEY_FIELD, OFFER, REPAIR
 from broker.wire import commands as c
 from broker.wire.erasure import RESULT_KEYS, ChordCopy, Erasable, ErasableQuestion, ErasableStep

@@ -28,12 +28,16 @@ from typing import Any, NamedTuple, TypeAlias, get_args
 
 import msgspec
 
+from broker.core.shard.contract import Apply, Context, Machine, MachineState, Refusal, SpaceOwner
+from broker.core.shard.incremental_encoding import Deferred, encode_array_pieces
+from broker.core.structures.entry_times import EntryTimes
+from broker.core.structures.sorted_ids import SortedIds, pack_numbers
 from broker.errors import Code
-from broker.results.archive.blocks import Block, Blocks
-from broker.results.archive.index import TABLE_BYTES
-from broker.results.checkpoint import decode_state, encode_state
-from broker.results.chords import Chord, ChordTable
-from broker.results.records import (
+from broker.services.results.archive.blocks import Block, Blocks
+from broker.services.results.archive.index import TABLE_BYTES
+from broker.services.results.checkpoint import decode_state, encode_state
+from broker.services.results.chords import Chord, ChordTable
+from broker.services.results.records import (
     COUNTER,
     ENDED,
     EVICTABLE,
@@ -51,10 +55,6 @@ from broker.results.records import (
     split,
     unpack,
 )
-from broker.shard.contract import Apply, Context, Machine, MachineState, Refusal, SpaceOwner
-from broker.shard.pieces import Deferred, encode_array_pieces
-from broker.structures.entry_times import EntryTimes
-from broker.structures.sorted_ids import SortedIds, pack_numbers
 from broker.wire import commands as c
 from broker.wire.base import Command
 from broker.wire.effects import Reply, ValueStored

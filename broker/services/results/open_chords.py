@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.results.erasable import named_keys
-from broker.results.machine import ResultMachine
-from broker.results.routes import OpenChordsQuestion, group_digest
-from broker.shard.shard import Shard
+from broker.core.shard.shard import Shard
+from broker.services.results.erasable import named_keys
+from broker.services.results.machine import ResultMachine
+from broker.services.results.routes import OpenChordsQuestion, group_digest
 from broker.wire.results import FoundChords
 
 STEP_CHORDS: Final = 2000

@@ -15,11 +15,11 @@ import msgspec
 
 from broker import protocol as p
 from broker.config import Config
+from broker.core.sessions.queries import FULL
 from broker.errors import Code
-from broker.results.chords import INDEX_MAX
-from broker.results.machine import NUMBER_MAX
-from broker.results.records import KEY_BYTES
-from broker.sessions.queries import FULL
+from broker.services.results.chords import INDEX_MAX
+from broker.services.results.machine import NUMBER_MAX
+from broker.services.results.records import KEY_BYTES
 from broker.wire import commands as c
 from broker.wire import plans
 from broker.wire.placement import shard_of

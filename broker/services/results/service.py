@@ -6,18 +6,18 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, get_args
 
-from broker.results import routes
-from broker.results.archive.archiver import Archiver
-from broker.results.erasable import find_erasable
-from broker.results.machine import Progress, ResultMachine
-from broker.results.open_chords import find_open_chords
-from broker.results.records import ENDED
-from broker.results.watchers import Watchers, WatchingSession
-from broker.sessions.queries import WEIGHT_PER_ITERATION, DeferredAnswer, QueryDispatcher, View
-from broker.sessions.service import Host, Service
-from broker.shard.applied_entry import AppliedEntry
-from broker.shard.contract import Refusal
-from broker.shard.shard import Shard
+from broker.core.sessions.queries import WEIGHT_PER_ITERATION, DeferredAnswer, QueryDispatcher, View
+from broker.core.sessions.service import Host, Service
+from broker.core.shard.applied_entry import AppliedEntry
+from broker.core.shard.contract import Refusal
+from broker.core.shard.shard import Shard
+from broker.services.results import routes
+from broker.services.results.archive.archiver import Archiver
+from broker.services.results.erasable import find_erasable
+from broker.services.results.machine import Progress, ResultMachine
+from broker.services.results.open_chords import find_open_chords
+from broker.services.results.records import ENDED
+from broker.services.results.watchers import Watchers, WatchingSession
 from broker.wire.commands import command_id
 from broker.wire.effects import SessionGone, ValueStored
 from broker.wire.erasure import FIND_RESULTS, ErasableQuestion, ErasableStep

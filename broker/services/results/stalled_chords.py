@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.cluster.cluster import Cluster
-from broker.results.erasable import named_keys
-from broker.results.machine import CompleteChord, ResultMachine
-from broker.results.open_chords import NAMED_BYTES
-from broker.results.routes import group_digest
-from broker.shard.shard import Shard
+from broker.core.cluster.cluster import Cluster
+from broker.core.shard.shard import Shard
+from broker.services.results.erasable import named_keys
+from broker.services.results.machine import CompleteChord, ResultMachine
+from broker.services.results.open_chords import NAMED_BYTES
+from broker.services.results.routes import group_digest
 from broker.task_model.chord_keys import CHORD_KEY
 from broker.wire.features import Release
 from broker.wire.status import StalledChords, excerpt

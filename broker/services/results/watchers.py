@@ -16,15 +16,15 @@ from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
-from broker.cluster.cluster import Cluster
-from broker.cluster.counters import NodeLimits
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.counters import NodeLimits
+from broker.core.sessions.sessions import LocalSessions
+from broker.core.shard.contract import Refusal
 from broker.errors import Code
 from broker.protocol import (
     Stored,
     encode_answer,
 )
-from broker.sessions.sessions import LocalSessions
-from broker.shard.contract import Refusal
 from broker.wire.commands import index_of
 
 DROPPED_PER_STEP: Final = 4000

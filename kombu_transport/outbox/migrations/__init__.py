@@ -1,0 +1,1 @@
+"""Django migrations for the outbox table."""

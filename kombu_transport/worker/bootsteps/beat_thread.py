@@ -12,7 +12,7 @@ from celery.utils.imports import load_extension_class_names, symbol_by_name
 
 from kombu_transport.runtime.thread_state import renewed_connections
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("kombu_transport.worker.beat_thread")  # its released name
 
 STOP_TIMEOUT_S: Final = 5.0
 RESTART_DELAY_S: Final = 10.0

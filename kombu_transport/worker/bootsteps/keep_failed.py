@@ -8,7 +8,7 @@ from celery import bootsteps
 
 from broker.errors import ConfigError
 from broker.wire.queues import FAILED_TASKS
-from kombu_transport.worker.request_hooks import extend_requests
+from kombu_transport.worker.execution.request_hooks import extend_requests
 
 
 class KeepFailedTasks(bootsteps.StartStopStep):

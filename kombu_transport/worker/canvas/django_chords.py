@@ -22,8 +22,8 @@ from celery.result import GroupResult, ResultSet
 from kombu_transport.publishing.chord_sends import IS_POLLED
 from kombu_transport.publishing.steps import Steps
 from kombu_transport.runtime.which_broker import is_raftmq_app
-from kombu_transport.worker.follow_ups import send_follow_up
-from kombu_transport.worker.workflows import CAN_RECOUNT
+from kombu_transport.worker.canvas.follow_ups import send_follow_up
+from kombu_transport.worker.outcome.unsent_steps import CAN_RECOUNT
 
 _IDS_PER_QUERY: Final = 500
 

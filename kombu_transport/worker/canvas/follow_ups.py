@@ -32,8 +32,9 @@ from kombu_transport.publishing.steps import Steps, current_steps, digest_of
 from kombu_transport.publishing.stream import BLOCK
 from kombu_transport.runtime.async_runs import CURRENT_RUN
 from kombu_transport.worker.cancellation import is_cancelled
-from kombu_transport.worker.late_runs import claiming_replacement, claiming_retry
-from kombu_transport.worker.outcome.calls import (
+from kombu_transport.worker.outcome.late_runs import claiming_replacement, claiming_retry
+from kombu_transport.worker.recording.retry_state import storing_state_first
+from kombu_transport.worker.step_keys import (
     ERRBACKS_CALLED,
     call_options,
     continuation_steps,
@@ -43,11 +44,10 @@ from kombu_transport.worker.outcome.calls import (
     retrying_once,
     successor_steps,
 )
-from kombu_transport.worker.retry_state import storing_state_first
 
 T = TypeVar("T")
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("kombu_transport.worker.follow_ups")  # its released name
 
 
 def retrying_until_sent(_: object, app: Any) -> Callable[..., Any]:

@@ -16,8 +16,12 @@ from typing import Any, Final
 import celery
 
 from kombu_transport.publishing.chord_sends import Overriding
-from kombu_transport.worker.outcome.calls import CALL_PROPERTY, body_steps
-from kombu_transport.worker.workflows import CAN_RECOUNT, MAY_WAIT_FOR_CHORD, ChordBlocked
+from kombu_transport.worker.outcome.unsent_steps import (
+    CAN_RECOUNT,
+    MAY_WAIT_FOR_CHORD,
+    ChordBlocked,
+)
+from kombu_transport.worker.step_keys import CALL_PROPERTY, body_steps
 
 RECOUNT_S: Final = 0.5
 _HAS_LEASES: Final = celery.VERSION[:2] >= (5, 7)

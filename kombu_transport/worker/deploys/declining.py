@@ -14,11 +14,11 @@ from broker.task_model.headers import listed_task_name
 from broker.task_model.mapped_tasks import mapped_calls, mapped_task_name
 from broker.wire.set_aside import WaitCause
 from kombu_transport.runtime.run_states import Event
+from kombu_transport.worker.deploys.signatures import call_check, overrides_call
+from kombu_transport.worker.deploys.trial_runs import start_trial
 from kombu_transport.worker.settlement import report
-from kombu_transport.worker.signatures import call_check, overrides_call
-from kombu_transport.worker.trial_runs import start_trial
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("kombu_transport.worker.declining")  # its released name
 
 WARNED_MAX: Final = 1000
 """Maximum number of task names for which a worker logs a warning. Others are logged at INFO."""

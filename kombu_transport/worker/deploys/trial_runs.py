@@ -18,7 +18,7 @@ from celery import signals
 from celery.app.trace import task_has_custom
 from celery.exceptions import Ignore
 
-from kombu_transport.worker.signatures import call_check, overrides_call
+from kombu_transport.worker.deploys.signatures import call_check, overrides_call
 
 ON_TRIAL: Final = "raftmq_on_trial"
 """The message property that marks such a call."""

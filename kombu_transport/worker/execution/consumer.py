@@ -22,28 +22,28 @@ from kombu_transport.internals import OUTCOME_CLAIMS, SAFE_DEPLOYS
 from kombu_transport.message import Message
 from kombu_transport.patching import Patch, install, missing_names
 from kombu_transport.publishing.argument_policy import task_policy
-from kombu_transport.worker.crash_limit import Admission, return_suspect
-from kombu_transport.worker.declining import (
+from kombu_transport.worker.deploys.declining import (
     IncompatibleCall,
     decline,
     explain_unregistered,
     seconds_until_expiry,
 )
-from kombu_transport.worker.late_runs import guard_tracers
-from kombu_transport.worker.lifecycle import Lifecycle
-from kombu_transport.worker.outcome.calls import detect_redrive
-from kombu_transport.worker.outcome.reasons import Reason, reason_for
-from kombu_transport.worker.report import report_running
-from kombu_transport.worker.request_hooks import (
+from kombu_transport.worker.deploys.signatures import code_version
+from kombu_transport.worker.execution.lifecycle import Lifecycle
+from kombu_transport.worker.execution.request_hooks import (
     extend_requests,
     observing_runs,
     request_to_finalize,
 )
+from kombu_transport.worker.execution.subscription import subscribe_when_ready
+from kombu_transport.worker.failures.crash_limit import Admission, return_suspect
+from kombu_transport.worker.finalizing.reasons import Reason, reason_for
+from kombu_transport.worker.monitoring.report import report_running
+from kombu_transport.worker.outcome.late_runs import guard_tracers
 from kombu_transport.worker.scoped_runs import scope_tracers
-from kombu_transport.worker.signatures import code_version
-from kombu_transport.worker.subscription import subscribe_when_ready
+from kombu_transport.worker.step_keys import detect_redrive
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("kombu_transport.worker.consumer")  # its released name
 
 
 def preparing_tasks(update_strategies: Callable[..., None], consumer: Any) -> Callable[..., None]:

@@ -11,10 +11,10 @@ from broker.wire.task_ends import EndState
 from kombu_transport.config.options import SAFE_TASK_WAIT_S, parse
 from kombu_transport.message import RunId
 from kombu_transport.runtime.safe_settings import uses_safe_defaults
-from kombu_transport.worker.crash_limit import CrashCounter
-from kombu_transport.worker.finalizer import Finalizer
+from kombu_transport.worker.failures.crash_limit import CrashCounter
+from kombu_transport.worker.finalizing.finalizer import Finalizer
+from kombu_transport.worker.monitoring.task_monitor import TaskMonitor
 from kombu_transport.worker.settlement import report
-from kombu_transport.worker.task_monitor import TaskMonitor
 
 RECENT_RUNS_MAX: Final = 10_000
 

@@ -32,32 +32,32 @@ from kombu_transport.publishing.argument_policy import redact_headers
 from kombu_transport.runtime.async_runs import terminate_run
 from kombu_transport.runtime.run_states import Event, Phase
 from kombu_transport.runtime.shutdown import is_handling_signal
-from kombu_transport.worker import runs
-from kombu_transport.worker.checkpoints import (
+from kombu_transport.worker.deploys.checkpoints import (
     is_resumable,
 )
-from kombu_transport.worker.coroutines import has_coroutine
-from kombu_transport.worker.dead_letters import (
+from kombu_transport.worker.deploys.declining import check_arguments
+from kombu_transport.worker.execution import runs
+from kombu_transport.worker.failures.dead_letters import (
     has_failed_permanently,
     keep,
     keeps_failed,
     requeues_on_timeout,
 )
-from kombu_transport.worker.declining import check_arguments
-from kombu_transport.worker.finalization import exception_info
-from kombu_transport.worker.outcome.calls import retrying_once
+from kombu_transport.worker.finalizing.callback_context import exception_info
+from kombu_transport.worker.finalizing.evidence import origin_of
+from kombu_transport.worker.finalizing.reasons import Reason
+from kombu_transport.worker.monitoring.coroutines import has_coroutine
 from kombu_transport.worker.outcome.claims import is_guarded
-from kombu_transport.worker.outcome.evidence import origin_of
 from kombu_transport.worker.outcome.facts import Origin
-from kombu_transport.worker.outcome.reasons import Reason
-from kombu_transport.worker.pending_results import is_stored
-from kombu_transport.worker.records import record_run, unwrap_error
-from kombu_transport.worker.retry_state import store_retry
+from kombu_transport.worker.outcome.unsent_steps import ChordBlocked, abilities_of, count_in_chord
+from kombu_transport.worker.recording.pending_results import is_stored
+from kombu_transport.worker.recording.records import record_run, unwrap_error
+from kombu_transport.worker.recording.retry_state import store_retry
 from kombu_transport.worker.revocations import adopt_revocation
 from kombu_transport.worker.settlement import report
-from kombu_transport.worker.workflows import ChordBlocked, abilities_of, count_in_chord
+from kombu_transport.worker.step_keys import retrying_once
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("kombu_transport.worker.request")  # its released name
 
 _REVOCATIONS: Final = {"expired": Reason.EXPIRED, "terminated": Reason.TERMINATED}
 """Finalization reasons, keyed by the string that Celery passes to `_announce_revoked`."""

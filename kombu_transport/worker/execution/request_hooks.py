@@ -17,14 +17,14 @@ from kombu_transport.errors import BrokerUnavailable
 from kombu_transport.internals import TRACKING
 from kombu_transport.runtime.run_states import Event
 from kombu_transport.turned_off import turn_off
-from kombu_transport.worker import runs
-from kombu_transport.worker.checkpoints import (
+from kombu_transport.worker.deploys.checkpoints import (
     enable_checkpoints,
     is_resumable,
     read_checkpoint,
 )
-from kombu_transport.worker.lifecycle import Lifecycle
-from kombu_transport.worker.request import TrackedRequest
+from kombu_transport.worker.execution import runs
+from kombu_transport.worker.execution.lifecycle import Lifecycle
+from kombu_transport.worker.execution.request import TrackedRequest
 from kombu_transport.worker.settlement import report
 
 _NO_BODY: Final[tuple[Any, ...]] = ((), {}, {})

@@ -31,51 +31,51 @@ from kombu_transport.message import FENCING_TOKEN
 from kombu_transport.runtime.run_states import Event, Phase, Settlement
 from kombu_transport.runtime.shutdown import is_shutting_down
 from kombu_transport.runtime.thread_state import renewed_connections
-from kombu_transport.worker.checkpoints import (
+from kombu_transport.worker.deploys.checkpoints import (
     Cause,
     Interrupted,
     discard_checkpoint,
 )
-from kombu_transport.worker.dead_letters import (
+from kombu_transport.worker.deploys.trial_runs import FailedTrial, record_failed_trial
+from kombu_transport.worker.execution.lifecycle import Lifecycle
+from kombu_transport.worker.failures.dead_letters import (
     has_failed_permanently,
     keep,
     keeps_failed,
     requeues_on_timeout,
     retries_on_worker_lost,
 )
-from kombu_transport.worker.fences import fence_run
-from kombu_transport.worker.finalization import exception_info, task_context
+from kombu_transport.worker.finalizing.callback_context import exception_info, task_context
+from kombu_transport.worker.finalizing.evidence import Evidence, facts_of
+from kombu_transport.worker.finalizing.reasons import Reason
 from kombu_transport.worker.hold import Hold
-from kombu_transport.worker.lifecycle import Lifecycle
 from kombu_transport.worker.outcome import claims, decision
 from kombu_transport.worker.outcome.claims import AlreadyDecided
-from kombu_transport.worker.outcome.evidence import Evidence, facts_of
 from kombu_transport.worker.outcome.facts import Cause as FinalCause
 from kombu_transport.worker.outcome.facts import Outcome
-from kombu_transport.worker.outcome.reasons import Reason
-from kombu_transport.worker.pending_results import (
+from kombu_transport.worker.outcome.unsent_steps import (
+    ChordBlocked,
+    abilities_of,
+    without_waiting_for_chords,
+)
+from kombu_transport.worker.recording.fences import fence_run
+from kombu_transport.worker.recording.pending_results import (
     SLOT_PROPERTY,
     WriteOutcome,
     is_stored,
     reserve_slot,
     when_done,
 )
-from kombu_transport.worker.records import (
+from kombu_transport.worker.recording.records import (
     is_expected,
     record_failure,
     record_run,
     unwrap_error,
 )
+from kombu_transport.worker.recording.shortened_chains import ShortenedRuntime
+from kombu_transport.worker.recording.stored_failures import record_stored_failure
 from kombu_transport.worker.revocations import is_revoked
 from kombu_transport.worker.settlement import report
-from kombu_transport.worker.shortened_chains import ShortenedRuntime
-from kombu_transport.worker.stored_failures import record_stored_failure
-from kombu_transport.worker.trial_runs import FailedTrial, record_failed_trial
-from kombu_transport.worker.workflows import (
-    ChordBlocked,
-    abilities_of,
-    without_waiting_for_chords,
-)
 
 logger = logging.getLogger(__name__)
 

@@ -12,7 +12,8 @@ A crash of the whole worker is counted for every task that was running. To spare
 task becomes a *suspect* after two crashes, and a worker runs only one suspect at a time.
 
 First deliveries are not counted, to keep them free of overhead, so a crash of the whole worker
-during the first run is missed. Health checks do count it; see `broker.tasks.crash_suspects`.
+during the first run is missed. Health checks do count it; see
+`broker.services.history.crash_suspects`.
 """
 
 from __future__ import annotations
@@ -32,11 +33,11 @@ from kombu_transport.errors import BrokerUnavailable
 from kombu_transport.message import Message
 from kombu_transport.publishing.argument_policy import redact_headers
 from kombu_transport.runtime.run_states import Event
-from kombu_transport.worker.checkpoints import is_resumable, read_checkpoint
-from kombu_transport.worker.run_privacy import arguments_of
+from kombu_transport.worker.deploys.checkpoints import is_resumable, read_checkpoint
+from kombu_transport.worker.recording.run_privacy import arguments_of
 from kombu_transport.worker.settlement import report
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("kombu_transport.worker.crash_limit")  # its released name
 
 KEY_PREFIX: Final = "raftmq-crashes-"
 KEEP_S: Final = 7 * 86_400

@@ -26,9 +26,9 @@ from kombu_transport.message import FENCING_TOKEN, Message
 from kombu_transport.patching import missing_names
 from kombu_transport.publishing.sending import Sending
 from kombu_transport.runtime.client import borrow_producer
-from kombu_transport.worker.follow_ups import send_follow_up
+from kombu_transport.worker.canvas.follow_ups import send_follow_up
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("kombu_transport.worker.dead_letters")  # its released name
 
 NOT_KEPT = frozenset({"compression", FENCING_TOKEN, DEDUPLICATION_WINDOW})
 """Headers that apply only to the received message and are not copied to the dead letter."""

@@ -22,11 +22,11 @@ from broker.wire.task_ends import EndState
 from kombu_transport.message import Message
 from kombu_transport.publishing.broker_requests import is_live, live_messages
 from kombu_transport.reconnection import waiting_until_stopping
-from kombu_transport.worker.dead_letters import drops_on_failure, retries_on_worker_lost
-from kombu_transport.worker.django_chords import reading_primary
-from kombu_transport.worker.finalization import exception_info
+from kombu_transport.worker.canvas.django_chords import reading_primary
+from kombu_transport.worker.failures.dead_letters import drops_on_failure, retries_on_worker_lost
+from kombu_transport.worker.finalizing.callback_context import exception_info
+from kombu_transport.worker.monitoring.report import active_requests, reports_run
 from kombu_transport.worker.outcome import claims
-from kombu_transport.worker.outcome.calls import REDRIVEN_PROPERTY
 from kombu_transport.worker.outcome.decision import Decision, T
 from kombu_transport.worker.outcome.facts import (
     Cause,
@@ -38,12 +38,12 @@ from kombu_transport.worker.outcome.facts import (
     Signal,
     Stored,
 )
-from kombu_transport.worker.records import outcome_of_result
-from kombu_transport.worker.report import active_requests, reports_run
+from kombu_transport.worker.outcome.unsent_steps import abilities_of, needs_value
+from kombu_transport.worker.recording.records import outcome_of_result
 from kombu_transport.worker.settlement import adopt_redelivery
-from kombu_transport.worker.workflows import abilities_of, needs_value
+from kombu_transport.worker.step_keys import REDRIVEN_PROPERTY
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("kombu_transport.worker.evidence")  # its released name
 
 MERGES_MAX: Final = 100
 """Maximum number of successive merges that are followed. Beyond it, the call is revoked."""

@@ -17,12 +17,12 @@ from celery import states
 from broker.task_model.original_task import ORIGINAL
 from broker.task_model.status import RUN_FIELD, SLACK_MS, result_time_ms
 from kombu_transport.message import RUN_PROPERTY
-from kombu_transport.worker.dead_letters import requeues_on_timeout
-from kombu_transport.worker.extended_results import omitting_unserializable_arguments
-from kombu_transport.worker.original_results import store_for_original
-from kombu_transport.worker.outcome.calls import BEGAN, REDRIVEN_PROPERTY, has_message
-from kombu_transport.worker.stored_failures import note_stored_state
-from kombu_transport.worker.workflows import abilities_of
+from kombu_transport.worker.failures.dead_letters import requeues_on_timeout
+from kombu_transport.worker.finalizing.original_results import store_for_original
+from kombu_transport.worker.outcome.unsent_steps import abilities_of
+from kombu_transport.worker.recording.extended_results import omitting_unserializable_arguments
+from kombu_transport.worker.recording.stored_failures import note_stored_state
+from kombu_transport.worker.step_keys import BEGAN, REDRIVEN_PROPERTY, has_message
 
 _HAS_STORED: Final = "raftmq_has_stored"  #: the run itself has stored a final state
 

@@ -26,14 +26,14 @@ from broker.wire.queues import REMOVED, removal_reason
 from broker.wire.task_ends import EndState
 from kombu_transport.runtime.run_states import Event
 from kombu_transport.runtime.thread_state import as_current_task
-from kombu_transport.worker.checkpoints import discard_checkpoint
 from kombu_transport.worker.delayed_calls import DelayedCalls
-from kombu_transport.worker.fences import fence_run
-from kombu_transport.worker.finalization import task_context
-from kombu_transport.worker.late_runs import is_interruption
-from kombu_transport.worker.offloading import Offloader
+from kombu_transport.worker.deploys.checkpoints import discard_checkpoint
+from kombu_transport.worker.finalizing.callback_context import task_context
+from kombu_transport.worker.finalizing.evidence import Evidence, facts_of
+from kombu_transport.worker.finalizing.offloading import Offloader
+from kombu_transport.worker.finalizing.plans import Execution, is_hopeless, logging_errors
+from kombu_transport.worker.finalizing.reasons import Reason
 from kombu_transport.worker.outcome import decision
-from kombu_transport.worker.outcome.evidence import Evidence, facts_of
 from kombu_transport.worker.outcome.facts import (
     Abilities,
     Cause,
@@ -43,17 +43,17 @@ from kombu_transport.worker.outcome.facts import (
     Settle,
     Step,
 )
-from kombu_transport.worker.outcome.plans import Execution, is_hopeless, logging_errors
-from kombu_transport.worker.outcome.reasons import Reason
-from kombu_transport.worker.settlement import report
-from kombu_transport.worker.workflows import (
+from kombu_transport.worker.outcome.late_runs import is_interruption
+from kombu_transport.worker.outcome.unsent_steps import (
     ChordBlocked,
     has_many_followers,
     leaving_chords_open,
     without_waiting_for_chords,
 )
+from kombu_transport.worker.recording.fences import fence_run
+from kombu_transport.worker.settlement import report
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("kombu_transport.worker.finalizer")  # its released name
 
 RETRY_DELAYS_S: Final = (0.1, 1.0, 5.0)
 """Retry delays in seconds. The last value is used for all further attempts."""

@@ -17,15 +17,15 @@ from broker.wire.task_ends import EndState
 from kombu_transport.errors import is_access_refused, is_permanent
 from kombu_transport.message import HAS_RETURNED
 from kombu_transport.publishing.steps import Steps
-from kombu_transport.worker.dead_letters import keep, keeps_failed, publish_dead_letter
-from kombu_transport.worker.finalization import exception_info
-from kombu_transport.worker.follow_ups import send_follow_up, send_successors
+from kombu_transport.worker.canvas.follow_ups import send_follow_up, send_successors
+from kombu_transport.worker.failures.dead_letters import keep, keeps_failed, publish_dead_letter
+from kombu_transport.worker.finalizing.callback_context import exception_info
+from kombu_transport.worker.finalizing.reasons import Reason
 from kombu_transport.worker.outcome import claims
-from kombu_transport.worker.outcome.calls import message_key
 from kombu_transport.worker.outcome.facts import Claim, DeadLetter, Plan, Signal, Step
-from kombu_transport.worker.outcome.reasons import Reason
-from kombu_transport.worker.records import record_run
-from kombu_transport.worker.workflows import count_in_chord, finish_failing
+from kombu_transport.worker.outcome.unsent_steps import count_in_chord, finish_failing
+from kombu_transport.worker.recording.records import record_run
+from kombu_transport.worker.step_keys import message_key
 
 logger = logging.getLogger("kombu_transport.worker.finalizer")  # its released name
 

@@ -27,11 +27,11 @@ from broker.wire.task_ends import sanitize_name
 from kombu_transport.internals import RESIZING
 from kombu_transport.patching import missing_names
 from kombu_transport.runtime.shutdown import is_stopping, note_stop_signal
-from kombu_transport.worker.details import resident_bytes, software_versions
-from kombu_transport.worker.report import REPORTED_CHILDREN_MAX, pool_size, worker_info
-from kombu_transport.worker.stacks import pause
+from kombu_transport.worker.monitoring.details import resident_bytes, software_versions
+from kombu_transport.worker.monitoring.report import REPORTED_CHILDREN_MAX, pool_size, worker_info
+from kombu_transport.worker.monitoring.stacks import pause
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("kombu_transport.worker.remote_control")  # its released name
 
 APPLY_S: Final = 3.0
 """Time after which a change is reported as pending. An idle green worker wakes every 2 s."""

@@ -33,7 +33,7 @@ from kombu_transport.worker.degradation import check_features
 if TYPE_CHECKING:
     from broker.client import Client
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("kombu_transport.worker.report")  # its released name
 
 INTERVAL_S = 5.0
 """Default number of seconds between reports."""

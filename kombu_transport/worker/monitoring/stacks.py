@@ -32,8 +32,8 @@ from broker.system.native_threads import lock, start_thread, thread_ids
 from broker.wire.redaction import redact
 from broker.wire.running_tasks import FRAMES_MAX, TEXT_MAX, Frame
 from kombu_transport.runtime.shared_memory import WorkerMemory
-from kombu_transport.worker.coroutines import STEP_CODE, with_coroutine
-from kombu_transport.worker.late_runs import guard_tracers
+from kombu_transport.worker.monitoring.coroutines import STEP_CODE, with_coroutine
+from kombu_transport.worker.outcome.late_runs import guard_tracers
 
 POLL_S: Final = 0.5
 """Interval at which a pool process checks for a request."""

@@ -41,20 +41,25 @@ from broker.wire.task_ends import PROGRESS_KEY, sanitize_name
 from kombu_transport.runtime import shared_memory
 from kombu_transport.runtime.run_states import Event
 from kombu_transport.worker.cancellation import mark_revoked
-from kombu_transport.worker.checkpoints import is_resumable
-from kombu_transport.worker.coroutines import has_coroutine, is_stuck
-from kombu_transport.worker.hang_limits import Usual, checkpoint_due_s, read_usual, time_limit_of
-from kombu_transport.worker.remote_control import RemoteControl
-from kombu_transport.worker.report import (
+from kombu_transport.worker.deploys.checkpoints import is_resumable
+from kombu_transport.worker.monitoring.coroutines import has_coroutine, is_stuck
+from kombu_transport.worker.monitoring.hang_limits import (
+    Usual,
+    checkpoint_due_s,
+    read_usual,
+    time_limit_of,
+)
+from kombu_transport.worker.monitoring.remote_control import RemoteControl
+from kombu_transport.worker.monitoring.report import (
     INTERVAL_S,
     REPORTED_TASKS_MAX,
     active_requests,
     worker_info,
 )
+from kombu_transport.worker.monitoring.stacks import pause, stack_in_pool_process, stack_in_worker
 from kombu_transport.worker.settlement import report
-from kombu_transport.worker.stacks import pause, stack_in_pool_process, stack_in_worker
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("kombu_transport.worker.task_monitor")  # its released name
 
 QUERY_S: Final = 3.0
 STOP_S: Final = 3.0

@@ -1,11 +1,10 @@
-"""Decides which outcome a run has had, if its worker or process could not report it.
+"""Decides which outcome counts if a run has crashed, was cut off or ran beside its redelivery.
 
-    facts       the vocabulary: what is known, what can be read, and the steps of a plan
-    decision    the pure functions that turn facts into a plan
-    evidence    gathers the facts, and carries out the reads
-    reasons     the outcome that a task gets if it has no other
-    claims      the compare-and-set with which one of two concurrent runs wins
-    calls       the keys of the step IDs, which make it safe to carry out a plan again
+Start with `decision.py`, the pure rule. `worker.finalizing` carries out its plans.
 
-`worker.finalizer` carries out the plan.
+    facts              the vocabulary: what is known, what can be read, and the steps of a plan
+    claims             the compare-and-set with which one of two concurrent runs wins
+    late_runs          makes each run claim its outcome, and stops the run that has lost
+    unsent_steps       fails the later steps of a workflow, which a failure keeps from being sent
+    unstarted_bodies   fails a run that returned a coroutine or generator without running it
 """

@@ -31,9 +31,9 @@ from broker.wire.results import PutResult
 from broker.wire.task_ends import EndState
 from kombu_transport.message import FENCING_TOKEN
 from kombu_transport.publishing.steps import current_steps
-from kombu_transport.worker.outcome.calls import has_message, message_key
 from kombu_transport.worker.outcome.facts import Claim
-from kombu_transport.worker.workflows import has_errbacks
+from kombu_transport.worker.outcome.unsent_steps import has_errbacks
+from kombu_transport.worker.step_keys import has_message, message_key
 
 logger = logging.getLogger("kombu_transport.worker.outcome_claims")  # its released name
 

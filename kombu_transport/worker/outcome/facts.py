@@ -12,7 +12,7 @@ from broker.wire.task_ends import EndState
 
 
 class Abilities(NamedTuple):
-    """What a result backend can do. See `workflows.abilities_of`."""
+    """What a result backend can do. See `unsent_steps.abilities_of`."""
 
     is_readable: bool = True  #: with `rpc://`, only the caller can read a result
     can_recount: bool = False  #: a chord's part may be reported twice

@@ -33,19 +33,23 @@ from kombu_transport.runtime.progress import confirm_progress
 from kombu_transport.runtime.thread_parents import HAS_ENDED
 from kombu_transport.runtime.thread_state import as_current_task
 from kombu_transport.worker.degradation import note_unguarded_tracer
-from kombu_transport.worker.ignored_results import is_result_ignored
+from kombu_transport.worker.deploys.trial_runs import ON_TRIAL, run_trial
 from kombu_transport.worker.outcome import claims
-from kombu_transport.worker.outcome.calls import BEGAN, key_in_call, successor_steps
 from kombu_transport.worker.outcome.decision import Verdict, judge
 from kombu_transport.worker.outcome.facts import Claim
-from kombu_transport.worker.retry_state import has_retries_left
-from kombu_transport.worker.shortened_chains import STEPS_LEFT, marking_shortened_chain
-from kombu_transport.worker.stored_failures import STORED_FAILURE, attach_stored_failure
-from kombu_transport.worker.trial_runs import ON_TRIAL, run_trial
-from kombu_transport.worker.unstarted_bodies import require_started
-from kombu_transport.worker.workflows import abilities_of, failing_rest_of_chain, needs_value
+from kombu_transport.worker.outcome.unsent_steps import (
+    abilities_of,
+    failing_rest_of_chain,
+    needs_value,
+)
+from kombu_transport.worker.outcome.unstarted_bodies import require_started
+from kombu_transport.worker.recording.ignored_results import is_result_ignored
+from kombu_transport.worker.recording.retry_state import has_retries_left
+from kombu_transport.worker.recording.shortened_chains import STEPS_LEFT, marking_shortened_chain
+from kombu_transport.worker.recording.stored_failures import STORED_FAILURE, attach_stored_failure
+from kombu_transport.worker.step_keys import BEGAN, key_in_call, successor_steps
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("kombu_transport.worker.late_runs")  # its released name
 
 FINISHED_LATE: Final = (
     "The task finished late, after its errbacks had run, so its workflow was not continued. "

@@ -31,10 +31,10 @@ from broker.wire.redaction import redact, without_part_error
 from broker.wire.task_ends import CHORD_ERROR, MESSAGE_MAX, EndState, truncate_text
 from kombu_transport.runtime.client import borrow_client
 from kombu_transport.runtime.which_broker import is_raftmq_app
-from kombu_transport.worker.expected_errors import is_expected_chord_error
 from kombu_transport.worker.outcome.facts import Abilities
+from kombu_transport.worker.recording.expected_errors import is_expected_chord_error
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("kombu_transport.worker.workflows")  # its released name
 
 RECORD_TIMEOUT_S: Final = 5.0
 FEW_FOLLOWERS: Final = 50

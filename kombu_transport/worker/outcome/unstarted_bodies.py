@@ -12,8 +12,8 @@ from typing import Any, Final
 from celery import Task
 
 from kombu_transport.runtime.async_runs import is_async
-from kombu_transport.worker.ignored_results import is_result_ignored
-from kombu_transport.worker.workflows import needs_value
+from kombu_transport.worker.outcome.unsent_steps import needs_value
+from kombu_transport.worker.recording.ignored_results import is_result_ignored
 
 _LAZY: Final = frozenset({CoroutineType, AsyncGeneratorType, GeneratorType})
 

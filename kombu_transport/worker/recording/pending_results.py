@@ -24,7 +24,7 @@ from kombu_transport.runtime import shared_memory
 from kombu_transport.runtime.shared_memory import RESULT_SLOTS
 from kombu_transport.worker.delayed_calls import DelayedCalls
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("kombu_transport.worker.pending_results")  # its released name
 
 SLOT_PROPERTY: Final = "raftmq_result_slot"
 """The message property that passes a run's slot to the pool process."""

@@ -36,11 +36,15 @@ from broker.wire.task_ends import (
     truncate_text,
 )
 from kombu_transport.publishing.secret_values import mask_values
-from kombu_transport.worker.expected_errors import declares
-from kombu_transport.worker.run_privacy import carries_unkept_call, frames_only, secrets_of
-from kombu_transport.worker.shortened_chains import ShortenedRuntime
+from kombu_transport.worker.recording.expected_errors import declares
+from kombu_transport.worker.recording.run_privacy import (
+    carries_unkept_call,
+    frames_only,
+    secrets_of,
+)
+from kombu_transport.worker.recording.shortened_chains import ShortenedRuntime
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("kombu_transport.worker.records")  # its released name
 
 _STATES: tuple[tuple[Any, EndState], ...] = (
     (Retry, EndState.RETRY),

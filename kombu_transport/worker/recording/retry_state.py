@@ -20,9 +20,9 @@ from celery.exceptions import Retry
 
 from broker.system.signatures import read_signature
 from kombu_transport.runtime.thread_state import django_connections
-from kombu_transport.worker.ignored_results import is_result_ignored
+from kombu_transport.worker.recording.ignored_results import is_result_ignored
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("kombu_transport.worker.retry_state")  # its released name
 
 _BACKEND_PACKAGES: Final = ("celery.backends.", "django_celery_results.")
 _ABSTRACT_BACKENDS: Final = ("celery.backends.base", "celery.backends.asynchronous")

@@ -15,7 +15,7 @@ from celery.exceptions import Ignore
 from celery.utils.saferepr import saferepr
 
 from broker.wire.task_ends import REPLACED_TEXT, EndState
-from kombu_transport.worker.records import record_run, unwrap_error
+from kombu_transport.worker.recording.records import record_run, unwrap_error
 
 STORED_FAILURE: Final = "raftmq_stored_failure"
 """An attribute of the request, with the stored value, and of `Ignore`, with its description."""

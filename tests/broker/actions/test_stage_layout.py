@@ -7,12 +7,12 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.actions.tasks.model.graph import REPLACED_TEXT, Graph
 from broker.actions.tasks.stages import layout
 from broker.actions.tasks.stages.as_text import stages_text
 from broker.actions.tasks.stages.tree import TREE_ROWS_MAX
 from broker.actions.tasks.stages.views import WorkflowStages
 from broker.actions.tasks.timeline.traces import trace_of_row
+from broker.actions.tasks.workflow_model.graph import REPLACED_TEXT, Graph
 from broker.wire.task_ends import EndState, Follower, TaskEnd
 from broker.wire.tasks import EndedTask
 

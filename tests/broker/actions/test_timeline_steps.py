@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.actions.tasks.model.steps import DEPTH_MAX, Layout
+from broker.actions.tasks.workflow_model.steps import DEPTH_MAX, Layout
 
 FIELDS = ("chain", "chord", "options", "kwargs", "tasks", "header", "body", "subtask_type", "task")
 VALUES = st.recursive(

@@ -5,10 +5,10 @@ from __future__ import annotations
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from broker.actions.tasks.model.graph import Graph
-from broker.actions.tasks.model.verdict import Verdict, evident_failure
 from broker.actions.tasks.timeline.traces import trace_of_row
 from broker.actions.tasks.timeline.views import GROUP, UNLOCK
+from broker.actions.tasks.workflow_model.graph import Graph
+from broker.actions.tasks.workflow_model.verdict import Verdict, evident_failure
 from broker.wire.task_ends import CHORD_ERROR, REPLACED_TEXT, EndState, Follower, TaskEnd
 from broker.wire.tasks import EndedTask
 

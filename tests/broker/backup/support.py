@@ -12,13 +12,13 @@ from broker.backup.create import create_backup
 from broker.backup.file_format import Backup
 from broker.backup.restore import write_shards
 from broker.backup.restored_state import pause_cluster, rebuild_cluster
-from broker.cluster.backup import BackupAnswer, BackupRequest, BackupTicket
 from broker.config import Config
-from broker.shard.contract import Refusal
-from broker.shard.opening import voters
+from broker.core.cluster.backup import BackupAnswer, BackupRequest, BackupTicket
+from broker.core.shard.contract import Refusal
+from broker.core.shard.opening import voters
 from raftlog.memory_store import MemoryStore
 from tests.broker.lock_cluster import LockClient, LockCluster
-from tests.broker.tasks.task_cluster import TaskCluster
+from tests.broker.services.history.task_cluster import TaskCluster
 
 SHARDS = 4
 

@@ -17,7 +17,7 @@ from broker import protocol as p
 from broker.backup.create import create_backup, verify_backup
 from broker.backup.file_format import Backup, BackupHeader, BackupWriter, CorruptBackup
 from broker.cli.commands.restore import restore
-from broker.cluster.backup import (
+from broker.core.cluster.backup import (
     BackupAnswer,
     BackupPart,
     BackupProgress,
@@ -27,8 +27,8 @@ from broker.cluster.backup import (
     EntriesPart,
     ShardReader,
 )
+from broker.core.shard import checkpoints
 from broker.errors import ConfigError
-from broker.shard import checkpoints
 from broker.wire.peers import TransferAnswers
 from broker.wire.placement import shard_of
 from raftlog.messages import Entry

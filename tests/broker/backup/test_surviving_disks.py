@@ -7,8 +7,8 @@ from pathlib import Path
 from broker import protocol as p
 from broker.backup.surviving_disks import Disk, Survivors, find_replicas
 from broker.cli.node.recover import save
-from broker.cluster.members.identity import founding_identity
 from broker.config import Config
+from broker.core.cluster.members.identity import founding_identity
 from broker.server.recovery.messages import NodeReport, ReplicaReport
 from broker.wire.placement import shard_of
 from raftlog.messages import Membership

@@ -8,14 +8,14 @@ import msgspec
 import pytest
 
 from broker.actions.nodes_as_text import describe, moves_text, spread_text
-from broker.cluster.members.identity import (
+from broker.config import Config, Peer, join_address, parse_addresses, split_address
+from broker.core.cluster.members.identity import (
     ClusterIdentity,
     decode_identity,
     encode_identity,
     founding_identity,
 )
-from broker.cluster.members.own_request import config_from_identity
-from broker.config import Config, Peer, join_address, parse_addresses, split_address
+from broker.core.cluster.members.own_request import config_from_identity
 from broker.errors import ConfigError
 from broker.wire.status import ClusterStatus, MemberStatus, ShardMove
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from broker.cli.commands.doctor import DoctorReport, describe, pairs_of
-from broker.findings import DoctorMeasurements, NodePair, run_health_checks
+from broker.health import DoctorMeasurements, NodePair, run_health_checks
 from broker.wire.status import NodeStatus, PeerStatus
-from tests.broker.findings.samples import HEALTHY
+from tests.broker.health.samples import HEALTHY
 from tests.broker.three_nodes import ThreeNodes
 
 

@@ -13,7 +13,7 @@ from click.testing import CliRunner
 from broker.cli.early_options import move_options
 from broker.cli.root import _IN_RABBITMQ, cli, main
 
-NOT_LOADED = ("broker.server", "broker.shard", "broker.client", "prometheus_client", "celery")
+NOT_LOADED = ("broker.server", "broker.core.shard", "broker.client", "prometheus_client", "celery")
 GROUPS = [name for name, command in cli.commands.items() if hasattr(command, "commands")]
 
 

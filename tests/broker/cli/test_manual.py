@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from broker.cli.commands.manual import files, manual
 from broker.cli.moved_pages import MOVED
-from broker.findings import ALERTS
+from broker.health import ALERTS
 
 
 def shown(*words: str) -> str:

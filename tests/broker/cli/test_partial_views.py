@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from broker.cli.commands import status, top
 from broker.http.overview import OverviewView, Sums
 from broker.wire.status import Signs
-from tests.broker.findings.samples import HEALTHY
+from tests.broker.health.samples import HEALTHY
 
 
 @pytest.mark.parametrize(

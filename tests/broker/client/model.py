@@ -19,6 +19,8 @@ from broker.client.core import ClientCore
 from broker.client.queues.deliveries import Consumer, Delivery
 from broker.client.queues.prefetch import ChannelWindow
 from broker.client.session.calls import Call
+from broker.core.shard.limits import Limits
+from broker.core.shard.machine import ShardMachine
 from broker.protocol import (
     AnyAnswer,
     AnyOperation,
@@ -43,10 +45,8 @@ from broker.protocol import (
     join_answers,
 )
 from broker.protocol import Delivery as DeliveryAnswer
-from broker.queues.machine import QueueMachine
 from broker.server.services import MACHINES
-from broker.shard.limits import Limits
-from broker.shard.machine import ShardMachine
+from broker.services.queues.machine import QueueMachine
 from broker.wire import commands as cmd
 from broker.wire import effects as fx
 from broker.wire.commands import QueueFlag, command_id

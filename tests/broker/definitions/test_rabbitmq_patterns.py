@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from broker.core.metadata.pattern import Pattern
 from broker.definitions.rabbitmq_patterns import translate_pattern
-from broker.metadata.pattern import Pattern
 
 NAMES = st.text("amq.x-^]\\", min_size=1, max_size=6)
 

@@ -7,12 +7,12 @@ import json
 import pytest
 
 from broker.config import Config
-from broker.findings.announcements import EVENTS_MAX, MINUTE, OPEN_PER_CHECK_MAX, WarningTracker
-from broker.findings.observations import RULES_BY_NAME, observe
-from broker.findings.webhook_message import encode_message
-from broker.metadata.machine import MetadataMachine
+from broker.core.metadata.machine import MetadataMachine
+from broker.core.shard.opening import new_machine
+from broker.health.announcements import EVENTS_MAX, MINUTE, OPEN_PER_CHECK_MAX, WarningTracker
+from broker.health.observations import RULES_BY_NAME, observe
+from broker.health.webhook_message import encode_message
 from broker.server.services import MACHINES
-from broker.shard.opening import new_machine
 from broker.wire import webhooks as wire
 from broker.wire.keys import KeyCount
 from broker.wire.status import NodeStatus, PeerStatus, QueueStatus, ShardTasks, Signs, TaskStatus

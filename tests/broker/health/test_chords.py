@@ -6,9 +6,9 @@ import json
 import pytest
 
 from broker import protocol as p
-from broker.findings import run_health_checks
-from broker.results import stalled_chords
-from broker.results.chords import ChordTable
+from broker.health import run_health_checks
+from broker.services.results import stalled_chords
+from broker.services.results.chords import ChordTable
 from broker.task_model.chord_keys import CHORD_KEY, KEY_FIELD
 from broker.wire.features import Release
 from tests.broker.three_nodes import CLIENT, NODES, ThreeNodes, hello

@@ -3,7 +3,7 @@
 import pytest
 
 from broker.actions.nodes import RemoveNode, SetReplicas
-from broker.findings import DoctorMeasurements, Severity, run_health_checks
+from broker.health import DoctorMeasurements, Severity, run_health_checks
 from broker.wire.status import encode_cluster, encode_status
 from tests.broker.three_nodes import ThreeNodes
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from broker.findings import ALERTS, DoctorMeasurements, NodePair, Severity, run_health_checks
+from broker.health import ALERTS, DoctorMeasurements, NodePair, Severity, run_health_checks
 from broker.server.file_limit import file_limit_warning
 from broker.wire.keys import KeyCount
 from broker.wire.pressure import Gauge
@@ -21,7 +21,7 @@ from broker.wire.status import (
     Signs,
     percent_text,
 )
-from tests.broker.findings.samples import HEALTHY, QUEUE, SESSION, SHARD
+from tests.broker.health.samples import HEALTHY, QUEUE, SESSION, SHARD
 
 LOW_MEMORY = Gauge(resource="memory", capacity=1 << 30, free=300 << 20, reserve=1, level=1)
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from broker.findings import run_health_checks
-from broker.findings.hung_tasks import WARNINGS_MAX
-from broker.findings.observations import observe
+from broker.health import run_health_checks
+from broker.health.hung_tasks import WARNINGS_MAX
+from broker.health.observations import observe
 from broker.wire.status import NodeStatus, SessionStatus
 from broker.wire.webhooks import WarningKey
 

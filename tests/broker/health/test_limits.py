@@ -11,15 +11,15 @@ import pytest
 from msgspec.structs import replace
 
 from broker import protocol as p
-from broker.cache import schedule_usage
+from broker.core.sessions.combined_status import Counts, NodeReport
 from broker.errors import Refused
-from broker.findings import Finding, run_health_checks
-from broker.findings.observations import observe
-from broker.queues import limit_usage
-from broker.queues.unique import unique_queue
+from broker.health import Finding, run_health_checks
+from broker.health.observations import observe
 from broker.server import limit_usage as shard_usage
-from broker.sessions.combined_status import Counts, NodeReport
-from broker.tasks.eraser import Eraser
+from broker.services.cache import schedule_usage
+from broker.services.history.eraser import Eraser
+from broker.services.queues import limit_usage
+from broker.services.queues.unique import unique_queue
 from broker.wire.cache import ENTRIES_CACHE
 from broker.wire.limit_usage import LimitUsage
 from broker.wire.locks import Mode
@@ -27,8 +27,8 @@ from broker.wire.mutes import Mute
 from broker.wire.status import Signs
 from broker.wire.tasks import DAY_MS
 from broker.wire.unique import UNIQUE
-from tests.broker.findings.samples import HEALTHY, QUEUE
-from tests.broker.tasks.task_cluster import TaskCluster
+from tests.broker.health.samples import HEALTHY, QUEUE
+from tests.broker.services.history.task_cluster import TaskCluster
 from tests.broker.three_nodes import ThreeNodes, hello
 
 

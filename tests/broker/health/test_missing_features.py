@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from broker.findings import run_health_checks
-from broker.findings.missing_features import FEATURES_MAX
-from broker.findings.observations import observe
-from broker.tasks.metrics import task_families
+from broker.health import run_health_checks
+from broker.health.missing_features import FEATURES_MAX
+from broker.health.observations import observe
+from broker.services.history.metrics import task_families
 from broker.wire.mutes import Mute
 from broker.wire.status import NodeStatus, SessionStatus
 from broker.wire.webhooks import WarningKey

@@ -5,18 +5,18 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from broker.findings import DoctorMeasurements, report_mutes, run_health_checks
-from broker.findings.announcements import MINUTE, WarningTracker
-from broker.findings.mutes import find_targets, parse_target
-from broker.findings.observations import RULES_BY_NAME, observe
-from broker.findings.rules import CheckInput, ScheduleWarning
+from broker.health import DoctorMeasurements, report_mutes, run_health_checks
+from broker.health.announcements import MINUTE, WarningTracker
+from broker.health.mutes import find_targets, parse_target
+from broker.health.observations import RULES_BY_NAME, observe
+from broker.health.rules import CheckInput, ScheduleWarning
 from broker.wire.keys import KeyCount
 from broker.wire.mutes import Mute, MuteTarget
 from broker.wire.set_aside import SetAsideCount
 from broker.wire.status import LimitUsage, ShardTasks, Signs, TaskStatus
 from broker.wire.task_ends import CRASH_ERROR
 from broker.wire.tasks import GoneWorker
-from tests.broker.findings.samples import HEALTHY, QUEUE, SESSION
+from tests.broker.health.samples import HEALTHY, QUEUE, SESSION
 
 PARKED = "RaftMQMessagesParked"
 NAMES = "abcdef"

@@ -1,9 +1,9 @@
 """Tests that any node reports the unsecured nodes of the whole cluster."""
 
-from broker.findings import run_health_checks
-from broker.findings.observations import observe
+from broker.health import run_health_checks
+from broker.health.observations import observe
 from broker.wire.status import Signs
-from tests.broker.findings.samples import HEALTHY
+from tests.broker.health.samples import HEALTHY
 
 
 def test_closed_node_reports_open_peers():

@@ -4,15 +4,15 @@ import pytest
 
 from broker.cli.commands.check_stop import evaluate_stop
 from broker.cli.commands.status import describe
-from broker.cluster.counters import Counters
-from broker.cluster.members.identity import JoinAsk
-from broker.findings import Severity, run_health_checks
+from broker.core.cluster.counters import Counters
+from broker.core.cluster.members.identity import JoinAsk
+from broker.core.shard.opening import voters
+from broker.health import Severity, run_health_checks
 from broker.http.metrics import measure, render_metrics
-from broker.shard.opening import voters
 from broker.wire.peers import Cause, RaftRecord, RebuildRequest
 from raftlog.memory_store import MemoryStore
-from tests.broker.cluster.membership import ask, settled
-from tests.broker.cluster.rebuilding import join_response, request_rebuild, start_rebuild
+from tests.broker.core.cluster.membership import ask, settled
+from tests.broker.core.cluster.rebuilding import join_response, request_rebuild, start_rebuild
 from tests.broker.three_nodes import NODES, drop_records
 
 

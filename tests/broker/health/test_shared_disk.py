@@ -5,12 +5,12 @@ import shutil
 import pytest
 from msgspec.structs import replace
 
-from broker.cluster.forecast import Forecast
-from broker.cluster.pressure import shortage_text
-from broker.findings import run_health_checks
+from broker.core.cluster.forecast import Forecast
+from broker.core.cluster.pressure import shortage_text
+from broker.health import run_health_checks
 from broker.wire.pressure import DISK, QUEUE, RESULTS, STORE, Gauge, Usage
 from broker.wire.status import Signs
-from tests.broker.findings.samples import HEALTHY
+from tests.broker.health.samples import HEALTHY
 from tests.support.cluster import Cluster
 from tests.support.commands import raftmq
 from tests.support.host import real_readings

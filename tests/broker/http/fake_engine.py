@@ -10,10 +10,10 @@ from typing import Any
 from aiohttp.test_utils import TestClient, TestServer
 from prometheus_client.parser import text_string_to_metric_families
 
-from broker.cluster.counters import Counters
-from broker.cluster.members.changes import OK, Verdict
+from broker.core.cluster.counters import Counters
+from broker.core.cluster.members.changes import OK, Verdict
+from broker.core.sessions.combined_status import GatheredStatus, NodeReport
 from broker.http.app import application
-from broker.sessions.combined_status import GatheredStatus, NodeReport
 from broker.wire.status import (
     ClusterStatus,
     MemberStatus,

@@ -12,14 +12,14 @@ from typing import Any
 import msgspec
 import pytest
 
-from broker.cluster.counters import Counters
-from broker.cluster.members.changes import Verdict
+from broker.core.cluster.counters import Counters
+from broker.core.cluster.members.changes import Verdict
+from broker.core.sessions.combined_status import GatheredStatus, NodeReport
 from broker.errors import Code
 from broker.http import node_handlers
 from broker.http.overview import ClusterHandlers
 from broker.http.routes import routes
-from broker.queues.metrics import QueueCounts
-from broker.sessions.combined_status import GatheredStatus, NodeReport
+from broker.services.queues.metrics import QueueCounts
 from broker.wire.access import Role
 from broker.wire.keys import KeyCount
 from broker.wire.limit_usage import LimitUsage
@@ -165,7 +165,7 @@ def test_metrics_used_in_alerts_dashboard_and_docs_exist(page: str) -> None:
 def test_queues_beyond_metrics_limit_are_only_counted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("broker.queues.metrics.QUEUES_MAX", 2)
+    monkeypatch.setattr("broker.services.queues.metrics.QUEUES_MAX", 2)
     queues = [
         msgspec.structs.replace(STATUS.queues[0], name=f"q{n}", ready=n, checked_out=0)
         for n in range(5)

@@ -10,12 +10,12 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from broker.cache.metrics import CacheCounts
 from broker.http import access as web_shared
 from broker.http import cached_response
 from broker.http.cached_response import CachedResponse
 from broker.http.metrics import measure, render_metrics
-from broker.queues.metrics import QueueCounts
+from broker.services.cache.metrics import CacheCounts
+from broker.services.queues.metrics import QueueCounts
 from tests.broker.http.fake_engine import View
 
 

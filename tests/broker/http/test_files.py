@@ -22,7 +22,7 @@ from broker.http.dashboard import POLICY, read_files
 from tests.broker.http.fake_engine import CLUSTER, View
 from tests.support.cluster import ROOT
 
-FOLDER = ROOT / "broker" / "page"
+FOLDER = ROOT / "broker" / "dashboard"
 FILES = sorted(path for path in FOLDER.rglob("*") if path.is_file())
 OWN = [path for path in FILES if path.parent == FOLDER]
 BROWSER = {"Accept": "text/html,application/xhtml+xml,*/*;q=0.8", "Accept-Encoding": "gzip, br"}
@@ -137,7 +137,7 @@ def test_wheel_contains_all_dashboard_files(tmp_path: Path) -> None:
     build = ["setup.py", "-q", "build_py", "-d", str(tmp_path)]
     environment = {**os.environ, "PYTHONDONTWRITEBYTECODE": "1"}
     subprocess.run([sys.executable, *build], cwd=ROOT, env=environment, check=True, timeout=60)
-    built = tmp_path / "broker" / "page"
+    built = tmp_path / "broker" / "dashboard"
     assert {path.relative_to(FOLDER) for path in FILES} == {
         path.relative_to(built) for path in built.rglob("*") if path.is_file()
     }

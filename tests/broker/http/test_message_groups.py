@@ -5,8 +5,8 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 from broker.http import message_groups
-from broker.queues import views
-from tests.broker.queues.clusters import BrowsingCluster, payload
+from broker.services.queues import views
+from tests.broker.services.queues.clusters import BrowsingCluster, payload
 
 
 def test_groups_render_only_dead_letters_and_read_short_pages(monkeypatch) -> None:

@@ -14,16 +14,16 @@ import pytest
 from msgspec.structs import replace
 
 from broker.actions.queues_as_text import queue_text
+from broker.core.sessions.combined_status import GatheredStatus, NodeReport
 from broker.errors import Unavailable
 from broker.http import cached_response, overview
 from broker.http.client_pool import ANONYMOUS_ADMIN, RequestUser, UserClient
 from broker.http.message_groups import dead_letter_queues
 from broker.http.overview import ClusterHandlers
-from broker.sessions.combined_status import GatheredStatus, NodeReport
 from broker.wire.mutes import Mute
 from broker.wire.status import BindingStatus, NodeStatus, Signs
 from tests.broker.cli.samples import queue
-from tests.broker.findings.samples import HEALTHY, QUEUE
+from tests.broker.health.samples import HEALTHY, QUEUE
 
 
 class FakeClient:

@@ -8,8 +8,8 @@ from dataclasses import replace
 
 import pytest
 
-from broker.cluster.peers import FrameHeader
 from broker.config import Config, Peer
+from broker.core.cluster.peers import FrameHeader
 from broker.server.bootstrap import with_callers
 from broker.server.joining import connect_to_peer, proofs_of
 from broker.server.net.socket_watcher import SocketWatcher

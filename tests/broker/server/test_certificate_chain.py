@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from broker.findings import run_health_checks
+from broker.health import run_health_checks
 from broker.security.tls import client_context, server_context
 from broker.server.net.certificate_chain import find_first_expiry
 from tests.support.certificates import Authority, settings_of

@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from broker.cluster.members.data_state import Contents, DataState, DataVerdict, decide
+from broker.core.cluster.members.data_state import Contents, DataState, DataVerdict, decide
 from broker.server.data_directory import DataChanged, OpenFile, examine
 from broker.server.markers import Marker
 from broker.server.replaced_data import set_aside

@@ -6,11 +6,11 @@ import math
 
 import pytest
 
-from broker.cluster.disk_speed import HICCUP_US, WARY_MS, WRITES, DiskSpeed
-from broker.findings import run_health_checks
+from broker.core.cluster.disk_speed import HICCUP_US, WARY_MS, WRITES, DiskSpeed
+from broker.health import run_health_checks
 from broker.server.iteration import AHEAD_ENTRIES
-from tests.broker.cluster.membership import spread
-from tests.broker.cluster.slow_disks import TICKS_PER_S, cluster, elections
+from tests.broker.core.cluster.membership import spread
+from tests.broker.core.cluster.slow_disks import TICKS_PER_S, cluster, elections
 from tests.broker.publishers import Publisher, beats
 from tests.broker.three_nodes import NODES
 

@@ -9,10 +9,10 @@ import pytest
 
 from broker import protocol as p
 from broker.config import Config
-from broker.sessions.sessions import ATTACHES_PER_SECOND
-from broker.shard import opening
-from broker.shard.limits import Limits, limits_as_dict
-from broker.shard.opening import initial_limits
+from broker.core.sessions.sessions import ATTACHES_PER_SECOND
+from broker.core.shard import opening
+from broker.core.shard.limits import Limits, limits_as_dict
+from broker.core.shard.opening import initial_limits
 from tests.broker.server.lone_node import CLIENT, LoneNode, hello
 
 

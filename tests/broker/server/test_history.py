@@ -7,7 +7,15 @@ from contextlib import ExitStack
 
 import pytest
 
-from broker.server.history import LEVELS, RECENT_ROWS, ROW_MS, ROWS, SUMS, History, open_file_usage
+from broker.server.health_indicators import (
+    LEVELS,
+    RECENT_ROWS,
+    ROW_MS,
+    ROWS,
+    SUMS,
+    History,
+    open_file_usage,
+)
 from tests.broker.three_nodes import ThreeNodes
 
 

@@ -7,15 +7,15 @@ import asyncio
 import zmq
 
 from broker.cli.node.repair_link import RepairLink
-from broker.cluster.members.data_state import Contents
-from broker.cluster.members.identity import (
+from broker.config import Config, Peer
+from broker.core.cluster.members.data_state import Contents
+from broker.core.cluster.members.identity import (
     JoinAnswer,
     decode_join_request,
     encode_join,
     founding_identity,
 )
-from broker.cluster.peers import FrameHeader
-from broker.config import Config, Peer
+from broker.core.cluster.peers import FrameHeader
 from broker.server.joining import join
 from broker.wire.peers import Cause, EntryPart, decode_peer_frame, encode_peer_frame
 from tests.broker.server.sockets import peer

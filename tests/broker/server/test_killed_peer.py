@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker.findings import run_health_checks
+from broker.health import run_health_checks
 from tests.broker.three_nodes import ThreeNodes
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import get_args
 
 from broker.config import Config
+from broker.core.shard.opening import new_machine
 from broker.server.services import MACHINES
-from broker.shard.opening import new_machine
 from broker.wire.base import UpkeepCommand
 from broker.wire.commands import AnyCommand
 

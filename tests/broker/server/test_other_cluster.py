@@ -8,14 +8,14 @@ from dataclasses import replace
 import pytest
 import zmq
 
-from broker.cluster.members.identity import (
+from broker.config import Config, Peer
+from broker.core.cluster.members.identity import (
     ClusterIdentity,
     JoinAnswer,
     decode_join_request,
     encode_join,
     founding_identity,
 )
-from broker.config import Config, Peer
 from broker.server.other_cluster import OtherCluster, find_other_cluster
 from tests.broker.server.sockets import peer
 

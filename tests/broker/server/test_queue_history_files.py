@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from broker.queues.history.tiers import HistoryTiers
 from broker.server.queue_history_files import FOLDER, IDLE_SLICES_MAX, QueueHistoryFiles
-from tests.broker.queues.history.samples import DAY_MS, HOUR_MS, read, sample
+from broker.services.queues.history.tiers import HistoryTiers
+from tests.broker.services.queues.history.samples import DAY_MS, HOUR_MS, read, sample
 
 
 def start(

@@ -8,9 +8,9 @@ import pytest
 
 from broker import protocol as p
 from broker.config import Config
+from broker.core.metadata.machine import MetadataMachine
 from broker.errors import Code
-from broker.metadata.machine import MetadataMachine
-from broker.queues.machine import QueueMachine
+from broker.services.queues.machine import QueueMachine
 from tests.broker.server.lone_node import CLIENT, LoneNode, hello
 
 CONFIG = Config(shards=2, replay_commands_max=2, log_bytes_max=1 << 10)
@@ -33,7 +33,7 @@ def welcome(answers: list[p.AnyAnswer]) -> p.Welcome:
 
 @pytest.fixture(autouse=True)
 def checkpoints_whenever_something_was_applied(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("broker.shard.checkpoints.LOG_PER_STATE", 0)
+    monkeypatch.setattr("broker.core.shard.checkpoints.LOG_PER_STATE", 0)
 
 
 def filled() -> LoneNode:

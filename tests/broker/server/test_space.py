@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from broker import protocol as p
-from broker.results.machine import ResultMachine
 from broker.server.space import shares_to_shed
+from broker.services.results.machine import ResultMachine
 from broker.wire.commands import Outcome
 from broker.wire.pressure import (
     CACHE,
@@ -22,8 +22,8 @@ from broker.wire.pressure import (
     Usage,
 )
 from tests.broker.publishers import producer
+from tests.broker.services.history.support import ids, noise
 from tests.broker.small_disks import BODY, CAPACITY, RESERVE, SmallDisks, fill, publish, rejection
-from tests.broker.tasks.support import ids, noise
 
 
 def result(number, value=BODY):

@@ -25,8 +25,8 @@ from broker.client import Client
 from broker.client.session.link import Link
 from broker.client.session.tls_link import TlsLink
 from broker.client.session.wake_signal import WakeSignal
-from broker.cluster.peers import FrameHeader
 from broker.config import Config, Peer
+from broker.core.cluster.peers import FrameHeader
 from broker.errors import ConfigError, ConnectFailed
 from broker.security.credentials import Secret
 from broker.security.tls import Tls, TlsFiles, client_context, server_context

@@ -15,7 +15,7 @@ from tests.support.cluster import ROOT
 
 
 def test_dashboard_has_the_same_labels() -> None:
-    rows = re.findall(r"^  (\[.*\]),$", (ROOT / "broker/page/labels.js").read_text(), re.M)
+    rows = re.findall(r"^  (\[.*\]),$", (ROOT / "broker/dashboard/labels.js").read_text(), re.M)
     assert {label: tuple(values) for label, values in map(json.loads, rows)} == LABELS
 
 

@@ -10,12 +10,12 @@ import pytest
 
 from broker import protocol as p
 from broker.config import Config
+from broker.core.metadata.machine import MetadataMachine
+from broker.core.shard import machine as machines
+from broker.core.shard.machine import FORMAT, format_of
+from broker.core.shard.opening import new_machine
 from broker.errors import FormatTooNew
-from broker.metadata.machine import MetadataMachine
 from broker.server.services import MACHINES
-from broker.shard import machine as machines
-from broker.shard.machine import FORMAT, format_of
-from broker.shard.opening import new_machine
 from broker.wire.commands import (
     Bind,
     CacheAdd,

@@ -12,7 +12,7 @@ from celery import Celery
 from celery.signals import task_postrun
 
 from kombu_transport import Hold, resumable, safe_defaults, unique
-from kombu_transport.worker.checkpoints import Cause, Interrupted
+from kombu_transport.worker.deploys.checkpoints import Cause, Interrupted
 from tests.chaos.combined.resumptions import ITEMS
 from tests.support.celery_app import URL, append
 

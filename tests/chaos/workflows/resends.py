@@ -6,7 +6,7 @@ from celery import VERSION, uuid
 from celery.result import GroupResult
 
 from broker.client.queues.selection import Selection, apply_action, redrive
-from broker.client.tasks.again import run_again
+from broker.client.tasks.retry import run_again
 from broker.wire.queues import FAILED_TASKS
 from broker.wire.tasks import TaskFilter
 from tests.chaos.workflows.canvas import PARKING, build

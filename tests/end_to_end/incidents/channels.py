@@ -6,7 +6,7 @@ import json
 import time
 from collections.abc import Callable, Iterator, Set
 
-from broker.findings.announcements import MINUTE
+from broker.health.announcements import MINUTE
 from tests.end_to_end.incidents.deployment import WAIT_S, Deployment
 from tests.support.cluster import eventually
 

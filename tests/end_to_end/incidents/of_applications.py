@@ -14,7 +14,7 @@ from celery import Celery
 from kombu import Exchange, Queue
 from kombu.exceptions import OperationalError
 
-from broker.findings.rules import LAPSES, WAITERS
+from broker.health.rules import LAPSES, WAITERS
 from tests.end_to_end.incidents.channels import wait_for_heartbeats, wait_reported
 from tests.end_to_end.incidents.deployment import DAY, HOUR, MINUTE, WAIT_S
 from tests.support.cluster import eventually

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from broker.config import variable
-from broker.findings.observations import RULES_BY_NAME
-from broker.findings.sections import help_for
+from broker.health.observations import RULES_BY_NAME
+from broker.health.sections import help_for
 from tests.end_to_end.incidents import channels
 from tests.end_to_end.incidents.deployment import WAIT_S, Deployment
 from tests.end_to_end.incidents.healthy_day import CHECK_MS, healthy_day

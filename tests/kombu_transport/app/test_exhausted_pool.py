@@ -9,7 +9,7 @@ from celery import Celery
 
 from broker.wire.queues import FAILED_TASKS
 from kombu_transport import publish_together, resumable, task_state
-from kombu_transport.worker.dead_letters import publish_dead_letter
+from kombu_transport.worker.failures.dead_letters import publish_dead_letter
 from raftmq.pytest_plugin import _raftmq_node, raftmq_url, raftmq_worker
 from tests.kombu_transport.interruptions.site import WAIT_S, Site
 from tests.support.cluster import eventually

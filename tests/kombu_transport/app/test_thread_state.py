@@ -24,7 +24,7 @@ settings.configure(
 django.setup()
 call_command("migrate", verbosity=0)
 from kombu_transport.aio import send, wait
-from kombu_transport.worker.beat_thread import BeatThread
+from kombu_transport.worker.bootsteps.beat_thread import BeatThread
 
 def disconnect_others():
     connection.cursor().execute(

@@ -15,7 +15,7 @@ from celery import Celery
 from broker.client import Election
 from kombu_transport import schedules
 from kombu_transport.beat import RaftMQScheduler
-from kombu_transport.worker.beat_thread import STOP_TIMEOUT_S, BeatThread
+from kombu_transport.worker.bootsteps.beat_thread import STOP_TIMEOUT_S, BeatThread
 from tests.kombu_transport.beat.beat_app import LINES
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import eventually

@@ -19,8 +19,8 @@ from broker.client import Client, TaskFilter
 from broker.client.schedule_store import ScheduleStore
 from broker.client.schedules import Record, earlier_runs, run_task_id, sent_runs
 from broker.errors import InvalidArgument, NotFound, PreconditionFailed
-from broker.tasks.blocks import decode_summary, seal_command
-from broker.tasks.filters import RowFilter
+from broker.services.history.blocks import decode_summary, seal_command
+from broker.services.history.filters import RowFilter
 from broker.wire.task_ends import FAILED, EndState, TaskEnd, encode_end
 from tests.kombu_transport.beat.support import HOURLY, make_late, scheduler_of, store_in_the_past
 from tests.support.full_history import enable_history, record_run

@@ -28,7 +28,7 @@ from kombu_transport.django_tasks import (
     task_finished,
     task_started,
 )
-from kombu_transport.worker.signatures import code_version
+from kombu_transport.worker.deploys.signatures import code_version
 from tests.kombu_transport.django_project import jobs
 from tests.kombu_transport.django_project.celery_app import app
 from tests.kombu_transport.lifecycle.support import lose_next_task

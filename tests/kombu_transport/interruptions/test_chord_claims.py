@@ -10,7 +10,7 @@ from celery.exceptions import Reject
 from broker.client import Client
 from broker.errors import DeadlineExceeded
 from kombu_transport.errors import ResultsUnavailable
-from kombu_transport.worker.workflows import without_waiting_for_chords
+from kombu_transport.worker.outcome.unsent_steps import without_waiting_for_chords
 from tests.kombu_transport.interruptions.site import WAIT_S, call
 from tests.kombu_transport.interruptions.uncounted_part import FAULTS
 from tests.support.cluster import eventually

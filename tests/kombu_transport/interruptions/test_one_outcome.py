@@ -9,7 +9,7 @@ from celery import VERSION, chord
 
 from broker.actions.tasks.retry_many import ACTIONS
 from broker.client import TaskFilter
-from kombu_transport.worker.late_runs import FINISHED_LATE
+from kombu_transport.worker.outcome.late_runs import FINISHED_LATE
 from tests.kombu_transport.interruptions.app import LARGE_BYTES
 from tests.kombu_transport.interruptions.site import WAIT_S, call, order
 from tests.support.celery_worker import lines_of

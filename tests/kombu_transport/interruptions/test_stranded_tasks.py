@@ -11,7 +11,7 @@ from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
 from broker.client.queues.selection import redrive
-from broker.queues.unroutable import BOUNDS
+from broker.services.queues.unroutable import BOUNDS
 from broker.wire.queues import UNROUTABLE_TASKS
 from kombu_transport import task_state
 from kombu_transport.errors import BrokerRefused

@@ -10,8 +10,8 @@ from click.testing import CliRunner
 from broker.actions.tasks.retry import Again, retry_task
 from broker.cli.commands.tasks import task as task_commands
 from broker.client import TaskFilter
-from broker.client.tasks.again import run_again
 from broker.client.tasks.lookup import TaskLookup
+from broker.client.tasks.retry import run_again
 from broker.errors import PreconditionFailed, Refused
 from broker.wire.queues import FAILED_TASKS
 from kombu_transport import safe_defaults

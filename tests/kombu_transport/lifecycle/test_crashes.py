@@ -6,7 +6,7 @@ import pytest
 from billiard.exceptions import WorkerLostError
 from celery.exceptions import TaskRevokedError
 
-from broker.findings.task_checks import crash_loops
+from broker.health.task_checks import crash_loops
 from broker.wire.queues import FAILED_TASKS
 from kombu_transport.config.options import Options
 from tests.kombu_transport.lifecycle.crashing_workers import LIMIT, restart_until, worker_for

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from broker.actions.tasks.list_tasks import ListTasks
-from kombu_transport.worker.report import connection_of, worker_info
+from kombu_transport.worker.monitoring.report import connection_of, worker_info
 from tests.kombu_transport.lifecycle.support import WAIT_S
 from tests.support.cluster import eventually
 

@@ -11,7 +11,7 @@ from celery.exceptions import ChordError
 from broker.client import Client
 from broker.client.results import Results
 from broker.errors import StorageFull, Unavailable
-from kombu_transport.worker.finalizer import REMOVAL_THREADS
+from kombu_transport.worker.finalizing.finalizer import REMOVAL_THREADS
 from tests.kombu_transport.lifecycle.support import WAIT_S, define
 from tests.support.cluster import eventually
 

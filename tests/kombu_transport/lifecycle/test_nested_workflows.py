@@ -7,7 +7,7 @@ import threading
 import pytest
 from celery import chain, chord, group, signals
 
-from kombu_transport.worker.workflows import FEW_FOLLOWERS
+from kombu_transport.worker.outcome.unsent_steps import FEW_FOLLOWERS
 from tests.kombu_transport.lifecycle.failing_chord import Shop
 from tests.kombu_transport.lifecycle.support import WAIT_S, history_of
 from tests.support.cluster import eventually

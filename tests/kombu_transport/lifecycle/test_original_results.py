@@ -10,7 +10,7 @@ from broker.actions.tasks.retry import Again, retry_task
 from broker.client import TaskFilter
 from broker.client.tasks.erase import erase_runs
 from broker.testing.celery_worker import running_worker
-from kombu_transport.worker import original_results
+from kombu_transport.worker.finalizing import original_results
 from tests.kombu_transport.lifecycle.backends import backend_settings
 from tests.kombu_transport.lifecycle.failing_chord import Shop
 from tests.kombu_transport.lifecycle.support import WAIT_S, history_of

@@ -9,7 +9,7 @@ from broker.actions.tasks.history import ListFailures, ShowTaskStats
 from broker.actions.tasks.retry import Again, retry_task
 from broker.client import TaskFilter, run_again
 from broker.client.tasks import retry_outcomes
-from broker.client.tasks.again import SENT_KEY, Note
+from broker.client.tasks.retry import SENT_KEY, Note
 from broker.client.tasks.retry_message import retry_id
 from broker.wire.retry_outcomes import RetryCounts
 from broker.wire.task_ends import EndState, TaskEnd

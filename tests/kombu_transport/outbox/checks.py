@@ -41,7 +41,7 @@ from kombu_transport.outbox.rows import TABLE_NAME, Row
 from kombu_transport.outbox.sqlalchemy_table import EngineTable
 from kombu_transport.outbox.sweeper import Sweeper
 from kombu_transport.together import publish_together
-from kombu_transport.worker.follow_ups import send_follow_up
+from kombu_transport.worker.canvas.follow_ups import send_follow_up
 from tests.kombu_transport.outbox.databases import ALIASES, DATABASES
 from tests.kombu_transport.outbox.project import create_app, create_engine, engine
 from tests.support.celery_worker import Worker

@@ -15,7 +15,7 @@ from broker.client import Client, Pending
 from broker.client.session.calls import PublishGroup
 from broker.errors import SessionExpired
 from kombu_transport.patching import install
-from kombu_transport.worker import follow_ups
+from kombu_transport.worker.canvas import follow_ups
 from kombu_transport.worker.patches import WORKER_PATCHES
 from tests.support.cluster import Cluster
 

@@ -21,8 +21,8 @@ from broker.testing.celery_worker import running_worker
 from broker.wire.task_ends import EndState
 from kombu_transport.message import Message
 from kombu_transport.results import chords, unconfirmed
-from kombu_transport.worker import finalizer
-from kombu_transport.worker.pending_results import LIVENESS_CHECK_S
+from kombu_transport.worker.finalizing import finalizer
+from kombu_transport.worker.recording.pending_results import LIVENESS_CHECK_S
 from raftmq import safe_defaults
 from tests.kombu_transport.results.support import app_on_cluster, unsettled, worker_of
 from tests.support import results_app as tasks

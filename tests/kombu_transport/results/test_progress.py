@@ -18,8 +18,8 @@ from kombu_transport.publishing.sending import sending_once
 from kombu_transport.results import unconfirmed
 from kombu_transport.runtime import task_threads
 from kombu_transport.runtime.progress import is_current_run
-from kombu_transport.worker.extended_results import omitting_unserializable_arguments
-from kombu_transport.worker.late_runs import guard_tracers
+from kombu_transport.worker.outcome.late_runs import guard_tracers
+from kombu_transport.worker.recording.extended_results import omitting_unserializable_arguments
 from tests.broker.client.loopback import Loopback
 from tests.kombu_transport.results.support import app_at
 from tests.support.cluster import eventually

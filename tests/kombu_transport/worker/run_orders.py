@@ -23,14 +23,14 @@ from celery.worker.request import create_request_cls
 from broker.client import Outcome
 from broker.protocol import Content
 from kombu_transport.message import Message
-from kombu_transport.worker import request as requests
-from kombu_transport.worker import request_hooks, runs
-from kombu_transport.worker.checkpoints import Cause, Interrupted
-from kombu_transport.worker.crash_limit import CrashCounter
-from kombu_transport.worker.finalization import exception_info
-from kombu_transport.worker.finalizer import Finalizer
+from kombu_transport.worker.deploys.checkpoints import Cause, Interrupted
+from kombu_transport.worker.execution import request as requests
+from kombu_transport.worker.execution import request_hooks, runs
+from kombu_transport.worker.failures.crash_limit import CrashCounter
+from kombu_transport.worker.finalizing.callback_context import exception_info
+from kombu_transport.worker.finalizing.finalizer import Finalizer
 from kombu_transport.worker.hold import Hold
-from kombu_transport.worker.pending_results import WriteOutcome
+from kombu_transport.worker.recording.pending_results import WriteOutcome
 from kombu_transport.worker.settlement import report
 
 TASK_ID = "the-task"

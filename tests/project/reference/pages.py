@@ -24,14 +24,14 @@ from typing import Any
 import click
 
 from broker.cli import cli
-from broker.cluster.counters import Counters
 from broker.config import Config, option
+from broker.core.cluster.counters import Counters
+from broker.core.sessions.roles import MINIMUM_ROLE
 from broker.http.endpoints import Endpoint
 from broker.http.metrics import NodeCollector, measure
 from broker.http.node_handlers import NodeHandlers
 from broker.http.overview import ClusterHandlers
 from broker.http.routes import routes
-from broker.sessions.roles import MINIMUM_ROLE
 from broker.wire.access import Role
 from broker.wire.status import NodeStatus
 from kombu_transport.config.findings import SUBJECTS_SHOWN_MAX

@@ -65,7 +65,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/end_to_end/test_readme.py::test_readme_example_prints_the_sum",
         ],
         "the others take over within about two seconds": [
-            "tests/broker/cluster/test_idle.py::test_silent_leader_in_idle_cluster_is_replaced",
+            "tests/broker/core/cluster/test_idle.py::test_silent_leader_in_idle_cluster_is_replaced",
         ],
         "no confirmed task or result is lost": [
             "tests/chaos/combined/test_combined.py::test_features_keep_their_promises_together_under_faults",
@@ -128,15 +128,15 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         "goes to a worker that has it": [
             "tests/kombu_transport/lifecycle/test_combined_features.py::test_safe_defaults_lets_unknown_task_wait_unless_set",
             "tests/chaos/combined/test_combined.py::test_features_keep_their_promises_together_under_faults",
-            "tests/kombu_transport/worker/test_declining.py::test_deploy_and_rollback_with_web_tier_ahead_fail_no_task",
+            "tests/kombu_transport/worker/deploys/test_declining.py::test_deploy_and_rollback_with_web_tier_ahead_fail_no_task",
         ],
         "resume it gradually": [
-            "tests/kombu_transport/worker/test_declining.py::test_paused_task_waits_and_resumes_at_given_rate",
+            "tests/kombu_transport/worker/deploys/test_declining.py::test_paused_task_waits_and_resumes_at_given_rate",
         ],
         "reports failing and hung tasks": [
             "tests/end_to_end/test_webhooks.py::test_hung_and_failing_tasks_are_reported",
-            "tests/broker/findings/test_announcements.py::test_every_subject_has_its_own_warning_without_personal_data",
-            "tests/broker/findings/test_hung_tasks.py::test_warning_keeps_its_identity_while_runs_change",
+            "tests/broker/health/test_announcements.py::test_every_subject_has_its_own_warning_without_personal_data",
+            "tests/broker/health/test_hung_tasks.py::test_warning_keeps_its_identity_while_runs_change",
             "tests/end_to_end/test_webhooks.py::test_warning_is_reported_once_across_failover_and_restart",
         ],
         "`raftmq task failures` groups failures by cause": [
@@ -199,7 +199,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/kombu_transport/interruptions/test_stranded_tasks.py::test_unroutable_task_is_kept_reported_and_redriven"
         ],
         "Time without a majority counts against no grace period": [
-            "tests/broker/sessions/test_interruptions.py::test_time_without_majority_does_not_count"
+            "tests/broker/core/sessions/test_interruptions.py::test_time_without_majority_does_not_count"
         ],
         "it survives the loss of any one node": [
             "tests/simulation/test_simulation.py::test_faults_never_lose_or_duplicate_messages",
@@ -211,7 +211,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/kombu_transport/results/test_failover.py::test_get_and_chord_survive_node_failures",
             "tests/end_to_end/test_dead_letters.py::test_etas_and_ttls_survive_full_cluster_restart",
             "tests/end_to_end/test_dead_letters.py::test_dead_letters_arrive_exactly_once_while_leaders_are_killed",
-            "tests/broker/sessions/test_idempotency.py::test_deduplication_ids_survive_snapshot_restore",
+            "tests/broker/core/sessions/test_idempotency.py::test_deduplication_ids_survive_snapshot_restore",
         ],
         "exchanges, bindings, policies, locks and cached values": [
             "tests/end_to_end/test_backup.py::test_cluster_is_restored_from_backup_and_from_last_surviving_disk",
@@ -236,7 +236,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/end_to_end/test_stalls.py::test_stalled_leader_is_replaced_and_serves_nothing_stale",
         ],
         "A third node relays after 2 to 3 s": [
-            "tests/broker/cluster/test_detours.py::test_client_keeps_working_when_link_to_queue_leader_is_down",
+            "tests/broker/core/cluster/test_detours.py::test_client_keeps_working_when_link_to_queue_leader_is_down",
         ],
         "Nothing is redelivered": [
             "tests/end_to_end/test_sessions.py::test_in_flight_deliveries_survive_loss_of_clients_node",
@@ -244,7 +244,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         ],
         "Its messages are redelivered | Deleted": [
             "tests/end_to_end/test_sessions.py::test_messages_are_requeued_on_close_or_after_grace_period",
-            "tests/broker/metadata/test_sessions.py::test_exclusive_queues_are_deleted_with_their_session",
+            "tests/broker/core/metadata/test_sessions.py::test_exclusive_queues_are_deleted_with_their_session",
         ],
         "Nothing is confirmed until one returns": [
             "tests/simulation/test_simulation.py::test_faults_never_lose_or_duplicate_messages",
@@ -275,18 +275,18 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         ],
         "No majority has free disk space and memory": [
             "tests/end_to_end/test_disk_full.py::test_cluster_with_full_disks_restarts_and_worker_drains_backlog",
-            "tests/broker/sessions/test_admission.py::test_memory_pressure_rejects_publishes_like_disk_pressure",
+            "tests/broker/core/sessions/test_admission.py::test_memory_pressure_rejects_publishes_like_disk_pressure",
         ],
         "A disk fails | The node stops": [
             "tests/end_to_end/test_disk_error.py::test_cluster_survives_disk_error_and_node_rejoins",
         ],
         "A node's data is lost, corrupt or an old copy": [
-            "tests/broker/cluster/test_rebuilds.py::test_data_survives_wiping_each_node_in_turn",
-            "tests/broker/cluster/test_old_disks.py::test_old_copy_is_rebuilt_without_writing_anything",
-            "tests/broker/cluster/test_old_disks.py::test_running_nodes_stop_for_rebuilds_one_at_a_time",
+            "tests/broker/core/cluster/test_rebuilds.py::test_data_survives_wiping_each_node_in_turn",
+            "tests/broker/core/cluster/test_old_disks.py::test_old_copy_is_rebuilt_without_writing_anything",
+            "tests/broker/core/cluster/test_old_disks.py::test_running_nodes_stop_for_rebuilds_one_at_a_time",
         ],
         "keeps its data and reports the fork": [
-            "tests/broker/cluster/test_old_disks.py::test_node_with_lost_entries_reports_fork_and_keeps_them",
+            "tests/broker/core/cluster/test_old_disks.py::test_node_with_lost_entries_reports_fork_and_keeps_them",
         ],
         "A disk is slow or hangs": [
             "tests/end_to_end/test_slow_disk.py::test_clients_and_leadership_move_away_from_slow_node",
@@ -294,7 +294,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         ],
         "(less often for large shards) stops the node": [
             "tests/end_to_end/test_audit.py::test_diverged_replica_stops_and_logs_recovery_steps",
-            "tests/broker/cluster/test_replica_audit.py::test_large_state_is_audited_less_often",
+            "tests/broker/core/cluster/test_replica_audit.py::test_large_state_is_audited_less_often",
         ],
         "old results can be evicted | Kept": [
             "tests/broker/test_failure_guarantees.py::test_full_disk_keeps_exclusive_queue",
@@ -313,10 +313,10 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         ],
         "Publishing an event can block a worker for about 5 s": [
             "tests/broker/test_failure_guarantees.py::test_subscriber_lost_with_its_node_blocks_publisher_at_most_five_seconds",
-            "tests/broker/cluster/test_failover.py::test_publisher_is_asked_to_retry_once_exclusive_queue_has_moved",
+            "tests/broker/core/cluster/test_failover.py::test_publisher_is_asked_to_retry_once_exclusive_queue_has_moved",
         ],
         "the broker stores it once": [
-            "tests/broker/sessions/test_idempotency.py::test_publishes_repeated_at_another_node_are_stored_once",
+            "tests/broker/core/sessions/test_idempotency.py::test_publishes_repeated_at_another_node_are_stored_once",
             "tests/kombu_transport/test_failover.py::test_each_message_arrives_once_after_client_node_is_killed",
         ],
         "can create a duplicate unless you use [deduplication]": [
@@ -338,11 +338,11 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/simulation/rules/test_rules.py::test_queue_and_result_invariants_hold_under_faults",
         ],
         "A requeued message keeps its position and is marked `redelivered`": [
-            "tests/broker/sessions/test_idempotency.py::test_requeued_messages_keep_position_and_priority_after_restore",
+            "tests/broker/core/sessions/test_idempotency.py::test_requeued_messages_keep_position_and_priority_after_restore",
             "tests/end_to_end/test_sessions.py::test_messages_are_requeued_on_close_or_after_grace_period",
         ],
         "if a connection between nodes fails repeatedly during a leader change": [
-            "tests/broker/cluster/test_leaders.py::test_deliveries_stay_in_order_if_a_link_fails_during_an_election",
+            "tests/broker/core/cluster/test_leaders.py::test_deliveries_stay_in_order_if_a_link_fails_during_an_election",
         ],
         "An acknowledgement takes effect when a majority has stored it": [
             "tests/simulation/test_simulation.py::test_faults_never_lose_or_duplicate_messages",
@@ -362,7 +362,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/end_to_end/test_dead_letters.py::test_etas_and_ttls_survive_full_cluster_restart",
         ],
         "become ready within 50 ms plus one write": [
-            "tests/broker/cluster/test_time_entries.py::test_scheduled_message_is_delivered_on_time",
+            "tests/broker/core/cluster/test_time_entries.py::test_scheduled_message_is_delivered_on_time",
             "tests/simulation/test_steady_load.py::test_postponed_tick_does_not_delay_a_countdown",
         ],
         "`get()` returns only stored results": [
@@ -377,7 +377,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/broker/server/test_space.py::test_old_results_are_evicted_before_anything_is_rejected",
         ],
         "which fails their tasks": [
-            "tests/broker/sessions/test_admission.py::test_more_kinds_of_operation_are_rejected_as_follower_disk_fills",
+            "tests/broker/core/sessions/test_admission.py::test_more_kinds_of_operation_are_rejected_as_follower_disk_fills",
             "tests/kombu_transport/results/test_unconfirmed.py::test_rejected_result_is_stored_as_failure",
         ],
         "With early acknowledgement, a task runs at most once": [
@@ -395,18 +395,18 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/kombu_transport/results/test_killed_workers.py::test_task_fails_if_result_is_lost_with_process_and_node",
         ],
         "Tasks that never run also [reach a final state]": [
-            "tests/kombu_transport/worker/test_removed_tasks.py::test_first_worker_finalizes_tasks_removed_before_it_started",
+            "tests/kombu_transport/worker/finalizing/test_removed_tasks.py::test_first_worker_finalizes_tasks_removed_before_it_started",
             "tests/kombu_transport/lifecycle/test_matrix.py::test_matrix_cell_satisfies_task_lifecycle_invariants",
         ],
         "if no worker finalizes it within a day": [
-            "tests/broker/queues/test_pending_finalizations.py::test_pending_finalizations_are_limited_in_number_and_age",
+            "tests/broker/services/queues/test_pending_finalizations.py::test_pending_finalizations_are_limited_in_number_and_age",
         ],
         "A dead letter from an exclusive queue is sent once": [
             "tests/end_to_end/test_dead_letters.py::test_exclusive_queue_dead_letters_expired_messages",
         ],
         "a dead letter is neither lost nor duplicated": [
             "tests/end_to_end/test_dead_letters.py::test_dead_letters_arrive_exactly_once_while_leaders_are_killed",
-            "tests/broker/queues/test_transfers.py::test_transfer_survives_leader_crash_at_any_frame",
+            "tests/broker/services/queues/test_transfers.py::test_transfer_survives_leader_crash_at_any_frame",
         ],
         "A client whose exclusive lock is valid is its only holder": [
             "tests/simulation/locks/test_locks.py::test_lock_invariants_hold_under_faults",
@@ -422,7 +422,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/broker/test_failure_guarantees.py::test_crashed_leader_is_replaced_within_tenths_of_a_second",
         ],
         "An unresponsive leader is replaced | 1 to 2 s": [
-            "tests/broker/cluster/test_idle.py::test_silent_leader_in_idle_cluster_is_replaced",
+            "tests/broker/core/cluster/test_idle.py::test_silent_leader_in_idle_cluster_is_replaced",
         ],
         "Clients leave an unresponsive node | 3.5 s": [
             "tests/broker/client/session/test_wakeups.py::test_client_leaves_silent_node_after_three_and_a_half_seconds",
@@ -431,11 +431,11 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         ],
         "A crashed client's messages are redelivered | The grace period": [
             "tests/end_to_end/test_sessions.py::test_messages_are_requeued_on_close_or_after_grace_period",
-            "tests/broker/sessions/test_reconnect_storms.py::test_short_lived_publishers_do_not_extend_grace_period",
+            "tests/broker/core/sessions/test_reconnect_storms.py::test_short_lived_publishers_do_not_extend_grace_period",
         ],
         "The same, if its node failed first": [
-            "tests/broker/sessions/test_reconnect_storms.py::test_endless_reconnect_storm_extends_grace_period_only_up_to_limit",
-            "tests/broker/sessions/test_idle.py::test_unresumed_sessions_end_after_node_crash_or_restart",
+            "tests/broker/core/sessions/test_reconnect_storms.py::test_endless_reconnect_storm_extends_grace_period_only_up_to_limit",
+            "tests/broker/core/sessions/test_idle.py::test_unresumed_sessions_end_after_node_crash_or_restart",
         ],
         "for a suspended client that uses TLS": [
             "tests/broker/server/test_tls.py::test_cpu_bound_client_keeps_connection_for_limited_time",
@@ -458,31 +458,31 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/end_to_end/test_sessions.py::test_resumed_node_does_not_delete_reply_queue_of_client_that_failed_over",
         ],
         "clients have reconnected within the last second": [
-            "tests/broker/sessions/test_reconnect_storms.py::test_last_worker_in_reconnect_storm_keeps_its_message",
+            "tests/broker/core/sessions/test_reconnect_storms.py::test_last_worker_in_reconnect_storm_keeps_its_message",
         ],
         "clients are waiting at one node for a TLS handshake": [
-            "tests/broker/sessions/test_reconnect_storms.py::test_grace_period_pauses_while_any_node_has_handshake_backlog",
+            "tests/broker/core/sessions/test_reconnect_storms.py::test_grace_period_pauses_while_any_node_has_handshake_backlog",
         ],
         "neither does a stall of the node that runs the timer": [
-            "tests/broker/sessions/test_reconnect_storms.py::test_grace_period_pauses_while_cluster_cannot_accept_clients",
+            "tests/broker/core/sessions/test_reconnect_storms.py::test_grace_period_pauses_while_cluster_cannot_accept_clients",
         ],
         "These pauses add up to at most": [
-            "tests/broker/sessions/test_reconnect_storms.py::test_endless_reconnect_storm_extends_grace_period_only_up_to_limit",
+            "tests/broker/core/sessions/test_reconnect_storms.py::test_endless_reconnect_storm_extends_grace_period_only_up_to_limit",
         ],
         "0 disables them": [
-            "tests/broker/sessions/test_reconnect_storms.py::test_last_worker_in_reconnect_storm_keeps_its_message",
+            "tests/broker/core/sessions/test_reconnect_storms.py::test_last_worker_in_reconnect_storm_keeps_its_message",
         ],
         "timers are checked about once a second": [
-            "tests/broker/sessions/test_reconnect_storms.py::test_short_lived_publishers_do_not_extend_grace_period",
+            "tests/broker/core/sessions/test_reconnect_storms.py::test_short_lived_publishers_do_not_extend_grace_period",
         ],
         "Leases do not pause for a reconnect storm": [
-            "tests/broker/sessions/test_reconnect_storms.py::test_lease_expires_on_time_while_grace_period_is_paused",
+            "tests/broker/core/sessions/test_reconnect_storms.py::test_lease_expires_on_time_while_grace_period_is_paused",
         ],
         "They do pause while their shard's leader is stalled": [
-            "tests/broker/locks/test_leases.py::test_node_pause_does_not_count_against_leases",
+            "tests/broker/services/locks/test_leases.py::test_node_pause_does_not_count_against_leases",
         ],
         "a new leader restarts the `ttl`": [
-            "tests/broker/locks/test_leases.py::test_new_leader_gives_every_lease_full_ttl",
+            "tests/broker/services/locks/test_leases.py::test_new_leader_gives_every_lease_full_ttl",
         ],
         "A wrong clock does not affect replication, leases": [
             "tests/simulation/test_simulation.py::test_faults_never_lose_or_duplicate_messages",
@@ -499,8 +499,8 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/broker/test_failure_guarantees.py::test_correcting_leader_clock_extends_delay_of_lost_lock",
         ],
         "Rate limits, gradual resumes and key holds, except that": [
-            "tests/broker/shard/test_rate_clock.py::test_rate_continues_while_time_is_stopped",
-            "tests/broker/shard/test_rate_clock.py::test_restart_loses_at_most_ten_seconds_of_a_window",
+            "tests/broker/core/shard/test_rate_clock.py::test_rate_continues_while_time_is_stopped",
+            "tests/broker/core/shard/test_rate_clock.py::test_restart_loses_at_most_ten_seconds_of_a_window",
         ],
         "Its countdowns are late or early": [
             "tests/kombu_transport/test_wrong_clocks.py::test_wrong_clock_shifts_countdown",
@@ -509,11 +509,11 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/kombu_transport/test_wrong_clocks.py::test_wrong_clock_shifts_countdown",
         ],
         "It uses their time and logs that": [
-            "tests/broker/cluster/test_clock.py::test_leader_uses_peer_time_when_its_clock_jumps_ahead",
+            "tests/broker/core/cluster/test_clock.py::test_leader_uses_peer_time_when_its_clock_jumps_ahead",
         ],
         "A leader is ahead by less": [
-            "tests/broker/cluster/test_clock.py::test_slightly_fast_leader_clock_is_trusted",
-            "tests/broker/cluster/test_time_entries.py::test_leader_with_slow_clock_continues_from_log_time",
+            "tests/broker/core/cluster/test_clock.py::test_slightly_fast_leader_clock_is_trusted",
+            "tests/broker/core/cluster/test_time_entries.py::test_leader_with_slow_clock_continues_from_log_time",
         ],
     },
 }

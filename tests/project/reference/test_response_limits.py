@@ -18,15 +18,15 @@ from broker.actions.tasks.schedule import failed_jobs, overdue
 from broker.actions.tasks.stages import layout, tree
 from broker.client.tasks import history_lookup
 from broker.client.tasks import stats as client_numbers
-from broker.findings.missing_features import FEATURES_MAX
+from broker.core.metadata import nodes, users
+from broker.health.missing_features import FEATURES_MAX
 from broker.http import message_groups
-from broker.metadata import nodes, users
-from broker.queues import metrics
-from broker.tasks import machine, statistics, views, workers
+from broker.services.history import machine, statistics, views, workers
+from broker.services.queues import metrics
 from broker.wire import failure_folding, keys, live_tasks, locks, queues, set_aside, tasks
 from broker.wire.running_tasks import REGISTERED_MAX
 from broker.wire.task_counts import TaskCounts, pack_page
-from kombu_transport.worker.report import REPORTED_TASKS_MAX
+from kombu_transport.worker.monitoring.report import REPORTED_TASKS_MAX
 from tests.broker.http.fake_engine import STATUS, View, ask, scrape
 
 DOCS = Path(__file__).parents[3] / "docs"

@@ -13,7 +13,6 @@ from functools import partial
 from threading import RLock
 from typing import Any
 
-from broker.cache.sharers import name_of as split
 from broker.client.cache.copies import (
     UNREAD,
     CacheRequest,
@@ -37,6 +36,7 @@ from broker.errors import (
     StorageFull,
 )
 from broker.protocol import AddCached, DeleteCached, PutCached
+from broker.services.cache.sharers import name_of as split
 from broker.wire.cache import CopyEvent, Written
 from broker.wire.placement import cache_key
 from tests.simulation.cache.caller import Caller, CallerSteps, Work

@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from broker.cache.directory import KeyDirectory
-from broker.cache.machine import CacheMachine
-from broker.cache.service import CacheService
+from broker.core.shard.shard import Shard
 from broker.server.engine import Engine
-from broker.shard.shard import Shard
+from broker.services.cache.directory import KeyDirectory
+from broker.services.cache.machine import CacheMachine
+from broker.services.cache.service import CacheService
 from tests.broker.three_nodes import service_of
 from tests.simulation.node import SimNode
 from tests.simulation.violation import Violation

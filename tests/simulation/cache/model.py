@@ -23,9 +23,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
-from broker.cache.machine import CacheMachine
 from broker.client.cache.copies import UNREAD, Data, EditResult
-from broker.shard.machine import ShardMachine
+from broker.core.shard.machine import ShardMachine
+from broker.services.cache.machine import CacheMachine
 from broker.wire.cache import Written
 from broker.wire.commands import (
     AnyCommand,

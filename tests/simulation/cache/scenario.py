@@ -12,8 +12,8 @@ from contextlib import nullcontext
 from typing import Any
 from unittest.mock import patch
 
-from broker.cache import sharers as sharer
-from broker.shard.machine import ShardMachine
+from broker.core.shard.machine import ShardMachine
+from broker.services.cache import sharers as sharer
 from broker.wire.commands import AnyCommand
 from broker.wire.placement import cache_key, cache_shard
 from raftlog.messages import Entry

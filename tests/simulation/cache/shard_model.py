@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from broker.cache.machine import CacheMachine
-from broker.shard.machine import ShardMachine
+from broker.core.shard.machine import ShardMachine
+from broker.services.cache.machine import CacheMachine
 from broker.wire.commands import AnyCommand
 from broker.wire.effects import Effect
 from raftlog.messages import Entry

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from math import inf
 
-from broker.shard.machine import ShardMachine
+from broker.core.shard.machine import ShardMachine
 from broker.wire.key_limits import NO_LIMITS, Rate, limits_of
 from tests.simulation.checks import Checker
 from tests.simulation.keys.client import LIMITS, KeyClient, Run

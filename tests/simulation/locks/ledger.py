@@ -20,10 +20,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
-from broker.locks.lock import DeadlockRecord, Domain, LockEntry
-from broker.locks.machine import LockMachine
-from broker.locks.views import lock_view
-from broker.shard.machine import ShardMachine
+from broker.core.shard.machine import ShardMachine
+from broker.services.locks.lock import DeadlockRecord, Domain, LockEntry
+from broker.services.locks.machine import LockMachine
+from broker.services.locks.views import lock_view
 from broker.wire.commands import (
     AnyCommand,
     LeaseClose,

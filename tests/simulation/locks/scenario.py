@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from broker.locks.machine import LockMachine
-from broker.shard.machine import ShardMachine
+from broker.core.shard.machine import ShardMachine
+from broker.services.locks.machine import LockMachine
 from tests.chaos.histories.check import Verdict, check
 from tests.chaos.histories.history import History
 from tests.chaos.histories.recorder import Recorder

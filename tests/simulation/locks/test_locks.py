@@ -9,9 +9,9 @@ import pytest
 
 from broker import protocol as p
 from broker.config import Config
-from broker.locks.views import mode_word
+from broker.core.shard.opening import new_machine
 from broker.server.services import MACHINES
-from broker.shard.opening import new_machine
+from broker.services.locks.views import mode_word
 from broker.wire.commands import LeaseOpen, LockAcquire, LockBreak
 from broker.wire.effects import Reply
 from broker.wire.locks import LockHolder, LockOutcome, LockView, LockWaiter, Mode, Party

@@ -17,10 +17,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
-from broker.cluster.cluster import Cluster
-from broker.metadata.machine import MetadataMachine
-from broker.metadata.nodes import Members, NodeState
-from broker.shard.shard import Shard
+from broker.core.cluster.cluster import Cluster
+from broker.core.metadata.machine import MetadataMachine
+from broker.core.metadata.nodes import Members, NodeState
+from broker.core.shard.shard import Shard
 from raftlog.memory_store import MemoryStore
 from raftlog.messages import Membership
 from tests.simulation.checks import Checker

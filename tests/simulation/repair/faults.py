@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from broker.cluster import write_counts
-from broker.cluster.members.data_state import DataState, DataVerdict
+from broker.core.cluster import write_counts
+from broker.core.cluster.members.data_state import DataState, DataVerdict
 from broker.wire.peers import Cause
 from tests.simulation import network
 from tests.simulation.faults.membership import PLACES

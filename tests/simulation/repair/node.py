@@ -8,19 +8,19 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from broker.cluster.members.data_state import Contents, DataState, DataVerdict, decide
-from broker.cluster.members.identity import (
+from broker.core.cluster.members.data_state import Contents, DataState, DataVerdict, decide
+from broker.core.cluster.members.identity import (
     ClusterIdentity,
     decode_join_response,
     encode_identity,
     encode_join,
     founding_identity,
 )
-from broker.cluster.members.membership import NAME
+from broker.core.cluster.members.membership import NAME
+from broker.core.shard.opening import voters
 from broker.server.engine import Engine
 from broker.server.rebuilding import CHECK_S
 from broker.server.startup import REOPEN_S
-from broker.shard.opening import voters
 from broker.wire.peers import Cause, decode_peer_frame
 from broker.wire.pressure import DISK
 from raftlog.memory_store import MemoryStore

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker.metadata.nodes import NodeState
+from broker.core.metadata.nodes import NodeState
 from tests.simulation.operator import PROMOTE_AGAIN_MS, Operator
 
 

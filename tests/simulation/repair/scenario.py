@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from random import Random
 
-from broker.metadata.nodes import REPAIRS_MAX, NodeState
+from broker.core.metadata.nodes import REPAIRS_MAX, NodeState
 from broker.wire.features import Release
 from tests.simulation.faults import CLUSTER
 from tests.simulation.repair.checks import RepairChecker

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from broker.cluster.founders import FounderAgreement, NextStep
-from broker.cluster.members.data_state import DataState, DataVerdict, decide
-from broker.cluster.members.identity import JoinAnswer, JoinAsk, founding_identity
-from broker.cluster.members.own_request import JoinRequest
+from broker.core.cluster.founders import FounderAgreement, NextStep
+from broker.core.cluster.members.data_state import DataState, DataVerdict, decide
+from broker.core.cluster.members.identity import JoinAnswer, JoinAsk, founding_identity
+from broker.core.cluster.members.own_request import JoinRequest
 from broker.errors import ConfigError
 from broker.server.bootstrap import ABSENT_S, REQUEST_INTERVAL_S
 from broker.server.joining import ASK_S

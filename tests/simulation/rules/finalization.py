@@ -12,11 +12,11 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
+from broker.core.shard.machine import ShardMachine
 from broker.protocol import Content, encode_content, headers_of
-from broker.queues.machine import QueueMachine
-from broker.shard.machine import ShardMachine
-from broker.tasks.machine import TaskMachine
-from broker.tasks.statistics import with_slice
+from broker.services.history.machine import TaskMachine
+from broker.services.history.statistics import with_slice
+from broker.services.queues.machine import QueueMachine
 from broker.wire import commands as c
 from broker.wire.effects import Deliver, Effect, MessageFetched
 from broker.wire.queues import DEATHS, ENDS_REMOVED, ENDS_TASKS_LOGGED, REMOVED, Reason

@@ -24,8 +24,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from broker.queues.machine import QueueMachine
-from broker.shard.machine import ShardMachine
+from broker.core.shard.machine import ShardMachine
+from broker.services.queues.machine import QueueMachine
 from broker.wire.commands import (
     AnyCommand,
     Count,

@@ -5,11 +5,11 @@ from __future__ import annotations
 from enum import Enum
 from typing import NamedTuple, TypeAlias
 
-from broker.queues.consumers import delivery_count_of
-from broker.queues.finalize.pending import PendingFinalizations
-from broker.queues.machine import QueueMachine
-from broker.queues.waiting import SINCE_SHIFT
-from broker.shard.machine import ShardMachine
+from broker.core.shard.machine import ShardMachine
+from broker.services.queues.consumers import delivery_count_of
+from broker.services.queues.finalize.pending import PendingFinalizations
+from broker.services.queues.machine import QueueMachine
+from broker.services.queues.waiting import SINCE_SHIFT
 from broker.wire.queues import Transfer
 
 Place: TypeAlias = tuple[int, int]

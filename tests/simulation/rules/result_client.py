@@ -27,7 +27,7 @@ from broker.protocol import (
     IncrementResult,
     PutResult,
 )
-from broker.results.routes import key_digest, result_shard
+from broker.services.results.routes import key_digest, result_shard
 from tests.simulation.client import History
 from tests.simulation.rules.shard_model import RulesShardModel
 from tests.simulation.shard_model import ShardModel

@@ -15,8 +15,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from broker.results.machine import ResultMachine
-from broker.shard.machine import ShardMachine
+from broker.core.shard.machine import ShardMachine
+from broker.services.results.machine import ResultMachine
 from broker.wire.commands import (
     AnyCommand,
     ChordEnd,

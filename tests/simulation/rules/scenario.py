@@ -12,13 +12,13 @@ from contextlib import ExitStack
 from typing import Any
 from unittest.mock import patch
 
-from broker.metadata.machine import MetadataMachine
-from broker.queues import machine, queue
-from broker.queues import transfers as transfers
-from broker.queues.machine import QueueMachine
-from broker.results.machine import ResultMachine
-from broker.results.service import ResultService
-from broker.shard.machine import ShardMachine
+from broker.core.metadata.machine import MetadataMachine
+from broker.core.shard.machine import ShardMachine
+from broker.services.queues import machine, queue
+from broker.services.queues import transfers as transfers
+from broker.services.queues.machine import QueueMachine
+from broker.services.results.machine import ResultMachine
+from broker.services.results.service import ResultService
 from tests.broker.three_nodes import service_of
 from tests.simulation.checks import Checker
 from tests.simulation.rules.client import RulesClient

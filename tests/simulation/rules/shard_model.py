@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from broker.metadata.machine import MetadataMachine
+from broker.core.metadata.machine import MetadataMachine
 from broker.wire.commands import Batch, Enqueue
 from tests.simulation.rules.causes import causes_of
 from tests.simulation.rules.finalization import FinalizationChecker, as_published

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from broker.queues.queue import Queue
-from broker.shard.limits import Limits
+from broker.core.shard.limits import Limits
+from broker.services.queues.queue import Queue
 from broker.wire.commands import (
     Enqueue,
     Move,
@@ -19,7 +19,7 @@ from broker.wire.commands import (
 )
 from broker.wire.queues import Reason
 from broker.wire.settings import QueueSettings
-from tests.broker.queues.machines import machine
+from tests.broker.services.queues.machines import machine
 from tests.simulation.rules.ledger import MessageChecker, SharedRecords
 from tests.simulation.rules.message_states import State
 from tests.simulation.violation import Violation

@@ -8,7 +8,7 @@ from broker.client.core import ClientCore
 from broker.client.queues.deliveries import Delivery
 from broker.client.session.calls import Call
 from broker.protocol import Content, PauseTask, encode_content, headers_of
-from broker.queues.machine import QueueMachine
+from broker.services.queues.machine import QueueMachine
 from broker.wire.set_aside import CODE_VERSION, WaitCause
 from broker.wire.settings import PRIORITY_MAX
 from tests.simulation.client import SimClient

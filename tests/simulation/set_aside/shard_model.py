@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from broker.queues.machine import QueueMachine
+from broker.services.queues.machine import QueueMachine
 from broker.wire.commands import Batch, Decline, SetAside
 from tests.simulation.shard_model import ShardModel
 from tests.simulation.violation import Violation

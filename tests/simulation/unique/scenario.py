@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from broker.shard.machine import ShardMachine
+from broker.core.shard.machine import ShardMachine
 from tests.simulation.checks import Checker
 from tests.simulation.scenario import CHAOS_MS, Outcome, Scenario
 from tests.simulation.schedule import Fault

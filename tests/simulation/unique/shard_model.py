@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from broker.queues.machine import QueueMachine
+from broker.services.queues.machine import QueueMachine
 from broker.wire.commands import AnyCommand, Enqueue, Outcome, Settle
 from broker.wire.effects import Deliver, Effect
 from broker.wire.queues import MessageState

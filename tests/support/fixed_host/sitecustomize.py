@@ -81,9 +81,12 @@ PATCHES = [
     ("space", "os", _fix_space),
     ("memory", "broker.server.resources", _fix_memory),
     ("cpu", "broker.server.resources", _hide_throttling),
+    ("latency", "broker.server.health_indicators", _cap_reported_latency),
+    ("latency", "broker.core.cluster.disk_speed", _ignore_faster_peers),
+    (None, "broker.server.engine", _fix_first_election),
+    # The names up to 0.4.0.
     ("latency", "broker.server.history", _cap_reported_latency),
     ("latency", "broker.cluster.disk_speed", _ignore_faster_peers),
-    (None, "broker.server.engine", _fix_first_election),
 ]
 
 

@@ -15,7 +15,7 @@ from broker.actions.tasks.schedule.views import (
     RunState,
     ScheduleView,
 )
-from broker.findings.schedules import SHOWN_MAX
+from broker.health.schedules import SHOWN_MAX
 from broker.tables import Columns, fields, format_item_table, format_listing, with_short_names
 from broker.task_model.labels import label_of
 from broker.wire.status import age_text, printable, timestamp_text

@@ -11,8 +11,8 @@ from broker.actions.tasks.schedule.unfinished_jobs import overdue_run
 from broker.actions.tasks.schedule.views import EntryView
 from broker.client import Client
 from broker.client.session.checks import chunked
-from broker.findings.rules import ScheduleWarning
-from broker.findings.schedules import FAILED, FAILED_ADVICE, unchecked_warning, vhost_text
+from broker.health.rules import ScheduleWarning
+from broker.health.schedules import FAILED, FAILED_ADVICE, unchecked_warning, vhost_text
 from broker.task_model.labels import label_of
 from broker.wire.status import age_text, excerpt
 from broker.wire.tasks import ROOTS_MAX

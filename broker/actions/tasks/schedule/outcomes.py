@@ -19,7 +19,7 @@ from broker.client.session.checks import chunked
 from broker.client.tasks.gaps import complete_since
 from broker.client.tasks.workflow_outcomes import unfinished_roots
 from broker.errors import PreconditionFailed
-from broker.findings.task_checks import IN_A_ROW
+from broker.health.task_checks import IN_A_ROW
 from broker.wire.base import convert_struct
 from broker.wire.tasks import ROOTS_MAX
 

@@ -24,7 +24,7 @@ from broker.client.schedules import (
 )
 from broker.client.session.checks import decode_or_none
 from broker.errors import ConfigError, PreconditionFailed
-from broker.findings.schedules import ADVICE, OVERDUE_S, absent_text, overdue_text
+from broker.health.schedules import ADVICE, OVERDUE_S, absent_text, overdue_text
 
 RECORDS_PER_READ: Final = 500
 REPORTED_MAX: Final = 100

@@ -42,7 +42,7 @@ from broker.client.schedules import (
 from broker.client.session.checks import chunked
 from broker.client.tasks.scheduled import by_due_time, newest_calls
 from broker.errors import PreconditionFailed
-from broker.findings.schedules import absent_text
+from broker.health.schedules import absent_text
 from broker.wire.locks import LockView
 from broker.wire.status import age_text, excerpt
 from broker.wire.tasks import ROOTS_MAX, TaskFilter

@@ -21,7 +21,7 @@ from broker.client.schedules import (
     read_description,
 )
 from broker.errors import Code, ConfigError, refusal
-from broker.findings.text import list_text
+from broker.health.text import list_text
 from broker.wire.status import excerpt
 
 NEXT_RUNS: Final = 3

@@ -7,8 +7,6 @@ from collections.abc import Iterable, Sequence
 from itertools import groupby, pairwise
 from typing import Final, NamedTuple
 
-from broker.actions.tasks.model.graph import Graph, Node, dependency_order
-from broker.actions.tasks.model.verdict import Verdict
 from broker.actions.tasks.stages import views
 from broker.actions.tasks.stages.tree import tree_rows
 from broker.actions.tasks.stages.views import (
@@ -19,6 +17,8 @@ from broker.actions.tasks.stages.views import (
     urgency,
 )
 from broker.actions.tasks.timeline.views import RUNNING, UNKNOWN
+from broker.actions.tasks.workflow_model.graph import Graph, Node, dependency_order
+from broker.actions.tasks.workflow_model.verdict import Verdict
 from broker.wire.status import count_text
 
 UNFOLDED_MAX: Final = 10

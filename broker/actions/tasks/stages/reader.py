@@ -15,7 +15,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from broker.actions.tasks.model.graph import Graph
 from broker.actions.tasks.stages.layout import lay_out
 from broker.actions.tasks.stages.views import STOPPING, SUCCESS, WorkflowStages
 from broker.actions.tasks.timeline import views
@@ -38,6 +37,7 @@ from broker.actions.tasks.timeline.queues import (
 )
 from broker.actions.tasks.timeline.traces import Trace
 from broker.actions.tasks.timeline.views import UNLOCK
+from broker.actions.tasks.workflow_model.graph import Graph
 from broker.client import Client
 from broker.client.tasks.retry_message import retry_id
 from broker.task_model.chord_keys import CHORD_KEY

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from typing import Final
 
-from broker.actions.tasks.model.graph import Node
 from broker.actions.tasks.stages.views import REPLACED, STOPPING, TreeRow, urgency
 from broker.actions.tasks.timeline.summaries import error_text
+from broker.actions.tasks.workflow_model.graph import Node
 
 TREE_ROWS_MAX: Final = 200
 

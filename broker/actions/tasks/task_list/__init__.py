@@ -1,1 +1,4 @@
-"""The task list: unfinished tasks from the queues, and finished runs from the history."""
+"""The task list: unfinished tasks from the queues, and finished runs from the history.
+
+Start with `live.py`, which pages through the unfinished ones.
+"""

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from broker.actions.tasks.task_list import views
 from broker.actions.tasks.task_list.views import ListedTask
-from broker.queues.task_list.headers import HeaderFilter
+from broker.services.queues.task_list.headers import HeaderFilter
 from broker.task_model.in_flight import (
     DetachedRun,
     Report,
@@ -52,7 +52,7 @@ class OnWorkers(NamedTuple):
 def read_on_workers(client: Client, wanted: LiveFilter, worker: str = "") -> OnWorkers:
     """Return the matching in-flight tasks. `worker` selects those of one worker."""
     # Imported late to keep startup fast for commands that do not need the client.
-    from broker.client.tasks.surroundings import scan_in_flight
+    from broker.client.tasks.status_context import scan_in_flight
 
     scan = scan_in_flight(client, wanted)
     by_session: dict[int, list[LiveTask]] = {}

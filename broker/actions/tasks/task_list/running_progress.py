@@ -56,7 +56,7 @@ def _from_checkpoint(client: Client, task: ListedTask, data: bytes | None) -> Li
 
 
 def _from_result(data: bytes | None) -> ListedProgress | None:
-    """Read the same fields of `update_state` as `progressOf` in `page/results.js`."""
+    """Read the same fields of `update_state` as `progressOf` in `dashboard/results.js`."""
     try:
         stored = decode_task_json(data, dict[str, Any]) if data else {}
     except UNREADABLE:

@@ -18,11 +18,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from broker.actions.tasks.model.graph import Graph
 from broker.actions.tasks.stages.views import REPLACED, SUCCESS
 from broker.actions.tasks.timeline import views
 from broker.actions.tasks.timeline.groups import GroupCollector
 from broker.actions.tasks.timeline.history import HistoryReader, SearchBudget
+from broker.actions.tasks.timeline.later_steps import RemainderReader
 from broker.actions.tasks.timeline.queues import (
     PREVIEW,
     PartialScan,
@@ -30,7 +30,6 @@ from broker.actions.tasks.timeline.queues import (
     Window,
     note_partial_scans,
 )
-from broker.actions.tasks.timeline.remainder import RemainderReader
 from broker.actions.tasks.timeline.summaries import (
     events_of,
     since_requeue,
@@ -57,8 +56,9 @@ from broker.actions.tasks.timeline.views import (
     TaskLine,
     TaskList,
 )
+from broker.actions.tasks.workflow_model.graph import Graph
 from broker.client import Client
-from broker.client.tasks.again import read_retry_note
+from broker.client.tasks.retry import read_retry_note
 from broker.client.tasks.retry_message import retry_id
 from broker.errors import NotFound
 from broker.wire.status import timestamp_text

@@ -8,7 +8,6 @@ from math import inf
 from typing import Any, Final, NamedTuple
 
 from broker.actions.tasks.history_as_text import missing_runs_text
-from broker.actions.tasks.model.graph import Node
 from broker.actions.tasks.timeline.traces import (
     Trace,
     current_line,
@@ -17,10 +16,11 @@ from broker.actions.tasks.timeline.traces import (
     trace_of_row,
 )
 from broker.actions.tasks.timeline.views import TaskLine
+from broker.actions.tasks.workflow_model.graph import Node
 from broker.client import Client
 from broker.client.session.checks import KEY_BYTES_MAX, chunked, decode_or_none
-from broker.client.tasks.again import SENT_KEY, Note
 from broker.client.tasks.gaps import find_gap
+from broker.client.tasks.retry import SENT_KEY, Note
 from broker.client.tasks.retry_message import decode_kept_message, retry_id
 from broker.task_model.links import UNKNOWN_LINKS, Links, read_links
 from broker.wire.task_ends import RESULT_KEY, RETRIABLE

@@ -1,4 +1,4 @@
-"""Explains which hold or limit is delaying a ready message (see `broker/queues/keys/`)."""
+"""Explains which hold or limit is delaying a ready message (see `queues/fairness/`)."""
 
 from __future__ import annotations
 

@@ -6,8 +6,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from broker.actions.tasks.model.graph import enclosing_body
-from broker.actions.tasks.model.steps import Layout, stages_of_followers
 from broker.actions.tasks.stages.views import STOPPING
 from broker.actions.tasks.timeline import views
 from broker.actions.tasks.timeline.history import (
@@ -19,8 +17,10 @@ from broker.actions.tasks.timeline.history import (
 from broker.actions.tasks.timeline.queues import QueueReader
 from broker.actions.tasks.timeline.traces import Trace, current_traces, was_sent
 from broker.actions.tasks.timeline.views import Remainder, Step, TaskLine
+from broker.actions.tasks.workflow_model.graph import enclosing_body
+from broker.actions.tasks.workflow_model.steps import Layout, stages_of_followers
 from broker.client import Client
-from broker.client.tasks.again import read_retry_note
+from broker.client.tasks.retry import read_retry_note
 from broker.client.tasks.retry_effects import UNKNOWN_CHAIN, EffectReader
 from broker.task_model.links import Links
 from broker.wire.secret_arguments import NOT_KEPT

@@ -12,10 +12,10 @@ from typing import Final, NamedTuple, TypeAlias
 
 from msgspec.structs import replace
 
-from broker.actions.tasks.model.graph import ends_chain
 from broker.actions.tasks.timeline import views
 from broker.actions.tasks.timeline.traces import is_redelivery
 from broker.actions.tasks.timeline.views import StoryEvent, TaskLine
+from broker.actions.tasks.workflow_model.graph import ends_chain
 from broker.wire.status import age_text, duration_text
 from broker.wire.task_ends import truncate_text
 

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from broker.actions.tasks.timeline import views
 from broker.actions.tasks.timeline.views import TaskLine, TaskList
-from broker.client.tasks.surroundings import Surroundings
-from broker.queues.timeline import REASONS
+from broker.client.tasks.status_context import Surroundings
+from broker.services.queues.timeline import REASONS
 from broker.task_model import status
 from broker.task_model.followers import followers_in
 from broker.task_model.headers import build_run_record, eta_ms

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from broker.actions.tasks.model.graph import LAYOUTS_MAX, Graph, Node
 from broker.actions.tasks.stages.views import FAILURE, NOT_RUN, TRIGGERED
+from broker.actions.tasks.workflow_model.graph import LAYOUTS_MAX, Graph, Node
 from broker.task_model.links import is_errback_call
 from broker.task_model.workflows import TASK, parse_links, parse_signature
 from broker.wire.task_ends import EXPECTED, sanitize_name

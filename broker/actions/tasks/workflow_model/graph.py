@@ -19,11 +19,11 @@ from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
-from broker.actions.tasks.model.steps import Layout
 from broker.actions.tasks.stages.views import ACTIVE, NOT_RUN, REPLACED, STOPPING, SUCCESS
 from broker.actions.tasks.timeline import views
 from broker.actions.tasks.timeline.traces import Trace, age_key, current_traces
 from broker.actions.tasks.timeline.views import GROUP, UNLOCK, TaskLine
+from broker.actions.tasks.workflow_model.steps import Layout
 from broker.task_model.followers import EDGE_SIGNATURES
 from broker.wire.task_ends import (
     FOLLOWERS_MAX,

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from broker.actions.tasks.model.errbacks import find_errbacks
-from broker.actions.tasks.model.graph import Graph, Node
 from broker.actions.tasks.stages import views
 from broker.actions.tasks.timeline.traces import Trace
 from broker.actions.tasks.timeline.views import RUNNING, UNKNOWN, UNLOCK, TaskLine
+from broker.actions.tasks.workflow_model.errbacks import find_errbacks
+from broker.actions.tasks.workflow_model.graph import Graph, Node
 
 ACCIDENTS: Final = ("expired", "dropped", "purged", "deleted with its queue")
 """How the reason of a revoked task starts if its removal was not aimed at that task."""

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
-from broker.actions.tasks.model.graph import enclosing_body
-from broker.actions.tasks.model.verdict import ACCIDENTS
 from broker.actions.tasks.timeline.history import HistoryReader, SearchBudget
 from broker.actions.tasks.timeline.traces import Trace
 from broker.actions.tasks.timeline.views import GROUP, TaskLine
+from broker.actions.tasks.workflow_model.graph import enclosing_body
+from broker.actions.tasks.workflow_model.verdict import ACCIDENTS
 from broker.actions.tasks.workflows.outcomes import WorkflowOutcomes
 from broker.actions.tasks.workflows.views import FailedStep, FailedWorkflow
 from broker.client import Client

@@ -17,13 +17,13 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from broker.actions.tasks.model.steps import Layout
 from broker.actions.tasks.timeline import views
 from broker.actions.tasks.timeline.groups import GroupCollector
 from broker.actions.tasks.timeline.history import HistoryReader, SearchBudget
 from broker.actions.tasks.timeline.summaries import state_text
 from broker.actions.tasks.timeline.traces import current_traces
 from broker.actions.tasks.timeline.views import GROUP, GroupStory
+from broker.actions.tasks.workflow_model.steps import Layout
 from broker.actions.tasks.workflows import views as kinds
 from broker.actions.tasks.workflows.queue_scan import QueueScan
 from broker.actions.tasks.workflows.views import OpenWorkflows, Workflow

@@ -16,8 +16,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from broker.actions.tasks.model.graph import Graph, Node
-from broker.actions.tasks.model.verdict import Verdict, evident_failure
 from broker.actions.tasks.stages import views
 from broker.actions.tasks.timeline.history import (
     DETAILS_MAX,
@@ -27,6 +25,8 @@ from broker.actions.tasks.timeline.history import (
 )
 from broker.actions.tasks.timeline.traces import Trace, trace_of_row
 from broker.actions.tasks.timeline.views import TaskLine
+from broker.actions.tasks.workflow_model.graph import Graph, Node
+from broker.actions.tasks.workflow_model.verdict import Verdict, evident_failure
 from broker.client import Client
 from broker.client.session.checks import chunked
 from broker.wire.task_ends import EXPECTED, FAILED, FINAL_STATES, STOPPED

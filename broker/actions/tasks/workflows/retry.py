@@ -8,12 +8,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from broker.actions.tasks.model.graph import Graph
-from broker.actions.tasks.model.verdict import Verdict as WorkflowVerdict
 from broker.actions.tasks.stages.reader import WorkflowReader
 from broker.actions.tasks.timeline.history import SearchBudget
+from broker.actions.tasks.workflow_model.graph import Graph
+from broker.actions.tasks.workflow_model.verdict import Verdict as WorkflowVerdict
 from broker.client import Client, TaskRun
-from broker.client.tasks.again import RUNS_MAX, ProgressReporter, Selection, Verdict, select_retries
+from broker.client.tasks.retry import RUNS_MAX, ProgressReporter, Selection, Verdict, select_retries
 from broker.client.tasks.retry_effects import UNKNOWN_CHAIN, EffectReader
 from broker.wire.task_ends import EXPECTED, STATE_NAMES, is_failed_body
 from broker.wire.tasks import TaskFilter

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.cluster.cluster import Cluster
-from broker.cluster.replica_moves import majority
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.replica_moves import majority
 
 STEADY_MS: Final = 60_000
 """Longer than a restart takes or a node in a crash loop runs. It is capped at `absent_ms`."""

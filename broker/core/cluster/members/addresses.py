@@ -11,10 +11,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from broker.cluster.cluster import Cluster
-from broker.cluster.peers import RemoteNode
 from broker.config import Peer, join_address, raft_id, split_address
-from broker.metadata.nodes import NodeRecord
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.peers import RemoteNode
+from broker.core.metadata.nodes import NodeRecord
 
 ADDRESS_MS: Final = 2000
 """How long to try one address of an unreachable peer before moving on to the next."""

@@ -23,13 +23,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from broker.cluster.cluster import Cluster
-from broker.cluster.members import promotion, rebuilds
-from broker.cluster.members.move_checks import change_in_progress, factor_error, quorum_error
-from broker.cluster.peers import RemoteNode
 from broker.config import NODE_NAME, PORT_MAX, WILDCARDS, is_loopback, join_address, raft_id
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.members import promotion, rebuilds
+from broker.core.cluster.members.move_checks import change_in_progress, factor_error, quorum_error
+from broker.core.cluster.peers import RemoteNode
+from broker.core.metadata.nodes import NODES_MAX, NodeRecord, NodeState
 from broker.errors import Code
-from broker.metadata.nodes import NODES_MAX, NodeRecord, NodeState
 from broker.wire.commands import (
     CopiesSpread,
     LeadersChoose,

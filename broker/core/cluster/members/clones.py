@@ -17,10 +17,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from broker.cluster.cluster import Cluster
-from broker.cluster.members.addresses import PeerAddresses
-from broker.cluster.peers import RemoteNode
 from broker.config import split_address
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.members.addresses import PeerAddresses
+from broker.core.cluster.peers import RemoteNode
 from broker.wire.peers import PeerFrame
 from broker.wire.status import excerpt
 

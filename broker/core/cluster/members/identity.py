@@ -5,7 +5,7 @@ A new node sends a `JoinAsk` to any node of the cluster. If its name is in the n
 `--join`. Otherwise the response gives the reason for the rejection, and the new node retries.
 
 A node whose name has had a data directory is told so, and repeats its request with a
-`RebuildRequest`; see `broker.cluster.members.rebuilds`.
+`RebuildRequest`; see `broker.core.cluster.members.rebuilds`.
 
 Founding nodes write the identity when they first start. The settings that a cluster was created
 with never change, and the stored ID applies even if `--cluster-nodes` is changed later.

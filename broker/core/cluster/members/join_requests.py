@@ -6,18 +6,18 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from broker.cluster.cluster import Cluster
-from broker.cluster.members.changes import MembershipChanges
-from broker.cluster.members.identity import ClusterIdentity, JoinAnswer, JoinAsk
-from broker.cluster.members.own_membership import removed_message, wrong_directory_message
-from broker.cluster.members.rebuilds import (
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.members.changes import MembershipChanges
+from broker.core.cluster.members.identity import ClusterIdentity, JoinAnswer, JoinAsk
+from broker.core.cluster.members.own_membership import removed_message, wrong_directory_message
+from broker.core.cluster.members.rebuilds import (
     NO_MAJORITY,
     UNANSWERED,
     why_not_rebuilt,
     why_recovery_needed,
 )
-from broker.cluster.notices import Notices, Wait
-from broker.metadata.nodes import NodeRecord, NodeState
+from broker.core.cluster.notices import Notices, Wait
+from broker.core.metadata.nodes import NodeRecord, NodeState
 from broker.wire.features import Release
 from broker.wire.peers import Cause, RebuildRequest
 

@@ -8,10 +8,10 @@
     from a former disk       dropped, and the sender told to rebuild
     from a later incarnation accepted if it is addressed to this disk: this list is outdated
     from a removed node      dropped, and the sender dismissed
-    from an old disk copy    see `broker.cluster.write_counts`
-    from a cloned disk       dropped and reported; see `broker.cluster.members.clones`
-    from a forked node       dropped and reported; see `broker.cluster.fork_check`
-    from an older version    see `broker.cluster.versions`
+    from an old disk copy    see `broker.core.cluster.write_counts`
+    from a cloned disk       dropped and reported; see `broker.core.cluster.members.clones`
+    from a forked node       dropped and reported; see `broker.core.cluster.fork_check`
+    from an older version    see `broker.core.cluster.versions`
     from an unlisted node    accepted, since this list may be outdated, but its votes don't count
 
 A node's acknowledgements and votes count only if it has the disk ID recorded in shard 0. A founding
@@ -26,12 +26,13 @@ side has the other's disk IDs, so their frames are dropped, and reported as a fo
 
 from __future__ import annotations
 
-from broker.cluster.cluster import Cluster
-from broker.cluster.members.addresses import PeerAddresses
-from broker.cluster.members.clones import CloneCheck
-from broker.cluster.members.data_state import DataState, DataVerdict
-from broker.cluster.members.identity import decode_identity
-from broker.cluster.members.own_membership import (
+from broker.config import raft_id, split_address
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.members.addresses import PeerAddresses
+from broker.core.cluster.members.clones import CloneCheck
+from broker.core.cluster.members.data_state import DataState, DataVerdict
+from broker.core.cluster.members.identity import decode_identity
+from broker.core.cluster.members.own_membership import (
     REBUILD_CODE,
     REMOVED_CODE,
     WIPED_CODE,
@@ -40,11 +41,10 @@ from broker.cluster.members.own_membership import (
     replaced_message,
     wrong_directory_message,
 )
-from broker.cluster.peers import RemoteNode
-from broker.cluster.versions import VersionCheck, outdated_message
-from broker.cluster.write_counts import WriteCounts
-from broker.config import raft_id, split_address
-from broker.metadata.nodes import NodeRecord, NodeState
+from broker.core.cluster.peers import RemoteNode
+from broker.core.cluster.versions import VersionCheck, outdated_message
+from broker.core.cluster.write_counts import WriteCounts
+from broker.core.metadata.nodes import NodeRecord, NodeState
 from broker.wire.commands import ClusterFound, CopiesSpread, NodeSeen, ZonesSet, encode
 from broker.wire.peers import Dismissed, PeerFrame
 from broker.wire.plans import TOPOLOGY

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
-from broker.cluster.cluster import Cluster
-from broker.cluster.members import rebuilds
-from broker.cluster.pressure import SHORT, free_at, low_mark
-from broker.cluster.replica_moves import majority
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.members import rebuilds
+from broker.core.cluster.pressure import SHORT, free_at, low_mark
+from broker.core.cluster.replica_moves import majority
 from broker.wire.features import Release
 from broker.wire.pressure import MEMORY, bytes_text, resource_text
 

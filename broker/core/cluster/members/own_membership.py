@@ -18,9 +18,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from broker.cluster.cluster import Cluster
-from broker.cluster.members.data_state import DataState, DataVerdict
-from broker.cluster.replica_moves import majority
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.members.data_state import DataState, DataVerdict
+from broker.core.cluster.replica_moves import majority
 from broker.wire.peers import Dismissed, PeerFrame
 
 REMOVED_CODE = 0

@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import msgspec
 
-from broker.cluster.members.data_state import Contents
-from broker.cluster.members.identity import ClusterIdentity, JoinAnswer, JoinAsk
 from broker.config import Config
+from broker.core.cluster.members.data_state import Contents
+from broker.core.cluster.members.identity import ClusterIdentity, JoinAnswer, JoinAsk
 from broker.errors import ConfigError
 from broker.wire.peers import Cause, RebuildRequest
 

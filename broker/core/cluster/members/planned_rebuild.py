@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.cluster.cluster import Cluster
-from broker.cluster.members import rebuilds
-from broker.cluster.notices import Wait
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.members import rebuilds
+from broker.core.cluster.notices import Wait
 from broker.wire.peers import Cause, RebuildRequest
 
 NOTICE_MS: Final = 2000

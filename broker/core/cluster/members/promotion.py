@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from broker.cluster.cluster import Cluster
-from broker.cluster.members.move_checks import change_in_progress, quorum_error
 from broker.config import join_address
-from broker.metadata.nodes import NodeRecord, NodeState
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.members.move_checks import change_in_progress, quorum_error
+from broker.core.metadata.nodes import NodeRecord, NodeState
 from broker.wire.commands import NodePromote, encode
 from broker.wire.plans import TOPOLOGY
 

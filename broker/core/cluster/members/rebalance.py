@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from broker.cluster.cluster import Cluster, ReplicaSet
-from broker.cluster.fork_check import ForkCheck
-from broker.cluster.members.membership import NodeList
-from broker.cluster.peers import RemoteNode
-from broker.cluster.replica_moves import HandOver, NothingToDo, Target, next_move
-from broker.metadata.nodes import NodeState
-from broker.shard.shard import Shard, is_caught_up
+from broker.core.cluster.cluster import Cluster, ReplicaSet
+from broker.core.cluster.fork_check import ForkCheck
+from broker.core.cluster.members.membership import NodeList
+from broker.core.cluster.peers import RemoteNode
+from broker.core.cluster.replica_moves import HandOver, NothingToDo, Target, next_move
+from broker.core.metadata.nodes import NodeState
+from broker.core.shard.shard import Shard, is_caught_up
 from broker.wire.commands import (
     ClusterSettle,
     Tick,

@@ -11,9 +11,9 @@ The safety argument is in docs/internals/decisions.md.
 
 from __future__ import annotations
 
-from broker.cluster.cluster import Cluster, ReplicaSet
-from broker.cluster.notices import Wait
-from broker.metadata.nodes import REPAIRS_MAX, NodeRecord, NodeState
+from broker.core.cluster.cluster import Cluster, ReplicaSet
+from broker.core.cluster.notices import Wait
+from broker.core.metadata.nodes import REPAIRS_MAX, NodeRecord, NodeState
 from broker.wire.features import Release
 from broker.wire.peers import Cause, RebuildRequest
 from broker.wire.status import RebuildStatus

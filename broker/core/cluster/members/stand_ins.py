@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections import Counter
 from typing import NamedTuple
 
-from broker.cluster.cluster import Cluster
-from broker.cluster.members.absences import Absences
-from broker.cluster.members.move_checks import space_error
-from broker.cluster.members.rebuilds import shards_left
-from broker.cluster.pressure import is_short
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.members.absences import Absences
+from broker.core.cluster.members.move_checks import space_error
+from broker.core.cluster.members.rebuilds import shards_left
+from broker.core.cluster.pressure import is_short
 from broker.wire.commands import StandInsSet, encode
 from broker.wire.features import Release
 from broker.wire.placement import StandInRow

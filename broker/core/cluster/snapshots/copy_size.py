@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from broker.cluster.snapshots.living_bodies import LiveBodyReader
-from broker.shard.shard import Shard
+from broker.core.cluster.snapshots.live_bodies import LiveBodyReader
+from broker.core.shard.shard import Shard
 from broker.wire.commands import last_id
 
 SAMPLES = 3

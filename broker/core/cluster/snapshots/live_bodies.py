@@ -10,7 +10,7 @@ from array import array
 from bisect import bisect_right
 from dataclasses import dataclass
 
-from broker.shard.shard import Shard
+from broker.core.shard.shard import Shard
 from broker.wire.commands import index_of, last_id
 
 IDS_MAX = 16_384

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from broker.cluster.cluster import Cluster
-from broker.cluster.peers import RemoteNode
-from broker.cluster.snapshots.incoming_snapshot import IncomingSnapshot, empty_progress_chunk
-from broker.cluster.snapshots.token_bucket import TokenBucket
-from broker.cluster.space_quorum import is_covered
-from broker.shard.machine import FORMAT, format_of
-from broker.shard.shard import Shard
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.peers import RemoteNode
+from broker.core.cluster.snapshots.incoming_snapshot import IncomingSnapshot, empty_progress_chunk
+from broker.core.cluster.snapshots.token_bucket import TokenBucket
+from broker.core.cluster.space_quorum import is_covered
+from broker.core.shard.machine import FORMAT, format_of
+from broker.core.shard.shard import Shard
 from broker.wire.peers import Bodies, State
 from raftlog.messages import SnapshotRequest
 from raftlog.record import body_disk_bytes

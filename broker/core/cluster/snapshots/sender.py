@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from broker.cluster.cluster import Cluster
-from broker.cluster.peers import RemoteNode
-from broker.cluster.snapshots.living_bodies import LiveBodyReader
-from broker.shard.shard import Shard
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.peers import RemoteNode
+from broker.core.cluster.snapshots.live_bodies import LiveBodyReader
+from broker.core.shard.shard import Shard
 from broker.wire.base import convert_struct
 from broker.wire.commands import last_id
 from broker.wire.peers import Bodies, PullBodies, PullState, State

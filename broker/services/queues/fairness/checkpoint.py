@@ -10,16 +10,22 @@ from operator import attrgetter
 
 import msgspec
 
-from broker.queues.keys.rate_slots import RateSlots
-from broker.queues.keys.scheduler import (
+from broker.core.shard.incremental_encoding import (
+    ITEMS_PER_PIECE,
+    defer_binary,
+    defer_call,
+    defer_list,
+    defer_pairs,
+)
+from broker.core.structures.sorted_ids import SortedPairs, pack_numbers, unpack_numbers
+from broker.services.queues.fairness.rate_slots import RateSlots
+from broker.services.queues.fairness.scheduler import (
     EXEMPT_KEY_NUMBER,
     CapturedKeys,
     FairnessKey,
     FairScheduler,
     InFlightTask,
 )
-from broker.shard.pieces import ITEMS_PER_PIECE, defer_binary, defer_call, defer_list, defer_pairs
-from broker.structures.sorted_ids import SortedPairs, pack_numbers, unpack_numbers
 from broker.wire.key_limits import KeyLimits
 from broker.wire.keys import DEFAULT_KEY_SETTINGS, KeySettings
 

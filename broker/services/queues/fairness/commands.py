@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
+from broker.core.shard.contract import Answer, Apply, Refusal
+from broker.core.shard.machine import MISROUTED
 from broker.errors import Code
-from broker.queues.keys.keyed_queue import KeyedQueue
-from broker.queues.keys.purge import purge_step
-from broker.queues.queue import Queue
-from broker.queues.state import ShardQueues
-from broker.shard.contract import Answer, Apply, Refusal
-from broker.shard.machine import MISROUTED
+from broker.services.queues.fairness.keyed_queue import KeyedQueue
+from broker.services.queues.fairness.purge import purge_step
+from broker.services.queues.queue import Queue
+from broker.services.queues.state import ShardQueues
 from broker.wire import commands as c
 from broker.wire.base import Command
 from broker.wire.keys import DEFAULT_KEY_SETTINGS, KEYS_PER_QUEUE_MAX

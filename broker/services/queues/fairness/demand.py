@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.queues.keys.keyed_queue import KeyedQueue
-from broker.queues.keys.scheduler import FairnessKey, FairScheduler
-from broker.queues.queue import Queue
+from broker.services.queues.fairness.keyed_queue import KeyedQueue
+from broker.services.queues.fairness.scheduler import FairnessKey, FairScheduler
+from broker.services.queues.queue import Queue
 from broker.wire.key_limits import RUNNING_MAX
 
 EXACT_KEYS_MAX: Final = 100

@@ -17,11 +17,11 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import fields
 from typing import Final
 
-from broker.queues.consumers import Subscription
-from broker.queues.keys.scheduler import EXEMPT_KEY_NUMBER, FairnessKey, FairScheduler
-from broker.queues.queue import Queue
-from broker.queues.waiting import SINCE_SHIFT, WithdrawnMessage
-from broker.structures.due_times import NEVER
+from broker.core.structures.due_times import NEVER
+from broker.services.queues.consumers import Subscription
+from broker.services.queues.fairness.scheduler import EXEMPT_KEY_NUMBER, FairnessKey, FairScheduler
+from broker.services.queues.queue import Queue
+from broker.services.queues.waiting import SINCE_SHIFT, WithdrawnMessage
 from broker.wire.key_limits import NO_LIMITS
 from broker.wire.keys import KeySettings
 from broker.wire.queues import Ending, Outcome, Reason

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Final
 
-from broker.cluster.cluster import Cluster
-from broker.metadata.routing import Target
-from broker.queues.task_headers import task_headers
+from broker.core.cluster.cluster import Cluster
+from broker.core.metadata.routing import Target
+from broker.services.queues.task_headers import task_headers
 from broker.task_model.headers import delay_delivery, parse_time_ms
 from broker.wire.key_limits import KeyLimits
 from broker.wire.keys import EXEMPT, KEY_LOGGED

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.queues.keys.keyed_queue import KeyedQueue
-from broker.queues.queue import Queue
-from broker.queues.set_aside.waits import ASIDE_MS
-from broker.queues.unique.unique_queue import UniqueQueue
+from broker.services.queues.fairness.keyed_queue import KeyedQueue
+from broker.services.queues.queue import Queue
+from broker.services.queues.set_aside.waits import ASIDE_MS
+from broker.services.queues.unique.unique_queue import UniqueQueue
 from broker.wire.keys import PurgeCursor, PurgeStep
 
 SCANNED_MAX: Final = 10_000

@@ -20,7 +20,7 @@ from bisect import bisect_left, bisect_right, insort
 from dataclasses import dataclass, field
 from typing import Final
 
-from broker.structures.due_times import NEVER
+from broker.core.structures.due_times import NEVER
 from broker.wire.key_limits import Rate
 
 OPEN: Final = -1

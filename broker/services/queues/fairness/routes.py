@@ -7,9 +7,9 @@ from typing import Any, Final
 import msgspec
 
 from broker import protocol as p
-from broker.cluster.cluster import Cluster
+from broker.core.cluster.cluster import Cluster
 from broker.errors import Code
-from broker.queues.task_headers import task_headers
+from broker.services.queues.task_headers import task_headers
 from broker.wire import commands as c
 from broker.wire import keys as wire
 from broker.wire import plans

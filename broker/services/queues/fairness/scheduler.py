@@ -33,9 +33,9 @@ from weakref import ref
 
 import msgspec
 
-from broker.queues.keys.rate_slots import OPEN, UNCOUNTED, RateSlots
-from broker.structures.due_times import NEVER
-from broker.structures.sorted_ids import SortedKeys, SortedPairs
+from broker.core.structures.due_times import NEVER
+from broker.core.structures.sorted_ids import SortedKeys, SortedPairs
+from broker.services.queues.fairness.rate_slots import OPEN, UNCOUNTED, RateSlots
 from broker.wire.key_limits import NO_LIMITS, KeyLimits, Rate
 from broker.wire.keys import DEFAULT_KEY_SETTINGS, KEYS_PER_QUEUE_MAX, KeySettings
 from broker.wire.settings import PRIORITY_MAX

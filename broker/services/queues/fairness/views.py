@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from broker.queues.keys.scheduler import FairnessKey, FairScheduler
+from broker.services.queues.fairness.scheduler import FairnessKey, FairScheduler
 from broker.wire.key_limits import limits_as_settings
 from broker.wire.keys import (
     DEFAULT_KEY_SETTINGS,

@@ -11,11 +11,15 @@ from __future__ import annotations
 from itertools import islice
 from typing import Protocol
 
-from broker.queues.consumers import COUNT_MAX, COUNT_SHIFT, Rotation, Subscription
-from broker.queues.finalize.pending import IN_FLIGHT_MAX, InFlightRemoval, PendingFinalizations
-from broker.queues.message_attributes import MessageAttributes
-from broker.queues.waiting import SINCE_SHIFT
-from broker.shard.contract import Context
+from broker.core.shard.contract import Context
+from broker.services.queues.consumers import COUNT_MAX, COUNT_SHIFT, Rotation, Subscription
+from broker.services.queues.finalize.pending import (
+    IN_FLIGHT_MAX,
+    InFlightRemoval,
+    PendingFinalizations,
+)
+from broker.services.queues.message_attributes import MessageAttributes
+from broker.services.queues.waiting import SINCE_SHIFT
 from broker.wire.effects import Deliver
 from broker.wire.features import Feature
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS_LOGGED, Outcome, Reason

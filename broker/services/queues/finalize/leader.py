@@ -16,12 +16,12 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-from broker.cluster.cluster import Cluster
-from broker.metadata.records import QueueRecord
+from broker.core.cluster.cluster import Cluster
+from broker.core.metadata.records import QueueRecord
+from broker.core.shard.shard import Shard
 from broker.protocol import Content, content_of, headers_of
-from broker.queues.finalize.pending import HOUR_MS, PendingFinalizations, RemovalCause
-from broker.queues.machine import QueueMachine
-from broker.shard.shard import Shard
+from broker.services.queues.finalize.pending import HOUR_MS, PendingFinalizations, RemovalCause
+from broker.services.queues.machine import QueueMachine
 from broker.task_model.dead_letters import was_finalized
 from broker.task_model.headers import build_run_record
 from broker.wire import commands as c

@@ -29,13 +29,13 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from broker.queues.deduplication import FirstCall
-from broker.queues.message_attributes import ParkedMessage
-from broker.queues.ready_ids import ReadyIds, restore_ready_ids
-from broker.queues.task_keys import TaskKeyLog
-from broker.shard.pieces import defer_binary
-from broker.structures.indexed_by_id import IndexedById
-from broker.structures.sorted_ids import SortedIds
+from broker.core.shard.incremental_encoding import defer_binary
+from broker.core.structures.indexed_by_id import IndexedById
+from broker.core.structures.sorted_ids import SortedIds
+from broker.services.queues.deduplication import FirstCall
+from broker.services.queues.message_attributes import ParkedMessage
+from broker.services.queues.ready_ids import ReadyIds, restore_ready_ids
+from broker.services.queues.task_keys import TaskKeyLog
 from broker.wire.queues import DEAD_LETTER, Ending
 
 UNSORTED_MAX: Final = 5_000_000

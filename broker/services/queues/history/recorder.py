@@ -10,14 +10,14 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
-from broker.metadata.records import QueueRecord
-from broker.queues.history.tables import Row, pack_table, vhost_id
-from broker.queues.history.tiers import HistorySlice, HistoryTiers
-from broker.queues.machine import QueueMachine
-from broker.queues.rates import Rates
-from broker.sessions.combined_status import NodeReport
-from broker.sessions.service import Host
-from broker.shard.shard import Shard
+from broker.core.metadata.records import QueueRecord
+from broker.core.sessions.combined_status import NodeReport
+from broker.core.sessions.service import Host
+from broker.core.shard.shard import Shard
+from broker.services.queues.history.tables import Row, pack_table, vhost_id
+from broker.services.queues.history.tiers import HistorySlice, HistoryTiers
+from broker.services.queues.machine import QueueMachine
+from broker.services.queues.rates import Rates
 from broker.wire.metadata import QueueFlag, is_temporary_queue
 from broker.wire.queue_history import SAMPLE_MS, ClusterTotals, QueueRow, QueueTable, ShardSample
 

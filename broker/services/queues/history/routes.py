@@ -10,12 +10,12 @@ from typing import Final
 
 import msgspec
 
-from broker.cluster.cluster import Cluster
+from broker.core.cluster.cluster import Cluster
+from broker.core.sessions.queries import WEIGHT_PER_ITERATION, QueryDispatcher, View
 from broker.errors import Code
-from broker.queues.history.recorder import COLLECT_AFTER_MS, is_temporary
-from broker.queues.history.tables import Row, vhost_id
-from broker.queues.history.tiers import TOTALS, HistoryTiers
-from broker.sessions.queries import WEIGHT_PER_ITERATION, QueryDispatcher, View
+from broker.services.queues.history.recorder import COLLECT_AFTER_MS, is_temporary
+from broker.services.queues.history.tables import Row, vhost_id
+from broker.services.queues.history.tiers import TOTALS, HistoryTiers
 from broker.wire import plans
 from broker.wire.base import Replied
 from broker.wire.queue_history import (

@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from broker.queues.history.tables import Row, find_row, idle_row, merge_rows, merge_tables
+from broker.services.queues.history.tables import Row, find_row, idle_row, merge_rows, merge_tables
 from broker.wire.queue_history import (
     KEPT_MS,
     RECORDED_QUEUES_MAX,

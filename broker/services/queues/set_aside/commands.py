@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.queues.queue import Queue
-from broker.queues.set_aside.release import set_aside
-from broker.queues.set_aside.waits import LAST_DELIVERY, Wait, version_of
-from broker.queues.state import ShardQueues
-from broker.shard.contract import Apply
+from broker.core.shard.contract import Apply
+from broker.services.queues.queue import Queue
+from broker.services.queues.set_aside.release import set_aside
+from broker.services.queues.set_aside.waits import LAST_DELIVERY, Wait, version_of
+from broker.services.queues.state import ShardQueues
 from broker.wire import commands as c
 from broker.wire.base import Command
 

@@ -12,10 +12,10 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Final
 
-from broker.queues.machine import QueueMachine
-from broker.queues.set_aside.task_names import find_task_names
-from broker.queues.set_aside.waits import SetAsideTasks
-from broker.shard.shard import Shard
+from broker.core.shard.shard import Shard
+from broker.services.queues.machine import QueueMachine
+from broker.services.queues.set_aside.task_names import find_task_names
+from broker.services.queues.set_aside.waits import SetAsideTasks
 from broker.wire.effects import Deliver
 from broker.wire.set_aside import SetAside
 

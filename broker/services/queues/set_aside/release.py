@@ -10,11 +10,17 @@ from __future__ import annotations
 from collections import Counter
 from typing import Final, Protocol
 
-from broker.queues.consumers import Rotation, Subscription
-from broker.queues.message_attributes import MessageAttributes
-from broker.queues.set_aside.waits import ASIDE_MS, LAST_DELIVERY, SetAsideTasks, Wait, version_of
-from broker.queues.waiting import WaitingMessages, WithdrawnMessage
-from broker.shard.contract import Context
+from broker.core.shard.contract import Context
+from broker.services.queues.consumers import Rotation, Subscription
+from broker.services.queues.message_attributes import MessageAttributes
+from broker.services.queues.set_aside.waits import (
+    ASIDE_MS,
+    LAST_DELIVERY,
+    SetAsideTasks,
+    Wait,
+    version_of,
+)
+from broker.services.queues.waiting import WaitingMessages, WithdrawnMessage
 from broker.wire.set_aside import WaitCause
 
 RELEASED_MAX: Final = 200

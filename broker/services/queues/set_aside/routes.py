@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from broker.cluster.cluster import Cluster
+from broker.core.cluster.cluster import Cluster
 from broker.errors import Code
-from broker.queues.set_aside.task_names import find_task_names
+from broker.services.queues.set_aside.task_names import find_task_names
 from broker.wire import commands as c
 from broker.wire import plans
 from broker.wire import set_aside as wire

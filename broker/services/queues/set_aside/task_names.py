@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
-from broker.queues.task_headers import task_headers
+from broker.services.queues.task_headers import task_headers
 from broker.task_model.headers import DJANGO_RUNNER
 from broker.task_model.mapped_tasks import MAP_TASKS
 

@@ -20,8 +20,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from broker.queues.consumers import Subscription
-from broker.shard.pieces import defer_sorted
+from broker.core.shard.incremental_encoding import defer_sorted
+from broker.services.queues.consumers import Subscription
 from broker.wire import set_aside as wire
 from broker.wire.key_limits import Rate
 from broker.wire.set_aside import CODE_VERSION, TaskRule, WaitCause

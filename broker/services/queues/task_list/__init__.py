@@ -1,1 +1,4 @@
-"""Lists and counts unfinished tasks by reading the queues, without any replicated state."""
+"""Lists and counts unfinished tasks by reading the queues, without any replicated state.
+
+Start with `scan.py`.
+"""

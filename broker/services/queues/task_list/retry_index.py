@@ -14,9 +14,9 @@ from heapq import merge
 from itertools import islice
 from typing import Final
 
-from broker.queues.queue import Queue
-from broker.queues.set_aside.waits import ASIDE_MS
-from broker.queues.task_list.sources import Pair, Source, due_times_of
+from broker.services.queues.queue import Queue
+from broker.services.queues.set_aside.waits import ASIDE_MS
+from broker.services.queues.task_list.sources import Pair, Source, due_times_of
 
 RETRIES_MAX: Final = 1500
 """Maximum number of retries in an index. With more, a scan finds them quickly without one."""

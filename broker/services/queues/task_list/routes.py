@@ -8,7 +8,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from broker.cluster.cluster import Cluster
+from broker.core.cluster.cluster import Cluster
 from broker.errors import Code
 from broker.wire import live_tasks as wire
 from broker.wire import plans

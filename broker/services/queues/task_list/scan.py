@@ -11,20 +11,20 @@ from heapq import merge
 from itertools import chain, islice
 from typing import Final
 
-from broker.cluster.cluster import Cluster
+from broker.core.cluster.cluster import Cluster
+from broker.core.sessions.queries import View
 from broker.protocol import headers_of
-from broker.queues.dead_letters import MOVED
-from broker.queues.keys.scheduler import FairScheduler
-from broker.queues.machine import QueueMachine
-from broker.queues.pages import describe_message
-from broker.queues.queue import Queue
-from broker.queues.task_list import sources
-from broker.queues.task_list.headers import HeaderFilter, describe
-from broker.queues.task_list.retry_index import RetryIndex
-from broker.queues.task_list.sources import Source
-from broker.queues.unique.unique_queue import UniqueQueue
-from broker.queues.waiting import WORKER_ID
-from broker.sessions.queries import View
+from broker.services.queues.dead_letters import MOVED
+from broker.services.queues.fairness.scheduler import FairScheduler
+from broker.services.queues.machine import QueueMachine
+from broker.services.queues.pages import describe_message
+from broker.services.queues.queue import Queue
+from broker.services.queues.task_list import sources
+from broker.services.queues.task_list.headers import HeaderFilter, describe
+from broker.services.queues.task_list.retry_index import RetryIndex
+from broker.services.queues.task_list.sources import Source
+from broker.services.queues.unique.unique_queue import UniqueQueue
+from broker.services.queues.waiting import WORKER_ID
 from broker.task_model.dead_letters import QueueUse, is_dead_letter
 from broker.task_model.headers import Headers, eta_ms, retries_in, string_in
 from broker.task_model.status import Status, message_evidence, message_reason

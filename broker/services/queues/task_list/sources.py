@@ -8,12 +8,12 @@ from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple, TypeAlias
 
-from broker.queues.keys.scheduler import FairnessKey, FairScheduler
-from broker.queues.pages import in_flight_count, removed_in_flight
-from broker.queues.queue import Queue
-from broker.queues.set_aside.waits import ASIDE_MS
-from broker.structures.due_times import DueTimes
-from broker.structures.sorted_ids import SortedIds
+from broker.core.structures.due_times import DueTimes
+from broker.core.structures.sorted_ids import SortedIds
+from broker.services.queues.fairness.scheduler import FairnessKey, FairScheduler
+from broker.services.queues.pages import in_flight_count, removed_in_flight
+from broker.services.queues.queue import Queue
+from broker.services.queues.set_aside.waits import ASIDE_MS
 from broker.wire.unique import HELD_MS
 
 Pair: TypeAlias = tuple[int, int]

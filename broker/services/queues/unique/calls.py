@@ -16,9 +16,9 @@ from typing import TypeAlias
 
 import msgspec
 
-from broker.queues.task_ids import TaskIds
-from broker.shard.pieces import defer_pairs, defer_sorted
-from broker.structures.sorted_ids import SortedPairs
+from broker.core.shard.incremental_encoding import defer_pairs, defer_sorted
+from broker.core.structures.sorted_ids import SortedPairs
+from broker.services.queues.task_ids import TaskIds
 
 Calls: TypeAlias = dict[int, str]
 """The task IDs of a copy's calls by message ID, from the oldest call to the newest."""

@@ -6,10 +6,10 @@ from typing import Any, Final
 
 import msgspec
 
-from broker.cluster.cluster import Cluster
+from broker.core.cluster.cluster import Cluster
 from broker.errors import Code
 from broker.protocol import headers_of
-from broker.queues.keys.limited_tasks import expire_in_queue, hold_until_eta
+from broker.services.queues.fairness.limited_tasks import expire_in_queue, hold_until_eta
 from broker.task_model.tenants import tenant_of
 from broker.wire import plans
 from broker.wire import unique as wire

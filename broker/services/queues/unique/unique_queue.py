@@ -25,15 +25,15 @@ from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 from typing import Final
 
-from broker.queues.deduplication import FirstCall
-from broker.queues.finalize.pending import cause_at
-from broker.queues.keys.keyed_queue import KeyedQueue
-from broker.queues.keys.scheduler import FairScheduler
-from broker.queues.queue import Queue
-from broker.queues.ready_ids import ReadyIds
-from broker.queues.set_aside.waits import ASIDE_MS
-from broker.queues.unique.calls import Calls, UniqueCalls
-from broker.queues.waiting import WithdrawnMessage as Placement
+from broker.services.queues.deduplication import FirstCall
+from broker.services.queues.fairness.keyed_queue import KeyedQueue
+from broker.services.queues.fairness.scheduler import FairScheduler
+from broker.services.queues.finalize.pending import cause_at
+from broker.services.queues.queue import Queue
+from broker.services.queues.ready_ids import ReadyIds
+from broker.services.queues.set_aside.waits import ASIDE_MS
+from broker.services.queues.unique.calls import Calls, UniqueCalls
+from broker.services.queues.waiting import WithdrawnMessage as Placement
 from broker.wire.features import Release
 from broker.wire.keys import DEFAULT_KEY_SETTINGS
 from broker.wire.queues import Ending, Reason

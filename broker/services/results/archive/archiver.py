@@ -16,15 +16,15 @@ from typing import Final, NamedTuple, get_args
 
 import msgspec
 
-from broker.results.archive import sealing
-from broker.results.archive.blocks import Blocks
-from broker.results.archive.index import KeyIndex
-from broker.results.archive.pages import BlockReader
-from broker.results.machine import ResultMachine
-from broker.results.records import IS_NUMBER, Record, pack
-from broker.sessions.operations import ARRAY_16
-from broker.sessions.service import tag_of
-from broker.shard.shard import Shard
+from broker.core.sessions.operations import ARRAY_16
+from broker.core.sessions.service import tag_of
+from broker.core.shard.shard import Shard
+from broker.services.results.archive import sealing
+from broker.services.results.archive.blocks import Blocks
+from broker.services.results.archive.index import KeyIndex
+from broker.services.results.archive.pages import BlockReader
+from broker.services.results.machine import ResultMachine
+from broker.services.results.records import IS_NUMBER, Record, pack
 from broker.wire.commands import decode, last_id
 from broker.wire.results import ResultCommand, ResultRecall, ResultsSeal
 from raftlog.ready import Role

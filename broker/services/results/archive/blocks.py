@@ -7,7 +7,7 @@ from heapq import heapify, heappop, heappush
 
 import msgspec
 
-from broker.structures.sorted_ids import SortedIds
+from broker.core.structures.sorted_ids import SortedIds
 
 
 class Block(msgspec.Struct, array_like=True, gc=False):

@@ -10,11 +10,11 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from broker.results.archive.blocks import Block
-from broker.results.archive.pages import BlockReader, PageWriter
-from broker.results.machine import ResultMachine
-from broker.shard.erasure import Rewrites
-from broker.shard.machine import ShardMachine
+from broker.core.shard.erasure import Rewrites
+from broker.core.shard.machine import ShardMachine
+from broker.services.results.archive.blocks import Block
+from broker.services.results.archive.pages import BlockReader, PageWriter
+from broker.services.results.machine import ResultMachine
 from broker.wire.commands import decode, encode
 from broker.wire.results import ResultsSeal
 

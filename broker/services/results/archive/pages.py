@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from broker.results.records import KEY_BYTES, RECORD_BYTES, Record, unpack
+from broker.services.results.records import KEY_BYTES, RECORD_BYTES, Record, unpack
 from broker.wire.results import ResultsSeal
 
 PAGE_BYTES: Final = 32 << 10

@@ -6,11 +6,11 @@ from collections import Counter
 from collections.abc import Container
 from typing import Final
 
-from broker.results.archive.index import cell_of, table_of
-from broker.results.archive.pages import PageWriter
-from broker.results.machine import ResultMachine
-from broker.results.records import IS_EXPENDABLE, IS_NUMBER, expiry_of, unpack
-from broker.shard.shard import Shard
+from broker.core.shard.shard import Shard
+from broker.services.results.archive.index import cell_of, table_of
+from broker.services.results.archive.pages import PageWriter
+from broker.services.results.machine import ResultMachine
+from broker.services.results.records import IS_EXPENDABLE, IS_NUMBER, expiry_of, unpack
 from broker.wire.results import ResultsSeal
 
 BLOCK_RESULTS: Final = 2048

@@ -13,8 +13,9 @@ from broker.client.session.io_thread import raise_copy
 from broker.client.session.lease_clock import lease_clock
 from broker.client.session.sender import Sender
 from broker.client.session.waiting import Platform
+from broker.core.shard.contract import Context, Refusal
+from broker.core.shard.limits import Limits
 from broker.errors import DeadlineExceeded, refusal
-from broker.locks.machine import LockMachine
 from broker.protocol import (
     AcquireLock,
     CancelLock,
@@ -24,8 +25,7 @@ from broker.protocol import (
     OpenLease,
     ReleaseLock,
 )
-from broker.shard.contract import Context, Refusal
-from broker.shard.limits import Limits
+from broker.services.locks.machine import LockMachine
 from broker.wire.commands import (
     LeaseClose,
     LeaseOpen,

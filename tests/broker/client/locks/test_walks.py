@@ -20,11 +20,11 @@ import pytest
 from broker.client.locks.calls import Acquire, Convert, LockRequest, LockSpec, Release
 from broker.client.locks.requests import LockRequests
 from broker.client.session.sender import Sender
+from broker.core.shard.contract import Context, Refusal
+from broker.core.shard.limits import Limits
 from broker.errors import refusal
-from broker.locks.machine import LockMachine
 from broker.protocol import AskLocks, LockNews, OpenLease, RenewLeases
-from broker.shard.contract import Context, Refusal
-from broker.shard.limits import Limits
+from broker.services.locks.machine import LockMachine
 from broker.wire.commands import LeaseExpire, LockBreak
 from broker.wire.effects import LockNotification
 from broker.wire.locks import Mode

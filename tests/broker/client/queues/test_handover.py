@@ -11,7 +11,7 @@ from broker.client.queues.consuming import ConsumerManager
 from broker.client.queues.deliveries import Delivery
 from broker.client.queues.prefetch import ChannelWindow
 from broker.client.queues.read_ahead import BYTES_MAX, EXTRA_MAX
-from broker.queues.machine import QueueMachine
+from broker.services.queues.machine import QueueMachine
 from broker.wire import commands as cmd
 from broker.wire.commands import Outcome
 from broker.wire.queues import Ending

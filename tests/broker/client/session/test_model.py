@@ -14,7 +14,7 @@ import pytest
 
 from broker.client.queues import handover
 from broker.client.queues.read_ahead import WAIT_MS_MAX
-from broker.queues.machine import QueueMachine
+from broker.services.queues.machine import QueueMachine
 from broker.wire.commands import Outcome
 from tests.broker.client.model import Broker
 

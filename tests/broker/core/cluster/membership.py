@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from broker.cluster.members.changes import OK
 from broker.config import Config, Peer
+from broker.core.cluster.members.changes import OK
 from broker.server.engine import Engine
 from raftlog.memory_store import MemoryStore
 from tests.broker.three_nodes import NODES, ThreeNodes

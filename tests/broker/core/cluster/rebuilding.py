@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 
-from broker.cluster.members.identity import (
+from broker.core.cluster.members.identity import (
     JoinAsk,
     decode_join_response,
     encode_join,
@@ -12,7 +12,7 @@ from broker.cluster.members.identity import (
 )
 from broker.wire.peers import Cause, RebuildRequest
 from raftlog.memory_store import MemoryStore
-from tests.broker.cluster.membership import is_settled
+from tests.broker.core.cluster.membership import is_settled
 
 _disks = itertools.count()
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from broker.cluster.disk_speed import WRITES
-from tests.broker.cluster.membership import SHARDS, settled, spread
+from broker.core.cluster.disk_speed import WRITES
+from tests.broker.core.cluster.membership import SHARDS, settled, spread
 from tests.broker.three_nodes import ThreeNodes
 
 TICKS_PER_S = 20

@@ -1,10 +1,10 @@
 """An in-process cluster that has more nodes than replicas."""
 
 from broker import protocol as p
-from broker.sessions.logins import ClientAuth
+from broker.core.sessions.logins import ClientAuth
 from broker.wire.peers import RaftRecord
-from tests.broker.cluster.membership import ask, is_settled, leader
-from tests.broker.cluster.slow_disks import TICKS_PER_S
+from tests.broker.core.cluster.membership import ask, is_settled, leader
+from tests.broker.core.cluster.slow_disks import TICKS_PER_S
 from tests.broker.publishers import producer
 from tests.broker.small_disks import SmallDisks, publish
 from tests.broker.three_nodes import drop_records

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from broker import protocol as p
-from broker.cluster.clock import AHEAD_MAX_MS
+from broker.core.cluster.clock import AHEAD_MAX_MS
 from tests.broker.three_nodes import NODES, ThreeNodes, hello
 
 TODAY_MS = 1_800_000_000_000

@@ -7,11 +7,11 @@ import dataclasses
 import pytest
 from msgspec.structs import replace
 
-from broker.cluster.members.clones import PROCESSES_MAX
+from broker.core.cluster.members.clones import PROCESSES_MAX
 from broker.wire.peers import RaftRecord, decode_peer_frame, encode_peer_frame
 from raftlog.messages import HeartbeatRequest, decode_message, encode_message
-from tests.broker.cluster.membership import ask, settled
-from tests.broker.cluster.rebuilding import rebuild, request_rebuild, wait_until_whole
+from tests.broker.core.cluster.membership import ask, settled
+from tests.broker.core.cluster.rebuilding import rebuild, request_rebuild, wait_until_whole
 
 BOOT, ELSEWHERE, AHEAD = 1000, "staging:2", 10**6
 

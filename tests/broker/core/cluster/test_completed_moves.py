@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from broker.cluster.members.changes import OK
 from broker.config import raft_id
+from broker.core.cluster.members.changes import OK
 from broker.wire.peers import RaftRecord
-from tests.broker.cluster.membership import ask, is_settled, leader, settled
+from tests.broker.core.cluster.membership import ask, is_settled, leader, settled
 from tests.broker.three_nodes import drop_records
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from broker import protocol as p
-from broker.cluster.leadership import BALANCE_AFTER_MS
-from broker.cluster.members.changes import OK
-from tests.broker.cluster.membership import (
+from broker.core.cluster.leadership import BALANCE_AFTER_MS
+from broker.core.cluster.members.changes import OK
+from tests.broker.core.cluster.membership import (
     SHARDS,
     ask,
     choose,

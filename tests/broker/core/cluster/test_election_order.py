@@ -7,8 +7,8 @@ from collections import Counter
 
 import pytest
 
-from broker.cluster import election_order
 from broker.config import Config, Peer, raft_id
+from broker.core.cluster import election_order
 from broker.server.engine import Engine
 from broker.wire.features import NEWEST
 from broker.wire.peers import Leads, PeerFrame, RaftRecord, encode_peer_frame

@@ -7,9 +7,14 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from broker.cluster.founders import FounderAgreement, NextStep
-from broker.cluster.members.identity import ClusterIdentity, JoinAnswer, JoinAsk, founding_identity
 from broker.config import Config, Peer
+from broker.core.cluster.founders import FounderAgreement, NextStep
+from broker.core.cluster.members.identity import (
+    ClusterIdentity,
+    JoinAnswer,
+    JoinAsk,
+    founding_identity,
+)
 from broker.errors import ConfigError
 
 PEERS = tuple(Peer(name, name, 7651) for name in ("n1", "n2", "n3"))

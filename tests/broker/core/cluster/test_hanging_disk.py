@@ -9,12 +9,12 @@ from msgspec.structs import replace
 
 from broker import protocol as p
 from broker.client.session.io_thread import WELCOME_MS
-from broker.cluster.cluster import STALLED_BYTES_MAX
-from broker.cluster.members.changes import OK
 from broker.config import raft_id
-from broker.findings import Severity, run_health_checks
+from broker.core.cluster.cluster import STALLED_BYTES_MAX
+from broker.core.cluster.members.changes import OK
+from broker.health import Severity, run_health_checks
 from broker.wire.peers import Leads, decode_peer_frame, encode_peer_frame
-from tests.broker.cluster.membership import (
+from tests.broker.core.cluster.membership import (
     SHARDS,
     ask,
     choose,
@@ -24,7 +24,7 @@ from tests.broker.cluster.membership import (
     spread,
     start_new,
 )
-from tests.broker.cluster.slow_disks import TICKS_PER_S, cluster, elections, write
+from tests.broker.core.cluster.slow_disks import TICKS_PER_S, cluster, elections, write
 from tests.broker.publishers import Publisher, beats
 from tests.broker.three_nodes import ThreeNodes, hello
 

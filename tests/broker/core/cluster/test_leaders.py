@@ -7,10 +7,10 @@ from broker.client.core import ClientCore
 from broker.client.queues.deliveries import Consumer
 from broker.client.queues.prefetch import ChannelWindow
 from broker.client.session.calls import Call
-from broker.cluster.leaders import Leaders
+from broker.core.cluster.leaders import Leaders
 from broker.wire.peers import Leads
 from tests.broker.lock_cluster import SHARD
-from tests.broker.tasks.task_cluster import TaskCluster
+from tests.broker.services.history.task_cluster import TaskCluster
 from tests.broker.three_nodes import NODES, ThreeNodes, drop_records, hello
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from broker.wire.peers import AnyRecord, Detour
-from tests.broker.cluster.membership import SHARDS, led_by
+from tests.broker.core.cluster.membership import SHARDS, led_by
 from tests.broker.three_nodes import NODES, ThreeNodes, drop_records
 
 pytestmark = pytest.mark.slow

@@ -10,12 +10,12 @@ import msgspec
 import pytest
 
 from broker import protocol as p
-from broker.cluster.members.changes import OK
-from broker.cluster.members.data_state import DataState
 from broker.config import Config, Peer, raft_id
-from broker.metadata.nodes import NodeState
+from broker.core.cluster.members.changes import OK
+from broker.core.cluster.members.data_state import DataState
+from broker.core.metadata.nodes import NodeState
+from broker.core.shard.opening import voters
 from broker.server.engine import Engine
-from broker.shard.opening import voters
 from broker.wire.features import NEWEST
 from broker.wire.peers import (
     AnyRecord,
@@ -28,7 +28,7 @@ from broker.wire.peers import (
 from raftlog.memory_store import MemoryStore
 from raftlog.messages import AppendReply, VoteRequest, encode_message
 from raftlog.ready import Role
-from tests.broker.cluster.membership import (
+from tests.broker.core.cluster.membership import (
     ask,
     is_settled,
     leader,

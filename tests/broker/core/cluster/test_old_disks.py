@@ -6,15 +6,15 @@ from copy import deepcopy
 
 import pytest
 
-from broker.cluster.members.rebuilds import DAY_MS
-from broker.metadata.nodes import REPAIRS_MAX
+from broker.core.cluster.members.rebuilds import DAY_MS
+from broker.core.metadata.nodes import REPAIRS_MAX
 from broker.wire.commands import Audit
 from broker.wire.features import Release
 from broker.wire.peers import Cause, RaftRecord
 from raftlog.messages import AppendRequest, decode_message
 from raftlog.write import GroupWrite
-from tests.broker.cluster.membership import leader, settled
-from tests.broker.cluster.rebuilding import rebuild, request_rebuild
+from tests.broker.core.cluster.membership import leader, settled
+from tests.broker.core.cluster.rebuilding import rebuild, request_rebuild
 from tests.broker.three_nodes import NODES, drop_records
 
 

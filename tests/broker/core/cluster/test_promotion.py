@@ -1,10 +1,10 @@
 """Tests for nodes that are promoted as soon as they have caught up."""
 
-from broker.cluster.members.changes import OK
-from broker.cluster.members.promotion import why_not_promoted
+from broker.core.cluster.members.changes import OK
+from broker.core.cluster.members.promotion import why_not_promoted
+from broker.core.sessions.logins import ClientAuth
 from broker.errors import Code
-from broker.sessions.logins import ClientAuth
-from tests.broker.cluster.membership import ask, is_settled, settled, start_new
+from tests.broker.core.cluster.membership import ask, is_settled, settled, start_new
 from tests.broker.three_nodes import NODES
 
 

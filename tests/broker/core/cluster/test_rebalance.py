@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from broker import protocol as p
-from broker.cluster.members.changes import OK
-from broker.cluster.snapshots.copy_size import copied_bytes
-from tests.broker.cluster.membership import ask, leader, promote, settled, start_new
+from broker.core.cluster.members.changes import OK
+from broker.core.cluster.snapshots.copy_size import copied_bytes
+from tests.broker.core.cluster.membership import ask, leader, promote, settled, start_new
 from tests.broker.three_nodes import NODES, ThreeNodes, hello, write_older_logs
 
 SHARDS = 5  #: Hashing gives four nodes 2, 3, 3 and 4 replicas, not counting shard 0.

@@ -6,16 +6,16 @@ import pytest
 from msgspec.structs import replace
 
 from broker import protocol as p
-from broker.cluster.founders import FounderAgreement, NextStep
-from broker.cluster.members.changes import OK
-from broker.cluster.members.identity import JoinAsk, founding_identity
 from broker.config import raft_id
-from broker.shard.opening import voters
+from broker.core.cluster.founders import FounderAgreement, NextStep
+from broker.core.cluster.members.changes import OK
+from broker.core.cluster.members.identity import JoinAsk, founding_identity
+from broker.core.shard.opening import voters
 from broker.wire.features import Release
 from broker.wire.peers import Cause, RaftRecord, decode_peer_frame, encode_peer_frame
 from raftlog.memory_store import MemoryStore
-from tests.broker.cluster.membership import ask, is_settled, leader, promote, settled
-from tests.broker.cluster.rebuilding import (
+from tests.broker.core.cluster.membership import ask, is_settled, leader, promote, settled
+from tests.broker.core.cluster.rebuilding import (
     incarnation_of,
     join_response,
     rebuild,

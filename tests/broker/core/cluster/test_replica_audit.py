@@ -7,9 +7,9 @@ import pytest
 
 from broker import protocol as p
 from broker.config import raft_id
+from broker.core.shard import machine as machines
 from broker.errors import Code, StateDiffers
-from broker.queues.machine import QueueMachine
-from broker.shard import machine as machines
+from broker.services.queues.machine import QueueMachine
 from broker.wire.peers import StateHash, decode_peer_frame, encode_peer_frame
 from tests.broker.three_nodes import NODES, ThreeNodes, hello
 

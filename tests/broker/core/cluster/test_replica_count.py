@@ -3,14 +3,14 @@
 import msgspec
 import pytest
 
-from broker.cluster.members.changes import OK
+from broker.core.cluster.members.changes import OK
+from broker.core.metadata.nodes import Members, MembersState
 from broker.errors import Code
-from broker.metadata.nodes import Members, MembersState
 from broker.wire.commands import ReplicasSet, StandInsSet
 from broker.wire.features import Release
-from tests.broker.cluster.membership import ask, settled
-from tests.broker.cluster.rebuilding import start_rebuild
-from tests.broker.cluster.spare_nodes import SpareNodes
+from tests.broker.core.cluster.membership import ask, settled
+from tests.broker.core.cluster.rebuilding import start_rebuild
+from tests.broker.core.cluster.spare_nodes import SpareNodes
 
 
 def refusal(nodes, count):

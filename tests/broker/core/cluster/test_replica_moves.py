@@ -6,7 +6,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.cluster.replica_moves import HandOver, Move, NothingToDo, Target, majority, next_move
+from broker.core.cluster.replica_moves import (
+    HandOver,
+    Move,
+    NothingToDo,
+    Target,
+    majority,
+    next_move,
+)
 from raftlog.membership import Change, Step, StepKind, is_joint, members, next_membership
 from raftlog.messages import Membership
 

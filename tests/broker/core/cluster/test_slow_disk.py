@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from broker import protocol as p
-from broker.cluster.disk_speed import RECOVERY_MS
-from broker.findings import run_health_checks
-from tests.broker.cluster.membership import choose, spread
-from tests.broker.cluster.slow_disks import TICKS_PER_S, cluster, elections, write
+from broker.core.cluster.disk_speed import RECOVERY_MS
+from broker.health import run_health_checks
+from tests.broker.core.cluster.membership import choose, spread
+from tests.broker.core.cluster.slow_disks import TICKS_PER_S, cluster, elections, write
 from tests.broker.three_nodes import hello
 
 pytestmark = pytest.mark.slow

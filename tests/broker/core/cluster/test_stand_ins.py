@@ -4,14 +4,14 @@ import dataclasses
 
 import pytest
 
-from broker.cluster.members.changes import OK
+from broker.core.cluster.members.changes import OK
 from broker.wire.commands import StandInsSet, encode
 from broker.wire.features import Release
 from broker.wire.peers import Cause
 from broker.wire.placement import with_stand_ins
-from tests.broker.cluster.membership import ask, is_settled, leader
-from tests.broker.cluster.rebuilding import start_rebuild
-from tests.broker.cluster.spare_nodes import SpareNodes
+from tests.broker.core.cluster.membership import ask, is_settled, leader
+from tests.broker.core.cluster.rebuilding import start_rebuild
+from tests.broker.core.cluster.spare_nodes import SpareNodes
 
 pytestmark = pytest.mark.slow
 
@@ -21,7 +21,7 @@ LONG_S = SILENT_S + ABSENT_S + 2
 
 @pytest.fixture(autouse=True)
 def short_steady_time(monkeypatch):
-    monkeypatch.setattr("broker.cluster.members.absences.STEADY_MS", 1000 * STEADY_S)
+    monkeypatch.setattr("broker.core.cluster.members.absences.STEADY_MS", 1000 * STEADY_S)
 
 
 def started(count=5, **settings):

@@ -7,23 +7,23 @@ import pytest
 from msgspec.structs import astuple, replace
 
 from broker import protocol as p
-from broker.cluster.members.changes import OK
-from broker.cluster.write_budget import WriteBudget
-from broker.findings.observations import observe
-from broker.results.machine import ResultMachine
+from broker.core.cluster.members.changes import OK
+from broker.core.cluster.write_budget import WriteBudget
+from broker.health.observations import observe
+from broker.services.results.machine import ResultMachine
 from broker.wire.features import Release
 from broker.wire.peers import Cause, Groups, RaftRecord, decode_peer_frame, encode_peer_frame
 from broker.wire.pressure import DISK, MEMORY, STORE, Gauge
 from raftlog.memory_store import MemoryGroup
 from raftlog.messages import AppendRequest, Entry
-from tests.broker.cluster.membership import ask
-from tests.broker.cluster.rebuilding import (
+from tests.broker.core.cluster.membership import ask
+from tests.broker.core.cluster.rebuilding import (
     rebuild,
     request_rebuild,
     start_rebuild,
     wait_until_whole,
 )
-from tests.broker.cluster.slow_disks import TICKS_PER_S
+from tests.broker.core.cluster.slow_disks import TICKS_PER_S
 from tests.broker.publishers import producer
 from tests.broker.small_disks import BODY, CAPACITY, RESERVE, SmallDisks, fill, publish, rejection
 from tests.broker.three_nodes import NODES, drop_records

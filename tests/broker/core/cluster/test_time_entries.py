@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from broker import protocol as p
+from broker.core.metadata.machine import MetadataMachine
+from broker.core.shard.shard import Shard
 from broker.errors import Code
-from broker.metadata.machine import MetadataMachine
-from broker.queues import machine as machines
-from broker.queues.machine import QueueMachine
-from broker.shard.shard import Shard
+from broker.services.queues import machine as machines
+from broker.services.queues.machine import QueueMachine
 from broker.wire.commands import Batch, Tick
 from broker.wire.peers import AnyRecord, Forward, decode_peer_frame
 from broker.wire.placement import shard_of

@@ -5,15 +5,15 @@ from __future__ import annotations
 import random
 from dataclasses import replace
 
-from broker.cluster.members.identity import (
+from broker.config import Config, Peer
+from broker.core.cluster.members.identity import (
     JoinAsk,
     decode_join_response,
     encode_join,
     founding_identity,
 )
-from broker.config import Config, Peer
+from broker.core.shard.opening import voters
 from broker.server.engine import Engine
-from broker.shard.opening import voters
 from raftlog.memory_store import MemoryStore
 from tests.broker.three_nodes import ThreeNodes
 

@@ -5,14 +5,14 @@ from dataclasses import replace
 import pytest
 from msgspec import structs
 
-from broker.cluster.cluster import NOT_FINALIZED
-from broker.cluster.members.changes import OK
-from broker.cluster.members.data_state import DataState
+from broker.core.cluster.cluster import NOT_FINALIZED
+from broker.core.cluster.members.changes import OK
+from broker.core.cluster.members.data_state import DataState
 from broker.errors import ConfigError, FormatTooNew
 from broker.wire.commands import FeaturesReach, UpgradeFinalize
 from broker.wire.features import NEWEST, Release
 from broker.wire.peers import decode_peer_frame, encode_peer_frame
-from tests.broker.cluster.membership import ask, settled, start_new
+from tests.broker.core.cluster.membership import ask, settled, start_new
 from tests.broker.three_nodes import NODES, ThreeNodes, write_older_logs
 
 

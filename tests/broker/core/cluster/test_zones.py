@@ -6,9 +6,9 @@ import dataclasses
 
 import pytest
 
-from broker.cluster.members.changes import OK
 from broker.config import raft_id
-from tests.broker.cluster.membership import ask, promote, settled, start_new
+from broker.core.cluster.members.changes import OK
+from tests.broker.core.cluster.membership import ask, promote, settled, start_new
 from tests.broker.three_nodes import ThreeNodes
 
 pytestmark = pytest.mark.slow

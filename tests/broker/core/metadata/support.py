@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from broker.metadata.machine import MetadataMachine
-from broker.metadata.topics import Words
+from broker.core.metadata.machine import MetadataMachine
+from broker.core.metadata.topics import Words
+from broker.core.shard.limits import Limits
+from broker.core.shard.machine import ShardMachine
 from broker.server.services import MACHINES
-from broker.shard.limits import Limits
-from broker.shard.machine import ShardMachine
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.commands import command_id

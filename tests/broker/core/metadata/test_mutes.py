@@ -6,13 +6,13 @@ import pytest
 
 from broker import protocol as p
 from broker.config import Config
+from broker.core.metadata.machine import MetadataMachine
+from broker.core.shard.opening import new_machine
 from broker.errors import Code
-from broker.metadata.machine import MetadataMachine
 from broker.server.services import MACHINES
-from broker.shard.opening import new_machine
 from broker.wire.features import Release
 from broker.wire.mutes import MUTES, MUTES_MAX, MUTES_PER_VHOST_MAX, MuteSet, MuteTarget
-from tests.broker.queues.clusters import BrowsingCluster
+from tests.broker.services.queues.clusters import BrowsingCluster
 
 FAIL = "RaftMQTasksFail"
 LONGEST_MS = 90 * 86_400_000

@@ -6,11 +6,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.metadata.machine import MetadataMachine
-from broker.metadata.nodes import NodeRecord, NodeState
+from broker.core.metadata.machine import MetadataMachine
+from broker.core.metadata.nodes import NodeRecord, NodeState
+from broker.core.shard.limits import Limits
+from broker.core.shard.machine import ShardMachine
 from broker.server.services import MACHINES
-from broker.shard.limits import Limits
-from broker.shard.machine import ShardMachine
 from broker.wire.commands import (
     AnyCommand,
     ClusterFound,

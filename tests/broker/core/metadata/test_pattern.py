@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.metadata.pattern import PATTERN_BYTES_MAX, Pattern, PatternFault
+from broker.core.metadata.pattern import PATTERN_BYTES_MAX, Pattern, PatternFault
 from tests.support.traced import events_of
 
 

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from broker.metadata.pattern import Pattern
-from broker.metadata.policies import settings_under
-from broker.metadata.policy_conflicts import PolicyResolver, Resource
-from broker.metadata.records import PolicyRecord
+from broker.core.metadata.pattern import Pattern
+from broker.core.metadata.policies import settings_under
+from broker.core.metadata.policy_conflicts import PolicyResolver, Resource
+from broker.core.metadata.records import PolicyRecord
 from broker.wire.base import convert_struct
 from broker.wire.settings import POLICY_SETTINGS, settings_as_arguments
 from broker.wire.status import PolicyStatus

@@ -8,13 +8,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from broker.core.metadata.machine import MetadataMachine
+from broker.core.metadata.topics import words_of
 from broker.errors import Code
-from broker.metadata.machine import MetadataMachine
-from broker.metadata.topics import words_of
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.settings import QueueSettings
-from tests.broker.metadata.support import Client, by_definition, shard0
+from tests.broker.core.metadata.support import Client, by_definition, shard0
 
 
 @pytest.fixture

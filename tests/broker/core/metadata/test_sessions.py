@@ -1,10 +1,10 @@
 from __future__ import annotations
 
+from broker.core.metadata.machine import MetadataMachine
+from broker.core.shard.limits import Limits
+from broker.core.shard.machine import ShardMachine
 from broker.errors import Code
-from broker.metadata.machine import MetadataMachine
 from broker.server.services import MACHINES
-from broker.shard.limits import Limits
-from broker.shard.machine import ShardMachine
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.base import MEMORY_SHARD

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.metadata.topics import matches, words_of
-from tests.broker.metadata.support import by_definition
+from broker.core.metadata.topics import matches, words_of
+from tests.broker.core.metadata.support import by_definition
 from tests.support.traced import events_of
 
 

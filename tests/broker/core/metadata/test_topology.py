@@ -6,15 +6,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from broker.core.metadata.machine import MetadataMachine
+from broker.core.metadata.topics import words_of
+from broker.core.shard.limits import Limits
+from broker.core.shard.machine import ShardMachine
 from broker.errors import Code
-from broker.metadata.machine import MetadataMachine
-from broker.metadata.topics import words_of
 from broker.server.services import MACHINES
-from broker.shard.limits import Limits
-from broker.shard.machine import ShardMachine
 from broker.wire import commands as c
 from broker.wire import effects as e
-from tests.broker.metadata.support import SHARDS, Client, by_definition, place, shard0
+from tests.broker.core.metadata.support import SHARDS, Client, by_definition, place, shard0
 
 
 @pytest.fixture

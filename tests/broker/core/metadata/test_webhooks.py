@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from broker import protocol as p
 from broker.wire.webhooks import WEBHOOKS
-from tests.broker.queues.keys.key_cluster import TaskQueue
+from tests.broker.services.queues.fairness.key_cluster import TaskQueue
 
 URL = "http://127.0.0.1/secret"
 

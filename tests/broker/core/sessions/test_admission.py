@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from broker import protocol as p
-from broker.cluster.forecast import Forecast
-from broker.cluster.pressure import level_of
+from broker.core.cluster.forecast import Forecast
+from broker.core.cluster.pressure import level_of
 from broker.wire.commands import SessionResume
 from broker.wire.peers import Leads
 from broker.wire.pressure import DISK, MEMORY, Gauge, Level

@@ -10,7 +10,7 @@ from __future__ import annotations
 import pytest
 
 from broker import protocol as p
-from broker.locks.machine import LockMachine
+from broker.services.locks.machine import LockMachine
 from tests.broker.delayed_frames import (
     FrameDelayer,
     balanced_cluster,

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from broker import protocol as p
-from broker.sessions.first_admin import START_MS, FirstAdmin
-from broker.sessions.logins import ClientAuth
+from broker.core.sessions.first_admin import START_MS, FirstAdmin
+from broker.core.sessions.logins import ClientAuth
 from broker.wire.access import NODE
 from tests.broker.auth_cluster import ADMIN, AuthCluster
 from tests.broker.three_nodes import NODES, ThreeNodes

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from broker import protocol as p
-from broker.metadata.machine import MetadataMachine
+from broker.core.metadata.machine import MetadataMachine
 from tests.broker.lock_cluster import LockCluster
 
 

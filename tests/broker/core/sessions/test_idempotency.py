@@ -17,7 +17,7 @@ import pytest
 
 from broker import protocol as p
 from broker.errors import Code
-from broker.queues.machine import QueueMachine
+from broker.services.queues.machine import QueueMachine
 from broker.wire.commands import Outcome
 from tests.broker.three_nodes import ThreeNodes, hello
 
@@ -27,7 +27,7 @@ LATER_MS = 10_000_000
 
 @pytest.fixture(autouse=True)
 def checkpoints_whenever_something_was_applied(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("broker.shard.checkpoints.LOG_PER_STATE", 0)
+    monkeypatch.setattr("broker.core.shard.checkpoints.LOG_PER_STATE", 0)
 
 
 @dataclass

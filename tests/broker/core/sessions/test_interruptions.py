@@ -10,11 +10,11 @@ from broker.client import Consumer
 from broker.client.core import ClientCore
 from broker.client.queues.prefetch import ChannelWindow
 from broker.client.session.calls import Call
-from broker.locks import lapses
-from broker.queues.machine import QueueMachine
-from broker.shard import ended_sessions
-from broker.shard.ended_sessions import EndedSessions
-from broker.shard.sessions import AppliedOperations
+from broker.core.shard import ended_sessions
+from broker.core.shard.ended_sessions import EndedSessions
+from broker.core.shard.sessions import AppliedOperations
+from broker.services.locks import lapses
+from broker.services.queues.machine import QueueMachine
 from broker.wire import commands as c
 from broker.wire.features import Feature, Release
 from broker.wire.locks import Mode

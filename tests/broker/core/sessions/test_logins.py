@@ -7,10 +7,10 @@ from typing import get_args
 import pytest
 
 from broker import protocol as p
+from broker.core.sessions.logins import Origin
+from broker.core.sessions.roles import MINIMUM_ROLE
 from broker.errors import Code
 from broker.security.credentials import hash_password
-from broker.sessions.logins import Origin
-from broker.sessions.roles import MINIMUM_ROLE
 from broker.wire.access import NODE, DeleteUser, EndSession, Role, SetSecurity, SetUser
 from tests.broker.auth_cluster import ADMIN, KEY, ORIGINS, SHOP, AuthCluster, auth, secured_cluster
 from tests.broker.three_nodes import NODES

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from broker import protocol as p
-from broker.sessions.lost_clients_log import LostWorkers
+from broker.core.sessions.lost_clients_log import LostWorkers
 from broker.wire.commands import Outcome
 from tests.broker.three_nodes import CLIENT, ThreeNodes
 

@@ -13,13 +13,13 @@ from broker.actions.queues import DeleteQueue
 from broker.actions.tasks.timeline.history import SearchBudget
 from broker.actions.tasks.timeline.queues import PartialScan, note_partial_scans
 from broker.client.queues.selection import Selection, count_in_state
+from broker.core.sessions import combined_status, inspector, queue_counter
+from broker.core.shard import maintenance
 from broker.errors import Code, Unavailable
-from broker.findings import run_health_checks
-from broker.queues.queue import Queue
-from broker.queues.reconciler import QueueReconciler
-from broker.queues.service import QueueService
-from broker.sessions import combined_status, inspector, queue_counter
-from broker.shard import maintenance
+from broker.health import run_health_checks
+from broker.services.queues.queue import Queue
+from broker.services.queues.reconciler import QueueReconciler
+from broker.services.queues.service import QueueService
 from broker.task_model.dead_letters import queue_use
 from broker.wire.peers import PeerRequest, PeerResponse
 from broker.wire.status import NodeStatus, QueueStatus
@@ -172,7 +172,7 @@ def test_garbage_check_visits_one_large_shard_per_tick(monkeypatch) -> None:
 
 
 def test_reconciliation_spreads_large_shards_over_iterations(monkeypatch) -> None:
-    monkeypatch.setattr("broker.queues.reconciler.QUEUES_PER_STEP", STEP)
+    monkeypatch.setattr("broker.services.queues.reconciler.QUEUES_PER_STEP", STEP)
     cluster = ManyQueues(nodes=("n1",))
     cluster.count(monkeypatch, QueueReconciler, "reconcile")
     cluster.run(20)

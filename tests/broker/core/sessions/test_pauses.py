@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import msgspec
 
-from broker.sessions.pauses import latest_pause_changes, with_pauses
+from broker.core.sessions.pauses import latest_pause_changes, with_pauses
 from broker.wire.access import AuditRecord
 from broker.wire.status import QueueStatus
-from tests.broker.findings.samples import QUEUE
+from tests.broker.health.samples import QUEUE
 
 
 def record(minute: int, user: str, *, paused: bool, outcome: str = "done") -> AuditRecord:

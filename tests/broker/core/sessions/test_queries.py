@@ -6,11 +6,11 @@ import msgspec
 import pytest
 
 from broker import protocol as p
+from broker.core.sessions.queries import RESEND_MS, View
+from broker.core.shard.contract import Refusal
 from broker.errors import Code
-from broker.queues.machine import QueueMachine
 from broker.server.engine import Engine
-from broker.sessions.queries import RESEND_MS, View
-from broker.shard.contract import Refusal
+from broker.services.queues.machine import QueueMachine
 from broker.wire.peers import Answered, AnyRecord, Question
 from broker.wire.plans import Query
 from tests.broker.three_nodes import NODES, ThreeNodes, drop_records, hello

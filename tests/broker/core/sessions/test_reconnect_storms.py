@@ -11,12 +11,12 @@ import pytest
 
 from broker import protocol as p
 from broker.config import Config
-from broker.metadata.machine import MetadataMachine
-from broker.metadata.sessions import Registry
-from broker.sessions.grace_clock import STORM_CLIENTS
-from broker.sessions.handshake import RETRY_MS
-from broker.sessions.heartbeats import BEATS_PER_TICK
-from broker.sessions.logins import ClientAuth
+from broker.core.metadata.machine import MetadataMachine
+from broker.core.metadata.sessions import Registry
+from broker.core.sessions.grace_clock import STORM_CLIENTS
+from broker.core.sessions.handshake import RETRY_MS
+from broker.core.sessions.heartbeats import BEATS_PER_TICK
+from broker.core.sessions.logins import ClientAuth
 from broker.wire.features import NEWEST
 from broker.wire.locks import LockOutcome
 from kombu_transport.channel import LOCKED_S

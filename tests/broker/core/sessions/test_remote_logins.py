@@ -3,8 +3,8 @@
 import pytest
 
 from broker import protocol as p
+from broker.core.sessions.logins import OWN_KEY
 from broker.errors import Code
-from broker.sessions.logins import OWN_KEY
 from broker.wire.access import NODE, DeleteUser, Role, SetUser
 from tests.broker.auth_cluster import ADMIN, KEY, SHOP, AuthCluster
 

@@ -6,10 +6,10 @@ import msgspec
 import pytest
 
 from broker import protocol as p
+from broker.core.sessions.queries import RESEND_MS, WEIGHT_PER_ITERATION, View
+from broker.core.shard.contract import Refusal
 from broker.errors import Code
 from broker.server.engine import Engine
-from broker.sessions.queries import RESEND_MS, WEIGHT_PER_ITERATION, View
-from broker.shard.contract import Refusal
 from broker.wire.plans import Query
 from tests.broker.three_nodes import CLIENT, ThreeNodes, hello
 

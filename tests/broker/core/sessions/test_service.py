@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from broker import protocol as p
+from broker.core.sessions.service import Host, Service, Services
+from broker.core.shard.applied_entry import AppliedEntry
 from broker.server import engine
 from broker.server.services import SERVICES
-from broker.sessions.service import Host, Service, Services
-from broker.shard.applied_entry import AppliedEntry
 from broker.wire.commands import Enqueue, SessionDown
 from tests.broker.three_nodes import NODES, ThreeNodes, hello, service_of
 

@@ -13,11 +13,11 @@ import msgspec
 import pytest
 
 from broker import protocol as p
-from broker.metadata.machine import MetadataMachine
-from broker.queues.checkpoint import QueueState
+from broker.core.metadata.machine import MetadataMachine
+from broker.core.shard import ended_sessions
+from broker.core.shard.contract import MachineState
 from broker.server.engine import Engine
-from broker.shard import ended_sessions
-from broker.shard.contract import MachineState
+from broker.services.queues.checkpoint import QueueState
 from tests.broker.three_nodes import NODES, ThreeNodes
 from tests.support.long_variants import long_cases
 

@@ -17,8 +17,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from broker.cache.machine import CacheMachine
-from broker.shard.machine import ShardMachine
+from broker.core.shard.machine import ShardMachine
+from broker.services.cache.machine import CacheMachine
 from broker.wire import commands as c
 from broker.wire.cache import OwnedChange, Written
 from broker.wire.commands import command_id, index_of, offset_of

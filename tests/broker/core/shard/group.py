@@ -6,12 +6,12 @@ from types import SimpleNamespace
 from typing import Any
 
 from broker.config import Config
+from broker.core.shard.garbage import Sweeper
+from broker.core.shard.limits import Limits
+from broker.core.shard.machine import ShardMachine
+from broker.core.shard.maintenance import Maintenance
+from broker.core.shard.shard import Shard
 from broker.server.services import MACHINES
-from broker.shard.garbage import Sweeper
-from broker.shard.limits import Limits
-from broker.shard.machine import ShardMachine
-from broker.shard.maintenance import Maintenance
-from broker.shard.shard import Shard
 from broker.wire import commands as c
 from broker.wire.commands import encode_batch
 from raftlog.memory_store import MemoryGroup

@@ -14,9 +14,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from broker.locks.machine import LockMachine
-from broker.locks.views import lock_view, page_of, waits_of
-from broker.shard.machine import ShardMachine
+from broker.core.shard.machine import ShardMachine
+from broker.services.locks.machine import LockMachine
+from broker.services.locks.views import lock_view, page_of, waits_of
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.locks import Cycle, LockOutcome, LocksQuestion, LockView, Mode, Party

@@ -17,8 +17,8 @@ from typing import Any
 
 import msgspec
 
-from broker.queues.machine import QueueMachine
-from broker.shard.machine import ShardMachine
+from broker.core.shard.machine import ShardMachine
+from broker.services.queues.machine import QueueMachine
 from broker.wire import commands as c
 from broker.wire.commands import command_id, index_of, offset_of
 from broker.wire.queues import MessageState, Seen

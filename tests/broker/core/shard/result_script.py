@@ -9,9 +9,9 @@ key a               the value of a key         chord g     the IDs of the chord'
 
 from __future__ import annotations
 
-from broker.results.machine import ResultMachine
-from broker.results.routes import group_digest, key_digest, part_digest
-from broker.shard.machine import ShardMachine
+from broker.core.shard.machine import ShardMachine
+from broker.services.results.machine import ResultMachine
+from broker.services.results.routes import group_digest, key_digest, part_digest
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.commands import index_of, offset_of

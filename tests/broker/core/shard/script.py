@@ -11,8 +11,8 @@
     confirm 8.1             the effects, in order
     ...
 
-Blocks are separated by blank lines. `REWRITE=1 pytest tests/broker/shard` writes the actual output
-to the files; review that diff as carefully as code.
+Blocks are separated by blank lines. `REWRITE=1 pytest tests/broker/core/shard` writes the actual
+output to the files; review that diff as carefully as code.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from broker.queues.machine import QueueMachine
+from broker.core.shard.limits import Limits
+from broker.core.shard.machine import ShardMachine
 from broker.server.services import MACHINES
-from broker.shard.limits import Limits
-from broker.shard.machine import ShardMachine
+from broker.services.queues.machine import QueueMachine
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.cache import Written
 from broker.wire.commands import command_id, index_of, offset_of
 from broker.wire.queues import Ending
-from tests.broker.shard import cache_script, lock_script, message_script, result_script
+from tests.broker.core.shard import cache_script, lock_script, message_script, result_script
 
 _FLAGS = {"durable": c.QueueFlag.DURABLE, "auto_delete": c.QueueFlag.AUTO_DELETE}
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from broker import protocol as p
-from broker.shard.shard import Shard
+from broker.core.shard.shard import Shard
 from broker.wire.commands import Enqueue
 from tests.broker.three_nodes import ThreeNodes, hello
 

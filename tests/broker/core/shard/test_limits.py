@@ -7,10 +7,10 @@ from typing import get_args
 import msgspec
 import pytest
 
+from broker.core.shard.contract import MachineState
+from broker.core.shard.limits import Limits, limits_as_dict, validate_limit_changes
+from broker.core.shard.machine import ShardMachine
 from broker.server.services import MACHINES
-from broker.shard.contract import MachineState
-from broker.shard.limits import Limits, limits_as_dict, validate_limit_changes
-from broker.shard.machine import ShardMachine
 from broker.wire import commands as c
 from broker.wire import effects as e
 

@@ -13,17 +13,17 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from broker.queues.machine import QueueMachine
-from broker.shard.checkpoints import LOG_PER_STATE, Checkpointer
-from broker.shard.garbage import Sweeper
-from broker.shard.maintenance import CHECKPOINT_PIN_MS, Maintenance
+from broker.core.shard.checkpoints import LOG_PER_STATE, Checkpointer
+from broker.core.shard.garbage import Sweeper
+from broker.core.shard.maintenance import CHECKPOINT_PIN_MS, Maintenance
+from broker.services.queues.machine import QueueMachine
 from broker.wire import commands as c
 from broker.wire.commands import command_id
 from raftlog.memory_store import MemoryGroup
 from raftlog.messages import Entry
 from raftlog.store_errors import CorruptRecord
 from raftlog.write import GroupWrite, Mark
-from tests.broker.shard.group import MEMBERS, TICK_MS, Group, config, drive
+from tests.broker.core.shard.group import MEMBERS, TICK_MS, Group, config, drive
 
 
 @pytest.fixture
@@ -234,7 +234,7 @@ def test_skipped_maintenance_does_not_cause_busy_loop(group: Group) -> None:
 def test_checkpoint_is_written_in_chunks_and_restored_after_compaction(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("broker.shard.checkpoints.CHUNK_BYTES_MAX", 50)
+    monkeypatch.setattr("broker.core.shard.checkpoints.CHUNK_BYTES_MAX", 50)
     housekeeping = Maintenance(config(replay_commands_max=40), {1: group.shard})
     now_ms = drive(group, housekeeping, 10_000)
     for _ in range(19):

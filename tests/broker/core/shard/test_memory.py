@@ -6,14 +6,14 @@ import msgspec
 import pytest
 
 from broker import protocol as p
+from broker.core.shard.limits import Limits
+from broker.core.shard.machine import ShardMachine
+from broker.core.shard.memory import MemoryShard
 from broker.protocol import MEMORY_SHARD
-from broker.queues.machine import QueueMachine
-from broker.queues.metrics import QueueCounts
-from broker.queues.state_view import QueueStateView
 from broker.server.services import MACHINES
-from broker.shard.limits import Limits
-from broker.shard.machine import ShardMachine
-from broker.shard.memory import MemoryShard
+from broker.services.queues.machine import QueueMachine
+from broker.services.queues.metrics import QueueCounts
+from broker.services.queues.state_view import QueueStateView
 from broker.wire.commands import Enqueue, Fetch, QueueCreate, Settle, Tick, Transferred
 from broker.wire.effects import MessageFetched
 from broker.wire.queues import QueueTally

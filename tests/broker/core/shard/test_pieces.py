@@ -6,11 +6,11 @@ import msgspec
 import pytest
 
 from broker.config import Config
-from broker.queues.machine import QueueMachine
-from broker.results.machine import ResultMachine
+from broker.core.shard.incremental_encoding import encode_array_pieces, encode_binary_pieces
+from broker.core.shard.opening import new_machine
 from broker.server.services import MACHINES
-from broker.shard.opening import new_machine
-from broker.shard.pieces import encode_array_pieces, encode_binary_pieces
+from broker.services.queues.machine import QueueMachine
+from broker.services.results.machine import ResultMachine
 from broker.wire import commands as c
 from broker.wire.queues import Reason
 from tests.support.allocations import peak_bytes

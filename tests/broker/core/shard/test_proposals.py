@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.shard.proposals import SHARE_BYTES, Inbox
+from broker.core.shard.proposals import SHARE_BYTES, Inbox
 
 EVERYBODY = frozenset(range(1, 10)).__contains__
 

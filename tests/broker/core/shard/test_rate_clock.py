@@ -8,8 +8,8 @@ import msgspec
 import pytest
 
 from broker import protocol as p
-from broker.findings import run_health_checks
-from broker.shard.shard import Shard, has_commands
+from broker.core.shard.shard import Shard, has_commands
+from broker.health import run_health_checks
 from broker.wire.commands import Batch, Outcome, TimeElapsed
 from broker.wire.features import Release
 from broker.wire.keys import KeysView

@@ -11,10 +11,10 @@ from random import Random
 
 import pytest
 
-from broker.queues.machine import QueueMachine
+from broker.core.shard.limits import Limits
+from broker.core.shard.machine import ShardMachine
 from broker.server.services import MACHINES
-from broker.shard.limits import Limits
-from broker.shard.machine import ShardMachine
+from broker.services.queues.machine import QueueMachine
 from broker.wire import commands as c
 from broker.wire.queues import AWAITED
 from broker.wire.settings import Overflow, QueueSettings

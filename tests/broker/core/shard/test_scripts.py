@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.broker.shard.script import run
+from tests.broker.core.shard.script import run
 
 SCRIPTS = sorted((Path(__file__).parent / "testdata").glob("*.txt"))
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from broker import protocol as p
-from broker.queues.machine import QueueMachine
-from broker.shard.garbage import Sweeper
-from broker.shard.maintenance import Maintenance
-from broker.shard.trimming import DISCARDED, SMALL_BYTES, Trimmer
+from broker.core.shard.garbage import Sweeper
+from broker.core.shard.maintenance import Maintenance
+from broker.core.shard.trimming import DISCARDED, SMALL_BYTES, Trimmer
+from broker.services.queues.machine import QueueMachine
 from broker.wire import commands as c
-from tests.broker.shard.group import Group, config, drive
+from tests.broker.core.shard.group import Group, config, drive
 
 CALLBACKS = b'{"callbacks": null, "errbacks": [{"task": "alert"}], "chain": null, "chord": null}'
 LARGE = b'[["%b"], {"a": 1}, %b]' % (b"x" * 50_000, CALLBACKS)

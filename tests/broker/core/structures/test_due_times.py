@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.structures.due_times import DueTimes, restore_due_times
+from broker.core.structures.due_times import DueTimes, restore_due_times
 
 IDS = st.integers(0, 30) | st.integers((1 << 64) - 5, (1 << 64) - 1)
 DUES = st.integers(0, 12) | st.integers((1 << 64) - 3, (1 << 64) - 1)

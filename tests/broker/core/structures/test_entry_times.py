@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.structures import entry_times as structures_entry_times
-from broker.structures.entry_times import RESOLUTION_MS, SAMPLES_MAX, EntryTimes
+from broker.core.structures import entry_times as structures_entry_times
+from broker.core.structures.entry_times import RESOLUTION_MS, SAMPLES_MAX, EntryTimes
 
 ENTRIES = st.lists(
     st.tuples(

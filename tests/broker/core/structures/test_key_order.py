@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.structures import sorted_ids
-from broker.structures.sorted_ids import SortedKeys
+from broker.core.structures import sorted_ids
+from broker.core.structures.sorted_ids import SortedKeys
 
 KEYS = st.tuples(st.sampled_from(["", "a", "b"]), st.text("ab\0", max_size=3))
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.structures.metrics import DurationHistogram
+from broker.core.structures.metrics import DurationHistogram
 
 pytestmark = pytest.mark.slow
 

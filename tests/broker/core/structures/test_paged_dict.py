@@ -1,7 +1,7 @@
 import random
 
-from broker.structures import paged_dict
-from broker.structures.paged_dict import PagedDict
+from broker.core.structures import paged_dict
+from broker.core.structures.paged_dict import PagedDict
 
 
 def test_paged_dict_behaves_like_dict_with_immutable_snapshots(monkeypatch):

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-import broker.structures.sorted_ids as packed_module
-from broker.structures.sorted_ids import CHUNK, SortedIds, SortedPairs
+import broker.core.structures.sorted_ids as packed_module
+from broker.core.structures.sorted_ids import CHUNK, SortedIds, SortedPairs
 
 SMALL = st.integers(0, 40)
 BIG = st.integers((1 << 64) - 40, (1 << 64) - 1)

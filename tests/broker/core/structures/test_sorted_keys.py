@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.structures import key_table as key_table
-from broker.structures.key_table import KeyEntry, KeyTable
+from broker.core.structures import key_table as key_table
+from broker.core.structures.key_table import KeyEntry, KeyTable
 
 pytestmark = pytest.mark.slow
 

@@ -14,11 +14,11 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from broker.cache.machine import NUMBER_MAX, CacheMachine, StoredValue
+from broker.core.shard.limits import Limits
+from broker.core.shard.machine import ShardMachine
 from broker.errors import Code
 from broker.server.services import MACHINES
-from broker.shard.limits import Limits
-from broker.shard.machine import ShardMachine
+from broker.services.cache.machine import NUMBER_MAX, CacheMachine, StoredValue
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.cache import OwnedChange

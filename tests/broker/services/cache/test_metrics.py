@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from prometheus_client.core import Metric
 
-from broker.cache.metrics import CacheCounts, cache_families
-from broker.cache.totals import totals
+from broker.services.cache.metrics import CacheCounts, cache_families
+from broker.services.cache.totals import totals
 from broker.wire.cache import DirectoryView, KeyState
 from broker.wire.status import NodeStatus, ShardStatus
 

@@ -7,14 +7,21 @@ from typing import Any
 import pytest
 
 from broker import protocol as p
-from broker.cache.directory import RETURNED_WITHIN
-from broker.cache.machine import CacheMachine
-from broker.metadata.machine import MetadataMachine
+from broker.core.metadata.machine import MetadataMachine
+from broker.services.cache.directory import RETURNED_WITHIN
+from broker.services.cache.machine import CacheMachine
 from broker.wire.cache import CacheLease, OwnedChange
 from broker.wire.commands import CacheExpire, CacheFence
 from broker.wire.peers import Answered, AnyRecord
-from tests.broker.cache.cache_cluster import TICK_MS, TTL_MS, CacheCluster, Reader, own, two
 from tests.broker.lock_cluster import SHARD
+from tests.broker.services.cache.cache_cluster import (
+    TICK_MS,
+    TTL_MS,
+    CacheCluster,
+    Reader,
+    own,
+    two,
+)
 from tests.broker.three_nodes import drop_records
 
 COUNTED_MS = TTL_MS + TTL_MS // 100 + 1

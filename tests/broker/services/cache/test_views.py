@@ -8,16 +8,23 @@ import msgspec
 import pytest
 
 from broker import protocol as p
-from broker.cache.metrics import CacheCounts
-from broker.cache.routes import COUNTED_MAX
-from broker.cache.service import CacheService
-from broker.cache.sharers import Sharer
-from broker.cache.totals import CacheTotals, totals
-from broker.cache.views import SHOWN_MAX
 from broker.errors import Code
+from broker.services.cache.metrics import CacheCounts
+from broker.services.cache.routes import COUNTED_MAX
+from broker.services.cache.service import CacheService
+from broker.services.cache.sharers import Sharer
+from broker.services.cache.totals import CacheTotals, totals
+from broker.services.cache.views import SHOWN_MAX
 from broker.wire.cache import CachedView, CacheView, DirectoryView, KeyState
 from broker.wire.features import Release
-from tests.broker.cache.cache_cluster import TICK_MS, TTL_MS, CacheCluster, Reader, own, two
+from tests.broker.services.cache.cache_cluster import (
+    TICK_MS,
+    TTL_MS,
+    CacheCluster,
+    Reader,
+    own,
+    two,
+)
 from tests.broker.three_nodes import service_of
 
 
@@ -179,7 +186,7 @@ def test_key_list_is_limited_to_cache_and_prefix() -> None:
 
 
 def test_key_list_is_rejected_while_a_node_is_too_old(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("broker.cluster.peers.NEWEST", Release.V0_2)
+    monkeypatch.setattr("broker.core.cluster.peers.NEWEST", Release.V0_2)
     _, ann, _ = two()
     assert ann.ask(p.ListCached(ann.next(), "c")) is None
     assert ann.last_rejection()[0] == Code.PRECONDITION_FAILED

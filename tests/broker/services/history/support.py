@@ -6,7 +6,7 @@ import random
 import string
 
 from broker.wire.tasks import TaskFilter
-from tests.broker.tasks.task_cluster import TaskCluster, end
+from tests.broker.services.history.task_cluster import TaskCluster, end
 
 
 def word(number: int) -> str:

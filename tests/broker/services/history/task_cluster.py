@@ -15,7 +15,7 @@ from typing import Any
 from broker import protocol as p
 from broker.client.tasks.calls import Tasks
 from broker.errors import Refused
-from broker.tasks.machine import TaskMachine
+from broker.services.history.machine import TaskMachine
 from broker.wire.commands import Outcome
 from broker.wire.queues import ENDS_TASKS, WORKER
 from broker.wire.task_ends import EndState, TaskEnd, encode_end

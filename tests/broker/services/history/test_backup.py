@@ -9,16 +9,16 @@ import pytest
 from broker import protocol as p
 from broker.backup.surviving_disks import Disk, find_replicas
 from broker.cli.node.recover import save
-from broker.cluster.members.identity import founding_identity
-from broker.tasks import maintenance
+from broker.core.cluster.members.identity import founding_identity
+from broker.services.history import maintenance
 from broker.wire.commands import Outcome
 from broker.wire.metadata import CLOSED_BY_RESTORE
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS, Ending
 from broker.wire.task_ends import EndState, KeptMessage
 from broker.wire.tasks import COARSE_MS, DAY_MS, TaskFilter
 from tests.broker.backup.support import restore_cluster, take_backup
-from tests.broker.tasks.support import assert_replicas_agree
-from tests.broker.tasks.task_cluster import TaskCluster, Worker, end
+from tests.broker.services.history.support import assert_replicas_agree
+from tests.broker.services.history.task_cluster import TaskCluster, Worker, end
 
 
 def recovered(old: TaskCluster, file: Path) -> None:

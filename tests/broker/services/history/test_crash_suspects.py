@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker.tasks.crash_suspects import CrashSuspects
+from broker.services.history.crash_suspects import CrashSuspects
 from broker.wire.tasks import DAY_MS, GoneWorker, LostTask
 
 NOW_MS = DAY_MS + 3

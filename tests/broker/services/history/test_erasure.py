@@ -7,19 +7,19 @@ import random
 import pytest
 
 from broker import protocol as p
+from broker.core.shard.machine import format_of
 from broker.errors import Code, Refused
-from broker.shard.machine import format_of
-from broker.tasks import blocks, erasure, maintenance
-from broker.tasks.eraser import Eraser
+from broker.services.history import blocks, erasure, maintenance
+from broker.services.history.eraser import Eraser
 from broker.wire import commands as c
 from broker.wire.erasure import Source
 from broker.wire.features import Release
 from broker.wire.task_ends import EndState, KeptMessage
 from broker.wire.tasks import COARSE_MS, DAY_MS, FINE_MS
 from tests.broker.backup.support import restore_cluster, take_backup
-from tests.broker.tasks.erasing import erase, find, live_data, start_erasure
-from tests.broker.tasks.support import assert_replicas_agree, ids
-from tests.broker.tasks.task_cluster import TaskCluster, end
+from tests.broker.services.history.erasing import erase, find, live_data, start_erasure
+from tests.broker.services.history.support import assert_replicas_agree, ids
+from tests.broker.services.history.task_cluster import TaskCluster, end
 
 ANN = "ann@example.com"
 
@@ -207,7 +207,7 @@ def test_erasures_wait_while_disk_is_nearly_full_and_are_limited(monkeypatch):
     worker = cluster.worker()
     fill(cluster, worker, 2)
     with monkeypatch.context() as patch:
-        patch.setattr("broker.cluster.cluster.Cluster.is_disk_critical", lambda _: True)
+        patch.setattr("broker.core.cluster.cluster.Cluster.is_disk_critical", lambda _: True)
         start_erasure(worker, text=ANN)
         start_erasure(worker, task="pack")
         with pytest.raises(Refused, match="2 erasures are pending") as rejected:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from broker.findings.task_checks import failing_share
-from broker.tasks.shard_status import snapshot_status
+from broker.health.task_checks import failing_share
+from broker.services.history.shard_status import snapshot_status
 from broker.wire.expected_errors import encode_report
 from broker.wire.features import Release
 from broker.wire.task_ends import EndState, encode_end
 from broker.wire.tasks import TaskFilter
-from tests.broker.tasks.task_cluster import TaskCluster, end
+from tests.broker.services.history.task_cluster import TaskCluster, end
 
 SOLD_OUT = end(state=EndState.EXPECTED, error="SoldOut")
 

@@ -12,14 +12,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from broker.errors import Refused
-from broker.tasks import blocks, search
+from broker.services.history import blocks, search
 from broker.wire import failure_causes as causes
 from broker.wire import failure_folding
 from broker.wire.failure_folding import CAUSES_MAX, EXACT_CAUSES_MAX, GROUPS_MAX, fold_causes
 from broker.wire.task_ends import EndState, TaskEnd
 from broker.wire.tasks import OTHER_TASKS, EndedTask, TaskFilter, add_causes
-from tests.broker.tasks.support import word
-from tests.broker.tasks.task_cluster import TaskCluster, end
+from tests.broker.services.history.support import word
+from tests.broker.services.history.task_cluster import TaskCluster, end
 
 BASE62 = string.ascii_letters + string.digits
 

@@ -7,16 +7,16 @@ from uuid import NAMESPACE_OID, uuid4, uuid5
 import pytest
 
 from broker import protocol as p
-from broker.findings import DoctorMeasurements, run_health_checks
-from broker.findings.task_checks import failing_tasks, filter_by_vhosts
-from broker.tasks.blocks import decode_summary
-from broker.tasks.metrics import task_families
-from broker.tasks.summaries import block_of
+from broker.health import DoctorMeasurements, run_health_checks
+from broker.health.task_checks import failing_tasks, filter_by_vhosts
+from broker.services.history.blocks import decode_summary
+from broker.services.history.metrics import task_families
+from broker.services.history.summaries import block_of
 from broker.wire.commands import Outcome
 from broker.wire.erasure import EraseRuns
 from broker.wire.task_ends import EndState
 from broker.wire.tasks import DAY_MS, FINE_MS, TaskFilter
-from tests.broker.tasks.task_cluster import HOUR_MS, TaskCluster, Worker, end
+from tests.broker.services.history.task_cluster import HOUR_MS, TaskCluster, Worker, end
 
 OF_TASKS = ("RaftMQTasksFail", "RaftMQTasksSlower", "RaftMQTasksLost", "RaftMQWorkerDied")
 OF_TASKS += ("RaftMQTaskCrashLoop", "RaftMQTaskRetryStorm")

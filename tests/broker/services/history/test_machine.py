@@ -9,13 +9,13 @@ import pytest
 
 from broker import protocol as p
 from broker.errors import Refused
-from broker.tasks import maintenance, statistics, workers
-from broker.tasks.machine import TaskMachine
+from broker.services.history import maintenance, statistics, workers
+from broker.services.history.machine import TaskMachine
 from broker.wire.commands import Outcome
 from broker.wire.task_ends import EndState, encode_end
 from broker.wire.tasks import COARSE_MS, DAY_MS, FINE_MS, OTHER_TASKS, TaskFilter
-from tests.broker.tasks.support import assert_replicas_agree, ids, noise
-from tests.broker.tasks.task_cluster import HOUR_MS, TaskCluster, end
+from tests.broker.services.history.support import assert_replicas_agree, ids, noise
+from tests.broker.services.history.task_cluster import HOUR_MS, TaskCluster, end
 
 
 def test_run_is_recorded_once_and_only_by_holder_of_delivery() -> None:

@@ -9,10 +9,10 @@ from collections import Counter
 import pytest
 
 from broker import protocol as p
-from broker.client.tasks.again import FailedRun, latest_final_runs
+from broker.client.tasks.retry import FailedRun, latest_final_runs
+from broker.core.shard.contract import Refusal
 from broker.errors import Code
-from broker.shard.contract import Refusal
-from broker.tasks import (
+from broker.services.history import (
     blocks,
     failed_ids,
     history,
@@ -22,15 +22,15 @@ from broker.tasks import (
     search,
     service,
 )
-from broker.tasks.machine import TaskMachine
-from broker.tasks.summaries import block_of
+from broker.services.history.machine import TaskMachine
+from broker.services.history.summaries import block_of
 from broker.wire.features import Release
 from broker.wire.task_ends import FAILED, FINAL_STATES, EndState
 from broker.wire.tasks import DAY_MS, HistoryGap, TaskFilter
 from tests.broker.backup.support import restore_cluster, take_backup
-from tests.broker.tasks.erasing import erase, live_data, start_erasure
-from tests.broker.tasks.support import assert_replicas_agree, ids
-from tests.broker.tasks.task_cluster import HOUR_MS, TaskCluster, end
+from tests.broker.services.history.erasing import erase, live_data, start_erasure
+from tests.broker.services.history.support import assert_replicas_agree, ids
+from tests.broker.services.history.task_cluster import HOUR_MS, TaskCluster, end
 
 LIMIT = 25_000
 """The size limit, which holds about 300 runs."""

@@ -13,16 +13,16 @@ import pytest
 
 from broker.actions.tasks.task_list import run_totals
 from broker.client.tasks import stats
-from broker.tasks import maintenance, rollups, service, slice_reader
-from broker.tasks.machine import TaskMachine
+from broker.services.history import maintenance, rollups, service, slice_reader
+from broker.services.history.machine import TaskMachine
 from broker.wire.features import Release
 from broker.wire.task_counts import TaskCounts, pack_page, unpack_page
 from broker.wire.task_ends import FAILED, STATE_NAMES, EndState, TaskEnd
 from broker.wire.tasks import COARSE_MS, DAY_MS, FINE_MS
-from kombu_transport.worker.hang_limits import read_usual
+from kombu_transport.worker.monitoring.hang_limits import read_usual
 from tests.broker.lock_cluster import service_of
-from tests.broker.tasks.erasing import erase
-from tests.broker.tasks.task_cluster import HOUR_MS, TaskCluster, end
+from tests.broker.services.history.erasing import erase
+from tests.broker.services.history.task_cluster import HOUR_MS, TaskCluster, end
 
 WEEK, DAY, HOUR = rollups.TIERS
 ANN = "ann@example.com"

@@ -11,8 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from broker.client.tasks.runs import TaskRun
+from broker.services.history import blocks, search, summaries
 from broker.task_model.headers import build_run_record
-from broker.tasks import blocks, search, summaries
 from broker.wire.failure_causes import cause_of
 from broker.wire.task_counts import bucket_midpoint, bucket_of
 from broker.wire.task_ends import (
@@ -25,7 +25,7 @@ from broker.wire.task_ends import (
     encode_end,
 )
 from broker.wire.tasks import TaskFilter
-from tests.broker.tasks.task_cluster import TaskCluster, end
+from tests.broker.services.history.task_cluster import TaskCluster, end
 
 QUEUES = ("q", "q1", "q2", "q3")
 NAMES = ("shop.pay", "shop.repay", "mail.send")

@@ -7,15 +7,15 @@ import tracemalloc
 
 import pytest
 
-from broker.tasks import blocks, search, summaries
-from broker.tasks.service import TaskService
-from broker.tasks.summaries import SummaryCache
+from broker.services.history import blocks, search, summaries
+from broker.services.history.service import TaskService
+from broker.services.history.summaries import SummaryCache
 from broker.wire.erasure import Source
 from broker.wire.task_ends import EndState, encode_end
 from broker.wire.tasks import HistorySeal, TaskFilter
 from tests.broker.lock_cluster import service_of
-from tests.broker.tasks.erasing import find
-from tests.broker.tasks.task_cluster import TaskCluster, end
+from tests.broker.services.history.erasing import find
+from tests.broker.services.history.task_cluster import TaskCluster, end
 
 BLOCKS, ROWS = 30, 20
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from broker import protocol as p
-from broker.tasks import machine, statistics, workers
-from broker.tasks import shard_status as status
+from broker.services.history import machine, statistics, workers
+from broker.services.history import shard_status as status
 from broker.wire.tasks import DAY_MS, FINE_MS, OTHER_TASKS
-from tests.broker.tasks.task_cluster import TaskCluster, Worker, end
+from tests.broker.services.history.task_cluster import TaskCluster, Worker, end
 from tests.broker.three_nodes import write_older_logs
 
 LIMIT = 3

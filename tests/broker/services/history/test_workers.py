@@ -10,13 +10,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from broker import protocol as p
-from broker.findings.task_checks import gone_workers
-from broker.tasks import workers
-from broker.tasks.workers import ShardWorkers, WorkersState
+from broker.health.task_checks import gone_workers
+from broker.services.history import workers
+from broker.services.history.workers import ShardWorkers, WorkersState
 from broker.wire.commands import SAID_GOODBYE
 from broker.wire.task_ends import EndState
 from broker.wire.tasks import DAY_MS, GoneWorker
-from tests.broker.tasks.task_cluster import TaskCluster, end
+from tests.broker.services.history.task_cluster import TaskCluster, end
 
 MESSAGES = st.integers(0, 5)
 GOES = st.tuples(

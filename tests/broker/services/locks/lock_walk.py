@@ -12,13 +12,13 @@ from hashlib import blake2b
 from random import Random
 from typing import Any
 
+from broker.core.shard.limits import Limits
+from broker.core.shard.machine import ShardMachine
 from broker.server.services import MACHINES
-from broker.shard.limits import Limits
-from broker.shard.machine import ShardMachine
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.locks import Cycle, LockOutcome
-from tests.broker.locks.lock_model import Hold, Model, P, S, Wait, X
+from tests.broker.services.locks.lock_model import Hold, Model, P, S, Wait, X
 
 OWNERS = ((1, 0), (2, 0), (3, 0), (4, 0), (1, 1), (2, 1))
 LIMITS = {"a": 0, "b": 0, "c": 0, "d": 0, "e": 0, "p": 1, "q": 2, "r": 3}

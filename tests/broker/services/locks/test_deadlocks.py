@@ -14,21 +14,21 @@ from typing import Any
 
 import pytest
 
-from broker.locks import machine as locks
-from broker.locks.deadlocks import REPORTED_STEPS_MAX
-from broker.locks.grants import DEADLOCKS_MAX, ENDED_MAX, VICTIMS_MAX
-from broker.locks.machine import LockMachine
-from broker.locks.metrics import LockCounts
-from broker.locks.registry import INDEXED_HOLDERS_MAX
+from broker.services.locks import machine as locks
+from broker.services.locks.deadlocks import REPORTED_STEPS_MAX
+from broker.services.locks.grants import DEADLOCKS_MAX, ENDED_MAX, VICTIMS_MAX
+from broker.services.locks.machine import LockMachine
+from broker.services.locks.metrics import LockCounts
+from broker.services.locks.registry import INDEXED_HOLDERS_MAX
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.locks import LockOutcome
-from tests.broker.locks.lock_model import P, S, X
-from tests.broker.locks.lock_walk import LockWalk, machine
+from tests.broker.services.locks.lock_model import P, S, X
+from tests.broker.services.locks.lock_walk import LockWalk, machine
 from tests.simulation.slices import SLICES
 from tests.support.traced import events_of
 
-ROOT = Path(__file__).resolve().parents[3]
+ROOT = Path(__file__).resolve().parents[4]
 HELD_BYTES_MAX = 500
 """Memory budget for a lock with one holder and an 18-character name."""
 WALKS = SLICES["lock walks"]
@@ -423,7 +423,7 @@ def test_checkpoint_size_per_lock_is_small() -> None:
 @pytest.mark.slow
 def test_state_is_independent_of_hash_seed() -> None:
     code = (
-        "from tests.broker.locks.lock_walk import LockWalk\n"
+        "from tests.broker.services.locks.lock_walk import LockWalk\n"
         "for seed in range(3):\n"
         "    walk = LockWalk(seed)\n"
         "    walk.run(300)\n"

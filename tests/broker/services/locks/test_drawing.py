@@ -1,17 +1,17 @@
 """Tests that the lock state table in docs/internals/leases.md matches the code.
 
-To regenerate the table, run `python -m tests.broker.locks.test_drawing`.
+To regenerate the table, run `python -m tests.broker.services.locks.test_drawing`.
 """
 
 from __future__ import annotations
 
 from pathlib import Path
 
-from broker.locks.transitions import OwnerState
+from broker.services.locks.transitions import OwnerState
 from tests.support.state_diagrams import table
 
-PAGE = Path(__file__).resolve().parents[3] / "docs" / "internals" / "leases.md"
-BEGIN = "<!-- drawing: made by broker/locks/transitions.py -->\n"
+PAGE = Path(__file__).resolve().parents[4] / "docs" / "internals" / "leases.md"
+BEGIN = "<!-- drawing: made by broker/services/locks/transitions.py -->\n"
 END = "<!-- end of drawing -->\n"
 
 
@@ -20,7 +20,7 @@ def test_manual_table_matches_code() -> None:
     shown, _, after = rest.partition(END)
     assert before
     assert after
-    assert shown == table(), "run python -m tests.broker.locks.test_drawing"
+    assert shown == table(), "run python -m tests.broker.services.locks.test_drawing"
     assert all(state.name in shown for state in OwnerState)
 
 

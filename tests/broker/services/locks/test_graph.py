@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.locks.graph import deadlock_text, find_cycles, graph_dot, graph_text
+from broker.services.locks.graph import deadlock_text, find_cycles, graph_dot, graph_text
 from broker.wire.locks import CycleStep, DeadlockView, Party, WaitEdge, Waits
 from tests.support.traced import events_of
 

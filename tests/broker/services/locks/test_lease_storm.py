@@ -12,8 +12,8 @@ import random
 import pytest
 
 from broker import protocol as p
-from broker.locks.machine import LockMachine
 from broker.server.engine import Engine
+from broker.services.locks.machine import LockMachine
 from tests.broker.lock_cluster import SHARD, LockClient, LockCluster
 from tests.broker.three_nodes import NODES
 from tests.support.long_variants import long_cases

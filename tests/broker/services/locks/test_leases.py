@@ -8,13 +8,13 @@ import msgspec
 import pytest
 
 from broker import protocol as p
-from broker.cluster.clock import PAUSE_MS
+from broker.core.cluster.clock import PAUSE_MS
+from broker.core.metadata.machine import MetadataMachine
 from broker.errors import Code
-from broker.locks import leases as locks_leases
-from broker.locks.leases import EXPIRED_PER_TICK, SPARE
-from broker.locks.machine import LockMachine
-from broker.locks.routes import LeasesQuestion
-from broker.metadata.machine import MetadataMachine
+from broker.services.locks import leases as locks_leases
+from broker.services.locks.leases import EXPIRED_PER_TICK, SPARE
+from broker.services.locks.machine import LockMachine
+from broker.services.locks.routes import LeasesQuestion
 from broker.wire.commands import Batch, LeaseExpire, encode
 from broker.wire.locks import LockOutcome
 from broker.wire.peers import Answered, AnyRecord, Question, RaftRecord, ReplyRecord

@@ -12,15 +12,15 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from broker.locks.machine import LockMachine
-from broker.locks.views import lock_view, mode_word, page_of
+from broker.core.shard.limits import Limits
+from broker.core.shard.machine import ShardMachine
 from broker.server.services import MACHINES
-from broker.shard.limits import Limits
-from broker.shard.machine import ShardMachine
+from broker.services.locks.machine import LockMachine
+from broker.services.locks.views import lock_view, mode_word, page_of
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.locks import LockOutcome, LocksQuestion, LockView
-from tests.broker.locks.lock_model import Lock, Model, P, S, X
+from tests.broker.services.locks.lock_model import Lock, Model, P, S, X
 from tests.support.long_variants import long_variant
 
 pytestmark = pytest.mark.slow

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from prometheus_client.core import Metric
 
-from broker.locks.metrics import LockCounts, lock_families
+from broker.services.locks.metrics import LockCounts, lock_families
 from broker.wire.status import ShardStatus
 
 EVENTS = ("take", "waits", "grants", "deadlocks", "expirations", "lost", "broken")

@@ -6,8 +6,8 @@ import pytest
 
 from broker import protocol as p
 from broker.errors import Code
-from broker.locks import leases
 from broker.protocol import decode_answers, join_answers
+from broker.services.locks import leases
 from broker.wire.locks import LockOutcome, Mode
 from broker.wire.peers import AnyRecord, ConfirmRecord, Relay, ReplyRecord, decode_peer_frame
 from tests.broker.lock_cluster import SHARD, LockClient, LockCluster

@@ -11,10 +11,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from broker.locks import views as lock_views
-from broker.locks.lock import LockEntry, LockHold, SessionLease, Wait
-from broker.locks.registry import LockRegistry
-from broker.locks.views import lock_view, page_of, waits_of
+from broker.services.locks import views as lock_views
+from broker.services.locks.lock import LockEntry, LockHold, SessionLease, Wait
+from broker.services.locks.registry import LockRegistry
+from broker.services.locks.views import lock_view, page_of, waits_of
 from broker.wire.locks import LockPage, LocksQuestion, Mode
 
 NAMES = st.text("ab\0ö", min_size=1, max_size=3)

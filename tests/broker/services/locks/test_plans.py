@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from broker.config import Config
 from broker.errors import Code
-from broker.locks.routes import lock_plan, lock_shard
 from broker.protocol import ListLocks, ListWaits, Replied, ShowLock
+from broker.services.locks.routes import lock_plan, lock_shard
 from broker.wire.locks import (
     EDGES_MAX,
     GRAPH_MAX,

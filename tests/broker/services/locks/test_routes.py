@@ -8,7 +8,13 @@ import pytest
 from broker import protocol as p
 from broker.config import Config
 from broker.errors import ConfigError
-from broker.locks.routes import NUMBER_MAX, PERMITS_MAX, WAIT_MS_MAX, lock_fault, lock_shard
+from broker.services.locks.routes import (
+    NUMBER_MAX,
+    PERMITS_MAX,
+    WAIT_MS_MAX,
+    lock_fault,
+    lock_shard,
+)
 from broker.wire.locks import Mode
 
 CONFIG = Config()

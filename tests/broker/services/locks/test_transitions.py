@@ -14,11 +14,13 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from broker.locks import grants as lock_turns
-from broker.locks import requests as lock_requests
-from broker.locks.checkpoint import LocksState
-from broker.locks.machine import LockMachine
-from broker.locks.transitions import (
+from broker.core.shard.contract import Context, Refusal
+from broker.core.shard.limits import Limits
+from broker.services.locks import grants as lock_turns
+from broker.services.locks import requests as lock_requests
+from broker.services.locks.checkpoint import LocksState
+from broker.services.locks.machine import LockMachine
+from broker.services.locks.transitions import (
     HOLDING,
     MOVES,
     WAITING,
@@ -26,12 +28,10 @@ from broker.locks.transitions import (
     OwnerState,
     Transition,
 )
-from broker.locks.views import lock_view
-from broker.shard.contract import Context, Refusal
-from broker.shard.limits import Limits
+from broker.services.locks.views import lock_view
 from broker.wire import commands as c
 from broker.wire import effects as e
-from tests.broker.locks.lock_model import Model, P, S, X
+from tests.broker.services.locks.lock_model import Model, P, S, X
 from tests.support.state_diagrams import table
 
 TURNS_MAX = 2

@@ -9,8 +9,8 @@ import pytest
 
 from broker import protocol as p
 from broker.errors import Code
-from broker.locks.metrics import LockCounts
-from broker.locks.views import PAGE_CHARACTERS, STEPS_MAX
+from broker.services.locks.metrics import LockCounts
+from broker.services.locks.views import PAGE_CHARACTERS, STEPS_MAX
 from broker.wire.locks import (
     EDGES_MAX,
     LISTED_MAX,

@@ -8,12 +8,12 @@ from typing import Any
 import msgspec
 
 from broker import protocol as p
-from broker.queues.machine import QueueMachine
-from broker.queues.state_view import QueueStateView
+from broker.services.queues.machine import QueueMachine
+from broker.services.queues.state_view import QueueStateView
 from broker.wire.commands import Outcome
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS, MessageView, PageView, QueueTally
 from broker.wire.settings import QueueSettings
-from tests.broker.tasks.task_cluster import TaskCluster, Worker
+from tests.broker.services.history.task_cluster import TaskCluster, Worker
 from tests.broker.three_nodes import ThreeNodes, hello
 
 TASK = "shop.tasks.pay"

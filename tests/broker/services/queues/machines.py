@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from broker.core.shard.limits import Limits
+from broker.core.shard.machine import ShardMachine
 from broker.server.services import MACHINES
-from broker.shard.limits import Limits
-from broker.shard.machine import ShardMachine
 
 LIMITS = Limits(window_max=6)
 

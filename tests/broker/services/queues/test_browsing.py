@@ -10,11 +10,11 @@ import pytest
 
 from broker import protocol as p
 from broker.errors import Code
-from broker.queues.views import READ_MAX
+from broker.services.queues.views import READ_MAX
 from broker.wire.commands import Outcome
 from broker.wire.live_tasks import LiveFilter, ScannedTasks, Stage
 from broker.wire.queues import SCANNED_MAX, MessageView, PageView
-from tests.broker.queues.clusters import TASK, BrowsingCluster, payload
+from tests.broker.services.queues.clusters import TASK, BrowsingCluster, payload
 from tests.broker.three_nodes import hello
 
 

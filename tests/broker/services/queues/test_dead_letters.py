@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from broker.protocol import Content, decode_content, encode_content
-from broker.queues.dead_letters import as_moved, dead_letter, is_cycling
+from broker.services.queues.dead_letters import as_moved, dead_letter, is_cycling
 from broker.wire.queues import Enqueue, Reason, Transfer
 
 

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from broker import protocol as p
-from broker.queues.machine import QueueMachine
-from broker.queues.state_view import QueueStateView
+from broker.services.queues.machine import QueueMachine
+from broker.services.queues.state_view import QueueStateView
 from tests.broker.lock_cluster import SHARD, LockClient, LockCluster
 from tests.broker.three_nodes import NODES
 

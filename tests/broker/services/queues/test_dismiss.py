@@ -9,10 +9,10 @@ from broker.actions.catalog import ALL
 from broker.errors import Refused
 from broker.wire import commands as c
 from broker.wire.queues import Ending
-from tests.broker.queues.clusters import SAME, RemovalCluster
-from tests.broker.queues.unique.harness import PUBLISHER, QUEUE, UniqueShard
-from tests.broker.queues.unique.walk import Walk
-from tests.broker.tasks.task_cluster import HOUR_MS
+from tests.broker.services.history.task_cluster import HOUR_MS
+from tests.broker.services.queues.clusters import SAME, RemovalCluster
+from tests.broker.services.queues.unique.harness import PUBLISHER, QUEUE, UniqueShard
+from tests.broker.services.queues.unique.walk import Walk
 
 
 def dismiss(shop: RemovalCluster, *ids: str) -> int:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from broker import protocol as p
-from broker.queues.finalize import leader as end_sorting
+from broker.services.queues.finalize import leader as end_sorting
 from broker.wire.commands import Outcome
 from broker.wire.queues import Ending
-from tests.broker.queues.clusters import SAME, RemovalCluster, message_id
+from tests.broker.services.queues.clusters import SAME, RemovalCluster, message_id
 from tests.broker.three_nodes import write_older_logs
 
 PURGED = 40

@@ -13,12 +13,12 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from broker.queues.machine import QueueMachine
+from broker.services.queues.machine import QueueMachine
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.commands import command_id
 from broker.wire.queues import Ending
-from tests.broker.queues.machines import LIMITS, machine
+from tests.broker.services.queues.machines import LIMITS, machine
 from tests.support.long_variants import long_variant
 
 QUEUES = (1, 2)

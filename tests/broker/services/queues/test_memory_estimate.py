@@ -6,13 +6,13 @@ import tracemalloc
 
 import pytest
 
-from broker.queues.machine import QueueMachine
 from broker.server.space import PAUSE_MS
-from tests.broker.queues.clusters import ClusterClient
-from tests.broker.queues.keys.harness import OneQueue
-from tests.broker.queues.keys.key_cluster import declare, publish
-from tests.broker.queues.machines import machine
-from tests.broker.queues.unique.harness import UniqueShard
+from broker.services.queues.machine import QueueMachine
+from tests.broker.services.queues.clusters import ClusterClient
+from tests.broker.services.queues.fairness.harness import OneQueue
+from tests.broker.services.queues.fairness.key_cluster import declare, publish
+from tests.broker.services.queues.machines import machine
+from tests.broker.services.queues.unique.harness import UniqueShard
 
 MESSAGES = 5000
 

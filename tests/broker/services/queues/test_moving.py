@@ -6,7 +6,7 @@ import pytest
 
 from broker import protocol as p
 from broker.errors import Code
-from tests.broker.queues.clusters import BrowsingCluster
+from tests.broker.services.queues.clusters import BrowsingCluster
 
 
 @pytest.mark.parametrize("exchange", ["amq.direct", "amq.fanout", "amq.topic"])

@@ -3,11 +3,11 @@
 import pytest
 
 from broker import protocol as p
-from broker.queues import pacing
+from broker.services.queues import pacing
 from broker.wire.commands import Outcome
 from broker.wire.pressure import MEMORY, Gauge
+from tests.broker.services.history.task_cluster import TaskCluster
 from tests.broker.small_disks import publish
-from tests.broker.tasks.task_cluster import TaskCluster
 
 BODY = bytes(300_000)
 

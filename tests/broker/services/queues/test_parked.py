@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from broker.queues.machine import QueueMachine
+from broker.services.queues.machine import QueueMachine
 from broker.wire.commands import QueueCreate
 from broker.wire.queues import MessageState, Reason
-from tests.broker.queues.machines import machine
+from tests.broker.services.queues.machines import machine
 from tests.support.traced import events_of
 
 

@@ -9,17 +9,17 @@ import msgspec
 import pytest
 
 from broker import protocol as p
-from broker.queues import machine, queue_base
-from broker.queues.finalize import leader as end_sorting
-from broker.queues.finalize import pending as unended
-from broker.queues.finalize.pending import HOUR_MS, IN_FLIGHT_MAX, OVERTAKING_MAX
-from broker.queues.reconciler import QueueReconciler
+from broker.services.queues import machine, queue_base
+from broker.services.queues.finalize import leader as end_sorting
+from broker.services.queues.finalize import pending as unended
+from broker.services.queues.finalize.pending import HOUR_MS, IN_FLIGHT_MAX, OVERTAKING_MAX
+from broker.services.queues.reconciler import QueueReconciler
 from broker.wire import commands as c
 from broker.wire.commands import Outcome
 from broker.wire.features import Release
 from broker.wire.queues import ENDS_TASKS, Ending, QueueTally
-from tests.broker.queues.clusters import ALONE, NEW, SAME, RemovalCluster, message_id
-from tests.broker.queues.machines import machine as new_machine
+from tests.broker.services.queues.clusters import ALONE, NEW, SAME, RemovalCluster, message_id
+from tests.broker.services.queues.machines import machine as new_machine
 from tests.support.traced import events_of
 
 DEAD = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}

@@ -9,12 +9,12 @@ import pytest
 from broker import protocol as p
 from broker.errors import Code
 from broker.protocol import MEMORY_SHARD
-from broker.queues.machine import QueueMachine
-from broker.queues.reconciler import QueueReconciler
-from broker.queues.service import QueueService
 from broker.server.engine import Engine
+from broker.services.queues.machine import QueueMachine
+from broker.services.queues.reconciler import QueueReconciler
+from broker.services.queues.service import QueueService
 from broker.wire.settings import QueueSettings
-from tests.broker.queues.clusters import ClusterClient
+from tests.broker.services.queues.clusters import ClusterClient
 from tests.broker.three_nodes import NODES, service_of
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker.queues.rates import SLICE_MS, SLICES, Rate, Rates
+from broker.services.queues.rates import SLICE_MS, SLICES, Rate, Rates
 
 
 def count(rates: Rates, queue: int, *counts: int) -> None:

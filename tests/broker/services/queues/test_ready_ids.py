@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.queues.ready_ids import ReadyIds, restore_ready_ids
-from broker.structures.sorted_ids import SortedIds
+from broker.core.structures.sorted_ids import SortedIds
+from broker.services.queues.ready_ids import ReadyIds, restore_ready_ids
 from tests.support.allocations import peak_bytes
 
 STEPS = ["new", "take", "take", "return", "discard", "restore"]

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from broker import protocol as p
+from broker.core.shard.limits import Limits
+from broker.core.shard.machine import ShardMachine
 from broker.errors import Code
-from broker.queues.machine import QueueMachine
 from broker.server.services import MACHINES
-from broker.shard.limits import Limits
-from broker.shard.machine import ShardMachine
+from broker.services.queues.machine import QueueMachine
 from broker.wire.deduplication import (
     RELAY_LOGGED,
     RELEASED_IDS,
@@ -21,9 +21,9 @@ from broker.wire.deduplication import (
     SECOND_WINDOW_MS,
     with_relay_ids,
 )
-from tests.broker.queues.keys.key_cluster import TaskQueue
-from tests.broker.queues.unique import harness
-from tests.broker.queues.unique.harness import UniqueShard
+from tests.broker.services.queues.fairness.key_cluster import TaskQueue
+from tests.broker.services.queues.unique import harness
+from tests.broker.services.queues.unique.harness import UniqueShard
 
 
 def is_queued(shard: UniqueShard, id: str, window_ms: int, **options: Any) -> bool:

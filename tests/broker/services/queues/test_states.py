@@ -13,17 +13,17 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from broker.queues.machine import QueueMachine
+from broker.core.shard.limits import Limits
+from broker.core.shard.machine import ShardMachine
 from broker.server.services import MACHINES
-from broker.shard.limits import Limits
-from broker.shard.machine import ShardMachine
+from broker.services.queues.machine import QueueMachine
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.commands import command_id
 from broker.wire.queues import ENDS_TASKS_LOGGED, Reason, Transfer
 from broker.wire.queues import MessageState as State
 from broker.wire.settings import Overflow, QueueSettings
-from tests.broker.queues.states_model import Consumer, Message, Model
+from tests.broker.services.queues.states_model import Consumer, Message, Model
 from tests.support.long_variants import long_variant
 
 pytestmark = pytest.mark.slow

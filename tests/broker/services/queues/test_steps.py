@@ -7,13 +7,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from broker.core.shard import incremental_encoding
+from broker.core.shard.limits import Limits
+from broker.core.shard.machine import ShardMachine, format_of
 from broker.errors import Code
-from broker.queues import steps
-from broker.queues.machine import QueueMachine
 from broker.server.services import MACHINES
-from broker.shard import pieces
-from broker.shard.limits import Limits
-from broker.shard.machine import ShardMachine, format_of
+from broker.services.queues import step_ids
+from broker.services.queues.machine import QueueMachine
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.base import MEMORY_SHARD, UpgradeFinalize
@@ -108,7 +108,7 @@ def test_repeated_step_is_renewed(options):
 
 
 def test_repeated_step_moves_to_the_current_generation(monkeypatch):
-    monkeypatch.setattr(steps, "GENERATION_STEPS", 2)
+    monkeypatch.setattr(step_ids, "GENERATION_STEPS", 2)
     shard = StepShard()
     assert [step for step in (1, 2, 3, 1, 4, 1, 2) if shard.is_queued(step)] == [1, 2, 3, 4, 2]
 
@@ -157,7 +157,7 @@ def test_merged_step_outlasts_its_deduplication_id():
 @on_both_paths
 @pytest.mark.parametrize(("level", "number"), [(Release.V0_5, 1), (0, MEMORY_SHARD)])
 def test_steps_and_deduplication_ids_do_not_limit_each_other(monkeypatch, options, level, number):
-    monkeypatch.setattr(steps, "GENERATION_STEPS", 3)
+    monkeypatch.setattr(step_ids, "GENERATION_STEPS", 3)
     shard = StepShard(level, number, dedup_ids_per_queue_max=4)
     assert all(shard.is_queued(step, **options) for step in range(1, 10))
     assert all(shard.is_queued(dedup_id=id) for id in "abcd")
@@ -189,7 +189,7 @@ def test_step_from_before_the_upgrade_is_recognized_and_renewed(options):
 
 
 def test_sustained_load_keeps_the_newest_steps_within_the_budget(monkeypatch):
-    monkeypatch.setattr(steps, "GENERATION_STEPS", 4500)
+    monkeypatch.setattr(step_ids, "GENERATION_STEPS", 4500)
     shard, sizes = StepShard(), []
     for first in range(1, 24_000, 3000):
         shard.now_ms += 1000
@@ -204,7 +204,7 @@ def test_checkpoint_encodes_steps_later_and_ignores_newer_ones():
     shard = StepShard()
     shard.apply(*map(shard.enqueue, range(1, 3000)))
     ((_, buckets),) = shard.machine[QueueMachine].save()["steps"]
-    assert isinstance(buckets, pieces.Deferred)
+    assert isinstance(buckets, incremental_encoding.Deferred)
     expected, captured = shard.machine.snapshot(), shard.machine.snapshot_pieces()
     shard.machine.apply(9, shard.now_ms, [*map(shard.enqueue, range(3000, 6000))])
     assert b"".join(captured) == expected

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from broker.queues.machine import QueueMachine
-from broker.shard.machine import ShardMachine
+from broker.core.shard.machine import ShardMachine
+from broker.services.queues.machine import QueueMachine
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.commands import command_id
@@ -14,7 +14,7 @@ from broker.wire.queues import ENDS_TASKS, ENDS_TASKS_LOGGED, Ending
 from broker.wire.queues import MessageState as State
 from broker.wire.settings import QueueSettings
 from broker.wire.task_ends import EndState, TaskEnd, encode_end
-from tests.broker.queues.machines import machine
+from tests.broker.services.queues.machines import machine
 
 QUEUE, WORKER, HEIR, CALLER = 1, 8, 9, 7
 KEY = 4711

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.queues import task_key_index, task_keys
-from broker.queues.task_keys import TaskKeyLog, restore_task_key_log
+from broker.services.queues import task_key_index, task_keys
+from broker.services.queues.task_keys import TaskKeyLog, restore_task_key_log
 from tests.support.allocations import peak_bytes
 
 # Few distinct byte values, so that a key often matches across the boundary of two others.

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from broker import protocol as p
-from broker.queues import state_view, task_keys, views
-from broker.queues.machine import QueueMachine
+from broker.services.queues import state_view, task_keys, views
+from broker.services.queues.machine import QueueMachine
 from broker.wire.commands import Outcome
 from broker.wire.features import Release
-from tests.broker.queues.clusters import BrowsingCluster, RemovalCluster, payload
+from tests.broker.services.queues.clusters import BrowsingCluster, RemovalCluster, payload
 
 
 @pytest.fixture

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from broker.queues import machine as machines
-from broker.queues.machine import QueueMachine
-from broker.shard.limits import Limits
-from broker.shard.machine import ShardMachine
+from broker.core.shard.limits import Limits
+from broker.core.shard.machine import ShardMachine
+from broker.services.queues import machine as machines
+from broker.services.queues.machine import QueueMachine
 from broker.wire.commands import (
     AnyCommand,
     Configure,
@@ -23,8 +23,8 @@ from broker.wire.commands import (
 )
 from broker.wire.effects import Deliver, Effect
 from broker.wire.settings import QueueSettings
-from tests.broker.queues.machines import machine
-from tests.broker.shard.script import show
+from tests.broker.core.shard.script import show
+from tests.broker.services.queues.machines import machine
 
 
 def fill(this: ShardMachine) -> None:
@@ -85,7 +85,7 @@ def test_expired_message_is_not_delivered_before_expiry_is_processed(
 
 
 def test_lowered_length_limit_trims_queue_in_bounded_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("broker.queues.queue.REMOVALS_PER_STEP_MAX", 10)
+    monkeypatch.setattr("broker.services.queues.queue.REMOVALS_PER_STEP_MAX", 10)
     this = machine(Limits())
     this.apply(1, 0, [QueueCreate(1, 0, None)])
     this.apply(2, 0, [Enqueue(7, n, 0, (1,), "", "", 0, None, b"") for n in range(35)])
@@ -117,7 +117,7 @@ def test_consumer_request_expires_bounded_number_of_messages(
 ) -> None:
     """Expiring a million messages in one entry would block every replica for seconds."""
     monkeypatch.setattr(machines, "DUE_MAX", 5)
-    monkeypatch.setattr("broker.queues.queue.REMOVALS_PER_STEP_MAX", 5)
+    monkeypatch.setattr("broker.services.queues.queue.REMOVALS_PER_STEP_MAX", 5)
     this, restored = overdue(), machine(Limits())
     index, effects = 3, list[Effect]()
     while this[QueueMachine].view.counts(1)[1] == 0:
@@ -142,7 +142,7 @@ def test_message_behind_expired_ones_is_delivered_when_they_are_removed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(machines, "DUE_MAX", 5)
-    monkeypatch.setattr("broker.queues.queue.REMOVALS_PER_STEP_MAX", 5)
+    monkeypatch.setattr("broker.services.queues.queue.REMOVALS_PER_STEP_MAX", 5)
     this = overdue()
     assert not _delivered(this.apply(4, 100, [Subscribe(8, 1, 0, 1, 1, window=5)]))
     expired = tuple(2 << 20 | n for n in range(40))
@@ -151,7 +151,7 @@ def test_message_behind_expired_ones_is_delivered_when_they_are_removed(
 
 
 def test_expiry_pauses_at_pending_transfer_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("broker.queues.queue.TRANSFERS_MAX", 15)
+    monkeypatch.setattr("broker.services.queues.queue.TRANSFERS_MAX", 15)
     this = overdue(dead_exchange="")
     this.apply(4, 100, [Subscribe(8, 1, 0, 1, 1, window=5)])
     assert this[QueueMachine].view.transfer_count == 15 and this[QueueMachine].view.counts(1) == (
@@ -181,7 +181,7 @@ def test_expiry_pauses_at_pending_transfer_limit(monkeypatch: pytest.MonkeyPatch
 def test_queue_may_exceed_length_limit_while_too_many_transfers_are_pending(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("broker.queues.queue.TRANSFERS_MAX", 3)
+    monkeypatch.setattr("broker.services.queues.queue.TRANSFERS_MAX", 3)
     this = machine(Limits())
     this.apply(1, 0, [QueueCreate(1, 0, None, QueueSettings(length_max=2, dead_exchange=""))])
     this.apply(2, 0, [Enqueue(7, n, 0, (1,), "", "", 0, None, b"") for n in range(10)])

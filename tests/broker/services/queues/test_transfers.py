@@ -17,12 +17,12 @@ import pytest
 
 from broker import protocol as p
 from broker.config import Config
-from broker.metadata.machine import MetadataMachine
-from broker.queues.machine import QueueMachine
-from broker.queues.metrics import QueueCounts
-from broker.queues.transfers import RESEND_TIMEOUT_MS
+from broker.core.metadata.machine import MetadataMachine
+from broker.core.shard.opening import new_machine
 from broker.server.services import MACHINES
-from broker.shard.opening import new_machine
+from broker.services.queues.machine import QueueMachine
+from broker.services.queues.metrics import QueueCounts
+from broker.services.queues.transfers import RESEND_TIMEOUT_MS
 from broker.wire.commands import (
     Enqueue,
     Fetch,

@@ -5,15 +5,15 @@ import random
 import pytest
 
 from broker import protocol as p
-from broker.results.archive import index, sealing
-from broker.results.archive.index import KeyIndex
-from broker.results.machine import ResultMachine
-from broker.results.routes import DEFERRED_VALUE, group_digest, key_digest
-from broker.shard.machine import format_of
+from broker.core.shard.machine import format_of
+from broker.services.results.archive import index, sealing
+from broker.services.results.archive.index import KeyIndex
+from broker.services.results.machine import ResultMachine
+from broker.services.results.routes import DEFERRED_VALUE, group_digest, key_digest
 from broker.wire.commands import ResultsEvict, index_of, last_id
 from broker.wire.features import Feature
 from tests.broker.backup.support import restore_cluster, take_backup
-from tests.broker.tasks.task_cluster import HOUR_MS, TaskCluster
+from tests.broker.services.history.task_cluster import HOUR_MS, TaskCluster
 
 RECENT = 8
 

@@ -8,18 +8,18 @@ from types import SimpleNamespace
 from typing import Any
 
 from broker import protocol as p
-from broker.cache.machine import CacheMachine
-from broker.results.machine import ResultMachine
-from broker.results.routes import group_digest, key_digest, part_digest
+from broker.core.shard.garbage import Sweeper
+from broker.core.shard.limits import Limits
+from broker.core.shard.machine import ShardMachine
+from broker.core.shard.shard import BATCHES_KEPT, Shard
 from broker.server.services import MACHINES
-from broker.shard.garbage import Sweeper
-from broker.shard.limits import Limits
-from broker.shard.machine import ShardMachine
-from broker.shard.shard import BATCHES_KEPT, Shard
-from broker.tasks.blocks import seal_command
-from broker.tasks.machine import TaskMachine
-from broker.tasks.search import NEWEST, HistoryQuestion, Search
-from broker.tasks.summaries import SummaryCache
+from broker.services.cache.machine import CacheMachine
+from broker.services.history.blocks import seal_command
+from broker.services.history.machine import TaskMachine
+from broker.services.history.search import NEWEST, HistoryQuestion, Search
+from broker.services.history.summaries import SummaryCache
+from broker.services.results.machine import ResultMachine
+from broker.services.results.routes import group_digest, key_digest, part_digest
 from broker.wire import commands as c
 from broker.wire.cache import OwnedChange
 from broker.wire.commands import encode_batch

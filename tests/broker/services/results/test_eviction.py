@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from broker.results.machine import SEARCHED_MAX
-from broker.results.routes import group_digest, key_digest, part_digest
+from broker.services.results.machine import SEARCHED_MAX
+from broker.services.results.routes import group_digest, key_digest, part_digest
 from broker.wire import commands as c
 from broker.wire.base import FeaturesReach
 from broker.wire.features import Feature
-from tests.broker.results.twin_store import Store
+from tests.broker.services.results.twin_store import Store
 
 
 @pytest.mark.parametrize("kind", [{"final": True}, {"final": False}])
@@ -55,7 +55,7 @@ def test_open_chords_leave_room_for_recent_results():
 
 def test_pre_upgrade_results_are_evicted_only_if_final(monkeypatch):
     """The limit is about 4,000, so each eviction removes four results."""
-    monkeypatch.setattr("broker.results.machine.KEPT_MAX", 0)
+    monkeypatch.setattr("broker.services.results.machine.KEPT_MAX", 0)
     store = Store(SEARCHED_MAX + 7, Feature.RESULT_EVICTION - 1)
     store.put(*map(str, range(SEARCHED_MAX)), "s")
     store.put(*"abcdef", final=True)

@@ -13,12 +13,12 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from broker.results import machine as results
-from broker.results.machine import ENDED_MS, EXPIRED_MAX, WIDTH_MAX, ResultMachine
-from broker.results.routes import group_digest, key_digest, part_digest
+from broker.core.shard.limits import Limits
+from broker.core.shard.machine import ShardMachine
 from broker.server.services import MACHINES
-from broker.shard.limits import Limits
-from broker.shard.machine import ShardMachine
+from broker.services.results import machine as results
+from broker.services.results.machine import ENDED_MS, EXPIRED_MAX, WIDTH_MAX, ResultMachine
+from broker.services.results.routes import group_digest, key_digest, part_digest
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.commands import command_id

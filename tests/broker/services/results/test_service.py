@@ -11,11 +11,11 @@ from broker import protocol as p
 from broker.client.core import ClientCore
 from broker.client.session.calls import Call
 from broker.errors import RaftMQError, ResourceExhausted
-from broker.results.machine import ResultMachine
-from broker.results.routes import group_digest, key_digest, result_shard
-from broker.results.service import ANSWER_BYTES, ResultService
-from broker.results.watchers import DROPPED_PER_STEP, Watchers, WatchingSession
 from broker.server.engine import Engine
+from broker.services.results.machine import ResultMachine
+from broker.services.results.routes import group_digest, key_digest, result_shard
+from broker.services.results.service import ANSWER_BYTES, ResultService
+from broker.services.results.watchers import DROPPED_PER_STEP, Watchers, WatchingSession
 from broker.wire import commands as c
 from broker.wire.peers import Relay, decode_peer_frame
 from tests.broker.three_nodes import ThreeNodes, service_of

@@ -4,13 +4,13 @@ from itertools import permutations
 
 import pytest
 
-from broker.results.machine import FENCE_MS, WIDTH_MAX
-from broker.results.routes import fence_digest, key_digest
+from broker.services.results.machine import FENCE_MS, WIDTH_MAX
+from broker.services.results.routes import fence_digest, key_digest
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.base import UpgradeFinalize
 from broker.wire.features import Release
-from tests.broker.results.twin_store import Store
+from tests.broker.services.results.twin_store import Store
 
 KEY = key_digest("/", "task")
 

@@ -1,10 +1,10 @@
 """A result store for tests of the state machine."""
 
-from broker.results.machine import ResultMachine
-from broker.results.routes import key_digest
+from broker.core.shard.limits import Limits
+from broker.core.shard.machine import ShardMachine
 from broker.server.services import MACHINES
-from broker.shard.limits import Limits
-from broker.shard.machine import ShardMachine
+from broker.services.results.machine import ResultMachine
+from broker.services.results.routes import key_digest
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.base import FeaturesReach

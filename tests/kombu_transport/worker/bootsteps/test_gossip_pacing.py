@@ -12,7 +12,7 @@ from celery.worker.consumer.heart import Heart as HeartStep
 from celery.worker.heartbeat import Heart
 from kombu.asynchronous.timer import Timer
 
-from kombu_transport.worker.gossip_pacing import DELIVERIES_PER_S, pace_heartbeats
+from kombu_transport.worker.bootsteps.gossip_pacing import DELIVERIES_PER_S, pace_heartbeats
 
 TICKS = 300
 

@@ -11,7 +11,7 @@ from celery import Celery, Task
 
 from broker.errors import ConfigError
 from kombu_transport.config.options import parse
-from kombu_transport.worker.signatures import call_check, code_version
+from kombu_transport.worker.deploys.signatures import call_check, code_version
 from raftmq import resumable
 
 

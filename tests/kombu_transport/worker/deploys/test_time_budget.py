@@ -5,7 +5,7 @@ from datetime import datetime, timedelta, timezone
 import pytest
 from celery import Celery, Task
 
-from kombu_transport.worker.time_budget import TimeBudget
+from kombu_transport.worker.deploys.time_budget import TimeBudget
 from raftmq import resumable
 
 LIMIT = 1e-9

@@ -14,10 +14,10 @@ from kombu.pools import reset
 from broker.client import Client, MessageView
 from broker.client.queues.selection import redrive
 from broker.errors import ConfigError, NotFound
-from broker.findings import run_health_checks
+from broker.health import run_health_checks
 from broker.wire.queues import FAILED_TASKS
 from kombu_transport import safe_defaults
-from kombu_transport.worker.keep_failed import KeepFailedTasks
+from kombu_transport.worker.bootsteps.keep_failed import KeepFailedTasks
 from tests.kombu_transport.worker import failing_app as tasks
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import Cluster, eventually

@@ -8,9 +8,9 @@ from celery.exceptions import BackendStoreError
 from broker.errors import AccessRefused, ContentTooLarge, ResourceExhausted
 from kombu_transport.errors import translate_error
 from kombu_transport.results.states import to_store_error
-from kombu_transport.worker.finalizer import _cannot_continue
-from kombu_transport.worker.outcome.plans import is_hopeless
-from kombu_transport.worker.outcome.reasons import Reason
+from kombu_transport.worker.finalizing.finalizer import _cannot_continue
+from kombu_transport.worker.finalizing.plans import is_hopeless
+from kombu_transport.worker.finalizing.reasons import Reason
 
 
 def as_raised_by_store_result(error):

@@ -17,7 +17,6 @@ from celery.app.task import Context
 from broker.wire.task_ends import EndState
 from kombu_transport.message import QUEUE_PROPERTY, RUN_PROPERTY
 from kombu_transport.worker.outcome import claims, decision
-from kombu_transport.worker.outcome.calls import message_key
 from kombu_transport.worker.outcome.decision import Verdict
 from kombu_transport.worker.outcome.facts import (
     Abilities,
@@ -31,6 +30,7 @@ from kombu_transport.worker.outcome.facts import (
     Step,
     Stored,
 )
+from kombu_transport.worker.step_keys import message_key
 
 ENDINGS = (EndState.SUCCESS, EndState.FAILURE, EndState.RETRY)
 VALUE = (b"", "", "")

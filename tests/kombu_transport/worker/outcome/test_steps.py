@@ -25,11 +25,11 @@ from kombu_transport.message import QUEUE_PROPERTY, RUN_PROPERTY
 from kombu_transport.patching import install
 from kombu_transport.publishing.steps import Steps
 from kombu_transport.transport_patches import TRANSPORT_PATCHES
-from kombu_transport.worker.follow_ups import send_successors
-from kombu_transport.worker.late_runs import guard_tracers
+from kombu_transport.worker.canvas.follow_ups import send_successors
 from kombu_transport.worker.outcome import claims
-from kombu_transport.worker.outcome.calls import CALL_PROPERTY, REDRIVEN_PROPERTY, detect_redrive
+from kombu_transport.worker.outcome.late_runs import guard_tracers
 from kombu_transport.worker.patches import WORKER_PATCHES
+from kombu_transport.worker.step_keys import CALL_PROPERTY, REDRIVEN_PROPERTY, detect_redrive
 from tests.support.cluster import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:task_allow_error_cb")]

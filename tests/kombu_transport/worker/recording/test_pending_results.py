@@ -6,8 +6,8 @@ import pytest
 from celery.app.task import Context
 
 from kombu_transport.runtime import shared_memory
-from kombu_transport.worker import pending_results as pending
-from kombu_transport.worker.pending_results import WriteOutcome
+from kombu_transport.worker.recording import pending_results as pending
+from kombu_transport.worker.recording.pending_results import WriteOutcome
 
 
 class Run:

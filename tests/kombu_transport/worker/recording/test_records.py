@@ -15,7 +15,7 @@ from broker.client import Client, TaskFilter, TaskRun
 from broker.protocol import decode_content
 from broker.wire.task_ends import EndState
 from kombu_transport import task_state
-from kombu_transport.worker.records import outcome_of_result, record_run
+from kombu_transport.worker.recording.records import outcome_of_result, record_run
 from tests.support.celery_worker import Worker
 from tests.support.cluster import Cluster, eventually
 from tests.support.entry_points import entry_points_installed, python_path

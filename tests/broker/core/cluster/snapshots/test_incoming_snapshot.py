@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from broker.cluster.snapshots.incoming_snapshot import (
+from broker.core.cluster.snapshots.incoming_snapshot import (
     IncomingSnapshot,
     empty_progress_chunk,
     saved_progress,
 )
-from broker.cluster.snapshots.token_bucket import TokenBucket
+from broker.core.cluster.snapshots.token_bucket import TokenBucket
 from broker.wire.commands import command_id, last_id
 from broker.wire.peers import Bodies, PullBodies, PullState, State
 from raftlog.memory_store import MemoryStore

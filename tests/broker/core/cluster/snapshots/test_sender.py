@@ -6,9 +6,9 @@ import msgspec
 import pytest
 
 from broker import protocol as p
-from broker.cluster.peers import RemoteNode
-from broker.cluster.snapshots.sender import Offer, SnapshotSender
 from broker.config import Config
+from broker.core.cluster.peers import RemoteNode
+from broker.core.cluster.snapshots.sender import Offer, SnapshotSender
 from broker.wire.commands import Enqueue, decode, last_id
 from broker.wire.peers import Bodies, PullBodies, PullState, State
 from raftlog.messages import Membership
@@ -67,7 +67,7 @@ def payloads(parts: list[Bodies]) -> list[bytes]:
 def test_live_bodies_are_sent_once_and_in_order(
     monkeypatch: pytest.MonkeyPatch, ids_max: int
 ) -> None:
-    monkeypatch.setattr("broker.cluster.snapshots.living_bodies.IDS_MAX", ids_max)
+    monkeypatch.setattr("broker.core.cluster.snapshots.live_bodies.IDS_MAX", ids_max)
     giver = SnapshotSource()
     bodies = [b"%d" % n for n in range(40)]
     for n in range(0, 40, 8):

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from broker.wire.cache import READABLE, Copy
-from tests.broker.coherence.plan import Kind, Plan
-from tests.broker.coherence.session import OWN
-from tests.broker.coherence.world import NO_SESSION, Status, Violation, World
+from tests.broker.services.cache.coherence.plan import Kind, Plan
+from tests.broker.services.cache.coherence.session import OWN
+from tests.broker.services.cache.coherence.world import NO_SESSION, Status, Violation, World
 
 UNDER_WAY = (Copy.READING, Copy.WRITING, Copy.OWNING, Copy.RETURNING)
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from broker.wire.cache import KEY_STEPS, CacheLease, KeyAction, KeyEvent, KeyState
-from tests.broker.coherence.plan import Kind, Plan, Rule
-from tests.broker.coherence.world import (
+from tests.broker.services.cache.coherence.plan import Kind, Plan, Rule
+from tests.broker.services.cache.coherence.world import (
     NO_SESSION,
     NONE,
     Entry,

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from broker.wire.cache import KeyEvent, KeyState
-from tests.broker.coherence.directory import answer_return, turn
-from tests.broker.coherence.plan import Kind, Plan, Rule
-from tests.broker.coherence.session import becomes_true
-from tests.broker.coherence.world import (
+from tests.broker.services.cache.coherence.directory import answer_return, turn
+from tests.broker.services.cache.coherence.plan import Kind, Plan, Rule
+from tests.broker.services.cache.coherence.session import becomes_true
+from tests.broker.services.cache.coherence.world import (
     NO_SESSION,
     NONE,
     DeposedLeader,

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-from tests.broker.coherence.world import KeyNotice, Notification, Session, SessionRecord, World
+from tests.broker.services.cache.coherence.world import (
+    KeyNotice,
+    Notification,
+    Session,
+    SessionRecord,
+    World,
+)
 
 KNOWN_MAX = 1 << 16
 """Size of the per-session caches, which help because most steps change at most one session."""

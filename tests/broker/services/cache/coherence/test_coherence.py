@@ -20,9 +20,9 @@ from broker.wire.cache import (
     KeyStep,
     Step,
 )
-from tests.broker.coherence import directory, session
-from tests.broker.coherence.plan import Plan, Rule, parse_operations
-from tests.broker.coherence.walk import SearchResult, replay, walk
+from tests.broker.services.cache.coherence import directory, session
+from tests.broker.services.cache.coherence.plan import Plan, Rule, parse_operations
+from tests.broker.services.cache.coherence.walk import SearchResult, replay, walk
 
 
 class Walk(NamedTuple):

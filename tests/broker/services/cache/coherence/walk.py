@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from tests.broker.coherence import directory, log, session
-from tests.broker.coherence.checks import check, is_quiet
-from tests.broker.coherence.normalization import normalize
-from tests.broker.coherence.plan import Kind, Plan, Rule
-from tests.broker.coherence.world import (
+from tests.broker.services.cache.coherence import directory, log, session
+from tests.broker.services.cache.coherence.checks import check, is_quiet
+from tests.broker.services.cache.coherence.normalization import normalize
+from tests.broker.services.cache.coherence.plan import Kind, Plan, Rule
+from tests.broker.services.cache.coherence.world import (
     CachedCopy,
     Call,
     Key,

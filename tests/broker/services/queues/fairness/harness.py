@@ -8,17 +8,17 @@ from typing import Any
 
 import pytest
 
-from broker.queues.keys.scheduler import FairScheduler
-from broker.queues.machine import QueueMachine
-from broker.shard import pieces
-from broker.shard.machine import ShardMachine
+from broker.core.shard import incremental_encoding
+from broker.core.shard.machine import ShardMachine
+from broker.services.queues.fairness.scheduler import FairScheduler
+from broker.services.queues.machine import QueueMachine
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.commands import Outcome, command_id
 from broker.wire.keys import KEY_LOGGED
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS_LOGGED
 from broker.wire.settings import QueueSettings
-from tests.broker.queues.machines import machine
+from tests.broker.services.queues.machines import machine
 
 QUEUE, PUBLISHER, WORKER = 1, 7, 8
 ABLE = {ENDS_TASKS_LOGGED: True, ENDS_REMOVED: True}
@@ -27,8 +27,8 @@ ABLE = {ENDS_TASKS_LOGGED: True, ENDS_REMOVED: True}
 def capture_lazily(shard: ShardMachine) -> Iterator[memoryview]:
     """Capture a small state in the way that a large one is captured."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(pieces, "PIECE_BYTES", 0)
-        patch.setattr(pieces, "ITEMS_PER_PIECE", 0)
+        patch.setattr(incremental_encoding, "PIECE_BYTES", 0)
+        patch.setattr(incremental_encoding, "ITEMS_PER_PIECE", 0)
         return shard.snapshot_pieces()
 
 

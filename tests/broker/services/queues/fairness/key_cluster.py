@@ -6,7 +6,7 @@ from typing import Any
 
 from broker import protocol as p
 from broker.wire.keys import KEY
-from tests.broker.queues.clusters import ClusterClient
+from tests.broker.services.queues.clusters import ClusterClient
 
 LIMITS = {"running": 1, "running-per-key": 1, "rate": "1/h", "rate-per-key": "1/h"}
 

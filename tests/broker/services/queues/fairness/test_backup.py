@@ -8,7 +8,7 @@ from typing import Any
 from broker import protocol as p
 from broker.wire.keys import KEY
 from tests.broker.backup.support import restore_cluster, take_backup
-from tests.broker.tasks.task_cluster import TaskCluster, Worker
+from tests.broker.services.history.task_cluster import TaskCluster, Worker
 
 
 def keys(asker: Worker) -> dict[str, tuple[Any, ...]]:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from broker.queues.keys import checkpoint
-from broker.queues.keys.rate_slots import RateSlots
-from broker.queues.keys.scheduler import FairScheduler
+from broker.services.queues.fairness import checkpoint
+from broker.services.queues.fairness.rate_slots import RateSlots
+from broker.services.queues.fairness.scheduler import FairScheduler
 from broker.wire.key_limits import KeyLimits, Rate
-from tests.broker.queues.keys.harness import OneQueue
+from tests.broker.services.queues.fairness.harness import OneQueue
 from tests.support.allocations import peak_bytes
 
 

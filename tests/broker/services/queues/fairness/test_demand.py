@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from broker.queues.keys import demand as demand_module
-from broker.queues.keys.demand import LOOKAHEAD_MS
-from broker.queues.machine import QueueMachine
+from broker.services.queues.fairness import demand as demand_module
+from broker.services.queues.fairness.demand import LOOKAHEAD_MS
+from broker.services.queues.machine import QueueMachine
 from broker.wire import commands as c
 from broker.wire.key_limits import KeyLimits, Rate
 from broker.wire.keys import KeySettings
-from tests.broker.queues.keys.harness import ABLE, QUEUE, OneQueue
+from tests.broker.services.queues.fairness.harness import ABLE, QUEUE, OneQueue
 
 HOUR_MS = 3_600_000
 

@@ -8,12 +8,12 @@ import pytest
 from celery import Celery
 
 from broker import protocol as p
-from broker.queues.keys.limited_tasks import MAINTENANCE_TASKS
+from broker.services.queues.fairness.limited_tasks import MAINTENANCE_TASKS
 from broker.wire import commands as c
 from broker.wire.key_limits import KEY_SETTINGS, KeyLimits, Rate
 from broker.wire.keys import EXEMPT, KEY, KEY_LOGGED
-from tests.broker.queues.keys.harness import QUEUE, OneQueue
-from tests.broker.queues.keys.key_cluster import LIMITS, TaskQueue
+from tests.broker.services.queues.fairness.harness import QUEUE, OneQueue
+from tests.broker.services.queues.fairness.key_cluster import LIMITS, TaskQueue
 
 LEAD_MS = 5000
 

@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 
 from broker.errors import Code
-from broker.queues.keys import scheduler as turns_module
-from broker.queues.machine import DUE_MAX
+from broker.services.queues.fairness import scheduler as turns_module
+from broker.services.queues.machine import DUE_MAX
 from broker.wire import commands as c
 from broker.wire.commands import Outcome
 from broker.wire.key_limits import KeyLimits, Rate
 from broker.wire.keys import KeySettings
 from broker.wire.queues import AWAITED
 from broker.wire.settings import Overflow
-from tests.broker.queues.keys.harness import ABLE, QUEUE, OneQueue
+from tests.broker.services.queues.fairness.harness import ABLE, QUEUE, OneQueue
 
 
 def test_new_key_is_served_next_then_keys_alternate() -> None:

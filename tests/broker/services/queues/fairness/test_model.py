@@ -14,7 +14,7 @@ from hypothesis import Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from broker.queues.machine import QueueMachine
+from broker.services.queues.machine import QueueMachine
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.commands import Outcome, command_id
@@ -22,8 +22,8 @@ from broker.wire.key_limits import NO_LIMITS, KeyLimits, Rate
 from broker.wire.keys import KEY_LOGGED, KeySettings
 from broker.wire.queues import AWAITED
 from broker.wire.settings import QueueSettings
-from tests.broker.queues.keys.model import Message, Model
-from tests.broker.queues.machines import machine
+from tests.broker.services.queues.fairness.model import Message, Model
+from tests.broker.services.queues.machines import machine
 from tests.support.long_variants import long_variant
 
 pytestmark = pytest.mark.slow

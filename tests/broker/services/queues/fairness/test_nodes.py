@@ -8,8 +8,8 @@ from broker import protocol as p
 from broker.errors import Code
 from broker.wire.key_limits import KeyLimits, Rate
 from broker.wire.keys import KEY, KEY_LOGGED
-from tests.broker.queues.clusters import ClusterClient
-from tests.broker.queues.keys.key_cluster import declare, publish
+from tests.broker.services.queues.clusters import ClusterClient
+from tests.broker.services.queues.fairness.key_cluster import declare, publish
 
 
 @pytest.fixture
@@ -71,7 +71,9 @@ def test_queue_from_earlier_release_can_be_redeclared(asked: ClusterClient) -> N
     """Earlier releases stored any arguments. The valid ones take effect after the upgrade."""
     wrong, right = {"x-rate": "whatever"}, {"x-running": 5}
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("broker.queues.keys.routes.KeyPlanner.has_limits", lambda *_: False)
+        patch.setattr(
+            "broker.services.queues.fairness.routes.KeyPlanner.has_limits", lambda *_: False
+        )
         declare(asked, "wrong", wrong)
         declare(asked, "right", right)
     assert limits(asked, "right") == {None}

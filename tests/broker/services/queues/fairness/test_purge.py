@@ -7,18 +7,18 @@ import random
 import pytest
 
 from broker import protocol as p
+from broker.core.sessions.purge_records import COMBINED_MS, PurgeRecords
 from broker.errors import Code, Refused
-from broker.queues.keys import purge
-from broker.sessions.purge_records import COMBINED_MS, PurgeRecords
+from broker.services.queues.fairness import purge
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.access import AuditRecord
 from broker.wire.keys import KEY, KEY_LOGGED, PurgeQuestion, PurgeStep
 from broker.wire.queues import Ending, MessageState
 from broker.wire.set_aside import TASK_LOGGED
-from tests.broker.queues.set_aside.harness import NEW, AsideShard
-from tests.broker.queues.unique.harness import PUBLISHER, QUEUE
-from tests.broker.tasks.task_cluster import TaskCluster
+from tests.broker.services.history.task_cluster import TaskCluster
+from tests.broker.services.queues.set_aside.harness import NEW, AsideShard
+from tests.broker.services.queues.unique.harness import PUBLISHER, QUEUE
 
 ACME, OTHER = {KEY_LOGGED: "acme"}, {KEY_LOGGED: "other"}
 LATER, MAIL = {"not_before_ms": 10**9}, {TASK_LOGGED: "mail"}

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from broker.queues.history.tables import pack_table
-from broker.queues.history.tiers import HistorySlice, HistoryTiers
+from broker.services.queues.history.tables import pack_table
+from broker.services.queues.history.tiers import HistorySlice, HistoryTiers
 from broker.wire.queue_history import QueueRow, QueueTable
 
 HOUR_MS = 3_600_000

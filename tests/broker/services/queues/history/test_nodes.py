@@ -11,7 +11,7 @@ from broker import protocol as p
 from broker.errors import Code
 from broker.wire.commands import Outcome
 from broker.wire.queue_history import SAMPLE_MS, ClusterTotals, QueueHistory, QueueStep
-from tests.broker.queues.clusters import ClusterClient
+from tests.broker.services.queues.clusters import ClusterClient
 from tests.broker.three_nodes import hello
 
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from broker.queues.history.tables import find_row, merge_tables, pack_table
-from broker.queues.history.tiers import HistorySlice, HistoryTiers
+from broker.services.queues.history.tables import find_row, merge_tables, pack_table
+from broker.services.queues.history.tiers import HistorySlice, HistoryTiers
 from broker.wire.queue_history import SAMPLE_MS, QueueRow, QueueTable
-from tests.broker.queues.history.samples import DAY_MS, HOUR_MS, read, row, sample
+from tests.broker.services.queues.history.samples import DAY_MS, HOUR_MS, read, row, sample
 
 
 def test_coarse_steps_keep_peaks_and_count_every_sample_once() -> None:

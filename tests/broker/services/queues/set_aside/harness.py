@@ -6,13 +6,13 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from broker.queues.set_aside.waits import LAST_DELIVERY
+from broker.services.queues.set_aside.waits import LAST_DELIVERY
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.key_limits import Rate
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS_LOGGED
 from broker.wire.set_aside import CODE_VERSION, TaskRule, WaitCause
-from tests.broker.queues.unique.harness import QUEUE, UniqueShard
+from tests.broker.services.queues.unique.harness import QUEUE, UniqueShard
 
 OLD, NEW, NEWER = 11, 12, 13
 """Sessions of workers, each of which has its session as its code version."""

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from broker.queues.set_aside import commands
+from broker.services.queues.set_aside import commands
 from broker.wire import commands as c
 from broker.wire.key_limits import KeyLimits
 from broker.wire.keys import KEY_LOGGED
 from broker.wire.queues import Ending, MessageState
 from broker.wire.set_aside import TASK_LOGGED
-from tests.broker.queues.set_aside.harness import NEW, NEWER, OLD, AsideShard
-from tests.broker.queues.unique.harness import PUBLISHER, QUEUE, merged_into
+from tests.broker.services.queues.set_aside.harness import NEW, NEWER, OLD, AsideShard
+from tests.broker.services.queues.unique.harness import PUBLISHER, QUEUE, merged_into
 
 HOUR = 3_600_000
 MAIL = {TASK_LOGGED: "mail"}

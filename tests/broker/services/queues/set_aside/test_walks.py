@@ -6,14 +6,14 @@ from typing import Any
 
 import pytest
 
-from broker.queues.set_aside import release
-from broker.queues.set_aside.waits import LAST_DELIVERY
+from broker.services.queues.set_aside import release
+from broker.services.queues.set_aside.waits import LAST_DELIVERY
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.key_limits import Rate
 from broker.wire.set_aside import CODE_VERSION, TASK_LOGGED, TaskRule
-from tests.broker.queues.unique.harness import QUEUE
-from tests.broker.queues.unique.walk import WORKER_ARGUMENTS, Walk
+from tests.broker.services.queues.unique.harness import QUEUE
+from tests.broker.services.queues.unique.walk import WORKER_ARGUMENTS, Walk
 from tests.support.long_variants import long_cases
 
 pytestmark = pytest.mark.slow

@@ -5,8 +5,8 @@ from __future__ import annotations
 from itertools import count
 from typing import Any
 
-from broker.queues.machine import QueueMachine
-from broker.queues.state_view import QueueStateView
+from broker.services.queues.machine import QueueMachine
+from broker.services.queues.state_view import QueueStateView
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.commands import Outcome, command_id
@@ -14,7 +14,7 @@ from broker.wire.features import NEWEST
 from broker.wire.queues import AWAITED, Ending
 from broker.wire.settings import QueueSettings
 from broker.wire.unique import UNIQUE_LOGGED, CallKind
-from tests.broker.queues.machines import machine
+from tests.broker.services.queues.machines import machine
 
 QUEUE, PUBLISHER, WORKER = 1, 7, 8
 

@@ -6,7 +6,7 @@ import pytest
 
 from broker.wire import commands as c
 from broker.wire.queues import Ending
-from tests.broker.queues.unique.harness import PUBLISHER, QUEUE, UniqueShard, merged_into
+from tests.broker.services.queues.unique.harness import PUBLISHER, QUEUE, UniqueShard, merged_into
 
 
 @pytest.fixture

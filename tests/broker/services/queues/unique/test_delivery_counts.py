@@ -4,8 +4,8 @@ import pytest
 
 from broker.wire import commands as c
 from broker.wire.features import Release
-from tests.broker.queues.set_aside.harness import NEW, OLD, AsideShard
-from tests.broker.queues.unique.harness import PUBLISHER, WORKER, UniqueShard
+from tests.broker.services.queues.set_aside.harness import NEW, OLD, AsideShard
+from tests.broker.services.queues.unique.harness import PUBLISHER, WORKER, UniqueShard
 
 
 def call_in(queue, delay_ms, called_ms):

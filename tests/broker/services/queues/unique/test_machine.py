@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from broker.queues.finalize import pending
-from broker.queues.unique import unique_queue
+from broker.services.queues.finalize import pending
+from broker.services.queues.unique import unique_queue
 from broker.wire import commands as c
 from broker.wire.commands import Outcome
 from broker.wire.features import Release
@@ -13,7 +13,13 @@ from broker.wire.key_limits import KeyLimits, Rate
 from broker.wire.keys import KEY_LOGGED
 from broker.wire.queues import DEAD_LETTER, ENDS_TASKS_LOGGED, Ending
 from broker.wire.unique import SUPERSEDED, CallKind
-from tests.broker.queues.unique.harness import PUBLISHER, QUEUE, WORKER, UniqueShard, merged_into
+from tests.broker.services.queues.unique.harness import (
+    PUBLISHER,
+    QUEUE,
+    WORKER,
+    UniqueShard,
+    merged_into,
+)
 
 CELERY = {ENDS_TASKS_LOGGED: True}
 

@@ -14,8 +14,8 @@ from broker.wire import effects as e
 from broker.wire.commands import Outcome
 from broker.wire.queues import Ending
 from broker.wire.unique import CallKind
-from tests.broker.queues.unique.harness import PUBLISHER, QUEUE, UniqueShard
-from tests.broker.queues.unique.model import Model, Terms
+from tests.broker.services.queues.unique.harness import PUBLISHER, QUEUE, UniqueShard
+from tests.broker.services.queues.unique.model import Model, Terms
 from tests.support.long_variants import long_variant
 
 pytestmark = pytest.mark.slow

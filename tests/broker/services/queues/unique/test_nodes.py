@@ -10,7 +10,7 @@ from broker import protocol as p
 from broker.errors import Code
 from broker.wire.features import Release
 from broker.wire.unique import AT_LATEST, CALLED_AT, DELAY_MS_MAX, QUIET, UNIQUE, UNIQUE_LOGGED
-from tests.broker.queues.keys.key_cluster import TaskQueue
+from tests.broker.services.queues.fairness.key_cluster import TaskQueue
 from tests.broker.three_nodes import hello
 
 
@@ -51,7 +51,7 @@ def test_calls_of_different_tenants_merge_only_on_request(header, id, runs) -> N
 
 
 def test_tenants_and_etas_apply_once_all_nodes_are_upgraded(monkeypatch) -> None:
-    monkeypatch.setattr("broker.cluster.peers.NEWEST", Release.V0_2)
+    monkeypatch.setattr("broker.core.cluster.peers.NEWEST", Release.V0_2)
     queue = TaskQueue()
     queue.send_task(headers={UNIQUE: "a", "x-key": "north"}, not_before_ms=queue.now_ms + 10**6)
     queue.send_task(headers={UNIQUE: "a", "x-key": "south"})

@@ -5,10 +5,10 @@ from itertools import permutations
 import msgspec
 import pytest
 
-from broker.queues.unique.calls import UniqueCalls, unique_calls_state
+from broker.services.queues.unique.calls import UniqueCalls, unique_calls_state
 from broker.wire.commands import Outcome
 from broker.wire.unique import CallKind
-from tests.broker.queues.unique.harness import UniqueShard
+from tests.broker.services.queues.unique.harness import UniqueShard
 
 
 @pytest.mark.parametrize("times", list(permutations((10, 20, 30))))

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from broker.queues.unique import unique_queue
-from tests.broker.queues.unique.harness import QUEUE
-from tests.broker.queues.unique.walk import Walk
+from broker.services.queues.unique import unique_queue
+from tests.broker.services.queues.unique.harness import QUEUE
+from tests.broker.services.queues.unique.walk import Walk
 from tests.support.long_variants import long_cases
 
 pytestmark = pytest.mark.slow

@@ -13,7 +13,7 @@ from broker.wire.keys import KEY_LOGGED
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS_LOGGED, Ending, MessageState, Reason
 from broker.wire.settings import Overflow, QueueSettings
 from broker.wire.unique import CallKind
-from tests.broker.queues.unique.harness import PUBLISHER, QUEUE, UniqueShard
+from tests.broker.services.queues.unique.harness import PUBLISHER, QUEUE, UniqueShard
 
 SETTINGS: dict[str, list[Any]] = {
     "ttl_ms": [0, 60, 400],
