@@ -367,11 +367,11 @@ def dead(
     **_: Any,
 ) -> None:
     """Show parked messages and the contents of dead-letter queues."""
-    from broker.client.tasks.status_context import Surroundings
+    from broker.client.tasks.status_context import StatusContext
     from broker.task_model.dead_letters import death_queue, death_reason, is_dead_letter
 
     names = [queue["name"] for queue in _queues(client, queues)]
-    use_of = Surroundings(client).use_of
+    use_of = StatusContext(client).use_of
     # Apply the limit per queue, so that one queue's ready messages cannot displace another's dead
     # letters.
     first = (

@@ -32,7 +32,7 @@ class Transition(IntEnum):
     JOINT_EXPLICIT = 2  #: joint until the application proposes an empty change
 
 
-class Step(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class MembershipStep(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A single-node operation within a membership change."""
 
     kind: StepKind
@@ -46,7 +46,7 @@ class Change(msgspec.Struct, frozen=True, array_like=True):
     back to the application.
     """
 
-    steps: tuple[Step, ...] = ()
+    steps: tuple[MembershipStep, ...] = ()
     transition: Transition = Transition.AUTO
     context: bytes = b""
 
@@ -133,7 +133,7 @@ def _leave_joint(current: Membership) -> Membership:
     return after
 
 
-def _apply_steps(current: Membership, steps: tuple[Step, ...]) -> Membership:
+def _apply_steps(current: Membership, steps: tuple[MembershipStep, ...]) -> Membership:
     voters, learners = set(current.voters), set(current.learners)
     later = set(current.learners_next)
     outgoing = set(current.outgoing)

@@ -83,7 +83,7 @@ async def serve_recovery(config: Config) -> None:
 
 
 class HeldNode:
-    """Obeys the attempt that has most recently sent a `Hold`."""
+    """Obeys the attempt that has most recently sent a `HoldNode`."""
 
     def __init__(self, config: Config, is_stopping: Callable[[], bool]) -> None:
         self._config, self._path, self._is_stopping = config, Path(config.data_dir), is_stopping
@@ -116,7 +116,7 @@ class HeldNode:
         match request.step:
             case m.Survey():
                 return survey_response(request, self._config, self._report())
-            case m.Hold() as step:
+            case m.HoldNode() as step:
                 check_cluster(step, report := self._report())
                 self._attempt = request.attempt
                 return m.Response(request.number, report=report)

@@ -158,7 +158,7 @@ class InPlaceRecovery:
             )
 
     def _hold(self, nodes: list[str]) -> dict[str, m.NodeReport]:
-        responses = self._links.require({n: m.Hold(self._reports[n].cluster) for n in nodes})
+        responses = self._links.require({n: m.HoldNode(self._reports[n].cluster) for n in nodes})
         return {node: each.report for node, each in responses.items() if each.report}
 
     def _read(self, node: str, shard: int, request: BackupRequest) -> BackupAnswer:

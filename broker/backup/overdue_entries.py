@@ -20,7 +20,7 @@ from broker.backup.file_format import Backup
 from broker.backup.restored_state import RestoredShard, bodies_of
 from broker.client import schedules
 from broker.client.schedule_store import bucket_keys, stored_record_key
-from broker.client.schedules import DescribedEntry, Description, Entry, Record
+from broker.client.schedules import DescribedEntry, Description, Entry, EntryRecord
 from broker.client.session.checks import decode_or_none
 from broker.core.shard.machine import ShardMachine
 from broker.services.cache.machine import CacheMachine, StoredValue
@@ -83,11 +83,15 @@ def _entry_views(values: RestoredValues, now_ms: int) -> Iterator[EntryView]:
     stored, in_code = dict(_stored_entries(values)), dict(_described_entries(values))
     records = values.results(schedules.record_key(*names) for names in in_code)
     for names, described in in_code.items():
-        record = decode_or_none(records.get(schedules.record_key(*names)), Record) or Record(0)
+        record = decode_or_none(
+            records.get(schedules.record_key(*names)), EntryRecord
+        ) or EntryRecord(0)
         yield described_entry_view(names[0], described, stored.pop(names, Entry()), record, now_ms)
     records = values.cached(RUNS_CACHE, (stored_record_key(*names) for names in stored))
     for names, entry in stored.items():
-        record = decode_or_none(records.get(stored_record_key(*names)), Record) or Record(0)
+        record = decode_or_none(records.get(stored_record_key(*names)), EntryRecord) or EntryRecord(
+            0
+        )
         yield stored_entry_view(*names, entry, record, now_ms)
 
 

@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from broker.client.locks.base_lock import BaseLock, Own, Wait
-from broker.client.locks.calls import Hold, OnLoss
+from broker.client.locks.calls import HeldLock, OnLoss
 from broker.client.locks.election import BaseLeadership, Candidate
 from broker.client.locks.locking import LockFactory
 from broker.client.session.awaiting import WaitStrategy
@@ -123,7 +123,7 @@ class AsyncLock(BaseLock):
         tasks: set[asyncio.Task[Any]] = set()
         lock_of = self._lost_lock_factory()
 
-        def call_on_lost(hold: Hold, reason: str) -> None:
+        def call_on_lost(hold: HeldLock, reason: str) -> None:
             returned = on_lost(lock_of(hold), reason)
             if asyncio.iscoroutine(returned):
                 task = start_task(loop, returned, "raftmq-lock-lost")

@@ -2,7 +2,7 @@
 
     raftmq.schedules       applications             the names of the applications with entries
                            <application>/<bucket>   a JSON object of `Entry` values by entry name
-    raftmq.schedule-runs   <application>/<entry>    the entry's `Record`, written by the scheduler
+    raftmq.schedule-runs   <application>/<entry>    an `EntryRecord`, written by the scheduler
                            <application>            a `Summary`, written by the scheduler
 
 The cache is used because it is durable, never evicts, and shows the scheduler which values have
@@ -26,7 +26,7 @@ from broker.client.cache.calls import UNKNOWN
 from broker.client.schedules import (
     ENTRY_NAME_BYTES_MAX,
     Entry,
-    Record,
+    EntryRecord,
     Summary,
     encode_entry,
     requested_run_id,
@@ -235,7 +235,7 @@ class ScheduleStore:
 
     def request_run(self, name: str, *, is_in_code: bool = False) -> str:
         """Ask the scheduler to send an entry's task now, and return the ID that it will have."""
-        sent_us, requested_us = self.records([name]).get(name, Record(0)).requested_us, 0
+        sent_us, requested_us = self.records([name]).get(name, EntryRecord(0)).requested_us, 0
 
         def change(name: str, old: Stored | None) -> Entry:
             nonlocal requested_us
@@ -324,17 +324,17 @@ class ScheduleStore:
 
     # --- the scheduler's records ----------------------------------------------------------
 
-    def records(self, names: Iterable[str]) -> dict[str, Record]:
+    def records(self, names: Iterable[str]) -> dict[str, EntryRecord]:
         """Return the records of the entries that the scheduler has sent."""
         found = {}
         for batch in chunked(names, _KEYS_PER_CALL):
             values = self._runs.get_many(map(self._record_key, batch))
             for name in batch:
-                if record := decode_or_none(values.get(self._record_key(name)), Record):
+                if record := decode_or_none(values.get(self._record_key(name)), EntryRecord):
                     found[name] = record
         return found
 
-    def save_records(self, records: Mapping[str, Record]) -> None:
+    def save_records(self, records: Mapping[str, EntryRecord]) -> None:
         for batch in chunked(records, _KEYS_PER_CALL):
             values = {self._record_key(name): msgspec.json.encode(records[name]) for name in batch}
             self._runs.put_many(values)

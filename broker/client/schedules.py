@@ -1,6 +1,6 @@
 """The JSON records that `celery beat -S raftmq` keeps in the result store.
 
-    celery-beat-<name>-<entry>   `Record`: an entry's last task and next due time
+    celery-beat-<name>-<entry>   `EntryRecord`: an entry's last task and next due time
     celery-beat:entries:<name>   `Description` of an application's entries
     celery-beat:name:<number>    the name of an application
     celery-beat:names            counter with the last number assigned
@@ -103,7 +103,7 @@ class SentRun(NamedTuple):
     task_id: str
 
 
-class Record(msgspec.Struct, frozen=True, omit_defaults=True):
+class EntryRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """Persistent state of one schedule entry.
 
     Until the first task is sent, `due_us` is the time at which the entry was first seen. Schedulers
@@ -121,7 +121,7 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True):
     poll_us: int = 0  #: without `next_us`, the time by which a custom `is_due` is called again
 
 
-def sent_runs(record: Record) -> tuple[SentRun, ...]:
+def sent_runs(record: EntryRecord) -> tuple[SentRun, ...]:
     """Return an entry's recent runs, newest first."""
     if not (record.task_id or record.fault):
         return record.earlier
@@ -129,8 +129,8 @@ def sent_runs(record: Record) -> tuple[SentRun, ...]:
     return SentRun(at_us, record.task_id), *record.earlier
 
 
-def earlier_runs(record: Record) -> tuple[SentRun, ...]:
-    """Return the value of `Record.earlier` after the entry's next run."""
+def earlier_runs(record: EntryRecord) -> tuple[SentRun, ...]:
+    """Return the value of `EntryRecord.earlier` after the entry's next run."""
     runs = sent_runs(record)
     samples: list[SentRun] = []
     for run in reversed(runs[RUNS_KEPT - 1 :]):

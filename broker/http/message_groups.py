@@ -12,7 +12,7 @@ from broker.client.queues.selection import Selection, messages_in
 from broker.client.queues.statuses import own_queues
 from broker.client.session.checks import check_name
 from broker.client.tasks.scheduled import by_due_time, is_scheduled, newest_calls
-from broker.client.tasks.status_context import Surroundings
+from broker.client.tasks.status_context import StatusContext
 from broker.http.client_pool import UserClient
 from broker.http.overview import ClusterHandlers
 from broker.task_model.dead_letters import death_queue, death_reason, is_dead_letter
@@ -193,7 +193,7 @@ def _count_groups(
     """Count the messages in each (queue, state) pair. With `dead`, count only dead letters."""
     begin, cursor = _decode_cursor(after) if after else (("", ""), None)
     counts: dict[tuple[Any, ...], list[int]] = {}
-    use_of = Surroundings(client).use_of
+    use_of = StatusContext(client).use_of
     looked = spent = 0
     for place in places:
         if place < begin and after:

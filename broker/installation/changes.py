@@ -23,7 +23,7 @@ from broker.installation.layout import PRIVATE_FILES, RECORD
 from broker.system.text_files import decode_text, read_limited
 
 
-class Record(msgspec.Struct, frozen=True, kw_only=True):
+class InstallRecord(msgspec.Struct, frozen=True, kw_only=True):
     """What has been installed on a machine."""
 
     cluster: str
@@ -41,10 +41,10 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     pending: dict[str, list[str]] = {}  #: hashes that interrupted installations may have written
 
 
-def read_record(root: Path) -> Record | None:
+def read_record(root: Path) -> InstallRecord | None:
     """Return the machine's record, if it has one. Raise `ConfigError` if it is damaged."""
     try:
-        return msgspec.json.decode(read_limited(root / RECORD), type=Record)
+        return msgspec.json.decode(read_limited(root / RECORD), type=InstallRecord)
     except FileNotFoundError:
         return None
     except (msgspec.DecodeError, UnicodeError) as error:
@@ -54,7 +54,7 @@ def read_record(root: Path) -> Record | None:
 class Changes:
     """The files to write below `root`. Nothing is written before `apply`."""
 
-    def __init__(self, root: Path, record: Record) -> None:
+    def __init__(self, root: Path, record: InstallRecord) -> None:
         self.root, self.record = root, record
         self.files: dict[str, str] = {}  #: new contents, by path
         self.new_lines: dict[str, str] = {}  #: the changed part of each settings file
@@ -123,7 +123,7 @@ class Changes:
             self._write(name, _encode(text), self.mode(name))
         self.save_record(replace(record, written=record.written | self._hashes, pending={}))
 
-    def save_record(self, record: Record) -> None:
+    def save_record(self, record: InstallRecord) -> None:
         self.record = record
         if record != read_record(self.root):
             self._write(RECORD, msgspec.json.format(msgspec.json.encode(record)) + b"\n", PRIVATE)

@@ -21,7 +21,7 @@ from broker.installation.certificates import (
     issue_certificate,
     load_pair,
 )
-from broker.installation.changes import Changes, Record, read_record
+from broker.installation.changes import Changes, InstallRecord, read_record
 from broker.installation.cluster_file import ClusterFile, NodeEntry
 from broker.installation.hosts import is_own_address, resolve
 from broker.server.joining import stored_owner
@@ -58,7 +58,7 @@ class Plan:
         self.node = node = self._find_node(record.node if record else request.node_id)
         self.others = [each for each in cluster.nodes if each != node]
         self.has_started = (self.root / layout.FIRST_START).exists()
-        record = record or Record(cluster=cluster.name, node=node.id)
+        record = record or InstallRecord(cluster=cluster.name, node=node.id)
         self.has_moved = record.address not in ("", node.address)
         record = replace(record, revision=cluster.revision, address=node.address)
         self.changes = Changes(self.root, record)
@@ -186,7 +186,7 @@ class Plan:
             raise ConfigError(f"this machine has the address of {own[0]}, not that of {node}")
         return node
 
-    def _check_record(self, record: Record) -> None:
+    def _check_record(self, record: InstallRecord) -> None:
         if record.cluster != self.cluster.name or self.request.node_id not in (None, record.node):
             raise ConfigError(
                 f"this machine is already node {record.node} of cluster '{record.cluster}'. "

@@ -92,16 +92,16 @@ class CopyAction(IntEnum):
     WAIT = 9  #: wait for the pending response, then retry
 
 
-class Step(NamedTuple):
+class CopyTransition(NamedTuple):
     """A transition of a cached copy: its next state and the action that the session takes."""
 
     to: Copy
     act: CopyAction = CopyAction.NOTHING
 
 
-def _steps() -> dict[tuple[Copy, CopyEvent], Step]:
+def _steps() -> dict[tuple[Copy, CopyEvent], CopyTransition]:
     c, e, a = Copy, CopyEvent, CopyAction
-    steps: dict[tuple[Copy, CopyEvent], Step] = {}
+    steps: dict[tuple[Copy, CopyEvent], CopyTransition] = {}
 
     def put(
         states: tuple[Copy, ...],
@@ -111,7 +111,7 @@ def _steps() -> dict[tuple[Copy, CopyEvent], Step]:
     ) -> None:
         """Add a transition from each of `states`. If `to` is None, the state is unchanged."""
         for state in states:
-            steps[state, event] = Step(state if to is None else to, act)
+            steps[state, event] = CopyTransition(state if to is None else to, act)
 
     under_way = (c.READING, c.WRITING, c.OWNING, c.RETURNING)
     readable = (c.SHARED, c.EXCLUSIVE, c.MODIFIED)

@@ -16,7 +16,7 @@ from broker.system.signatures import read_signature
 from broker.task_model.progress import CALL, Checkpoint
 from kombu_transport.publishing.groups import flush_block
 from kombu_transport.runtime.transactions import CommitGate, open_transactions, watch_transactions
-from kombu_transport.worker.deploys.checkpoints import Cause, CheckpointStore, Interrupted
+from kombu_transport.worker.deploys.checkpoints import CheckpointStore, Interrupted, StopCause
 
 logger = logging.getLogger("kombu_transport.app.resumable")  # its released name
 
@@ -57,9 +57,9 @@ class MemoryStore:
         self._count = 0
         return self.last
 
-    def save(self, checkpoint: Checkpoint) -> Cause | None:
+    def save(self, checkpoint: Checkpoint) -> StopCause | None:
         self.last, self._count = checkpoint, self._count + 1
-        return Cause.SHUTDOWN if self.is_interrupted else None
+        return StopCause.SHUTDOWN if self.is_interrupted else None
 
     def pass_to_retry(self, signature: Any, *, start_over: bool) -> None:
         signature.set(headers={**(signature.options.get("headers") or {}), MEMORY: self})
@@ -103,7 +103,7 @@ class Run:
         self._store = _store_for(task, is_nested)
         self._last = Checkpoint()
         self._gate: CommitGate[Checkpoint] = CommitGate(self._save)
-        self._cause: Cause | None = None
+        self._cause: StopCause | None = None
         self._arguments = ""
         self._warned: set[str] = set()
         self._has_offered = self._has_saved = False

@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 from celery.utils.log import get_logger
 
 from broker.client.schedule_store import BUCKETS, ScheduleStore, Stored
-from broker.client.schedules import Entry, Record, Summary
+from broker.client.schedules import Entry, EntryRecord, Summary
 from broker.errors import ConfigError, PreconditionFailed
 from kombu_transport.beat.spellings import canonical_cron
 from kombu_transport.beat.timing import entry_text, next_due_us
@@ -30,7 +30,7 @@ class Slot:
 
     name: str
     entry: Entry
-    record: Record
+    record: EntryRecord
     next_us: int = 0  #: the next due time of the schedule; 0 if there is none
     wake_us: int = 0  #: the time of the slot's valid item in the heap; 0 if there is none
 
@@ -56,7 +56,7 @@ class Agenda:
         self.slots: dict[str, Slot] = {}
         self._names: list[tuple[str, ...]] = [()] * BUCKETS
         self._heap: list[tuple[int, str]] = []  #: (wake_us, name); outdated items are skipped
-        self._unsaved: dict[str, Record] = {}
+        self._unsaved: dict[str, EntryRecord] = {}
         self._summary = Summary()
 
     def refresh(self) -> None:
@@ -76,7 +76,7 @@ class Agenda:
             self._unsaved.pop(name, None)
         for at, own in _cooperatively(buckets):
             for name, stored in own.items():
-                self._update(name, stored, records.get(name, Record(0)))
+                self._update(name, stored, records.get(name, EntryRecord(0)))
             self._names[at] = tuple(own)
             self.store.acknowledge(at, changed[at])
         if len(self._heap) > 2 * len(self.slots) + 1000:
@@ -91,7 +91,7 @@ class Agenda:
             # Keep the records, so that restoring the bucket does not repeat the last runs.
             return dict.fromkeys(self._names[bucket], Entry())
 
-    def _update(self, name: str, stored: Stored, record: Record) -> None:
+    def _update(self, name: str, stored: Stored, record: EntryRecord) -> None:
         slot = self.slots.get(name)
         if isinstance(stored, str):
             if slot is None or slot.entry.task:
@@ -143,7 +143,7 @@ class Agenda:
             due.append(slot)
         return due
 
-    def record(self, slot: Slot, record: Record) -> None:
+    def record(self, slot: Slot, record: EntryRecord) -> None:
         """Advance a slot after a run. `flush` stores the record."""
         slot.record = self._unsaved[slot.name] = record
         self._reschedule(slot)

@@ -12,7 +12,7 @@ from celery import signature
 
 import kombu_transport.require_broker  # noqa: F401
 from broker.client.schedule_store import ScheduleStore, Stored
-from broker.client.schedules import Entry, Record
+from broker.client.schedules import Entry, EntryRecord
 from broker.errors import ConfigError
 from broker.task_model.tenants import SCOPE
 from kombu_transport.beat.due import from_us, to_us, to_utc
@@ -206,10 +206,12 @@ class Schedules:
 def _describe(store: ScheduleStore, entries: Mapping[str, Stored]) -> ScheduledTasks:
     names = sorted(name for name, each in entries.items() if isinstance(each, str) or each.task)
     records = store.records(names)
-    return [scheduled_task(name, entries[name], records.get(name, Record(0))) for name in names]
+    return [
+        scheduled_task(name, entries[name], records.get(name, EntryRecord(0))) for name in names
+    ]
 
 
-def scheduled_task(name: str, stored: Stored, record: Record) -> ScheduledTask:
+def scheduled_task(name: str, stored: Stored, record: EntryRecord) -> ScheduledTask:
     """Combine a stored entry with the record of its last run."""
     entry, error = (Entry(), stored) if isinstance(stored, str) else (stored, record.fault)
     try:

@@ -12,9 +12,7 @@ from collections.abc import Iterable
 import msgspec
 
 from broker.client import Asked, Client
-from broker.client.schedules import Record, record_key
-
-__all__ = ["Record", "Records"]
+from broker.client.schedules import EntryRecord, record_key
 
 RECORD_TTL_S = 90 * 86_400.0
 """Seconds until a last-run record expires. The scheduler renews the records that it still uses."""
@@ -25,10 +23,10 @@ class Records:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._unsaved: dict[str, Record] = {}
-        self._pending_writes: list[tuple[str, Record, Asked[bool]]] = []
+        self._unsaved: dict[str, EntryRecord] = {}
+        self._pending_writes: list[tuple[str, EntryRecord, Asked[bool]]] = []
 
-    def load(self, client: Client, entries: Iterable[str]) -> dict[str, Record]:
+    def load(self, client: Client, entries: Iterable[str]) -> dict[str, EntryRecord]:
         """Return the stored records, keyed by entry name.
 
         Unsaved records are discarded, because another scheduler may have been active in the
@@ -38,12 +36,12 @@ class Records:
         names = list(entries)
         values = client.results.get_many([record_key(self._name, name) for name in names])
         return {
-            name: msgspec.json.decode(value, type=Record)
+            name: msgspec.json.decode(value, type=EntryRecord)
             for name, value in zip(names, values, strict=True)
             if value is not None
         }
 
-    def save(self, client: Client, entry: str, record: Record) -> None:
+    def save(self, client: Client, entry: str, record: EntryRecord) -> None:
         """Start writing a record. Call `flush` to wait for the write.
 
         If this raises a client error, the record is kept and written later.

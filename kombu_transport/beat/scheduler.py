@@ -28,7 +28,7 @@ from msgspec.structs import replace
 
 import kombu_transport.require_broker  # noqa: F401
 from broker.client.schedule_store import ScheduleStore
-from broker.client.schedules import DATABASE_IGNORED, Entry, describe, earlier_runs
+from broker.client.schedules import DATABASE_IGNORED, Entry, EntryRecord, describe, earlier_runs
 from broker.errors import AccessRefused, RaftMQError, Refused, Unavailable
 from kombu_transport.beat.agenda import Agenda
 from kombu_transport.beat.descriptions import describe_entries
@@ -37,7 +37,7 @@ from kombu_transport.beat.election import DOMAIN, BeatElection, BeatState
 from kombu_transport.beat.extensions import has_django_celery_beat, overrides_is_due
 from kombu_transport.beat.options import beat_options
 from kombu_transport.beat.queue import DueQueue
-from kombu_transport.beat.records import Record, Records
+from kombu_transport.beat.records import Records
 from kombu_transport.beat.replaced import warn_of_replaced_scheduler
 from kombu_transport.beat.sender import (
     SINGLE_WINDOW,
@@ -85,9 +85,9 @@ class RaftMQScheduler(Scheduler):
         self._sender = RunSender(self)
         self._standby = StandbyCheck(self.options.name)
         self._agenda: Agenda | None = None  #: loaded after each election
-        #: entries whose custom `is_due` returned false at the estimated time -> `Record.poll_us`
+        #: entries whose custom `is_due` returned false at the estimated time -> their `poll_us`
         self._declined: dict[str, int] = {}
-        self._last_runs: dict[str, Record] = {}  #: each entry's record as of its latest run
+        self._last_runs: dict[str, EntryRecord] = {}  #: each entry's record as of its latest run
         self._described: set[str] = set()  #: entries in the stored description
         self._renewed: Any = None
         super().__init__(app, *args, **kwargs)
@@ -304,8 +304,8 @@ class RaftMQScheduler(Scheduler):
 
     def _record_run(self, entry: Any, at: datetime, firing: Firing) -> Any:
         """Record `at` as an entry's last run, save its record, and return the updated entry."""
-        earlier = earlier_runs(self._last_runs.get(entry.name, Record(0)))
-        self._last_runs[entry.name] = Record(to_us(at), **firing._asdict(), earlier=earlier)
+        earlier = earlier_runs(self._last_runs.get(entry.name, EntryRecord(0)))
+        self._last_runs[entry.name] = EntryRecord(to_us(at), **firing._asdict(), earlier=earlier)
         self._declined.pop(entry.name, None)
         entry = self._advance(entry, at, entry.total_run_count + 1)
         self._save_record(entry)
@@ -330,7 +330,7 @@ class RaftMQScheduler(Scheduler):
     def _save_record(self, entry: Any) -> None:
         last_us = to_us(to_utc(entry.last_run_at))
         record = replace(
-            self._last_runs.get(entry.name, Record(0)),
+            self._last_runs.get(entry.name, EntryRecord(0)),
             due_us=last_us,
             count=entry.total_run_count,
             next_us=self._next_us(entry),

@@ -55,7 +55,7 @@ class Run(NamedTuple):
 class Firing(NamedTuple):
     """The outcome of one run: the task's ID and send time, or why it was not sent.
 
-    These are consecutive fields of a `Record`.
+    These are consecutive fields of an `EntryRecord`.
     """
 
     task_id: str = ""

@@ -10,7 +10,7 @@ from zoneinfo import ZoneInfo
 
 from celery.schedules import ParseException, crontab
 
-from broker.client.schedules import Entry, Record
+from broker.client.schedules import Entry, EntryRecord
 from broker.errors import ConfigError
 from kombu_transport.beat.calendar import next_crontab_time
 from kombu_transport.beat.descriptions import interval_text, schedule_text
@@ -114,7 +114,7 @@ def _offset(name: str, spread: float) -> timedelta:
     return timedelta(milliseconds=number % max(1, round(spread * 1000)))
 
 
-def next_due_us(name: str, entry: Entry, record: Record) -> int:
+def next_due_us(name: str, entry: Entry, record: EntryRecord) -> int:
     """Return the due time that follows an entry's last run, or 0 if it has none or is paused."""
     if entry.paused or not entry.task:
         return 0
@@ -124,12 +124,12 @@ def next_due_us(name: str, entry: Entry, record: Record) -> int:
     return 0 if due == NEVER else to_us(due)
 
 
-def upcoming_us(name: str, entry: Entry, record: Record, now_us: int, count: int) -> list[int]:
+def upcoming_us(name: str, entry: Entry, record: EntryRecord, now_us: int, count: int) -> list[int]:
     """Return up to `count` next due times. Overdue runs are represented by one at `now_us`."""
     times: list[int] = []
     while len(times) < count and (due_us := next_due_us(name, entry, record)):
         times.append(max(due_us, now_us))
-        record = Record(times[-1])
+        record = EntryRecord(times[-1])
     return times
 
 

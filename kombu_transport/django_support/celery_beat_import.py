@@ -12,12 +12,12 @@ from kombu.utils.json import loads
 from msgspec.structs import replace
 
 from broker.client.schedule_store import ScheduleStore, Stored
-from broker.client.schedules import Entry, encode_entry
+from broker.client.schedules import Entry, EntryRecord, encode_entry
 from broker.errors import ConfigError
 from kombu_transport.beat.due import to_us
 from kombu_transport.beat.extensions import has_django_celery_beat
 from kombu_transport.beat.options import beat_options
-from kombu_transport.beat.records import Record, Records
+from kombu_transport.beat.records import Records
 from kombu_transport.beat.spellings import join_cron
 from kombu_transport.beat.timing import CRON_FIELDS
 from kombu_transport.beat.validation import build_entry, check_entry_name
@@ -121,7 +121,7 @@ def _import_state(
     name, last_us, records = row.name, _us(row.last_run_at), Records(store.application)
     reason = f"{'Celery' if name == _CLEANUP else 'beat_schedule'} defines it"
     pauses = not row.enabled and not (isinstance(old, Entry) and old.paused)
-    advances = last_us > records.load(client, [name]).get(name, Record(0)).due_us
+    advances = last_us > records.load(client, [name]).get(name, EntryRecord(0)).due_us
     if pauses:
         reason += "; it is paused because the row is disabled"
         if not dry_run:
@@ -129,7 +129,9 @@ def _import_state(
     if advances:
         reason += "; its last run is kept"
         if not dry_run:
-            records.save(client, name, Record(last_us, row.total_run_count or 1, sent_us=last_us))
+            records.save(
+                client, name, EntryRecord(last_us, row.total_run_count or 1, sent_us=last_us)
+            )
             records.flush(client)
     return RowOutcome(name, Action.UPDATED if pauses or advances else Action.SKIPPED, reason)
 

@@ -57,7 +57,7 @@ class RunTerminated(BaseException):
     """Ends a run without an outcome, as killing its process would."""
 
 
-class Step(NamedTuple):
+class CoroutineStep(NamedTuple):
     """The stretch between two suspensions of a coroutine, during which no other one runs."""
 
     run: AsyncRun
@@ -70,7 +70,7 @@ class Process:
     loop: asyncio.AbstractEventLoop | None = None
     thread = 0
     greenlet: object = None  #: how Celery identifies that thread
-    step: Step | None = None
+    step: CoroutineStep | None = None
     runs: ClassVar[dict[int, AsyncRun]] = {}  #: by the `id` of a worker's message properties
     _lock = threading.Lock()
     _inherited: ClassVar[list[object]] = []
@@ -137,7 +137,7 @@ class SteppedCoroutine(Coroutine[Any, Any, Any]):
     def step(self, resume: Callable[..., Any], *args: Any) -> Any:
         if (caller := self._run.caller) is None:
             return resume(*args)
-        outer, Process.step = Process.step, Step(self._run, time.monotonic())
+        outer, Process.step = Process.step, CoroutineStep(self._run, time.monotonic())
         try:
             with caller:
                 return resume(*args)

@@ -19,7 +19,7 @@ from broker.actions.tasks.list_workflows import ListWorkflows
 from broker.actions.webhooks import SetWebhook
 from broker.client import Client, EndState, Outcome
 from broker.client.schedule_store import ScheduleStore
-from broker.client.schedules import Entry, Record, run_task_id
+from broker.client.schedules import Entry, EntryRecord, run_task_id
 from broker.wire.task_ends import TaskEnd, encode_end
 from tests.bench.history import BATCH, QUEUE, running, timed_ms
 from tests.bench.meter import process_cpu_s
@@ -77,7 +77,7 @@ def main():
         store, now = ScheduleStore(client, "shop"), time.time_ns() // 1000
         ids = {f"job{n}": run_task_id("shop", f"job{n}", "1") for n in range(given.entries)}
         store.set(dict.fromkeys(ids, Entry(task="job", every=86_400)))
-        store.save_records({name: Record(now, 1, 0, id, now) for name, id in ids.items()})
+        store.save_records({name: EntryRecord(now, 1, 0, id, now) for name, id in ids.items()})
         fill(client, ids.values(), set(sorted(ids.values())[: given.failing]))
         size, node = client.tasks.size(), cluster.nodes[0]
         print(f"{describe_python()}: {size.tasks:,} runs, {size.bytes >> 20:,} MiB")

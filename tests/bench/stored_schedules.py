@@ -29,7 +29,7 @@ from msgspec.structs import replace
 
 from broker.client import Client, Delivery
 from broker.client.schedule_store import ScheduleStore
-from broker.client.schedules import Entry, Record
+from broker.client.schedules import Entry, EntryRecord
 from kombu_transport.beat.options import BeatOptions
 from kombu_transport.beat.sender import WINDOW_MARGIN
 from kombu_transport.beat.validation import build_entry
@@ -141,7 +141,9 @@ class Benchmark:
         self._store.set(entries)
         print(f"stored {count:,} entries in {time.monotonic() - began:.1f} s", flush=True)
         now_us = time.time_ns() // 1000
-        self._store.save_records(dict.fromkeys(entries, Record(now_us, 1, 0, "0" * 36, now_us)))
+        self._store.save_records(
+            dict.fromkeys(entries, EntryRecord(now_us, 1, 0, "0" * 36, now_us))
+        )
 
     def take_over(self, active: subprocess.Popen[bytes], pid: int) -> None:
         began, cpu_s = time.monotonic(), process_cpu_s(pid)

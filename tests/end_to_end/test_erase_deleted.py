@@ -20,7 +20,7 @@ from broker.server.offline_replay import replay_committed
 from broker.wire.commands import ResultDelete, Tick, command_id, encode, encode_batch, last_id
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS
 from broker.wire.task_ends import EndState, TaskEnd
-from raftlog.membership import Change, Step, StepKind, encode_change
+from raftlog.membership import Change, MembershipStep, StepKind, encode_change
 from raftlog.messages import Entry, EntryKind
 from raftlog.store.store import LmdbStore
 from raftlog.store_errors import StoreFailed, StoreUnusable
@@ -146,7 +146,7 @@ def test_erase_clears_unused_ends_of_pages(directory: Path) -> None:
 def test_erase_checkpoints_committed_membership_change(directory: Path) -> None:
     with open_store(directory) as store:
         state, index = store.group(1).initial_state()[0], store.group(1).last_index() + 1
-        data = encode_change(Change((Step(StepKind.ADD_LEARNER, 77),)))
+        data = encode_change(Change((MembershipStep(StepKind.ADD_LEARNER, 77),)))
         entry = Entry(index=index, term=state.term, kind=EntryKind.CHANGE, data=data)
         store.write([GroupWrite(1, replace(state, commit=index), [entry])])
     erase(directory)

@@ -11,7 +11,14 @@ import pytest
 
 from broker.client import Client
 from broker.client.schedule_store import ScheduleStore
-from broker.client.schedules import DescribedEntry, Description, Entry, Record, describe, record_key
+from broker.client.schedules import (
+    DescribedEntry,
+    Description,
+    Entry,
+    EntryRecord,
+    describe,
+    record_key,
+)
 from tests.browser.shop import Shop
 from tests.end_to_end.disks import restored
 from tests.end_to_end.http_calls import done
@@ -30,12 +37,12 @@ def store_entries(client: Client) -> None:
     now_us = time.time_ns() // 1000
     store = ScheduleStore(client, "shop", now_us=lambda: now_us - 2 * HOUR_US)
     store.set(dict.fromkeys(("late-stored", "sent", "held"), Entry(task=CONFIRM, every=3600.0)))
-    store.save_records({"sent": Record(now_us)})
+    store.save_records({"sent": EntryRecord(now_us)})
     in_code = {"late-code": now_us - HOUR_US, "held-code": now_us, "next": now_us + HOUR_US}
     entries = [DescribedEntry(name, CONFIRM, "hourly") for name in in_code]
     describe(client.results, "shop", Description(1, entries))
     for name, next_us in in_code.items():
-        record = msgspec.json.encode(Record(1, next_us=next_us))
+        record = msgspec.json.encode(EntryRecord(1, next_us=next_us))
         client.results.put(record_key("shop", name), record, ttl=3600.0)
     store.set_paused("held", True)
     store.set_paused("held-code", True, is_in_code=True)

@@ -20,7 +20,7 @@ from broker.config import Config, Peer
 from broker.errors import Unavailable
 from broker.server.markers import Marker
 from broker.server.recovery.files import WORK, kept_copies
-from broker.server.recovery.messages import CHUNK_BYTES, Hold
+from broker.server.recovery.messages import CHUNK_BYTES, HoldNode
 from tests.end_to_end.members import wait_settled
 from tests.end_to_end.rebuilds import start_from, take_snapshot, wait_rebuilt
 from tests.end_to_end.traffic import assert_each_once, publish, queue_named, receive
@@ -101,7 +101,7 @@ def test_advice_of_status_recovers_paused_and_keeps_the_copies(cluster: Cluster)
         producer.publish(large, routing_key="large", declare=[queue_named("large")])
     assert_refused(recover(cluster), "no recovery is needed")
     with by_steps(cluster) as (_, links), pytest.raises(Unavailable, match="working majority"):
-        links.require({"n1": Hold(b"")})
+        links.require({"n1": HoldNode(b"")})
     restore_snapshots(cluster)
     wait_advised(cluster, cluster.node("n3"))
     assert [cluster.node("n1").http(path)[0] for path in ("/health", "/ready")] == [200, 503]

@@ -20,7 +20,7 @@ from kombu_transport.channel import Channel
 from kombu_transport.worker.execution import consumer, runs
 from kombu_transport.worker.finalizing import finalizer
 from kombu_transport.worker.finalizing.plans import Execution
-from kombu_transport.worker.finalizing.reasons import Reason
+from kombu_transport.worker.finalizing.reasons import FinalizeReason
 from tests.mutants.edit import edit, edit_everywhere
 from tests.mutants.judges import CLUSTER, COUNTS, LATE_ACKS, MACHINES, RULES, TASK_ENDS, UNENDED
 from tests.mutants.mutant import mutant
@@ -144,7 +144,7 @@ def lost_task_is_acknowledged_without_a_result(patch: pytest.MonkeyPatch) -> Non
 @mutant(TASK_ENDS)
 def lost_task_counts_as_revoked(patch: pytest.MonkeyPatch) -> None:
     """A task whose worker was lost is reported to callers as revoked."""
-    patch.setattr(consumer, "reason_for", lambda ending: Reason.REVOKED)
+    patch.setattr(consumer, "reason_for", lambda ending: FinalizeReason.REVOKED)
 
 
 # --- tasks that never run -----------------------------------------------------------------

@@ -15,7 +15,7 @@ from random import Random
 
 from raftlog.config import Config
 from raftlog.errors import RaftError
-from raftlog.membership import Change, Step, StepKind, Transition, members
+from raftlog.membership import Change, MembershipStep, StepKind, Transition, members
 from raftlog.messages import (
     Membership,
     Message,
@@ -225,7 +225,7 @@ class Network:
             return Change()
         rng = self.rng
         nodes = rng.sample(range(1, 7), rng.choice([1, 1, 2, 3]))
-        steps = tuple(Step(rng.choice(list(StepKind)), node) for node in nodes)
+        steps = tuple(MembershipStep(rng.choice(list(StepKind)), node) for node in nodes)
         for node in nodes:
             if node not in self.hosts:
                 self.hosts[node] = self._host(node, Membership())

@@ -24,7 +24,7 @@ import msgspec
 
 from raftlog.config import Config
 from raftlog.errors import RaftError
-from raftlog.membership import Change, Step, StepKind, Transition, decode_change, members
+from raftlog.membership import Change, MembershipStep, StepKind, Transition, decode_change, members
 from raftlog.messages import (
     AppendReject,
     AppendReply,
@@ -153,7 +153,7 @@ class Script:
             if word in TRANSITIONS:
                 transition = TRANSITIONS[word]
             else:
-                steps.append(Step(STEPS[word[0]], int(word[1:])))
+                steps.append(MembershipStep(STEPS[word[0]], int(word[1:])))
         change = Change(tuple(steps), transition)
         return f"index {self.hosts[int(id)].node.propose_conf_change(change)}"
 

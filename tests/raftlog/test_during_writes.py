@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftlog.config import Config
-from raftlog.membership import Change, Step, StepKind, encode_change
+from raftlog.membership import Change, MembershipStep, StepKind, encode_change
 from raftlog.messages import (
     AppendReply,
     AppendRequest,
@@ -75,7 +75,7 @@ def test_leader_sends_new_entries_but_applies_only_durable_ones() -> None:
 
 def test_membership_change_waits_for_durable_commit_index() -> None:
     node, storage = follower(1)
-    change = encode_change(Change((Step(StepKind.ADD_LEARNER, 4),)))
+    change = encode_change(Change((MembershipStep(StepKind.ADD_LEARNER, 4),)))
     later = (Entry(2, 1, EntryKind.CHANGE, change), *entries(1, 3))
     node.step(AppendRequest(1, 3, 1, 1, 1, 0, later))
     carry_out(node, storage)

@@ -14,7 +14,7 @@ import pytest
 from raftlog.errors import ChangeInvalid
 from raftlog.membership import (
     Change,
-    Step,
+    MembershipStep,
     StepKind,
     Transition,
     is_joint,
@@ -28,7 +28,7 @@ from raftlog.quorum import INDEX_MAX, VoteResult, joint_index, joint_vote
 from tests.raftlog.membership_model import model, quorums
 
 NODES = (1, 2, 3, 4, 5)
-STEPS = [Step(kind, node) for kind in StepKind for node in (1, 2, 3, 4)]
+STEPS = [MembershipStep(kind, node) for kind in StepKind for node in (1, 2, 3, 4)]
 
 
 def subsets(nodes: tuple[int, ...]) -> Iterator[tuple[int, ...]]:

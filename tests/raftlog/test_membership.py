@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from raftlog.errors import ChangeInvalid
 from raftlog.membership import (
     Change,
-    Step,
+    MembershipStep,
     StepKind,
     Transition,
     decode_change,
@@ -22,7 +22,9 @@ from raftlog.messages import Membership
 from tests.raftlog.membership_model import model, quorums
 
 NODES = st.integers(1, 6)
-STEPS = st.lists(st.builds(Step, st.sampled_from(StepKind), NODES), min_size=1, max_size=4)
+STEPS = st.lists(
+    st.builds(MembershipStep, st.sampled_from(StepKind), NODES), min_size=1, max_size=4
+)
 CHANGES = st.one_of(
     st.just(Change()),
     st.builds(Change, STEPS.map(tuple), st.sampled_from(Transition), st.binary(max_size=3)),

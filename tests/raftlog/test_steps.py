@@ -6,7 +6,7 @@ import pytest
 
 from raftlog.config import Config
 from raftlog.errors import Compacted, ConfigError, SnapshotOutOfDate, Unavailable
-from raftlog.membership import Change, Step, StepKind, encode_change, is_voter
+from raftlog.membership import Change, MembershipStep, StepKind, encode_change, is_voter
 from raftlog.messages import (
     AppendReject,
     AppendReply,
@@ -117,7 +117,7 @@ def test_entries_replaced_during_their_write_are_not_durable() -> None:
 
 def test_change_issued_before_snapshot_applies_to_old_membership() -> None:
     node, storage = follower(term=1)
-    change = Change((Step(StepKind.ADD_LEARNER, 4),))
+    change = Change((MembershipStep(StepKind.ADD_LEARNER, 4),))
     node.step(AppendRequest(1, 3, 1, 0, 0, 1, (Entry(1, 1, 1, encode_change(change)),)))
     ready = node.ready()
     later = Membership(voters=(1, 2, 3, 5), learners=(4,))
@@ -160,7 +160,7 @@ def test_commit_index_in_vote_rejection_is_adopted_only_if_local_entry_matches()
 
 def test_node_does_not_campaign_while_committed_membership_change_is_unapplied() -> None:
     node, storage = follower(term=1)
-    change = encode_change(Change((Step(StepKind.REMOVE, 1),)))
+    change = encode_change(Change((MembershipStep(StepKind.REMOVE, 1),)))
     node.step(AppendRequest(1, 3, 1, 0, 0, 0, (Entry(1, 1, 1, change), Entry(2, 1, 0, b"x"))))
     carry_out(node, storage)
     node.campaign()

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from broker.config import Config, Peer
-from broker.core.cluster.members.changes import OK, Verdict
+from broker.core.cluster.members.changes import OK, ChangeResponse
 from broker.core.metadata.machine import MetadataMachine
 from broker.core.metadata.nodes import Members, NodeState
 from broker.errors import Code
@@ -153,7 +153,7 @@ class Operator:
         engine, end = node.engine, world.now + ANSWER_MS
         port, promote = int(name[1:] or 0), kind == "add" and name in self._promoting
         number = engine.changes.begin(kind, name, "sim", port, shards, replicas, promote)
-        answers: list[Verdict | None] = []
+        answers: list[ChangeResponse | None] = []
 
         def poll() -> None:
             if node.engine is not engine or world.now > end:

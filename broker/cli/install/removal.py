@@ -22,7 +22,7 @@ from broker.config import variable
 from broker.errors import ConfigError
 from broker.installation import layout, systemd
 from broker.installation.atomic_files import is_root
-from broker.installation.changes import Changes, Record, read_record
+from broker.installation.changes import Changes, InstallRecord, read_record
 from raftlog.store.environment import take_lock
 
 LEAVING_S: Final = 120.0
@@ -109,7 +109,7 @@ def _check_removed(node: str, addresses: list[str]) -> None:
             time.sleep(1)
 
 
-def _delete(record: Record | None, emptied: list[Path], files: list[Path]) -> None:
+def _delete(record: InstallRecord | None, emptied: list[Path], files: list[Path]) -> None:
     for unit in reversed(layout.UNITS):
         if (_ROOT / "etc/systemd/system" / unit).exists():
             systemd.run("systemctl", "disable", "--now", unit)

@@ -24,7 +24,7 @@ from broker.client.cache.local_copy import DirectoryLease, LocalCopy
 from broker.client.session.calls import Call
 from broker.errors import RaftMQError
 from broker.protocol import AddCached, DeleteCached, FlushCache, PutCached, TouchCached
-from broker.wire.cache import READABLE, STEPS, Copy, CopyAction, CopyEvent, Step
+from broker.wire.cache import READABLE, STEPS, Copy, CopyAction, CopyEvent, CopyTransition
 
 NEVER: Final = 1 << 62
 """Expiry time (`ends_ms`) of a value that never expires."""
@@ -45,7 +45,7 @@ that sessions do not collide. The range fits in JavaScript's safe integers.
 """
 
 _EVENTS: Final = len(CopyEvent)
-_TABLE: Final[list[Step | None]] = [
+_TABLE: Final[list[CopyTransition | None]] = [
     STEPS.get((copy, event)) for copy in Copy for event in CopyEvent
 ]
 """The state transition table `STEPS` as a flat list, which is faster to look up than a dict."""

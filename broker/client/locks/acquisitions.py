@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker.client.locks.calls import Acquire, Hold, LockRequest
+from broker.client.locks.calls import Acquire, HeldLock, LockRequest
 from broker.client.locks.requests import LockRequests
 
 
@@ -41,7 +41,7 @@ class Acquisitions:
         if isinstance(request, Acquire):
             self.remove(request)
 
-    def last(self, agent: int, hold: Hold | None = None) -> Acquire | None:
+    def last(self, agent: int, hold: HeldLock | None = None) -> Acquire | None:
         """Return an owner's latest acquisition, or None, without building the full list."""
         try:
             for acquire in reversed(self._all):
@@ -51,7 +51,7 @@ class Acquisitions:
             return next(iter(self.for_owner(agent, hold)), None)
         return None
 
-    def for_owner(self, agent: int, hold: Hold | None = None) -> list[Acquire]:
+    def for_owner(self, agent: int, hold: HeldLock | None = None) -> list[Acquire]:
         """Return an owner's acquisitions, newest first.
 
         If `hold` is given, return only the acquisitions that belong to that grant.
@@ -90,7 +90,7 @@ class RequestGuard:
         self._acquires, self.request, self.kept = acquires, request, False
 
     @property
-    def hold(self) -> Hold:
+    def hold(self) -> HeldLock:
         """The hold that was granted for the request."""
         assert isinstance(self.request, Acquire) and self.request.hold is not None
         return self.request.hold

@@ -21,7 +21,7 @@ from broker.client.locks.admin import Locks
 from broker.client.locks.calls import (
     Acquire,
     Convert,
-    Hold,
+    HeldLock,
     LockCall,
     LockSpec,
     LockState,
@@ -86,7 +86,7 @@ class BaseLock:
         self._on_lost = on_lost
         self._confirm = confirm
         self._acquisitions = Acquisitions()
-        self._bound_hold: Hold | None = None  #: if set, this object is bound to that one grant
+        self._bound_hold: HeldLock | None = None  #: if set, this object is bound to that one grant
 
     # --- non-blocking methods -------------------------------------------------------------
 
@@ -180,11 +180,11 @@ class BaseLock:
     def _agent(self) -> int:
         return current_agent() if self._owner is None else self._owner
 
-    def _hold(self, agent: int) -> Hold | None:
+    def _hold(self, agent: int) -> HeldLock | None:
         acquire = self._acquisitions.last(agent, self._bound_hold)
         return None if acquire is None else acquire.hold
 
-    def _current_hold(self) -> Hold | None:
+    def _current_hold(self) -> HeldLock | None:
         """Return the grant whose state and token this lock object reports, or None.
 
         An object that is bound to a lost grant keeps reporting that grant, even after another
@@ -216,13 +216,13 @@ class BaseLock:
         convert.io = acquire.io
         return convert
 
-    def _bound_to(self: SomeBaseLock, hold: Hold) -> SomeBaseLock:
+    def _bound_to(self: SomeBaseLock, hold: HeldLock) -> SomeBaseLock:
         """Return a copy of this lock object that refers only to the grant `hold` and its owner."""
         one = copy.copy(self)
         one._owner, one._bound_hold = hold.key[2], hold
         return one
 
-    def _lost_lock_factory(self: SomeBaseLock) -> Callable[[Hold], SomeBaseLock]:
+    def _lost_lock_factory(self: SomeBaseLock) -> Callable[[HeldLock], SomeBaseLock]:
         """Return a factory for the lock object that is passed to `on_lost`.
 
         The factory has no strong reference to this object or its acquisitions, because garbage
@@ -231,7 +231,7 @@ class BaseLock:
         bare, mine = copy.copy(self), weakref.ref(self._acquisitions)
         bare._acquisitions = Acquisitions()
 
-        def of(hold: Hold) -> SomeBaseLock:
+        def of(hold: HeldLock) -> SomeBaseLock:
             one = bare._bound_to(hold)
             one._acquisitions = mine() or one._acquisitions
             return one
@@ -379,7 +379,7 @@ class BaseLock:
         io.submit(io.part(LockRequests).add, request)
 
 
-def checked_token(hold: Hold) -> int:
+def checked_token(hold: HeldLock) -> int:
     """Return a granted lock's fencing token. Raise `LockLost` if the lock may have been lost."""
     if not hold.lost and hold.lease.is_live(lease_clock()):
         return hold.token

@@ -1,10 +1,10 @@
-"""Lock requests (`Acquire`, `Convert`, `Release`) and the `Hold` that represents a grant.
+"""Lock requests (`Acquire`, `Convert`, `Release`) and the `HeldLock` that represents a grant.
 
-A successful `Acquire` produces a `Hold`, and `Convert` switches that hold between shared and
+A successful `Acquire` produces a `HeldLock`, and `Convert` switches that hold between shared and
 exclusive mode. The hold ends once every acquisition has been matched by a `Release`. It is lost if
 its lease expires, an operator breaks the lock or the session ends.
 
-Only the I/O thread writes a `Hold`, but any thread may read it, so a holder can check its lock
+Only the I/O thread writes a `HeldLock`, but any thread may read it, so a holder can check its lock
 without blocking. Each request completes once. A caller can abandon a request at any time, even
 after it has completed.
 """
@@ -53,7 +53,7 @@ class LockSpec(NamedTuple):
     note: str = ""
 
 
-OnLoss: TypeAlias = "Callable[[Hold, str], None]"
+OnLoss: TypeAlias = "Callable[[HeldLock, str], None]"
 """Callback that receives a lost lock and the reason. It runs on the I/O thread; do not block."""
 
 
@@ -74,7 +74,7 @@ class Lease:
     gone: bool = False
     late: bool = False  #: the deadline has passed and the listener was notified
     idle_ms: int = 0  #: when the lease became unused
-    holds: dict[Hold, None] = field(default_factory=dict)
+    holds: dict[HeldLock, None] = field(default_factory=dict)
     requests: dict[Acquire, None] = field(default_factory=dict)
 
     @property
@@ -97,7 +97,7 @@ class Lease:
 
 
 @dataclass(slots=True, eq=False)
-class Hold:
+class HeldLock:
     """A lock granted to one owner."""
 
     key: Key
@@ -196,7 +196,7 @@ class LockCall(Call):
 
 
 class Acquire(LockCall):
-    """Request to acquire a lock. Its result is the `Hold` that represents the grant."""
+    """Request to acquire a lock. Its result is the `HeldLock` that represents the grant."""
 
     __slots__ = ("for_block", "hold", "listener", "released", "spec")
 
@@ -212,7 +212,7 @@ class Acquire(LockCall):
         super().__init__((spec.domain, spec.name, agent), ends_ms, tries=tries)
         self.spec = spec
         self.listener = listener
-        self.hold: Hold | None = None
+        self.hold: HeldLock | None = None
         self.released = False  #: the release has been sent
         self.for_block = False  #: made by a `with` block, and released when it exits
 
@@ -235,12 +235,12 @@ class Acquire(LockCall):
 
 
 class Convert(LockCall):
-    """Request to upgrade or downgrade a lock that is held. Its result is the same `Hold`."""
+    """Request to upgrade or downgrade a lock that is held. Its result is the same `HeldLock`."""
 
     __slots__ = ("hold", "mode")
 
     def __init__(
-        self, hold: Hold, mode: Mode, ends_ms: int | None = None, *, tries: bool = False
+        self, hold: HeldLock, mode: Mode, ends_ms: int | None = None, *, tries: bool = False
     ) -> None:
         super().__init__(hold.key, ends_ms, tries=tries)
         self.hold = hold
@@ -260,7 +260,7 @@ class Release(LockCall):
 
     __slots__ = ("acquire", "hold")
 
-    def __init__(self, acquire: Acquire, hold: Hold) -> None:
+    def __init__(self, acquire: Acquire, hold: HeldLock) -> None:
         super().__init__(hold.key)
         self.acquire = acquire
         self.hold = hold

@@ -11,7 +11,7 @@ from broker.wire.locks import LockOutcome, Mode
 from broker.wire.secret_locks import masked_name
 
 if TYPE_CHECKING:
-    from broker.client.locks.calls import Hold, Key
+    from broker.client.locks.calls import HeldLock, Key
     from broker.wire.locks import LockView
 
 Participant: TypeAlias = tuple[int, int, str, str, int, int]
@@ -55,7 +55,7 @@ def overdue_reason(ttl_ms: int) -> str:
     return f"{_LATE} (ttl {ttl_ms / 1000:g} s)"
 
 
-def lost(hold: Hold, reason: str | None = None) -> LockError:
+def lost(hold: HeldLock, reason: str | None = None) -> LockError:
     """Return the error for a lock that was lost or may have been lost.
 
     `reason` overrides the reason that is recorded in `hold`.

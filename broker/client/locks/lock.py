@@ -20,7 +20,7 @@ from functools import partial
 from typing import Generic, TypeVar
 
 from broker.client.locks.base_lock import BaseLock, Own, Wait
-from broker.client.locks.calls import Hold, OnLoss
+from broker.client.locks.calls import HeldLock, OnLoss
 from broker.client.session.awaiting import run
 from broker.client.session.io_thread import IoThread
 from broker.wire.locks import Mode
@@ -118,7 +118,7 @@ class Lock(BaseLock):
     def _listener(self, io: IoThread, on_lost: Callable[..., object]) -> OnLoss:
         call, lock_of = io.platform.background_runner("raftmq-lock-lost"), self._lost_lock_factory()
 
-        def notify(hold: Hold, reason: str) -> None:
+        def notify(hold: HeldLock, reason: str) -> None:
             on_lost(lock_of(hold), reason)
 
         return lambda hold, reason: call(partial(notify, hold, reason))

@@ -31,7 +31,7 @@ from broker.client.locks import errors
 from broker.client.locks.calls import (
     Acquire,
     Convert,
-    Hold,
+    HeldLock,
     Key,
     Lease,
     LockRequest,
@@ -53,7 +53,7 @@ class _OwnerQueue:
     """One owner's current grant and pending requests for one lock."""
 
     key: Key
-    hold: Hold | None = None
+    hold: HeldLock | None = None
     requests: list[LockRequest | Release] = field(default_factory=list)
     """Pending requests in order. The first is in progress or blocked by `PendingReleases`.
 
@@ -91,7 +91,7 @@ class LockRequests(SessionComponent):
         self.leases = Leases(sender, self)
         self._owner_queues: dict[Key, _OwnerQueue] = {}
         #: Requests and holds by sequence number, which is how the cluster identifies them.
-        self._by_seq: dict[int, LockRequest | Hold] = {}
+        self._by_seq: dict[int, LockRequest | HeldLock] = {}
         self._releases = PendingReleases()
         self._checks = RequestPoller(sender, self._open_requests, self._on_polled_status)
 
@@ -147,7 +147,7 @@ class LockRequests(SessionComponent):
             return
         self.error = ClientClosed(f"the client is closed: {errors.CLOSED}")
         for entry in self._by_seq.values():
-            if not isinstance(entry, Hold) and entry.stage is Stage.SENT:
+            if not isinstance(entry, HeldLock) and entry.stage is Stage.SENT:
                 self._sender.forget(entry.seq)  # even if applied later, it ends with its lease
         self.leases.close_all()
         self._end(errors.CLOSED, [each for each in self.calls() if not isinstance(each, Release)])
@@ -181,7 +181,7 @@ class LockRequests(SessionComponent):
             request.stage = Stage.SETTLED
             request.fail(self.error)
 
-    def _holds(self) -> list[Hold]:
+    def _holds(self) -> list[HeldLock]:
         return [place.hold for place in list(self._owner_queues.values()) if place.hold is not None]
 
     # --- session hooks --------------------------------------------------------------------
@@ -230,16 +230,16 @@ class LockRequests(SessionComponent):
     def _on_polled_status(self, seq: int, outcome: int, token: int, cycle: Any) -> None:
         """Update a lock request or held lock with the status that a poll returned."""
         entry = self._by_seq.get(seq)
-        if isinstance(entry, Hold) and (
+        if isinstance(entry, HeldLock) and (
             not entry.acquires or self._owner_queues[entry.key].requests
         ):
             return  # the owner is releasing or converting the hold
         self._update(entry, outcome, token, cycle)
 
     def _update(
-        self, entry: LockRequest | Hold | None, outcome: int, token: int, cycle: Any
+        self, entry: LockRequest | HeldLock | None, outcome: int, token: int, cycle: Any
     ) -> None:
-        if isinstance(entry, Hold):
+        if isinstance(entry, HeldLock):
             if outcome not in (LockOutcome.GRANTED, LockOutcome.WAITING):
                 self._mark_lost(entry, errors.loss_reason(outcome))
         elif entry is not None:
@@ -257,7 +257,7 @@ class LockRequests(SessionComponent):
             domain = entry.key[0]
             if domain not in domains:
                 continue
-            if not isinstance(entry, Hold):
+            if not isinstance(entry, HeldLock):
                 if entry.stage is not Stage.WAITING:
                     continue
                 waiting.add(domain)
@@ -383,7 +383,7 @@ class LockRequests(SessionComponent):
             if place is not None:
                 self._begin_next(place)
 
-    def _free(self, hold: Hold) -> None:
+    def _free(self, hold: HeldLock) -> None:
         """Remove a hold after its last acquisition has been released."""
         if not (hold.lost or hold.over):
             hold.over = True
@@ -459,7 +459,7 @@ class LockRequests(SessionComponent):
             request.stage = Stage.LATE
             self.leases.await_recovery(hold.lease)
 
-    def _hold_for(self, request: Acquire, token: int) -> Hold:
+    def _hold_for(self, request: Acquire, token: int) -> HeldLock:
         """Return the hold for a grant, reusing the owner's existing one if the token matches."""
         place = self._owner_queues[request.key]
         hold = place.hold
@@ -472,7 +472,7 @@ class LockRequests(SessionComponent):
             hold = None
         if hold is None:
             assert request.lease is not None
-            hold = Hold(request.key, request.lease, request.spec.mode, token, request.seq)
+            hold = HeldLock(request.key, request.lease, request.spec.mode, token, request.seq)
             request.lease.holds[hold] = None
             place.hold = hold
             self._by_seq[request.seq] = hold
@@ -556,7 +556,7 @@ class LockRequests(SessionComponent):
                 place.put_next(Convert(request.hold, Mode.SHARED))
                 self._begin_next(place)
 
-    def _mark_lost(self, hold: Hold, reason: str) -> None:
+    def _mark_lost(self, hold: HeldLock, reason: str) -> None:
         """Mark a hold as lost, notify its listeners and fail any waiting conversion."""
         if hold.lost or hold.over:
             return
@@ -569,7 +569,7 @@ class LockRequests(SessionComponent):
             if isinstance(request, Convert) and request.stage in (Stage.WAITING, Stage.LATE):
                 self._settle(request, errors.lost(hold))
 
-    def _remove_hold(self, hold: Hold) -> None:
+    def _remove_hold(self, hold: HeldLock) -> None:
         self._by_seq.pop(hold.seq, None)
         hold.lease.holds.pop(hold, None)
         self.leases.left(hold.lease)
@@ -580,7 +580,7 @@ class LockRequests(SessionComponent):
                 del self._owner_queues[place.key]
 
 
-def _ended_hold_error(hold: Hold) -> RaftMQError | None:
+def _ended_hold_error(hold: HeldLock) -> RaftMQError | None:
     """Return the error for using a lost or released hold, or None if it is still active."""
     if hold.lost:
         return errors.lost(hold)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from broker.client.queues.messages import Found, Removed
 from broker.client.tasks.history_lookup import TaskHistory, find_lost_worker, read_task_history
-from broker.client.tasks.status_context import Surroundings
+from broker.client.tasks.status_context import StatusContext
 from broker.errors import Refused
 from broker.task_model import status
 from broker.task_model.headers import eta_ms
@@ -56,7 +56,7 @@ class TaskLookup:
                 from the cluster.
         """
         self._client, self.task_id = client, task_id
-        self._around = Surroundings(client, report_of)
+        self._around = StatusContext(client, report_of)
         traced = client.trace_task(task_id)
         self.removed = next((each for each in traced if isinstance(each, Removed)), None)
         """The message that was removed from its queue, if the task has no final state yet."""

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from broker.client.queues.selection import Action, ActionResult, messages_by_id
 from broker.client.tasks.retry_effects import EffectReader
-from broker.client.tasks.status_context import Surroundings
+from broker.client.tasks.status_context import StatusContext
 from broker.task_model.dead_letters import is_dead_letter
 from broker.task_model.links import Links, read_links
 from broker.wire.queues import PREVIEW_MAX, UNROUTABLE_TASKS, MessageView
@@ -29,7 +29,7 @@ class ObservedAction:
     def __init__(self, client: Client, verb: str, action: Action) -> None:
         self._client, self._action = client, action
         self._sends = verb in ("redrive", "requeue", "move")
-        self._use_of = Surroundings(client).use_of
+        self._use_of = StatusContext(client).use_of
         self._reader = EffectReader(client)
         self._links: list[Links] = []
         self._warnings: dict[str, None] = {}

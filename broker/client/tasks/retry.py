@@ -35,7 +35,7 @@ from broker.client.session.checks import KEY_BYTES_MAX, chunked, decode_or_none
 from broker.client.tasks.gaps import complete_since
 from broker.client.tasks.retry_message import build_retry_message, decode_kept_message, retry_id
 from broker.client.tasks.runs import TaskRun
-from broker.client.tasks.status_context import Surroundings
+from broker.client.tasks.status_context import StatusContext
 from broker.errors import InvalidArgument, NotFound, Refused, ResourceLocked
 from broker.protocol import Content, task_key
 from broker.task_model.dead_letters import is_dead_letter
@@ -299,7 +299,7 @@ def find_dead_letters(
                 letters.add(place)
             elif place.state == "ready" and place.queue != run.queue:
                 elsewhere.setdefault(place.queue, {})[place.id] = place
-    use_of = Surroundings(client).use_of
+    use_of = StatusContext(client).use_of
     for queue, found in elsewhere.items():
         with suppress(NotFound, ResourceLocked):
             seen = messages_by_id(client, queue, found)

@@ -48,7 +48,7 @@ LOOKUPS_MAX: Final = 20
 """Maximum number of retries that are searched for individually, as forced retries must be."""
 
 
-class Outcome(Enum):
+class RetryEnding(Enum):
     """The outcome of retrying a failed run. The values are the fields of `RetryCounts`."""
 
     SUCCEEDED = "succeeded"
@@ -81,10 +81,10 @@ def add_retry_outcomes(
     )
     most = RUNS_MAX if check_all else CHECKED_MAX
     finder = _OutcomeFinder(client, wanted, most)
-    counts: dict[tuple[str, str], Counter[Outcome]] = {key: Counter() for key in listed}
+    counts: dict[tuple[str, str], Counter[RetryEnding]] = {key: Counter() for key in listed}
     fixed: Counter[tuple[str, str]] = Counter()
     bodies: Counter[tuple[str, str]] = Counter()
-    latest: dict[tuple[str, str], dict[str, Outcome]] = {key: {} for key in listed}
+    latest: dict[tuple[str, str], dict[str, RetryEnding]] = {key: {} for key in listed}
     checked: list[TaskRun] = []
     not_retried: list[TaskRun] = []
     for runs in chunked(islice(client.tasks.runs(wanted), most), BATCH):
@@ -101,15 +101,15 @@ def add_retry_outcomes(
             counts[key][outcome] += 1
             last_id, last_outcome = finder.latest_outcome(id)
             latest[key][last_id] = last_outcome
-            fixed[key] += last_outcome is Outcome.SUCCEEDED
-            if outcome is Outcome.NOT_RETRIED:
+            fixed[key] += last_outcome is RetryEnding.SUCCEEDED
+            if outcome is RetryEnding.NOT_RETRIED:
                 bodies[key] += is_failed_body(run.sent_ms, run.error)
 
     def with_outcomes(cause: FailureCause) -> CauseOutcome:
         key = cause.task, cause.cause
         if cause.folded:
             return CauseOutcome(**asdict(cause))
-        unchecked = Counter({Outcome.UNCHECKED: max(0, cause.count - counts[key].total())})
+        unchecked = Counter({RetryEnding.UNCHECKED: max(0, cause.count - counts[key].total())})
         return CauseOutcome(
             **asdict(cause),
             retries=_retry_counts(counts[key] + unchecked),
@@ -121,7 +121,7 @@ def add_retry_outcomes(
     return [with_outcomes(each) for each in causes]
 
 
-def _retry_counts(counts: Mapping[Outcome, int]) -> RetryCounts:
+def _retry_counts(counts: Mapping[RetryEnding, int]) -> RetryCounts:
     return RetryCounts(**{outcome.value: count for outcome, count in counts.items()})
 
 
@@ -134,7 +134,7 @@ class _OutcomeFinder:
             since_ms=wanted.since_ms, states=FINAL_STATES, task=wanted.task, reruns=True
         )
         self._ends: dict[str, TaskRun] = {}  #: the last run of each retry, by `retry_id`
-        self._known: dict[str, Outcome] = {}  #: outcomes of retries that are not in the history
+        self._known: dict[str, RetryEnding] = {}  #: outcomes of retries that are not in the history
         self._lookups = 0
         self._read_reruns()
 
@@ -150,7 +150,7 @@ class _OutcomeFinder:
         new_ids = [retry_id(run) for run in runs]
         others = {id: run for id, run in zip(new_ids, runs, strict=True) if id not in self._ends}
         self._known |= self._unfinished(others) if others else {}
-        return [run for id, run in others.items() if self.outcome(id) is Outcome.NOT_RETRIED]
+        return [run for id, run in others.items() if self.outcome(id) is RetryEnding.NOT_RETRIED]
 
     def find_later_runs(self, runs: Sequence[TaskRun], budget_us: float) -> None:
         """Count a later run with the same task ID as a retry, as `assign_verdicts` does."""
@@ -158,37 +158,37 @@ class _OutcomeFinder:
         try:
             last, succeeded = latest_final_runs(self._client, failed, budget_us=budget_us)
         except OverBudget:
-            self._known |= {run.new_id: Outcome.UNCHECKED for run in failed}
+            self._known |= {run.new_id: RetryEnding.UNCHECKED for run in failed}
             return
         for run in failed:
             if succeeded.get(run.task_id, -1) >= run.ended_ms:
-                self._known[run.new_id] = Outcome.SUCCEEDED
+                self._known[run.new_id] = RetryEnding.SUCCEEDED
             elif (later := later_run(run, last)) is not None:
                 self._ends[run.new_id] = later
 
-    def outcome(self, id: str) -> Outcome:
+    def outcome(self, id: str) -> RetryEnding:
         """Return the outcome of the run with this `retry_id`."""
         return (
             _outcome_of(self._ends[id])
             if id in self._ends
-            else self._known.get(id, Outcome.UNCHECKED)
+            else self._known.get(id, RetryEnding.UNCHECKED)
         )
 
-    def latest_outcome(self, id: str) -> tuple[str, Outcome]:
+    def latest_outcome(self, id: str) -> tuple[str, RetryEnding]:
         """Follow a run's retry, the retry of that retry, and so on, to the last failed run.
 
         Return that run's `retry_id`, which identifies the whole series, and the series' outcome.
         Call `find_retries` for this run and all newer ones first.
         """
         seen: set[str] = set()  # any client can write a retry's record, so they may form a cycle
-        while (outcome := self.outcome(id)) is Outcome.FAILED_AGAIN and id not in seen:
+        while (outcome := self.outcome(id)) is RetryEnding.FAILED_AGAIN and id not in seen:
             seen.add(id)
             id = retry_id(self._ends[id])
-        if seen and outcome in (Outcome.NOT_RETRIED, Outcome.UNCHECKED):
-            outcome = Outcome.FAILED_AGAIN
+        if seen and outcome in (RetryEnding.NOT_RETRIED, RetryEnding.UNCHECKED):
+            outcome = RetryEnding.FAILED_AGAIN
         return id, outcome
 
-    def _unfinished(self, runs: dict[str, TaskRun]) -> dict[str, Outcome]:
+    def _unfinished(self, runs: dict[str, TaskRun]) -> dict[str, RetryEnding]:
         """Return the outcomes, by `retry_id`, of runs whose retries were not in the history.
 
         A retry that is found in the history after all is added to `_ends` instead.
@@ -202,11 +202,11 @@ class _OutcomeFinder:
         for id, run in runs.items():
             queue = note.queue if (note := notes[id]) else run.queue
             if ids[id] in successful:
-                known[id] = Outcome.SUCCEEDED
+                known[id] = RetryEnding.SUCCEEDED
             elif any(e.queue == queue and e.state != "parked" for e in places.get(ids[id], ())):
-                known[id] = Outcome.PENDING
+                known[id] = RetryEnding.PENDING
             elif note is None:
-                known[id] = Outcome.NOT_RETRIED
+                known[id] = RetryEnding.NOT_RETRIED
             else:
                 missing[id] = note.task_id
         if missing:
@@ -220,9 +220,11 @@ class _OutcomeFinder:
         return known
 
 
-def _outcome_of(retry: TaskRun) -> Outcome:
+def _outcome_of(retry: TaskRun) -> RetryEnding:
     if retry.state == "success":
-        return Outcome.SUCCEEDED
+        return RetryEnding.SUCCEEDED
     return (
-        Outcome.FAILED_AGAIN if has_failed(retry) and retry.state != EXPECTED else Outcome.DROPPED
+        RetryEnding.FAILED_AGAIN
+        if has_failed(retry) and retry.state != EXPECTED
+        else RetryEnding.DROPPED
     )

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker.client.queues.messages import Found
 from broker.client.queues.selection import messages_by_id
-from broker.client.tasks.status_context import Surroundings
+from broker.client.tasks.status_context import StatusContext
 from broker.errors import Refused
 from broker.task_model import status
 from broker.task_model.status import Source, Status
@@ -32,7 +32,7 @@ def preview_revocation(client: Client, task_ids: Iterable[str]) -> RevocationPre
     """Return what revoking these tasks would do now, ignoring messages that are being moved."""
     found = client.find_tasks(task_ids)
     messages = dict(read_messages(client, (each for places in found.values() for each in places)))
-    use_of = Surroundings(client).use_of
+    use_of = StatusContext(client).use_of
     removed = marked = 0
     unfinished: dict[str, None] = {}
     for task_id, places in found.items():

@@ -42,7 +42,7 @@ def scan_in_flight(client: Client, wanted: LiveFilter) -> ScannedTasks:
     return found
 
 
-class Surroundings:
+class StatusContext:
     """The queues and workers of a virtual host, read on demand and cached for one request."""
 
     def __init__(self, client: Client, report_of: Callable[[int], Report] | None = None) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import NamedTuple, TypeAlias
 
-from raftlog.membership import Change, Step, StepKind, is_joint, members
+from raftlog.membership import Change, MembershipStep, StepKind, is_joint, members
 from raftlog.messages import Membership
 
 
@@ -57,9 +57,9 @@ def next_move(
     there = members(membership)
     for node in membership.learners:
         if node not in wanted:
-            return Change((Step(StepKind.REMOVE, node),))
+            return Change((MembershipStep(StepKind.REMOVE, node),))
     for node in sorted(wanted - set(there)):
-        return Change((Step(StepKind.ADD_LEARNER, node),))
+        return Change((MembershipStep(StepKind.ADD_LEARNER, node),))
     voters = set(membership.voters)
     coming = sorted(set(target.voters) - voters)
     going = sorted(voters - set(target.voters))
@@ -83,8 +83,8 @@ def next_move(
     if len(after.intersection(live)) < majority(len(after)):
         silent = tuple(sorted(after.difference(live)))
         return NothingToDo("too few of the future voters are running", silent)
-    steps = [Step(StepKind.ADD_VOTER, node) for node in coming]
-    steps += [Step(StepKind.REMOVE, node) for node in going]
+    steps = [MembershipStep(StepKind.ADD_VOTER, node) for node in coming]
+    steps += [MembershipStep(StepKind.REMOVE, node) for node in going]
     return Change(tuple(steps))
 
 

@@ -23,7 +23,7 @@ class Survey(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Return a `NodeReport`."""
 
 
-class Hold(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class HoldNode(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """Leave the cluster, obey only this attempt from now on, and return a `NodeReport`."""
 
     cluster: bytes  #: as surveyed
@@ -58,7 +58,7 @@ class Release(msgspec.Struct, frozen=True, array_like=True, tag=7):
     """Discard this attempt's files, and continue with the current data."""
 
 
-Step: TypeAlias = Survey | Hold | Read | Write | Prepare | Commit | Release
+Step: TypeAlias = Survey | HoldNode | Read | Write | Prepare | Commit | Release
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True):

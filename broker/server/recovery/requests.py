@@ -15,7 +15,7 @@ from broker.server.markers import Marker
 from broker.server.recovery.files import probe_file
 from broker.server.recovery.messages import (
     Commit,
-    Hold,
+    HoldNode,
     NodeReport,
     Release,
     Request,
@@ -35,7 +35,7 @@ def check_recipient(request: Request, config: Config) -> None:
         raise ConfigError(f"its address belongs to {config.node_id}: correct --cluster-nodes")
 
 
-def check_cluster(step: Hold, report: NodeReport) -> None:
+def check_cluster(step: HoldNode, report: NodeReport) -> None:
     """Raise `ConfigError` unless the node still has the data that the operator has seen."""
     if step.cluster != report.cluster:
         raise ConfigError("its data directory has changed since the command started")
@@ -51,18 +51,18 @@ def survey_response(request: Request, config: Config, report: NodeReport) -> Res
 def respond(
     request: Request, config: Config, report: Callable[[], NodeReport], *, is_ready: bool = False
 ) -> Response:
-    """Respond to a request. A `Hold` writes `Marker.RECOVERY`, which makes the node stop."""
+    """Respond to a request. A `HoldNode` writes `Marker.RECOVERY`, which makes the node stop."""
     number, path = request.number, Path(config.data_dir)
     try:
         check_recipient(request, config)
         match request.step:
             case Survey():
                 return survey_response(request, config, report())
-            case Hold() if is_ready:
+            case HoldNode() if is_ready:
                 return Response(number, error="its cluster has a working majority")
-            case Hold() | Release() if Marker.RECOVERY.is_in(path):
+            case HoldNode() | Release() if Marker.RECOVERY.is_in(path):
                 return Response(number, is_pending=True)
-            case Hold() as step:
+            case HoldNode() as step:
                 check_cluster(step, report())
                 path.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
                 Marker.RECOVERY.write(path, "This node waits for `raftmq node recover --in-place`.")

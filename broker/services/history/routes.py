@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from broker.core.cluster.cluster import Cluster
 from broker.core.cluster.run_records import logged_run_record
 from broker.errors import Code
-from broker.services.history.search import NEWEST, HistoryQuestion, Step
+from broker.services.history.search import NEWEST, HistoryQuestion, SearchStep
 from broker.services.history.slice_reader import NumbersQuestion
 from broker.services.history.views import VhostQuestion
 from broker.wire import erasure, plans
@@ -187,7 +187,7 @@ class TaskRoutes:
         return tuple(cursors.get(shard, 0) for shard in self._shards)
 
     def _search(self, caller: plans.Caller, operation: wire.SearchHistory) -> plans.Gather:
-        def join(steps: dict[int, Step]) -> wire.FoundTasks:
+        def join(steps: dict[int, SearchStep]) -> wire.FoundTasks:
             # A shard that has not finished its search may still have rows that are newer than those
             # returned by other shards.
             unfinished = [(step.reached_ms, shard) for shard, step in steps.items() if step.before]
@@ -219,10 +219,10 @@ class TaskRoutes:
             shard: convert_struct(HistoryQuestion, operation, caller, before=before, filter=wanted)
             for shard, before in self._cursors(operation.after).items()
         }
-        return _gather(operation.seq, ROWS, asked, Step, join)
+        return _gather(operation.seq, ROWS, asked, SearchStep, join)
 
     def _failures(self, caller: plans.Caller, operation: wire.ListFailures) -> plans.Gather:
-        def join(steps: dict[int, Step]) -> wire.FoundCauses:
+        def join(steps: dict[int, SearchStep]) -> wire.FoundCauses:
             return wire.FoundCauses(
                 [cause for step in steps.values() for cause in step.causes],
                 self._next({shard: step.before for shard, step in steps.items()}),
@@ -234,12 +234,12 @@ class TaskRoutes:
             shard: HistoryQuestion(caller.vhost, wanted, before, fold=operation.fold)
             for shard, before in self._cursors(operation.after).items()
         }
-        return _gather(operation.seq, CAUSES, asked, Step, join)
+        return _gather(operation.seq, CAUSES, asked, SearchStep, join)
 
     def plan_key_runs(self, caller: plans.Caller, operation: CountKeyRuns) -> plans.Gather:
         """Validate a `CountKeyRuns`, and return its shard queries."""
 
-        def join(answers: dict[int, tuple[list[KeyRuns], Step]]) -> FoundKeyRuns:
+        def join(answers: dict[int, tuple[list[KeyRuns], SearchStep]]) -> FoundKeyRuns:
             return FoundKeyRuns(
                 [total for totals, _ in answers.values() for total in totals],
                 self._next({shard: step.before for shard, (_, step) in answers.items()}),
@@ -257,7 +257,7 @@ class TaskRoutes:
             shard: HistoryQuestion(caller.vhost, wanted, before)
             for shard, before in self._cursors(operation.after).items()
         }
-        return _gather(operation.seq, KEY_RUNS, asked, tuple[list[KeyRuns], Step], join)
+        return _gather(operation.seq, KEY_RUNS, asked, tuple[list[KeyRuns], SearchStep], join)
 
     def _numbers(self, caller: plans.Caller, operation: wire.CountTasks) -> plans.Gather:
         def join(answers: dict[int, tuple[list[bytes], int]]) -> wire.FoundSlices:

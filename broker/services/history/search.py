@@ -47,7 +47,7 @@ class HistoryQuestion(msgspec.Struct, frozen=True, array_like=True):
     fold: bool = False  #: see `ListFailures.fold`
 
 
-class Step(msgspec.Struct, array_like=True):
+class SearchStep(msgspec.Struct, array_like=True):
     """The result of one search step in one shard, with the position at which to resume."""
 
     rows: list[tuple[int, EndedTask]] = []  #: (row number, row), newest first
@@ -74,7 +74,7 @@ class Search:
         end = history.firsts[newer] if newer < len(history.firsts) else history.next
         self._before = min(question.before, end)
 
-    def rows(self) -> Step:
+    def rows(self) -> SearchStep:
         """Return the next batch of matching rows."""
         found: list[tuple[int, EndedTask]] = []
         size = 0
@@ -87,17 +87,17 @@ class Search:
                 self._units += 3
                 if len(found) >= self._question.limit or size >= ANSWER_BYTES:
                     self._before = number
-                    return self._step(Step(rows=found), row.ended_ms)
-        return self._step(Step(rows=found))
+                    return self._step(SearchStep(rows=found), row.ended_ms)
+        return self._step(SearchStep(rows=found))
 
-    def causes(self) -> Step:
+    def causes(self) -> SearchStep:
         """Return the failure causes of the next batch of matching rows."""
         causes: dict[tuple[str, str], FailureCause] = {}
         for first, at in self._segments():
             add_causes(causes, self._failures(first, at))
-        return self._step(Step(causes=list(causes.values())))
+        return self._step(SearchStep(causes=list(causes.values())))
 
-    def key_runs(self) -> tuple[list[KeyRuns], Step]:
+    def key_runs(self) -> tuple[list[KeyRuns], SearchStep]:
         """Return the totals of the next batch of matching rows, by queue and fairness key."""
         totals: dict[tuple[str, str], KeyRuns] = {}
         for first, at in self._segments():
@@ -112,7 +112,7 @@ class Search:
                 total.revoked += end.state is EndState.REVOKED
                 total.ran_us += max(0, end.ran_us)
                 self._units += 1
-        return list(totals.values()), self._step(Step())
+        return list(totals.values()), self._step(SearchStep())
 
     def _segments(self) -> Iterator[tuple[int, int | None]]:
         """Yield the segments that may contain matching rows, until the step's budget is spent.
@@ -201,7 +201,7 @@ class Search:
             end.kept = replace(end.kept, payload=b"")
         return row
 
-    def _step(self, step: Step, reached_ms: int | None = None) -> Step:
+    def _step(self, step: SearchStep, reached_ms: int | None = None) -> SearchStep:
         history, before = self._history, self._before
         if before > self._lowest:
             if reached_ms is None and before > history.first:

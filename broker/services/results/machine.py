@@ -1,6 +1,6 @@
 """The state machine for one shard's results: values, counters and chords.
 
-    records   key digest -> a 15-byte `Record`
+    records   key digest -> a 15-byte `ResultRecord`
     blocks    older records and their values, on disk (see `archive`)
     chords    group digest -> `Chord`
     buckets   expires_ms -> digests of the records and chords that expire then
@@ -49,7 +49,7 @@ from broker.services.results.records import (
     LARGE,
     PROTECTED,
     RECORD_BYTES,
-    Record,
+    ResultRecord,
     expiry_of,
     pack,
     split,
@@ -498,7 +498,7 @@ class ResultMachine(Machine):
 
     # --- records --------------------------------------------------------------------------
 
-    def _get(self, key: bytes) -> Record | None:
+    def _get(self, key: bytes) -> ResultRecord | None:
         packed = self._records.get(key) or self._protected.get(key) or self._large.get(key)
         if packed is None:
             return None

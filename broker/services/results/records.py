@@ -36,7 +36,7 @@ is final.
 """
 
 
-class Record(NamedTuple):
+class ResultRecord(NamedTuple):
     place: int  #: a command id, or the number itself if `IS_NUMBER`
     flags: int
     expires_ms: int
@@ -50,10 +50,10 @@ def pack(place: int, flags: int, expires_ms: int) -> bytes:
     return number.to_bytes(RECORD_BYTES, "little")
 
 
-def unpack(packed: bytes) -> Record:
+def unpack(packed: bytes) -> ResultRecord:
     flags = packed[FLAGS_AT]
     place = int.from_bytes(packed[:8], "little", signed=bool(flags & COUNTER))
-    return Record(place, flags, expiry_of(packed))
+    return ResultRecord(place, flags, expiry_of(packed))
 
 
 def expiry_of(packed: bytes) -> int:

@@ -40,7 +40,7 @@ _DELIVERY: Final = "raftmq_delivery"
 _POOL_LIMITS: Final = "raftmq_pool_limits"
 
 
-class Cause(Enum):
+class StopCause(Enum):
     """Why a run stops before it has finished."""
 
     SHUTDOWN = "The worker is shutting down."
@@ -52,7 +52,7 @@ class Cause(Enum):
 
 
 class Interrupted(Ignore):
-    """Reports to the worker's main process that a run has stopped. The argument is a `Cause`."""
+    """Reports to the worker's main process that a run has stopped, with a `StopCause`."""
 
 
 def is_resumable(task: Any) -> bool:
@@ -108,19 +108,19 @@ class CheckpointStore:
             stored = with_broker(self._task.app, self._load)
         except (NotQueued, ResourceExhausted):
             time.sleep(REQUEUE_DELAY_S)
-            raise Interrupted(Cause.UNAVAILABLE) from None
+            raise Interrupted(StopCause.UNAVAILABLE) from None
         self._first, self._saved_at = stored or self._first, time.monotonic()
         return self._first
 
-    def save(self, checkpoint: Checkpoint) -> Cause | None:
+    def save(self, checkpoint: Checkpoint) -> StopCause | None:
         """Store a checkpoint, waiting through an outage, and return why the run must stop."""
         self._longest_s = max(self._longest_s, time.monotonic() - self._saved_at)
         try:
             return with_broker(self._task.app, partial(self._save, checkpoint))
         except Interrupted:
-            return Cause.SUPERSEDED
+            return StopCause.SUPERSEDED
         except NotQueued:  # only a worker that is shutting down stops waiting
-            return Cause.SHUTDOWN
+            return StopCause.SHUTDOWN
         except ResourceExhausted as error:
             self._warn(error)
             return None
@@ -168,7 +168,7 @@ class CheckpointStore:
             client.results.delete(key)
         return stored
 
-    def _save(self, checkpoint: Checkpoint, client: Client) -> Cause | None:
+    def _save(self, checkpoint: Checkpoint, client: Client) -> StopCause | None:
         if (message := self._read_message(client)) is None:
             return None
         has_advanced = checkpoint.value != self._first.value
@@ -183,13 +183,13 @@ class CheckpointStore:
         )
         is_stored = self._put(client, checkpoint)
         if message.revoked_in_flight:
-            return Cause.REVOKED
+            return StopCause.REVOKED
         if message.paused_in_flight:
-            return Cause.PAUSED
+            return StopCause.PAUSED
         if is_stored and is_draining():
-            return Cause.SHUTDOWN
+            return StopCause.SHUTDOWN
         may_yield = is_stored and has_advanced and not self._has_restarted
-        return Cause.TIME_LIMIT if may_yield and self._budget.is_spent else None
+        return StopCause.TIME_LIMIT if may_yield and self._budget.is_spent else None
 
     def _read_message(self, client: Client) -> MessageView | None:
         """Return the run's message, or None if its queue was deleted, so that it must run through.
@@ -209,7 +209,7 @@ class CheckpointStore:
         elif message.holder is not None and message.token == self._context.get(FENCING_TOKEN):
             return message
         if self._has_queue:
-            raise Interrupted(Cause.SUPERSEDED)
+            raise Interrupted(StopCause.SUPERSEDED)
         return None
 
     def _put(self, client: Client, checkpoint: Checkpoint) -> bool:

@@ -37,7 +37,7 @@ from kombu_transport.worker.execution.request_hooks import (
 )
 from kombu_transport.worker.execution.subscription import subscribe_when_ready
 from kombu_transport.worker.failures.crash_limit import Admission, return_suspect
-from kombu_transport.worker.finalizing.reasons import Reason, reason_for
+from kombu_transport.worker.finalizing.reasons import FinalizeReason, reason_for
 from kombu_transport.worker.monitoring.report import report_running
 from kombu_transport.worker.outcome.late_runs import guard_tracers
 from kombu_transport.worker.scoped_runs import scope_tracers
@@ -143,7 +143,7 @@ class TaskConsumer(Consumer):
         elif admission is Admission.WAIT:
             return return_suspect(message)
         else:
-            reason = Reason.CRASH_LIMIT
+            reason = FinalizeReason.CRASH_LIMIT
         if self.accept is not None:
             message.accept = self.accept
         try:
@@ -182,12 +182,12 @@ def finalizing_first(discard: Callable[..., Any], consumer: Any) -> Callable[...
             return settle()
         finalize = consumer.raftmq.finalizer.finalize
         if has_expired:
-            return finalize(request, Reason.EXPIRED)
+            return finalize(request, FinalizeReason.EXPIRED)
         if is_unreadable:
             error = InvalidTaskError(f"cannot read it: {cause}")
-            return finalize(request, Reason.UNREADABLE, error, settle)
+            return finalize(request, FinalizeReason.UNREADABLE, error, settle)
         explanation = explain_unregistered(name, consumer.raftmq.unknown_task_wait)
-        return finalize(request, Reason.UNKNOWN, NotRegistered(name), settle, explanation)
+        return finalize(request, FinalizeReason.UNKNOWN, NotRegistered(name), settle, explanation)
 
     vars(finalize_and_discard)["lifecycle"] = consumer.raftmq
     return finalize_and_discard

@@ -45,7 +45,7 @@ from kombu_transport.worker.failures.dead_letters import (
 )
 from kombu_transport.worker.finalizing.callback_context import exception_info
 from kombu_transport.worker.finalizing.evidence import origin_of
-from kombu_transport.worker.finalizing.reasons import Reason
+from kombu_transport.worker.finalizing.reasons import FinalizeReason
 from kombu_transport.worker.monitoring.coroutines import has_coroutine
 from kombu_transport.worker.outcome.claims import is_guarded
 from kombu_transport.worker.outcome.facts import Origin
@@ -59,7 +59,7 @@ from kombu_transport.worker.step_keys import retrying_once
 
 logger = logging.getLogger("kombu_transport.worker.request")  # its released name
 
-_REVOCATIONS: Final = {"expired": Reason.EXPIRED, "terminated": Reason.TERMINATED}
+_REVOCATIONS: Final = {"expired": FinalizeReason.EXPIRED, "terminated": FinalizeReason.TERMINATED}
 """Finalization reasons, keyed by the string that Celery passes to `_announce_revoked`."""
 _returned: Final[deque[tuple[str, object]]] = deque(maxlen=10_000)
 """Task ID and run ID of the overdue unique tasks that were last returned to their queues."""
@@ -247,7 +247,7 @@ class TrackedRequest(Request):
         elif not self.message.run_state.is_taken_over:
             worker_state.task_ready(self)
             self._already_revoked, self.raftmq.signum = True, signum
-            runs.finalize(self, _REVOCATIONS.get(reason, Reason.REVOKED))
+            runs.finalize(self, _REVOCATIONS.get(reason, FinalizeReason.REVOKED))
 
     # --- recovery from a pool process crash (Celery 5.7 and later) ------------------------
 

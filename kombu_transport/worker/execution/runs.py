@@ -32,8 +32,8 @@ from kombu_transport.runtime.run_states import Event, Phase, Settlement
 from kombu_transport.runtime.shutdown import is_shutting_down
 from kombu_transport.runtime.thread_state import renewed_connections
 from kombu_transport.worker.deploys.checkpoints import (
-    Cause,
     Interrupted,
+    StopCause,
     discard_checkpoint,
 )
 from kombu_transport.worker.deploys.trial_runs import FailedTrial, record_failed_trial
@@ -47,12 +47,11 @@ from kombu_transport.worker.failures.dead_letters import (
 )
 from kombu_transport.worker.finalizing.callback_context import exception_info, task_context
 from kombu_transport.worker.finalizing.evidence import Evidence, facts_of
-from kombu_transport.worker.finalizing.reasons import Reason
+from kombu_transport.worker.finalizing.reasons import FinalizeReason
 from kombu_transport.worker.hold import Hold
 from kombu_transport.worker.outcome import claims, decision
 from kombu_transport.worker.outcome.claims import AlreadyDecided
-from kombu_transport.worker.outcome.facts import Cause as FinalCause
-from kombu_transport.worker.outcome.facts import Outcome
+from kombu_transport.worker.outcome.facts import DecisionCause, TaskOutcome
 from kombu_transport.worker.outcome.unsent_steps import (
     ChordBlocked,
     abilities_of,
@@ -170,10 +169,10 @@ def finalize_if_ended(request: Any) -> None:
     """Keep a redelivered task from running if an earlier run is known to have ended."""
     # If it cannot be known, the run's own claim still loses, and queues drop its successors.
     with suppress(Exception):
-        facts = facts_of(request, FinalCause.REDELIVERED, Outcome(states.PENDING))
+        facts = facts_of(request, DecisionCause.REDELIVERED, TaskOutcome(states.PENDING))
         if Evidence(request).answer(decision.has_ended(facts)):
             worker_state.task_ready(request)
-            finalize(request, Reason.REDELIVERED)
+            finalize(request, FinalizeReason.REDELIVERED)
 
 
 def _hand_over_if_ended(request: Any, error: BaseException) -> bool:
@@ -182,7 +181,7 @@ def _hand_over_if_ended(request: Any, error: BaseException) -> bool:
         return False
     is_final = has_failed_permanently(request.task, request.message, error)
     is_retried = isinstance(error, WorkerLostError) and not is_final
-    facts = facts_of(request, FinalCause.RUN_LOST, Outcome(states.PENDING))
+    facts = facts_of(request, DecisionCause.RUN_LOST, TaskOutcome(states.PENDING))
     question = decision.has_ended_before_kill(facts, is_final=is_final, is_retried=is_retried)
     try:
         with renewed_connections(reuse=True):
@@ -193,7 +192,7 @@ def _hand_over_if_ended(request: Any, error: BaseException) -> bool:
         if not facts.is_guarded:
             return False
     worker_state.task_ready(request)
-    finalize(request, Reason.RESULT_LOST, error)
+    finalize(request, FinalizeReason.RESULT_LOST, error)
     return True
 
 
@@ -230,7 +229,7 @@ def report_end(request: Any, error: BaseException, *, has_returned: bool) -> boo
     if is_stopped or isinstance(error, Terminated):
         request._announce_revoked("terminated", True, request.raftmq.signum or str(error), False)
         return False
-    if isinstance(error, Interrupted) and error.args[0] is Cause.REVOKED:
+    if isinstance(error, Interrupted) and error.args[0] is StopCause.REVOKED:
         request._announce_revoked("revoked", False, None, False)
         return False
     if has_returned:
@@ -263,14 +262,14 @@ def fail(
         return _hold(request, error.seconds)
     if isinstance(error, AlreadyDecided):
         worker_state.task_ready(request)
-        return finalize(request, Reason.REDELIVERED)
+        return finalize(request, FinalizeReason.REDELIVERED)
     if return_ok or has_failed_permanently(request.task, request.message, error):
         claims.release(
             request, has_outcome=not isinstance(error, Retry | Ignore) or _has_claimed(request)
         )
     if isinstance(error, Reject) and not (error.requeue and request.task.acks_late):
         worker_state.task_ready(request)
-        return finalize(request, Reason.REJECTED, error)
+        return finalize(request, FinalizeReason.REJECTED, error)
     request.raftmq.error, has_stored = error, record_stored_failure(request, exc_info)
     state = EndState.FAILURE if has_stored else record_failure(request, exc_info)
     if isinstance(error, MemoryError) and request.raftmq.lifecycle.runs_in_process and return_ok:
@@ -281,7 +280,7 @@ def fail(
         handle()
         is_tracer_error = exc_info.internal and state is EndState.FAILURE and not has_stored
         if is_tracer_error and _can_read_result(request):
-            finalize(request, Reason.TRACER_ERROR, error)
+            finalize(request, FinalizeReason.TRACER_ERROR, error)
         return None
     finally:
         if isinstance(error, TimeLimitExceeded) and not return_ok:
@@ -306,10 +305,10 @@ def fail_in_main_process(request: Any, error: BaseException, handle: Callable[[]
     except Exception as problem:
         if not isinstance(problem, ChordBlocked):
             logger.exception("Cannot handle the failure of task %s[%s]", request.name, request.id)
-        finalize(request, Reason.UNSTORED, error)
+        finalize(request, FinalizeReason.UNSTORED, error)
 
 
-def _interrupt(request: Any, cause: Cause) -> None:
+def _interrupt(request: Any, cause: StopCause) -> None:
     logger.info("Task %s[%s] was interrupted: %s", request.name, request.id, cause.value)
     record_run(request, EndState.RETRY, error=cause.value, error_name=INTERRUPTION_ERROR)
     give_back(request, Event.INTERRUPT)
@@ -359,7 +358,7 @@ def record_from_result(request: Any) -> None:
         )
 
 
-def _read_final_result(request: Any) -> Outcome | None:
+def _read_final_result(request: Any) -> TaskOutcome | None:
     try:
         with renewed_connections(reuse=True):
             stored = Evidence(request).result()
@@ -396,12 +395,14 @@ def _on_write(request: Any, outcome: WriteOutcome) -> None:
         report(message, Event.WRITE_STORED)
     elif not request.task.acks_late:
         if not is_shutting_down():  # otherwise, the next worker finalizes it
-            finalize(request, Reason.RESULT_LOST)
+            finalize(request, FinalizeReason.RESULT_LOST)
     elif outcome is WriteOutcome.REJECTED:
-        finalize(request, Reason.RESULT_REJECTED)
+        finalize(request, FinalizeReason.RESULT_REJECTED)
     elif _read_final_result(request) is not None:
         if request.chord:
-            finalize(request, Reason.RESULT_LOST)  # counts it, and sends the body if that is due
+            finalize(
+                request, FinalizeReason.RESULT_LOST
+            )  # counts it, and sends the body if that is due
         else:
             report(message, Event.WRITE_STORED)
     # A release is not counted, because another task may have crashed the process.
@@ -409,7 +410,7 @@ def _on_write(request: Any, outcome: WriteOutcome) -> None:
         logger.warning("Task %s[%s] will run again: its result was lost", request.name, request.id)
 
 
-def finalize(request: Any, reason: Reason, *args: Any) -> None:
+def finalize(request: Any, reason: FinalizeReason, *args: Any) -> None:
     assert request.raftmq.lifecycle is not None
     request.raftmq.lifecycle.finalizer.finalize(request, reason, *args)
 

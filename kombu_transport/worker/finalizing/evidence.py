@@ -29,14 +29,14 @@ from kombu_transport.worker.monitoring.report import active_requests, reports_ru
 from kombu_transport.worker.outcome import claims
 from kombu_transport.worker.outcome.decision import Decision, T
 from kombu_transport.worker.outcome.facts import (
-    Cause,
     Claim,
     DeadLetter,
+    DecisionCause,
     Facts,
     Origin,
-    Outcome,
     Signal,
     Stored,
+    TaskOutcome,
 )
 from kombu_transport.worker.outcome.unsent_steps import abilities_of, needs_value
 from kombu_transport.worker.recording.records import outcome_of_result
@@ -49,7 +49,9 @@ MERGES_MAX: Final = 100
 """Maximum number of successive merges that are followed. Beyond it, the call is revoked."""
 
 
-def facts_of(request: Any, cause: Cause, outcome: Outcome, calls_errbacks: bool = True) -> Facts:
+def facts_of(
+    request: Any, cause: DecisionCause, outcome: TaskOutcome, calls_errbacks: bool = True
+) -> Facts:
     task, context, message = request.task, request._context, request.message
     return Facts(
         cause,
@@ -67,7 +69,7 @@ def facts_of(request: Any, cause: Cause, outcome: Outcome, calls_errbacks: bool 
         is_dead_letter=message.delivery.message.detail == DEAD_LETTER,
         is_revoked=request.id in worker_state.revoked,
         stores_result=not request.ignore_result,
-        passes_value=cause is Cause.MERGED and needs_value(context),
+        passes_value=cause is DecisionCause.MERGED and needs_value(context),
     )
 
 
@@ -116,7 +118,7 @@ class Evidence:
             claims.release(request)
         return None if winner is None or winner == own or winner.is_lost else winner
 
-    def claimed_outcome(self) -> Outcome | None:
+    def claimed_outcome(self) -> TaskOutcome | None:
         """Decode the claim. Return None for a success whose value is missing or not accepted."""
         claim, task = self.winner, self._request.task
         assert claim is not None
@@ -134,7 +136,7 @@ class Evidence:
                 )
         end = outcome_of_result(task, {"status": states.FAILURE, "result": error})
         is_expected = end is EndState.EXPECTED
-        return Outcome(
+        return TaskOutcome(
             states.FAILURE,
             error,
             end if is_expected else EndState.FAILURE,
@@ -167,10 +169,10 @@ class Evidence:
                 return dict(reading_primary(backend).get_task_meta(task_id, cache=False))
         return {"status": states.PENDING}
 
-    def _outcome_of(self, meta: dict[str, Any]) -> Outcome:
+    def _outcome_of(self, meta: dict[str, Any]) -> TaskOutcome:
         is_final = meta["status"] in states.READY_STATES
         end = outcome_of_result(self._request.task, meta) if is_final else None
-        return Outcome(meta["status"], meta.get("result"), end, traceback=meta.get("traceback"))
+        return TaskOutcome(meta["status"], meta.get("result"), end, traceback=meta.get("traceback"))
 
     # --- the broker and its workers -------------------------------------------------------
 
@@ -245,11 +247,11 @@ class Evidence:
         return first, "merged"
 
 
-def _claimed_success(end: EndState, value: Any) -> Outcome:
+def _claimed_success(end: EndState, value: Any) -> TaskOutcome:
     if end is not EndState.SUCCESS:  # the value is a retry or a replacement
-        return Outcome(states.PENDING, value, end)
+        return TaskOutcome(states.PENDING, value, end)
     note = "its process was lost after the task had returned"
-    return Outcome(states.SUCCESS, value, end, note, Signal.SUCCESS)
+    return TaskOutcome(states.SUCCESS, value, end, note, Signal.SUCCESS)
 
 
 def origin_of(meta: dict[str, Any], message: Message) -> Origin:

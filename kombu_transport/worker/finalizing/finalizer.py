@@ -32,16 +32,16 @@ from kombu_transport.worker.finalizing.callback_context import task_context
 from kombu_transport.worker.finalizing.evidence import Evidence, facts_of
 from kombu_transport.worker.finalizing.offloading import Offloader
 from kombu_transport.worker.finalizing.plans import Execution, is_hopeless, logging_errors
-from kombu_transport.worker.finalizing.reasons import Reason
+from kombu_transport.worker.finalizing.reasons import FinalizeReason
 from kombu_transport.worker.outcome import decision
 from kombu_transport.worker.outcome.facts import (
     Abilities,
-    Cause,
+    DecisionCause,
     Facts,
-    Outcome,
     Plan,
+    PlanStep,
     Settle,
-    Step,
+    TaskOutcome,
 )
 from kombu_transport.worker.outcome.late_runs import is_interruption
 from kombu_transport.worker.outcome.unsent_steps import (
@@ -64,7 +64,7 @@ At most 100 removed tasks per queue are in flight, so tasks whose state can neve
 block the rest.
 """
 REMOVAL_THREADS: Final = 32
-_ONLY_STORES: Final = frozenset((Step.STORE, Step.CALL_ERRBACKS, Step.ANNOUNCE))
+_ONLY_STORES: Final = frozenset((PlanStep.STORE, PlanStep.CALL_ERRBACKS, PlanStep.ANNOUNCE))
 PASS_ON_S: Final = 5.0
 KILL_S: Final = 1.0
 """Time for the pool to kill a process. It reports a hard time limit first."""
@@ -73,8 +73,8 @@ KILL_S: Final = 1.0
 @dataclass(slots=True, eq=False)
 class _Job:
     request: Any
-    reason: Reason
-    outcome: Outcome  #: that of the reason
+    reason: FinalizeReason
+    outcome: TaskOutcome  #: that of the reason
     discard: Callable[[], object] | None
     deadline: float
     failures: int = 0
@@ -93,7 +93,7 @@ class Finalizer:
     def finalize(
         self,
         request: Any,
-        reason: Reason,
+        reason: FinalizeReason,
         error: BaseException | None = None,
         discard: Callable[[], object] | None = None,
         explanation: str = "",
@@ -116,17 +116,17 @@ class Finalizer:
     def _begin(
         self,
         request: Any,
-        reason: Reason,
+        reason: FinalizeReason,
         error: BaseException | None,
         discard: Callable[[], object] | None = None,
         explanation: str = "",
     ) -> None:
         message = request.message
-        if reason.value.end is EndState.LOST or reason is Reason.TERMINATED:
+        if reason.value.end is EndState.LOST or reason is FinalizeReason.TERMINATED:
             fence_run(request._context)
         outcome = _outcome_of(reason, message, error, explanation)
         job = _Job(request, reason, outcome, discard, time.monotonic() + GIVE_UP_S)
-        is_timed_out = reason is Reason.RESULT_LOST and isinstance(error, TimeLimitExceeded)
+        is_timed_out = reason is FinalizeReason.RESULT_LOST and isinstance(error, TimeLimitExceeded)
         if is_timed_out and message.is_connected:
             # Its process may hold locks, or still claim a chord.
             self._defer(KILL_S, job)
@@ -177,7 +177,7 @@ class Finalizer:
                 if self._try_again(job, error):
                     return
             execution.announce()
-        if job.reason is Reason.EXPIRED or execution.plan.outcome.state == states.SUCCESS:
+        if job.reason is FinalizeReason.EXPIRED or execution.plan.outcome.state == states.SUCCESS:
             discard_checkpoint(request)
         self._settle(job, execution.plan)
 
@@ -185,8 +185,12 @@ class Finalizer:
         """Handle an error, and return False if the task is finalized without the failed step."""
         request = job.request
         if job.execution is not None and _cannot_continue(job, error):
-            is_merged = job.reason is Reason.MERGED
-            self._begin(request, Reason.COPY_REJECTED if is_merged else Reason.INCOMPLETE, error)
+            is_merged = job.reason is FinalizeReason.MERGED
+            self._begin(
+                request,
+                FinalizeReason.COPY_REJECTED if is_merged else FinalizeReason.INCOMPLETE,
+                error,
+            )
             return True
         is_overdue = request.message.ending >= REMOVED and time.monotonic() >= job.deadline
         if is_overdue or is_hopeless(error):
@@ -226,7 +230,9 @@ def _decide(job: _Job) -> Execution:
 
 
 def _may_store_in_advance(job: _Job) -> bool:
-    is_removed = job.request.message.ending >= REMOVED and job.reason.value.cause is Cause.REMOVED
+    is_removed = (
+        job.request.message.ending >= REMOVED and job.reason.value.cause is DecisionCause.REMOVED
+    )
     return is_removed and getattr(job.request.task.backend, "_is_unmodified", False)
 
 
@@ -244,8 +250,8 @@ def _store_in_advance(job: _Job) -> None:
 
 
 def _outcome_of(
-    reason: Reason, message: Any, error: BaseException | None, explanation: str
-) -> Outcome:
+    reason: FinalizeReason, message: Any, error: BaseException | None, explanation: str
+) -> TaskOutcome:
     rule = reason.value
     if error is None:
         is_removed, detail = message.ending >= REMOVED, message.delivery.message.detail
@@ -253,19 +259,19 @@ def _outcome_of(
     elif not isinstance(error, Exception):  # Celery cannot store a BaseException before 5.7
         error = WorkerLostError(repr(error))
     note = rule.text if rule.end is EndState.REVOKED else explanation or error
-    is_dropped = reason is Reason.REJECTED
-    return Outcome(
+    is_dropped = reason is FinalizeReason.REJECTED
+    return TaskOutcome(
         rule.state, error, rule.end, note, rule.signal, None, rule.dead_letter, is_dropped
     )
 
 
 def _continues_workflow(plan: Plan) -> bool:
-    return Step.SEND_SUCCESSORS in plan.steps or Step.SEND_CLAIMED in plan.steps
+    return PlanStep.SEND_SUCCESSORS in plan.steps or PlanStep.SEND_CLAIMED in plan.steps
 
 
 def _cannot_continue(job: _Job, error: Exception) -> bool:
     """Return whether a success can never be stored, or passed on to the task's successors."""
-    if job.reason is not Reason.MERGED:
+    if job.reason is not FinalizeReason.MERGED:
         return not is_interruption(job.request.task.backend, error)
     # Celery raises these for a signature with invalid arguments or an unknown queue.
     return isinstance(error, TypeError | ValueError | LookupError) or is_hopeless(error)

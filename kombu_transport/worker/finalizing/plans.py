@@ -11,8 +11,7 @@ from typing import Any, Final
 from celery import signals, signature, states
 from celery.utils.saferepr import saferepr
 
-from broker.wire.queues import REMOVED
-from broker.wire.queues import Reason as DeathReason
+from broker.wire.queues import REMOVED, Reason
 from broker.wire.task_ends import EndState
 from kombu_transport.errors import is_access_refused, is_permanent
 from kombu_transport.message import HAS_RETURNED
@@ -20,23 +19,23 @@ from kombu_transport.publishing.steps import Steps
 from kombu_transport.worker.canvas.follow_ups import send_follow_up, send_successors
 from kombu_transport.worker.failures.dead_letters import keep, keeps_failed, publish_dead_letter
 from kombu_transport.worker.finalizing.callback_context import exception_info
-from kombu_transport.worker.finalizing.reasons import Reason
+from kombu_transport.worker.finalizing.reasons import FinalizeReason
 from kombu_transport.worker.outcome import claims
-from kombu_transport.worker.outcome.facts import Claim, DeadLetter, Plan, Signal, Step
+from kombu_transport.worker.outcome.facts import Claim, DeadLetter, Plan, PlanStep, Signal
 from kombu_transport.worker.outcome.unsent_steps import count_in_chord, finish_failing
 from kombu_transport.worker.recording.records import record_run
 from kombu_transport.worker.step_keys import message_key
 
 logger = logging.getLogger("kombu_transport.worker.finalizer")  # its released name
 
-_ANNOUNCEMENTS: Final = (Step.CALL_ERRBACKS, Step.ANNOUNCE)
+_ANNOUNCEMENTS: Final = (PlanStep.CALL_ERRBACKS, PlanStep.ANNOUNCE)
 
 
 class Execution:
-    """Has a method for each `Step`. `claim` is the one that the plan completes, if any."""
+    """Has a method for each `PlanStep`. `claim` is the one that the plan completes, if any."""
 
     def __init__(
-        self, request: Any, reason: Reason, plan: Plan, claim: Claim | None = None
+        self, request: Any, reason: FinalizeReason, plan: Plan, claim: Claim | None = None
     ) -> None:
         self.plan, self._outcome, self._reason, self._claim = plan, plan.outcome, reason, claim
         self._request, self._backend = request, request.task.backend
@@ -52,16 +51,16 @@ class Execution:
         """Record the run, call errbacks and send signals. Errors are only logged."""
         request, outcome = self._request, self._outcome
         if outcome.end is not None and request.message.ending < REMOVED:  # else the broker does
-            name = type(outcome.result).__name__ if self._reason is Reason.UNKNOWN else ""
+            name = type(outcome.result).__name__ if self._reason is FinalizeReason.UNKNOWN else ""
             record_run(request, outcome.end, error=outcome.note, error_name=name)
         if outcome.dead_letter is DeadLetter.WITH_KEEP_FAILED and keeps_failed(request.app):
             keep(request.app, request.message)
-        if Step.CALL_ERRBACKS in self.plan.steps and request._context.errbacks:
+        if PlanStep.CALL_ERRBACKS in self.plan.steps and request._context.errbacks:
             with logging_errors(request):
                 self._backend._call_task_errbacks(
                     request._context, outcome.result, outcome.traceback
                 )
-        if Step.ANNOUNCE not in self.plan.steps:
+        if PlanStep.ANNOUNCE not in self.plan.steps:
             return
         self._log()
         if outcome.end is EndState.LOST:
@@ -81,7 +80,7 @@ class Execution:
     def _dead_letter(self) -> None:
         request, rule = self._request, self._reason.value
         try:
-            publish_dead_letter(request.app, request.message, DeathReason.DELIVERY_LIMIT)
+            publish_dead_letter(request.app, request.message, Reason.DELIVERY_LIMIT)
         except Exception as error:
             if not is_hopeless(error):
                 raise
@@ -134,11 +133,11 @@ class Execution:
     def _log(self) -> None:
         request, outcome, level = self._request, self._outcome, logging.INFO
         if outcome.state == states.SUCCESS:
-            is_copy = self._reason is Reason.MERGED
+            is_copy = self._reason is FinalizeReason.MERGED
             text = "result copied from the original call" if is_copy else outcome.note
             level = logging.INFO if is_copy else logging.WARNING
         else:
-            is_unknown = self._reason is Reason.UNKNOWN
+            is_unknown = self._reason is FinalizeReason.UNKNOWN
             text = outcome.note if is_unknown else repr(outcome.result)
             level = logging.ERROR if is_unknown or outcome.end is EndState.LOST else logging.INFO
         text = text or "its result had already been stored"
@@ -163,9 +162,9 @@ class Execution:
             request.send_event("task-failed", exception=repr(result), traceback=str(info.traceback))
         elif self._outcome.signal is Signal.REVOKED:
             details = {
-                "terminated": self._reason is Reason.TERMINATED,
+                "terminated": self._reason is FinalizeReason.TERMINATED,
                 "signum": request.raftmq.signum,
-                "expired": self._reason is Reason.EXPIRED,
+                "expired": self._reason is FinalizeReason.EXPIRED,
             }
             signals.task_revoked.send(sender=request.task, request=request._context, **details)
             request.send_event("task-revoked", **details)

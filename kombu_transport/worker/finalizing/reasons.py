@@ -12,12 +12,12 @@ from celery.exceptions import BackendStoreError, TaskRevokedError
 
 from broker.wire.queues import Ending
 from broker.wire.task_ends import WORKER_LOST_TEXT, EndState
-from kombu_transport.worker.outcome.facts import Cause, DeadLetter, Signal
+from kombu_transport.worker.outcome.facts import DeadLetter, DecisionCause, Signal
 
 
 class Rule(NamedTuple):
     text: str  #: exception message; for a removed task, the broker's reason is used instead
-    cause: Cause = Cause.CERTAIN
+    cause: DecisionCause = DecisionCause.CERTAIN
     state: str = states.FAILURE  #: state to store for the task and the rest of its chain
     error: type[Exception] = RuntimeError  #: unless the caller of `finalize` passes an error
     end: EndState | None = EndState.REJECTED  #: None if the request has recorded the run
@@ -27,10 +27,10 @@ class Rule(NamedTuple):
     dead_letter: DeadLetter = DeadLetter.NEVER
 
 
-_lost = partial(Rule, cause=Cause.RUN_LOST, error=WorkerLostError, end=EndState.LOST)
+_lost = partial(Rule, cause=DecisionCause.RUN_LOST, error=WorkerLostError, end=EndState.LOST)
 _revoked = partial(
     Rule,
-    cause=Cause.REMOVED,
+    cause=DecisionCause.REMOVED,
     state=states.REVOKED,
     error=TaskRevokedError,
     end=EndState.REVOKED,
@@ -38,12 +38,12 @@ _revoked = partial(
 )
 
 
-class Reason(Enum):
+class FinalizeReason(Enum):
     value: Rule
 
     WORKER_LOST = _lost(
         WORKER_LOST_TEXT,
-        cause=Cause.WORKER_LOST,
+        cause=DecisionCause.WORKER_LOST,
         ending=Ending.LOST,
         dead_letter=DeadLetter.WITH_KEEP_FAILED,
     )
@@ -57,18 +57,22 @@ class Reason(Enum):
         dead_letter=DeadLetter.ALWAYS,
     )
     RESULT_LOST = _lost("The task has run, but its process died before the result was stored.")
-    REDELIVERED = _lost("an earlier run has ended", cause=Cause.REDELIVERED)
-    INCOMPLETE = _lost("its successors cannot be sent", cause=Cause.CERTAIN, calls_errbacks=False)
-    UNSTORED = Rule("not stored", Cause.UNSTORED, end=None)
-    TRACER_ERROR = Rule("not stored", Cause.TRACER_ERROR, end=None)
+    REDELIVERED = _lost("an earlier run has ended", cause=DecisionCause.REDELIVERED)
+    INCOMPLETE = _lost(
+        "its successors cannot be sent", cause=DecisionCause.CERTAIN, calls_errbacks=False
+    )
+    UNSTORED = Rule("not stored", DecisionCause.UNSTORED, end=None)
+    TRACER_ERROR = Rule("not stored", DecisionCause.TRACER_ERROR, end=None)
     RESULT_REJECTED = Rule(
         "The task has run, but the cluster rejected its result: see the worker's log.",
-        Cause.REJECTED_SUCCESS,
+        DecisionCause.REJECTED_SUCCESS,
         error=BackendStoreError,
         end=EndState.FAILURE,
         dead_letter=DeadLetter.WITH_KEEP_FAILED,
     )
-    COPY_REJECTED = Rule("the first call's result cannot be passed on", Cause.REJECTED_SUCCESS)
+    COPY_REJECTED = Rule(
+        "the first call's result cannot be passed on", DecisionCause.REJECTED_SUCCESS
+    )
     REJECTED = Rule("rejected")
     # Celery sends its own signals for these two when it discards the message.
     UNKNOWN = Rule("unknown", signal=Signal.NONE)
@@ -78,19 +82,19 @@ class Reason(Enum):
     PURGED = _revoked("purged", ending=Ending.PURGED)
     DELETED = _revoked("deleted", ending=Ending.DELETED)
     QUEUE_DELETED = _revoked("deleted with its queue", ending=Ending.QUEUE_DELETED)
-    MERGED = _revoked("merged", cause=Cause.MERGED, ending=Ending.MERGED)
+    MERGED = _revoked("merged", cause=DecisionCause.MERGED, ending=Ending.MERGED)
     # As in Celery, revoking a task does not call its errbacks.
     REVOKED = _revoked("revoked", ending=Ending.REVOKED, calls_errbacks=False)
     REVOKED_IN_QUEUE = _revoked("revoked", ending=Ending.WITHDRAWN, calls_errbacks=False)
-    TERMINATED = _revoked("terminated", cause=Cause.CERTAIN, calls_errbacks=False)
+    TERMINATED = _revoked("terminated", cause=DecisionCause.CERTAIN, calls_errbacks=False)
 
 
-_BY_ENDING: Final = {reason.value.ending: reason for reason in Reason}
+_BY_ENDING: Final = {reason.value.ending: reason for reason in FinalizeReason}
 
 
-def reason_for(ending: int) -> Reason:
+def reason_for(ending: int) -> FinalizeReason:
     """Return the reason that corresponds to the `Ending` with which the broker marked a task.
 
     Unknown values from newer nodes are treated as `DELETED`.
     """
-    return _BY_ENDING.get(ending, Reason.DELETED)  # type: ignore[call-overload,no-any-return]
+    return _BY_ENDING.get(ending, FinalizeReason.DELETED)  # type: ignore[call-overload,no-any-return]

@@ -19,18 +19,18 @@ from celery.exceptions import TaskRevokedError
 
 from broker.wire.task_ends import EndState
 from kombu_transport.worker.outcome.facts import (
-    Cause,
     Claim,
     DeadLetter,
+    DecisionCause,
     Facts,
     Origin,
-    Outcome,
     Plan,
+    PlanStep,
     Read,
     Settle,
     Signal,
-    Step,
     Stored,
+    TaskOutcome,
 )
 
 T = TypeVar("T")
@@ -47,15 +47,15 @@ _REQUEUE: Final = Plan(settle=Settle.REQUEUE)
 def decide(facts: Facts) -> Decision[Plan]:
     """Return the plan for finalizing a task."""
     match facts.cause:
-        case Cause.CERTAIN:
+        case DecisionCause.CERTAIN:
             return fail(facts)
-        case Cause.REDELIVERED | Cause.WORKER_LOST | Cause.RUN_LOST:
+        case DecisionCause.REDELIVERED | DecisionCause.WORKER_LOST | DecisionCause.RUN_LOST:
             return (yield from _recover(facts))
-        case Cause.TRACER_ERROR | Cause.UNSTORED | Cause.REJECTED_SUCCESS:
+        case DecisionCause.TRACER_ERROR | DecisionCause.UNSTORED | DecisionCause.REJECTED_SUCCESS:
             return (yield from _fail_after_error(facts))
-        case Cause.REMOVED:
+        case DecisionCause.REMOVED:
             return (yield from _remove(facts))
-        case Cause.MERGED:
+        case DecisionCause.MERGED:
             return (yield from _copy_first_call(facts))
 
 
@@ -78,18 +78,18 @@ def has_ended_before_kill(facts: Facts, *, is_final: bool, is_retried: bool) -> 
     return stored.proves_success or (facts.is_part and stored.own_state == states.SUCCESS)
 
 
-def fail(facts: Facts, store: Step = Step.STORE) -> Plan:
+def fail(facts: Facts, store: PlanStep = PlanStep.STORE) -> Plan:
     """Return the plan that gives a task the outcome of its reason."""
-    keep = (Step.DEAD_LETTER,) if facts.outcome.dead_letter is DeadLetter.ALWAYS else ()
-    return Plan(facts.outcome, (*keep, store, *_errbacks(facts), Step.ANNOUNCE))
+    keep = (PlanStep.DEAD_LETTER,) if facts.outcome.dead_letter is DeadLetter.ALWAYS else ()
+    return Plan(facts.outcome, (*keep, store, *_errbacks(facts), PlanStep.ANNOUNCE))
 
 
-def _errbacks(facts: Facts) -> tuple[Step, ...]:
-    return (Step.CALL_ERRBACKS,) if facts.calls_errbacks else ()
+def _errbacks(facts: Facts) -> tuple[PlanStep, ...]:
+    return (PlanStep.CALL_ERRBACKS,) if facts.calls_errbacks else ()
 
 
 def _only_record(end: EndState, note: BaseException | str = "") -> Plan:
-    return Plan(Outcome(states.PENDING, end=end, note=note))
+    return Plan(TaskOutcome(states.PENDING, end=end, note=note))
 
 
 def _read_claim(facts: Facts) -> Decision[Claim | None]:
@@ -101,7 +101,9 @@ def _read_claim(facts: Facts) -> Decision[Claim | None]:
 
 
 def _recover(facts: Facts) -> Decision[Plan]:
-    may_be_running = facts.cause is Cause.WORKER_LOST  # its worker may only have been cut off
+    may_be_running = (
+        facts.cause is DecisionCause.WORKER_LOST
+    )  # its worker may only have been cut off
     if may_be_running:
         if (yield Read.ADOPT_RUN):
             return Plan(settle=Settle.ADOPTED)
@@ -112,7 +114,7 @@ def _recover(facts: Facts) -> Decision[Plan]:
         return plan
     if may_be_running and (yield Read.RUNS_ELSEWHERE):
         return Plan(settle=Settle.PASS_ON)
-    if claim is None and facts.cause is Cause.REDELIVERED:
+    if claim is None and facts.cause is DecisionCause.REDELIVERED:
         return _REQUEUE  # the earlier run has asked for that, and deleted its claim
     if claim is None and facts.is_guarded:
         claim = yield Read.CLAIM_LOSS
@@ -138,16 +140,16 @@ def _follow_result(facts: Facts) -> Decision[Plan | None]:
     return None
 
 
-def _complete_stored(facts: Facts, outcome: Outcome) -> Decision[Plan]:
+def _complete_stored(facts: Facts, outcome: TaskOutcome) -> Decision[Plan]:
     """Return what Celery still had to do after it had stored a final state."""
-    count = (Step.COUNT,) if facts.backend.can_recount else ()
+    count = (PlanStep.COUNT,) if facts.backend.can_recount else ()
     outcome = outcome._replace(end=None) if facts.is_recorded else outcome
     if outcome.state == states.SUCCESS:
         outcome = outcome._replace(signal=Signal.SUCCESS)
-        return Plan(outcome, (Step.RELEASE_CLAIM, *count, Step.ANNOUNCE))
+        return Plan(outcome, (PlanStep.RELEASE_CLAIM, *count, PlanStep.ANNOUNCE))
     has_moved_on = (yield Read.NEXT_STEP_STATE) not in (states.PENDING, *states.PROPAGATE_STATES)
-    rest = () if has_moved_on else (Step.FAIL_REST,)
-    is_due = outcome.state == states.FAILURE and facts.cause is not Cause.TRACER_ERROR
+    rest = () if has_moved_on else (PlanStep.FAIL_REST,)
+    is_due = outcome.state == states.FAILURE and facts.cause is not DecisionCause.TRACER_ERROR
     errbacks = _errbacks(facts) if is_due else ()
     return Plan(outcome._replace(note=SEE_RESULT), (*count, *rest, *errbacks))
 
@@ -156,37 +158,40 @@ def _follow_claim(facts: Facts, claim: Claim) -> Decision[Plan]:
     stored: Stored = yield Read.RESULT
     if claim.is_success and stored.proves_success:
         return (yield from _complete_stored(facts, stored.outcome))
-    outcome: Outcome | None = yield Read.CLAIMED_OUTCOME
+    outcome: TaskOutcome | None = yield Read.CLAIMED_OUTCOME
     if outcome is None:
         error = WorkerLostError("The task succeeded, but its return value was lost.")
-        lost = Outcome(states.FAILURE, error, EndState.LOST, error, Signal.FAILURE)
+        lost = TaskOutcome(states.FAILURE, error, EndState.LOST, error, Signal.FAILURE)
         lost = lost._replace(dead_letter=facts.outcome.dead_letter)
         return fail(facts._replace(outcome=lost, calls_errbacks=False))
     if claim.outcome is EndState.SUCCESS:
-        return Plan(outcome, (Step.RELEASE_CLAIM, Step.SEND_SUCCESSORS, Step.STORE, Step.ANNOUNCE))
+        return Plan(
+            outcome,
+            (PlanStep.RELEASE_CLAIM, PlanStep.SEND_SUCCESSORS, PlanStep.STORE, PlanStep.ANNOUNCE),
+        )
     if claim.is_success:
-        return Plan(outcome, (Step.RELEASE_CLAIM, Step.SEND_CLAIMED))
-    store = Step.STORE
+        return Plan(outcome, (PlanStep.RELEASE_CLAIM, PlanStep.SEND_CLAIMED))
+    store = PlanStep.STORE
     if stored.own_state == states.FAILURE:
         error = stored.outcome.result
         outcome = outcome._replace(result=error, note=error, traceback=stored.outcome.traceback)
         if not (facts.backend.can_recount or facts.is_late):  # Celery would not count it twice
-            store = Step.FAIL_REST
-    return Plan(outcome, (Step.RELEASE_CLAIM, store, Step.CALL_ERRBACKS, Step.ANNOUNCE))
+            store = PlanStep.FAIL_REST
+    return Plan(outcome, (PlanStep.RELEASE_CLAIM, store, PlanStep.CALL_ERRBACKS, PlanStep.ANNOUNCE))
 
 
 def _fail_after_error(facts: Facts) -> Decision[Plan]:
     """Celery may have stored a state, or sent a retry or the next step, before the error."""
-    if facts.cause is Cause.TRACER_ERROR and (plan := (yield from _follow_result(facts))):
+    if facts.cause is DecisionCause.TRACER_ERROR and (plan := (yield from _follow_result(facts))):
         return plan
-    if facts.cause is Cause.UNSTORED and facts.backend.can_recount:
+    if facts.cause is DecisionCause.UNSTORED and facts.backend.can_recount:
         stored: Stored = yield Read.RESULT
         if stored.own_state == states.SUCCESS:  # it was killed while it finished its chord
             return (yield from _complete_stored(facts._replace(is_recorded=False), stored.outcome))
-    if facts.cause is not Cause.REJECTED_SUCCESS and (yield Read.HAS_OTHER_MESSAGE):
+    if facts.cause is not DecisionCause.REJECTED_SUCCESS and (yield Read.HAS_OTHER_MESSAGE):
         return _only_record(EndState.RETRY, facts.outcome.result)
     has_moved_on = (yield Read.NEXT_STEP_STATE) != states.PENDING
-    return fail(facts, Step.STORE_ALONE if has_moved_on else Step.STORE)
+    return fail(facts, PlanStep.STORE_ALONE if has_moved_on else PlanStep.STORE)
 
 
 # --- tasks that will not run --------------------------------------------------------------
@@ -196,7 +201,7 @@ def _remove(facts: Facts) -> Decision[Plan]:
     if not (facts.is_marked or facts.deliveries > 1):
         return fail(facts)
     if facts.calls_errbacks and (yield from _read_claim(facts)) is not None:
-        return (yield from _recover(facts._replace(cause=Cause.REDELIVERED)))
+        return (yield from _recover(facts._replace(cause=DecisionCause.REDELIVERED)))
     stored: Stored = yield Read.RESULT
     # The success of an earlier call with the same ID has not continued this one's workflow.
     may_stay = stored.own_state == states.SUCCESS or not facts.has_links
@@ -204,7 +209,9 @@ def _remove(facts: Facts) -> Decision[Plan]:
         facts.is_marked and may_stay and stored.outcome.state == states.SUCCESS
     ):
         outcome = stored.outcome._replace(end=EndState.REVOKED, note=str(facts.outcome.result))
-        return Plan(outcome, (Step.COUNT,) if facts.is_part and facts.backend.can_recount else ())
+        return Plan(
+            outcome, (PlanStep.COUNT,) if facts.is_part and facts.backend.can_recount else ()
+        )
     if facts.is_dead_letter and (yield Read.IS_REDRIVEN):
         return Plan()
     return fail(facts)
@@ -217,10 +224,10 @@ def _copy_first_call(facts: Facts) -> Decision[Plan]:
         outcome = facts.outcome._replace(result=error)
         return fail(facts._replace(outcome=outcome, calls_errbacks=calls_errbacks))
 
-    def copy(first: Outcome) -> Plan:
+    def copy(first: TaskOutcome) -> Plan:
         outcome = first._replace(end=facts.outcome.end, note=facts.outcome.note)
         if first.state == states.SUCCESS:
-            return Plan(outcome, (Step.SEND_SUCCESSORS, Step.STORE, Step.ANNOUNCE))
+            return Plan(outcome, (PlanStep.SEND_SUCCESSORS, PlanStep.STORE, PlanStep.ANNOUNCE))
         return fail(facts._replace(outcome=outcome))
 
     if facts.is_revoked:
@@ -238,7 +245,7 @@ def _copy_first_call(facts: Facts) -> Decision[Plan]:
     if end == "ignored" and may_wait and facts.stores_result:
         return _REQUEUE  # the task replaced itself, and its replacement stores the result
     if end == "success" and not (facts.stores_result or facts.passes_value):
-        return copy(Outcome(states.SUCCESS))
+        return copy(TaskOutcome(states.SUCCESS))
     ended = f"ended as {end} but " if end else ""
     return revoke(TaskRevokedError(f"merged into {first_id}, which {ended}has no stored result"))
 
@@ -246,7 +253,7 @@ def _copy_first_call(facts: Facts) -> Decision[Plan]:
 # --- runs that end by themselves ----------------------------------------------------------
 
 
-class Verdict(Enum):
+class ClaimVerdict(Enum):
     """What a run does after it has claimed its outcome."""
 
     CONTINUE = auto()
@@ -255,15 +262,15 @@ class Verdict(Enum):
     FINISHED_LATE = auto()  #: the task has been given up, and its errbacks have run
 
 
-def judge(winner: Claim | None, token: int, *, has_failed: bool) -> Verdict:
+def judge(winner: Claim | None, token: int, *, has_failed: bool) -> ClaimVerdict:
     """Return whether the run of the delivery `token` may go on, given the claim that has won."""
     if winner is None:
-        return Verdict.CONTINUE
+        return ClaimVerdict.CONTINUE
     if winner.token < token:
         provides_value = winner.needs_run and not has_failed
-        return Verdict.CONTINUE if provides_value else Verdict.COMPLETE_EARLIER
+        return ClaimVerdict.CONTINUE if provides_value else ClaimVerdict.COMPLETE_EARLIER
     if winner.token > token:
-        return Verdict.SUPERSEDED if winner.has_outcome else Verdict.FINISHED_LATE
+        return ClaimVerdict.SUPERSEDED if winner.has_outcome else ClaimVerdict.FINISHED_LATE
     # A run can fail after it has sent a retry.
     agrees = winner.is_success or (has_failed and not winner.is_lost)
-    return Verdict.CONTINUE if agrees else Verdict.FINISHED_LATE
+    return ClaimVerdict.CONTINUE if agrees else ClaimVerdict.FINISHED_LATE

@@ -20,7 +20,7 @@ class Abilities(NamedTuple):
     names_runs: bool = False
 
 
-class Cause(Enum):
+class DecisionCause(Enum):
     """Why a worker has to decide a task's outcome."""
 
     CERTAIN = auto()  #: nothing can contradict the reason
@@ -51,7 +51,7 @@ class DeadLetter(Enum):
     ALWAYS = auto()
 
 
-class Outcome(NamedTuple):
+class TaskOutcome(NamedTuple):
     """How a task has ended."""
 
     state: str
@@ -105,7 +105,7 @@ class Origin(Enum):
 class Stored(NamedTuple):
     """A task's state in the result backend."""
 
-    outcome: Outcome = Outcome(states.PENDING)
+    outcome: TaskOutcome = TaskOutcome(states.PENDING)
     origin: Origin = Origin.NONE
 
     @property
@@ -122,8 +122,8 @@ class Stored(NamedTuple):
 class Facts(NamedTuple):
     """What is known about a task without a read."""
 
-    cause: Cause
-    outcome: Outcome  #: applies unless the task turns out to have another
+    cause: DecisionCause
+    outcome: TaskOutcome  #: applies unless the task turns out to have another
     backend: Abilities
     calls_errbacks: bool = True
     is_guarded: bool = False  #: it has errbacks and successors, so its runs claim their outcome
@@ -161,7 +161,7 @@ class Read(Enum):
     SEND_RETRY = auto()
 
 
-class Step(Enum):
+class PlanStep(Enum):
     """The steps of a plan. Each can be repeated after an error or a crash."""
 
     RELEASE_CLAIM = auto()  #: takes effect once the message is settled
@@ -187,6 +187,6 @@ class Settle(Enum):
 
 
 class Plan(NamedTuple):
-    outcome: Outcome = Outcome(states.PENDING)
-    steps: tuple[Step, ...] = ()
+    outcome: TaskOutcome = TaskOutcome(states.PENDING)
+    steps: tuple[PlanStep, ...] = ()
     settle: Settle = Settle.REMOVE

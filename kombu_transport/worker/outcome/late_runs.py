@@ -35,7 +35,7 @@ from kombu_transport.runtime.thread_state import as_current_task
 from kombu_transport.worker.degradation import note_unguarded_tracer
 from kombu_transport.worker.deploys.trial_runs import ON_TRIAL, run_trial
 from kombu_transport.worker.outcome import claims
-from kombu_transport.worker.outcome.decision import Verdict, judge
+from kombu_transport.worker.outcome.decision import ClaimVerdict, judge
 from kombu_transport.worker.outcome.facts import Claim
 from kombu_transport.worker.outcome.unsent_steps import (
     abilities_of,
@@ -188,11 +188,11 @@ def _may_continue(task: Any, claim: Claim | None, *, has_failed: bool = False) -
     context = task.request
     winner = with_broker(task.app, lambda client: claims.decide(client, context, claim))
     verdict = judge(winner, context.get(FENCING_TOKEN), has_failed=has_failed)
-    if verdict is Verdict.COMPLETE_EARLIER:
+    if verdict is ClaimVerdict.COMPLETE_EARLIER:
         raise claims.AlreadyDecided
-    if verdict is Verdict.SUPERSEDED:
+    if verdict is ClaimVerdict.SUPERSEDED:
         _abort(task, SUPERSEDED)
-    return verdict is Verdict.CONTINUE
+    return verdict is ClaimVerdict.CONTINUE
 
 
 def claiming_retry(retry: Callable[..., Any]) -> Callable[..., Any]:

@@ -11,7 +11,7 @@ from aiohttp.test_utils import TestClient, TestServer
 from prometheus_client.parser import text_string_to_metric_families
 
 from broker.core.cluster.counters import Counters
-from broker.core.cluster.members.changes import OK, Verdict
+from broker.core.cluster.members.changes import OK, ChangeResponse
 from broker.core.sessions.combined_status import GatheredStatus, NodeReport
 from broker.http.app import application
 from broker.wire.status import (
@@ -84,7 +84,7 @@ CLUSTER = ClusterStatus(
 class FakeChanges:
     """A fake `MembershipChanges` that returns its verdict after `deaf` unanswered polls."""
 
-    verdict: Verdict = field(default_factory=lambda: Verdict(OK, "so it is"))
+    verdict: ChangeResponse = field(default_factory=lambda: ChangeResponse(OK, "so it is"))
     deaf: int = 0
     wishes: list[tuple[Any, ...]] = field(default_factory=list)
     ended: list[int] = field(default_factory=list)
@@ -93,7 +93,7 @@ class FakeChanges:
         self.wishes.append((kind, *wish))
         return len(self.wishes)
 
-    def poll(self, number: int) -> Verdict | None:
+    def poll(self, number: int) -> ChangeResponse | None:
         self.deaf -= 1
         return self.verdict if self.deaf < 0 else None
 

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from broker.core.cluster.counters import Counters
-from broker.core.cluster.members.changes import Verdict
+from broker.core.cluster.members.changes import ChangeResponse
 from broker.core.sessions.combined_status import GatheredStatus, NodeReport
 from broker.errors import Code
 from broker.http import node_handlers
@@ -267,7 +267,7 @@ def test_membership_change_is_polled_until_answered(
     [(Code.PRECONDITION_FAILED, 409), (Code.NOT_FOUND, 404), (Code.INVALID_ARGUMENT, 400)],
 )
 def test_rejected_membership_change_maps_to_http_status(code: Code, status: int) -> None:
-    view = View(operator=FakeChanges(Verdict(code, "start n3 first")))
+    view = View(operator=FakeChanges(ChangeResponse(code, "start n3 first")))
     answered, _, body = ask(view, "/cluster/remove", "POST", b'{"node": "n2"}')
     assert (answered, json.loads(body)) == (status, {"error": "start n3 first"})
 

@@ -12,7 +12,7 @@ from celery import Celery
 from celery.signals import task_postrun
 
 from kombu_transport import Hold, resumable, safe_defaults, unique
-from kombu_transport.worker.deploys.checkpoints import Cause, Interrupted
+from kombu_transport.worker.deploys.checkpoints import Interrupted, StopCause
 from tests.chaos.combined.resumptions import ITEMS
 from tests.support.celery_app import URL, append
 
@@ -105,7 +105,7 @@ def _add_export(app: Celery, folder: Path, work) -> None:
     def record_handover(task, retval, **_):
         if (
             isinstance(retval, Interrupted)
-            and retval.args[0] in (Cause.SHUTDOWN, Cause.PAUSED)
+            and retval.args[0] in (StopCause.SHUTDOWN, StopCause.PAUSED)
             and time.monotonic() - task.request.recorded_s < HANDOVER_S
         ):
             record(task.request, HANDED_OVER)

@@ -10,7 +10,7 @@ from celery import Celery
 
 from broker.client import Client
 from broker.client.schedule_store import ScheduleStore
-from broker.client.schedules import Entry, Record, record_key
+from broker.client.schedules import Entry, EntryRecord, record_key
 from kombu_transport.beat import RaftMQScheduler
 
 HOURLY = Entry(task="shop.total", every=3600)
@@ -21,7 +21,7 @@ def store_in_the_past(client: Client, seconds: float) -> ScheduleStore:
 
 
 def make_late(client, name, seconds):
-    record = Record(1, next_us=int((time.time() - seconds) * 1e6))
+    record = EntryRecord(1, next_us=int((time.time() - seconds) * 1e6))
     client.results.put(record_key("shop", name), msgspec.json.encode(record), ttl=60)
 
 

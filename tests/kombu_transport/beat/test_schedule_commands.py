@@ -17,7 +17,7 @@ from broker.actions.tasks.list_schedules import ListOverdue, ListSchedule
 from broker.cli import cli
 from broker.client import Client
 from broker.client.schedule_store import ScheduleStore, bucket_of
-from broker.client.schedules import Entry, Record, Summary
+from broker.client.schedules import Entry, EntryRecord, Summary
 from broker.errors import AccessRefused
 from broker.protocol import Content
 from broker.wire.cache import ENTRIES_CACHE, RUNS_CACHE, OnKey, PutCached, ScheduleEdit
@@ -131,7 +131,7 @@ def test_caches_of_the_schedule_cannot_be_flushed(
 ) -> None:
     store = ScheduleStore(client, "shop")
     store.set({"a": HOURLY})
-    store.save_records({"a": Record(1, 7)})
+    store.save_records({"a": EntryRecord(1, 7)})
     with Client(url) as other:
         for cache in (ENTRIES_CACHE, RUNS_CACHE):
             for prefix in ("", "shop/"):
@@ -202,7 +202,7 @@ def test_overdue_warning_is_confirmed_against_the_entries(url: str, client: Clie
     assert set(run_json(url, "warnings")[0]) == keys
     doctor = CliRunner().invoke(cli, ["doctor", "--url", url, "--json"])
     assert "Periodic tasks of shop are more than a minute overdue" in doctor.stdout
-    store.save_records({"late": Record(int((time.time() - 100) * 1e6), 1)})
+    store.save_records({"late": EntryRecord(int((time.time() - 100) * 1e6), 1)})
     assert ListOverdue().act(client) == []
     store.delete_records(["late"])
     store.set_paused("late", True)

@@ -17,7 +17,7 @@ from broker.actions.tasks.schedule.views import JobRun, RunState
 from broker.actions.tasks.schedule_entries import ForgetSchedule
 from broker.client import Client, TaskFilter
 from broker.client.schedule_store import ScheduleStore
-from broker.client.schedules import Record, earlier_runs, run_task_id, sent_runs
+from broker.client.schedules import EntryRecord, earlier_runs, run_task_id, sent_runs
 from broker.errors import InvalidArgument, NotFound, PreconditionFailed
 from broker.services.history.blocks import decode_summary, seal_command
 from broker.services.history.filters import RowFilter
@@ -81,7 +81,9 @@ def test_paused_entry_is_overdue_only_a_minute_after_it_is_resumed(url, client, 
 def test_incomplete_check_says_so(single, client, monkeypatch):
     store, now_us = ScheduleStore(client, "shop"), time.time_ns() // 1000
     store.set(dict.fromkeys("ab", HOURLY))
-    store.save_records({name: Record(now_us, 1, task_id=name, sent_us=now_us) for name in "ab"})
+    store.save_records(
+        {name: EntryRecord(now_us, 1, task_id=name, sent_us=now_us) for name in "ab"}
+    )
     for name in "ab":
         record_run(client, "celery", "shop.total", name, fails=True)
     monkeypatch.setattr(failed_jobs, "FAILED_MAX", 2)
@@ -114,17 +116,19 @@ def test_incomplete_check_says_so(single, client, monkeypatch):
 )
 def test_rare_job_fails_at_once_and_frequent_job_after_three_runs(minutes, states, reported):
     runs = [JobRun(str(age), 0, RunState(state)) for age, state in enumerate(states.split())]
-    entry = stored_entry_view("shop", "a", HOURLY, Record(0), 0)
+    entry = stored_entry_view("shop", "a", HOURLY, EntryRecord(0), 0)
     entry = replace(entry, runs=runs, count=9, last_ms=1, next_ms=1 + minutes * 60_000)
     assert reported_failure(entry) == (None if reported is None else runs[reported])
 
 
 @pytest.mark.parametrize(("minutes", "samples"), [(1, 2), (1440, 0)])
 def test_record_of_frequent_job_keeps_runs_that_have_had_time_to_fail(minutes, samples):
-    record = Record(0)
+    record = EntryRecord(0)
     for number in range(1, 200):
         at_us = number * minutes * 60_000_000
-        record = Record(at_us, task_id=str(number), sent_us=at_us, earlier=earlier_runs(record))
+        record = EntryRecord(
+            at_us, task_id=str(number), sent_us=at_us, earlier=earlier_runs(record)
+        )
         ages = [number - int(run.task_id) for run in sent_runs(record)]
         if number > 60:
             assert ages[:5] == [0, 1, 2, 3, 4] and len(ages) <= 8

@@ -16,11 +16,12 @@ from celery.schedules import crontab, schedule
 from kombu import Queue
 
 from broker.client import Client
+from broker.client.schedules import EntryRecord
 from broker.client.session.checks import truncate_with_hash
 from broker.errors import ConfigError, DeadlineExceeded
 from kombu_transport.beat import RaftMQScheduler
 from kombu_transport.beat import scheduler as beat_module
-from kombu_transport.beat.records import Record, Records
+from kombu_transport.beat.records import Records
 from tests.support.cluster import Cluster, eventually
 
 SOON_S = 20.0
@@ -207,7 +208,7 @@ def test_cron_starting_deadline_skips_late_runs(app: Celery, single: Cluster) ->
     past = datetime.now(timezone.utc) - timedelta(hours=5)
     with Client(single.url) as client:
         records = Records(str(app.main))
-        records.save(client, "hourly", Record(int(past.timestamp() * 1e6), 7))
+        records.save(client, "hourly", EntryRecord(int(past.timestamp() * 1e6), 7))
         records.flush(client)
     scheduler = scheduler_of(app)
     fire(scheduler, 2)

@@ -23,7 +23,7 @@ from celery.worker.request import create_request_cls
 from broker.client import Outcome
 from broker.protocol import Content
 from kombu_transport.message import Message
-from kombu_transport.worker.deploys.checkpoints import Cause, Interrupted
+from kombu_transport.worker.deploys.checkpoints import Interrupted, StopCause
 from kombu_transport.worker.execution import request as requests
 from kombu_transport.worker.execution import request_hooks, runs
 from kombu_transport.worker.failures.crash_limit import CrashCounter
@@ -40,8 +40,8 @@ RAISED = {
     "reject": partial(Reject, requeue=False),
     "requeue": partial(Reject, requeue=True),
     "hold": partial(Hold, 1),
-    "interrupted": partial(Interrupted, Cause.SHUTDOWN),
-    "revoked at a checkpoint": partial(Interrupted, Cause.REVOKED),
+    "interrupted": partial(Interrupted, StopCause.SHUTDOWN),
+    "revoked at a checkpoint": partial(Interrupted, StopCause.REVOKED),
 }
 WRITES = {f"write {each.name.lower()}": each for each in WriteOutcome}
 KILLS = ("crash", "time limit")

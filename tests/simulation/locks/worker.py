@@ -15,7 +15,7 @@ from collections.abc import Generator
 from random import Random
 from typing import TYPE_CHECKING, TypeAlias
 
-from broker.client.locks.calls import Acquire, Convert, Hold, LockCall, LockSpec, Release
+from broker.client.locks.calls import Acquire, Convert, HeldLock, LockCall, LockSpec, Release
 from broker.wire.locks import Mode
 from tests.simulation.locks.plan import Lock, Plan
 
@@ -35,7 +35,7 @@ class Worker:
         self._client, self._agent, self._plan, self._chance = client, agent, plan, chance
         self._book = client.core.locks
         self._ttl_ms = chance.choice(plan.ttls)
-        self._taken: list[tuple[Acquire, Hold]] = []
+        self._taken: list[tuple[Acquire, HeldLock]] = []
         self._last: Lock | None = None  #: lock to acquire next without sleeping
         self.wish: Lock | None = None  #: lock to acquire next, even in the recovery phase
         self.fulfilled = 0
@@ -88,7 +88,7 @@ class Worker:
             yield acquire
             if acquire.error is not None:
                 return
-            hold: Hold = acquire.value
+            hold: HeldLock = acquire.value
             self._taken.append((acquire, hold))
             yield from self._use(lock, hold)
             beside = plan.same_domain(lock)
@@ -102,7 +102,7 @@ class Worker:
         ends_ms = None if within_ms is None else self._book.now_ms() + int(within_ms)
         return Acquire(wish, self._agent, ends_ms, tries=within_ms == 0)
 
-    def _use(self, lock: Lock, hold: Hold) -> OwnerSteps:
+    def _use(self, lock: Lock, hold: HeldLock) -> OwnerSteps:
         chance = self._chance
         yield chance.uniform(0, self._plan.hold_ms)
         if hold.mode is Mode.EXCLUSIVE:
@@ -123,7 +123,7 @@ class Worker:
         if hold.mode is Mode.EXCLUSIVE:
             yield from self._write(hold)
 
-    def _write(self, hold: Hold) -> OwnerSteps:
+    def _write(self, hold: HeldLock) -> OwnerSteps:
         """Increment the register with a separate read and write."""
         token = hold.token
         number = self._client.read(hold.key, token)

@@ -10,7 +10,14 @@ from random import Random
 from typing import TYPE_CHECKING, Any
 
 from raftlog.errors import ChangeInvalid
-from raftlog.membership import Change, Step, StepKind, Transition, is_joint, next_membership
+from raftlog.membership import (
+    Change,
+    MembershipStep,
+    StepKind,
+    Transition,
+    is_joint,
+    next_membership,
+)
 from raftlog.ready import Role
 from tests.simulation.network import between as across
 from tests.simulation.schedule import (
@@ -204,7 +211,7 @@ def _steps(random: Random, place: FaultTargets) -> list[list[Any]]:
 def change(scene: Scenario, steps: list[list[Any]], transition: str) -> bool:
     """Propose a simple or joint membership change, or leave the current joint configuration."""
     wanted = Change(
-        tuple(Step(StepKind[kind], node) for kind, node in steps), Transition[transition]
+        tuple(MembershipStep(StepKind[kind], node) for kind, node in steps), Transition[transition]
     )
     proposed = False
     for host in scene.leaders():

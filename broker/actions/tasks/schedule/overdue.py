@@ -17,7 +17,7 @@ from broker.client.scheduler_presence import read_presences
 from broker.client.schedules import (
     Description,
     Entry,
-    Record,
+    EntryRecord,
     described_names,
     read_description,
     record_key,
@@ -65,7 +65,7 @@ def _is_overdue_in_code(
 ) -> bool:
     keys = (record_key(store.application, each.name) for each in description.entries)
     for entry, value in zip(description.entries, client.results.get_many(keys), strict=True):
-        record = decode_or_none(value, Record) or Record(0)
+        record = decode_or_none(value, EntryRecord) or EntryRecord(0)
         next_us = described_next_us(entry, record) or record.poll_us
         if not 0 < next_us < before_us:
             continue
@@ -96,19 +96,21 @@ def _has_overdue_entry(
             for name, entry in store.entries():
                 if isinstance(entry, str) or name in in_code:
                     continue
-                if _is_overdue(name, entry, Record(0), before_us):  # a record can only postpone it
+                if _is_overdue(
+                    name, entry, EntryRecord(0), before_us
+                ):  # a record can only postpone it
                     yield name, entry
 
     remaining = candidates()
     while batch := dict(islice(remaining, RECORDS_PER_READ)):
         records = store.records(batch)
         for name, entry in batch.items():
-            if _is_overdue(name, entry, records.get(name, Record(0)), before_us):
+            if _is_overdue(name, entry, records.get(name, EntryRecord(0)), before_us):
                 return True
     return False
 
 
-def _is_overdue(name: str, entry: Entry, record: Record, before_us: int) -> bool:
+def _is_overdue(name: str, entry: Entry, record: EntryRecord, before_us: int) -> bool:
     from kombu_transport.beat.timing import next_due_us
 
     try:

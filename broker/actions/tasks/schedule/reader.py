@@ -33,7 +33,7 @@ from broker.client.schedules import (
     DescribedEntry,
     Description,
     Entry,
-    Record,
+    EntryRecord,
     described_names,
     read_description,
     record_key,
@@ -196,7 +196,7 @@ class ScheduleReader:
         records = ScheduleStore(self._client, name).records(stored) if stored else {}
         read = []
         for (described, override), value in zip(in_code, values, strict=True):
-            record = json_of(value, Record) or Record(0)
+            record = json_of(value, EntryRecord) or EntryRecord(0)
             pause = override if isinstance(override, Entry) else Entry()
             view = described_entry_view(name, described, pause, record, overdue_ms)
             if manual := records.get(described.name):
@@ -205,7 +205,7 @@ class ScheduleReader:
             read.append(view)
         for each in listed:
             if each.described is None and each.stored is not None:
-                record = records.get(each.name, Record(0))
+                record = records.get(each.name, EntryRecord(0))
                 read.append(stored_entry_view(name, each.name, each.stored, record, overdue_ms))
         return read
 
@@ -269,7 +269,7 @@ class ScheduleReader:
         return max(0, total)
 
 
-def described_next_us(entry: DescribedEntry, record: Record) -> int:
+def described_next_us(entry: DescribedEntry, record: EntryRecord) -> int:
     """Return when a `beat_schedule` entry is next due unless it is paused, or 0 if unknown."""
     if not record.next_us and record.due_us and entry.every_us:
         return record.due_us + entry.every_us
@@ -277,7 +277,7 @@ def described_next_us(entry: DescribedEntry, record: Record) -> int:
 
 
 def described_entry_view(
-    name: str, entry: DescribedEntry, pause: Entry, record: Record, overdue_ms: int
+    name: str, entry: DescribedEntry, pause: Entry, record: EntryRecord, overdue_ms: int
 ) -> EntryView:
     """Build the view of a periodic task. It is overdue if it was due before `overdue_ms`."""
     next_us = described_next_us(entry, record)

@@ -17,7 +17,7 @@ from broker.client.schedule_store import ScheduleStore, Stored
 from broker.client.schedules import (
     DOMAIN,
     Entry,
-    Record,
+    EntryRecord,
     read_description,  # noqa: F401 (former path)
     sent_runs,
 )
@@ -57,7 +57,7 @@ def select_entries(store: ScheduleStore, prefix: str, limit: int, in_code: set[s
 
 
 def stored_entry_view(
-    application: str, name: str, stored: Stored, record: Record, overdue_ms: int
+    application: str, name: str, stored: Stored, record: EntryRecord, overdue_ms: int
 ) -> EntryView:
     """Build the view of a stored entry. It is overdue if it was due before `overdue_ms`."""
     from kombu_transport.beat.timing import entry_text, next_due_us

@@ -15,7 +15,7 @@ from broker.client.schedule_store import ScheduleStore, applications
 from broker.client.scheduler_presence import forget_presence, read_presences
 from broker.client.schedules import (
     Entry,
-    Record,
+    EntryRecord,
     described_names,
     forget_description,
     read_description,
@@ -75,7 +75,7 @@ class Target:
         entry = self.store.get(self.name)
         if not isinstance(entry, Entry):
             return []
-        record = self.store.records([self.name]).get(self.name, Record(0))
+        record = self.store.records([self.name]).get(self.name, EntryRecord(0))
         times = upcoming_us(self.name, entry, record, time.time_ns() // 1000, NEXT_RUNS)
         return [each // 1000 for each in times]
 

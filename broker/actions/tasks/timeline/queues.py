@@ -23,7 +23,7 @@ from broker.actions.tasks.timeline.views import WAITING
 from broker.client import Client
 from broker.client.queues.selection import messages_by_id
 from broker.client.queues.statuses import own_queues
-from broker.client.tasks.status_context import Surroundings
+from broker.client.tasks.status_context import StatusContext
 from broker.errors import NotFound, PreconditionFailed
 from broker.wire.live_tasks import ROWS_MAX, LiveFilter, LiveTask, Stage
 from broker.wire.queues import PREVIEW_MAX, MessageView
@@ -92,7 +92,7 @@ class QueueReader:
     def __init__(self, client: Client, limits: SearchBudget) -> None:
         self._client, self._limits = client, limits
         self._key_waits = KeyWaits(client)
-        self._around = Surroundings(client)
+        self._around = StatusContext(client)
         self._having: dict[QueueContent, dict[str, QueueStatus]] = {}
         self._headers_left = HEADERS_MAX
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from broker.actions.tasks.timeline import views
 from broker.actions.tasks.timeline.views import TaskLine, TaskList
-from broker.client.tasks.status_context import Surroundings
+from broker.client.tasks.status_context import StatusContext
 from broker.services.queues.timeline import REASONS
 from broker.task_model import status
 from broker.task_model.followers import followers_in
@@ -67,7 +67,7 @@ def trace_of_row(row: EndedTask) -> Trace:
     return Trace(line, end.followers, evidence, is_kept=end.kept is not None)
 
 
-def trace_of_message(message: MessageView, around: Surroundings) -> Trace:
+def trace_of_message(message: MessageView, around: StatusContext) -> Trace:
     """Return the trace of a task's message."""
     end = build_run_record(message.headers, EndState.SUCCESS, message.published_ms)
     due_ms, holder = eta_ms(message), message.holder

@@ -53,7 +53,7 @@ LEADER_CHANGES: Final = ("drain", "undrain", "transfer", "rebalance")
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class ChangeResponse:
     """The response to an operator's request. Code 0 means that the change has been applied."""
 
     code: int
@@ -61,8 +61,8 @@ class Verdict:
     is_routine: bool = False  #: see `Wait`
 
 
-def _rejection(text: str) -> Verdict:
-    return Verdict(Code.PRECONDITION_FAILED, text)
+def _rejection(text: str) -> ChangeResponse:
+    return ChangeResponse(Code.PRECONDITION_FAILED, text)
 
 
 class MembershipChanges:
@@ -72,7 +72,7 @@ class MembershipChanges:
         self._cluster = cluster
         self._count = 0
         self._pending: dict[int, Change] = {}
-        self._verdicts: dict[int, Verdict] = {}
+        self._verdicts: dict[int, ChangeResponse] = {}
 
     # --- requests made at this node --------------------------------------------------------
 
@@ -97,7 +97,7 @@ class MembershipChanges:
         )
         return self._count
 
-    def poll(self, number: int) -> Verdict | None:
+    def poll(self, number: int) -> ChangeResponse | None:
         """Return the response to a request. If there is none yet, send or resend the request."""
         change = self._pending.get(number)
         if change is None or number in self._verdicts:
@@ -131,7 +131,9 @@ class MembershipChanges:
     def handle_response(self, record: Changed) -> None:
         """Record the leader's response to a request."""
         if record.number in self._pending:
-            self._verdicts[record.number] = Verdict(record.code, record.text, record.is_routine)
+            self._verdicts[record.number] = ChangeResponse(
+                record.code, record.text, record.is_routine
+            )
 
     # --- on the leader of shard 0 ---------------------------------------------------------
 
@@ -145,7 +147,7 @@ class MembershipChanges:
                 Changed(record.number, verdict.code, verdict.text, verdict.is_routine)
             )
 
-    def _evaluate(self, change: Change) -> Verdict | None:
+    def _evaluate(self, change: Change) -> ChangeResponse | None:
         """Evaluate a request. Return the response, or None while the change is being proposed."""
         if not self._cluster.members.version:
             return None  # the node list is about to be created
@@ -165,51 +167,51 @@ class MembershipChanges:
             case kind if kind in LEADER_CHANGES:
                 return self._change_leaders(change)
             case _:
-                return Verdict(Code.INVALID_ARGUMENT, f"unknown change type {change.kind!r}")
+                return ChangeResponse(Code.INVALID_ARGUMENT, f"unknown change type {change.kind!r}")
 
-    def _finalize(self) -> Verdict | None:
+    def _finalize(self) -> ChangeResponse | None:
         cluster = self._cluster
         if cluster.shard_zero.machine.features >= NEWEST:
-            return Verdict(OK, "the upgrade is finalized and all features are enabled")
+            return ChangeResponse(OK, "the upgrade is finalized and all features are enabled")
         if why := cluster.outdated_node(NEWEST):
             return _rejection(why)
         cluster.submit(TOPOLOGY, encode(UpgradeFinalize(int(NEWEST))))
         return None
 
-    def _rebuild(self, name: str, request: RebuildRequest) -> Verdict | None:
+    def _rebuild(self, name: str, request: RebuildRequest) -> ChangeResponse | None:
         cluster = self._cluster
         node = cluster.members.get(name)
         if node is None or node.state not in (NodeState.JOINING, NodeState.MEMBER):
             return self._not_listed(name)
         if node.has_had(request.disk):
-            return Verdict(OK, "")
+            return ChangeResponse(OK, "")
         if why := rebuilds.why_not_granted(cluster, node, request):
-            return Verdict(Code.PRECONDITION_FAILED, why.text, why.is_routine)
+            return ChangeResponse(Code.PRECONDITION_FAILED, why.text, why.is_routine)
         at_ms = cluster.unix_ms if rebuilds.is_limited(node, request.cause) else 0
         command = NodeReplace(cluster.members.version, name, request.disk, at_ms)
         cluster.submit(TOPOLOGY, encode(command))
         return None
 
-    def _add(self, change: Change) -> Verdict | None:
+    def _add(self, change: Change) -> ChangeResponse | None:
         name, members = change.node, self._cluster.members
         if not NODE_NAME.fullmatch(name):
             text = (
                 f"{name!r} is not a valid node name: use 1 to 64 letters, digits, dots, dashes "
                 "and underscores, starting with a letter or digit"
             )
-            return Verdict(Code.INVALID_ARGUMENT, text)
+            return ChangeResponse(Code.INVALID_ARGUMENT, text)
         if not change.host or not 0 < change.port <= PORT_MAX:
             given = f"{change.host}:{change.port}"
             text = (
                 f"{given} is not a valid address: specify a host and peer port, such as host:7651"
             )
-            return Verdict(Code.INVALID_ARGUMENT, text)
+            return ChangeResponse(Code.INVALID_ARGUMENT, text)
         if change.host in WILDCARDS:
             text = (
                 f"{change.host} is not an address that other nodes can connect to: use the host "
                 f"name or IP address of {name}"
             )
-            return Verdict(Code.INVALID_ARGUMENT, text)
+            return ChangeResponse(Code.INVALID_ARGUMENT, text)
         if change.promote and (why := self._cluster.lacks(Release.V0_3)):
             return _rejection(f"--promote cannot be used yet, because {why}")
         known = members.get(name)
@@ -252,11 +254,11 @@ class MembershipChanges:
             f"{name} runs on the same machine, add it at 127.0.0.1"
         )
 
-    def _add_known(self, known: NodeRecord, change: Change) -> Verdict:
+    def _add_known(self, known: NodeRecord, change: Change) -> ChangeResponse:
         name = known.name
         is_same = (known.host, known.port) == (change.host, change.port)
         if is_same and known.state is NodeState.MEMBER and known.promotes and change.promote:
-            return Verdict(OK, f"{name} has joined and is a member")
+            return ChangeResponse(OK, f"{name} has joined and is a member")
         if is_same and known.state is NodeState.JOINING:
             then = f"run `raftmq cluster promote {name}`"
             if known.promotes:
@@ -264,7 +266,7 @@ class MembershipChanges:
             if known.promotes != change.promote:
                 how = "with" if known.promotes else "without"
                 return _rejection(f"{name} was added {how} --promote: once it is running, {then}")
-            return Verdict(
+            return ChangeResponse(
                 OK,
                 f"{name} can now join: start it with an empty data directory, --node-id {name} "
                 f"and --join set to the peer address of an existing node; then {then}",
@@ -274,14 +276,16 @@ class MembershipChanges:
             f"{known.state.value})"
         )
 
-    def _promote(self, name: str) -> Verdict | None:
+    def _promote(self, name: str) -> ChangeResponse | None:
         cluster = self._cluster
         members = cluster.members
         node = members.get(name)
         if node is None or node.state is NodeState.REMOVED:
             return self._not_listed(name)
         if node.state is NodeState.MEMBER:
-            return Verdict(OK, f"{name} is a member and will receive its share of the shards")
+            return ChangeResponse(
+                OK, f"{name} is a member and will receive its share of the shards"
+            )
         if node.state is NodeState.LEAVING:
             return _rejection(f"{name} is leaving: add it again once it has been removed")
         if why := promotion.why_not_promoted(cluster, node):
@@ -289,28 +293,30 @@ class MembershipChanges:
         promotion.propose(cluster, name)
         return None
 
-    def _set_replicas(self, factor: int) -> Verdict | None:
+    def _set_replicas(self, factor: int) -> ChangeResponse | None:
         cluster = self._cluster
         if factor == cluster.replication_factor:
             text = f"the replication factor is {factor}"
-            return Verdict(OK, text if cluster.members.is_settled() else f"{text}, and {MOVING}")
+            return ChangeResponse(
+                OK, text if cluster.members.is_settled() else f"{text}, and {MOVING}"
+            )
         if not 1 <= factor <= NODES_MAX:
             text = f"the number of replicas must be between 1 and {NODES_MAX}, not {factor}"
-            return Verdict(Code.INVALID_ARGUMENT, text)
+            return ChangeResponse(Code.INVALID_ARGUMENT, text)
         if why := factor_error(cluster, factor):
             return _rejection(f"cannot change the replication factor to {factor}: {why}")
         cluster.submit(TOPOLOGY, encode(ReplicasSet(cluster.members.version, factor)))
         return None
 
-    def _remove(self, name: str) -> Verdict | None:
+    def _remove(self, name: str) -> ChangeResponse | None:
         members = self._cluster.members
         node = members.get(name)
         if node is None:
             return self._not_listed(name)
         if node.state is NodeState.REMOVED:
-            return Verdict(OK, f"{name} has been removed; you can delete its data directory")
+            return ChangeResponse(OK, f"{name} has been removed; you can delete its data directory")
         if node.state is NodeState.LEAVING:
-            return Verdict(
+            return ChangeResponse(
                 OK,
                 f"{name} is leaving: it will stop automatically once its replicas have moved to "
                 "other nodes; run `raftmq cluster members` to see the progress",
@@ -331,7 +337,7 @@ class MembershipChanges:
 
     # --- leadership -----------------------------------------------------------------------
 
-    def _change_leaders(self, change: Change) -> Verdict | None:
+    def _change_leaders(self, change: Change) -> ChangeResponse | None:
         """Change the preferred leaders. The current leaders then transfer leadership themselves.
 
         Only "rebalance" also moves replicas.
@@ -343,13 +349,15 @@ class MembershipChanges:
         command: NodeDrain | LeadersChoose
         if change.kind == "drain":
             if cluster.is_drained(name):
-                return Verdict(OK, f"{name} is drained: other nodes lead its shards")
+                return ChangeResponse(OK, f"{name} is drained: other nodes lead its shards")
             if fault := self._drain_error(name):
                 return _rejection(fault)
             command = NodeDrain(name, drained=True)
         elif change.kind == "undrain":
             if not cluster.is_drained(name):
-                return Verdict(OK, f"{name} is not drained: it leads its share of the shards")
+                return ChangeResponse(
+                    OK, f"{name} is not drained: it leads its share of the shards"
+                )
             command = NodeDrain(name, drained=False)
         elif change.kind == "rebalance":
             if not members.leaders:
@@ -360,13 +368,13 @@ class MembershipChanges:
         cluster.submit(TOPOLOGY, encode(command))
         return None
 
-    def _spread_copies(self) -> Verdict | None:
+    def _spread_copies(self) -> ChangeResponse | None:
         """Start spreading the replicas evenly across the nodes. `Rebalancer` performs the moves."""
         cluster, members = self._cluster, self._cluster.members
         if not cluster.pending_moves():
             if members.is_settled():
-                return Verdict(OK, "shard leaders will be spread evenly across the nodes")
-            return Verdict(OK, MOVING)
+                return ChangeResponse(OK, "shard leaders will be spread evenly across the nodes")
+            return ChangeResponse(OK, MOVING)
         why = change_in_progress(self._cluster)
         if not why and (fault := quorum_error(cluster, cluster.member_names(), is_even=True)):
             why = f"after rebalancing, {fault}"
@@ -375,7 +383,7 @@ class MembershipChanges:
         cluster.submit(TOPOLOGY, encode(CopiesSpread(members.version)))
         return None
 
-    def _transfer(self, name: str, shards: tuple[int, ...]) -> Verdict | None:
+    def _transfer(self, name: str, shards: tuple[int, ...]) -> ChangeResponse | None:
         cluster = self._cluster
         stored = [
             number
@@ -395,7 +403,7 @@ class MembershipChanges:
         if all(cluster.members.leaders.get(number) == name for number in wanted):
             what = "shard" if len(wanted) == 1 else "shards"
             numbers = ", ".join(map(str, wanted))
-            return Verdict(OK, f"{name} will lead {what} {numbers} in a few seconds")
+            return ChangeResponse(OK, f"{name} will lead {what} {numbers} in a few seconds")
         cluster.submit(TOPOLOGY, encode(LeadersChoose(name, wanted)))
         return None
 
@@ -417,6 +425,8 @@ class MembershipChanges:
     def _is_live(self, name: str) -> bool:
         return self._cluster.id_of(name) in self._cluster.live()
 
-    def _not_listed(self, name: str) -> Verdict:
+    def _not_listed(self, name: str) -> ChangeResponse:
         names = ", ".join(node.name for node in self._cluster.members.present)
-        return Verdict(Code.NOT_FOUND, f"node {name} not found; the cluster's nodes are {names}")
+        return ChangeResponse(
+            Code.NOT_FOUND, f"node {name} not found; the cluster's nodes are {names}"
+        )

@@ -24,7 +24,7 @@ from broker.services.results.archive.blocks import Blocks
 from broker.services.results.archive.index import KeyIndex
 from broker.services.results.archive.pages import BlockReader
 from broker.services.results.machine import ResultMachine
-from broker.services.results.records import IS_NUMBER, Record, pack
+from broker.services.results.records import IS_NUMBER, ResultRecord, pack
 from broker.wire.commands import decode, last_id
 from broker.wire.results import ResultCommand, ResultRecall, ResultsSeal
 from raftlog.ready import Role
@@ -54,7 +54,7 @@ def _is_result_command(command: bytes) -> bool:
 class ArchivedResult(NamedTuple):
     block: int
     slot: int
-    record: Record
+    record: ResultRecord
     value: bytes
 
 

@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from broker.services.results.records import KEY_BYTES, RECORD_BYTES, Record, unpack
+from broker.services.results.records import KEY_BYTES, RECORD_BYTES, ResultRecord, unpack
 from broker.wire.results import ResultsSeal
 
 PAGE_BYTES: Final = 32 << 10
@@ -66,7 +66,7 @@ class BlockReader:
                 return at // KEY_BYTES
         return None
 
-    def record(self, slot: int) -> Record:
+    def record(self, slot: int) -> ResultRecord:
         return unpack(self._seal.records[slot * RECORD_BYTES : (slot + 1) * RECORD_BYTES])
 
     def value(self, slot: int) -> bytes:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from broker.client.locks.calls import Acquire, Convert, Hold, LockSpec, Release
+from broker.client.locks.calls import Acquire, Convert, HeldLock, LockSpec, Release
 from broker.client.locks.requests import LockRequests
 from broker.protocol import AcquireLock, LockNews, OpenLease
 from broker.wire.locks import Cycle, LockOutcome, Mode
@@ -26,7 +26,7 @@ class LossRecorder:
     def __init__(self) -> None:
         self.heard: list[str] = []
 
-    def __call__(self, hold: Hold, reason: str) -> None:
+    def __call__(self, hold: HeldLock, reason: str) -> None:
         self.heard.append(reason)
 
 
@@ -79,7 +79,7 @@ class LockHarness(PartHarness):
         assert not ask.done
         return ask, op
 
-    def held(self, name: str = "a", token: int = 100, **how: Any) -> tuple[Acquire, Hold]:
+    def held(self, name: str = "a", token: int = 100, **how: Any) -> tuple[Acquire, HeldLock]:
         ask, op = self.asked(name, **how)
         self.answer(op, granted(token))
         assert ask.done and ask.hold is not None and ask.value is ask.hold
@@ -91,7 +91,7 @@ class LockHarness(PartHarness):
         self.part.add(release)
         return release
 
-    def convert(self, hold: Hold, mode: Mode, *, tries: bool = False) -> Convert:
+    def convert(self, hold: HeldLock, mode: Mode, *, tries: bool = False) -> Convert:
         convert = Convert(hold, mode, None, tries=tries)
         self.part.add(convert)
         return convert

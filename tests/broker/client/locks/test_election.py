@@ -11,7 +11,7 @@ import pytest
 from broker.client import Leadership
 from broker.client.client import Client
 from broker.client.locks.base_lock import BaseLock
-from broker.client.locks.calls import Hold, LockSpec, LockState
+from broker.client.locks.calls import HeldLock, LockSpec, LockState
 from broker.client.locks.election import Election
 from broker.errors import LockLost, NotHolder
 from broker.wire.locks import Mode
@@ -65,10 +65,10 @@ def test_on_lost_callback_receives_lost_leadership(
     told: list[Leadership] = []
     for_others = BaseLock._lost_lock_factory
 
-    def late(self: BaseLock) -> Callable[[Hold], BaseLock]:
+    def late(self: BaseLock) -> Callable[[HeldLock], BaseLock]:
         lock_of = for_others(self)
 
-        def lock(hold: Hold) -> BaseLock:
+        def lock(hold: HeldLock) -> BaseLock:
             assert again.wait(SOON_S)
             return lock_of(hold)
 

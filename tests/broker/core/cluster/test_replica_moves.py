@@ -14,7 +14,7 @@ from broker.core.cluster.replica_moves import (
     majority,
     next_move,
 )
-from raftlog.membership import Change, Step, StepKind, is_joint, members, next_membership
+from raftlog.membership import Change, MembershipStep, StepKind, is_joint, members, next_membership
 from raftlog.messages import Membership
 
 THREE = Membership(voters=(1, 2, 3))
@@ -33,7 +33,7 @@ def move(
 
 
 def change(*steps: tuple[StepKind, int]) -> Change:
-    return Change(tuple(Step(kind, node) for kind, node in steps))
+    return Change(tuple(MembershipStep(kind, node) for kind, node in steps))
 
 
 def test_no_move_when_membership_matches_target() -> None:

@@ -10,7 +10,7 @@ from kombu_transport.errors import translate_error
 from kombu_transport.results.states import to_store_error
 from kombu_transport.worker.finalizing.finalizer import _cannot_continue
 from kombu_transport.worker.finalizing.plans import is_hopeless
-from kombu_transport.worker.finalizing.reasons import Reason
+from kombu_transport.worker.finalizing.reasons import FinalizeReason
 
 
 def as_raised_by_store_result(error):
@@ -26,4 +26,4 @@ def as_raised_by_store_result(error):
 def test_finalizer_stops_only_if_the_task_itself_is_rejected(wrap, kind, stops):
     error = wrap(kind("rejected"))
     assert is_hopeless(error) == stops
-    assert _cannot_continue(SimpleNamespace(reason=Reason.MERGED), error) == stops
+    assert _cannot_continue(SimpleNamespace(reason=FinalizeReason.MERGED), error) == stops

@@ -17,18 +17,18 @@ from celery.app.task import Context
 from broker.wire.task_ends import EndState
 from kombu_transport.message import QUEUE_PROPERTY, RUN_PROPERTY
 from kombu_transport.worker.outcome import claims, decision
-from kombu_transport.worker.outcome.decision import Verdict
+from kombu_transport.worker.outcome.decision import ClaimVerdict
 from kombu_transport.worker.outcome.facts import (
     Abilities,
-    Cause,
     Claim,
+    DecisionCause,
     Facts,
     Origin,
-    Outcome,
+    PlanStep,
     Read,
     Settle,
-    Step,
     Stored,
+    TaskOutcome,
 )
 from kombu_transport.worker.step_keys import message_key
 
@@ -75,8 +75,8 @@ class World(NamedTuple):
 
 def _deliver(scenario: Scenario, token: int, ending: EndState):
     facts = Facts(
-        Cause.REDELIVERED if scenario.is_late else Cause.WORKER_LOST,
-        Outcome("FAILURE", end=EndState.LOST),
+        DecisionCause.REDELIVERED if scenario.is_late else DecisionCause.WORKER_LOST,
+        TaskOutcome("FAILURE", end=EndState.LOST),
         scenario.backend,
         is_guarded=scenario.is_guarded,
         is_late=scenario.is_late,
@@ -90,7 +90,7 @@ def _deliver(scenario: Scenario, token: int, ending: EndState):
     for step in plan.steps:
         yield from _carry_out(step, plan.outcome, scenario)
     assert plan.settle in (Settle.REMOVE, Settle.REQUEUE)
-    yield "settle", plan.settle is Settle.REMOVE, Step.RELEASE_CLAIM in plan.steps
+    yield "settle", plan.settle is Settle.REMOVE, PlanStep.RELEASE_CLAIM in plan.steps
 
 
 def _run(scenario: Scenario, token: int, ending: EndState):
@@ -100,39 +100,39 @@ def _run(scenario: Scenario, token: int, ending: EndState):
     if scenario.is_guarded:
         winner = yield "claim", Claim(not has_failed, token, VALUE, ending)
         verdict = decision.judge(winner, token, has_failed=has_failed)
-        if verdict is Verdict.COMPLETE_EARLIER:
+        if verdict is ClaimVerdict.COMPLETE_EARLIER:
             return False
-        if verdict is not Verdict.CONTINUE:
+        if verdict is not ClaimVerdict.CONTINUE:
             yield "settle", True, False
             return True
     if ending is EndState.RETRY:
         yield "store", "RETRY"
         yield "do", "retry"
     elif has_failed:
-        yield from _carry_out(Step.STORE, Outcome("FAILURE"), scenario)
+        yield from _carry_out(PlanStep.STORE, TaskOutcome("FAILURE"), scenario)
         yield "do", "errbacks"
     else:
         yield "do", "successors"
-        yield from _carry_out(Step.STORE, Outcome("SUCCESS"), scenario)
+        yield from _carry_out(PlanStep.STORE, TaskOutcome("SUCCESS"), scenario)
     yield "settle", True, True
     return True
 
 
-def _carry_out(step: Step, outcome: Outcome, scenario: Scenario):
-    if step is Step.STORE:
+def _carry_out(step: PlanStep, outcome: TaskOutcome, scenario: Scenario):
+    if step is PlanStep.STORE:
         yield "store", outcome.state
-    if step in (Step.STORE, Step.COUNT) and scenario.is_part:
+    if step in (PlanStep.STORE, PlanStep.COUNT) and scenario.is_part:
         yield "do", "count"
-    if step in (Step.STORE, Step.FAIL_REST) and outcome.state == "FAILURE":
+    if step in (PlanStep.STORE, PlanStep.FAIL_REST) and outcome.state == "FAILURE":
         yield "do", "fail the rest"
     if step in _ACTIONS:
         yield "do", _ACTIONS[step]
 
 
 _ACTIONS = {
-    Step.SEND_SUCCESSORS: "successors",
-    Step.SEND_CLAIMED: "retry",
-    Step.CALL_ERRBACKS: "errbacks",
+    PlanStep.SEND_SUCCESSORS: "successors",
+    PlanStep.SEND_CLAIMED: "retry",
+    PlanStep.CALL_ERRBACKS: "errbacks",
 }
 
 
@@ -210,10 +210,10 @@ def _read(scenario: Scenario, cluster: Cluster, actor: Actor, read: Read):
             return _claim(cluster.claims, actor.token, None)[1]
         case Read.CLAIMED_OUTCOME:
             end = [each for each in actor.answers if isinstance(each, Claim)][-1].outcome
-            return Outcome("PENDING" if end is EndState.RETRY else end.name, end=end)
+            return TaskOutcome("PENDING" if end is EndState.RETRY else end.name, end=end)
         case Read.RESULT if scenario.backend.is_readable and cluster.state != "PENDING":
             origin = Origin.OWN if scenario.backend.names_runs else Origin.LIKELY_OWN
-            return Stored(Outcome(cluster.state), origin)
+            return Stored(TaskOutcome(cluster.state), origin)
         case Read.RESULT:
             return Stored()
         case Read.HAS_OTHER_MESSAGE:

@@ -14,11 +14,11 @@ from broker.wire.cache import (
     Copy,
     CopyAction,
     CopyEvent,
+    CopyTransition,
     KeyAction,
     KeyEvent,
     KeyState,
     KeyStep,
-    Step,
 )
 from tests.broker.services.cache.coherence import directory, session
 from tests.broker.services.cache.coherence.plan import Plan, Rule, parse_operations
@@ -273,19 +273,20 @@ def test_every_rule_has_counterexample() -> None:
 
 WRONG = {
     "a copy survives a write": (
-        session, "STEPS", (Copy.SHARED, CopyEvent.INVALIDATE), Step(Copy.SHARED),
+        session, "STEPS", (Copy.SHARED, CopyEvent.INVALIDATE), CopyTransition(Copy.SHARED),
         Plan(parse_operations("0 read, 1 write")), "a write is in the log",
     ),
     "a copy survives a failover": (
-        session, "STEPS", (Copy.SHARED, CopyEvent.TERM), Step(Copy.SHARED),
+        session, "STEPS", (Copy.SHARED, CopyEvent.TERM), CopyTransition(Copy.SHARED),
         Plan(parse_operations("0 read, 1 write"), terms=2), "a write is in the log",
     ),
     "an owner ignores a recall": (
-        session, "STEPS", (Copy.EXCLUSIVE, CopyEvent.RECALL), Step(Copy.EXCLUSIVE),
+        session, "STEPS", (Copy.EXCLUSIVE, CopyEvent.RECALL), CopyTransition(Copy.EXCLUSIVE),
         Plan(parse_operations("0 claim, 1 read")), "never becomes quiescent",
     ),
     "a key is read while it is being returned": (
-        session, "STEPS", (Copy.RETURNING, CopyEvent.READ), Step(Copy.RETURNING, CopyAction.ASK),
+        session, "STEPS",
+        (Copy.RETURNING, CopyEvent.READ), CopyTransition(Copy.RETURNING, CopyAction.ASK),
         Plan(parse_operations("0 claim, 0 change, 0 evict, 0 read")), "a read returns 0",
     ),
     "a write does not wait": (
@@ -323,6 +324,9 @@ def test_owner_keeps_changes_until_flush_is_certain(
         "elect 0, serve 3, hear_told 0, take_back 0, apply"
     )
     assert replay(plan, story) == ""
-    wrong = {**STEPS, (Copy.MODIFIED, CopyEvent.INVALIDATE): Step(Copy.INVALID, CopyAction.DROP)}
+    wrong = {
+        **STEPS,
+        (Copy.MODIFIED, CopyEvent.INVALIDATE): CopyTransition(Copy.INVALID, CopyAction.DROP),
+    }
     monkeypatch.setattr(session, "STEPS", wrong)
     assert "is lost" in replay(plan, story)
