@@ -10,25 +10,20 @@ from typing import Final, NoReturn
 
 import click
 
+from broker.cli.commands.action_groups import cache, deploy, key, policy, schedule, warning
 from broker.cli.commands.backup import backup
 from broker.cli.commands.bench import bench
-from broker.cli.commands.cache import cache
 from broker.cli.commands.cluster import cluster
 from broker.cli.commands.completion import COMPLETE, completion, register_bash_completion
 from broker.cli.commands.definitions import definitions
-from broker.cli.commands.deploys import deploy
 from broker.cli.commands.doctor import doctor
 from broker.cli.commands.exchanges import exchange
 from broker.cli.commands.init import init
-from broker.cli.commands.keys import key
 from broker.cli.commands.locks import lock
 from broker.cli.commands.manual import manual
-from broker.cli.commands.mutes import warning
-from broker.cli.commands.policies import policy
 from broker.cli.commands.publishing import get, publish
 from broker.cli.commands.queues import message, queue
 from broker.cli.commands.restore import restore
-from broker.cli.commands.schedules import schedule
 from broker.cli.commands.secrets import secrets
 from broker.cli.commands.security import security
 from broker.cli.commands.sessions import session

@@ -1,4 +1,4 @@
-"""HTTP handlers that read, write and delete cached values."""
+"""HTTP handlers that read, write, count and delete cached values."""
 
 from __future__ import annotations
 
@@ -9,9 +9,11 @@ from msgspec import Meta
 
 from broker.actions.action import DoneView
 from broker.actions.fields import Seconds
+from broker.client import Client
 from broker.client.aio_cache import AsyncCache
 from broker.errors import Code, Refused
 from broker.http.client_pool import UserClient
+from broker.wire.cache import CacheView
 
 
 class NewValue(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -63,3 +65,8 @@ async def delete(client: UserClient, cache: str, key: str) -> DoneView:
     `done` is 0 if the key did not exist.
     """
     return DoneView(int(await AsyncCache(client.cache(cache)).delete(key)))
+
+
+def count_keys(client: Client, cache: str, prefix: str = "") -> CacheView:
+    """Count the keys in a cache."""
+    return client.caches.count(cache, prefix)

@@ -1,4 +1,4 @@
-"""HTTP handlers for cluster-wide views: overview, queues, sessions and nodes.
+"""HTTP handlers for cluster-wide views: overview, queues, bindings, sessions and nodes.
 
 The handlers run in threads and respond from a snapshot of the cluster's status. If the snapshot is
 stale, all nodes are queried once on behalf of all waiting requests.
@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from concurrent.futures import TimeoutError as LateError
 from functools import partial, wraps
@@ -28,9 +28,16 @@ from broker.health.node_summary import add_node_summaries
 from broker.health.task_checks import filter_by_vhosts
 from broker.http.cached_response import SNAPSHOT_CACHE_THRESHOLD_S, cache_time_s
 from broker.http.client_pool import UserClient
-from broker.http.last_hour import LastHour, last_hour
 from broker.wire.access import ALL_VHOSTS
-from broker.wire.status import QueueStatus, RebuildStatus, SessionStatus, Signs, all_rebuilds
+from broker.wire.queue_history import KEPT_MS, SAMPLE_MS, ClusterTotals
+from broker.wire.status import (
+    BindingStatus,
+    QueueStatus,
+    RebuildStatus,
+    SessionStatus,
+    Signs,
+    all_rebuilds,
+)
 
 ANSWER_S: Final = 10.0
 QUEUE_COST_S: Final = 20e-6
@@ -40,6 +47,33 @@ OLDEST: Final = 5
 
 T = TypeVar("T")
 Gather = Callable[[str, Callable[[GatheredStatus], None]], None]
+
+
+class LastHour(msgspec.Struct, frozen=True, kw_only=True):
+    """Message counts in intervals of `row_s` seconds, oldest first. Unknown values are null."""
+
+    ends_ms: int  #: end of the last interval, in Unix milliseconds
+    row_s: int = SAMPLE_MS // 1000
+    published: list[int | None] = []
+    delivered: list[int | None] = []
+    acked: list[int | None] = []
+    ready: list[int | None] = []  #: ready messages at the end of each interval
+
+
+def last_hour(totals: Mapping[int, ClusterTotals], now_ms: int) -> LastHour:
+    """Arrange the totals, which are keyed by start time, in columns."""
+    ends_ms = now_ms - now_ms % SAMPLE_MS
+    if ends_ms - SAMPLE_MS not in totals:  # its samples may not have been collected yet
+        ends_ms -= SAMPLE_MS
+    first_ms = max(ends_ms - KEPT_MS[SAMPLE_MS], min(totals, default=ends_ms))
+    rows = [totals.get(at_ms, ClusterTotals()) for at_ms in range(first_ms, ends_ms, SAMPLE_MS)]
+    return LastHour(
+        ends_ms=ends_ms,
+        published=[row.published for row in rows],
+        delivered=[row.delivered for row in rows],
+        acked=[row.acked for row in rows],
+        ready=[row.ready for row in rows],
+    )
 
 
 class Sums(msgspec.Struct, frozen=True, kw_only=True):
@@ -340,3 +374,8 @@ def _sums(queues: list[QueueStatus], sessions: list[SessionStatus]) -> Sums:
     }
     workers = sum("worker" in session.info for session in sessions)
     return Sums(queues=len(kept), sessions=len(sessions), workers=workers, **rounded)
+
+
+def bindings(client: UserClient) -> list[BindingStatus]:
+    """List all bindings."""
+    return msgspec.convert(client.inspect("bindings"), list[BindingStatus])

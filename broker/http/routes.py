@@ -21,13 +21,11 @@ from broker.core.cluster.backup import BackupPull
 from broker.http import (
     access,
     cached_values,
-    caches,
     locks,
     message_groups,
     messages,
     node_handlers,
     tasks,
-    topology,
     users,
 )
 from broker.http.action_endpoints import endpoint, node_endpoint
@@ -57,7 +55,7 @@ from broker.http.held_locks import Acquisition, LockHandlers, LockToken
 from broker.http.message_groups import QueueGroups
 from broker.http.new_messages import ONE_BODY, NewMessage, RoutedMessage
 from broker.http.node_handlers import PathList
-from broker.http.overview import ClusterHandlers, OverviewView, QueueLoad
+from broker.http.overview import ClusterHandlers, OverviewView, QueueLoad, bindings
 from broker.http.taken_messages import (
     ONE_RECEIPT,
     KeptReceipt,
@@ -225,7 +223,7 @@ def _cluster_routes(cluster: ClusterHandlers) -> tuple[Endpoint, ...]:
         *_action_routes(cluster, "cluster"),
         *_action_routes(cluster, "session"),
         *_action_routes(cluster, "exchange"),
-        Endpoint("GET", "/bindings", "listBindings", MONITOR, topology.bindings),
+        Endpoint("GET", "/bindings", "listBindings", MONITOR, bindings),
         *_action_routes(cluster, "policy"),
     )
 
@@ -358,7 +356,7 @@ def _lock_routes(
 def _cache_routes(cluster: ClusterHandlers) -> tuple[Endpoint, ...]:
     return (
         *_action_routes(cluster, "cache", {"cache delete": cached_values.delete}),
-        Endpoint("GET", CACHE, "countCachedValues", MONITOR, caches.count_keys, PREFIX),
+        Endpoint("GET", CACHE, "countCachedValues", MONITOR, cached_values.count_keys, PREFIX),
         Endpoint("GET", CACHED, "getCachedValue", APP, cached_values.read),
         Endpoint("PUT", CACHED, "setCachedValue", APP, cached_values.write, body=VALUE),
     )

@@ -138,7 +138,7 @@ def rejected_result_is_written_again(patch: pytest.MonkeyPatch) -> None:
 @mutant(RUN_ORDERS)
 def unstored_failure_is_acknowledged(patch: pytest.MonkeyPatch) -> None:
     """A task stays pending if the result backend is down when it fails."""
-    finalize = "finalize(request, Reason.UNSTORED, error)"
+    finalize = "finalize(request, FinalizeReason.UNSTORED, error)"
     edit(patch, runs, "fail_in_main_process", finalize, "pass")
 
 

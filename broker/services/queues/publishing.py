@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import msgspec
+from msgspec.structs import replace
 
 from broker import protocol as p
 from broker.core.cluster.cluster import Cluster
@@ -12,9 +13,8 @@ from broker.core.metadata.records import QueueRecord
 from broker.core.metadata.routing import Target
 from broker.core.sessions.checks import NESTING_MAX, check_fields, nests_deeper
 from broker.errors import Code
-from broker.protocol import content_fault, headers_of
+from broker.protocol import Publish, content_fault, headers_of
 from broker.services.queues.dead_letters import without_merging
-from broker.services.queues.dedup_task_id import with_task_id
 from broker.services.queues.fairness.limited_tasks import LimitedTaskAdjuster
 from broker.services.queues.fairness.routes import KeyPlanner
 from broker.services.queues.metrics import QueueCounts
@@ -29,6 +29,7 @@ from broker.wire.deduplication import RELEASED_IDS, SECOND_ID, with_relay_ids
 from broker.wire.features import Release
 from broker.wire.resends import RESEND, RESEND_LOGGED, first_attempt_step, resend_of
 from broker.wire.settings import options_error
+from broker.wire.task_ends import NAME_MAX
 
 _SCALARS = frozenset({int, str, bytes, float, bool, type(None)})
 
@@ -189,3 +190,17 @@ class PublishPlanner:
         if queue := self._topology.queue_named(caller.vhost, c.UNROUTABLE_TASKS):
             return enqueue(queue)
         return declare_and_keep(caller, operation.seq, lambda queue: enqueue(queue)[0])
+
+
+def with_task_id(operation: Publish) -> Publish:
+    """Return the publish with the option `dedup_task` added, if the message is a Celery task.
+
+    The state machine must not read the id from the payload. Whether deeply nested headers can be
+    decoded depends on the call stack, so replicas could diverge.
+    """
+    options = operation.options or {}
+    headers = headers_of(operation.payload) if "key" in options else {}
+    id = headers.get("id")
+    if "task" not in headers or type(id) is not str or len(id) > NAME_MAX:
+        return operation
+    return replace(operation, options={**options, "dedup_task": id})

@@ -8,17 +8,20 @@ that only need finalization.
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
 from celery.exceptions import InvalidTaskError, NotRegistered
+from celery.signals import worker_ready
 from kombu import Consumer
 
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS, WORKER
 from broker.wire.set_aside import CODE_VERSION
 from kombu_transport.declaring import declare_for_worker
-from kombu_transport.internals import OUTCOME_CLAIMS, SAFE_DEPLOYS
+from kombu_transport.internals import LATE_SUBSCRIPTION, OUTCOME_CLAIMS, SAFE_DEPLOYS
 from kombu_transport.message import Message
 from kombu_transport.patching import Patch, install, missing_names
 from kombu_transport.publishing.argument_policy import task_policy
@@ -35,7 +38,6 @@ from kombu_transport.worker.execution.request_hooks import (
     observing_runs,
     request_to_finalize,
 )
-from kombu_transport.worker.execution.subscription import subscribe_when_ready
 from kombu_transport.worker.failures.crash_limit import Admission, return_suspect
 from kombu_transport.worker.finalizing.reasons import FinalizeReason, reason_for
 from kombu_transport.worker.monitoring.report import report_running
@@ -219,3 +221,30 @@ CONSUMER_PATCHES: Final = (
     ),
 )
 """Installed each time a RaftMQ worker connects."""
+
+
+def subscribe_when_ready(consumer: Any, subscribe: Callable[[], None]) -> None:
+    """Run the `worker_ready` handlers if they are due, and then call the idempotent `subscribe`.
+
+    Celery subscribes first, so a worker whose handler loads a model would hold its prefetched tasks
+    for that long, even if other workers are idle.
+    """
+
+    def subscribe_last(**_: Any) -> None:
+        with suppress(Exception):  # a signal would only log the error, so the next call raises it
+            subscribe()
+
+    if _has_handlers(consumer) and not missing_names(LATE_SUBSCRIPTION, consumer=consumer):
+        # As the last handler, it subscribes before the worker logs that it is ready.
+        worker_ready.connect(subscribe_last, weak=False)
+        try:
+            consumer.on_ready()  # Celery's own call then does nothing
+        finally:
+            worker_ready.disconnect(subscribe_last)
+    subscribe()
+
+
+def _has_handlers(consumer: Any) -> bool:
+    # Embedded and test workers do not send the signal.
+    sender = getattr(sys.modules.get("celery.apps.worker"), "Worker", ())
+    return isinstance(consumer.controller, sender) and bool(worker_ready.receivers)

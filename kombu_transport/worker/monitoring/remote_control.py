@@ -7,19 +7,25 @@ runs in the main thread, because neither the pool nor the connection is thread-s
 from __future__ import annotations
 
 import logging
+import mmap
 import os
+import platform
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
 
+import celery
+import kombu
 from celery.exceptions import WorkerShutdown
 from celery.platforms import EX_OK
 from celery.worker import state
 from celery.worker.control import Panel
 
 from broker.client.session.wake_signal import WakeSignal
+from broker.version import __version__
 from broker.wire import running_tasks as wire
 from broker.wire.running_tasks import WorkerDetails, WorkerQueue, WorkerReply, WorkerRequest
 from broker.wire.status import count_text, excerpt
@@ -27,7 +33,6 @@ from broker.wire.task_ends import sanitize_name
 from kombu_transport.internals import RESIZING
 from kombu_transport.patching import missing_names
 from kombu_transport.runtime.shutdown import is_stopping, note_stop_signal
-from kombu_transport.worker.monitoring.details import resident_bytes, software_versions
 from kombu_transport.worker.monitoring.report import REPORTED_CHILDREN_MAX, pool_size, worker_info
 from kombu_transport.worker.monitoring.stacks import pause
 
@@ -215,3 +220,21 @@ class RemoteControl:
         consumer = self._consumer
         panel = SimpleNamespace(app=consumer.app, hostname=consumer.hostname, consumer=consumer)
         Panel.data[command](panel, **arguments)
+
+
+def software_versions() -> dict[str, str]:
+    return {
+        "RaftMQ": __version__,
+        "Celery": celery.__version__,
+        "Kombu": kombu.__version__,
+        "Python": platform.python_version(),
+    }
+
+
+def resident_bytes(pids: Iterable[int]) -> int | None:
+    """Return the total resident memory of some processes, or None if none can be measured."""
+    pages = 0
+    for pid in pids:
+        with suppress(OSError):  # the process has exited, or this is not Linux
+            pages += int(Path(f"/proc/{pid}/statm").read_bytes().split()[1])
+    return pages * mmap.PAGESIZE or None

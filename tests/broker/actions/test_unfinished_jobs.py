@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from broker.actions.tasks.schedule.unfinished_jobs import overdue_run
+from broker.actions.tasks.schedule.failed_jobs import overdue_run
 from broker.actions.tasks.schedule.views import EntryView, JobRun, RunState
 
 STATES = {"u": RunState.UNFINISHED, "f": RunState.FINISHED, "c": RunState.CANCELED}

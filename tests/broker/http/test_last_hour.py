@@ -8,7 +8,7 @@ import pytest
 
 from broker import protocol as p
 from broker.core.sessions.combined_status import GatheredStatus
-from broker.http.last_hour import LastHour, last_hour
+from broker.http.overview import LastHour, last_hour
 from broker.server.queue_history_files import QueueHistoryFiles
 from broker.wire.queue_history import ClusterTotals
 from tests.broker.three_nodes import ThreeNodes, hello

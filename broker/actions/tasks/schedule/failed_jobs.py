@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import time
+from itertools import takewhile
 from typing import Final, NamedTuple
 
 from broker.actions.tasks.schedule.outcomes import OutcomeReader, reported_failure
 from broker.actions.tasks.schedule.reader import ScheduleReader
-from broker.actions.tasks.schedule.unfinished_jobs import overdue_run
-from broker.actions.tasks.schedule.views import EntryView
+from broker.actions.tasks.schedule.views import EntryView, JobRun, RunState
 from broker.client import Client
+from broker.client.schedules import SAMPLE_US, SAMPLES_KEPT
 from broker.client.session.checks import chunked
 from broker.health.rules import ScheduleWarning
 from broker.health.schedules import FAILED, FAILED_ADVICE, unchecked_warning, vhost_text
@@ -20,6 +21,10 @@ from broker.wire.tasks import ROOTS_MAX
 TIME_BUDGET_S: Final = 8.0
 FAILED_MAX: Final = 1000
 """Maximum number of failed entries that are reported for a virtual host."""
+PERIODS: Final = 3
+"""Number of periods for which a run may stay unfinished."""
+RECENT_MS: Final = SAMPLES_KEPT * SAMPLE_US // 1000
+"""A job is only slow if a run that was sent within this time has finished."""
 
 
 class FailedJobs(NamedTuple):
@@ -84,3 +89,17 @@ def _warning(vhost: str, entry: EntryView) -> ScheduleWarning | None:
 
 def _ago(at_ms: int) -> str:
     return f"{age_text(max(0, time.time() - at_ms / 1000))} ago"
+
+
+def overdue_run(entry: EntryView, now_ms: int) -> JobRun | None:
+    """Return an entry's oldest unfinished run, if it warrants a health warning."""
+    ends = RunState.FINISHED, RunState.UNKNOWN
+    streak = list(takewhile(lambda run: run.state not in ends, entry.runs))
+    if any(now_ms - run.sent_ms < RECENT_MS for run in entry.runs[len(streak) :]):
+        return None
+    # Later runs alone prove nothing, because an operator can start them at any time.
+    period_ms = entry.next_ms - entry.last_ms if entry.next_ms and entry.last_ms else 0
+    for run in reversed(streak[PERIODS:]):
+        if run.state is RunState.UNFINISHED and now_ms - run.sent_ms >= PERIODS * period_ms:
+            return run
+    return None

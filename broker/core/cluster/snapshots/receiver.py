@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from msgspec.structs import replace
 
 from broker.core.cluster.cluster import Cluster
 from broker.core.cluster.peers import RemoteNode
 from broker.core.cluster.snapshots.incoming_snapshot import IncomingSnapshot, empty_progress_chunk
-from broker.core.cluster.snapshots.token_bucket import TokenBucket
 from broker.core.cluster.space_quorum import is_covered
 from broker.core.shard.machine import FORMAT, format_of
 from broker.core.shard.shard import Shard
@@ -20,6 +21,8 @@ CONCURRENT_TRANSFERS_MAX = 2
 RETRY_MS = 1000
 SILENCE_MS = 30_000
 """Time without a part or an offer after which a transfer is abandoned. Its data stays on disk."""
+BURST_MS = 250
+"""Capacity of the `TokenBucket`, as a time at its rate."""
 
 
 class SnapshotReceiver:
@@ -205,3 +208,26 @@ class SnapshotReceiver:
                 f"node {cluster.node} installed a snapshot of shard {shard.number} at index "
                 f"{shard.raft.commit}"
             )
+
+
+@dataclass(slots=True)
+class TokenBucket:
+    """A token bucket with one token per byte. It can go negative, which delays the next part."""
+
+    bytes_per_s: int
+    now_ms: int
+    bytes: float = 0.0
+
+    def fill(self, now_ms: int) -> None:
+        """Refill the bucket for the time that has passed."""
+        more = (now_ms - self.now_ms) * self.bytes_per_s / 1000
+        self.bytes = min(self.bytes + more, self.bytes_per_s * BURST_MS / 1000)
+        self.now_ms = now_ms
+
+    def take(self, size: int) -> None:
+        """Deduct received bytes from the bucket."""
+        self.bytes -= size
+
+    @property
+    def left(self) -> bool:
+        return self.bytes > 0

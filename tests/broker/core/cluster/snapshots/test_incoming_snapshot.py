@@ -9,7 +9,7 @@ from broker.core.cluster.snapshots.incoming_snapshot import (
     empty_progress_chunk,
     saved_progress,
 )
-from broker.core.cluster.snapshots.token_bucket import TokenBucket
+from broker.core.cluster.snapshots.receiver import TokenBucket
 from broker.wire.commands import command_id, last_id
 from broker.wire.peers import Bodies, PullBodies, PullState, State
 from raftlog.memory_store import MemoryStore
