@@ -500,7 +500,7 @@ class Engine:
     @property
     def verdict(self) -> DataVerdict | None:
         """Why this node must immediately stop using its data, or None."""
-        return self._cluster.verdict
+        return self._cluster.data.verdict
 
     @property
     def changes(self) -> MembershipChanges:
@@ -535,17 +535,17 @@ class Engine:
         if found is None or not found.has_store:
             return
         if self._cluster.is_blank():
-            self._cluster.verdict = DataVerdict(DataState.EMPTY)
+            self._cluster.data.verdict = DataVerdict(DataState.EMPTY)
         elif self.has_replaced(found.disk):
             self.plan_rebuild(Cause.REPLACED)
 
     def plan_rebuild(self, cause: Cause) -> None:
         """Have this node rebuilt once the cluster can do without it; see `due_rebuild`."""
-        self._cluster.wanted_rebuilds.add(cause)
+        self._cluster.data.wanted_rebuilds.add(cause)
 
     def cancel_rebuild(self, cause: Cause) -> None:
         """Withdraw a cause that was passed to `plan_rebuild`."""
-        self._cluster.wanted_rebuilds.discard(cause)
+        self._cluster.data.wanted_rebuilds.discard(cause)
 
     @property
     def due_rebuild(self) -> Cause | None:

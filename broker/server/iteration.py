@@ -347,9 +347,8 @@ class IterationRunner:
             if not shard.can_propose(topology):
                 return
             # Admission does not protect a node that is outvoted.
-            if cluster.pressure.outvoted and not cluster.budget.take(
-                shard.number, shard.inbox.size
-            ):
+            pressure = cluster.pressure
+            if pressure.outvoted and not pressure.budget.take(shard.number, shard.inbox.size):
                 shard.full = True
             else:
                 shard.propose(unix_ms, cluster.steady_ms, topology, cluster.is_open)

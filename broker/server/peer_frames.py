@@ -252,7 +252,7 @@ class PeerDispatcher:
         terms: tuple[wire.TermStart, ...],
     ) -> None:
         cluster = self._cluster
-        if cluster.head.fork or cluster.verdict is not None:
+        if cluster.head.fork or cluster.data.verdict is not None:
             return  # detected earlier in this frame
         if cluster.is_out:
             return  # Don't respond, because leaders retain their logs for every follower that does.
@@ -289,7 +289,9 @@ class PeerDispatcher:
             self.receiver.handle_offer(peer, shard, opened)
         else:
             if type(opened) is AppendRequest and opened.entries:
-                prefix = cluster.budget.take_prefix(group, opened, shard.storage.page_bytes)
+                prefix = cluster.pressure.budget.take_prefix(
+                    group, opened, shard.storage.page_bytes
+                )
                 if prefix is None:
                     return
                 opened = prefix

@@ -91,7 +91,9 @@ class PressureUpdater:
         }
         self._aside.update()
         can_cover = pressure.stance is Stance.IN and not (
-            cluster.budget.is_refusing or self._is_receiving() or cluster.lacks(Release.V0_3)
+            cluster.pressure.budget.is_refusing
+            or self._is_receiving()
+            or cluster.lacks(Release.V0_3)
         )
         if pressure.stance is before and can_cover == report.can_cover:
             return False
@@ -125,7 +127,7 @@ class PressureUpdater:
             for shard in cluster.shards.values()
             for size in shard.raft._unstable_sizes()
         )
-        cluster.budget.reset(cluster.now_ms, left - unstable, snapshot_bytes)
+        cluster.pressure.budget.reset(cluster.now_ms, left - unstable, snapshot_bytes)
 
     def _weigh_shortages(self, nodes: list[str]) -> None:
         """React to the shortages that bind the cluster, and remember those that don't."""

@@ -171,8 +171,8 @@ class SpaceService(Service):
     def _lacks_sizes(self) -> bool:
         """Return whether a led shard could be copied to a spare node, but has no known size."""
         cluster = self._cluster
-        unknown = cluster.shards.keys() - cluster.shard_sizes.keys()
-        has_spares = len(cluster.peers) >= cluster.replication_factor
+        unknown = cluster.shards.keys() - cluster.placement.shard_sizes.keys()
+        has_spares = len(cluster.peers) >= cluster.placement.replication_factor
         return has_spares and any(map(cluster.led_shard, unknown))
 
     def _estimate(self) -> Generator[int, None, None]:
@@ -198,7 +198,7 @@ class SpaceService(Service):
                     # `usage` omits the log, but samples bodies of mixed sizes more evenly.
                     stored = max(copied_bytes(led, body_cost), usage.copy_bytes)
                     size = ShardSize(stored, sum(each.memory for each in usage.owners))
-                    self._cluster.shard_sizes[number] = size
+                    self._cluster.placement.shard_sizes[number] = size
                 yield COST_PER_TICK // 4
 
     def _shed(self) -> None:
@@ -221,7 +221,7 @@ class SpaceService(Service):
         ]
         if node != cluster.node and node in cluster.pressure.ignored_ms:
             # A deletion frees nothing on a node that cannot store the entries before it.
-            led = [shard for shard in led if shard.is_caught_up(cluster.id_of(node))]
+            led = [shard for shard in led if shard.is_caught_up(cluster.placement.id_of(node))]
         if not led:
             return
         if RESULTS in shares:

@@ -41,7 +41,7 @@ def no_write_budget(patch: pytest.MonkeyPatch) -> None:
 @mutant(STANDING_ASIDE)
 def full_node_is_rebuilt_without_fork_check(patch: pytest.MonkeyPatch) -> None:
     """A full node gives up data that it could not compare with its leaders' history."""
-    old = "cluster.unforked.issuperset(cluster.shards)"
+    old = "cluster.pressure.unforked.issuperset(cluster.shards)"
     edit(patch, StandingAside, "_can_rebuild", old, "True")
 
 

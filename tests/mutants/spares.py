@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from broker.core.cluster import replica_moves
-from broker.core.cluster.cluster import Cluster
 from broker.core.cluster.members import rebalance
+from broker.core.cluster.members.placement import Placement
 from broker.core.cluster.members.stand_ins import StandIns
 from broker.core.metadata.nodes import Members
 from tests.mutants.edit import edit, edit_everywhere
@@ -29,7 +29,7 @@ def stand_in_without_majorities(patch: pytest.MonkeyPatch) -> None:
 @mutant(STAND_INS)
 def absent_node_is_no_learner(patch: pytest.MonkeyPatch) -> None:
     """An absent node leaves its shards, so it deletes its replicas when it returns."""
-    edit(patch, Cluster, "_new_target", "in rows]", "in ()]")
+    edit(patch, Placement, "_new_target", "in rows]", "in ()]")
 
 
 @mutant(STAND_INS)
@@ -52,8 +52,8 @@ def outdated_stand_ins_apply(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(REPLICA_MOVES)
 def placement_follows_setting(patch: pytest.MonkeyPatch) -> None:
-    """Each node places the replicas by its own `--replication-factor`."""
-    edit(patch, Cluster, "replicas", "self.replication_factor", "self.config.replication_factor")
+    """The replicas are placed by the `--replication-factor` that the cluster was created with."""
+    edit(patch, Placement, "replicas", "self.replication_factor", "self.founding_factor")
 
 
 @mutant(REPLICA_MOVES)

@@ -172,7 +172,7 @@ class Clock:
             if told and (said := told + now_ms - told_ms) < latest and cluster.is_reachable(peer):
                 doubts += 1
                 most = max(most, said)
-        if doubts and doubts > len(cluster.listed_nodes()) // 2:
+        if doubts and doubts > len(cluster.placement.listed_nodes()) // 2:
             self._log_skew(unix_ms - most)
             return most
         if self._is_doubted:

@@ -1,4 +1,4 @@
-"""One node's view of the cluster: its peers, its shards and the placement of their replicas."""
+"""One node's view of the cluster: its peers, its shards and their leaders."""
 
 from __future__ import annotations
 
@@ -6,42 +6,27 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import NamedTuple
 
 from broker.config import Config, Peer, join_address, raft_id
 from broker.core.cluster.counters import Counters, MalformedFrames
 from broker.core.cluster.disk_speed import DiskSpeed
 from broker.core.cluster.leaders import Leaders
-from broker.core.cluster.members.data_state import DataVerdict
-from broker.core.cluster.notices import Notices, Wait
+from broker.core.cluster.members.data_state import DataStatus
+from broker.core.cluster.members.placement import Placement, ReplicaSet
 from broker.core.cluster.peers import FrameHeader, RemoteNode
 from broker.core.cluster.pressure import NodePressure, Pressure, Stance
-from broker.core.cluster.replica_moves import Target, majority
-from broker.core.cluster.write_budget import WriteBudget
 from broker.core.metadata.machine import MetadataMachine
-from broker.core.metadata.nodes import NodeRecord, NodeState
 from broker.core.shard.memory import MemoryShard
 from broker.core.shard.shard import Shard
 from broker.protocol import MEMORY_SHARD
 from broker.wire.commands import decode
 from broker.wire.features import NEWEST, Release
-from broker.wire.peers import Cause
-from broker.wire.placement import (
-    StandInRow,
-    replicas_of,
-    succession,
-    with_stand_ins,
-    zoned_placement,
-)
 from broker.wire.plans import TOPOLOGY, Place
-from broker.wire.pressure import Gauge, ShardSize
-from raftlog.messages import Membership
+from broker.wire.pressure import Gauge
 from raftlog.node import RawNode
 from raftlog.ready import Role
 
 NOT_FINALIZED = "the upgrade is not finalized: run `raftmq cluster finalize` first"
-FORK_MS = 5000
-"""How long a fork must be seen before it is reported. A lagging node list briefly resembles one."""
 SLEEP_MS_MAX = 200
 """Maximum duration of the ticks that run at once. A much longer gap would look like a pause."""
 STALLED_BYTES_MAX = 1 << 20
@@ -49,29 +34,6 @@ STALLED_BYTES_MAX = 1 << 20
 
 Further commands are dropped, and their senders retry.
 """
-
-
-class ReplicaSet(NamedTuple):
-    """The nodes that hold a shard's replicas, as reported by the shard's leader."""
-
-    term: int
-    version: int
-    """Version of the node list that this placement matches, or 0 while replicas are moving."""
-    voters: tuple[int, ...]
-    learners: tuple[int, ...]
-    joint: tuple[tuple[int, ...], ...] = ()  #: the new and the old `voters`, while they change
-
-    @classmethod
-    def from_membership(cls, membership: Membership, term: int = 0, version: int = 0) -> ReplicaSet:
-        """Convert a Raft membership. During a change, both the new and the old voters count."""
-        voters = tuple(sorted({*membership.voters, *membership.outgoing}))
-        joint = (membership.voters, membership.outgoing) if membership.outgoing else ()
-        return cls(term, version, voters, membership.learners, joint)
-
-    def spare_votes(self, ids: set[int]) -> int:
-        """Return by how many the voters among `ids` exceed a majority, or a negative number."""
-        halves = self.joint or (self.voters,)
-        return min(len(ids.intersection(half)) - majority(len(half)) for half in halves)
 
 
 class Cluster:
@@ -143,19 +105,9 @@ class Cluster:
         self.detours: dict[str, str] = {}  #: peer -> the node that relays frames to it
         self.unreached = False
         """Whether this node receives frames from the leader of shard 0 but cannot send to it."""
-        self.replica_sets: dict[int, ReplicaSet] = {}  #: keyed by shard number
-        #: shard -> when its leader last reported `Groups.caught_up`, and those members
-        self.caught_up: dict[int, tuple[int, list[int]]] = {}
-        self.shard_sizes: dict[int, ShardSize] = {}  #: as estimated by each shard's leader
         #: shard -> when a node last announced that it leads the shard
         self.claimed_ms = dict.fromkeys(range(config.shards), now_ms)
-        #: while this node stands aside, the shards whose leaders have all that it has committed
-        self.unforked: set[int] = set()
-        self.waiting_rebuilds = Notices[Wait]()  #: why nodes cannot be rebuilt yet
-        self.wanted_rebuilds: set[Cause] = set()  #: why this node is to be rebuilt when it can
-        self.plans_rebuild = False  #: see `PlannedRebuild`
-        self.forks = Notices[str](confirm_ms=FORK_MS)  #: peers whose data contradicts this node's
-        self.clones = Notices[str]()  #: rejected processes that claim to be peers
+        self.data = DataStatus()
         self.leaving = False  #: this node is shutting down and transferring its leadership
         self.isolated = False
         """Whether this node has lost contact with the leader of shard 0.
@@ -167,7 +119,6 @@ class Cluster:
         """Work that must wait until the background write has finished."""
         self.crowded = False  #: many clients are waiting to connect; see `GraceClock`
         self.pressure = Pressure(self.node)
-        self.budget = WriteBudget()
         self.unsent_bytes: Callable[[], dict[bytes | str, int]] = dict
         """A callback that returns the number of bytes in each connection's send buffer.
 
@@ -176,7 +127,6 @@ class Cluster:
         self.open_to_everybody: Callable[[], str] = str  #: see `NodeStatus`
         self.ignores_require_security: Callable[[], bool] = bool  #: see `Signs`
         self.has_exited: Callable[..., bool] = lambda *process_key: False
-        self.verdict: DataVerdict | None = None  #: why this node must stop using its data
         self.shard_zero = shards[TOPOLOGY]
         self.is_replaying = self.shard_zero.applied < self.shard_zero.raft.commit
         """Whether the stored node list is still being replayed. No frames pass until it is."""
@@ -186,16 +136,12 @@ class Cluster:
         self.webhooks = metadata.webhooks
         self.mutes = metadata.mutes
         self.backups = metadata.backups
-        self.first_nodes = tuple(first_nodes) or config.cluster_nodes
-        self.founding_factor = founding_factor or config.replication_factor
-        self._founding = tuple(
-            NodeRecord(peer.id, peer.host, peer.peer_port, NodeState.MEMBER, founder=True)
-            for peer in self.first_nodes
+        self.placement = Placement(
+            self.members,
+            config.shards,
+            first_nodes or config.cluster_nodes,
+            founding_factor or config.replication_factor,
         )
-        self._targets: dict[int, Target] = {}
-        self._pending_moves: dict[int, tuple[set[str], set[str]]] | None = None
-        #: node list revision for which `_targets` and `_pending_moves` are valid
-        self._targets_of = -1
         own = config.peer(self.node)
         self.head = FrameHeader(
             self.id,
@@ -209,7 +155,7 @@ class Cluster:
             config.hold_upgrades,
             incarnation,
             config.no_auto_repair,
-            founding_factor=self.founding_factor,
+            founding_factor=self.placement.founding_factor,
             is_reached=False,
         )
 
@@ -242,15 +188,6 @@ class Cluster:
         """Count a malformed frame or record, and log it subject to a rate limit."""
         self._malformed.record(text, self.now_ms)
 
-    def listed_nodes(self) -> tuple[NodeRecord, ...]:
-        """Return the current node list, or the founding nodes if shard 0 has no list yet."""
-        return tuple(self.members.present) or self._founding
-
-    def id_of(self, name: str) -> int:
-        """Return the Raft ID of the incarnation that the node list has for a name."""
-        node = self.members.get(name)
-        return raft_id(name, node.incarnation if node is not None else 0)
-
     @property
     def repairs_itself(self) -> bool:
         """Whether no node has turned off automatic repair."""
@@ -259,7 +196,8 @@ class Cluster:
 
     def forks_seen(self) -> dict[str, str]:
         """Return the nodes whose data contradicts that of others, with the evidence."""
-        return {self.node: self.head.fork} if self.head.fork else self.forks.current(self.now_ms)
+        own = self.head.fork
+        return {self.node: own} if own else self.data.forks.current(self.now_ms)
 
     def rate_ms(self, number: int) -> int:
         """Return the current time of a local shard's rate limits and holds; see `RateClock`."""
@@ -294,7 +232,7 @@ class Cluster:
 
     def outdated_node(self, release: Release) -> str:
         """Return an error naming a node that may predate a release, or "" if there is none."""
-        for node in self.listed_nodes():
+        for node in self.placement.listed_nodes():
             peer = self.peers.get(node.name)
             if node.name == self.node or (peer is not None and peer.features >= release):
                 continue
@@ -303,109 +241,10 @@ class Cluster:
             return f"node {node.name} runs an earlier version of RaftMQ: upgrade it first"
         return ""
 
-    @property
-    def replication_factor(self) -> int:
-        """The current factor. It is never the setting, on which the nodes may disagree."""
-        return self.members.factors[-1] if self.members.factors else self.founding_factor
-
-    def member_names(self) -> list[str]:
-        """Return the nodes that are neither joining nor leaving."""
-        return [node.name for node in self.listed_nodes() if node.state is NodeState.MEMBER]
-
-    def target(self, number: int) -> Target:
-        """Return the nodes that should hold a shard's replicas."""
-        self._invalidate_placements()
-        target = self._targets.get(number)
-        if target is None:
-            target = self._targets[number] = self._new_target(number)
-        return target
-
-    def _new_target(self, number: int) -> Target:
-        listed = self.listed_nodes()
-        placed, rows = self.placement(number, self.member_names())
-        voters = self._leader_first(number, placed)
-        joining = [node.name for node in listed if node.state is NodeState.JOINING]
-        learners = sorted(joining) if number == TOPOLOGY else [absent for _, absent, _ in rows]
-        return Target(tuple(map(self.id_of, voters)), tuple(map(self.id_of, learners)))
-
-    def placement(
-        self, number: int, names: Sequence[str], *, is_even: bool = False, factor: int = 0
-    ) -> tuple[list[str], list[StandInRow]]:
-        """Return `replicas` with the stand-ins applied, and the rows that had an effect."""
-        home = self.replicas(number, names, is_even=is_even, factor=factor)
-        rows = (row for row in self.members.stand_ins if row[0] == number)
-        return with_stand_ins(home, rows, names)
-
-    def stand_ins(self) -> list[StandInRow]:
-        """Return the stand-ins that are in effect, by shard."""
-        names, numbers = self.member_names(), sorted({row[0] for row in self.members.stand_ins})
-        return [row for number in numbers for row in self.placement(number, names)[1]]
-
     def has_majorities(self, sets: Iterable[ReplicaSet], ids: Iterable[int], without: str) -> bool:
         """Return whether `ids` are a majority of each set, not counting the node `without`."""
         others = {id for id in ids if self.names.get(id) != without}
         return all(kept.spare_votes(others) >= 0 for kept in sets)
-
-    def shards_awaiting(self, name: str) -> list[int]:
-        """Return the shards whose move cannot finish until a node has caught up."""
-        id = self.id_of(name)
-        return [
-            number
-            for number, kept in self.replica_sets.items()
-            if id in self.target(number).voters and id not in kept.voters
-        ]
-
-    def _invalidate_placements(self) -> None:
-        """Invalidate the cached placements if the node list has changed."""
-        if self._targets_of != self.members.revision:
-            self._targets_of = self.members.revision
-            self._targets.clear()
-            self._pending_moves = None
-
-    def pending_moves(self) -> dict[int, tuple[set[str], set[str]]]:
-        """Return the shards whose replicas would move if an operator rebalanced the cluster.
-
-        Each shard maps to its current and its future set of nodes.
-        """
-        self._invalidate_placements()
-        if self._pending_moves is None:
-            names = self.member_names()
-            is_done = self.members.even or len(names) <= self.replication_factor
-            self._pending_moves = {}
-            for number in range(0 if is_done else self.config.shards):
-                now = set(self.replicas(number, names))
-                then = set(self.replicas(number, names, is_even=True))
-                if now != then:
-                    self._pending_moves[number] = now, then
-        return self._pending_moves
-
-    def replicas(
-        self, number: int, names: Sequence[str], *, is_even: bool = False, factor: int = 0
-    ) -> tuple[str, ...]:
-        """Return which of the given nodes should hold a shard, with the preferred leader first.
-
-        With `is_even`, use the placement that applies after `CopiesSpread`. `factor` defaults to
-        the current replication factor.
-        """
-        factor, listed = factor or self.replication_factor, map(self.members.get, names)
-        zones = {node.name: node.zone for node in listed if node is not None}
-        is_even = is_even or self.members.even or any(zones.values())
-        if not is_even or len(names) <= factor:
-            return replicas_of(number, names, factor)
-        nodes = tuple(sorted((name, zones.get(name, "")) for name in names))
-        return zoned_placement(nodes, factor, self.config.shards)[number]
-
-    def _leader_first(self, number: int, voters: Sequence[str]) -> list[str]:
-        """Sort the voters so that the preferred leader is first and drained nodes are last."""
-        able = [name for name in voters if not self.is_drained(name)]
-        wanted = (self.members.leaders.get(number, ""), voters[0], *succession(number, able))
-        first = next((name for name in wanted if name in able), "")
-        return sorted(voters, key=lambda name: (name != first, name not in able))
-
-    def is_drained(self, name: str) -> bool:
-        """Return whether an operator has drained a node, so that it should lead no shards."""
-        node = self.members.get(name)
-        return node is not None and node.drained
 
     @property
     def is_out(self) -> bool:
@@ -421,7 +260,7 @@ class Cluster:
         if name == self.node and self.pressure.stance is not Stance.IN:
             return True
         judged = self.disk_speed if name == self.node else self.peers.get(name)
-        return (judged is not None and judged.is_slow) or self.is_drained(name)
+        return (judged is not None and judged.is_slow) or self.placement.is_drained(name)
 
     def majority_write_us(self, raft: RawNode) -> float:
         """Return the time in microseconds that a majority of a shard's voters needs to write."""
@@ -455,10 +294,10 @@ class Cluster:
 
     def live_voters(self, number: int) -> list[str]:
         """Return the connected nodes that are current or future voters of a shard."""
-        voters = set(self.target(number).voters)
+        voters = set(self.placement.target(number).voters)
         if (shard := self.shards.get(number)) is not None:
             voters.update(shard.raft.membership.voters)
-        return [node for node in self.live_nodes() if self.id_of(node) in voters]
+        return [node for node in self.live_nodes() if self.placement.id_of(node) in voters]
 
     def led_shard(self, number: int) -> Shard | None:
         """Return the shard if this node leads it, even if it is not in service yet, or None."""

@@ -91,13 +91,13 @@ class ForkCheck:
         )
 
     def compare_aside(self, shard: Shard, leader: str, terms: tuple[TermStart, ...]) -> None:
-        """Update `Cluster.unforked` from the terms that a leader has announced, or withdraw."""
+        """Update `Pressure.unforked` from the terms that a leader has announced, or withdraw."""
         own = self.terms[shard.number]
-        self._cluster.unforked.discard(shard.number)
+        self._cluster.pressure.unforked.discard(shard.number)
         if self.differs(shard, terms):
             self.withdraw(shard, leader)
         elif not shard.raft.commit or (own and terms[0].term <= own[-1].term <= terms[-1].term):
-            self._cluster.unforked.add(shard.number)
+            self._cluster.pressure.unforked.add(shard.number)
 
     def withdraw(self, shard: Shard, leader: str) -> None:
         """Stop taking part in the cluster, and report the fork."""

@@ -65,7 +65,9 @@ class LeadershipHandover:
         others_us = [
             peer.write_us
             for peer in cluster.peers.values()
-            if peer.write_us and cluster.can_lead(peer) and not cluster.is_drained(peer.node)
+            if peer.write_us
+            and cluster.can_lead(peer)
+            and not cluster.placement.is_drained(peer.node)
         ]
         if disk.update_slow(cluster.now_ms, others_us):
             takes = f"has a write latency of {disk.write_us / 1000:.0f} ms"
@@ -118,7 +120,7 @@ class LeadershipHandover:
         a majority of the voters has much faster disks.
         """
         cluster = self._cluster
-        if self._must_step_down() or cluster.is_drained(cluster.node):
+        if self._must_step_down() or cluster.placement.is_drained(cluster.node):
             return True
         gains = cluster.disk_speed.write_us > 2 * cluster.majority_write_us(raft)
         return gains or not timeouts_for_votes(cluster, raft)
@@ -142,7 +144,7 @@ class LeadershipHandover:
             if peer.raft_id in status.membership.voters and cluster.can_lead(peer)
         }
         # Avoid nodes that are about to drop their replica, because they would hand it back.
-        stay = cluster.target(shard.number).voters
+        stay = cluster.placement.target(shard.number).voters
         spared = {
             name: peer
             for name, peer in peers.items()

@@ -1,6 +1,6 @@
 """Manages shard leadership: starts serving, notifies peers and restores preferred leaders.
 
-- In normal operation, the first voter in `Cluster.target` leads. Any other leader hands the shard
+- In normal operation, the first voter in `Placement.target` leads. Any other leader hands the shard
   back once that node is healthy (`ShardLeadership.balance`).
 - After a leader crashes, `campaign_delays` determines the order in which the other nodes start
   elections.
@@ -76,7 +76,7 @@ class ShardLeadership:
         for number, shard in cluster.shards.items():
             if not shard.in_service:
                 continue
-            preferred = cluster.target(number).voters[0]
+            preferred = cluster.placement.target(number).voters[0]
             peer = cluster.peers.get(cluster.names.get(preferred, ""))
             since = self._in_service_since.get(number, cluster.now_ms)
             settled = cluster.now_ms - since > BALANCE_AFTER_MS
@@ -99,7 +99,7 @@ class ShardLeadership:
             write_us=disk.write_us,
             is_slow=disk.is_slow or cluster.pressure.stance is not Stance.IN,
             crowded=cluster.crowded,
-            plans_rebuild=cluster.plans_rebuild,
+            plans_rebuild=cluster.data.plans_rebuild,
             pressure=cluster.pressure.report,
         )
         for peer in cluster.peers.values():

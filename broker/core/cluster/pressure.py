@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from broker.core.cluster.write_budget import WriteBudget
 from broker.errors import NO_SPACE_FOR
 from broker.wire.pressure import (
     CACHE,
@@ -159,6 +160,9 @@ class Pressure:
         self.known: dict[str, NodePressure] = {node: NodePressure(PressureReport(), 0)}
         self.stance = Stance.IN
         self.aside_text = ""  #: why this node stands aside, and until when
+        #: while this node stands aside, the shards whose leaders have all that it has committed
+        self.unforked: set[int] = set()
+        self.budget = WriteBudget()
         self.outvoted: set[str] = set()  #: this node's scarce resources that the cluster ignores
         self.ignored_ms: dict[str, int] = {}  #: node -> when its shortage was last ignored
         self.stored_bytes = 0  #: the used part of the data file, which a rebuild would free

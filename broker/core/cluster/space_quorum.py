@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from broker.core.cluster.cluster import Cluster, ReplicaSet
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.members.placement import ReplicaSet
 from broker.core.cluster.pressure import is_short, low_mark
 from broker.wire.plans import TOPOLOGY
 from broker.wire.pressure import MEMORY, Gauge, PressureReport
@@ -75,7 +76,7 @@ def _shards_of(cluster: Cluster, node: str) -> dict[int, ReplicaSet]:
 
     The leaders' reports come first, because a node that stands aside misses membership changes.
     """
-    sets = dict(cluster.replica_sets)
+    sets = dict(cluster.placement.replica_sets)
     for number in cluster.shards.keys() - sets.keys():
         sets[number] = ReplicaSet.from_membership(cluster.shards[number].raft.membership)
     return {

@@ -66,14 +66,14 @@ class StandingAside:
     def _should_yield(self) -> bool:
         cluster = self._cluster
         short = {each.resource for each in self._pressure.report.gauges if is_short(each)}
-        if not short and not cluster.budget.is_refusing:
+        if not short and not cluster.pressure.budget.is_refusing:
             return False
         is_held = cluster.now_ms - self._needed_ms < HOLD_MS
         if space_quorum.is_needed(cluster):
             if is_held:
                 self._needed_ms = cluster.now_ms
             return False
-        is_starved = cluster.budget.is_starved and space_quorum.is_covered(cluster)
+        is_starved = cluster.pressure.budget.is_starved and space_quorum.is_covered(cluster)
         return not is_held and (is_starved or bool(short & self._pressure.outvoted))
 
     def _stand_aside(self) -> None:
@@ -82,15 +82,15 @@ class StandingAside:
         self._hold_ms = min(2 * self._hold_ms, HOLD_MS_MAX) if has_relapsed else HOLD_MS
         self._resumed_ms = -math.inf
         self._short_ms = self._unfit_ms = cluster.now_ms
-        self._was_starved = cluster.budget.is_starved
-        cluster.unforked.clear()
+        self._was_starved = cluster.pressure.budget.is_starved
+        cluster.pressure.unforked.clear()
         pressure.stance, pressure.aside_text = Stance.ASIDE, self._describe()
         cluster.warn(pressure.aside_text)
         cluster.audit("stand aside", {"node": cluster.node})
 
     def _update_aside(self) -> None:
         cluster, now_ms = self._cluster, self._cluster.now_ms
-        cluster.wanted_rebuilds.discard(Cause.FULL)
+        cluster.data.wanted_rebuilds.discard(Cause.FULL)
         if space_quorum.is_needed(cluster):
             self._needed_ms = now_ms
             self._resume("a shard needs it for a majority")
@@ -105,11 +105,11 @@ class StandingAside:
             waits_ms += 2 * REBUILD_AFTER_MS  # not forever, because the rebuild may be refused
         else:
             self._unfit_ms = now_ms
-        if now_ms - self._short_ms >= waits_ms and not cluster.plans_rebuild:
+        if now_ms - self._short_ms >= waits_ms and not cluster.data.plans_rebuild:
             self._resumed_ms = now_ms
             self._resume("it has space again")
         elif now_ms - self._unfit_ms >= REBUILD_AFTER_MS:
-            cluster.wanted_rebuilds.add(Cause.FULL)
+            cluster.data.wanted_rebuilds.add(Cause.FULL)
 
     def _resume(self, why: str) -> None:
         cluster = self._cluster
@@ -121,8 +121,8 @@ class StandingAside:
         """Return whether the live data would fit, and the local data is known to be no fork."""
         cluster = self._cluster
         return (
-            cluster.unforked.issuperset(cluster.shards)
-            and len(cluster.shard_sizes) == cluster.config.shards
+            cluster.pressure.unforked.issuperset(cluster.shards)
+            and len(cluster.placement.shard_sizes) == cluster.config.shards
             and all(map(self._fits_after_rebuild, self._pressure.report.gauges))
             and space_quorum.is_covered(cluster)
         )
@@ -139,8 +139,8 @@ class StandingAside:
         cluster = self._cluster
         return sum(
             size.memory if gauge.resource == MEMORY else size.bytes
-            for number, kept in cluster.replica_sets.items()
-            if (size := cluster.shard_sizes.get(number))
+            for number, kept in cluster.placement.replica_sets.items()
+            if (size := cluster.placement.shard_sizes.get(number))
             and cluster.node in map(cluster.names.get, kept.voters + kept.learners)
         )
 

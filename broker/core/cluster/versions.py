@@ -67,14 +67,14 @@ class VersionCheck:
         write entries that a peer whose version is still unknown would misread.
         """
         cluster, name = self._cluster, frame.sender
-        listed = {node.name: node for node in cluster.listed_nodes()}
+        listed = {node.name: node for node in cluster.placement.listed_nodes()}
         if name in listed:
             self._heard[name] = frame.features
         # A node that started empty has caught up once it has applied its own registration.
         is_registered = cluster.node in listed and bool(listed[cluster.node].disk)
         is_held = frame.holds_upgrade and frame.features == OLDEST_PEER
         if is_held and (self._has_older_data or is_registered):
-            cluster.verdict = DataVerdict(DataState.UNSUPPORTED, _held_message(name))
+            cluster.data.verdict = DataVerdict(DataState.UNSUPPORTED, _held_message(name))
         if self._first_heard_ms is None:
             self._first_heard_ms = cluster.now_ms
         is_early = cluster.now_ms - self._first_heard_ms < cluster.config.link_lost_ms
@@ -82,14 +82,14 @@ class VersionCheck:
             self._stop_beside_older_peer(len(listed))
         elif self._has_older_data:
             return False
-        return frame.features >= OLDEST_PEER and cluster.verdict is None
+        return frame.features >= OLDEST_PEER and cluster.data.verdict is None
 
     def _stop_beside_older_peer(self, nodes: int) -> None:
         """Stop unless older peers can be left behind. A 0.2.0 leader would replicate to them."""
         older = [name for name, level in self._heard.items() if level < OLDEST_PEER]
         is_minority = len(self._heard) - len(older) < majority(nodes)
         if older and (is_minority or OLDEST_PEER in self._heard.values()):
-            self._cluster.verdict = DataVerdict(
+            self._cluster.data.verdict = DataVerdict(
                 DataState.UNSUPPORTED, _older_peer_message(older[0])
             )
 

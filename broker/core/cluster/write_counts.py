@@ -37,7 +37,7 @@ class WriteCounts:
         self._lost = self._saved.lost  #: forgotten writes, which are added to the reported count
         self._at_start = store.write_count
         if self._lost:
-            cluster.wanted_rebuilds.add(Cause.OUTDATED)
+            cluster.data.wanted_rebuilds.add(Cause.OUTDATED)
         self.update()
 
     def update(self) -> None:
@@ -68,7 +68,7 @@ class WriteCounts:
                 pass  # the count of a clone would make its original look outdated
             elif peer.known_disk and cluster.shard_zero.machine.features >= Release.V0_3:
                 peer.writes = frame.writes  # not earlier, because a rollback resets the count
-        return cluster.verdict is None
+        return cluster.data.verdict is None
 
     def _handle_lost_writes(self, frame: PeerFrame) -> None:
         cluster, count = self._cluster, self._store.write_count
@@ -78,14 +78,14 @@ class WriteCounts:
         # A majority that could not notice has already counted this node in every shard. Stopping
         # would undo nothing, and if the sender holds the other side of a fork, it would stop all.
         cluster.log(f"{_outdated_message(cluster, frame.sender)}, so it will be rebuilt")
-        cluster.wanted_rebuilds.add(Cause.OUTDATED)
+        cluster.data.wanted_rebuilds.add(Cause.OUTDATED)
         self._lost = frame.target_writes - count
         self.update()
 
 
 def dismiss_as_outdated(cluster: Cluster, witness: str) -> None:
     """Stop this node because it lacks data that it has acknowledged to `witness`."""
-    cluster.verdict = DataVerdict(DataState.OUTDATED, _outdated_message(cluster, witness))
+    cluster.data.verdict = DataVerdict(DataState.OUTDATED, _outdated_message(cluster, witness))
 
 
 def _outdated_message(cluster: Cluster, witness: str) -> str:

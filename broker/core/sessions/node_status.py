@@ -146,7 +146,7 @@ class StatusReporter:
             client_address=cluster.address,
             tls=bool(cluster.config.tls_cert),
             webhook_failures=cluster.webhooks.failures(),
-            replication_factor=cluster.replication_factor,
+            replication_factor=cluster.placement.replication_factor,
             ignored_replication_factor=self._ignored_factor() if ready else 0,
             stand_ins=self._stand_ins(),
             shards_at_risk=self._shards_at_risk(),
@@ -175,7 +175,7 @@ class StatusReporter:
     def cluster(self) -> ClusterStatus:
         """Return the cluster's members and their shards, as reported by the shard leaders."""
         cluster = self._cluster
-        members, kept = cluster.members, cluster.replica_sets
+        members, kept = cluster.members, cluster.placement.replica_sets
         votes: dict[int, list[int]] = defaultdict(list)
         learns: dict[int, list[int]] = defaultdict(list)
         leads: dict[str, list[int]] = defaultdict(list)
@@ -188,7 +188,7 @@ class StatusReporter:
             leads[cluster.leader_of(number)].append(number)
 
         def member(node: NodeRecord) -> MemberStatus:
-            id = cluster.id_of(node.name)
+            id = cluster.placement.id_of(node.name)
             return self._member(node, votes=votes[id], learns=learns[id], leads=leads[node.name])
 
         moving = [
@@ -202,15 +202,16 @@ class StatusReporter:
             settled=bool(members.version) and members.is_settled() and not moving,
             moving=moving,
             nodes=[
-                member(node) for node in (members if members.version else cluster.listed_nodes())
+                member(node)
+                for node in (members if members.version else cluster.placement.listed_nodes())
             ],
             cluster=cluster.config.cluster_name,
-            replication_factor=cluster.replication_factor,
+            replication_factor=cluster.placement.replication_factor,
             stand_ins=self._stand_ins(),
             chosen=dict(members.leaders),
             uneven=[
                 ShardMove(shard=number, comes=sorted(then - now), goes=sorted(now - then))
-                for number, (now, then) in cluster.pending_moves().items()
+                for number, (now, then) in cluster.placement.pending_moves().items()
             ],
         )
 
@@ -247,7 +248,8 @@ class StatusReporter:
             recorded = self._handshake.logins.auth.recorded()
             known.pauses = {self._cluster.node: latest_pause_changes(recorded)}
         if what == "sizes":
-            led = filter(None, map(self._cluster.led_shard, self._cluster.pending_moves()))
+            moves = self._cluster.placement.pending_moves()
+            led = filter(None, map(self._cluster.led_shard, moves))
             known.sizes = {shard.number: copied_bytes(shard) for shard in led if shard.in_service}
         if what in ("sessions", "status"):
             sessions = self._sessions.by_session.values()
@@ -286,21 +288,22 @@ class StatusReporter:
         up = cluster.connected()
         return [
             number
-            for number, group in sorted(cluster.replica_sets.items())
+            for number, group in sorted(cluster.placement.replica_sets.items())
             if group.spare_votes(up) == 0 and not up.issuperset(group.voters)
         ]
 
     def _failures_tolerated(self) -> int | None:
         cluster = self._cluster
-        if len(cluster.replica_sets) < cluster.config.shards:
+        if len(cluster.placement.replica_sets) < cluster.config.shards:
             return None
-        up = cluster.connected()
-        return max(0, min(group.spare_votes(up) for group in cluster.replica_sets.values()))
+        up, groups = cluster.connected(), cluster.placement.replica_sets.values()
+        return max(0, min(group.spare_votes(up) for group in groups))
 
     def _ignored_factor(self) -> int:
         cluster = self._cluster
         given = cluster.config.replication_factor
-        is_accepted = is_accepted_factor(given, cluster.founding_factor, cluster.members.factors)
+        founding = cluster.placement.founding_factor
+        is_accepted = is_accepted_factor(given, founding, cluster.members.factors)
         return 0 if is_accepted else given
 
     def _stand_ins(self) -> list[StandIn]:
@@ -310,10 +313,10 @@ class StatusReporter:
                 shard=number,
                 absent=absent,
                 spare=spare,
-                complete=(kept := cluster.replica_sets.get(number)) is not None
-                and cluster.id_of(absent) not in kept.voters,
+                complete=(kept := cluster.placement.replica_sets.get(number)) is not None
+                and cluster.placement.id_of(absent) not in kept.voters,
             )
-            for number, absent, spare in cluster.stand_ins()
+            for number, absent, spare in cluster.placement.stand_ins()
         ]
 
     def _shards(self) -> list[ShardStatus]:

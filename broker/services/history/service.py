@@ -246,7 +246,8 @@ class TaskService(Service):
         every shard, and so has the data already.
         """
         cluster = self._cluster
-        is_everywhere = len(cluster.listed_nodes()) <= cluster.replication_factor
+        placement = cluster.placement
+        is_everywhere = len(placement.listed_nodes()) <= placement.replication_factor
         if what != "status" or (is_everywhere and cluster.members.is_settled()):
             return {}
         shards = [led.shard for led in self._serving()]

@@ -99,7 +99,7 @@ class RepairChecker(Checker):
             raise Violation("one absent node at a time", f"{sorted(added)}")
         zones = {each.name: each.zone or each.name for each in self.members.present}
         for number, absent, spare in added:
-            voters = {cluster.names[id] for id in cluster.target(number).voters}
+            voters = {cluster.names[id] for id in cluster.placement.target(number).voters}
             others = [zones[name] for name in voters - {spare}]
             if others.count(zones[spare]) > others.count(zones[absent]):
                 text = f"{spare} for {absent} in shard {number} on {sorted(voters)}"

@@ -28,7 +28,7 @@ class Absences:
         self._majority_ms = cluster.now_ms  #: when a majority was last up
 
     def observe(self) -> None:
-        now_ms, names = self._cluster.now_ms, self._cluster.member_names()
+        now_ms, names = self._cluster.now_ms, self._cluster.placement.member_names()
         self._up_since = {
             name: self._up_since.get(name, now_ms) for name in names if self.is_up(name)
         }

@@ -39,7 +39,7 @@ class PeerAddresses:
         elsewhere = [
             self._in_settings[node.name] != (node.host, node.port)
             and node.name not in self._unedited
-            for node in self._cluster.listed_nodes()
+            for node in self._cluster.placement.listed_nodes()
             if node.name in self._in_settings
         ]
         self.is_relocated = len(elsewhere) > 1 and all(elsewhere)

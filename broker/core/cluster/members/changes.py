@@ -295,7 +295,7 @@ class MembershipChanges:
 
     def _set_replicas(self, factor: int) -> ChangeResponse | None:
         cluster = self._cluster
-        if factor == cluster.replication_factor:
+        if factor == cluster.placement.replication_factor:
             text = f"the replication factor is {factor}"
             return ChangeResponse(
                 OK, text if cluster.members.is_settled() else f"{text}, and {MOVING}"
@@ -321,7 +321,7 @@ class MembershipChanges:
                 f"{name} is leaving: it will stop automatically once its replicas have moved to "
                 "other nodes; run `raftmq cluster members` to see the progress",
             )
-        left = [other for other in self._cluster.member_names() if other != name]
+        left = [other for other in self._cluster.placement.member_names() if other != name]
         if not left:
             return _rejection(f"cannot remove {name} because it is the only member")
         running = change_in_progress(self._cluster)
@@ -348,13 +348,13 @@ class MembershipChanges:
             return self._not_listed(name)
         command: NodeDrain | LeadersChoose
         if change.kind == "drain":
-            if cluster.is_drained(name):
+            if cluster.placement.is_drained(name):
                 return ChangeResponse(OK, f"{name} is drained: other nodes lead its shards")
             if fault := self._drain_error(name):
                 return _rejection(fault)
             command = NodeDrain(name, drained=True)
         elif change.kind == "undrain":
-            if not cluster.is_drained(name):
+            if not cluster.placement.is_drained(name):
                 return ChangeResponse(
                     OK, f"{name} is not drained: it leads its share of the shards"
                 )
@@ -371,12 +371,13 @@ class MembershipChanges:
     def _spread_copies(self) -> ChangeResponse | None:
         """Start spreading the replicas evenly across the nodes. `Rebalancer` performs the moves."""
         cluster, members = self._cluster, self._cluster.members
-        if not cluster.pending_moves():
+        if not cluster.placement.pending_moves():
             if members.is_settled():
                 return ChangeResponse(OK, "shard leaders will be spread evenly across the nodes")
             return ChangeResponse(OK, MOVING)
         why = change_in_progress(self._cluster)
-        if not why and (fault := quorum_error(cluster, cluster.member_names(), is_even=True)):
+        names = cluster.placement.member_names()
+        if not why and (fault := quorum_error(cluster, names, is_even=True)):
             why = f"after rebalancing, {fault}"
         if why:
             return _rejection(f"cannot move replicas: {why}")
@@ -387,15 +388,15 @@ class MembershipChanges:
         cluster = self._cluster
         stored = [
             number
-            for number, kept in cluster.replica_sets.items()
-            if cluster.id_of(name) in kept.voters
+            for number, kept in cluster.placement.replica_sets.items()
+            if cluster.placement.id_of(name) in kept.voters
         ]
         if missing := sorted(set(shards).difference(stored)):
             return _rejection(
                 f"{name} is not a voter of shard {missing[0]}: choose one of the nodes that "
                 "`raftmq cluster members` lists for this shard"
             )
-        if cluster.is_drained(name):
+        if cluster.placement.is_drained(name):
             return _rejection(f"{name} is drained: run `raftmq cluster undrain {name}` first")
         if not self._is_live(name):
             return _rejection(f"{name} cannot be reached: start it first")
@@ -409,10 +410,10 @@ class MembershipChanges:
 
     def _drain_error(self, name: str) -> str:
         """Return why a node cannot be drained, or "" if other nodes can lead its shards."""
-        cluster, own = self._cluster, self._cluster.id_of(name)
+        cluster, own = self._cluster, self._cluster.placement.id_of(name)
         names = {id: cluster.names.get(id, "") for id in cluster.connected()}
-        able = {id for id, other in names.items() if not cluster.is_drained(other)}
-        for number, kept in sorted(cluster.replica_sets.items()):
+        able = {id for id, other in names.items() if not cluster.placement.is_drained(other)}
+        for number, kept in sorted(cluster.placement.replica_sets.items()):
             if own in kept.voters and not able.intersection(kept.voters) - {own}:
                 return (
                     f"no other node can lead shard {number} because all are drained or "
@@ -423,7 +424,7 @@ class MembershipChanges:
     # --- checks ---------------------------------------------------------------------------
 
     def _is_live(self, name: str) -> bool:
-        return self._cluster.id_of(name) in self._cluster.live()
+        return self._cluster.placement.id_of(name) in self._cluster.live()
 
     def _not_listed(self, name: str) -> ChangeResponse:
         names = ", ".join(node.name for node in self._cluster.members.present)

@@ -38,7 +38,7 @@ class _Process:
 
 
 class CloneCheck:
-    """Accepts one process per peer, and reports the others in `Cluster.clones`."""
+    """Accepts one process per peer, and reports the others in `DataStatus.clones`."""
 
     def __init__(self, cluster: Cluster, addresses: PeerAddresses) -> None:
         self._cluster, self._addresses = cluster, addresses
@@ -124,6 +124,6 @@ class CloneCheck:
         cluster, name = self._cluster, frame.sender
         address = excerpt(frame.endpoint, _ADDRESS_CHARACTERS_MAX)
         text = f"a process that claims to be node {name} at {address}, because {why}"
-        if name not in cluster.clones.current(cluster.now_ms):
+        if name not in cluster.data.clones.current(cluster.now_ms):
             cluster.warn(f"ignoring {text}")
-        cluster.clones.record(name, text, cluster.now_ms)
+        cluster.data.clones.record(name, text, cluster.now_ms)

@@ -10,7 +10,11 @@ from collections.abc import Hashable
 from enum import Enum
 from typing import NamedTuple
 
+from broker.core.cluster.notices import Notices, Wait
 from broker.wire.peers import Cause
+
+FORK_MS = 5000
+"""How long a fork must be seen before it is reported. A lagging node list briefly resembles one."""
 
 
 class DataState(Enum):
@@ -41,6 +45,18 @@ class DataVerdict(NamedTuple):
     text: str = ""
     may_resume: bool = False  #: the store is used again unless a rebuild is granted soon
     stamp: Hashable = None  #: the store's `Contents.stamp` after it was closed
+
+
+class DataStatus:
+    """What a running node has found out about its own data and that of its peers."""
+
+    def __init__(self) -> None:
+        self.verdict: DataVerdict | None = None  #: why this node must stop using its data
+        self.wanted_rebuilds: set[Cause] = set()  #: why this node is to be rebuilt when it can
+        self.plans_rebuild = False  #: see `PlannedRebuild`
+        self.waiting_rebuilds = Notices[Wait]()  #: why nodes cannot be rebuilt yet
+        self.forks = Notices[str](confirm_ms=FORK_MS)  #: peers whose data contradicts this node's
+        self.clones = Notices[str]()  #: rejected processes that claim to be peers
 
 
 class Contents(NamedTuple):

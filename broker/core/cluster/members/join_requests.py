@@ -51,11 +51,12 @@ class JoinRequests:
             repaired_ms=0,
             later_factors=cluster.members.factors,
         )
-        nodes = tuple((node.name, node.host, node.port) for node in cluster.listed_nodes())
+        listed = cluster.placement.listed_nodes()
+        nodes = tuple((node.name, node.host, node.port) for node in listed)
         current = replace(charter, nodes=nodes)
         answer = self._response(ask, current)
         if ask.is_outdated and answer.charter is None and (why := self._record_outdated(ask.node)):
-            cluster.waiting_rebuilds.record(ask.node, why, cluster.now_ms)
+            cluster.data.waiting_rebuilds.record(ask.node, why, cluster.now_ms)
             answer = answer if answer.final else replace(answer, text=why.text)
         if answer.is_known:
             return replace(answer, founds=current, exists=True)
@@ -69,7 +70,8 @@ class JoinRequests:
         self._outdated.record(name, None, cluster.now_ms)
         peers = map(cluster.peers.get, self._outdated.current(cluster.now_ms))
         names = [peer.node for peer in peers if peer and not cluster.is_connected(peer)]
-        waiting = cluster.waiting_rebuilds.current(cluster.now_ms).keys() & self._waiting.keys()
+        notices = cluster.data.waiting_rebuilds.current(cluster.now_ms)
+        waiting = notices.keys() & self._waiting.keys()
         empty = [
             each for each in sorted(waiting) if self._waiting[each].request.cause is Cause.EMPTY
         ]
@@ -142,7 +144,7 @@ class JoinRequests:
             waiting.why = why_not_rebuilt(cluster, node, request) or UNANSWERED
         else:
             self._ask_leader(name, waiting)
-        cluster.waiting_rebuilds.record(name, waiting.why, cluster.now_ms)
+        cluster.data.waiting_rebuilds.record(name, waiting.why, cluster.now_ms)
         return JoinAnswer(waiting.why.text)
 
     def _ask_leader(self, name: str, waiting: _Waiting) -> None:
@@ -156,6 +158,6 @@ class JoinRequests:
                 waiting.why = Wait(verdict.text, verdict.is_routine)
 
     def _forget(self, name: str) -> None:
-        self._cluster.waiting_rebuilds.discard(name)
+        self._cluster.data.waiting_rebuilds.discard(name)
         if (waiting := self._waiting.pop(name, None)) is not None:
             self._changes.end(waiting.number)

@@ -98,7 +98,7 @@ class NodeList:
             return
         self._seen = members.revision
         self._addresses.update()
-        listed = cluster.listed_nodes()
+        listed = cluster.placement.listed_nodes()
         names = {
             raft_id(node.name, incarnation): node.name
             for node in (*members, *listed)
@@ -145,9 +145,9 @@ class NodeList:
         if own.incarnation < cluster.head.incarnation:
             return  # a rebuilt node is still replaying the time before it existed
         if cluster.head.disk in own.former:
-            cluster.verdict = DataVerdict(DataState.REPLACED, replaced_message(own.name))
+            cluster.data.verdict = DataVerdict(DataState.REPLACED, replaced_message(own.name))
         elif (own.disk or own.incarnation) and cluster.head.disk != own.disk:
-            cluster.verdict = DataVerdict(DataState.UNKNOWN, wrong_directory_message(own.name))
+            cluster.data.verdict = DataVerdict(DataState.UNKNOWN, wrong_directory_message(own.name))
 
     def expire(self) -> None:
         """Forget unlisted peers that have stopped sending frames."""
@@ -220,10 +220,10 @@ class NodeList:
         peer.disk, peer.endpoint = frame.disk, frame.endpoint
         peer.is_expected = self._addresses.is_expected(peer, frame.endpoint)
         if frame.fork:
-            cluster.forks.record(name, frame.fork[:FORK_CHARACTERS_MAX], cluster.now_ms)
+            cluster.data.forks.record(name, frame.fork[:FORK_CHARACTERS_MAX], cluster.now_ms)
             return None
         if not self._counts.accepts(peer, frame):
-            if cluster.verdict is None:
+            if cluster.data.verdict is None:
                 self._log_rejection(name, "it has an old copy of its data directory")
             return None
         level = self._versions.level
@@ -261,7 +261,7 @@ class NodeList:
             return
         if frame.topology and (node is None or not node.has_had(frame.disk)):
             text = f"{name} and {cluster.node} belong to two clusters that were created separately"
-            cluster.forks.record(name, text, cluster.now_ms)
+            cluster.data.forks.record(name, text, cluster.now_ms)
 
     def _unlisted_peer(self, frame: PeerFrame) -> RemoteNode | None:
         """Return a `RemoteNode` for a sender that is not in the node list, or None.
@@ -315,7 +315,8 @@ class NodeList:
         if not cluster.shard_zero.in_service:
             return
         if not cluster.members.version:
-            nodes = tuple((peer.id, peer.host, peer.peer_port) for peer in cluster.first_nodes)
+            founders = cluster.placement.first_nodes
+            nodes = tuple((peer.id, peer.host, peer.peer_port) for peer in founders)
             cluster.submit(TOPOLOGY, encode(ClusterFound(nodes)))
             return
         for node in cluster.members.present:
@@ -338,9 +339,14 @@ class NodeList:
         anyway.
         """
         cluster, members = self._cluster, self._cluster.members
-        missing = {cluster.id_of(node.name) for node in members.present if not node.disk}
+        missing = {cluster.placement.id_of(node.name) for node in members.present if not node.disk}
         zones = [cluster.head.zone, *(peer.zone for peer in cluster.peers.values())]
-        if members.version != 1 or not missing or all(zones) or not cluster.pending_moves():
+        if (
+            members.version != 1
+            or not missing
+            or all(zones)
+            or not cluster.placement.pending_moves()
+        ):
             return
         if missing <= cluster.live():
             cluster.submit(TOPOLOGY, encode(CopiesSpread(members.version)))

@@ -32,7 +32,8 @@ def change_in_progress(cluster: Cluster) -> str:
     moving = [
         str(number)
         for number in range(cluster.config.shards)
-        if (kept := cluster.replica_sets.get(number)) is None or kept.version != members.version
+        if (kept := cluster.placement.replica_sets.get(number)) is None
+        or kept.version != members.version
     ]
     shards = f"shards {', '.join(moving)} have" if moving else "it has"
     other = "replicas are moving" if members.version > 1 else "the cluster is being created"
@@ -51,7 +52,7 @@ def quorum_error(
     """
     live = cluster.connected()
     for number in range(cluster.config.shards):
-        kept = cluster.replica_sets.get(number)
+        kept = cluster.placement.replica_sets.get(number)
         if kept is None:
             return f"the replicas of shard {number} are not known yet: try again"
         now = [node for node in kept.voters if node in live]
@@ -60,8 +61,10 @@ def quorum_error(
                 f"shard {number} has no majority because only {len(now)} of its "
                 f"{len(kept.voters)} nodes are running: start the other nodes first"
             )
-        after, _ = cluster.placement(number, voters, is_even=is_even, factor=factor)
-        silent = sorted(node for node in after if cluster.id_of(node) not in live)
+        after, _ = cluster.placement.effective_replicas(
+            number, voters, is_even=is_even, factor=factor
+        )
+        silent = sorted(node for node in after if cluster.placement.id_of(node) not in live)
         if len(after) - len(silent) < majority(len(after)):
             return (
                 f"shard {number} would have no majority: its nodes would be "
@@ -76,9 +79,9 @@ def space_error(cluster: Cluster, name: str, shards: Collection[int]) -> str:
     gauges = [gauge for *_, gauge in cluster.pressure.gauges_of([name])]
     if not gauges or not shards:
         return ""
-    if unknown := set(shards).difference(cluster.shard_sizes):
+    if unknown := set(shards).difference(cluster.placement.shard_sizes):
         return f"the size of shard {min(unknown)} is not known yet: try again in a moment"
-    sizes = [cluster.shard_sizes[number] for number in shards]
+    sizes = [cluster.placement.shard_sizes[number] for number in shards]
     disk_margin = SIZE_MARGIN if cluster.lacks(Release.V0_4) else DISK_MARGIN
     for gauge in gauges:
         size = sum(each.memory if gauge.resource == MEMORY else each.bytes for each in sizes)
@@ -94,13 +97,13 @@ def space_error(cluster: Cluster, name: str, shards: Collection[int]) -> str:
 
 def factor_error(cluster: Cluster, factor: int) -> str:
     """Return an error if the replication factor cannot be changed to `factor` now."""
-    names, connected = cluster.member_names(), cluster.connected()
+    names, connected = cluster.placement.member_names(), cluster.connected()
     if factor > len(names):
         return f"that needs {factor} members, but the cluster has {len(names)}: add nodes first"
     if why := cluster.lacks(Release.V0_3):
         return why
-    down = [name for name in names if cluster.id_of(name) not in connected]
-    if down and factor > cluster.replication_factor:
+    down = [name for name in names if cluster.placement.id_of(name) not in connected]
+    if down and factor > cluster.placement.replication_factor:
         return f"{down[0]} is unavailable: start or remove it first"
     # Lowering the factor is the way out of a raise that waits for a failed node.
     if not down and (why := change_in_progress(cluster)):
@@ -108,8 +111,8 @@ def factor_error(cluster: Cluster, factor: int) -> str:
     if why := quorum_error(cluster, names, factor=factor):
         return why
     gained: dict[str, list[int]] = {name: [] for name in names}
-    for number, kept in cluster.replica_sets.items():
-        for name in cluster.placement(number, names, factor=factor)[0]:
-            if cluster.id_of(name) not in kept.voters:
+    for number, kept in cluster.placement.replica_sets.items():
+        for name in cluster.placement.effective_replicas(number, names, factor=factor)[0]:
+            if cluster.placement.id_of(name) not in kept.voters:
                 gained[name].append(number)
     return next(filter(None, (space_error(cluster, name, gained[name]) for name in names)), "")

@@ -102,7 +102,7 @@ class OwnMembership:
         it must be rebuilt if the others have created the cluster.
         """
         cluster = self._cluster
-        if frame.founding_factor in (0, cluster.founding_factor) or cluster.exists():
+        if frame.founding_factor in (0, cluster.placement.founding_factor) or cluster.exists():
             return True
         if cluster.raft_id not in cluster.shard_zero.raft.membership.voters:
             return True  # it receives its groups from their leaders
@@ -161,7 +161,7 @@ class OwnMembership:
             now_ms - voice.since_ms >= CONFIRM_DISMISSAL_MS and not cluster.shard_zero.raft.leader
         )
         if len(same) >= majority(len(others)) or is_sure:
-            cluster.verdict = self._verdict(code, text)
+            cluster.data.verdict = self._verdict(code, text)
 
     def _verdict(self, code: int, text: str) -> DataVerdict:
         if code == WIPED_CODE and self._cluster.is_blank():
@@ -171,7 +171,7 @@ class OwnMembership:
 
     def _others(self) -> set[str]:
         """Return the names of the other nodes in the local node list."""
-        return {node.name for node in self._cluster.listed_nodes()} - {self._cluster.node}
+        return {node.name for node in self._cluster.placement.listed_nodes()} - {self._cluster.node}
 
 
 def removed_message(name: str) -> str:

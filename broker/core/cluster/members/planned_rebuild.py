@@ -18,7 +18,7 @@ NOTICE_MS: Final = 2000
 
 
 class PlannedRebuild:
-    """Turns `Cluster.wanted_rebuilds` into `due`, and reports why it has to wait."""
+    """Turns `DataStatus.wanted_rebuilds` into `due`, and reports why it has to wait."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -27,22 +27,22 @@ class PlannedRebuild:
         self.due: Cause | None = None  #: the node should hand over its shards, stop and ask
 
     def update(self) -> None:
-        cluster, wanted = self._cluster, self._cluster.wanted_rebuilds
+        cluster, wanted = self._cluster, self._cluster.data.wanted_rebuilds
         cause = Cause.REQUESTED if Cause.REQUESTED in wanted else min(wanted, default=None)
         if cluster.leaving:
             return
         why = None if cause is None else self._why_waiting(cause)
         if why:
-            cluster.waiting_rebuilds.record(cluster.node, why, cluster.now_ms)
+            cluster.data.waiting_rebuilds.record(cluster.node, why, cluster.now_ms)
             if why != self._logged:
                 cluster.log(f"node {cluster.node} cannot be rebuilt yet: {why.text}")
         else:
-            cluster.waiting_rebuilds.discard(cluster.node)
+            cluster.data.waiting_rebuilds.discard(cluster.node)
         self._logged = why
-        if not cluster.plans_rebuild:
+        if not cluster.data.plans_rebuild:
             self._since_ms = cluster.now_ms
-        cluster.plans_rebuild = cause is not None and not why
-        is_due = cluster.plans_rebuild and cluster.now_ms - self._since_ms >= NOTICE_MS
+        cluster.data.plans_rebuild = cause is not None and not why
+        is_due = cluster.data.plans_rebuild and cluster.now_ms - self._since_ms >= NOTICE_MS
         self.due = cause if is_due else None
 
     def _why_waiting(self, cause: Cause) -> Wait | None:
@@ -60,7 +60,7 @@ class PlannedRebuild:
                 return rebuilds.queued_behind(peer.node)
         why = rebuilds.why_not_rebuilt(cluster, node, RebuildRequest(cause, b"", cluster.head.disk))
         # The leaders' reports decide, because a node that stands aside has an outdated node list.
-        moving = [kept for kept in cluster.replica_sets.values() if not kept.version]
+        moving = [kept for kept in cluster.placement.replica_sets.values() if not kept.version]
         awaited = {id for kept in moving for id in kept.learners}
         # Two nodes that are both awaited must not wait for each other.
         if why or cause is Cause.REQUESTED or cluster.raft_id in awaited:

@@ -22,12 +22,13 @@ def why_not_promoted(cluster: Cluster, node: NodeRecord) -> str:
             f"{name} cannot be reached at {join_address(node.host, node.port)}: start it with "
             f"--node-id {name} and --join{'' if node.promotes else ', then promote it'}"
         )
-    if not _is_caught_up(cluster, cluster.id_of(name)):
+    if not _is_caught_up(cluster, cluster.placement.id_of(name)):
         remedy = "" if node.promotes else ": try again in a moment"
         return f"{name} is still catching up on shard 0{remedy}"
     if node.promotes and cluster.forks_seen():
         return "the cluster has forked: see `raftmq status`"
-    fault = quorum_error(cluster, [*cluster.member_names(), name], is_even=_is_even(cluster))
+    names = [*cluster.placement.member_names(), name]
+    fault = quorum_error(cluster, names, is_even=_is_even(cluster))
     return fault and f"cannot promote {name}: {fault}"
 
 
@@ -38,12 +39,12 @@ def propose(cluster: Cluster, name: str) -> None:
 def _is_caught_up(cluster: Cluster, id: int) -> bool:
     if cluster.shard_zero.in_service:
         return cluster.shard_zero.is_caught_up(id)
-    return id in cluster.caught_up.get(TOPOLOGY, (0, []))[1]
+    return id in cluster.placement.caught_up.get(TOPOLOGY, (0, []))[1]
 
 
 def _is_even(cluster: Cluster) -> bool:
     """Return whether every member has held every shard so far, so replicas can be placed evenly."""
-    return len(cluster.member_names()) == cluster.replication_factor
+    return len(cluster.placement.member_names()) == cluster.placement.replication_factor
 
 
 class AutoPromotion:
@@ -58,7 +59,7 @@ class AutoPromotion:
         joining = [node for node in cluster.members.in_state(NodeState.JOINING) if node.promotes]
         for name in sorted(self._proposed.difference(node.name for node in joining)):
             self._proposed.remove(name)
-            if name in cluster.member_names():
+            if name in cluster.placement.member_names():
                 cluster.log(f"node {name} has caught up and was promoted")
                 cluster.audit("promote node", {"node": name})
         for node in joining:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from broker.core.cluster.cluster import Cluster, ReplicaSet
+from broker.core.cluster.cluster import Cluster
 from broker.core.cluster.fork_check import ForkCheck
 from broker.core.cluster.members.membership import NodeList
+from broker.core.cluster.members.placement import ReplicaSet
 from broker.core.cluster.peers import RemoteNode
 from broker.core.cluster.replica_moves import HandOver, NothingToDo, Target, next_move
 from broker.core.metadata.nodes import NodeState
@@ -77,13 +78,16 @@ class Rebalancer:
         be transferred.
         """
         cluster, membership = self._cluster, shard.raft.membership
-        target = cluster.target(shard.number)
+        target = cluster.placement.target(shard.number)
         if shard.number != TOPOLOGY:
             return target
-        kept = [cluster.replica_sets.get(number) for number in range(1, cluster.config.shards)]
+        kept = [
+            cluster.placement.replica_sets.get(number) for number in range(1, cluster.config.shards)
+        ]
+        leaving = cluster.members.in_state(NodeState.LEAVING)
         busy = [
             id
-            for id in (cluster.id_of(n.name) for n in cluster.members.in_state(NodeState.LEAVING))
+            for id in (cluster.placement.id_of(node.name) for node in leaving)
             if any(group is None or id in (*group.voters, *group.learners) for group in kept)
         ]
         return Target(
@@ -151,7 +155,7 @@ class Rebalancer:
             for number, shard in cluster.shards.items()
             if shard.in_service
         }
-        cluster.replica_sets.update(led)
+        cluster.placement.replica_sets.update(led)
         if led == self._announced and cluster.now_ms - self._announced_ms < ANNOUNCE_MS:
             return
         self._announced, self._announced_ms = led, cluster.now_ms
@@ -162,7 +166,11 @@ class Rebalancer:
             ],
             self._caught_up_members(),
             {number: kept.joint for number, kept in led.items() if kept.joint},
-            {number: size for number, size in cluster.shard_sizes.items() if number in led},
+            {
+                number: size
+                for number, size in cluster.placement.shard_sizes.items()
+                if number in led
+            },
         )
         with_terms = replace(record, terms={number: self._forks.terms[number] for number in led})
         for peer in cluster.peers.values():
@@ -176,7 +184,7 @@ class Rebalancer:
             progress = cluster.shards[number].raft.status().progress
             index = before.get(number, commit)
             found[number] = [id for id, each in progress.items() if each.match >= index]
-            cluster.caught_up[number] = cluster.now_ms, found[number]
+            cluster.placement.caught_up[number] = cluster.now_ms, found[number]
         return found
 
     def _replica_set(self, shard: Shard) -> ReplicaSet:
@@ -193,7 +201,7 @@ class Rebalancer:
         ):
             # a completed move stays complete, so skip the check of the replicas' progress
             return told
-        target = self._cluster.target(shard.number)
+        target = self._cluster.placement.target(shard.number)
         if not _matches_target(membership, target) or not _is_safe(shard):
             version = 0
         return ReplicaSet.from_membership(membership, raft.term, version)
@@ -202,20 +210,22 @@ class Rebalancer:
         """Record the replica sets that a leader reports, and mark obsolete local replicas."""
         cluster = self._cluster
         for number, term, version, voters, learners in record.groups:
-            known = cluster.replica_sets.get(number)
+            known = cluster.placement.replica_sets.get(number)
             if known is not None and known.term > term:
                 continue
-            cluster.replica_sets[number] = ReplicaSet(
+            cluster.placement.replica_sets[number] = ReplicaSet(
                 term, version, tuple(voters), tuple(learners), record.joint.get(number, ())
             )
-            cluster.caught_up[number] = cluster.now_ms, record.caught_up.get(number, [])
+            cluster.placement.caught_up[number] = cluster.now_ms, record.caught_up.get(number, [])
             if number in record.sizes:
-                cluster.shard_sizes[number] = record.sizes[number]
+                cluster.placement.shard_sizes[number] = record.sizes[number]
             shard, own = cluster.shards.get(number), cluster.raft_id
             has_missed_move = False  # a node that stands aside has an outdated node list
             if shard is not None and (terms := record.terms.get(number)):
                 self._forks.compare_aside(shard, peer.node, terms)
-                has_missed_move = number in cluster.unforked and version > cluster.members.version
+                has_missed_move = (
+                    number in cluster.pressure.unforked and version > cluster.members.version
+                )
             if (
                 number != TOPOLOGY
                 and shard is not None
@@ -232,7 +242,7 @@ class Rebalancer:
         """Return whether this node should hold a replica of a group, according to its node list."""
         if not 0 <= number < self._cluster.config.shards:
             return False
-        target = self._cluster.target(number)
+        target = self._cluster.placement.target(number)
         return self._cluster.raft_id in (*target.voters, *target.learners)
 
     def _settle(self) -> None:
@@ -241,7 +251,9 @@ class Rebalancer:
         members = cluster.members
         if not cluster.shard_zero.in_service or not members.version or members.is_settled():
             return
-        kept = [cluster.replica_sets.get(number) for number in range(cluster.config.shards)]
+        kept = [
+            cluster.placement.replica_sets.get(number) for number in range(cluster.config.shards)
+        ]
         if all(group is not None and group.version == members.version for group in kept):
             cluster.submit(TOPOLOGY, encode(ClusterSettle(members.version)))
 

@@ -11,7 +11,8 @@ The safety argument is in docs/internals/decisions.md.
 
 from __future__ import annotations
 
-from broker.core.cluster.cluster import Cluster, ReplicaSet
+from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.members.placement import ReplicaSet
 from broker.core.cluster.notices import Wait
 from broker.core.metadata.nodes import REPAIRS_MAX, NodeRecord, NodeState
 from broker.wire.features import Release
@@ -34,7 +35,7 @@ def queued_behind(name: str) -> Wait:
 
 def statuses(cluster: Cluster) -> dict[str, RebuildStatus]:
     """Return the running rebuilds, and the waiting ones that this node has a record of."""
-    left, waiting = shards_left(cluster), cluster.waiting_rebuilds.current(cluster.now_ms)
+    left, waiting = shards_left(cluster), cluster.data.waiting_rebuilds.current(cluster.now_ms)
     return {
         name: RebuildStatus(
             node=name,
@@ -51,7 +52,7 @@ def shards_left(cluster: Cluster) -> dict[str, list[int]]:
     left: dict[str, list[int]] = {}
     for node in cluster.members.in_state(NodeState.MEMBER):
         current = _latest_id(cluster, node.name)
-        for number, kept in sorted(cluster.replica_sets.items()):
+        for number, kept in sorted(cluster.placement.replica_sets.items()):
             if any(id != current and cluster.names.get(id) == node.name for id in kept.voters):
                 left.setdefault(node.name, []).append(number)
     return left
@@ -60,18 +61,19 @@ def shards_left(cluster: Cluster) -> dict[str, list[int]]:
 def _latest_id(cluster: Cluster, name: str) -> int:
     """Return a node's Raft ID, which its frames can reveal before the local node list does."""
     peer = cluster.peers.get(name)
-    return cluster.id_of(name) if peer is None else peer.raft_id
+    return cluster.placement.id_of(name) if peer is None else peer.raft_id
 
 
 def is_rebuilding(cluster: Cluster) -> bool:
     """Return whether this node may not have taken over from its predecessor yet."""
     if not cluster.head.incarnation:
         return False
-    if cluster.id_of(cluster.node) != cluster.raft_id:
+    if cluster.placement.id_of(cluster.node) != cluster.raft_id:
         return True
     if cluster.members.is_settled():
         return False
-    return len(cluster.replica_sets) < cluster.config.shards or cluster.node in shards_left(cluster)
+    known = len(cluster.placement.replica_sets)
+    return known < cluster.config.shards or cluster.node in shards_left(cluster)
 
 
 def why_not_granted(cluster: Cluster, node: NodeRecord, request: RebuildRequest) -> Wait | None:
@@ -87,7 +89,7 @@ def why_not_granted(cluster: Cluster, node: NodeRecord, request: RebuildRequest)
     if cluster.now_ms < gone_ms:
         return Wait(f"{_CHECKING} no other process is running as {node.name}", is_routine=True)
     has_data = request.cause is not Cause.EMPTY
-    if has_data and any(at_ms < gone_ms for at_ms, _ in cluster.caught_up.values()):
+    if has_data and any(at_ms < gone_ms for at_ms, _ in cluster.placement.caught_up.values()):
         return Wait(f"{_CHECKING} the other nodes have all data of {node.name}", is_routine=True)
     return None
 
@@ -107,7 +109,7 @@ def why_not_rebuilt(cluster: Cluster, node: NodeRecord, request: RebuildRequest)
     for other in shards_left(cluster):
         # The other rebuild could not finish if its node is down, or its shards wait for this one.
         is_running = other != name and _latest_id(cluster, other) in cluster.connected()
-        if is_running and not cluster.shards_awaiting(name):
+        if is_running and not cluster.placement.shards_awaiting(name):
             return queued_behind(other)
     return None
 
@@ -116,8 +118,9 @@ def why_recovery_needed(cluster: Cluster, outdated: list[str], empty: list[str])
     """Return the advice if old and empty disks leave a shard without a majority."""
     out = {*outdated, *empty, *cluster.forks_seen()}
     usable = {id for id, name in cluster.names.items() if name not in out}
+    placement = cluster.placement
     for number in range(cluster.config.shards):
-        kept = cluster.replica_sets.get(number) or ReplicaSet(0, 0, *cluster.target(number))
+        kept = placement.replica_sets.get(number) or ReplicaSet(0, 0, *placement.target(number))
         if kept.spare_votes(usable) < 0:
             return Wait(
                 f"shard {number} has no majority, because the data of {', '.join(outdated)} is an "
@@ -131,13 +134,13 @@ def _why_needed(cluster: Cluster, name: str, *, has_data: bool) -> Wait | None:
     """Name a shard that has no majority without a node, or no majority that has its data."""
     others = {id for id in cluster.connected() if cluster.names.get(id) != name}
     for number in range(cluster.config.shards):
-        kept = cluster.replica_sets.get(number)
-        if kept and kept.spare_votes(set(kept.voters) - {cluster.id_of(name)}) < 0:
+        kept = cluster.placement.replica_sets.get(number)
+        if kept and kept.spare_votes(set(kept.voters) - {cluster.placement.id_of(name)}) < 0:
             why = f"shard {number} has fewer than three replicas, so it cannot do without {name}"
             return Wait(f"{why}. {_advice_for_few_replicas(cluster, name)}")
         if kept is None or kept.spare_votes(others) < 0:
             return _why_no_majority(cluster, name, number)
-        _, caught_up = cluster.caught_up.get(number, (0, []))
+        _, caught_up = cluster.placement.caught_up.get(number, (0, []))
         if has_data and kept.spare_votes(others.intersection(caught_up)) < 0:
             return Wait(
                 f"the other replicas of shard {number} are still catching up", is_routine=True
@@ -146,7 +149,7 @@ def _why_needed(cluster: Cluster, name: str, *, has_data: bool) -> Wait | None:
 
 
 def _advice_for_few_replicas(cluster: Cluster, name: str) -> str:
-    if name == cluster.node and Cause.REQUESTED in cluster.wanted_rebuilds:
+    if name == cluster.node and Cause.REQUESTED in cluster.data.wanted_rebuilds:
         return (
             "To cancel the request, delete `rebuild.requested` in its data directory. To shrink "
             "its data file, use `raftmq node compact`"

@@ -46,7 +46,7 @@ class StandIns:
             self._followed_ms = cluster.now_ms
         if not self._may_act():
             return
-        rows = cluster.stand_ins()
+        rows = cluster.placement.stand_ins()
         if step := self._withdraw(rows) or self._move_back(rows) or self._replace():
             unchanged = [row for row in rows if row not in step.rows]
             rows = unchanged + [row for row in step.rows if row not in rows]
@@ -61,9 +61,10 @@ class StandIns:
         return (
             cluster.now_ms - self._followed_ms >= cluster.config.link_lost_ms
             and (
-                len(cluster.peers) >= cluster.replication_factor or bool(cluster.members.stand_ins)
+                len(cluster.peers) >= cluster.placement.replication_factor
+                or bool(cluster.members.stand_ins)
             )
-            and len(cluster.replica_sets) == cluster.config.shards
+            and len(cluster.placement.replica_sets) == cluster.config.shards
             and not cluster.lacks(Release.V0_3)
             and not cluster.forks_seen()
         )
@@ -88,7 +89,7 @@ class StandIns:
             if self._absences.has_failed(name) or cluster.pressure.stands_aside(name):
                 # A spare that is being rebuilt has been a voter, and may only just have returned.
                 rebuilt = shards_left(cluster).get(name, ())
-                awaiting = set(cluster.shards_awaiting(name)).difference(rebuilt)
+                awaiting = set(cluster.placement.shards_awaiting(name)).difference(rebuilt)
                 if own := [row for row in rows if row[2] == name and row[0] in awaiting]:
                     self._barred_until[name] = cluster.now_ms + cluster.config.absent_ms
                     return _Step("withdraw replicas", name, own)
@@ -98,11 +99,13 @@ class StandIns:
         """Return the replicas of a node that needs nothing more than a promotion."""
         cluster = self._cluster
         for name in sorted({absent for _, absent, _ in rows}):
-            own, id = [row for row in rows if row[1] == name], cluster.id_of(name)
+            own, id = [row for row in rows if row[1] == name], cluster.placement.id_of(name)
             if (
                 cluster.members.is_settled()
                 and self._absences.is_steady(name)
-                and all(id in cluster.caught_up.get(number, (0, []))[1] for number, *_ in own)
+                and all(
+                    id in cluster.placement.caught_up.get(number, (0, []))[1] for number, *_ in own
+                )
                 and not any(is_short(gauge) for *_, gauge in cluster.pressure.gauges_of([name]))
             ):
                 return _Step("return replicas", name, own)
@@ -110,10 +113,10 @@ class StandIns:
 
     def _replace(self) -> _Step | None:
         """Find spares for the first failed member that has any."""
-        cluster, sets = self._cluster, self._cluster.replica_sets.values()
-        for name in sorted(filter(self._absences.has_failed, cluster.member_names())):
+        cluster, sets = self._cluster, self._cluster.placement.replica_sets.values()
+        for name in sorted(filter(self._absences.has_failed, cluster.placement.member_names())):
             # A change that waits for the node must not block its repair.
-            is_next = cluster.members.is_settled() or cluster.shards_awaiting(name)
+            is_next = cluster.members.is_settled() or cluster.placement.shards_awaiting(name)
             if (
                 is_next
                 and cluster.has_majorities(sets, cluster.connected(), name)
@@ -129,16 +132,16 @@ class StandIns:
         """
         cluster, numbers = self._cluster, range(1, self._cluster.config.shards)
         may_copy = cluster.repairs_itself and self._absences.is_absent(name)
-        ids = {each: cluster.id_of(each) for each in cluster.member_names()}
-        due = {each: cluster.shards_awaiting(each) for each in ids}
-        load = Counter(id for number in numbers for id in cluster.target(number).voters)
+        ids = {each: cluster.placement.id_of(each) for each in cluster.placement.member_names()}
+        due = {each: cluster.placement.shards_awaiting(each) for each in ids}
+        load = Counter(id for number in numbers for id in cluster.placement.target(number).voters)
         rows = []
         for number in numbers:
-            if ids[name] not in cluster.target(number).voters:
+            if ids[name] not in cluster.placement.target(number).voters:
                 continue
             ranked = []
             for spare, neighbors in self._candidates(number, name).items():
-                votes = ids[spare] in cluster.replica_sets[number].voters
+                votes = ids[spare] in cluster.placement.replica_sets[number].voters
                 is_undo = votes and number in due[name]
                 if is_undo or (may_copy and self._can_take(spare, [*due[spare], number])):
                     is_down = not self._absences.is_up(spare)
@@ -152,8 +155,8 @@ class StandIns:
 
     def _candidates(self, number: int, absent: str) -> dict[str, int]:
         """Return the spares that keep a shard spread over zones, with the voters in their zone."""
-        cluster, names = self._cluster, self._cluster.member_names()
-        voters, rows = cluster.placement(number, names)
+        cluster, names = self._cluster, self._cluster.placement.member_names()
+        voters, rows = cluster.placement.effective_replicas(number, names)
         used = {*voters, *(learner for _, learner, _ in rows)}
         zones = {node.name: node.zone for node in cluster.members}
         there = Counter(zones[name] for name in voters if name != absent and zones[name])
@@ -164,7 +167,7 @@ class StandIns:
         cluster = self._cluster
         return (
             self._absences.is_steady(name)
-            and not cluster.is_drained(name)
+            and not cluster.placement.is_drained(name)
             and cluster.now_ms >= self._barred_until.get(name, 0)
             and not space_error(cluster, name, shards)
         )

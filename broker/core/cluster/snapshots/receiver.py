@@ -80,7 +80,7 @@ class SnapshotReceiver:
         bodies = record.bodies if isinstance(record, Bodies) else ()
         page_bytes = self._cluster.shards[0].storage.page_bytes
         stored = max(size, sum([body_disk_bytes(len(body), page_bytes) for _, body in bodies]))
-        if self._cluster.is_out or not self._cluster.budget.take(record.group, stored):
+        if self._cluster.is_out or not self._cluster.pressure.budget.take(record.group, stored):
             return
         if transfer.accept_part(record, self._cluster.now_ms):
             self._allowance.take(size)
@@ -192,8 +192,9 @@ class SnapshotReceiver:
             if transfer.request.term < shard.raft.term:
                 continue
             state_bytes = transfer.state_bytes()
-            if state_bytes > self._cluster.budget.snapshot_bytes and is_covered(self._cluster):
-                self._cluster.budget.refuse(number)
+            budget = self._cluster.pressure.budget
+            if state_bytes > budget.snapshot_bytes and is_covered(self._cluster):
+                budget.refuse(number)
                 continue
             transfer.stepped = shard.raft.needs_snapshot(transfer.snapshot)
             shard.raft.step(replace(transfer.request, snapshot=transfer.snapshot))

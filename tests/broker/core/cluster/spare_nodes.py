@@ -21,7 +21,7 @@ class SpareNodes(SmallDisks):
         self.held_back = set()  #: nodes that cannot catch up on the data shards
         self.on_frame = self._hold_back
         self.publish()
-        self.run_until(lambda: is_settled(self) and len(self.view.shard_sizes) == shards)
+        self.run_until(lambda: is_settled(self) and len(self.view.placement.shard_sizes) == shards)
         self.home = sorted(self.voters(), reverse=True)  #: the first voters of shard 1
         self.spares = sorted(set(names) - self.voters())
 
@@ -41,7 +41,7 @@ class SpareNodes(SmallDisks):
         return list(self.view.members.stand_ins)
 
     def voters(self, shard=1):
-        return {self.view.names[id] for id in self.view.replica_sets[shard].voters}
+        return {self.view.names[id] for id in self.view.placement.replica_sets[shard].voters}
 
     def holders(self, shard=1):
         return {name for name, engine in self.engines.items() if shard in engine.shards}
@@ -70,7 +70,7 @@ class SpareNodes(SmallDisks):
         """Leave a spare enough space for itself, but not for a replica of shard 1."""
         producer(self).call(publish(body=bytes(1 << 20)))
         self.leave_free(spare, 2.5)
-        self.run_until(lambda: self.view.shard_sizes[1].bytes > 1 << 20)
+        self.run_until(lambda: self.view.placement.shard_sizes[1].bytes > 1 << 20)
 
     def repairs(self):
         return [(each.did, each.what["node"]) for each in self.audited if "replicas" in each.did]

@@ -33,7 +33,7 @@ def send(nodes, frame, ticks=100):
 
 
 def reported(nodes):
-    return nodes.engines["n1"]._cluster.clones.current(nodes.now_ms).get("n2", "")
+    return nodes.engines["n1"]._cluster.data.clones.current(nodes.now_ms).get("n2", "")
 
 
 def crash(nodes, name="n2"):
@@ -171,4 +171,4 @@ def test_unlisted_node_condemns_data_only_without_other_witnesses(is_alone):
         crash(nodes, name)
     engine = nodes.engines["n1"]
     engine.peer_frame(encode_peer_frame(frame))
-    assert bool(engine.verdict or engine._cluster.wanted_rebuilds) == is_alone
+    assert bool(engine.verdict or engine._cluster.data.wanted_rebuilds) == is_alone

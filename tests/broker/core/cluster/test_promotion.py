@@ -18,7 +18,7 @@ def test_node_is_promoted_by_a_later_leader():
     )
     del nodes.engines["n1"]
     start_new(nodes, "n4", 4)
-    nodes.run_until(lambda: "n4" in view.member_names() and is_settled(nodes))
+    nodes.run_until(lambda: "n4" in view.placement.member_names() and is_settled(nodes))
     assert [(each.did, each.what) for each in audited] == [("promote node", {"node": "n4"})]
     assert ask(nodes, "add", "n4", 4, promote=True)[0] == OK
 

@@ -55,7 +55,7 @@ def test_factor_that_the_nodes_cannot_hold_is_rejected():
     assert "add nodes first" in refusal(nodes, 5)
     nodes.outgrow(spare)
     assert f"{spare} needs 5.3 MiB of free disk space" in refusal(nodes, 4)
-    del nodes.view.shard_sizes[1]
+    del nodes.view.placement.shard_sizes[1]
     assert "size of shard 1 is not known" in ask(nodes, "replicas", "", at="n1", replicas=4)[1]
     nodes.stop(spare)
     nodes.run_for(4)
@@ -81,7 +81,7 @@ def test_rebuilt_node_votes_while_a_raise_waits_for_a_dead_node():
     nodes = stuck_raise()
     start_rebuild(nodes, nodes.home[0])
     running = {engine._cluster.raft_id for engine in nodes.engines.values()}
-    nodes.run_until(lambda: set(nodes.view.replica_sets[1].voters) == running)
+    nodes.run_until(lambda: set(nodes.view.placement.replica_sets[1].voters) == running)
 
 
 @pytest.mark.parametrize("older", ["n1", "n3"])

@@ -405,7 +405,7 @@ def test_size_of_a_copy_follows_the_page_size(monkeypatch, page_bytes, factor):
     monkeypatch.setattr(MemoryGroup, "page_bytes", page_bytes)
     cluster = SmallDisks(shards=2)
     producer(cluster).call(publish(body=bytes(1 << 20)))
-    sizes = cluster.engines["n1"]._cluster.shard_sizes
+    sizes = cluster.engines["n1"]._cluster.placement.shard_sizes
     cluster.run_until(lambda: 1 in sizes and sizes[1].bytes > 1 << 20)
     assert sizes[1].bytes == pytest.approx(factor << 20, rel=0.1)
 
