@@ -31,7 +31,12 @@ def test_page_links_resolve(page: Path) -> None:
 _CODE = re.compile(r"`([\w/-]+(?:\.py|/))(?:::[^`]*)?`")
 EXAMPLE_FILES = {
     # The service that architecture.md adds as an example.
-    *("wire/counters.py", "counters/machine.py", "counters/service.py", "client/counters/"),
+    *(
+        "wire/counters.py",
+        "services/counters/machine.py",
+        "services/counters/service.py",
+        "client/counters/",
+    ),
     # The projects that the guides create.
     *("web.py", "shop/settings.py", "shop/celery.py", "shop/__init__.py", "orders/tasks.py"),
     "superset_config.py",
