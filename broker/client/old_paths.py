@@ -36,6 +36,7 @@ RENAMED_MODULES = {
     "tasks.again": "broker.client.tasks.retry",
     "tasks.numbers": "broker.client.tasks.stats",
     "tasks.status": "broker.task_model.status",
+    "tasks.surroundings": "broker.client.tasks.status_context",
 }
 """Maps the old name of a submodule that defines public types to its current name."""
 

@@ -60,7 +60,7 @@ SHOWN: Final = ("published", "delivered", "acked", "ready")
 
 
 @dataclass(slots=True)
-class History:
+class RecentSamples:
     """A node's statistics for the last hour, with one row per 10 seconds.
 
     If the process was suspended, the counts are spread over the rows that it missed.
@@ -111,12 +111,12 @@ class History:
         return max(0, column[-1] - column[-RECENT_ROWS]) if len(column) >= RECENT_ROWS else 0
 
 
-class HistoryService(Service):
+class IndicatorService(Service):
     """Records a node's recent statistics and contributes them to the cluster status."""
 
     def __init__(self, host: Host) -> None:
         self._cluster = host.cluster
-        self._history = History()
+        self._history = RecentSamples()
         self._files = (0, 0)
         self._limits = LimitMeter(host.cluster)
         self._chords = StalledChordFinder(host.cluster)

@@ -9,7 +9,7 @@ from typing import Final
 
 from broker.core.metadata.machine import MetadataMachine
 from broker.core.shard.contract import Machine
-from broker.server.health_indicators import HistoryService
+from broker.server.health_indicators import IndicatorService
 from broker.server.space import SpaceService
 from broker.services.cache.service import CacheService
 from broker.services.history.service import TaskService
@@ -23,7 +23,7 @@ SERVICES: Final = (ResultService, CacheService, LockService, QueueService, TaskS
 Never change the order, because replicas that run different versions must behave identically.
 """
 
-OBSERVERS: Final = (HistoryService, SpaceService)
+OBSERVERS: Final = (IndicatorService, SpaceService)
 """Services that only observe the node and have no replicated state."""
 
 MACHINES: Final[tuple[type[Machine], ...]] = (

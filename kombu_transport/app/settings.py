@@ -49,9 +49,8 @@ def safe_defaults(app: Any, *, keep_failed: bool = False) -> None:
     # A later `config_from_object` call rebuilds the configuration.
     app.on_after_configure.connect(apply, weak=False)
     if keep_failed:
-        from kombu_transport.worker.bootsteps.keep_failed import (
-            KeepFailedTasks,  # imports Celery's worker
-        )
+        # This imports Celery's worker.
+        from kombu_transport.worker.bootsteps.keep_failed import KeepFailedTasks
 
         app.steps["consumer"].add(KeepFailedTasks)
 

@@ -3,8 +3,8 @@
 Start with `startup.py`, which installs everything, and then `execution/`. Each row imports only
 from the rows below it:
 
-    startup, patches     the bootsteps, and the wrappers around Celery's methods
-    bootsteps/           optional services of a worker, such as its beat thread
+    startup, patches     the main bootstep, and the wrappers around Celery's methods
+    bootsteps/           additions to the startup, such as a thread for beat
     execution/           receives a task, and follows its run to the end
     finalizing/          gives a final state to a task that could not store its own
     failures/            counts crashes, and keeps failed tasks as dead letters
@@ -15,7 +15,10 @@ from the rows below it:
     deploys/             declines calls that this code cannot run, and checkpoints long tasks
     recording/           the result and the history row of a run
     settlement           acknowledges or rejects the message
-    revocations          keeps a revoked task from starting; `cancellation` tells a running one
+    revocations          keeps a revoked task from starting
+    cancellation, hold   what a running task uses: `is_cancelled` and `Hold`
+
+`step_keys`, `degradation` and `delayed_calls` are helpers for all of these.
 
 Workers on other brokers also import `startup`, so no `__init__.py` here may import anything.
 """

@@ -51,7 +51,7 @@ def outdated_stand_ins_apply(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutant(REPLICA_MOVES)
-def placement_follows_setting(patch: pytest.MonkeyPatch) -> None:
+def placement_keeps_founding_factor(patch: pytest.MonkeyPatch) -> None:
     """The replicas are placed by the `--replication-factor` that the cluster was created with."""
     edit(patch, Placement, "replicas", "self.replication_factor", "self.founding_factor")
 

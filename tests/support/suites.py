@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import re
 from functools import cache
+from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -63,7 +64,7 @@ NEWEST = (
 NEWEST_WITH_SLOW = (
     "kombu_transport/modern",
     "kombu_transport/test_register.py",
-    "kombu_transport/worker/test_unstarted_bodies.py",
+    "kombu_transport/worker/outcome/test_unstarted_bodies.py",
 )
 STALE = ("mutants", "project", "raftmq/test_exports.py", "upgrade/test_surface.py")
 """The fast tests in these paths fail when the code has changed and its description has not."""
@@ -77,6 +78,8 @@ _BY_PATH = {
     "newest": (NEWEST, NEWEST_WITH_SLOW),
     "stale": (STALE, STALE_WITH_SLOW),
 }
+
+assert all((TESTS / path).exists() for both in _BY_PATH.values() for path in chain(*both))
 
 _MARK = re.compile(r"\bmark\.(\w+)")
 _MODULE_MARKS = re.compile(r"^pytestmark = (\[[^\]]*|.*)", re.MULTILINE)

@@ -272,3 +272,6 @@ class Release(LockCall):
 
 LockRequest: TypeAlias = Acquire | Convert
 """A request that may have to wait for the lock."""
+
+
+Hold = HeldLock  # its released name

@@ -1,5 +1,4 @@
-"""Services and adjustments that a worker starts with, and that no run of a task depends on.
+"""Independent additions to a worker's startup: threads beside its pool, and its control traffic.
 
-Each module is independent. `worker.startup` installs them, except for `keep_failed.py`, which
-`safe_defaults` adds.
+`worker.startup` and `worker.patches` install them. `safe_defaults` adds `keep_failed.py`.
 """

@@ -400,9 +400,8 @@ def _on_write(request: Any, outcome: WriteOutcome) -> None:
         finalize(request, FinalizeReason.RESULT_REJECTED)
     elif _read_final_result(request) is not None:
         if request.chord:
-            finalize(
-                request, FinalizeReason.RESULT_LOST
-            )  # counts it, and sends the body if that is due
+            # This counts the part, and sends the body if that is due.
+            finalize(request, FinalizeReason.RESULT_LOST)
         else:
             report(message, Event.WRITE_STORED)
     # A release is not counted, because another task may have crashed the process.

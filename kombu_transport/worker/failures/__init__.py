@@ -1,5 +1,5 @@
-"""Ends the tasks that keep failing.
+"""Handles the tasks that keep failing.
 
-`crash_limit.py` counts a task's crashes, and fails a poison task. `dead_letters.py` keeps a failed
-task in the `celery.failed` queue.
+`crash_limit.py` counts a task's crashes when `worker.settlement` reports them, and detects a poison
+task. `dead_letters.py` keeps a failed task in the `celery.failed` queue.
 """

@@ -101,9 +101,8 @@ def _read_claim(facts: Facts) -> Decision[Claim | None]:
 
 
 def _recover(facts: Facts) -> Decision[Plan]:
-    may_be_running = (
-        facts.cause is DecisionCause.WORKER_LOST
-    )  # its worker may only have been cut off
+    # A lost worker may only have been cut off.
+    may_be_running = facts.cause is DecisionCause.WORKER_LOST
     if may_be_running:
         if (yield Read.ADOPT_RUN):
             return Plan(settle=Settle.ADOPTED)

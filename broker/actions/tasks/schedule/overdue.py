@@ -96,9 +96,8 @@ def _has_overdue_entry(
             for name, entry in store.entries():
                 if isinstance(entry, str) or name in in_code:
                     continue
-                if _is_overdue(
-                    name, entry, EntryRecord(0), before_us
-                ):  # a record can only postpone it
+                # A record can only postpone the entry.
+                if _is_overdue(name, entry, EntryRecord(0), before_us):
                     yield name, entry
 
     remaining = candidates()

@@ -1,6 +1,6 @@
 """Cluster membership: which nodes belong, and which of them hold each shard's replicas.
 
 Start with `changes.py`, which handles an operator's request to add, remove or drain a node.
-`placement.py` says where replicas belong, and `rebalance.py` moves them there. `join_requests.py`
+`placement.py` derives where replicas belong, and `rebalance.py` moves them. `join_requests.py`
 and `rebuilds.py` admit a new or emptied node, and `stand_ins.py` covers for an absent one.
 """

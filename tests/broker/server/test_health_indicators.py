@@ -13,7 +13,7 @@ from broker.server.health_indicators import (
     ROW_MS,
     ROWS,
     SUMS,
-    History,
+    RecentSamples,
     open_file_usage,
 )
 from tests.broker.three_nodes import ThreeNodes
@@ -24,7 +24,7 @@ def totals(count: int, level: int = 0) -> dict[str, int]:
 
 
 def test_history_keeps_one_hour_of_counter_deltas() -> None:
-    history = History()
+    history = RecentSamples()
     for row in range(ROWS + 5):
         history.complete_row(row * ROW_MS, totals(row * 7, row))
     hour = history.hour()
@@ -36,14 +36,14 @@ def test_history_keeps_one_hour_of_counter_deltas() -> None:
 
 
 def test_counts_during_gap_are_spread_over_missed_rows() -> None:
-    history = History()
+    history = RecentSamples()
     history.complete_row(ROW_MS, totals(10))
     history.complete_row(4 * ROW_MS, totals(18))
     assert history.hour().published == [2, 2, 4]
 
 
 def test_history_resets_when_clock_goes_backward() -> None:
-    history = History()
+    history = RecentSamples()
     for row in (5, 6, 7, 3, 4):
         assert history.is_due(row * ROW_MS)
         history.complete_row(row * ROW_MS, totals(row))
