@@ -125,7 +125,7 @@ def _default(field: str) -> str:
 
 
 def test_every_queue_argument_is_documented() -> None:
-    rows = _rows("reference/queues.md", "## Arguments", 2)
+    rows = _rows("guides/queues.md", "## Arguments", 2)
     assert {name: default for name, (_, default) in rows.items()} == {
         f"x-{name}": _default(rule.field) for name, rule in RULES.items() if rule.in_arguments
     }
@@ -133,7 +133,7 @@ def test_every_queue_argument_is_documented() -> None:
 
 @pytest.mark.parametrize("name", sorted(n for n, rule in RULES.items() if rule.in_arguments))
 def test_queue_argument_accepts_documented_values(name: str) -> None:
-    said, _ = _rows("reference/queues.md", "## Arguments", 2)[f"x-{name}"]
+    said, _ = _rows("guides/queues.md", "## Arguments", 2)[f"x-{name}"]
     good, bad = _values(said)
     others = {"x-dead-letter-exchange": ""} if name == "dead-letter-routing-key" else {}
     for value in good:
@@ -168,7 +168,7 @@ def test_every_policy_setting_is_documented() -> None:
         if rule.in_policies
     }
     wanted[ALTERNATE] = "the argument applies"
-    rows = _rows("reference/queues.md", "## Policy settings", 2)
+    rows = _rows("guides/queues.md", "### Policy settings", 2)
     assert {name: argument for name, (_, argument) in rows.items()} == wanted
 
 
@@ -188,7 +188,7 @@ def test_every_exchange_type_is_documented() -> None:
 
 
 def test_kombu_argument_names_are_documented() -> None:
-    text = (DOCS / "reference/queues.md").read_text()
+    text = (DOCS / "guides/queues.md").read_text()
     assert f"`Queue({', '.join(f'{name}=' for name in KOMBU)})`" in text
     arguments = {RABBITMQ_QUEUE_ARGUMENTS[name][0] for name in KOMBU}
     assert arguments <= {f"x-{name}" for name in RULES}
