@@ -178,18 +178,15 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         "A `delay()` that returns has queued its task once": [
             "tests/kombu_transport/interruptions/test_producers.py::test_call_that_outlives_its_session_queues_once"
         ],
-        "another task acquired the lock meanwhile": [
-            "tests/kombu_transport/interruptions/test_workers.py::test_singleton_fails_if_its_lock_was_taken_meanwhile"
-        ],
         "repeats at most the task that crashed": [
             "tests/kombu_transport/interruptions/test_steps_once.py::test_rest_of_a_chain_runs_once",
             "tests/kombu_transport/interruptions/test_steps_once.py::test_body_runs_once_after_a_crash_around_its_publish",
         ],
-        "However long the interruption, a run triggers": [
+        "either its errbacks or its successors": [
             "tests/kombu_transport/interruptions/test_one_outcome.py::test_run_that_was_reported_lost_sends_no_successor",
             "tests/kombu_transport/interruptions/test_one_outcome.py::test_crash_after_claim_continues_workflow_once",
         ],
-        "its workers get no new tasks": [
+        "it gets no new tasks": [
             "tests/kombu_transport/interruptions/test_workers.py::test_replacement_works_beside_unresponsive_worker"
         ],
         "the retries, chain steps and chord bodies that workers send": [
@@ -201,7 +198,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         "Time without a majority counts against no grace period": [
             "tests/broker/core/sessions/test_interruptions.py::test_time_without_majority_does_not_count"
         ],
-        "it survives the loss of any one node": [
+        "it survives the loss of one node": [
             "tests/simulation/test_simulation.py::test_faults_never_lose_or_duplicate_messages",
             "tests/end_to_end/test_failures.py::test_killed_node_causes_no_loss_or_duplicates",
             "tests/end_to_end/test_snapshots.py::test_replacement_node_receives_all_data_by_snapshot",
@@ -223,11 +220,11 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/simulation/test_simulation.py::test_faults_never_lose_or_duplicate_messages",
             "tests/end_to_end/test_sessions.py::test_in_flight_deliveries_survive_loss_of_clients_node",
         ],
-        "An exclusive lock never has two valid holders": [
+        "An exclusive lock has one valid holder at a time": [
             "tests/simulation/locks/test_locks.py::test_lock_invariants_hold_under_faults",
             "tests/chaos/test_chaos.py::test_locks_stay_safe_while_nodes_and_holders_are_killed_and_stopped",
         ],
-        "the cache never returns a stale value": [
+        "the cache returns only current values": [
             "tests/chaos/cache/test_cache.py::test_no_stale_reads_while_nodes_and_clients_are_killed_and_stopped",
             "tests/end_to_end/test_cache.py::test_write_waits_for_lease_of_suspended_reader_to_prevent_stale_read",
         ],
@@ -285,9 +282,6 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/broker/core/cluster/test_old_disks.py::test_old_copy_is_rebuilt_without_writing_anything",
             "tests/broker/core/cluster/test_old_disks.py::test_running_nodes_stop_for_rebuilds_one_at_a_time",
         ],
-        "keeps its data and reports the fork": [
-            "tests/broker/core/cluster/test_old_disks.py::test_node_with_lost_entries_reports_fork_and_keeps_them",
-        ],
         "A disk is slow or hangs": [
             "tests/end_to_end/test_slow_disk.py::test_clients_and_leadership_move_away_from_slow_node",
             "tests/end_to_end/test_stalls.py::test_stalled_leader_is_replaced_and_serves_nothing_stale",
@@ -307,13 +301,9 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/end_to_end/test_stalls.py::test_stalled_leader_is_replaced_and_serves_nothing_stale",
             "tests/broker/test_failure_guarantees.py::test_reconnect_empties_exclusive_queue_only_on_another_node",
         ],
-        "it can serve wrong data | Emptied on that node": [
+        "if the other two agree | Emptied on that node": [
             "tests/end_to_end/test_audit.py::test_diverged_replica_stops_and_logs_recovery_steps",
             "tests/broker/test_failure_guarantees.py::test_crash_empties_only_exclusive_queues_of_that_node",
-        ],
-        "Publishing an event can block a worker for about 5 s": [
-            "tests/broker/test_failure_guarantees.py::test_subscriber_lost_with_its_node_blocks_publisher_at_most_five_seconds",
-            "tests/broker/core/cluster/test_failover.py::test_publisher_is_asked_to_retry_once_exclusive_queue_has_moved",
         ],
         "the broker stores it once": [
             "tests/broker/core/sessions/test_idempotency.py::test_publishes_repeated_at_another_node_are_stored_once",
@@ -341,23 +331,14 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/broker/core/sessions/test_idempotency.py::test_requeued_messages_keep_position_and_priority_after_restore",
             "tests/end_to_end/test_sessions.py::test_messages_are_requeued_on_close_or_after_grace_period",
         ],
-        "if a connection between nodes fails repeatedly during a leader change": [
-            "tests/broker/core/cluster/test_leaders.py::test_deliveries_stay_in_order_if_a_link_fails_during_an_election",
-        ],
         "An acknowledgement takes effect when a majority has stored it": [
             "tests/simulation/test_simulation.py::test_faults_never_lose_or_duplicate_messages",
-        ],
-        "a worker's acknowledgement can wait 200 ms": [
-            "tests/simulation/test_steady_load.py::test_only_a_worker_with_one_queue_lets_its_acknowledgement_wait",
-        ],
-        "`--batch-delay-ms 0` turns this off": [
-            "tests/simulation/test_steady_load.py::test_only_a_worker_with_one_queue_lets_its_acknowledgement_wait",
         ],
         "With `no_ack`, a message is removed": [
             "tests/kombu_transport/test_channel.py::test_no_ack_consumer_leaves_no_messages_in_flight",
             "tests/broker/client/test_client.py::test_no_ack_consumer_acknowledges_automatically",
         ],
-        "Scheduled messages are never early": [
+        "Scheduled messages are not early": [
             "tests/simulation/rules/test_rules.py::test_queue_and_result_invariants_hold_under_faults",
             "tests/end_to_end/test_dead_letters.py::test_etas_and_ttls_survive_full_cluster_restart",
         ],
@@ -373,33 +354,20 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/kombu_transport/results/test_unconfirmed.py::test_late_ack_or_failure_or_success_handler_makes_task_wait_for_confirm",
             "tests/chaos/test_chaos.py::test_every_task_is_finalized_while_workers_and_nodes_are_killed",
         ],
-        "evicts the oldest results": [
-            "tests/broker/server/test_space.py::test_old_results_are_evicted_before_anything_is_rejected",
-        ],
-        "which fails their tasks": [
-            "tests/broker/core/sessions/test_admission.py::test_more_kinds_of_operation_are_rejected_as_follower_disk_fills",
-            "tests/kombu_transport/results/test_unconfirmed.py::test_rejected_result_is_stored_as_failure",
-        ],
-        "With early acknowledgement, a task runs at most once": [
+        "instead of repeating it": [
             "tests/kombu_transport/lifecycle/test_crashes.py::test_early_acknowledged_task_that_crashes_immediately_runs_once",
             "tests/chaos/test_chaos.py::test_every_task_is_finalized_while_workers_and_nodes_are_killed",
         ],
-        "its running tasks [fail with `WorkerLostError`]": [
+        "a crash fails the running task [with `WorkerLostError`]": [
             "tests/kombu_transport/lifecycle/test_matrix.py::test_matrix_cell_satisfies_task_lifecycle_invariants",
         ],
-        "may have reached its node without being stored yet": [
-            "tests/kombu_transport/results/test_unconfirmed.py::test_unconfirmed_results_are_limited",
-        ],
-        "They are lost only if that node or the connection fails at the same moment": [
+        "survive its crash, unless [its node fails too]": [
             "tests/kombu_transport/results/test_killed_workers.py::test_results_sent_before_process_is_killed_are_stored",
             "tests/kombu_transport/results/test_killed_workers.py::test_task_fails_if_result_is_lost_with_process_and_node",
         ],
-        "Tasks that never run also [reach a final state]": [
+        "lost with their worker also [reach a final state]": [
             "tests/kombu_transport/worker/finalizing/test_removed_tasks.py::test_first_worker_finalizes_tasks_removed_before_it_started",
             "tests/kombu_transport/lifecycle/test_matrix.py::test_matrix_cell_satisfies_task_lifecycle_invariants",
-        ],
-        "if no worker finalizes it within a day": [
-            "tests/broker/services/queues/test_pending_finalizations.py::test_pending_finalizations_are_limited_in_number_and_age",
         ],
         "A dead letter from an exclusive queue is sent once": [
             "tests/end_to_end/test_dead_letters.py::test_exclusive_queue_dead_letters_expired_messages",
@@ -411,9 +379,6 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         "A client whose exclusive lock is valid is its only holder": [
             "tests/simulation/locks/test_locks.py::test_lock_invariants_hold_under_faults",
             "tests/end_to_end/test_locks.py::test_holder_suspended_past_its_lease_loses_lock",
-        ],
-        "protects the data": [
-            "tests/end_to_end/test_examples.py::test_lock_example_rejects_stale_fencing_token",
         ],
         "returns a value that was current at some point during the call": [
             "tests/simulation/cache/test_cache.py::test_cache_reads_are_never_stale_under_faults",
@@ -450,17 +415,14 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/broker/server/test_router_socket.py::test_silent_connection_is_closed_unless_it_answers_pings",
             "tests/end_to_end/test_slow_reader.py::test_stalled_consumer_uses_bounded_memory_and_its_messages_are_requeued",
         ],
-        "Without TLS, the session is at risk only if": [
-            "tests/end_to_end/test_sessions.py::test_plaintext_client_keeps_its_session_while_c_code_holds_the_gil",
-        ],
         "A disconnected client keeps its session, messages and exclusive queues": [
             "tests/end_to_end/test_sessions.py::test_in_flight_deliveries_survive_loss_of_clients_node",
             "tests/end_to_end/test_sessions.py::test_resumed_node_does_not_delete_reply_queue_of_client_that_failed_over",
         ],
-        "clients have reconnected within the last second": [
+        "while many clients are reconnecting": [
             "tests/broker/core/sessions/test_reconnect_storms.py::test_last_worker_in_reconnect_storm_keeps_its_message",
         ],
-        "clients are waiting at one node for a TLS handshake": [
+        "or waiting for a handshake": [
             "tests/broker/core/sessions/test_reconnect_storms.py::test_grace_period_pauses_while_any_node_has_handshake_backlog",
         ],
         "neither does a stall of the node that runs the timer": [
@@ -472,7 +434,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         "0 disables them": [
             "tests/broker/core/sessions/test_reconnect_storms.py::test_last_worker_in_reconnect_storm_keeps_its_message",
         ],
-        "timers are checked about once a second": [
+        "normally redelivered after 5 to 6 s": [
             "tests/broker/core/sessions/test_reconnect_storms.py::test_short_lived_publishers_do_not_extend_grace_period",
         ],
         "Leases do not pause for a reconnect storm": [
@@ -514,6 +476,46 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         "A leader is ahead by less": [
             "tests/broker/core/cluster/test_clock.py::test_slightly_fast_leader_clock_is_trusted",
             "tests/broker/core/cluster/test_time_entries.py::test_leader_with_slow_clock_continues_from_log_time",
+        ],
+    },
+    "docs/reference/limitations.md": {
+        "keeps its data and reports the fork": [
+            "tests/broker/core/cluster/test_old_disks.py::test_node_with_lost_entries_reports_fork_and_keeps_them",
+        ],
+        "evicts the oldest results": [
+            "tests/broker/server/test_space.py::test_old_results_are_evicted_before_anything_is_rejected",
+        ],
+        "which fails their tasks": [
+            "tests/broker/core/sessions/test_admission.py::test_more_kinds_of_operation_are_rejected_as_follower_disk_fills",
+            "tests/kombu_transport/results/test_unconfirmed.py::test_rejected_result_is_stored_as_failure",
+        ],
+        "up to 200 results per process": [
+            "tests/kombu_transport/results/test_unconfirmed.py::test_unconfirmed_results_are_limited",
+        ],
+        "Publishing an event can block a worker for about 5 s": [
+            "tests/broker/test_failure_guarantees.py::test_subscriber_lost_with_its_node_blocks_publisher_at_most_five_seconds",
+            "tests/broker/core/cluster/test_failover.py::test_publisher_is_asked_to_retry_once_exclusive_queue_has_moved",
+        ],
+        "a worker's acknowledgement can wait 200 ms": [
+            "tests/simulation/test_steady_load.py::test_only_a_worker_with_one_queue_lets_its_acknowledgement_wait",
+        ],
+        "`--batch-delay-ms 0` turns this off": [
+            "tests/simulation/test_steady_load.py::test_only_a_worker_with_one_queue_lets_its_acknowledgement_wait",
+        ],
+        "Without TLS, the session is at risk only if": [
+            "tests/end_to_end/test_sessions.py::test_plaintext_client_keeps_its_session_while_c_code_holds_the_gil",
+        ],
+        "another task acquired the lock meanwhile": [
+            "tests/kombu_transport/interruptions/test_workers.py::test_singleton_fails_if_its_lock_was_taken_meanwhile"
+        ],
+        "A connection between nodes fails repeatedly during a leader change": [
+            "tests/broker/core/cluster/test_leaders.py::test_deliveries_stay_in_order_if_a_link_fails_during_an_election",
+        ],
+        "no worker finalizes it within a day": [
+            "tests/broker/services/queues/test_pending_finalizations.py::test_pending_finalizations_are_limited_in_number_and_age",
+        ],
+        "Have the database check the [fencing token]": [
+            "tests/end_to_end/test_examples.py::test_lock_example_rejects_stale_fencing_token",
         ],
     },
 }
