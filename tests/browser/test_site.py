@@ -148,7 +148,9 @@ def test_moved_pages_and_sections_redirect(page: Any, site_url: str) -> None:
     for old, new in {
         "reference/roles.html#admin": "reference/commands.html#required-roles",
         "reference/protocol-numbers.html": "internals/protocol.html#protocol",
-        "guides/locks.html#options": "reference/client.html#lock-options",
+        "guides/debugging-failures.html#timeline-limits": (
+            "reference/task-history.html#timeline-limits"
+        ),
         "guides/locks.html#lock-types": "guides/locks.html#lock-types",
     }.items():
         page.goto(f"{site_url}docs/{old}", wait_until="commit")

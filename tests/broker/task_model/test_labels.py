@@ -20,8 +20,8 @@ def test_dashboard_has_the_same_labels() -> None:
 
 
 def test_manual_has_the_same_labels() -> None:
-    page = (ROOT / "docs/reference/http-and-dashboard.md").read_text()
-    section = page.partition("### State labels")[2].partition("\n#")[0]
+    page = (ROOT / "docs/reference/task-history.md").read_text()
+    section = page.partition("## State labels")[2].partition("\n#")[0]
     rows = re.findall(r"^\| ([a-z ]+) \|.*\| `(.*)` \|$", section, re.M)
     assert {label: tuple(values.split("`, `")) for label, values in rows} == LABELS
 
