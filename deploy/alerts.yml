@@ -382,7 +382,7 @@ groups:
         annotations:
           summary: Failed tasks are accumulating in queue {{ $labels.queue }}, which has no limit.
           advice: Run `raftmq task retry`, which unlike a redrive skips tasks that have since succeeded. Purge the rest, or let them expire with a `message-ttl` policy.
-          runbook: docs/reference/task-features.md#kept-failed-tasks
+          runbook: docs/guides/reliable-tasks.md#keep-failed-tasks
 
       - alert: RaftMQTasksUnroutable
         expr: max by (job, vhost, queue) (raftmq_queue_messages{state="ready", queue="celery.unroutable"}) > 0

@@ -190,7 +190,7 @@ def _check_dead_letters(seen: CheckInput) -> CheckResults:
 
 
 @rule(
-    "reference/task-features.md#kept-failed-tasks",
+    "guides/reliable-tasks.md#keep-failed-tasks",
     "Run `raftmq task retry`, which unlike a redrive skips tasks that have since succeeded. Purge "
     "the rest, or let them expire with a `message-ttl` policy.",
     "RaftMQFailedTasksGrow",

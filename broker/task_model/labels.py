@@ -1,7 +1,7 @@
 """The one label of each state of a task, and the values that stand for it in JSON and filters.
 
 The dashboard has the same table in `broker/dashboard/labels.js`, and the manual in
-`docs/reference/http-and-dashboard.md`. A test checks that the three agree.
+`docs/guides/http.md`. A test checks that the three agree.
 """
 
 from __future__ import annotations

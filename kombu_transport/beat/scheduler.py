@@ -69,7 +69,7 @@ POLL_MAX_S = 100 * 365 * 86_400.0
 class RaftMQScheduler(Scheduler):
     """A beat scheduler with leader election and failover.
 
-    See docs/guides/scheduling.md for usage, and `kombu_transport.beat.options` for the
+    See docs/guides/periodic-tasks.md for usage, and `kombu_transport.beat.options` for the
     `raftmq_beat` setting.
     """
 

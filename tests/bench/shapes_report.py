@@ -11,17 +11,7 @@ from tests.bench import blocks, plots
 from tests.bench.shapes_app import SHAPES
 
 BLOCK = "shapes"
-PAGES = ("README.md", "docs/reference/benchmarks.md", "docs/operations/capacity.md")
-IN_README = (
-    "drain-10ms",
-    "drain-priority",
-    "update-state",
-    "chord-1000",
-    "chain-50",
-    "delay-loop",
-    "round-trip",
-    "poll-state",
-)
+PAGES = ("docs/reference/benchmarks.md", "docs/operations/capacity.md")
 IN_CAPACITY = ("light-load", "round-trip", "group-1000", "large-argument")
 """Shapes whose timed phase covers the whole life of each task."""
 
@@ -40,11 +30,10 @@ Results = dict[str, dict[str, list[Cost]]]
 """The rounds, by shape and broker. The first broker is RaftMQ."""
 
 
-def times(results: Results, names: Iterable[str], *, ratios: bool = True) -> str:
+def times(results: Results, names: Iterable[str]) -> str:
     """Format the median times, and the median of RaftMQ's ratios within each round."""
     first, *others = next(iter(results.values()))
-    remark = " (RaftMQ's time as a multiple)" if ratios else ""
-    lines = [[f"Time per task or call, ms{remark}", first, *others]]
+    lines = [["Time per task or call, ms (RaftMQ's time as a multiple)", first, *others]]
     for name in (name for name in names if not SHAPES[name].is_paced):
         cells = [SHAPES[name].title]
         for broker, rounds in results[name].items():
@@ -53,7 +42,7 @@ def times(results: Results, names: Iterable[str], *, ratios: bool = True) -> str
                 continue
             ms = 1e3 * median(each.seconds for each in rounds)
             cells.append(f"{ms:.1f}" if ms >= 1 else f"{ms:.2f}")
-            if ratios and broker != first:
+            if broker != first:
                 pairs = zip(results[name][first], rounds, strict=True)
                 cells[-1] += f" ({median(a.seconds / b.seconds for a, b in pairs):.2f}x)"
         lines.append(cells)
@@ -74,7 +63,6 @@ def write(results: Results, rounds: int, root: Path) -> None:
     """Replace the block in each of `PAGES`."""
     method = blocks.measured_with(f"make bench-shapes ARGS='--rounds {rounds}'", blocks.machine())
     texts = (
-        times(results, IN_README, ratios=False),
         f"{method} The brokers alternate, and figures are medians.\n\n{times(results, SHAPES)}",
         f"{method} Each fsync takes 2 ms more.\n\n{counters(results, IN_CAPACITY)}",
     )

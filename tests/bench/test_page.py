@@ -183,7 +183,7 @@ def tables_in(text):
         heads, _, *lines = [
             [cell.strip() for cell in line.split("|")[2:-1]] for line in table.splitlines()
         ]
-        rows += [set(zip(heads, line, strict=True)) for line in lines]
+        rows += [{pair for pair in zip(heads, line, strict=True) if pair[1]} for line in lines]
     return rows
 
 

@@ -62,8 +62,7 @@ def test_pages_get_median_times_and_mean_counters(tmp_path: Path) -> None:
     ]
     rounds = {"A": ours, "B": [Cost(0.001), Cost(0.008), Cost(0.003)]}
     write(dict.fromkeys(SHAPES, rounds), 3, tmp_path)
-    readme, benchmarks, capacity = ((tmp_path / page).read_text() for page in PAGES)
-    assert "| Chain of 50 | 4.0 | 3.0 |" in readme
+    benchmarks, capacity = ((tmp_path / page).read_text() for page in PAGES)
     assert "| Chain of 50 | 4.0 | 3.0 (2.00x) |" in benchmarks
     assert "| Group of 1,000 | 2 | 3 | 2 | 3 |" in capacity
 

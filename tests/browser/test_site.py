@@ -79,7 +79,7 @@ def test_home_page_opens_with_summary_configuration_and_dashboard(page: Any, sit
     summary, code = article.locator("p").first, article.locator("pre").first
     picture = article.get_by_alt_text("The dashboard")
     assert summary.inner_text().startswith("RaftMQ is a replicated message broker")
-    assert "safe_defaults(app)" in code.inner_text()
+    assert "safe_defaults=1" in code.inner_text()
     for width in (1280, 390):
         page.set_viewport_size({"width": width, "height": 800})
         top, middle, bottom = (part.bounding_box()["y"] for part in (summary, code, picture))
@@ -97,11 +97,11 @@ FIRST_RESULTS = {
     "retry": "docs/guides/debugging-failures",
     "Django": "docs/guides/django",
     "certificate": "docs/operations/security",
-    "cron": "docs/guides/scheduling",
+    "cron": "docs/guides/periodic-tasks",
     "Flower": "docs/guides/dashboard",
     "helm": "docs/operations/kubernetes",
     "lock": "docs/guides/locks",
-    "periodic tasks": "docs/guides/scheduling",
+    "periodic tasks": "docs/guides/periodic-tasks",
     "pytest": "docs/guides/testing",
     "rate limit": "docs/guides/fairness-and-rate-limits",
     "Redis": "docs/guides/migrating",

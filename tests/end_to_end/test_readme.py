@@ -30,7 +30,7 @@ def test_readme_example_prints_the_sum(tmp_path):
     terminal = {"cwd": tmp_path, "env": python_environment(PATH=path)}
     with Cluster(tmp_path) as cluster:
         cluster.wait_ready()
-        (tmp_path / "tasks.py").write_text(re.sub(r'raftmq://[^"]+', cluster.url, source))
+        (tmp_path / "tasks.py").write_text(source.replace("127.0.0.1", cluster.nodes[0].address))
         with subprocess.Popen(command("celery"), preexec_fn=die_with_parent, **terminal) as worker:
             try:
                 cluster.queue("celery", timeout_s=60)

@@ -1,4 +1,4 @@
-"""The manual describes only the current product, and the README links to every page."""
+"""The manual describes only the current product, and its index links to every page."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [str(page.relative_to(ROOT)) for page in sorted((ROOT / "docs").rglob("*.md"))]
+INDEX = "docs/README.md"
 _HISTORY = re.compile(r"since then|the version before|used to be|previously|in the past", re.I)
 """Phrases that belong in a commit message or the changelog."""
 _COMMIT = re.compile(
@@ -33,5 +34,6 @@ def test_commits_appear_only_in_the_tables_of_versions_and_formats(page: str) ->
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_readme_links_to_docs_page(page: str) -> None:
-    assert f"]({page}" in (ROOT / "README.md").read_text()
+def test_index_links_to_docs_page(page: str) -> None:
+    index = ROOT / "README.md" if page == INDEX else ROOT / INDEX
+    assert f"]({(ROOT / page).relative_to(index.parent)})" in index.read_text()

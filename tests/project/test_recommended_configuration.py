@@ -12,8 +12,13 @@ RECOMMENDED = re.compile(
 )
 
 
+def test_readme_has_the_option_that_stands_for_the_function():
+    text = (ROOT / "README.md").read_text()
+    assert '?safe_defaults=1"\napp = Celery("shop", broker=URL, backend=URL)\n' in text
+
+
 def test_every_application_has_the_recommended_configuration():
-    patterns = ("README.md", "docs/**/*.md", "examples/**/*.py", "broker/cli/dev/demo_app.py")
+    patterns = ("docs/**/*.md", "examples/**/*.py", "broker/cli/dev/demo_app.py")
     for pattern in patterns:
         applications = [
             (file, found)

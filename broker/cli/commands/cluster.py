@@ -25,9 +25,11 @@ def cluster() -> None:
 
     \b
     To move to larger machines without downtime, repeat for each new one:
-      raftmq cluster add n4 192.0.2.4:7651 --promote    then start n4 there
+      raftmq init --add mq4       with the cluster file; then run `raftmq install` on mq4
       raftmq cluster members      wait for n4 to be a member, and for "settled"
       raftmq cluster remove n1    an old node, which then shuts down
+
+    Without a cluster file, run `raftmq cluster add n4 192.0.2.4:7651 --promote`, and start n4.
 
     Before you remove the last old node, update the URLs in your applications. Running clients
     discover the new addresses automatically, but newly started ones do not.

@@ -89,7 +89,7 @@ def init(
     echo(
         "\nWith safe_defaults=1, the task of a crashed worker runs again, so tasks must be "
         "idempotent.\nClients before 0.4.0 need a URL with ?ca=FILE: see `raftmq manual "
-        "reference/client#urls`.",
+        "urls`.",
         err=True,
     )
 

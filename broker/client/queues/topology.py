@@ -208,7 +208,7 @@ class TopologyCalls(Session):
         Args:
             name: The policy name.
             pattern: A regular expression that is searched for in queue or exchange names. See
-                docs/reference/queues.md#policy-patterns for the syntax.
+                docs/guides/queues.md#policy-patterns for the syntax.
             settings: For queues: message-ttl, expires, max-length, max-length-bytes, overflow,
                 dead-letter-exchange, dead-letter-routing-key, delivery-limit, deduplication-window
                 and paused. For exchanges: alternate-exchange.

@@ -1,6 +1,6 @@
 """Parses cluster URLs: `raftmq://[user[:password]@]host[:port][,host2[:port2]...][/[vhost]]`.
 
-docs/reference/client.md lists the options. Several URLs of one cluster can be joined with `;`, as
+docs/guides/python-client.md lists the options. Several URLs of one cluster can be joined with `;`, as
 in Celery.
 
 As in AMQP URLs, the path after the first slash is the virtual host: `raftmq://h//` and `raftmq://h`

@@ -25,8 +25,9 @@ class Options:
     upgrade: str = "finalized"
 
     def __post_init__(self) -> None:
-        if self.broker == "redis" and (self.fault_kinds or self.backend == "raftmq"):
-            raise ValueError("--broker redis needs --faults none and another --backend")
+        has_other_faults = self.fault_kinds - {FaultKind.PROCESS}
+        if self.broker == "redis" and (has_other_faults or self.backend == "raftmq"):
+            raise ValueError("--broker redis needs --faults none or process, and another --backend")
         if self.pool != "prefork" and self.fault_kinds & {*TIME_LIMITS}:
             raise ValueError("time limits need --pool prefork")
         if self.pool == "gevent" and self.tasks == "async":
@@ -56,7 +57,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--only", type=int, help="run only the workflow with this number")
     add("--pool", choices=["prefork", "threads", "gevent"])
     add("--tasks", choices=["sync", "async"], help="async runs the steps as coroutines")
-    add("--broker", choices=["raftmq", "redis"], help="redis checks the generator and the model")
+    add("--broker", choices=["raftmq", "redis"], help="redis checks the model, or is a peer")
     add("--backend", choices=["raftmq", "redis", "django"], help="the result backend")
     add("--faults", nargs="+", choices=["all", "none", *FAULT_NAMES], help="kinds of fault (all)")
     add("--old-workers", type=int, choices=[0, 1, 2], help="how many of the three run 0.4.0")

@@ -1,6 +1,7 @@
 """Adapts the Markdown pages to Sphinx: adds navigation, redirects and pages for linked files."""
 
 import os
+import posixpath
 import re
 from functools import partial
 from pathlib import Path
@@ -15,6 +16,7 @@ LANGUAGES = {".py": "python", ".json": "json", ".sh": "sh", ".yaml": "yaml", ".y
 PROJECT_PAGES = ("examples/README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md")
 
 _UNLISTED = "---\norphan: true\nnosearch: true\n---\n"
+_LINK = re.compile(r"\[(.+?)\]\((.+?)\)")
 _LINK_PATH = re.compile(r"(?<=\]\()[\w./-]+(?=[#)])")
 
 
@@ -36,7 +38,7 @@ def manual_pages() -> dict[str, str]:
         for file in ROOT.glob(pattern):
             text = file.read_text("utf-8")
             pages[_page_name(file)] = _LINK_PATH.sub(partial(link_to_page, file.parent), text)
-    pages["index.md"] = _home_page(pages["index.md"]) + _navigation(pages["index.md"])
+    pages["index.md"] = _home_page(pages["index.md"]) + _navigation(pages["docs/index.md"])
     pages["docs/reference/python.md"] += "\n## Classes and functions\n" + _toctree(
         ":glob:", ":maxdepth: 1", "/api/*"
     )
@@ -47,8 +49,8 @@ def manual_pages() -> dict[str, str]:
 def _home_page(readme: str) -> str:
     """Rearrange the README for a visitor without a clone: the product first, and `make` later."""
     (picture,) = re.findall(r"^!\[The dashboard.*", readme, re.MULTILINE)
-    (configuration,) = re.findall(r"```python\n.*?\nsafe_defaults[^\n]*", readme, re.DOTALL)
-    opening, *sections = readme.replace(f":\n\n{picture}", ".").split("\n## ")
+    (configuration,) = re.findall(r"```python\n.*?\napp = [^\n]*", readme, re.DOTALL)
+    opening, *sections = readme.replace(f"\n\n{picture}", "").split("\n## ")
     title, summary, demo = opening.split("\n\n", 2)
     (reasons,) = (section for section in sections if section.startswith("Why choose"))
     sections.remove(reasons)
@@ -62,11 +64,12 @@ def _add_redirects(pages: dict[str, str]) -> None:
         page, _, anchor = old.partition("#")
         if "/" not in page:  # these names are older than the site
             continue
+        new = posixpath.normpath(f"/docs/{new}")
         if anchor:
-            link = f'<div data-moved="{anchor}" hidden>\n\n[→](/docs/{new})\n\n</div>'
+            link = f'<div data-moved="{anchor}" hidden>\n\n[→]({new})\n\n</div>'
             pages[f"docs/{page}"] += f"\n{link}\n"
         else:
-            link = f'<div data-moved="">\n\nSee [](/docs/{new}).\n\n</div>'
+            link = f'<div data-moved="">\n\nSee []({new}).\n\n</div>'
             pages[f"docs/{page}"] = f"{_UNLISTED}# This page has moved\n{link}\n"
 
 
@@ -90,13 +93,13 @@ def _code_block(file: Path) -> str:
     return f"`````{LANGUAGES.get(file.suffix, 'text')}\n{file.read_text('utf-8').rstrip()}\n`````\n"
 
 
-def _navigation(readme: str) -> str:
-    """Return a section of the sidebar for each row of the README's Documentation table."""
-    table = readme.partition("\n## Documentation\n")[2].partition("\n## ")[0]
+def _navigation(index: str) -> str:
+    """Return a section of the sidebar for each row of the table in the manual's index."""
     sections = {
-        section: [f"{title} <{page}>" for title, page in re.findall(r"\[(.+?)\]\((.+?)\)", links)]
-        for section, links in re.findall(r"^\| (.+?) \| (\[.+) \|$", table, re.MULTILINE)
+        section: [f"{title} <docs/{page}>" for title, page in _LINK.findall(links)]
+        for section, links in re.findall(r"^\| (.+?) \| (\[.+) \|$", index, re.MULTILINE)
     }
+    sections["Introduction"].insert(0, "Contents <docs/index.md>")
     sections["Project"] = [_page_name(ROOT / page) for page in PROJECT_PAGES]
     return "".join(_toctree(":hidden:", f":caption: {name}", *sections[name]) for name in sections)
 
