@@ -145,7 +145,9 @@ class RemoveNode(NodeAction):
     def plan(self, ask: HttpGet) -> NodePlan:
         seen = _cluster(ask)
         states = {node.node: node.state for node in seen.nodes}
-        if states.get(self.node) not in ("member", "joining"):
+        if self.node not in states:
+            raise _unknown(self.node, seen)
+        if states[self.node] not in ("member", "joining"):
             return NodePlan(f"{self.node} is neither a member nor joining", question="")
         left = sum(state == "member" for node, state in states.items() if node != self.node)
         if not left:
@@ -321,11 +323,16 @@ def _cluster(ask: HttpGet) -> ClusterStatus:
 
 
 def _member(ask: HttpGet, name: str) -> MemberStatus:
-    nodes = {node.node: node for node in _cluster(ask).nodes}
+    seen = _cluster(ask)
+    nodes = {node.node: node for node in seen.nodes}
     if name not in nodes or nodes[name].state == "removed":
-        names = ", ".join(each for each, node in nodes.items() if node.state != "removed")
-        raise NotFound(f"there is no node {name}; the cluster has {names}")
+        raise _unknown(name, seen)
     return nodes[name]
+
+
+def _unknown(name: str, seen: ClusterStatus) -> NotFound:
+    names = ", ".join(node.node for node in seen.nodes if node.state != "removed")
+    return NotFound(f"there is no node {name}; the cluster has {names}")
 
 
 ACTIONS: Final[tuple[type[NodeAction], ...]] = (

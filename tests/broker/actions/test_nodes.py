@@ -61,7 +61,7 @@ ANSWERS = {
             "1 member will remain without n2: any further failure will stop the cluster",
             NodeChange("n2"),
         ),
-        (RemoveNode(node="n9"), "n9 is neither a member nor joining", NodeChange("n9")),
+        (RemoveNode(node="old"), "old is neither a member nor joining", NodeChange("old")),
         (
             DrainNode(node="n1"),
             (
@@ -119,6 +119,7 @@ def test_add_node_has_no_plan() -> None:
     ("action", "error", "text"),
     [
         (DrainNode(node="old"), NotFound, "there is no node old; the cluster has n1, n2"),
+        (RemoveNode(node="mq1"), NotFound, "there is no node mq1; the cluster has n1, n2"),
         (TransferLeaders(node="n1"), ConfigError, "either shard numbers or --all"),
         (TransferLeaders(node="n1", shards=(1,), all=True), ConfigError, "or --all"),
     ],
