@@ -59,6 +59,12 @@ MOVED: Final = {
     "http.md": "guides/http.md",
     "install.md": "operations/cluster.md",
     "install.md#sizes": "operations/capacity.md#cpu",
+    "internals/architecture.md#cluster-mechanisms": "internals/architecture.md#the-core",
+    "internals/architecture.md#services": "internals/architecture.md#the-services",
+    "internals/architecture.md#source-layout": "internals/architecture.md#the-source-tree",
+    "internals/architecture.md#the-path-of-a-message": (
+        "internals/architecture.md#the-path-of-a-task"
+    ),
     "internals/decisions.md#four-wrappers-are-installed-for-any-broker": (
         "internals/decisions.md#a-few-wrappers-are-installed-for-any-broker"
     ),
@@ -311,15 +317,14 @@ def current_location(name: str, anchor: str) -> tuple[str, str]:
         anchor: The anchor of a section, or an empty string for the whole page.
     """
     page = name.removeprefix("docs/").removesuffix(".md") + ".md"
-    page = _full_name(page)
+    full = _full_name(page)
     # A section is listed under the name that its page had when the section moved.
-    section = MOVED.get(f"{page.removeprefix('operations/')}#{anchor}") or MOVED.get(
-        _full_name(f"{MOVED.get(page, page)}#{anchor}")
-    )
-    if not (location := section or MOVED.get(page)):
+    names = (page, full.removeprefix("operations/"), MOVED.get(full, full))
+    section = next(filter(None, (MOVED.get(_full_name(f"{each}#{anchor}")) for each in names)), "")
+    if not (location := section or MOVED.get(full)):
         return name, anchor
     new_page, _, new_anchor = location.partition("#")
-    return posixpath.normpath(f"docs/{new_page}"), new_anchor or anchor
+    return posixpath.normpath(f"docs/{new_page}"), new_anchor if section else new_anchor or anchor
 
 
 def _full_name(name: str) -> str:

@@ -4,7 +4,8 @@ import re
 
 from tests.support.cluster import ROOT
 
-CREATION = re.compile(r"^\w+ = Celery\(", re.MULTILINE)
+CREATION = re.compile(r"^\w+ = Celery\((?!.*broker=OLD_URL)", re.MULTILINE)
+"""An application that is still on its old broker does not count."""
 RECOMMENDED = re.compile(
     r'app = Celery\("\w+"'
     r'(, broker=URL, backend=URL|\)\napp.config_from_object\("django.conf:settings", .*)\)\n'

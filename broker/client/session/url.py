@@ -1,7 +1,7 @@
 """Parses cluster URLs: `raftmq://[user[:password]@]host[:port][,host2[:port2]...][/[vhost]]`.
 
-docs/guides/python-client.md lists the options. Several URLs of one cluster can be joined with `;`, as
-in Celery.
+docs/reference/urls.md lists the options. Several URLs of one cluster can be joined with `;`, as in
+Celery.
 
 As in AMQP URLs, the path after the first slash is the virtual host: `raftmq://h//` and `raftmq://h`
 select "/", and `raftmq://h/shop` selects "shop". Trailing slashes are ignored, so

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
+from posixpath import normpath
 
 import pytest
 from click.testing import CliRunner
@@ -48,7 +49,7 @@ def test_section_ends_at_next_heading_of_same_level() -> None:
 @pytest.mark.parametrize(("old", "new"), MOVED.items())
 def test_old_page_path_shows_page_at_its_new_location(old: str, new: str) -> None:
     short = old.rpartition("/")[2].replace(".md", "")
-    assert shown(old) == shown(f"docs/{old}") == shown(short) == shown(f"docs/{new}")
+    assert shown(old) == shown(f"docs/{old}") == shown(short) == shown(normpath(f"docs/{new}"))
 
 
 def test_anchor_still_resolves_under_old_page_name() -> None:
