@@ -85,6 +85,8 @@ def _state_text(seen: TaskView, run: TaskRun | None) -> str:
     if ended_as == "expected":
         return f"{label_of(ended_as)}: declared in `throws`"
     label = label_of(ended_as if ended_as in ("rejected", "lost") else state)
+    if state == "SUCCESS" and seen.again_id and run is not None and run.error:
+        return f"{label} in a retry, after this error"
     if seen.revoked_in_flight and seen.progress is not None:
         return f"{label}: it has been revoked, and stops at its next checkpoint"
     if seen.revoked_in_flight:
