@@ -122,6 +122,7 @@ def test_documented_commands_run(cluster: Cluster, tmp_path: Path) -> None:
         client.declare_queue("mail")
         with Celery(broker=cluster.url) as app:
             app.send_task("add", task_id="7")
+            app.send_task("shop.tasks.pay", queue="payments")
         (message,) = client.browse("celery").messages
         for line in lines:
             line = URL.sub(cluster.url, line).replace("http://192.0.2.1:7652", address)
