@@ -63,7 +63,7 @@ MOVED_MODULES: Final = {
     "worker.outbox_thread": "worker.bootsteps.outbox_thread",
     "worker.pending_results": "worker.recording.pending_results",
     "worker.prefetch": "worker.execution.prefetch",
-    "worker.present_steps": "worker.startup",
+    "worker.present_steps": "worker.bootsteps.start_order",
     "worker.records": "worker.recording.records",
     "worker.remote_control": "worker.monitoring.remote_control",
     "worker.report": "worker.monitoring.report",

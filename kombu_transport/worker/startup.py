@@ -8,14 +8,13 @@ from __future__ import annotations
 import logging
 import os
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, Final
 
 import billiard
 import celery
 from celery import bootsteps, signals
-from celery.utils.imports import symbol_by_name
 
 from kombu_transport.config.celery_settings import assign_setting
 from kombu_transport.internals import HEARTBEAT_PACING, OUTCOME_CLAIMS, TRACKING
@@ -27,6 +26,7 @@ from kombu_transport.runtime.which_broker import has_raftmq_transport, is_raftmq
 from kombu_transport.worker.bootsteps.beat_thread import BeatThread
 from kombu_transport.worker.bootsteps.gossip_pacing import pace_heartbeats
 from kombu_transport.worker.bootsteps.outbox_thread import OutboxThread
+from kombu_transport.worker.bootsteps.start_order import PresentSteps
 from kombu_transport.worker.cancellation import CANCELLATION_PATCHES, add_is_cancelled_method
 from kombu_transport.worker.degradation import check_features
 from kombu_transport.worker.execution.prefetch import (
@@ -220,22 +220,3 @@ class ExtendWorker(bootsteps.StartStopStep):
         wait_for_pending()
         if hasattr(consumer, "raftmq"):
             consumer.raftmq.monitor.stop()
-
-
-class PresentSteps:
-    """A value for a bootstep's `requires`: the consumer's steps that are or extend `names`.
-
-    It does not bring back a step that the application has removed, and is evaluated when Celery
-    builds the consumer. Importing the consumer any earlier would keep a pool such as
-    celery-aio-pool from replacing its tracer.
-    """
-
-    def __init__(self, worker: Any, names: Sequence[str]) -> None:
-        self._worker, self._names = worker, names
-
-    def __iter__(self) -> Iterator[Any]:
-        worker, names = self._worker, self._names
-        blueprint = getattr(symbol_by_name(worker.consumer_cls), "Blueprint", None)
-        steps = (*getattr(blueprint, "default_steps", names), *worker.app.steps["consumer"])
-        wanted, present = set(map(symbol_by_name, names)), map(symbol_by_name, steps)
-        return (step for step in present if wanted.intersection(getattr(step, "__mro__", ())))

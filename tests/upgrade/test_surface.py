@@ -196,7 +196,7 @@ def test_moved_module_is_importable_under_its_released_name(old, new):
 
 
 def test_worker_modules_in_folders_keep_their_released_logger_names():
-    merged = ("worker.details", "worker.present_steps", "worker.subscription")  # had no logger
+    merged = ("worker.details", "worker.subscription")  # had no logger
     moved = [old for old in MOVED_MODULES if old.startswith("worker.") and old not in merged]
     modules = {old: import_module(f"kombu_transport.{old}") for old in moved}
     names = {old: each.logger.name for old, each in modules.items() if hasattr(each, "logger")}
