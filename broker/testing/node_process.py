@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-import select
+import selectors
 import socket
 import subprocess
 import tempfile
@@ -74,7 +74,9 @@ def _spawn_node(ports: list[int], log: int) -> subprocess.Popen[bytes]:
 def _wait_until_ready(process: subprocess.Popen[bytes]) -> bool:
     """Wait for the node to report readiness. Return False if it exits or times out first."""
     assert process.stdout is not None
-    return bool(select.select([process.stdout], [], [], START_S)[0] and process.stdout.readline())
+    with selectors.DefaultSelector() as selector:  # `select` rejects descriptors from 1,024 on
+        selector.register(process.stdout, selectors.EVENT_READ)
+        return bool(selector.select(START_S) and process.stdout.readline())
 
 
 def _stop(process: subprocess.Popen[bytes]) -> None:

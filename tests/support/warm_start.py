@@ -54,16 +54,21 @@ class Process:
         assert said, f"no status for {self.args}: its fork server was killed"
         return said
 
+    def _has_news(self, timeout: float | None) -> bool:
+        poller = select.poll()  # `select.select` rejects descriptors from 1,024 on
+        poller.register(self._news, select.POLLIN)
+        return bool(poller.poll(None if timeout is None else max(0, timeout) * 1000))
+
     def poll(self) -> int | None:
         """Return the exit code, negative for a signal, or None if the program is running."""
-        if self.returncode is None and select.select([self._news], [], [], 0)[0]:
+        if self.returncode is None and self._has_news(0):
             self.returncode = int(self._read())
             self._news.close()
         return self.returncode
 
     def wait(self, timeout: float | None = None) -> int:
         """Return the exit code. Raise `subprocess.TimeoutExpired` after `timeout` seconds."""
-        if self.returncode is None and not select.select([self._news], [], [], timeout)[0]:
+        if self.returncode is None and not self._has_news(timeout):
             raise subprocess.TimeoutExpired(self.args, timeout or 0.0)
         code = self.poll()
         assert code is not None
