@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import re
 import shlex
-import subprocess
-import sys
 import textwrap
 import time
 from collections.abc import Iterator
@@ -20,19 +18,17 @@ import pytest
 
 from tests.bench.rabbitmq_server import rabbitmq_is_installed, rabbitmq_server
 from tests.bench.redis_server import redis_is_installed, redis_server
-from tests.support.celery_app import URL, app, record
+from tests.end_to_end.migration import GUIDE, RUN_S, left, local, run
+from tests.support.celery_app import app, record
 from tests.support.celery_worker import Worker, lines_of
-from tests.support.cluster import ROOT, Cluster, eventually, python_environment
+from tests.support.cluster import Cluster, eventually
 from tests.support.commands import raftmq
 
-GUIDE = (ROOT / "docs" / "guides" / "migrating.md").read_text()
 READY = 40
 SCHEDULED = 5
 DUE_S = 20.0
 CLOCK_S = 0.02
 """Maximum lag of file timestamps, which come from a coarse kernel clock."""
-RUN_S = 60.0
-COMMAND_S = 60.0
 SEND_CHORD = """
 import sys
 from celery import chord
@@ -64,28 +60,6 @@ def rabbitmq(tmp_path: Path) -> Iterator[str]:
 def passage() -> str:
     """Return the guide's section on migrating back."""
     return GUIDE.partition("### The way back\n")[2].partition("\n## ")[0]
-
-
-def local(text: str, old: str, new: str) -> str:
-    """Replace the guide's sample addresses with those of the test, so that none is contacted."""
-    text = re.sub(r"raftmq://[^\s\"]+", old, text)
-    text = re.sub(r"redis://[^\s\"]+", new, text)
-    assert "example" not in text
-    return text
-
-
-def run(*words: str, url: str) -> None:
-    """Run a Python program to completion in the application's environment."""
-    done = subprocess.run(
-        [sys.executable, *words],
-        cwd=ROOT,
-        env=python_environment(**{URL: url}),
-        capture_output=True,
-        text=True,
-        timeout=COMMAND_S,
-        check=False,
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def run_commands(old: str, new: str, folder: Path, *programs: str) -> None:
@@ -170,12 +144,6 @@ def shop(calm_cluster: Cluster, tmp_path: Path) -> Shop:
     shop = Shop(calm_cluster.url, tmp_path)
     shop.send()
     return shop
-
-
-def left(cluster: Cluster) -> int:
-    """Count the tasks that are still in RaftMQ."""
-    queue = cluster.queue("celery")
-    return queue.ready + queue.checked_out + queue.scheduled
 
 
 def worked_off(url: str, shop: Shop, folder: Path) -> list[int]:

@@ -16,7 +16,7 @@ import pytest
 
 from tests.bench.redis_server import redis_is_installed, redis_server
 from tests.end_to_end.manual import BLOCK
-from tests.end_to_end.test_migration import GUIDE, RUN_S, left, local, run
+from tests.end_to_end.migration import GUIDE, RUN_S, left, local, run
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import ROOT, Cluster, eventually
 from tests.support.commands import raftmq

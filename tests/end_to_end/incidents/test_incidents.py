@@ -16,7 +16,7 @@ from broker.health.sections import help_for
 from tests.end_to_end.incidents import channels
 from tests.end_to_end.incidents.deployment import WAIT_S, Deployment
 from tests.end_to_end.incidents.healthy_day import CHECK_MS, healthy_day
-from tests.end_to_end.incidents.table import INCIDENTS, REGULAR, Incident
+from tests.end_to_end.incidents.table import INCIDENTS, OUTAGE, REGULAR, Incident
 from tests.end_to_end.members import wait_settled
 from tests.support.celery_worker import WORKERS
 from tests.support.cluster import NODES, READY_S, ROOT, eventually, python_environment
@@ -57,6 +57,9 @@ def assert_reported(site: Deployment, row: Incident) -> None:
     if row.no_webhook:
         channels.wait_for_missed_heartbeats(site)
         used = (channels.dashboards, channels.doctor)
+    optional = set(row.optional.split())
+    if OUTAGE in row.checks:  # the sessions of clients that have just left cannot expire
+        optional.add("RaftMQClientsLost")
     section = f"#{row.link.lower().replace(' ', '-')}"
 
     def has_link(place, warning) -> bool:
@@ -65,7 +68,7 @@ def assert_reported(site: Deployment, row: Incident) -> None:
         return warning.get("help", section).endswith(section)
 
     def names_the_cause() -> bool:
-        reports = channels.wait_reported(site, set(checks), set(row.optional.split()), used)
+        reports = channels.wait_reported(site, set(checks), optional, used)
         own = [(place, e) for place, found in reports for e in found if e["check"] in checks[:1]]
         return all(has_link(*each) for each in own)
 
