@@ -317,11 +317,11 @@ def current_location(name: str, anchor: str) -> tuple[str, str]:
         anchor: The anchor of a section, or an empty string for the whole page.
     """
     page = name.removeprefix("docs/").removesuffix(".md") + ".md"
-    full = _full_name(page)
+    page = _full_name(page)
     # A section is listed under the name that its page had when the section moved.
-    names = (page, full.removeprefix("operations/"), MOVED.get(full, full))
+    names = (page.removeprefix("operations/"), MOVED.get(page, page))
     section = next(filter(None, (MOVED.get(_full_name(f"{each}#{anchor}")) for each in names)), "")
-    if not (location := section or MOVED.get(full)):
+    if not (location := section or MOVED.get(page)):
         return name, anchor
     new_page, _, new_anchor = location.partition("#")
     return posixpath.normpath(f"docs/{new_page}"), new_anchor if section else new_anchor or anchor
