@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import time
 import uuid
@@ -13,11 +14,13 @@ from celery.signals import task_postrun
 
 from kombu_transport import Hold, resumable, safe_defaults, unique
 from kombu_transport.worker.deploys.checkpoints import Interrupted, StopCause
+from raftmq import async_task
+from raftmq.aio import run_sync
 from tests.chaos.combined.resumptions import ITEMS
 from tests.support.celery_app import URL, append
 
 FOLDER, VERSION = "CHAOS_FOLDER", "CHAOS_VERSION"
-QUEUES = MAIN, API = "main", "api"
+QUEUES = MAIN, API, ASYNC = "main", "api", "async"
 RUNS, STEPS = "runs", "steps"
 TASK_S, STEP_S = 0.1, 0.2
 HANDED_OVER = "handed-over"
@@ -60,6 +63,15 @@ def create_app(url: str, folder: Path, version: int) -> Celery:
         if not self.request.retries:
             raise self.retry(countdown=1)
         return work(self, label)
+
+    @app.task(name="fetch", queue=ASYNC, **options)
+    @async_task
+    async def fetch(self, label):
+        await asyncio.sleep(TASK_S)
+        if label % 2 and not self.request.retries:
+            raise await run_sync(self.retry, countdown=1)
+        await run_sync(self.update_state, state="PROGRESS")
+        return await asyncio.to_thread(work, self, label)
 
     @app.task(name="held", **options)
     def held(self, label, until):

@@ -34,7 +34,7 @@ INTERRUPTIONS_S = (1, 2, 4, 7, 7, 12, 20, 60)
 """On both sides of the grace period and the reconnection timeout."""
 RESET_S = (0.2, 8.0)
 EXPORT_WAIT_S = 5.0
-PAUSED = ("plain", "limited", "render", "retrying", "body", "held", "early", "export")
+PAUSED = ("plain", "limited", "render", "retrying", "body", "held", "early", "export", "fetch")
 ALWAYS_REPORTED = STALLS, RESETS, OUTAGES, WIPES, FULL_DISKS, FULL_CLUSTERS = (
     "network interruptions",
     "all connections reset",
@@ -49,7 +49,7 @@ _T = TypeVar("_T")
 class DeployedWorkers(Workers):
     """Workers that are regularly replaced by a new version, with one warm shutdown at a time."""
 
-    application, queues = app.__name__, ",".join(app.QUEUES)
+    application = app.__name__
 
     def __init__(self, *args) -> None:
         self.version = 0
@@ -61,6 +61,9 @@ class DeployedWorkers(Workers):
     def environment(self) -> dict[str, str]:
         own = {app.FOLDER: str(self._directory), app.VERSION: str(self.version)}
         return super().environment() | own
+
+    def queues(self, pool: str) -> str:
+        return ",".join(name for name in app.QUEUES if (pool, name) != ("gevent", app.ASYNC))
 
     def deploy_periodically(self) -> None:
         if not self._outdated and time.monotonic() >= self._deploy_s:

@@ -15,8 +15,6 @@ from tests.chaos.combined.resumptions import ITEMS
 RATE = 3
 """Starts per second and tenant that the queue of the task `limited` allows."""
 PERIOD_S = 2
-SENT_BY_WORKERS = ("retrying", "body")
-"""These are queued again if the task that sends them is redelivered."""
 FINAL_ROWS = {"success", "failure", "merged", "lost", "revoked", "rejected"}
 
 
@@ -79,7 +77,7 @@ def _check_runs(call: Call, runs: list[Run], pauses: list[Pause], rows: list[str
         yield f"ran although it was {call.outcome.value}"
     # A run that stops at a checkpoint does not count as a delivery.
     first_deliveries = sum(not run.redelivered for run in runs) - rows.count("interrupted")
-    if call.task not in SENT_BY_WORKERS and first_deliveries > 1:
+    if first_deliveries > 1:
         yield "was queued twice"
     for task, confirmed_s, resuming_s in pauses:
         is_affected = task == call.task and call.sent_s > confirmed_s
@@ -96,7 +94,7 @@ def _check_final_state(call: Call, by_call: dict, rows: list[str]) -> Iterator[s
     if call.task == "failing" and not by_call["errback", str(call.label)]:
         yield "failed without calling its errback"
     finals = sum(state in FINAL_ROWS for state in rows)
-    if not finals or (finals > 1 and call.task not in SENT_BY_WORKERS):
+    if finals != 1:
         yield f"has the history {rows}"
 
 

@@ -64,14 +64,15 @@ class Producer:
 
     def _send_task(self) -> Outcome:
         names = ("plain", "early", "limited", "render", "retrying", "held", "failing", "added")
-        signature = self._signature(self._random.choice((*names, "render", "limited", "export")))
+        names += ("render", "limited", "export", "fetch")
+        signature = self._signature(self._random.choice(names))
         if signature.task == "failing":
             signature.on_error(self._app.signature("errback", signature.args, immutable=True))
         signature.apply_async(countdown=self._random.choice((None, None, None, 1, 7)))
         return Outcome.CONFIRMED
 
     def _send_chord(self) -> Outcome:
-        tasks = ("plain", "limited", "render", "retrying", "held", "added", "export")
+        tasks = ("plain", "limited", "render", "retrying", "held", "added", "export", "fetch")
         names = self._random.sample(tasks, 3)
         workflow = chord([*map(self._signature, names)], self._signature("body"), app=self._app)
         *parts, body = self.calls[-4:]

@@ -21,7 +21,7 @@ from tests.support.cluster import Cluster, ClusterError
 def test_features_keep_their_promises_together_under_faults(tmp_path) -> None:
     report = run(tmp_path, seconds=90, per_s=8, seed=1, waiting=10_000)
     assert report.violations == []
-    assert len(report.runs) == 13, "every task has run"
+    assert len(report.runs) == 14, "every task has run"
     assert report.faults["rolling deploys"] and report.faults["tasks paused"]
 
 

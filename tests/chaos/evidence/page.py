@@ -8,7 +8,7 @@ from pathlib import Path
 from textwrap import shorten
 
 from broker.version import NUMBER
-from tests.chaos.evidence.workloads import FEATURES, Results
+from tests.chaos.evidence.workloads import FEATURES, WORKFLOWS, Results
 from tests.support.cluster import ROOT
 
 DEFAULT_PATH = ROOT / "docs" / "internals" / "fault-injection.md"
@@ -70,7 +70,7 @@ def duration(seconds: float) -> str:
 
 def _row(name: str, found: Results) -> str:
     time = duration(found.seconds) + (" (simulated)" if name == "simulation" else "")
-    what = "tasks" if name.startswith("Celery") else "calls"
+    what = "workflows" if name == WORKFLOWS else "tasks" if name.startswith("Celery") else "calls"
     return f"| {name} | {time} | {found.checked:,} {what} | {len(found.violations):,} |"
 
 

@@ -38,6 +38,7 @@ def found(**changes: list[str]) -> dict[str, Results]:
         "Celery features": Results(
             faults=Counter({"disks wiped": 0}), resumable=Counter(tasks=9, resumptions=4)
         ),
+        "Celery workflows": Results(0, 72),
         "locks": Results(120, 1234, faults=Counter({"nodes killed": 1})),
         "cache": Results(120, 567, seeds=[1, 2, 3, 7]),
         "simulation": Results(7200, 89, faults=Counter({"slow_disk": 5}), seeds=[8, 9]),
@@ -51,6 +52,7 @@ def test_report_sums_workload_results() -> None:
     text = page(found(), operations=77)
     assert "**no violations in 8 minutes of faults.**" in text
     assert "| locks | 2 minutes | 1,234 calls | 0 |" in text
+    assert "| Celery workflows | 0 seconds | 72 workflows | 0 |" in text
     assert "| simulation | 2.0 hours (simulated) | 89 calls | 0 |" in text
     assert "| nodes killed | 3 |" in text
     assert "| disks wiped | 0 |" in text
@@ -60,9 +62,11 @@ def test_report_sums_workload_results() -> None:
     assert "The simulation used seeds 8-9 at every level." in text
 
 
-def test_combined_workload_gets_three_quarters_of_the_time() -> None:
-    combined = {"Celery features": 300}
-    assert plan_rounds(80 * 60) == [dict.fromkeys(WORKLOADS, 100) | combined] * 3 + [combined] * 9
+def test_100_minutes_give_the_features_an_hour_and_run_every_workflow_variant() -> None:
+    features = {"Celery features": 300}
+    main = features | {"Celery workflows": 300}
+    everything = dict.fromkeys(WORKLOADS, 100) | main
+    assert plan_rounds(100 * 60) == [everything] * 3 + [main] + [features] * 8
 
 
 def test_report_lists_violations() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -16,8 +17,12 @@ from tests.chaos.histories.jepsen import written
 from tests.chaos.run import run as run_locks
 from tests.chaos.tasks.run import REMARKS
 from tests.chaos.tasks.run import run as run_results
+from tests.chaos.workflows.options import Options
+from tests.chaos.workflows.plan import TIME_LIMITS, FaultKind
+from tests.chaos.workflows.run import run as run_workflows
 from tests.simulation.levels import LEVELS
 from tests.simulation.violation import Violation
+from tests.support.warm_start import Starter
 
 
 @dataclass
@@ -25,7 +30,7 @@ class Results:
     """The accumulated results of one workload."""
 
     seconds: float = 0.0  #: time during which faults were injected
-    checked: int = 0  #: number of tasks or calls checked
+    checked: int = 0  #: number of tasks, workflows or calls checked
     unconfirmed: int = 0  #: tasks whose sender got an error
     repeated: int = 0  #: tasks that ran again, marked as redelivered
     undecided: int = 0  #: locks whose linearizability check was inconclusive
@@ -55,13 +60,32 @@ SIMULATION_SEED_OFFSET = 100_000
 TASKS_PER_S = 4.0
 """Publish rate of the results and features workloads. It is low because workers are often down."""
 
-FEATURES = "Celery features"
-FEATURES_SHARE = 0.75
-"""The combined workload's share of the time. The other real workloads split the rest."""
-FEATURES_RUN_S_MAX = 300.0
+FEATURES, WORKFLOWS = "Celery features", "Celery workflows"
+SHARES = {FEATURES: 0.6, WORKFLOWS: 0.2}
+"""The shares of the time for the main workloads. The other real workloads split the rest."""
+MAIN_RUN_S_MAX = 300.0
 """Long enough for every kind of fault, including an interruption of a minute."""
 RUN_S_MAX = 120.0
 """Maximum duration of any other run. Longer histories take much longer to check."""
+
+WORKFLOW_VARIANTS = (
+    ("prefork", "sync"),
+    ("prefork", "async"),
+    ("threads", "async"),
+    ("gevent", "sync"),
+)
+"""The pool and the kind of task, which the rounds use in turn."""
+WORKFLOW_SEEDS_PER_RUN = 100
+WORKFLOW_FAULTS = {
+    FaultKind.PROCESS: "pool processes killed",
+    FaultKind.WORKER: "workers killed",
+    FaultKind.RECOVERY: "workers killed while recovering a task",
+    FaultKind.NODE: "nodes killed",
+    FaultKind.CUT: "workers cut off",
+    FaultKind.OUTAGE: "hours without any worker",
+    **dict.fromkeys(TIME_LIMITS, "time limits exceeded"),
+}
+"""The page's name for each kind of fault."""
 
 Workload = Callable[[Path, float, int], Results]
 """A workload, called with the log directory, the duration in seconds and the seed."""
@@ -102,6 +126,22 @@ def features(directory: Path, seconds: float, seed: int) -> Results:
         report.outcomes.total(),
         resumable=report.resumable,
         faults=report.faults,
+        violations=report.violations,
+        seeds=[seed],
+    )
+
+
+def workflows(directory: Path, seconds: float, seed: int) -> Results:
+    """Check random workflows under every kind of fault that their pool allows."""
+    pool, kind = WORKFLOW_VARIANTS[seed % len(WORKFLOW_VARIANTS)]
+    options = Options(seed * WORKFLOW_SEEDS_PER_RUN, pool=pool, tasks=kind)
+    Starter.warm = True  # it restarts workers all the time
+    began = time.monotonic()
+    report = run_workflows(directory, options, seconds)
+    return Results(
+        time.monotonic() - began,
+        report.work["workflows"] + report.work["resends"],
+        faults=Counter(WORKFLOW_FAULTS[FaultKind(name)] for name in report.faults.elements()),
         violations=report.violations,
         seeds=[seed],
     )
@@ -170,6 +210,7 @@ WORKLOADS: dict[str, Workload] = {
     "Celery tasks": tasks,
     "Celery results": results,
     FEATURES: features,
+    WORKFLOWS: workflows,
     "locks": locks,
     "cache": cache,
     "simulation": simulation,
@@ -178,9 +219,10 @@ WORKLOADS: dict[str, Workload] = {
 
 def plan_rounds(total_s: float) -> list[dict[str, float]]:
     """Divide the time into rounds, each of which maps its workloads to their durations."""
-    other_s = total_s * (1 - FEATURES_SHARE) / len(WORKLOADS.keys() - {FEATURES, "simulation"})
-    budgets = dict.fromkeys(WORKLOADS, (other_s, RUN_S_MAX))
-    budgets[FEATURES] = total_s * FEATURES_SHARE, FEATURES_RUN_S_MAX
+    main = {name: (total_s * share, MAIN_RUN_S_MAX) for name, share in SHARES.items()}
+    rest_s = total_s - sum(seconds for seconds, _ in main.values())
+    other_s = rest_s / len(WORKLOADS.keys() - {*main, "simulation"})
+    budgets = dict.fromkeys(WORKLOADS, (other_s, RUN_S_MAX)) | main
     rounds: dict[int, dict[str, float]] = {}
     for name, (seconds, longest_s) in budgets.items():
         for number in range(count := math.ceil(seconds / longest_s)):

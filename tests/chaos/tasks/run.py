@@ -111,7 +111,7 @@ class KillableWorker:
 class Workers:
     """One worker per pool type. Dead workers are replaced."""
 
-    application, queues = tasks.__name__, "chaos"
+    application = tasks.__name__
 
     def __init__(self, url: str, directory: Path, chance: random.Random) -> None:
         self._url, self._directory, self._chance = url, directory, chance
@@ -123,6 +123,9 @@ class Workers:
 
     def environment(self) -> dict[str, str]:
         return python_path(self._directory / "installed")
+
+    def queues(self, pool: str) -> str:
+        return "chaos"
 
     def replace_dead(self) -> None:
         """Start a worker for each pool that has none."""
@@ -138,7 +141,7 @@ class Workers:
                 mingle=True,
                 pool=pool,
                 concurrency=size,
-                queue=self.queues,
+                queue=self.queues(pool),
                 application=self.application,
                 environment=self.environment(),
             )
