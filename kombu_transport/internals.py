@@ -336,6 +336,13 @@ FEATURES: Final = (
         module=_PREFORK,
     ),
     Feature(
+        "simultaneous crashes in the prefork pool",
+        "If two pool processes die together, a task that has finished may run again.",
+        patches=(f"{_PREFORK}:AsynPool.on_partial_read",),
+        names=(f"{_PREFORK}:AsynPool.process_flush_queues",),
+        module=_PREFORK,
+    ),
+    Feature(
         "termination of a task's child processes",
         "A process that a task has just forked is more likely to miss a SIGTERM.",
         names=("billiard.common:_should_have_exited",),

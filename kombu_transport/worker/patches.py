@@ -30,6 +30,7 @@ from kombu_transport.worker.canvas.follow_ups import (
     retrying_until_sent,
 )
 from kombu_transport.worker.canvas.redis_chords import counting_until_ended
+from kombu_transport.worker.execution.dead_processes import reading_last_messages
 from kombu_transport.worker.execution.time_limits import postponing_in_outage
 from kombu_transport.worker.finalizing.final_states import keeping_later_outcome
 from kombu_transport.worker.monitoring.report import uses_raftmq
@@ -194,6 +195,11 @@ WORKER_PATCHES: Final = (
         "celery.concurrency.asynpool:ResultHandler._recv_message",
         finishing_reads,
         "Before 5.7, a result that is half read at shutdown is lost, and delays the exit by 30 s.",
+    ),
+    Patch(
+        "celery.concurrency.asynpool:AsynPool.on_partial_read",
+        reading_last_messages,
+        "If two pool processes die together, a task that has already run could be sent to a third.",
     ),
     Patch(
         "threading:Thread.start",

@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
+import psutil
 from celery import Celery, chain, chord, current_task, group, signals
 from celery.exceptions import Ignore, Reject
 from celery.worker import state as worker_state
@@ -210,6 +211,30 @@ class Requeuing(Request):
     def on_failure(self, *args, **options):
         worker_state.task_ready(self)
         self.reject(requeue=True)
+
+
+class Resuming(Request):
+    """Lets the suspended pool processes run until they die, while Celery handles this failure."""
+
+    def on_failure(self, *args, **options):
+        for process in psutil.Process().children():
+            if process.status() == psutil.STATUS_STOPPED:
+                process.resume()
+                while process.status() != psutil.STATUS_ZOMBIE:
+                    time.sleep(0.01)
+        return super().on_failure(*args, **options)
+
+
+@app.task(name="resuming", shared=False, Request=Resuming)
+def resuming():
+    (Path(os.environ[FOLDER]) / "pid").write_text(str(os.getpid()))
+    run("resuming", "never")
+
+
+@app.task(name="fatal", shared=False)
+def fatal(name):
+    run(name)
+    os.kill(os.getpid(), signal.SIGKILL)
 
 
 for name, options in {

@@ -4,6 +4,7 @@ from collections import Counter
 from contextlib import suppress
 from functools import partial
 
+import psutil
 import pytest
 from billiard.exceptions import WorkerLostError
 from celery import chord
@@ -254,3 +255,22 @@ def test_main_loop_does_not_wait_for_chord_that_its_process_has_claimed(site, en
     eventually(has_body_run, WAIT_S, "the chord's body")
     assert result.get(timeout=WAIT_S) == "size-1"
     assert history_of(site.client, result.parent.results[0].id, 1) == ["success"]
+
+
+def test_pool_does_not_resend_task_that_crashed_during_another_crash(site):
+    """The pool would take the task for unstarted, and run it again without any check."""
+    app = site.start().producer()
+    worker = site.worker(concurrency=2, settings=FAST)
+    app.send_task("resuming")
+    site.wait_for("resuming")
+    busy = psutil.Process(int((site.folder / "pid").read_text()))
+    (idle,) = {*psutil.Process(worker.process.pid).children()} - {busy}
+    idle.suspend()
+    result = app.send_task("fatal", ("x",))
+    eventually(lambda: f"fatal[{result.id}] received" in worker.log(), WAIT_S, "the task")
+    for _ in range(2):  # by then, the worker's event loop has written the task to the pool
+        assert app.control.ping(timeout=WAIT_S, limit=1)
+    busy.kill()
+    with pytest.raises(WorkerLostError):
+        result.get(timeout=WAIT_S)
+    assert site.runs()["x"] == 1

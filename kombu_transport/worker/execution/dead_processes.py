@@ -1,0 +1,22 @@
+"""Keeps the prefork pool from resending a task that a dead process had already started."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import wraps
+from typing import Any
+
+
+def reading_last_messages(on_partial_read: Callable[..., None], _: object) -> Callable[..., None]:
+    """Wrap the method that resends an unaccepted job, so that it sees a pending acceptance.
+
+    The pool reads the messages of the processes that it has found dead, but not those of one that
+    dies while it handles their tasks. A resent job would bypass the checks for a redelivery.
+    """
+
+    @wraps(on_partial_read)
+    def read_first(pool: Any, job: Any, process: Any) -> None:
+        pool.process_flush_queues(process)
+        on_partial_read(pool, job, process)
+
+    return read_first
