@@ -127,14 +127,12 @@ def _check_clock_skew(seen: CheckInput) -> CheckResults:
 
 @rule(
     "operations/cluster.md#ports",
-    "Make sure that this machine can reach the node's HTTP port, then check its disk and load.",
+    "Make sure that this machine can reach the node's HTTP port and trusts its certificate, then "
+    "check its disk and load.",
 )
 def _check_http_reachable(seen: CheckInput) -> CheckResults:
     for node, error in seen.measured.silent.items():
-        text = f"Node {node} is unreachable over HTTP and was not checked."
-        if error:
-            text = f"Node {node} was not checked: {error.rstrip('.')}."
-        yield WARNING, text, "/cluster/members"
+        yield WARNING, f"Node {node} was not checked: {error.rstrip('.')}.", "/cluster/members"
 
 
 @rule(

@@ -124,7 +124,7 @@ class DoctorMeasurements(NamedTuple):
     nodes: Mapping[str, NodeStatus] = {}
     members: Sequence[str] = ()
     pairs: Sequence[NodePair] = ()
-    silent: Mapping[str, str] = {}  #: running node without a status -> its error; "": unreachable
+    silent: Mapping[str, str] = {}  #: running node without a status -> its error
     shadowed_policies: Sequence[str] = ()  #: one message per unintended policy conflict
     overdue_schedules: Sequence[str] = ()  #: one message per application with overdue entries
     vhost: str = "/"  #: the virtual host of those applications

@@ -33,7 +33,7 @@ def test_doctor_reports_slow_disk_and_no_other_cause(tmp_path: Path) -> None:
 
             def is_found() -> bool:
                 examined = raftmq("doctor", "--url", cluster.node("n1").address, cwd=tmp_path)
-                assert "HTTP" not in examined.stdout
+                assert "was not checked" not in examined.stdout
                 return "Disk writes on node n2 take" in examined.stdout
 
             eventually(is_found, 60.0, "the slow disk to be found")

@@ -21,6 +21,7 @@ from broker.security.tls import TlsFiles
 from tests.support.celery_worker import Worker
 from tests.support.certificates import Authority, settings_of
 from tests.support.cluster import ROOT, Cluster, eventually, python_environment
+from tests.support.commands import raftmq
 from tests.upgrade.earlier import MixedVersionCluster, NoHistory, check_out
 
 pytestmark = pytest.mark.slow
@@ -179,6 +180,24 @@ def test_cli_uses_tls_and_metrics_report_certificate_expiry(
     left_s = cluster.nodes[0].metric("raftmq_certificate_expires_seconds")
     assert 29 * 86_400 < left_s < 30 * 86_400
     assert cluster.status("n1").tls
+
+
+def test_doctor_names_the_certificate_of_a_node_that_it_does_not_trust(
+    used: TlsFiles, tmp_path: Path
+) -> None:
+    other = Authority(tmp_path / "other").issue("n2", "127.0.0.1")
+    (both := tmp_path / "both.crt").write_text(
+        Path(used.ca).read_text() + Path(other.ca).read_text()
+    )
+    with Cluster(tmp_path, 2, settings=settings_of(used) | {"RAFTMQ_TLS_CA": str(both)}) as cluster:
+        cluster.kill("n2")
+        cluster.settings |= {"RAFTMQ_TLS_CERT": other.cert, "RAFTMQ_TLS_KEY": other.key}
+        cluster.restart("n2")
+        cluster.wait_settled()
+        url = f"raftmqs://{cluster.node('n1').address}//?ca={used.ca}"
+        report = " ".join(raftmq("doctor", "--url", url, cwd=tmp_path).stdout.split())
+    assert f"n2 was not checked: {cluster.node('n2').address} is reachable, but" in report
+    assert "does not contain the CA that signed its certificate" in report
 
 
 def test_tls_cluster_works_with_plaintext_node_and_client_of_first_release(

@@ -113,7 +113,7 @@ def evaluate_stop(
 
     Args:
         nodes: The status of each node.
-        silent: The error of each running node without a status, or "" if it did not respond.
+        silent: The error of each running node without a status.
     """
     voters: dict[int, list[str]] = {}
     for each in members.nodes:
@@ -171,9 +171,7 @@ def _fault(
 ) -> str:
     """Return why a node cannot currently serve a shard, or "" if it can."""
     if node in silent:
-        if silent[node]:
-            return f"{node} could not be checked ({silent[node]})"
-        return f"{node} does not respond over HTTP, so its data could not be checked"
+        return f"{node} could not be checked ({silent[node]})"
     if node not in nodes:
         return f"{node} is down"
     if not nodes[node].ready:

@@ -199,8 +199,6 @@ def _write_ms(client: Client) -> float | None:
 def fetch_node_statuses(url: str) -> tuple[dict[str, NodeStatus], dict[str, str]]:
     """Return the status of each node, and the error of each running node that returned none.
 
-    The error, such as a rejected login, is "" if the node does not respond over HTTP.
-
     The node that responds at `url` comes first in the result. HTTP addresses in `url` are used as
     given, because the first release does not report its HTTP port.
     """
@@ -218,7 +216,7 @@ def fetch_node_statuses(url: str) -> tuple[dict[str, NodeStatus], dict[str, str]
             try:
                 nodes[node] = _status_at(with_nodes(url, address), PEER_TIMEOUT_S)
             except click.ClickException as error:
-                silent[node] = "" if isinstance(error, NoResponse) else error.message
+                silent[node] = error.message
     return nodes, silent
 
 

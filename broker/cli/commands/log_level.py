@@ -48,7 +48,7 @@ def log_level(level: str | None, only: tuple[str, ...], url: str) -> None:
         rows = [
             (name, _level(with_nodes(url, nodes[name].client_address)))
             if name in nodes
-            else (name, silent[name] or SILENT)
+            else (name, f"unknown: {silent[name]}")
             for name in wanted
         ]
         click.echo(table(("NODE", "LOG LEVEL"), rows))
@@ -58,7 +58,7 @@ def log_level(level: str | None, only: tuple[str, ...], url: str) -> None:
         if name in nodes:
             request_any_node(with_nodes(url, nodes[name].client_address), "/log", request, "PUT")
     if missing := [name for name in wanted if name not in nodes]:
-        errors = "; ".join(sorted({silent[name] or "no response over HTTP" for name in missing}))
+        errors = "; ".join(sorted({silent[name] for name in missing}))
         raise click.ClickException(
             f"{', '.join(missing)} kept the previous level ({errors}); the "
             f"others now log at level {level}"

@@ -103,7 +103,7 @@ def test_lagging_or_unresponsive_node_does_not_count_toward_quorum(
     third: NodeStatus | None, safe: bool
 ) -> None:
     nodes = {node: status(node, [0, 1]) for node in ("n1", "n2")} | ({"n3": third} if third else {})
-    found = evaluate_stop("n2", members(THREE), nodes, {} if third else {"n3": ""})
+    found = evaluate_stop("n2", members(THREE), nodes, {} if third else {"n3": "log in"})
     assert found.safe == safe
     assert describe(found).startswith("yes, n2" if safe else "no, do not stop n2")
 

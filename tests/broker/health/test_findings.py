@@ -245,7 +245,6 @@ MEMBERS = ("n1", "n2", "n3")
 @pytest.mark.parametrize(
     ("measured", "said"),
     [
-        (DoctorMeasurements(silent={"n4": ""}), "n4 is unreachable"),
         (DoctorMeasurements(silent={"n4": "log in"}), "n4 was not checked: log in"),
         (DoctorMeasurements(members=["n1", "n2"]), "2 members but needs 3 to tolerate a failure"),
         (
