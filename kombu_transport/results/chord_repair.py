@@ -31,6 +31,16 @@ If results do expire, their TTL is used instead.
 """
 
 
+def end_unless_claimed(backend: Any, key: str) -> None:
+    """End a chord, unless another session has the claim and so is going to end it."""
+
+    def end(results: Any) -> None:
+        with suppress(PreconditionFailed):
+            results.chord_end(key)
+
+    backend.ensured(end)
+
+
 class ChordRepair:
     """Access to the stored repair state of one chord."""
 
@@ -89,12 +99,7 @@ class ChordRepair:
 
     def cancel(self) -> None:
         """Cancel the repair, because the chord is being sent again."""
-
-        def end(results: Any) -> None:
-            with suppress(PreconditionFailed):  # a worker is sending the body right now
-                results.chord_end(self.key)
-
-        self._backend.ensured(end)
+        end_unless_claimed(self._backend, self.key)
 
     def offer(self, part_id: str, result: object, ttl: float) -> None:
         """Store the serializable result of a successful retry."""

@@ -8,7 +8,8 @@
 The cluster counts a part and grants the claim in a single command, so a redelivered header task
 counts once and only one worker sends the body. If that worker crashes before `chord_end`, the claim
 is released when its session expires. The task is then redelivered, and the next worker gets the
-claim. The queue drops the body if it has been sent before.
+claim. The queue drops the body if it has been sent before. A worker that was only cut off has lost
+the claim without knowing, and the chord may have ended by the time that it reads the parts.
 """
 
 from __future__ import annotations
@@ -23,13 +24,18 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from celery import maybe_signature, states
 from celery._state import get_current_worker_task
-from celery.exceptions import BackendStoreError, ChordError, Reject
+from celery.exceptions import BackendStoreError, ChordError, Reject, SoftTimeLimitExceeded
 from celery.result import GroupResult, allow_join_result, result_from_tuple
 from kombu.utils.encoding import str_to_bytes
 
 from broker.client.result_watches import KEYS_PER_OPERATION
 from broker.client.session.checks import chunked
-from broker.errors import ContentTooLarge, ResourceExhausted, StorageFull, Unavailable
+from broker.errors import (
+    ContentTooLarge,
+    ResourceExhausted,
+    StorageFull,
+    Unavailable,
+)
 from broker.task_model.chord_keys import KEY_FIELD
 from broker.task_model.links import REPAIRS_PART
 from broker.task_model.workflows import tasks_in
@@ -38,14 +44,14 @@ from kombu_transport import errors
 from kombu_transport.config.options import BEYOND_GRACE_S
 from kombu_transport.publishing.retries import is_temporary
 from kombu_transport.publishing.steps import current_steps
-from kombu_transport.results.chord_repair import KEEP_S, ChordRepair
+from kombu_transport.results.chord_repair import KEEP_S, ChordRepair, end_unless_claimed
 from kombu_transport.results.consumer import leaf_results
 from kombu_transport.results.states import StoredState
 from kombu_transport.results.unconfirmed import GOES_AHEAD, UnconfirmedWrites
 from kombu_transport.runtime.retry_policy import SpaceWait
 from kombu_transport.runtime.shutdown import is_draining
 from kombu_transport.runtime.thread_state import as_current_task
-from kombu_transport.worker.canvas.follow_ups import send_follow_up
+from kombu_transport.worker.canvas.follow_ups import despite_soft_limit, send_follow_up
 from kombu_transport.worker.outcome.unsent_steps import (
     MAY_END_CHORD,
     MAY_WAIT_FOR_CHORD,
@@ -74,6 +80,10 @@ _ABORTED = "-aborted"
 """Follows a chord's key in the key that names the part that aborts the chord."""
 
 T = TypeVar("T")
+
+
+class _AlreadyEnded(Exception):
+    """Another worker has taken over the claim, and has ended the chord."""
 
 
 class ChordMixin:
@@ -338,16 +348,22 @@ class ChordMixin:
                 ends = time.monotonic() + CLAIM_BEYOND_S
             time.sleep(CLAIM_RETRY_S)
             progress = self.ensured(report_part)
-        if progress.claimed:
-            _check_may_end(key)
+
+        def finish() -> None:
             task = self.app.current_task
             with body_steps(key, body, task.request if task else None):
-                self._finish(group_id, key, maybe_signature(body, app=self.app))
+                self._finish(group_id, key, maybe_signature(body, app=self.app), progress.count)
 
-    def _finish(self, group_id: Any, key: str, body: Any) -> None:
+        if progress.claimed:
+            _check_may_end(key)
+            despite_soft_limit(finish)
+
+    def _finish(self, group_id: Any, key: str, body: Any, count: int) -> None:
         gaps: list[str] = []
         try:
-            values = self._header_values(group_id, key, body, gaps)
+            values = self._header_values(group_id, key, body, count, gaps)
+        except _AlreadyEnded:
+            return
         except ChordError as error:
             logger.exception("chord %r: a header task failed", group_id)
             self.chord_error_from_stack(body, error)
@@ -360,19 +376,23 @@ class ChordMixin:
         else:
             try:
                 send_follow_up(self.app, body.delay, values)
+            except SoftTimeLimitExceeded:  # the body may have been sent
+                raise
             except Exception as error:
                 if is_temporary(self.app, error) and not errors.is_exhausted(error):
                     _raise_if_part_can_return(error)
                 logger.exception("chord %r: cannot send its body", group_id)
                 self.chord_error_from_stack(body, ChordError(f"Callback error: {error!r}"))
         # If the process is killed before this point, the claim expires with its session.
-        self.ensured(lambda results: results.chord_end(key))
+        end_unless_claimed(self, key)
         if gaps:
             # A retry may have finished before the repair chord was stored.
             self._fill_gaps(group_id, gaps)
 
-    def _header_values(self, group_id: Any, key: str, body: Any, gaps: list[str]) -> list[Any]:
-        """Return the results of the header tasks in order, or raise `ChordError` if one failed.
+    def _header_values(
+        self, group_id: Any, key: str, body: Any, count: int, gaps: list[str]
+    ) -> list[Any]:
+        """Return the results of the `count` parts in order, or raise `ChordError` if one failed.
 
         If the chord is repairable, the ids of its failed parts are appended to `gaps`.
         """
@@ -380,6 +400,10 @@ class ChordMixin:
         saved = self.ensured(lambda results: results.get(group_key))
         if saved is None:
             parts = self.ensured(lambda results: results.chord_values(key))
+            if len(parts) < count:
+                if self.ensured(lambda results: results.chord_progress(key)) is None:
+                    raise ChordError("The results of the header have expired")
+                raise _AlreadyEnded
             try:
                 return [self._unpacked(part) for part in parts]
             except ChordError:

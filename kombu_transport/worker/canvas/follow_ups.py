@@ -21,7 +21,7 @@ from functools import partial, wraps
 from typing import Any, TypeVar
 
 from celery import group, maybe_signature
-from celery.exceptions import Reject
+from celery.exceptions import Reject, SoftTimeLimitExceeded
 from kombu.exceptions import OperationalError
 
 from broker.task_model.links import REPAIRS_PART
@@ -66,18 +66,33 @@ def calling_errbacks_once(call_errbacks: Callable[..., Any], _: object) -> Calla
         errbacks, key = request.errbacks, key_in_call(request, "errbacks")
         if key is None and (of_chord := current_steps()) is not None:
             key = f"{of_chord.key}/{request.id}"
+
+        def call(number: int, errback: Any) -> None:
+            with Steps(key and f"{key}/{number}", errback):
+                send_follow_up(self.app, call_errbacks, self, request, *args, **options)
+
         try:
             for number, errback in enumerate(errbacks):
                 request.errbacks = [errback]
                 try:
-                    with Steps(key and f"{key}/{number}", errback):
-                        send_follow_up(self.app, call_errbacks, self, request, *args, **options)
+                    despite_soft_limit(partial(call, number, errback))
                 except Exception:
                     logger.exception("An errback of task %s failed", request.id)
         finally:
             request.errbacks = errbacks
 
     return call_each
+
+
+def despite_soft_limit(send: Callable[[], None]) -> None:
+    """Send the steps of a task that has ended, again if its soft time limit interrupts that.
+
+    The limit expires only once. `send` must open its own `Steps`, so that they are queued once.
+    """
+    try:
+        send()
+    except SoftTimeLimitExceeded:
+        send()
 
 
 def retrying_reliably(retry: Callable[..., Any], root: object) -> Callable[..., Any]:

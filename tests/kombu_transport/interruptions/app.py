@@ -213,6 +213,21 @@ class Requeuing(Request):
         self.reject(requeue=True)
 
 
+class SlowToSend(app.Task):
+    """Hangs once while it is sent. Celery would ignore a time limit in a signal's receiver."""
+
+    def apply_async(self, *args, **options):
+        hang_once(f"sending {self.name}")
+        result = super().apply_async(*args, **options)
+        hang_once(f"leaving {self.name}")
+        return result
+
+
+@app.task(name="slow", shared=False, base=SlowToSend)
+def slow(_):
+    return run("slow")
+
+
 class Resuming(Request):
     """Lets the suspended pool processes run until they die, while Celery handles this failure."""
 

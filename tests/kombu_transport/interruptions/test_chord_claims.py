@@ -62,8 +62,33 @@ def test_outage_during_shutdown_requeues_last_part_without_failing_chord(site, m
     key = app.backend.get_key_for_chord(result.parent.id)
     monkeypatch.setattr(app.backend, "_header_values", give_up)
     with pytest.raises(Reject):
-        app.backend._finish(result.parent.id, key, call(app, "early").set(task_id=result.id))
+        app.backend._finish(result.parent.id, key, call(app, "early").set(task_id=result.id), 1)
     assert result.state == "PENDING" and not site.client.results.chord_progress(key).ended
+
+
+@pytest.mark.parametrize(("successor", "bodies"), [("ends", 0), ("restarts", 0), ("sends", 1)])
+def test_worker_that_has_lost_the_claim_sends_no_body_without_values(site, successor, bodies):
+    """A worker can be cut off between its claim and its reading of the values."""
+    app, result = send_chord(site)
+    key, id = app.backend.get_key_for_chord(result.parent.id), result.parent[0].id
+    value = app.backend.encode([1, id, "SUCCESS", "part"]).encode()
+    outdated = site.client.results.chord_part(key, f"{id}:0", value, index=0)
+    if successor != "sends":
+        site.client.results.chord_end(key)
+    if successor == "restarts":
+        site.client.results.chord_start(key, 1)
+    body = app.signature("size").set(task_id=result.id)
+    app.backend._end_chord(outdated, None, result.parent.id, key, body)
+    assert (site.cluster.queue("celery").ready, result.state) == (1 + bodies, "PENDING")
+    assert site.client.results.chord_progress(key).ended == (successor == "ends")
+
+
+def test_chord_fails_if_its_values_expire_after_the_claim(site):
+    app, result = send_chord(site)
+    outdated = site.client.results.chord_part("other", "part", b"", index=0, size=1)
+    body = app.signature("size").set(task_id=result.id)
+    app.backend._end_chord(outdated, None, result.parent.id, "expired", body)
+    assert repr(result.result) == "ChordError('The results of the header have expired')"
 
 
 def test_finalizer_fails_a_chord_whose_body_a_full_queue_rejects(site):
@@ -75,7 +100,7 @@ def test_finalizer_fails_a_chord_whose_body_a_full_queue_rejects(site):
     value = app.backend.encode([1, id, "SUCCESS", "part"]).encode()
     assert app.backend.ensured(lambda r: r.chord_part(key, f"{id}:0", value, index=0)).claimed
     with without_waiting_for_chords():
-        app.backend._finish(result.parent.id, key, body.set(task_id=result.id))
+        app.backend._finish(result.parent.id, key, body.set(task_id=result.id), 1)
     assert result.state == "FAILURE" and site.client.results.chord_progress(key).ended
 
 

@@ -99,6 +99,29 @@ def test_chord_fails_although_a_time_limit_interrupts_its_errback(site, results)
     assert (result.state, site.runs()["undo-y"]) == ("FAILURE", 1)
 
 
+@pytest.mark.parametrize(
+    ("step", "moment"),
+    [
+        ("errback", "sending"),
+        long_case("errback", "leaving"),
+        long_case("body", "sending"),
+        ("body", "leaving"),
+    ],
+)
+def test_step_is_sent_once_although_a_soft_time_limit_interrupts_that(site, step, moment):
+    app = site.start().producer()
+    site.release(f"hang-before-{moment} slow")
+    task = charge(app, "raise" if step == "errback" else "return").set(soft_time_limit=2)
+    slow = app.signature("slow")
+    if step == "errback":
+        workflow = task.on_error(slow)
+    else:
+        workflow = chord([task], slow.on_error(call(app, "undo", "y")), app=app)
+    result = run_through_crash(site, workflow, "process")
+    assert site.runs() == Counter(["x", "hanging", "slow"])
+    assert repr(result.result) == ("ValueError('x')" if step == "errback" else "'slow'")
+
+
 @pytest.mark.parametrize("results", ["raftmq", "redis"], indirect=True)
 def test_rerun_does_not_replace_the_failure_of_its_retry(site, results):
     app = site.start().producer()

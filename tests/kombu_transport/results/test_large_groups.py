@@ -139,7 +139,7 @@ def test_stored_results_of_nested_header_are_read_before_the_join(app, reads, mo
     inner, outer = (new_group(app, finished=slice(SIZE)) for _ in range(2))
     app.backend.apply_chord((outer.id, [*outer, inner]), {})
     monkeypatch.setitem(app.conf, "result_chord_join_timeout", 1e-9)
-    values = app.backend._header_values(outer.id, "", None, [])
+    values = app.backend._header_values(outer.id, "", None, 1, [])
     assert values == [*(each.id for each in outer), [each.id for each in inner]]
     assert reads["requests"] == 2  # the header and its results
 
@@ -149,7 +149,7 @@ def test_nested_header_is_joined_although_another_thread_forbids_it(app, monkeyp
     inner, outer = (new_group(app, finished=slice(SIZE)) for _ in range(2))
     app.backend.apply_chord((outer.id, [inner]), {})
     monkeypatch.setattr(chords, "allow_join_result", denied_join_result)
-    assert app.backend._header_values(outer.id, "", None, []) == [[each.id for each in inner]]
+    assert app.backend._header_values(outer.id, "", None, 1, []) == [[each.id for each in inner]]
 
 
 def test_poll_of_revoked_group_checks_its_own_members(app, reads, monkeypatch):
