@@ -10,6 +10,7 @@ from functools import cache
 from typing import Any
 
 from celery import signals
+from celery.app.task import Task
 
 from kombu_transport.patching import install
 from kombu_transport.publishing.celery_wrappers import FIRST_APP_PATCHES
@@ -22,9 +23,18 @@ from kombu_transport.runtime.which_broker import has_raftmq_transport
 def install_hooks() -> None:
     """Patch how tasks are sent, and hook into workers that this process starts later."""
     install((*FIRST_APP_PATCHES, *SETTINGS_PATCHES))
+    if not hasattr(Task, "is_cancelled"):  # also without a worker, because tests call tasks
+        Task.is_cancelled = _is_cancelled
     signals.worker_init.connect(_on_worker_init, weak=False)
     signals.worker_process_init.connect(_on_pool_process_init, weak=False)
     signals.beat_init.connect(_on_beat_init, weak=False)
+
+
+def _is_cancelled(task: Any) -> bool:
+    """Return whether the task's current run was revoked. See `raftmq.is_cancelled`."""
+    from kombu_transport.worker.cancellation import has_revoked_request
+
+    return has_revoked_request(task)
 
 
 def _on_worker_init(sender: Any, **_: Any) -> None:

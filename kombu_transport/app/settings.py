@@ -10,7 +10,6 @@ from typing import Any
 
 from kombu_transport.config.celery_settings import assign_setting
 from kombu_transport.runtime.safe_settings import SAFE_SETTINGS
-from kombu_transport.worker.cancellation import add_is_cancelled_method
 
 logger = logging.getLogger(__name__)
 
@@ -36,7 +35,6 @@ def safe_defaults(app: Any, *, keep_failed: bool = False) -> None:
         keep_failed: Keep each permanently failed task in the `celery.failed` queue, and store
             its name and arguments with its result, so that an operator can retry it.
     """
-    add_is_cancelled_method()  # workers do this too, but tasks can also be called directly
     defaults = {**SAFE_SETTINGS, "result_extended": True} if keep_failed else SAFE_SETTINGS
 
     def apply(**_: Any) -> None:

@@ -112,20 +112,11 @@ def is_cancelled() -> bool:
     from celery._state import get_current_task
 
     task = get_current_task()
-    return task is not None and _has_revoked_request(task)
+    return task is not None and has_revoked_request(task)
 
 
-def _has_revoked_request(task: Any) -> bool:
-    """Return whether the task's current run was revoked. See `kombu_transport.is_cancelled`."""
+def has_revoked_request(task: Any) -> bool:
     return task.request.id is not None and _is_revoked(_key_of(task.request.id))
-
-
-def add_is_cancelled_method() -> None:
-    """Add an `is_cancelled` method to Celery's base task class. Subclasses can override it."""
-    from celery.app.task import Task
-
-    if not hasattr(Task, "is_cancelled"):
-        Task.is_cancelled = _has_revoked_request
 
 
 CANCELLATION_PATCHES: Final = (

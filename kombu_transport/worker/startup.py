@@ -27,7 +27,7 @@ from kombu_transport.worker.bootsteps.beat_thread import BeatThread
 from kombu_transport.worker.bootsteps.gossip_pacing import pace_heartbeats
 from kombu_transport.worker.bootsteps.outbox_thread import OutboxThread
 from kombu_transport.worker.bootsteps.start_order import PresentSteps
-from kombu_transport.worker.cancellation import CANCELLATION_PATCHES, add_is_cancelled_method
+from kombu_transport.worker.cancellation import CANCELLATION_PATCHES
 from kombu_transport.worker.degradation import check_features
 from kombu_transport.worker.execution.prefetch import (
     apply_disable_prefetch,
@@ -59,7 +59,6 @@ def add_bootsteps(worker: Any) -> None:
 def _share_state_with_pool(worker: Any) -> None:
     shared_memory.create(for_spawned=_spawns_processes(worker))
     signals.worker_shutting_down.connect(note_stop_signal, weak=False)
-    add_is_cancelled_method()
     install(CANCELLATION_PATCHES)
 
 
@@ -72,15 +71,13 @@ def _spawns_processes(worker: Any) -> bool:
 def prepare_pool_process() -> None:
     """Set up a new pool process. A spawned one also gets the state that a forked one inherits."""
     app, is_spawned = celery.current_app._get_current_object(), shared_memory.attach()
-    if is_spawned:
-        add_is_cancelled_method()
-        if is_raftmq_app(app):
-            from kombu_transport.transport_patches import TRANSPORT_PATCHES
-            from kombu_transport.worker.patches import WORKER_PATCHES
+    if is_spawned and is_raftmq_app(app):
+        from kombu_transport.transport_patches import TRANSPORT_PATCHES
+        from kombu_transport.worker.patches import WORKER_PATCHES
 
-            _load_backend(app)
-            install(TRANSPORT_PATCHES)
-            install(WORKER_PATCHES, app=app)
+        _load_backend(app)
+        install(TRANSPORT_PATCHES)
+        install(WORKER_PATCHES, app=app)
     memory = shared_memory.current
     # The solo pool sends the same signal in the worker's own process.
     if memory is not None and (is_spawned or memory.pid != os.getpid()) and is_raftmq_app(app):

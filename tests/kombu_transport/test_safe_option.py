@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
+
 import pytest
 from celery import Celery
 from celery.app import utils
@@ -91,6 +94,18 @@ def test_function_can_be_combined_with_option() -> None:
     app, task = create(config_source={"broker_url": URL, "worker_prefetch_multiplier": 8})
     safe_defaults(app)
     assert task.acks_late and app.conf.worker_prefetch_multiplier == 8
+
+
+@pytest.mark.slow
+def test_task_that_checks_for_revocation_can_be_called_without_a_worker() -> None:
+    program = f"""
+from celery import Celery
+@Celery(broker={URL!r}).task(bind=True)
+def task(self):
+    return self.is_cancelled()
+print(task(), task.apply().get())
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "False False\n"
 
 
 def test_report_masks_urls_in_lists() -> None:
