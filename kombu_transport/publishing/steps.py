@@ -43,7 +43,7 @@ class Steps:
         self.repeated_chords: set[str] = set()  #: group IDs that an earlier run has prepared
         self._name, self._seed, self._draws = key, "", 0
         self._counts: dict[str, int] = {}
-        self._request = _current_request()
+        self._request = current_request()
         self._token: Token[Steps | None] | None = None
 
     def open(self) -> None:
@@ -86,7 +86,7 @@ class Steps:
 def current_steps() -> Steps | None:
     """Return the open block. A task that is called directly, such as an errback, is outside it."""
     steps = STEPS.get()
-    is_open = steps is not None and steps.key and steps._request is _current_request()
+    is_open = steps is not None and steps.key and steps._request is current_request()
     return steps if is_open else None
 
 
@@ -119,6 +119,6 @@ def _hash(data: bytes, size: int) -> bytes:
     return blake2b(data, digest_size=size).digest()
 
 
-def _current_request() -> object:
+def current_request() -> object:
     task = sys.modules["celery._state"].get_current_task()  # Celery is optional
     return None if task is None else task.request_stack.top

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from celery import maybe_signature, states
 from celery._state import get_current_worker_task
-from celery.exceptions import BackendStoreError, ChordError, Reject, SoftTimeLimitExceeded
+from celery.exceptions import BackendStoreError, ChordError, Reject
 from celery.result import GroupResult, allow_join_result, result_from_tuple
 from kombu.utils.encoding import str_to_bytes
 
@@ -51,7 +51,8 @@ from kombu_transport.results.unconfirmed import GOES_AHEAD, UnconfirmedWrites
 from kombu_transport.runtime.retry_policy import SpaceWait
 from kombu_transport.runtime.shutdown import is_draining
 from kombu_transport.runtime.thread_state import as_current_task
-from kombu_transport.worker.canvas.follow_ups import despite_soft_limit, send_follow_up
+from kombu_transport.worker.canvas.follow_ups import send_follow_up
+from kombu_transport.worker.outcome.soft_limits import ignoring_soft_limit
 from kombu_transport.worker.outcome.unsent_steps import (
     MAY_END_CHORD,
     MAY_WAIT_FOR_CHORD,
@@ -178,6 +179,7 @@ class ChordMixin:
         if request.id and request.group:
             self._count_part(request, state, result)
 
+    @ignoring_soft_limit()
     def _count_part(
         self, request: Any, state: str, result: Any, *, may_replace: bool = True
     ) -> None:
@@ -298,6 +300,7 @@ class ChordMixin:
         ChordRepair(self, group_id).offer(part_id, encoded, self._chord_ttl())
         self._fill_gaps(group_id, [part_id])
 
+    @ignoring_soft_limit()
     def _fill_gaps(self, group_id: Any, part_ids: list[str]) -> None:
         """Add retried tasks' results to a failed chord, and send the body if none are missing."""
         repair = ChordRepair(self, group_id)
@@ -348,15 +351,11 @@ class ChordMixin:
                 ends = time.monotonic() + CLAIM_BEYOND_S
             time.sleep(CLAIM_RETRY_S)
             progress = self.ensured(report_part)
-
-        def finish() -> None:
+        if progress.claimed:
+            _check_may_end(key)
             task = self.app.current_task
             with body_steps(key, body, task.request if task else None):
                 self._finish(group_id, key, maybe_signature(body, app=self.app), progress.count)
-
-        if progress.claimed:
-            _check_may_end(key)
-            despite_soft_limit(finish)
 
     def _finish(self, group_id: Any, key: str, body: Any, count: int) -> None:
         gaps: list[str] = []
@@ -371,13 +370,14 @@ class ChordMixin:
             # The type does not suffice, because a join raises the stored errors of the header.
             if isinstance(error.__cause__, Unavailable):
                 _raise_if_part_can_return(error)
+            progress = self.ensured(methodcaller("chord_progress", key))
+            if progress is not None and progress.ended:  # its results may have been forgotten since
+                return
             logger.exception("chord %r: cannot collect the results of its header", group_id)
             self.chord_error_from_stack(body, ChordError(f"Join error: {error!r}"))
         else:
             try:
                 send_follow_up(self.app, body.delay, values)
-            except SoftTimeLimitExceeded:  # the body may have been sent
-                raise
             except Exception as error:
                 if is_temporary(self.app, error) and not errors.is_exhausted(error):
                     _raise_if_part_can_return(error)
@@ -401,8 +401,6 @@ class ChordMixin:
         if saved is None:
             parts = self.ensured(lambda results: results.chord_values(key))
             if len(parts) < count:
-                if self.ensured(lambda results: results.chord_progress(key)) is None:
-                    raise ChordError("The results of the header have expired")
                 raise _AlreadyEnded
             try:
                 return [self._unpacked(part) for part in parts]

@@ -23,6 +23,7 @@ from kombu_transport.publishing.chord_sends import IS_POLLED
 from kombu_transport.publishing.steps import Steps
 from kombu_transport.runtime.which_broker import is_raftmq_app
 from kombu_transport.worker.canvas.follow_ups import send_follow_up
+from kombu_transport.worker.outcome.soft_limits import ignoring_soft_limit
 from kombu_transport.worker.outcome.unsent_steps import CAN_RECOUNT
 
 _IDS_PER_QUERY: Final = 500
@@ -48,6 +49,7 @@ def counting_until_finished(count: Callable[..., Any], _: object) -> Callable[..
     """Wrap `DatabaseBackend.on_chord_part_return`."""
 
     @wraps(count)
+    @ignoring_soft_limit()
     def count_part(
         self: Any, /, request: Any, state: str, result: Any, *args: Any, **options: Any
     ) -> Any:

@@ -21,7 +21,7 @@ from functools import partial, wraps
 from typing import Any, TypeVar
 
 from celery import group, maybe_signature
-from celery.exceptions import Reject, SoftTimeLimitExceeded
+from celery.exceptions import Reject
 from kombu.exceptions import OperationalError
 
 from broker.task_model.links import REPAIRS_PART
@@ -33,6 +33,7 @@ from kombu_transport.publishing.stream import BLOCK
 from kombu_transport.runtime.async_runs import CURRENT_RUN
 from kombu_transport.worker.cancellation import is_cancelled
 from kombu_transport.worker.outcome.late_runs import claiming_replacement, claiming_retry
+from kombu_transport.worker.outcome.soft_limits import ignoring_soft_limit
 from kombu_transport.worker.recording.retry_state import storing_state_first
 from kombu_transport.worker.step_keys import (
     ERRBACKS_CALLED,
@@ -59,6 +60,7 @@ def calling_errbacks_once(call_errbacks: Callable[..., Any], _: object) -> Calla
     """Wrap `_call_task_errbacks` so that each errback of a request is called exactly once."""
 
     @wraps(call_errbacks)
+    @ignoring_soft_limit()
     def call_each(self: Any, request: Any, *args: Any, **options: Any) -> None:
         if vars(request).get(ERRBACKS_CALLED):
             return
@@ -66,33 +68,18 @@ def calling_errbacks_once(call_errbacks: Callable[..., Any], _: object) -> Calla
         errbacks, key = request.errbacks, key_in_call(request, "errbacks")
         if key is None and (of_chord := current_steps()) is not None:
             key = f"{of_chord.key}/{request.id}"
-
-        def call(number: int, errback: Any) -> None:
-            with Steps(key and f"{key}/{number}", errback):
-                send_follow_up(self.app, call_errbacks, self, request, *args, **options)
-
         try:
             for number, errback in enumerate(errbacks):
                 request.errbacks = [errback]
                 try:
-                    despite_soft_limit(partial(call, number, errback))
+                    with Steps(key and f"{key}/{number}", errback):
+                        send_follow_up(self.app, call_errbacks, self, request, *args, **options)
                 except Exception:
                     logger.exception("An errback of task %s failed", request.id)
         finally:
             request.errbacks = errbacks
 
     return call_each
-
-
-def despite_soft_limit(send: Callable[[], None]) -> None:
-    """Send the steps of a task that has ended, again if its soft time limit interrupts that.
-
-    The limit expires only once. `send` must open its own `Steps`, so that they are queued once.
-    """
-    try:
-        send()
-    except SoftTimeLimitExceeded:
-        send()
 
 
 def retrying_reliably(retry: Callable[..., Any], root: object) -> Callable[..., Any]:

@@ -16,6 +16,7 @@ from typing import Any, Final
 import celery
 
 from kombu_transport.publishing.chord_sends import Overriding
+from kombu_transport.worker.outcome.soft_limits import ignoring_soft_limit
 from kombu_transport.worker.outcome.unsent_steps import (
     CAN_RECOUNT,
     MAY_WAIT_FOR_CHORD,
@@ -31,6 +32,7 @@ def counting_until_ended(count: Callable[..., Any], _: object) -> Callable[..., 
     """Wrap `RedisBackend.on_chord_part_return`."""
 
     @wraps(count)
+    @ignoring_soft_limit()
     def count_part(self: Any, /, request: Any, *args: Any, **options: Any) -> Any:
         backend = _keeping_chord_if_killed(self) if _HAS_LEASES else self
         while True:

@@ -54,6 +54,8 @@ RECOVERY_CRASH_SHARE = 0.1
 CUT_DELAY_S = 0.2
 """The time in which a requested cut begins."""
 HANG_S = 60
+SOFT_HANG_S = 3
+"""Outlasts the limit, which does not interrupt the chord or errbacks of a task that has ended."""
 
 setup = msgspec.json.decode(Path(os.environ[SETUP]).read_bytes(), type=Setup)
 folder = Path(os.environ[SETUP]).parent
@@ -88,7 +90,7 @@ def reach(point: str) -> None:
     if kind is None or active.points != active.script.fault_point:
         return
     if kind in TIME_LIMITS:
-        time.sleep(HANG_S)
+        time.sleep(SOFT_HANG_S if kind is FaultKind.SOFT_LIMIT else HANG_S)
     elif kind is FaultKind.CUT:
         if os.environ[URL] != setup.broker:  # this worker uses the proxies
             record(Request(kind))

@@ -13,6 +13,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import psutil
+from billiard.pool import SIG_SOFT_TIMEOUT
 from celery import Celery, chain, chord, current_task, group, signals
 from celery.exceptions import Ignore, Reject
 from celery.worker import state as worker_state
@@ -214,18 +215,25 @@ class Requeuing(Request):
 
 
 class SlowToSend(app.Task):
-    """Hangs once while it is sent. Celery would ignore a time limit in a signal's receiver."""
+    """Reaches its sender's soft time limit while it is sent."""
 
     def apply_async(self, *args, **options):
-        hang_once(f"sending {self.name}")
+        signal.raise_signal(SIG_SOFT_TIMEOUT)
         result = super().apply_async(*args, **options)
-        hang_once(f"leaving {self.name}")
+        signal.raise_signal(SIG_SOFT_TIMEOUT)
         return result
 
 
 @app.task(name="slow", shared=False, base=SlowToSend)
 def slow(_):
     return run("slow")
+
+
+@app.task(name="slow errback", shared=False)
+def slow_errback(request, error, traceback):
+    run("slow-errback")
+    signal.raise_signal(SIG_SOFT_TIMEOUT)
+    run("not-interrupted")
 
 
 class Resuming(Request):

@@ -83,12 +83,15 @@ def test_worker_that_has_lost_the_claim_sends_no_body_without_values(site, succe
     assert site.client.results.chord_progress(key).ended == (successor == "ends")
 
 
-def test_chord_fails_if_its_values_expire_after_the_claim(site):
+def test_worker_that_has_lost_the_claim_does_not_fail_a_chord_with_forgotten_results(site):
     app, result = send_chord(site)
-    outdated = site.client.results.chord_part("other", "part", b"", index=0, size=1)
-    body = app.signature("size").set(task_id=result.id)
-    app.backend._end_chord(outdated, None, result.parent.id, "expired", body)
-    assert repr(result.result) == "ChordError('The results of the header have expired')"
+    app.conf.result_chord_join_timeout = 0.1
+    group_id, key = result.parent.id, app.backend.get_key_for_chord(result.parent.id)
+    result.parent.save(app.backend)  # as for a header that contains groups
+    outdated = site.client.results.chord_part(key, "part", b"", index=0)
+    site.client.results.chord_end(key)
+    app.backend._end_chord(outdated, None, group_id, key, call(app, "early").set(task_id=result.id))
+    assert (site.cluster.queue("celery").ready, result.state) == (1, "PENDING")
 
 
 def test_finalizer_fails_a_chord_whose_body_a_full_queue_rejects(site):

@@ -357,3 +357,14 @@ def test_chord_finishes_although_the_database_would_hide_a_part(site, obstacle):
     eventually(lambda: len(lines_of(site.folder / "runs")) == 4, WAIT_S, "the body")
     site.wait_drained()
     assert (site.folder / "runs").read_text().count("after-['a', 'b']") == 1
+
+
+@pytest.mark.long
+def test_soft_time_limit_of_ended_part_does_not_interrupt_the_sending_of_the_body(site):
+    app = site.start().producer()
+    site.release("last")
+    site.worker(queue="celery,last", settings=django_settings(site))
+    app.send_task("send chord", ([call(app, "early", "x")], True, "slow"))
+    site.wait_for("slow")
+    site.wait_drained()
+    assert site.runs() == Counter(["x", "last", "slow"])

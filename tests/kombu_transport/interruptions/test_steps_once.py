@@ -99,27 +99,19 @@ def test_chord_fails_although_a_time_limit_interrupts_its_errback(site, results)
     assert (result.state, site.runs()["undo-y"]) == ("FAILURE", 1)
 
 
-@pytest.mark.parametrize(
-    ("step", "moment"),
-    [
-        ("errback", "sending"),
-        long_case("errback", "leaving"),
-        long_case("body", "sending"),
-        ("body", "leaving"),
-    ],
-)
-def test_step_is_sent_once_although_a_soft_time_limit_interrupts_that(site, step, moment):
+@pytest.mark.parametrize("results", ["raftmq", "redis"], indirect=True)
+def test_soft_time_limit_of_ended_task_interrupts_only_an_errback_that_it_calls(site, results):
     app = site.start().producer()
-    site.release(f"hang-before-{moment} slow")
-    task = charge(app, "raise" if step == "errback" else "return").set(soft_time_limit=2)
+    site.worker()
     slow = app.signature("slow")
-    if step == "errback":
-        workflow = task.on_error(slow)
-    else:
-        workflow = chord([task], slow.on_error(call(app, "undo", "y")), app=app)
-    result = run_through_crash(site, workflow, "process")
-    assert site.runs() == Counter(["x", "hanging", "slow"])
-    assert repr(result.result) == ("ValueError('x')" if step == "errback" else "'slow'")
+    failing = call(app, "charge", "x", "raise").on_error(app.signature("slow errback"))
+    failure = failing.on_error(slow.clone()).delay()
+    body = slow.clone().on_error(call(app, "undo", "y"))
+    result = chord([call(app, "late", "part")], body, app=app).delay()
+    assert result.get(timeout=WAIT_S) == "slow"
+    site.wait_drained()
+    assert site.runs() == Counter(["x", "slow-errback", "slow", "part", "slow"])
+    assert repr(failure.result) == "ValueError('x')"
 
 
 @pytest.mark.parametrize("results", ["raftmq", "redis"], indirect=True)
