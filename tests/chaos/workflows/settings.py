@@ -18,6 +18,8 @@ SETUP = "CHAOS_SETUP"
 SESSION_GRACE_S = 1
 SILENCE_GRACE_S = 12
 """Too long for a busy machine to end a session. It applies to a worker that dies with its node."""
+CRASH_LIMIT = 1000
+"""In a pool without processes, the crashes of other tasks can hit a slow one 20 times in a row."""
 
 
 class Setup(Struct, frozen=True):
@@ -42,7 +44,7 @@ def configure(app: Celery, setup: Setup, url: str) -> None:
         app.conf.update(SAFE_SETTINGS)
         return
     graces = {"session_grace": SESSION_GRACE_S, "silence_grace": SILENCE_GRACE_S}
-    app.conf.broker_transport_options = graces
+    app.conf.broker_transport_options = graces | {"crash_limit": CRASH_LIMIT}
     if not setup.backend:
         app.conf.result_backend_transport_options = graces
     safe_defaults(app, keep_failed=True)
