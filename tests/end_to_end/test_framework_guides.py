@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.end_to_end.manual import URL, programs
+from tests.end_to_end.manual import programs, with_url
 from tests.support.cluster import ROOT, Cluster, python_environment
 from tests.support.warm_start import die_with_parent
 
@@ -136,7 +136,7 @@ class Guide:
 
     def __init__(self, name: str, url: str) -> None:
         page = ROOT / "docs" / "guides" / f"{name}.md"
-        self._blocks = [URL.sub(url, block) for block in programs(page)]
+        self._blocks = [with_url(block, url) for block in programs(page)]
         self.text = page.read_text()
 
     def example(self, text: str) -> str:

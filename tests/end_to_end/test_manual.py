@@ -20,7 +20,7 @@ import pytest
 from celery import Celery
 
 from broker.client import Client
-from tests.end_to_end.manual import URL, programs
+from tests.end_to_end.manual import programs, with_url
 from tests.support.cluster import ROOT, Cluster, free_port, python_environment
 from tests.support.commands import raftmq
 
@@ -96,7 +96,7 @@ def commands(page: Path) -> list[str]:
     ids=lambda page: page.stem,
 )
 def test_python_examples_run(page: Path, calm_cluster: Cluster, tmp_path: Path) -> None:
-    blocks = [URL.sub(calm_cluster.url, block) for block in programs(page)]
+    blocks = [with_url(block, calm_cluster.url) for block in programs(page)]
     program = tmp_path / "manual.py"
     program.write_text(f"{GIVEN}\nblocks = {blocks!r}\n{RUN}")
     done = subprocess.run(
@@ -125,7 +125,7 @@ def test_documented_commands_run(cluster: Cluster, tmp_path: Path) -> None:
             app.send_task("shop.tasks.pay", queue="payments")
         (message,) = client.browse("celery").messages
         for line in lines:
-            line = URL.sub(cluster.url, line).replace("http://192.0.2.1:7652", address)
+            line = with_url(line, cluster.url).replace("http://192.0.2.1:7652", address)
             line = re.sub(r"192\.0\.2\.\d+:\d+", lambda _: f"127.0.0.1:{free_port()}", line)
             line = line.replace("NUMBER", str(message.id)).replace("ID", "7")
             line = re.sub(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", "7", line)

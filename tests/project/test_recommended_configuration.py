@@ -2,6 +2,8 @@
 
 import re
 
+import pytest
+
 from tests.support.cluster import ROOT
 
 CREATION = re.compile(r"^\w+ = Celery\((?!.*broker=OLD_URL)", re.MULTILINE)
@@ -9,23 +11,29 @@ CREATION = re.compile(r"^\w+ = Celery\((?!.*broker=OLD_URL)", re.MULTILINE)
 RECOMMENDED = re.compile(
     r'app = Celery\("\w+"'
     r'(, broker=URL, backend=URL|\)\napp.config_from_object\("django.conf:settings", .*)\)\n'
-    r"safe_defaults\(app\)"
 )
+URL_SETTING = re.compile(r"^(?:RAFTMQ_)?URL = (\([^)]*|.*)", re.MULTILINE)
 
 
-def test_readme_has_the_option_that_stands_for_the_function():
-    text = (ROOT / "README.md").read_text()
-    assert '?safe_defaults=1"\napp = Celery("shop", broker=URL, backend=URL)\n' in text
+def applications(pattern):
+    """Return the text before and after each application that the files create."""
+    parts = []
+    for file in ROOT.glob(pattern):
+        for found in CREATION.finditer(text := file.read_text()):
+            recommended = RECOMMENDED.match(text, found.start())
+            assert recommended, file
+            parts.append((text[: found.start()], text[recommended.end() :]))
+    assert parts
+    return parts
 
 
-def test_every_application_has_the_recommended_configuration():
-    patterns = ("docs/**/*.md", "examples/**/*.py", "broker/cli/dev/demo_app.py")
-    for pattern in patterns:
-        applications = [
-            (file, found)
-            for file in ROOT.glob(pattern)
-            for found in CREATION.finditer(file.read_text())
-        ]
-        assert applications, pattern
-        for file, found in applications:
-            assert RECOMMENDED.match(found.string, found.start()), file
+@pytest.mark.parametrize("pattern", ["README.md", "docs/**/*.md"])
+def test_manual_teaches_the_url_option(pattern):
+    for before, _ in applications(pattern):
+        assert "safe_defaults=1" in URL_SETTING.findall(before)[-1]
+
+
+@pytest.mark.parametrize("pattern", ["examples/**/*.py", "broker/cli/dev/demo_app.py"])
+def test_program_that_accepts_any_url_calls_the_function(pattern):
+    for _, after in applications(pattern):
+        assert after.startswith("safe_defaults(app)")

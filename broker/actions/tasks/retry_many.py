@@ -77,8 +77,9 @@ class RunAgain(RunFilters, kw_only=True):
     The output names the errbacks that have already run and the steps that will follow. With
     --workflow, the command exits with 1 if the retries cannot complete the workflow.
 
-    With a TASK_ID, the command prints the new ID without asking for confirmation. Rerunning a task
-    that has not failed requires RaftMQ's result backend and result_extended=True.
+    With a TASK_ID, the command prints the new ID without asking for confirmation, and --queue is
+    the destination. Rerunning a task that has not failed requires RaftMQ's result backend and
+    result_extended=True.
     """
 
     command = "task again"
