@@ -370,11 +370,8 @@ class ChordMixin:
             # The type does not suffice, because a join raises the stored errors of the header.
             if isinstance(error.__cause__, Unavailable):
                 _raise_if_part_can_return(error)
-            progress = self.ensured(methodcaller("chord_progress", key))
-            if progress is not None and progress.ended:  # its results may have been forgotten since
-                return
             logger.exception("chord %r: cannot collect the results of its header", group_id)
-            self.chord_error_from_stack(body, ChordError(f"Join error: {error!r}"))
+            self._fail_unless_ended(key, body, f"Join error: {error!r}")
         else:
             try:
                 send_follow_up(self.app, body.delay, values)
@@ -382,12 +379,18 @@ class ChordMixin:
                 if is_temporary(self.app, error) and not errors.is_exhausted(error):
                     _raise_if_part_can_return(error)
                 logger.exception("chord %r: cannot send its body", group_id)
-                self.chord_error_from_stack(body, ChordError(f"Callback error: {error!r}"))
+                self._fail_unless_ended(key, body, f"Callback error: {error!r}")
         # If the process is killed before this point, the claim expires with its session.
         end_unless_claimed(self, key)
         if gaps:
             # A retry may have finished before the repair chord was stored.
             self._fill_gaps(group_id, gaps)
+
+    def _fail_unless_ended(self, key: str, body: Any, reason: str) -> None:
+        """Fail a chord for this worker's own error, unless another worker has finished it."""
+        progress = self.ensured(methodcaller("chord_progress", key))
+        if progress is None or not progress.ended:
+            self.chord_error_from_stack(body, ChordError(reason))
 
     def _header_values(
         self, group_id: Any, key: str, body: Any, count: int, gaps: list[str]

@@ -10,7 +10,7 @@ import inspect
 import logging
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial, wraps
 from typing import Any, Final, NoReturn
@@ -28,7 +28,7 @@ from kombu_transport.message import FENCING_TOKEN, HAS_RETURNED, QUEUE_PROPERTY,
 from kombu_transport.publishing.broker_requests import with_broker
 from kombu_transport.publishing.celery_wrappers import RETRY_HOOK
 from kombu_transport.publishing.hidden_arguments import CHORD_UNLOCK
-from kombu_transport.publishing.steps import Steps, end_open_steps
+from kombu_transport.publishing.steps import Steps, current_request, end_open_steps
 from kombu_transport.runtime.progress import confirm_progress
 from kombu_transport.runtime.thread_parents import HAS_ENDED
 from kombu_transport.runtime.thread_state import as_current_task
@@ -37,6 +37,7 @@ from kombu_transport.worker.deploys.trial_runs import ON_TRIAL, run_trial
 from kombu_transport.worker.outcome import claims
 from kombu_transport.worker.outcome.decision import ClaimVerdict, judge
 from kombu_transport.worker.outcome.facts import Claim
+from kombu_transport.worker.outcome.soft_limits import ignoring_soft_limit
 from kombu_transport.worker.outcome.unsent_steps import (
     abilities_of,
     failing_rest_of_chain,
@@ -148,7 +149,10 @@ def ending_successors(mark_as_done: Callable[..., Any], _: object) -> Callable[.
     @wraps(mark_as_done)
     def end_and_mark(*args: Any, **options: Any) -> Any:
         end_open_steps()
-        return mark_as_done(*args, **options)
+        # A part that has stored its success must not be counted as a failure.
+        is_part = getattr(current_request(), "chord", None)
+        with ignoring_soft_limit() if is_part else nullcontext():
+            return mark_as_done(*args, **options)
 
     return end_and_mark
 

@@ -10,9 +10,11 @@ import signal
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from traceback import walk_stack
+from types import FrameType
 
 from billiard.pool import SIG_SOFT_TIMEOUT, soft_timeout_sighandler
+from celery.canvas import Signature
 
 from kombu_transport.publishing.steps import current_request
 from kombu_transport.runtime.thread_parents import HAS_ENDED
@@ -21,20 +23,20 @@ from kombu_transport.runtime.thread_parents import HAS_ENDED
 @contextmanager
 def ignoring_soft_limit() -> Iterator[None]:
     """Ignore the limit of a task whose function has ended, except in an errback that it calls."""
-    request = current_request()
-    if not (hasattr(request, HAS_ENDED) and _can_be_interrupted()):
+    if not (hasattr(current_request(), HAS_ENDED) and _can_be_interrupted()):
         yield
         return
-
-    def interrupt_errback(*args: Any) -> None:
-        if current_request() is not request:
-            soft_timeout_sighandler(*args)
-
     try:
-        signal.signal(SIG_SOFT_TIMEOUT, interrupt_errback)
+        signal.signal(SIG_SOFT_TIMEOUT, _interrupt_errback)
         yield
     finally:
         signal.signal(SIG_SOFT_TIMEOUT, soft_timeout_sighandler)
+
+
+def _interrupt_errback(number: int, frame: FrameType | None) -> None:
+    """Celery calls an errback through its signature. Its task class may push no request."""
+    if any(each.f_code is Signature.__call__.__code__ for each, _ in walk_stack(frame)):
+        soft_timeout_sighandler(number, frame)
 
 
 def _can_be_interrupted() -> bool:

@@ -224,12 +224,28 @@ class SlowToSend(app.Task):
         return result
 
 
+class CalledLikeFlask(app.Task):
+    def __call__(self, *args, **kwargs):
+        return self.run(*args, **kwargs)
+
+
+@app.task(name="slow to store", shared=False, acks_late=True)
+def slow_to_store(name):
+    def store_slowly(*args, store=app.backend.store_result, **options):
+        del app.backend.store_result
+        store(*args, **options)
+        signal.raise_signal(SIG_SOFT_TIMEOUT)
+
+    app.backend.store_result = store_slowly
+    return run(name)
+
+
 @app.task(name="slow", shared=False, base=SlowToSend)
 def slow(_):
     return run("slow")
 
 
-@app.task(name="slow errback", shared=False)
+@app.task(name="slow errback", shared=False, base=CalledLikeFlask)
 def slow_errback(request, error, traceback):
     run("slow-errback")
     signal.raise_signal(SIG_SOFT_TIMEOUT)

@@ -107,7 +107,7 @@ def test_soft_time_limit_of_ended_task_interrupts_only_an_errback_that_it_calls(
     failing = call(app, "charge", "x", "raise").on_error(app.signature("slow errback"))
     failure = failing.on_error(slow.clone()).delay()
     body = slow.clone().on_error(call(app, "undo", "y"))
-    result = chord([call(app, "late", "part")], body, app=app).delay()
+    result = chord([call(app, "slow to store", "part")], body, app=app).delay()
     assert result.get(timeout=WAIT_S) == "slow"
     site.wait_drained()
     assert site.runs() == Counter(["x", "slow-errback", "slow", "part", "slow"])
