@@ -19,7 +19,9 @@ logger = logging.getLogger("kombu_transport.worker.shared_memory")  # its releas
 REVOKED_BYTES: Final = 32 << 10
 RESULT_SLOTS: Final = 1 << 18
 STACK_BYTES: Final = 256 << 10
-_STACKS_AT: Final = REVOKED_BYTES + 4 * RESULT_SLOTS
+NODES_BYTES: Final = 64 << 10
+_NODES_AT: Final = REVOKED_BYTES + 4 * RESULT_SLOTS
+_STACKS_AT: Final = _NODES_AT + NODES_BYTES
 _SIZE: Final = _STACKS_AT + STACK_BYTES + 2
 _PATH_VARIABLE: Final = "_RAFTMQ_WORKER_MEMORY"
 
@@ -31,8 +33,10 @@ class WorkerMemory:
         """The ring buffer of revoked tasks, which occupies the first `REVOKED_BYTES`. This refers
         to the whole mapping, because `cancellation` needs `mmap.find`.
         """
-        self.result_pids = memoryview(mapping)[REVOKED_BYTES:_STACKS_AT].cast("i")
+        self.result_pids = memoryview(mapping)[REVOKED_BYTES:_NODES_AT].cast("i")
         """For each slot, the id of the process with an unconfirmed result, or a `WriteOutcome`."""
+        self.nodes = memoryview(mapping)[_NODES_AT:_STACKS_AT]
+        """The nodes that the main process has discovered, which the URL may lack."""
         self.stacks = memoryview(mapping)[_STACKS_AT:-2]
         """The area through which `stacks` reads the stack of a pool process."""
         self.unguarded_flag = memoryview(mapping)[-2:-1]

@@ -81,11 +81,13 @@ def prepare_pool_process() -> None:
     memory = shared_memory.current
     # The solo pool sends the same signal in the worker's own process.
     if memory is not None and (is_spawned or memory.pid != os.getpid()) and is_raftmq_app(app):
+        from broker.client.session import discovered_nodes
         from kombu_transport.worker.monitoring.stacks import serve_stacks
         from kombu_transport.worker.outcome.late_runs import guard_tracers
         from kombu_transport.worker.scoped_runs import scope_tracers
 
         note_pool_process()
+        discovered_nodes.share(memory.nodes, is_writer=False)
         _adopt_worker_login(app)
         if not missing_names(OUTCOME_CLAIMS):
             guard_tracers(app)
@@ -163,8 +165,11 @@ class ExtendWorker(bootsteps.StartStopStep):
             _share_state_with_pool(consumer.controller)
         if not self._is_raftmq:
             return
+        from broker.client.session import discovered_nodes
         from kombu_transport.check.application import log_at_startup
 
+        assert shared_memory.current is not None
+        discovered_nodes.share(shared_memory.current.nodes, is_writer=True)
         log_at_startup(app, consumer)
         note_pool(consumer.pool)
         enable_read_ahead(app, consumer.prefetch_multiplier)

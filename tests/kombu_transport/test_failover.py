@@ -7,13 +7,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from celery import Celery
+from celery import VERSION, Celery
 from kombu import Connection, Consumer, Message, Producer, Queue
 from kombu.exceptions import OperationalError
 
 import kombu_transport  # noqa: F401  (registers the scheme)
 from kombu_transport.publishing.revocation import revoked_tasks
+from tests.support.celery_worker import Worker
 from tests.support.cluster import Cluster, eventually
+from tests.support.long_variants import long_case
 
 pytestmark = pytest.mark.slow
 
@@ -76,3 +78,24 @@ def test_revoke_raises_if_an_outage_follows_its_broadcast(tmp_path, monkeypatch)
         monkeypatch.setattr("kombu_transport.channel.REVOKE_TIMEOUT_S", 0.2)
         with pytest.raises(OperationalError, match=r"revoked task abc .* retry the revocation"):
             app.control.revoke("abc")
+
+
+@pytest.mark.parametrize("start", ["fork", long_case("spawn")])
+def test_unused_pool_process_survives_the_loss_of_the_only_node_in_its_url(tmp_path, start):
+    if start == "spawn" and VERSION < (5, 7):
+        pytest.skip("needs Celery 5.7")
+    with Cluster(tmp_path) as cluster:
+        cluster.wait_settled()
+        url = cluster.url_of("n1")
+        settings = {
+            "result_backend": url,
+            "task_ignore_result": False,
+            "worker_pool_start_method": start,
+        }
+        with Worker(url, tmp_path, configuration=settings) as worker:
+            worker.wait_ready()
+            cluster.kill("n1")
+            with Celery(broker=cluster.url, backend=cluster.url, set_as_current=False) as app:
+                result = app.send_task("tests.support.celery_app.record", (str(tmp_path / "x"), 1))
+                result.get(timeout=30)
+                assert result.state == "SUCCESS"

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+from broker.client.session import discovered_nodes
+
 BACKOFF_MIN_MS = 50
 BACKOFF_MAX_MS = 1_000
 REJECTED_BACKOFF_MS = 5_000
@@ -12,11 +14,6 @@ REJECTED_BACKOFF_MS = 5_000
 TIMEOUT_FACTOR_MAX = 4
 
 
-_discovered_nodes: dict[tuple[str, ...], list[str]] = {}
-"""The last known cluster members for each URL's node list, shared by all clients in the process.
-
-This lets a new session connect even if the nodes in the URL no longer exist.
-"""
 _last_working: dict[tuple[str, ...], str] = {}
 """The address that last accepted one of this process's sessions, for each URL's node list."""
 
@@ -43,7 +40,7 @@ class Dialer:
     def from_url(cls, nodes: Iterable[str]) -> Dialer:
         """Create a dialer for the nodes in a URL and any that earlier clients discovered."""
         url = tuple(nodes)
-        known = list(dict.fromkeys((*url, *_discovered_nodes.get(url, ()))))
+        known = list(dict.fromkeys((*url, *discovered_nodes.recall(url))))
         return cls(known, last_working=_last_working.get(url, ""), _url=url)
 
     def update_nodes(self, nodes: list[str]) -> None:
@@ -58,7 +55,7 @@ class Dialer:
         self._named, known = nodes, {*self._url, *nodes}
         stay = [node for node in self.nodes if node in known or not self.failures.get(node)]
         self.nodes = list(dict.fromkeys((*stay, *nodes)))
-        _discovered_nodes[self._url] = self.nodes
+        discovered_nodes.remember(self._url, self.nodes)
 
     def next(self) -> str:
         """Return the next node to try."""
