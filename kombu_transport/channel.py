@@ -20,7 +20,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from amqp.exceptions import ChannelError, ConsumerCancelled, ResourceLocked
+from amqp.exceptions import ChannelError, ConsumerCancelled, NotFound, ResourceLocked
 from amqp.protocol import queue_declare_ok_t
 from kombu.exceptions import OperationalError
 from kombu.transport.base import StdChannel, to_rabbitmq_queue_arguments
@@ -123,6 +123,7 @@ class Channel(StdChannel):
             self._channel._drain_in_order()
         self._consumers: dict[str, Consumer] = {}
         self._unsettled: dict[int, Delivery] = {}
+        self._expiring: set[str] = set()  #: the queues that a worker has declared with `x-expires`
         self._tags = itertools.count(1)
         self._missing_queues = MissingQueues(connection)
 
@@ -381,7 +382,10 @@ class Channel(StdChannel):
         Before raising 405, an exclusive declaration is retried for `session_grace` plus `LOCKED_S`
         seconds, which is long enough for a dead client's session to expire.
         """
-        ends = time.monotonic() + self._require_connection().options.session_grace + LOCKED_S
+        connection = self._require_connection()
+        if connection.reconnection.is_worker and "x-expires" in (arguments or ()):
+            self._expiring.add(queue)
+        ends = time.monotonic() + connection.options.session_grace + LOCKED_S
         while True:
             try:
                 info = self._call_broker(
@@ -410,7 +414,7 @@ class Channel(StdChannel):
         nowait: bool = False,
         arguments: dict[str, Any] | None = None,
     ) -> None:
-        self._call_broker(
+        self._use_queue(
             self._broker.bind_queue,
             queue,
             exchange,
@@ -493,7 +497,7 @@ class Channel(StdChannel):
             connection.reconnection.holds_s = connection.options.silence_grace
 
         def subscribe() -> None:
-            self._consumers[tag] = self._call_broker(
+            self._consumers[tag] = self._use_queue(
                 self._channel.consume,
                 queue,
                 on_delivery=self._receiver(tag, no_ack, callback or _discard),
@@ -758,6 +762,20 @@ class Channel(StdChannel):
             return self._request(operation, *args, **kwargs)
         except RaftMQError as error:
             raise translate_error(error) from error
+
+    def _use_queue(
+        self, operation: Callable[..., Any], queue: str, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Call the broker, and make a worker reconnect if its new queue expired in an outage."""
+        try:
+            return self._call_broker(operation, queue, *args, **kwargs)
+        except NotFound:
+            if queue in self._expiring:
+                try:  # the exchange could be missing instead
+                    self.queue_declare(queue, passive=True)
+                except NotFound as error:
+                    raise BrokerUnavailable(f"queue {queue!r} has expired") from error
+            raise
 
     def _request(self, operation: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Make a request, and wait for as long as the current call or the worker requires."""

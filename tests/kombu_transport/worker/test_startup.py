@@ -28,3 +28,20 @@ def test_worker_reconnects_after_outage_during_mingle(tmp_path):
         eventually(lambda: "Connection to broker lost" in worker.log(), 30, "the greeting to fail")
         cluster.restart("n1")
         worker.wait_ready()
+
+
+@pytest.mark.parametrize("method", ["queue_bind", "basic_consume"])
+def test_worker_reconnects_if_its_control_queue_expires_before_it_is_used(tmp_path, method):
+    with (
+        Cluster(tmp_path / "cluster", nodes=1) as cluster,
+        Worker(
+            cluster.url,
+            tmp_path,
+            pool="solo",
+            configuration={"control_queue_expires": 2},
+            arguments=("--include", "tests.kombu_transport.worker.expire_control_queue"),
+            environment={"METHOD": method},
+        ) as worker,
+    ):
+        worker.wait_ready()
+        assert "pidbox' has expired" in worker.log()
