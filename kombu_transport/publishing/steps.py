@@ -35,11 +35,11 @@ class Steps:
     """The messages that are sent for one purpose. With a key of None, they get no step IDs.
 
     `content` is the workflow that they are built from. A rerun that has built another one draws
-    other IDs, and so sends it whole.
+    other IDs, and so sends it whole. `frozen_id` names a task that is not part of that workflow.
     """
 
-    def __init__(self, key: str | None, content: object = None) -> None:
-        self.key, self._content = key, content
+    def __init__(self, key: str | None, content: object = None, frozen_id: str = "") -> None:
+        self.key, self._content, self._frozen_id = key, content, frozen_id
         self.repeated_chords: set[str] = set()  #: group IDs that an earlier run has prepared
         self._name, self._seed, self._draws = key, "", 0
         self._counts: dict[str, int] = {}
@@ -75,7 +75,8 @@ class Steps:
     def next_step(self, task: str, task_id: str) -> int:
         """Return a message's step ID, which depends on every ID that has been drawn for it."""
         count = self._counts[task_id] = self._counts.get(task_id, 0) + 1
-        digest = _hash(ascii((self._name, task, task_id, count)).encode(), 8)
+        name = self.key if task_id == self._frozen_id else self._name
+        digest = _hash(ascii((name, task, task_id, count)).encode(), 8)
         return int.from_bytes(digest, "little") >> 1
 
     def send_whole(self) -> None:

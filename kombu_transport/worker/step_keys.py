@@ -85,13 +85,14 @@ def successor_steps(context: Any) -> Steps:
     """Return the block for a task's callbacks and the next step of its chain."""
     key = _call_key(context) if has_message(context) else None
     # A task that has its ID draws none, and a replacement inherits it with other options.
-    workflows = [step for step in (context.chain or ())[-1:] if not _is_frozen_task(step)]
-    return Steps(key, (context.callbacks or None, workflows))
+    following = [*(context.chain or ())[-1:]]
+    frozen_id = _id_if_frozen_task(following[0]) if following else ""
+    return Steps(key, (context.callbacks or None, [] if frozen_id else following), frozen_id)
 
 
-def _is_frozen_task(signature: Any) -> bool:
+def _id_if_frozen_task(signature: Any) -> str:
     node = parse_signature(signature)
-    return node.kind == TASK and bool(node.options.get("task_id"))
+    return str(node.options.get("task_id") or "") if node.kind == TASK else ""
 
 
 def key_in_call(context: Any, purpose: str) -> str | None:

@@ -179,6 +179,9 @@ def charge(name, *outcomes):
             raise Reject(name, requeue=True)
         case "retry":
             raise current_task.retry(countdown=0)
+        case "replace":
+            linked = app.signature("early", ("linked",), immutable=True)
+            return current_task.replace(app.signature("early", (f"{name}2",)).set(link=[linked]))
         case "hang":
             run("hanging", "never")
         case "crash":

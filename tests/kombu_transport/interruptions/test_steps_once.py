@@ -40,6 +40,13 @@ def test_success_that_a_task_stores_itself_does_not_skip_its_successor(site, res
     assert site.runs() == Counter(["x", "x", "after-x"])
 
 
+def test_next_step_runs_once_if_only_the_rerun_is_replaced_by_a_task_with_a_callback(site):
+    app = site.start().producer()
+    crash(site, "after", "after", "process")
+    run_through_crash(site, charge(app, "return", "replace") | app.signature("after"), "process")
+    assert site.runs() == Counter(["x", "x", "x2", "linked", "after-x"])
+
+
 def test_chord_inside_a_group_is_completed_from_a_claim(site):
     app = site.start().producer()
     crash(site, "before", "late", "process")
