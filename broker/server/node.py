@@ -79,6 +79,7 @@ from broker.server.sighup import TERMINAL
 from broker.server.signals import STOP_SIGNALS, handling
 from broker.server.startup import (
     Restart,
+    is_pod,
     verdict_after,
 )
 from broker.server.web_users import WebUsers
@@ -675,7 +676,8 @@ class Node:
             self._verdict = verdict
             self._stop(1)
             return
-        self._verdict, is_removed = None, verdict.state is DataState.REMOVED
+        is_removed = verdict.state is DataState.REMOVED
+        self._verdict = verdict if is_removed and is_pod() else None
         level = logging.WARNING if is_removed else logging.ERROR
         log.log(level, "node %s is stopping: %s", self.config.node_id, verdict.text)
         self._stop(REMOVED_CODE if is_removed else WIPED_CODE)

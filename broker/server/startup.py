@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import ExitStack
 from dataclasses import replace
@@ -35,6 +36,9 @@ GRANT_S = 15.0
 """How long a node that could still serve waits for its rebuild to be granted."""
 REOPEN_S = 5.0
 """Pause between a write that failed on a full disk and the next attempt to open the store."""
+REMOVED_S = 30.0
+"""Pause after which a removed node in a pod starts again, in case it has been added back."""
+REMOVED_REASON = "this node was removed from the cluster"
 WATCH_S = 0.25
 """Interval at which a waiting node checks its data directory."""
 NO_DATA_REASON = (
@@ -86,6 +90,19 @@ async def pause_before_reopening(config: Config) -> None:
     await _watching(asyncio.sleep(REOPEN_S), lambda: has_changed(path, found))
 
 
+def is_pod() -> bool:
+    """Return whether Kubernetes would restart this process, even after an exit with code 0.
+
+    A pod that keeps exiting counts as failed, and so would the `helm upgrade` that deletes it.
+    """
+    return os.getpid() == 1 and "KUBERNETES_SERVICE_HOST" in os.environ
+
+
+async def _pause_after_removal(config: Config) -> None:
+    with status_ports(config, REMOVED_REASON):
+        await _watching(asyncio.sleep(REMOVED_S))
+
+
 async def pause_after_change(config: Config) -> None:
     """Wait until a changed data directory can be examined again. Raise `Stopped`."""
     log.warning("%s has changed, so node %s is starting again", config.data_dir, config.node_id)
@@ -106,6 +123,9 @@ async def prepare_start(
     path = Path(config.data_dir)
     if earlier is not None and earlier.state is DataState.USABLE:
         await pause_before_reopening(config)
+    elif earlier is not None and earlier.state is DataState.REMOVED:
+        await _pause_after_removal(config)
+        earlier = None
     settle(path)
     found, owner = examine(path), stored_owner(path)
     if reload and owner and (earlier is None or earlier.stamp != found.stamp):

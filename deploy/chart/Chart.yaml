@@ -2,4 +2,4 @@ apiVersion: v2
 name: raftmq
 description: A replicated message broker for Celery
 type: application
-version: 1.3.0
+version: 1.4.0

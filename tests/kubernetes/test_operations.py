@@ -94,6 +94,23 @@ def test_helm_alone_scales_without_restarting_pods(space):
     assert space.containers(0, 1, 2) == before
 
 
+def test_removed_node_keeps_its_pod_alive_and_can_return(space):
+    """Helm takes a pod that keeps exiting for a failed upgrade, even if it is to be deleted."""
+    install(space)
+    space.run(f"{UPGRADE} nodes=4")
+    space.wait_until_whole(4)
+    before = space.containers(3)
+    members = documented("Install the Helm chart")[1]
+    space.run(members.replace("members", "remove raftmq-3 --yes"))
+    poll(
+        lambda: space.attempt("kubectl logs raftmq-3").stdout.count("raftmq-3 is stopping") > 1,
+        "the node to start again",
+    )
+    space.run(f"{UPGRADE} nodes=4")
+    space.wait_until_whole(4)
+    assert space.containers(3) == before
+
+
 def test_previous_release_upgrades_and_rolls_back(space):
     space.run(f'git -C "{ROOT}" archive {LATEST} deploy broker/version.py | tar -x', cwd=space.home)
     image, space.image = space.image, os.environ["TEST_KUBE_PREVIOUS_IMAGE"]
