@@ -123,7 +123,8 @@ class Channel(StdChannel):
             self._channel._drain_in_order()
         self._consumers: dict[str, Consumer] = {}
         self._unsettled: dict[int, Delivery] = {}
-        self._expiring: set[str] = set()  #: the queues that a worker has declared with `x-expires`
+        self._can_expire: dict[str, bool] = {}
+        """For a worker's queues with `x-expires`, whether they have never had its consumer."""
         self._tags = itertools.count(1)
         self._missing_queues = MissingQueues(connection)
 
@@ -384,7 +385,7 @@ class Channel(StdChannel):
         """
         connection = self._require_connection()
         if connection.reconnection.is_worker and "x-expires" in (arguments or ()):
-            self._expiring.add(queue)
+            self._can_expire.setdefault(queue, True)
         ends = time.monotonic() + connection.options.session_grace + LOCKED_S
         while True:
             try:
@@ -510,6 +511,8 @@ class Channel(StdChannel):
             )
 
         subscribe()
+        if queue in self._can_expire:  # `_resubscribe` handles its deletion without reconnecting
+            self._can_expire[queue] = False
         if no_ack:
             self.no_ack_consumers.add(tag)
         return tag
@@ -770,7 +773,7 @@ class Channel(StdChannel):
         try:
             return self._call_broker(operation, queue, *args, **kwargs)
         except NotFound:
-            if queue in self._expiring:
+            if self._can_expire.get(queue):
                 try:  # the exchange could be missing instead
                     self.queue_declare(queue, passive=True)
                 except NotFound as error:

@@ -482,6 +482,20 @@ def test_worker_queues_are_declared_before_consuming(single: Cluster) -> None:
                 channel.queue_delete(queue.name)
 
 
+def test_worker_reconnects_for_a_missing_queue_only_until_it_has_consumed(connect: Connect) -> None:
+    connection = connect()
+    channel = connection.channel()
+    channel.connection.reconnection.is_worker = True
+    for name in ("unused-expiring", "used-expiring"):
+        channel.queue_declare(name, auto_delete=False, arguments={"x-expires": 60_000})
+    channel.basic_consume("used-expiring")
+    channel.queue_declare("used-expiring", auto_delete=False, arguments={"x-expires": 60_000})
+    for name, error in (("unused", amqp.RecoverableConnectionError), ("used", amqp.NotFound)):
+        channel.queue_delete(f"{name}-expiring")
+        with pytest.raises(error):
+            channel.basic_consume(f"{name}-expiring")
+
+
 def test_consumer_is_cancelled_if_its_queue_cannot_be_redeclared(connect: Connect) -> None:
     connection = connect()
     channel = connection.channel()
