@@ -15,8 +15,8 @@ def reading_last_messages(on_partial_read: Callable[..., None], _: object) -> Ca
     """
 
     @wraps(on_partial_read)
-    def read_first(pool: Any, job: Any, process: Any) -> None:
-        pool.process_flush_queues(process)
-        on_partial_read(pool, job, process)
+    def read_first(pool: Any, job: Any, proc: Any, *args: Any, **options: Any) -> None:
+        pool.process_flush_queues(proc)
+        on_partial_read(pool, job, proc, *args, **options)
 
     return read_first
