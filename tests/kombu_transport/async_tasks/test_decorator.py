@@ -54,6 +54,7 @@ def at_once(call, count):
         return list(threads.map(call, range(count)))
 
 
+@pytest.mark.smoke
 def test_runs_share_a_loop_and_keep_their_own_request(task):
     tenant, arrived, everyone = ContextVar("tenant"), [], asyncio.Event()
 

@@ -23,6 +23,7 @@ def charge(app, *outcomes, task="charge"):
     return call(app, task, "x", *outcomes).set(queue="first")
 
 
+@pytest.mark.smoke
 def test_rest_of_a_chain_runs_once(site):
     app = site.start().producer()
     crash(site, "after", "after", "process")

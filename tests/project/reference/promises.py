@@ -100,6 +100,13 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/kombu_transport/lifecycle/test_crashes.py::test_task_that_crashes_its_process_becomes_dead_letter",
             "tests/kombu_transport/lifecycle/test_crashes.py::test_task_that_crashes_its_worker_does_not_fail_prefetched_tasks",
         ],
+        "of its chain or chord are queued only once": [
+            "tests/kombu_transport/interruptions/test_steps_once.py::test_rest_of_a_chain_runs_once",
+            "tests/kombu_transport/interruptions/test_steps_once.py::test_body_runs_once_after_a_crash_around_its_publish",
+        ],
+        "which share one event loop": [
+            "tests/kombu_transport/async_tasks/test_decorator.py::test_runs_share_a_loop_and_keep_their_own_request"
+        ],
         "instead of waiting behind one customer's backlog": [
             "tests/kombu_transport/test_keys.py::test_flood_from_one_key_does_not_delay_other_keys",
         ],
