@@ -128,6 +128,20 @@ def test_forgotten_and_expired_results_are_removed(app: Celery, triple: Cluster)
     backend.client.close()
 
 
+def test_failure_expires_before_an_earlier_success(app: Celery, triple: Cluster) -> None:
+    backend = backend_of(app, triple.url, result_failure_expires=1)
+    succeeded, failed = uuid.uuid4().hex, uuid.uuid4().hex
+    backend.mark_as_done(succeeded, 1)
+    backend.mark_as_failure(failed, ValueError())
+    eventually(
+        lambda: backend.get_task_meta(failed, cache=False)["status"] == states.PENDING,
+        10,
+        "the failure to expire",
+    )
+    assert backend.get_task_meta(succeeded, cache=False)["status"] == states.SUCCESS
+    backend.client.close()
+
+
 @pytest.mark.parametrize(("task_id", "text"), [("x" * 600, "617 bytes"), (7, "of type int")])
 def test_invalid_task_id_is_rejected(app: Celery, task_id: Any, text: str) -> None:
     """Storing a result under such an id doesn't raise, so that a worker keeps running."""
