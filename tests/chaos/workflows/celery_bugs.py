@@ -35,6 +35,8 @@ def is_mishandled(node: Node, place: Place = _ALONE) -> bool:
         is_simple = isinstance(node.body, Step) and not (place.is_part or place.is_followed)
         return (
             (_raises(node.header) and not is_simple)
+            # Inherited errbacks are lost too. The model excuses everything else after a rerun.
+            or (_raises(node.header, runs=None) and place.has_callbacks and place.is_followed)
             or is_mishandled(node.body, place)
             or any(is_mishandled(part, Place(is_part=True)) for part in node.header.parts)
         )
@@ -60,9 +62,10 @@ def _is_bad_replacement(node: Node, place: Place) -> bool:
     return (is_mixed and (place.is_part or place.has_callbacks)) or is_mishandled(node, place)
 
 
-def _raises(node: Node) -> bool:
-    """Return whether a node fails without a fault. A rerun may fail anywhere."""
+def _raises(node: Node, runs: int | None = 1) -> bool:
+    """Return whether a node fails within a number of runs, of which the first needs no fault."""
     if isinstance(node, Step):
-        is_raising = any(scripts[0].ending is Ending.RAISE for scripts in node.attempts)
-        return is_raising or any(map(_raises, node.replacements))
-    return any(map(_raises, (node.header, node.body) if isinstance(node, Chord) else node.parts))
+        endings = {script.ending for scripts in node.attempts for script in scripts[:runs]}
+        return Ending.RAISE in endings or any(_raises(each, runs) for each in node.replacements)
+    parts = (node.header, node.body) if isinstance(node, Chord) else node.parts
+    return any(_raises(part, runs) for part in parts)
