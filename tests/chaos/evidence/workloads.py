@@ -82,7 +82,7 @@ WORKFLOW_FAULTS = {
     FaultKind.RECOVERY: "workers killed while recovering a task",
     FaultKind.NODE: "nodes killed",
     FaultKind.CUT: "workers cut off",
-    FaultKind.OUTAGE: "hours without any worker",
+    FaultKind.OUTAGE: "all workers killed for a simulated hour",
     **dict.fromkeys(TIME_LIMITS, "time limits exceeded"),
 }
 """The page's name for each kind of fault."""

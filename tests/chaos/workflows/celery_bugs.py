@@ -35,7 +35,7 @@ def is_mishandled(node: Node, place: Place = _ALONE) -> bool:
         is_simple = isinstance(node.body, Step) and not (place.is_part or place.is_followed)
         return (
             (_raises(node.header) and not is_simple)
-            # Inherited errbacks are lost too. The model excuses everything else after a rerun.
+            # Even if only a rerun fails, the errbacks of a replaced task are lost.
             or (_raises(node.header, runs=None) and place.has_callbacks and place.is_followed)
             or is_mishandled(node.body, place)
             or any(is_mishandled(part, Place(is_part=True)) for part in node.header.parts)
