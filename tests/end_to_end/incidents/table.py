@@ -175,7 +175,11 @@ INCIDENTS: dict[str, list[Incident]] = {
             nodes.full_data_file, "RaftMQNoRoom", UNCONSUMED, settings={"store_bytes_max": 16 << 20}
         ),
         Incident(
-            nodes.one_full_disk, "RaftMQNodeStandsAside", size=3, prepare=nodes.with_small_disk
+            nodes.one_full_disk,
+            "RaftMQNodeStandsAside",
+            "RaftMQDiskFills",  # if the webhook announced it first, it lasts until the node is back
+            size=3,
+            prepare=nodes.with_small_disk,
         ),
     ],
     "Memory is full": [Incident(nodes.too_little_memory, "RaftMQNoRoom")],
