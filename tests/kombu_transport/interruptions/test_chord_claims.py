@@ -51,7 +51,7 @@ def test_part_is_not_acknowledged_while_another_session_has_the_claim(site, pool
             eventually(lambda: "has claimed chord" in worker.log(), WAIT_S, "the warning")
     assert result.get(timeout=WAIT_S) == "body"
     site.wait_drained()
-    assert site.runs() == Counter(part=1 + stops, body=1)
+    assert site.runs() == Counter(part=1, body=1)
 
 
 def test_outage_during_shutdown_requeues_last_part_without_failing_chord(site, monkeypatch):
@@ -121,7 +121,7 @@ def test_body_that_a_stopping_worker_cannot_send_is_sent_by_the_next(site):
     site.worker("w2")
     assert result.get(timeout=WAIT_S) == "body"
     site.wait_drained()
-    assert site.runs() == Counter(part=2, hanging=1, body=1)
+    assert site.runs() == Counter(part=1, hanging=1, body=1)
 
 
 @pytest.mark.long
