@@ -197,7 +197,9 @@ def end_step(task, step: Step, active: ActiveRun) -> str:
     if ending is Ending.RAISE:
         raise ValueError(run.id)
     if ending in (Ending.RETRY, Ending.RETRY_AND_RETURN):
-        task.retry(countdown=random.choice([0, 0.2]), throw=ending is Ending.RETRY)
+        # On Redis, a retry that finishes before Celery has stored RETRY stays in that state.
+        delays_s = [1] if task.app.conf.broker_url.startswith("redis") else [0, 0.2]
+        task.retry(countdown=random.choice(delays_s), throw=ending is Ending.RETRY)
     elif ending is Ending.LOOP:
         task.replace(build(app, step))
     elif ending in REPLACING:
