@@ -11,8 +11,12 @@ from tests.support.commands import raftmq
 
 
 def set_replicas(cluster: Cluster, url: str, count: int) -> None:
-    done = raftmq("cluster", "replicas", count, "--yes", "--url", url, cwd=cluster.directory)
-    assert done.returncode == 0, done.stderr
+    def is_accepted() -> bool:
+        done = raftmq("cluster", "replicas", count, "--yes", "--url", url, cwd=cluster.directory)
+        assert done.returncode == 0 or "is not known yet" in done.stderr, done.stderr
+        return done.returncode == 0
+
+    eventually(is_accepted, READY_S, "the sizes of a new cluster's shards")
     wait_replicas(cluster, count)
 
 
