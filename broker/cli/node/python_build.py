@@ -27,7 +27,7 @@ def is_slow(arguments: str | None) -> bool:
     """
     if arguments is None:
         return False
-    given = shlex.split(arguments)
+    given = shlex.split(arguments.replace("''", "' '"))  # conda-forge's builds omit the spaces
     return "--enable-optimizations" not in given and "--prefix=/usr" not in given
 
 

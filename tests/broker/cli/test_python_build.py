@@ -16,6 +16,8 @@ from broker.cli.node.python_build import is_slow
         ),
         ("'--prefix=/opt/python' '--enable-optimizations' '--with-lto'", False),
         ("'--enable-shared' '--prefix=/usr' 'CFLAGS=-g -O2'", False),  # Debian's build
+        ("'--prefix=/opt/conda''--enable-optimizations''MACHDEP=linux'", False),  # conda-forge's
+        ("'--prefix=/usr/local''--enable-shared'", True),
         ("", True),
         (None, False),  # on Windows
     ],
