@@ -1,5 +1,5 @@
 # Run `make` for the main targets. Each installs what it needs into .venv, using only Python.
-# VENV=PATH selects another environment, and PYTHON=python3.12 the interpreter of a new one.
+# VENV=PATH selects another environment, and PYTHON=python3.15 the interpreter of a new one.
 
 PYTHON ?= "$(or $(shell sh deploy/find_python.sh),$(error install it, or set PYTHON))"
 VENV ?= .venv
@@ -28,7 +28,7 @@ help-all: help
 	@echo "make test-page         the dashboard and the documentation site in Chromium"
 	@echo "make test-stale        whether mutants, generated pages and API listings still fit the code"
 	@echo "make test-lowest       the lowest versions that setup.cfg allows"
-	@echo "make test-newest       the code that depends on Python's version, with Python 3.14"
+	@echo "make test-newest       the code that depends on Python's version, with Python 3.15"
 	@echo "make test-long         the tests that take minutes each"
 	@echo "make test-systemd      raftmq init and install under real systemd; needs root"
 	@echo "make test-containers   a cluster in containers; needs a container engine"
@@ -142,7 +142,7 @@ TEST_LIMIT ?= 60m
 LIMITED = $(if $(shell command -v timeout),timeout --foreground --kill-after=30s $(TEST_LIMIT))
 LOWEST := $(VENV)/lowest
 OLDEST ?= python3.10
-NEWEST ?= python3.14
+NEWEST ?= python3.15
 # What the suites with other versions need, without the rest of the `test` extra.
 FEW_TEST_TOOLS := pytest pytest-timeout pytest-xdist hypothesis gevent psutil pyyaml time-machine \
 	pydantic redis
@@ -174,7 +174,7 @@ test-lowest: $(TEST_TOOLS)
 	test -x $(LOWEST)/bin/python || $(OLDEST) -m venv $(LOWEST) 2>/dev/null || $(PYTHON) -m venv $(LOWEST)
 	$(BIN)/python tests/support/lowest_versions.py server django dogpile sqlalchemy > $(LOWEST)/versions.txt
 	$(LOWEST)/bin/python $(PIP) --editable . --no-compile --requirement $(LOWEST)/versions.txt \
-		$(FEW_TEST_TOOLS)
+		$(FEW_TEST_TOOLS) django-celery-beat
 	$(call suite,$(LOWEST),lowest)
 
 test-newest:

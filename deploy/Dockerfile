@@ -14,7 +14,7 @@
 # image's Python, into deploy/wheels/.
 #
 # This file avoids syntax directives and mounts so that it builds on Docker 17.05 and later.
-ARG BASE_IMAGE=docker.io/library/python:3.11-slim
+ARG BASE_IMAGE=docker.io/library/python:3.15-slim
 
 FROM ${BASE_IMAGE} AS wheels
 WORKDIR /src

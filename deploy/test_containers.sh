@@ -221,7 +221,7 @@ make_base_image() {
   [ "$BASE_IMAGE" = "$OWN_BASE" ] || fail "the engine has no image $BASE_IMAGE; pull it first."
   local tar="$KEPT/base-bookworm.tar"
   if [ ! -s "$tar" ]; then
-    [ "$(id -u)" = 0 ] || fail "only root can build the base image; pull python:3.11-slim and set BASE_IMAGE to it."
+    [ "$(id -u)" = 0 ] || fail "only root can build the base image; pull python:3.15-slim and set BASE_IMAGE to it."
     say "building a base image from Debian packages"
     command -v debootstrap >/dev/null || install debootstrap || fail "debootstrap is missing; INSTALL=yes installs it."
     local tree="$WORK/base"

@@ -18,5 +18,5 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
-      - run: make addon-suite PYTHON=python3.12 CELERY=${{ matrix.celery }}
+          python-version: "3.15"
+      - run: make addon-suite PYTHON=python3.15 CELERY=${{ matrix.celery }}

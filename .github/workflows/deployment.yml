@@ -16,10 +16,10 @@ jobs:
           fetch-depth: 0 # the previous release's image comes from its commit
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: sudo apt-get update # the test downloads the Prometheus package
-      - run: docker pull python:3.11-slim
-      - run: make test-containers BASE_IMAGE=python:3.11-slim
+      - run: docker pull python:3.15-slim
+      - run: make test-containers BASE_IMAGE=python:3.15-slim
   kubernetes:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
@@ -29,7 +29,7 @@ jobs:
           fetch-depth: 0 # the previous release's chart and image come from its commit
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: docker build -f deploy/Dockerfile -t raftmq:test .
       - run: git archive "$(tail -n 1 tests/upgrade/releases.txt)" | docker build -f deploy/Dockerfile -t raftmq:previous -
       - run: kind create cluster --wait 5m

@@ -19,7 +19,7 @@ jobs:
           fetch-depth: 0
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - name: The tag has the version's number
         run: test "$GITHUB_REF_NAME" = "v$(python -c 'import broker.version as v; print(v.NUMBER)')"
       - run: make release HOME_PAGE="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY"

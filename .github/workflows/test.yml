@@ -14,12 +14,12 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.10", "3.14"] # the oldest and the newest that setup.cfg lists
+        python: ["3.10", "3.15"] # the oldest and the newest that setup.cfg lists
         stages: [test, integration, peers]
         # These do not depend on the job's Python, or choose their own.
         include:
-          - { python: "3.14", stages: lint imports types site browser }
-          - { python: "3.14", stages: lowest newest }
+          - { python: "3.15", stages: lint imports types site browser }
+          - { python: "3.15", stages: lowest newest }
     env:
       PYTHON: python${{ matrix.python }}
     steps:

@@ -42,7 +42,7 @@ def start(tmp_path):
     shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
     (tmp_path / ".ci" / "programs.sh").write_text('PATH+=:/unpacked; test "$FAILS" != programs')
     (tmp_path / "Makefile").write_text(MAKEFILE)
-    (tmp_path / "python3.14").symlink_to(sys.executable)
+    (tmp_path / "python3.15").symlink_to(sys.executable)
     return lambda *stages, fails="", hangs="": subprocess.Popen(
         ["bash", tmp_path / ".ci" / "run", *stages],
         env={"PATH": f"{tmp_path}:{os.environ['PATH']}", "FAILS": fails, "HANGS": hangs},
