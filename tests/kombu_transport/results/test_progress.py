@@ -88,7 +88,7 @@ def test_progress_waits_if_it_must(node, monkeypatch, cause, sent):
 
 
 def send(task):
-    sending_once(lambda *_: None, None)(task.app)
+    sending_once(lambda *_, **__: None, None)(task.app)
 
 
 def send_from_thread(task):
