@@ -106,15 +106,20 @@ def check_absence(client, name, kind):
     ("app", "words", "kind"),
     [
         (APP, "beat", "PersistentScheduler"),
-        (DJANGO, "beat -S django", "DatabaseScheduler"),
+        pytest.param(
+            DJANGO,
+            "beat -S django",
+            "DatabaseScheduler",
+            marks=pytest.mark.skipif(
+                not find_spec("django_celery_beat"), reason="needs django-celery-beat"
+            ),
+        ),
         long_case(APP, "beat -S celery.beat:Scheduler", "Scheduler"),
         long_case(APP, f"{WORKER} -B", "PersistentScheduler"),
         long_case(APP, f"{WORKER} -B --pool prefork -c 1", "PersistentScheduler"),
     ],
 )
 def test_other_scheduler_is_missed_until_it_is_forgotten(url, client, start, app, words, kind):
-    if app == DJANGO and not find_spec("django_celery_beat"):
-        pytest.skip("needs django-celery-beat")
     process = start(url, words, app)
     name = wait_for_report(client)
     assert client.locks.list("celery-beat").locks == []
