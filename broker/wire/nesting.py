@@ -10,6 +10,8 @@ import re
 import sys
 from typing import Final
 
+from broker.wire.plain_values import DICT_TYPES
+
 LEVELS_MAX: Final = 900
 IS_UNLIMITED: Final = sys.version_info >= (3, 14)
 """Whether this Python version's decoders accept deep nesting, so it must be checked explicitly."""
@@ -23,7 +25,7 @@ def check_nesting(value: object) -> None:
     for _ in range(LEVELS_MAX):
         inner: list[object] = []
         for each in level:
-            if isinstance(each, dict):
+            if isinstance(each, DICT_TYPES):
                 inner += each.values()
             elif isinstance(each, list | tuple):
                 inner += each

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import builtins
 from collections.abc import Callable
 from enum import Enum
-from typing import Any
+from typing import Any, Final
+
+DICT_TYPES: Final[tuple[type[dict[Any, Any]], ...]] = (dict, getattr(builtins, "frozendict", dict))
+"""The types that encoders write as a map. Python 3.15's `frozendict` is not a `dict`."""
 
 
 def plain(value: Any) -> Any:
@@ -48,7 +52,7 @@ def map_strings(convert: Callable[[str], str], value: Any) -> Any:
     """Return a copy of nested lists and dicts with `convert` applied to each string and key."""
     if isinstance(value, str):
         return convert(value)
-    if isinstance(value, dict):
+    if isinstance(value, DICT_TYPES):
         return {map_strings(convert, key): map_strings(convert, value[key]) for key in value}
     if isinstance(value, list):
         return [map_strings(convert, item) for item in value]

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from kombu.utils.json import textual_types
 
-from broker.wire.plain_values import escape_surrogates, map_strings
+from broker.wire.plain_values import DICT_TYPES, escape_surrogates, map_strings
 
 ESCAPED: Final = "escaped_headers"
 
@@ -56,7 +56,7 @@ def restore_headers(headers: dict[str, Any], escaped: object) -> None:
 def _reduced(value: Any) -> Any:
     if isinstance(value, textual_types):
         return str(value)
-    if isinstance(value, dict):
+    if isinstance(value, DICT_TYPES):
         return {key: _reduced(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
         return [_reduced(item) for item in value]

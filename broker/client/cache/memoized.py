@@ -29,6 +29,7 @@ from broker.client.session.checks import (
 )
 from broker.errors import InvalidArgument
 from broker.system.signatures import read_signature
+from broker.wire.plain_values import DICT_TYPES
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -126,7 +127,7 @@ def _encode_value(value: Any) -> str:
         return json.dumps(value, ensure_ascii=False)
     if isinstance(value, list | tuple):
         return f"[{','.join(map(_encode_value, value))}]"
-    if isinstance(value, dict):
+    if isinstance(value, DICT_TYPES):
         pairs = sorted(f"{_encode_value(key)}:{_encode_value(one)}" for key, one in value.items())
         return f"{{{','.join(pairs)}}}"
     if isinstance(value, set | frozenset):
