@@ -42,13 +42,11 @@ RENAMED_MODULES = {
 
 
 def install_old_paths(package: ModuleType) -> None:
-    """Make the names in `OLD_PATHS` and `RENAMED_MODULES` importable from their former paths.
-
-    Any listed module that still exists must be imported before this is called.
-    """
+    """Make the names in `OLD_PATHS` and `RENAMED_MODULES` importable from their former paths."""
     for path, names in OLD_PATHS.items():
-        module = sys.modules.get(f"{package.__name__}.{path}")
-        if module is None:
+        try:
+            module = import_module(f"{package.__name__}.{path}")
+        except ModuleNotFoundError:
             module = ModuleType(f"{package.__name__}.{path}")
             sys.modules[module.__name__] = module
             setattr(package, path, module)

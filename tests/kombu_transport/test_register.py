@@ -47,6 +47,19 @@ def test_celery_finds_transport_without_import() -> None:
     assert run(program) == "raftmq raftmq://h:1//;raftmq://i:2//"
 
 
+@pytest.mark.slow
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="needs lazy imports")
+def test_registered_transport_works_if_all_imports_are_lazy(single, monkeypatch) -> None:
+    monkeypatch.setenv("PYTHON_LAZY_IMPORTS", "all")
+    program = (
+        "import celery, raftmq; raftmq.register(); "
+        f"app = celery.Celery(broker={single.url!r}); "
+        "app.send_task('task', queue='lazy'); "
+        "print(app.connection().channel().queue_declare('lazy', passive=True).message_count)"
+    )
+    assert run(program) == "1"
+
+
 @pytest.fixture
 def packed(tmp_path: Path) -> Callable[..., str]:
     """A function that runs Python like a frozen application: all packages, no entry points."""
