@@ -38,6 +38,7 @@ FOREIGN = {
     *("AIRFLOW__CELERY__BROKER_URL", "AIRFLOW__CELERY__RESULT_BACKEND", "CeleryExecutor"),
     *("PRETALX_CELERY_BACKEND", "PRETALX_CELERY_BROKER", "RESULTS_BACKEND", "SSL_ACTIVE"),
     # Other tools.
+    "lazy_imports",
     *("--cacert", "--hypothesis-profile", "--no-hooks", "--path", "--reuse-values"),
     *("AWS_SECRET_ACCESS_KEY", "AllowEncodedSlashes", "HTTPS_PROXY", "Init", "NoDecode"),
     *("ProxyPass", "SSL_CERT_FILE", "TimeoutStopSec", "celery_active_worker_count"),
