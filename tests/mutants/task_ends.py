@@ -221,6 +221,7 @@ def body_of_a_removed_task_is_swept_away(patch: pytest.MonkeyPatch) -> None:
 @mutant(TASK_ENDS)
 def removed_task_is_acknowledged_without_a_result(patch: pytest.MonkeyPatch) -> None:
     """A worker acknowledges a purged task without storing its result."""
+    patch.setattr(finalizer, "_store_in_advance", lambda job: None)
     store = "execution.write()"
     edit(
         patch,
