@@ -1,7 +1,7 @@
 #!/bin/sh
 # Builds a multi-architecture image, labeled with its version and commit:
 #
-#     deploy/build_image.sh [--push] registry.example.com/raftmq:0.4.0 [PODMAN_BUILD_OPTION]...
+#     deploy/build_image.sh [--push] registry.example.com/raftmq:0.5.0 [PODMAN_BUILD_OPTION]...
 #
 # --push uploads the image to the registry. Set PLATFORMS to override the default of amd64 and arm64.
 #
