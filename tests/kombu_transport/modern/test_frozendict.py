@@ -8,6 +8,7 @@ from kombu import Connection
 
 from broker.client import Client
 from broker.wire.nesting import LEVELS_MAX, check_nesting
+from broker.wire.plain_values import map_strings
 
 frozendict = getattr(builtins, "frozendict", None)
 
@@ -42,3 +43,7 @@ def test_deep_nesting_is_rejected():
         value = frozendict(inner=value)
     with pytest.raises(RecursionError, match="nested more than"):
         check_nesting(value)
+
+
+def test_strings_inside_are_converted():
+    assert map_strings(str.upper, [frozendict(key="value")]) == [{"KEY": "VALUE"}]
