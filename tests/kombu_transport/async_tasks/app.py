@@ -63,7 +63,7 @@ async def retry_when_canceled():
         raise await run_sync(wait.retry, countdown=0) from None
 
 
-@app.task(name="wait", bind=True)
+@app.task(name="wait", bind=True, shared=False)
 @async_task
 async def wait(self, how="await_reply"):
     if self.request.retries:
@@ -78,6 +78,7 @@ async def wait(self, how="await_reply"):
 
 
 @app.task(
+    shared=False,
     name="slow at first",
     bind=True,
     soft_time_limit=0.3,
@@ -90,26 +91,26 @@ async def slow_at_first(self):
     return self.request.retries
 
 
-@app.task(name="sleep")
+@app.task(name="sleep", shared=False)
 def sleep(seconds):
     note(sleep.request.id, "started")
     time.sleep(seconds)
 
 
-@app.task(name="double")
+@app.task(name="double", shared=False)
 @async_task
 async def double(number):
     return 2 * number
 
 
-@app.task(name="awaits")
+@app.task(name="awaits", shared=False)
 @async_task
 async def awaits(is_allowed):
     result = await send(double.s(21), countdown=0.2)
     return await aio.wait(result, disable_sync_subtasks=not is_allowed)
 
 
-@app.task(name="calls", bind=True)
+@app.task(name="calls", bind=True, shared=False)
 @async_task
 async def calls(self, way, method):
     """Call one of Celery's blocking methods in one of the ways that a coroutine has."""
@@ -135,7 +136,7 @@ async def calls(self, way, method):
     return 42
 
 
-@singleton(partial(app.task, name="alone"), bind=True, key=(), wait=30)
+@singleton(partial(app.task, name="alone", shared=False), bind=True, key=(), wait=30)
 @async_task
 async def alone(self):
     note("alone", "enters")

@@ -44,7 +44,7 @@ def application(node: Loopback, **options: Any) -> Celery:
     app = Celery(uuid.uuid4().hex, backend=url, set_as_current=False)
     app.conf.result_backend_transport_options = {"connection_name": app.main, **options}
 
-    @app.task(name="unconfirmed.double", shared=False)  # type: ignore[untyped-decorator]
+    @app.task(name="double", shared=False)  # type: ignore[untyped-decorator]
     def double(x: int) -> int:
         return 2 * x
 
@@ -100,7 +100,7 @@ def blocks(app: Celery, name: str, node: Loopback, wait_s: float = BLOCKED_S) ->
 
 def test_task_finishes_before_result_is_confirmed(app: Celery, node: Loopback) -> None:
     node.still = True
-    ids = [run(app, "unconfirmed.double", x) for x in range(20)]
+    ids = [run(app, "double", x) for x in range(20)]
     assert not node.stored
     node.still = False
     app.backend.unconfirmed.settle()
@@ -120,7 +120,7 @@ def test_task_success_receivers_run_after_result_is_confirmed(app: Celery, node:
 
     task_success.connect(receive)
     try:
-        assert blocks(app, "unconfirmed.double", node)
+        assert blocks(app, "double", node)
     finally:
         task_success.disconnect(receive)
 
@@ -132,10 +132,10 @@ def test_task_postrun_receiver_of_application_sees_result(
     def receive(**_: Any) -> None:
         """Stand in for a receiver that notifies a reader of the result."""
 
-    task = app.tasks["unconfirmed.double"]
+    task = app.tasks["double"]
     task_postrun.connect(receive, sender=task, retry=retry, weak=False, dispatch_uid="notify")
     try:
-        assert blocks(app, "unconfirmed.double", node)
+        assert blocks(app, "double", node)
     finally:
         task_postrun.disconnect(sender=task, dispatch_uid="notify")
 
@@ -151,9 +151,9 @@ def test_receivers_of_celery_and_other_tasks_do_not_delay_task(app: Celery, node
     task_postrun.connect(clean_up)
     task_postrun.connect(receive, sender=app.tasks["late"])
     try:
-        assert not blocks(app, "unconfirmed.double", node, wait_s=30)
+        assert not blocks(app, "double", node, wait_s=30)
         task_postrun.connect(receive)
-        assert blocks(app, "unconfirmed.double", node)
+        assert blocks(app, "double", node)
     finally:
         task_postrun.disconnect(clean_up)
         task_postrun.disconnect(receive)
@@ -162,13 +162,13 @@ def test_receivers_of_celery_and_other_tasks_do_not_delay_task(app: Celery, node
 
 def test_confirm_results_option_makes_task_wait(node: Loopback) -> None:
     app = application(node, confirm_results=True)
-    assert blocks(app, "unconfirmed.double", node)
+    assert blocks(app, "double", node)
     app.backend.client.close()
 
 
 def test_pool_process_shutdown_waits_for_unconfirmed_results(app: Celery, node: Loopback) -> None:
     node.still = True
-    id = run(app, "unconfirmed.double", 4)
+    id = run(app, "double", 4)
     end = threading.Thread(target=worker_process_shutdown.send, args=("test",))
     end.start()
     end.join(BLOCKED_S)
@@ -182,14 +182,14 @@ def test_pool_process_shutdown_waits_for_unconfirmed_results(app: Celery, node: 
 @pytest.mark.slow
 def test_process_reads_its_own_unconfirmed_result(app: Celery, node: Loopback) -> None:
     node.still = True
-    id = run(app, "unconfirmed.double", 4)
+    id = run(app, "double", 4)
     threading.Timer(BLOCKED_S, setattr, (node, "still", False)).start()
     assert app.AsyncResult(id).result == 8
 
 
 def test_results_are_resent_after_session_loss(app: Celery, node: Loopback) -> None:
     node.still = True
-    ids = [run(app, "unconfirmed.double", x) for x in range(5)]
+    ids = [run(app, "double", x) for x in range(5)]
     sessions = node.sessions
     app.backend.client.collect()  # as if `reconnect_timeout` had expired
     node.still = False
@@ -207,7 +207,7 @@ def test_waiting_thread_resends_results_if_new_thread_cannot_start(
         raise RuntimeError("can't start new thread")
 
     node.still = True
-    id = run(app, "unconfirmed.double", 4)
+    id = run(app, "double", 4)
     unconfirmed, attempts = app.backend.unconfirmed, []
     waiting = threading.Thread(target=unconfirmed.settle, daemon=True)
     waiting.start()
@@ -240,7 +240,7 @@ def test_rejected_result_is_stored_as_failure(
     app: Celery, node: Loopback, caplog: pytest.LogCaptureFixture
 ) -> None:
     node.refused_puts = 1
-    id = run(app, "unconfirmed.double", 4)
+    id = run(app, "double", 4)
     app.backend.unconfirmed.settle()
     stored = meta(node, id)
     assert (stored["status"], stored["result"]["exc_type"]) == (states.FAILURE, "BackendStoreError")
@@ -256,7 +256,7 @@ def test_unconfirmed_results_are_all_abandoned_at_once_if_node_is_unresponsive(
     policy = {"max_retries": 1, "interval_step": 0}
     app = application(node, connect_timeout=0.2, retry_policy=policy)
     node.still = True
-    ids = [run(app, "unconfirmed.double", x) for x in range(3)]
+    ids = [run(app, "double", x) for x in range(3)]
     app.backend.client.collect()
     began = time.monotonic()
     app.backend.unconfirmed.settle()
@@ -270,12 +270,10 @@ def test_unconfirmed_results_are_limited(
     monkeypatch.setattr(results_unconfirmed, "UNCONFIRMED_MAX", 3)
     node.still = True
     for x in range(3):
-        run(app, "unconfirmed.double", x)
-    assert blocks(app, "unconfirmed.double", node)
+        run(app, "double", x)
+    assert blocks(app, "double", node)
     monkeypatch.undo()
     app.backend.unconfirmed.settle()
     monkeypatch.setattr(results_unconfirmed, "UNCONFIRMED_BYTES_MAX", 10)
-    assert not blocks(
-        app, "unconfirmed.double", node, wait_s=4
-    )  # an oversized result is sent alone
+    assert not blocks(app, "double", node, wait_s=4)  # an oversized result is sent alone
     eventually(lambda: len(app.backend.unconfirmed) == 0, 10, "an answer")
