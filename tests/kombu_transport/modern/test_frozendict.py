@@ -12,7 +12,7 @@ from broker.wire.plain_values import map_strings
 
 frozendict = getattr(builtins, "frozendict", None)
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not frozendict, reason="needs Python 3.15")]
+pytestmark = pytest.mark.skipif(not frozendict, reason="needs Python 3.15")
 
 
 class Price:
@@ -20,12 +20,14 @@ class Price:
         return "5 EUR"
 
 
+@pytest.mark.slow
 def test_argument_has_the_same_key_as_a_dict(single):
     with Client(single.url) as client:
         memoized = client.cache("frozen").memoize(ttl=60, name="f")(lambda table: 1)
         assert memoized.cache_key(frozendict(b=2, a=1)) == 'f(table={"a":1,"b":2})'
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sent", "received"),
     [(Price(), "5 EUR"), ("caf\udce9", "caf\udce9")],
