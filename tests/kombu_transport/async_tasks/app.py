@@ -19,8 +19,12 @@ def note(*words):
     append(os.environ[EVENTS], *words)
 
 
+def release_file():
+    return f"{os.environ[EVENTS]}-release"
+
+
 def is_released():
-    return os.path.exists(f"{os.environ[EVENTS]}-release")
+    return os.path.exists(release_file())
 
 
 @resource
@@ -36,7 +40,8 @@ async def await_reply():
 
 
 async def block_loop():
-    while not is_released():
+    path = release_file()
+    while not os.access(path, os.F_OK):  # built in, so a sampled stack always ends here
         time.sleep(0.05)  # noqa: ASYNC251
 
 
