@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-NUMBER = "0.5.0"
+NUMBER = "0.6.0.dev"
 """The version number, with the suffix `.dev` between releases."""
 
 BUILT = ""  # setup.py substitutes the full version in built distributions

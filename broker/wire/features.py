@@ -18,6 +18,7 @@ class Release(IntEnum):
     V0_3 = 35
     V0_4 = 36
     V0_5 = 37
+    V0_6 = 38
 
 
 NEWEST: Final = max(Release)
