@@ -221,6 +221,7 @@ class MachineState(msgspec.Struct, frozen=True, array_like=True):
     is_time_stopped: bool = False
     backups: msgspec.Raw = _NOTHING
     steps: list[tuple[int, list[bytes]]] = []  #: the first field of format 7
+    logouts: msgspec.Raw = _NOTHING  #: the first field of format 8
 
 
 class Machine(Protocol):

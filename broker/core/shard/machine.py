@@ -62,7 +62,7 @@ from broker.wire.results import ResultPut
 MISROUTED: Final = Misrouted(0, 0)
 """The result of an operation on a queue that is not, or is no longer, in this shard."""
 
-FORMAT = 7
+FORMAT = 8
 """The newest checkpoint format version.
 
 A state machine's `save` returns a `format` field only if it needs more than version 1, so a cluster
@@ -76,6 +76,8 @@ report each other as corrupt. A field that only a new feature level writes is no
 because no earlier release takes part at that level.
 """
 _FORMAT_6_FIELDS: Final = MachineState.__struct_fields__.index("steps")
+_FIELDS: Final = {7: MachineState.__struct_fields__.index("logouts"), 8: None}
+"""The number of fields that each later format has; None for all."""
 
 _M = TypeVar("_M", bound=Machine)
 _decoder = msgspec.msgpack.Decoder(MachineState)
@@ -303,7 +305,9 @@ class ShardMachine:
         fields: dict[str, Any] = {"format": 1}
         for machine in self._machines:
             fields |= machine.save()
-        if self.features >= Release.V0_5:
+        if self.features >= Release.V0_6:
+            fields["format"] = 8
+        elif self.features >= Release.V0_5:
             fields["format"] = 7
         elif self.features >= Release.V0_4:
             fields["format"] = 6
@@ -328,7 +332,7 @@ class ShardMachine:
                 is_time_stopped=self.is_time_stopped,
                 **fields,
             ),
-            None if fields["format"] >= 7 else _FORMAT_6_FIELDS,
+            _FIELDS.get(fields["format"], _FORMAT_6_FIELDS),
         )
 
     def _session_fields(self, session: int) -> dict[str, Any]:

@@ -181,7 +181,7 @@ def test_backup_includes_archived_results(tmp_path):
 def test_only_checkpoints_with_blocks_use_new_format():
     for count, format in ((RECENT, 1), (100, 2)):
         machine = filled(count)[0].leader_replica(1).machine
-        assert format_of(machine.snapshot()) == 7
+        assert format_of(machine.snapshot()) == 8
         machine.features = Feature.INTERRUPTIONS - 1
         assert format_of(machine.snapshot()) == format
 
