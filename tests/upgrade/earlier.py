@@ -17,7 +17,7 @@ from tests.support.warm_start import Process, Starter
 
 RELEASES = tuple(Path(__file__).with_name("releases.txt").read_text().split())
 """docs/reference/compatibility.md has the version of each commit."""
-FIRST, SECOND, THIRD, FOURTH, V0_2, V0_3, V0_4 = RELEASES[:7]
+FIRST, SECOND, THIRD, FOURTH, V0_2, V0_3, V0_4, V0_5 = RELEASES[:8]
 LATEST = RELEASES[-1]
 PEERS = RELEASES[RELEASES.index(V0_2) :]
 """The releases whose nodes can run beside current ones."""

@@ -32,6 +32,8 @@ def fill(url: str, keep: str) -> None:
             _thin_history(client)
             _run(url, "warning mute RaftMQDiskSlow 90d --node n1")
             _run(url, "backup nightly.backup --every 1d --job nightly")
+        if find_spec("broker.services"):  # since 0.5.0
+            _send_steps(client)
         _publish(client)
         client.results.put("result", b"value")
         client.results.increment("counter", 7)
@@ -86,6 +88,12 @@ def _thin_history(client: Client) -> None:
         client.tasks.record("plain", end)
     while not client.tasks.size().runs_since_ms:
         time.sleep(0.1)
+
+
+def _send_steps(client: Client) -> None:
+    client.declare_queue("steps")
+    for step in (1, 2, 1):
+        client.publish(b"%d" % step, "", "steps", options={"resend": [[], step, 600_000]})
 
 
 def _run(url: str, *commands: str) -> None:

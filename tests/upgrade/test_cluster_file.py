@@ -33,8 +33,9 @@ STEPS = (
     "127.0.0.1 127.0.0.2:7000 127.0.0.3 --alias mq.example.com",
     "--add 127.0.0.4",
     "--add-ca",
+    "--remove 127.0.0.3",
 )
-"""Arguments of `raftmq init`, which together use every field of the file."""
+"""Arguments of `raftmq init`, which together use every field of the newest format."""
 
 
 def archive_of(commit: str) -> Path:

@@ -19,12 +19,13 @@ from broker.core.metadata.machine import MetadataMachine
 from broker.core.shard.machine import format_of
 from broker.core.shard.opening import new_machine
 from broker.server.services import MACHINES
+from broker.services.queues.machine import QueueMachine
 from kombu_transport import schedules
 from tests.end_to_end.disks import open_store
 from tests.support.archives import open_archive
 from tests.support.cluster import Cluster, eventually
 from tests.support.commands import raftmq
-from tests.upgrade.earlier import FOURTH, RELEASES, SECOND, V0_2, V0_3, V0_4
+from tests.upgrade.earlier import FOURTH, RELEASES, SECOND, V0_2, V0_3, V0_4, V0_5
 from tests.upgrade.fill import LARGE, YEAR_2100_MS
 from tests.upgrade.rolling import oldest_and_latest
 
@@ -33,12 +34,13 @@ SINCE_0_4 = RELEASES[RELEASES.index(V0_4) :]
 FORMAT_5 = "directory-89b8932e.tar.xz"
 DIRECTORIES = (
     "data-directory.tar.xz",
-    *(f"directory-{each}.tar.xz" for each in (FOURTH, V0_2, V0_3)),
+    *(f"directory-{each}.tar.xz" for each in (SECOND, FOURTH, V0_2, V0_3)),
     FORMAT_5,
     *(f"directory-{each}.tar.xz" for each in SINCE_0_4),
 )
 BACKUPS = tuple(f"backup-{each}.xz" for each in (SECOND, *RELEASES[3:]))
-WITH_TASK_FEATURES = (*DIRECTORIES[2:], *BACKUPS[2:])
+WITH_TASK_FEATURES = (*DIRECTORIES[3:], *BACKUPS[2:])
+CHECKPOINT_FORMATS = {V0_2: 3, V0_3: 4, FORMAT_5: 5, V0_4: 6, V0_5: 7}
 
 pytestmark = pytest.mark.slow
 
@@ -165,7 +167,7 @@ def test_fencing_tokens_keep_increasing(client: Client) -> None:
 
 @pytest.mark.parametrize("name", WITH_TASK_FEATURES)
 def test_archive_contains_newest_checkpoint_format_of_its_release(name, tmp_path):
-    newest = 3 if V0_2 in name else 4 if V0_3 in name else 5 if name == FORMAT_5 else 6
+    (newest,) = (number for commit, number in CHECKPOINT_FORMATS.items() if commit in name)
     with open_store(cluster_from(name, tmp_path).nodes[0].data_dir) as store:
         groups = [store.group(shard) for shard in (1, 2)]
         assert newest in {
@@ -174,7 +176,7 @@ def test_archive_contains_newest_checkpoint_format_of_its_release(name, tmp_path
 
 
 @pytest.mark.parametrize(
-    "name", [*oldest_and_latest(DIRECTORIES[2:]), *oldest_and_latest(BACKUPS[2:])]
+    "name", [*oldest_and_latest(DIRECTORIES[3:]), *oldest_and_latest(BACKUPS[2:])]
 )
 def test_history_pauses_schedules_keys_and_unique_tasks_are_preserved(name, tmp_path):
     with cluster_from(name, tmp_path) as cluster:
@@ -194,6 +196,18 @@ def test_history_pauses_schedules_keys_and_unique_tasks_are_preserved(name, tmp_
 
                 assert arguments("tenants") == [["a"], ["b"]]  # "a" has a concurrency limit of 1
                 assert arguments("unique") == [[3]]
+
+
+def test_step_ids_are_preserved(tmp_path):
+    """They are read from the restored state, because a running node would expire them."""
+    with Backup(unpacked(f"backup-{V0_5}.xz", tmp_path)) as backup:
+        shards = rebuild_cluster(backup).shards
+    steps = 0
+    for number in (1, 2):
+        machine = new_machine(Config(shards=3), MACHINES, number)
+        machine.restore(shards[number].state)
+        steps += len(machine[QueueMachine]._state.steps)
+    assert steps == 2
 
 
 @pytest.mark.parametrize("name", [DIRECTORIES[-1], BACKUPS[-1]])
