@@ -400,6 +400,11 @@ FEATURES: Final = (
     # --- sending tasks --------------------------------------------------------------------
     _QUORUM_QUEUES,
     Feature(
+        "separate connection pools",
+        "Applications in one process whose first URLs are equal may use each other's connections.",
+        patches=("kombu.connection:Connection.__eqhash__",),
+    ),
+    Feature(
         "publish deadlines",
         "During an outage, `delay()` has no overall deadline, and may queue a task twice.",
         patches=("celery.app.base:Celery.send_task",),

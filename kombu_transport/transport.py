@@ -38,7 +38,7 @@ from kombu_transport.reconnection import WORKER_MARK, Reconnection
 from kombu_transport.runtime.link import masked_url
 from kombu_transport.runtime.shutdown import abort_if_shutting_down
 from kombu_transport.runtime.which_broker import RaftMQTransport
-from kombu_transport.transport_patches import TRANSPORT_PATCHES
+from kombu_transport.transport_patches import POOL_PATCHES, TRANSPORT_PATCHES
 
 if "celery.app.backends" in sys.modules:
     # If the entry points are missing or outdated, `kombu_transport.register` must register the
@@ -48,6 +48,7 @@ if "celery.app.backends" in sys.modules:
             _scheme, "kombu_transport.results:RaftMQBackend"
         )
 
+install(POOL_PATCHES)
 
 logger = logging.getLogger(__name__)
 

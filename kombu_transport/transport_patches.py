@@ -1,4 +1,4 @@
-"""The patches that are installed when a RaftMQ connection is created or a RaftMQ worker starts."""
+"""The patches that every process with a RaftMQ connection gets."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from kombu_transport.patching import Patch
 from kombu_transport.publishing.celery_wrappers import preserving_retry_headers
 from kombu_transport.publishing.quorum_queues import without_quorum_queues
 from kombu_transport.publishing.task_call import current_call
+from kombu_transport.runtime.which_broker import has_raftmq_transport
 
 
 def checking_cache_first(maybe_declare: Callable[..., Any], _: object) -> Callable[..., Any]:
@@ -54,6 +55,28 @@ def polling_with_parents(get_task_meta: Callable[..., Any], _: object) -> Callab
 
     return note_and_get
 
+
+def keying_on_all_settings(pool_key: Callable[..., Any], _: object) -> Callable[..., Any]:
+    """Wrap the key by which Kombu shares connection and producer pools within a process."""
+
+    @wraps(pool_key)
+    def complete_key(self: Any, *args: Any, **options: Any) -> Any:
+        if not has_raftmq_transport(self):
+            return pool_key(self, *args, **options)
+        _ = self.transport  # merges a list of URLs into `hostname`, which is part of Kombu's key
+        return pool_key(self, *args, **options), repr(self.ssl), self.connect_timeout
+
+    return complete_key
+
+
+POOL_PATCHES: Final = (
+    Patch(
+        "kombu.connection:Connection.__eqhash__",
+        keying_on_all_settings,
+        "Kombu shares a pool between connections that differ in TLS or in any URL but the first.",
+    ),
+)
+"""Installed when the transport is imported, because Kombu chooses a pool before it creates one."""
 
 _QUORUM_QUEUE_USERS: Final = (
     "celery.utils.quorum_queues",
