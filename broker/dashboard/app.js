@@ -79,7 +79,12 @@ function App() {
   useEffect(() => window.scrollTo(0, 0), [parts.join(), query.get("id"), query.get("name")]);
   const { data: cluster } = useLive(known && !link.login && hasRole("*", "monitor") ? "cluster/members" : null, 10000);
   const logOut = async () => {
-    await request("logout", { method: "POST", body: {} });
+    try {
+      await request("logout", { method: "POST", body: {} });
+    } catch (fault) {
+      window.dispatchEvent(new CustomEvent("said", { detail: `Logging out is incomplete: ${fault.message}` }));
+      if (!fault.status) return; // without a response, the browser still has the cookie
+    }
     updateConnection({ me: null, login: true });
   };
   const place = { sections: SECTIONS, path: parts[0] ?? "", vhost };

@@ -9,12 +9,14 @@ and the node requires security. Any other request must pass these checks, in ord
 
 Logging in to the dashboard sets a cookie that contains the user name and an expiry time. It is
 signed with a key derived from the cluster secret, so every node accepts it. The cookie is valid
-only as long as the password that was used to log in.
+only as long as the password that was used to log in, and until the user logs out, which the
+metadata shard records. It contains no role, so a role change applies to the next request.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from base64 import b64decode
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -49,6 +51,16 @@ HTTPS: Final = (
 NO_LOGIN: Final = "login required: use HTTP Basic authentication, or POST to /login"
 AS_ADMIN: Final = "Log in as an admin: set RAFTMQ_USER and RAFTMQ_PASSWORD_FILE"
 LOGIN_EXPIRED: Final = "log in again: your login has expired or the account has changed"
+LOGIN_UNVERIFIED: Final = (
+    "log in again: this node has restarted, and cannot verify your login without the other nodes"
+)
+LOGOUT_PENDING: Final = (
+    "the cookie was deleted, but a copy of it may remain valid, because the cluster is "
+    "unavailable. Changing the password ends all of a user's logins"
+)
+LOGOUT_DURING_UPGRADE: Final = (
+    "nodes that still run 0.5.0 accept the cookie until they are upgraded"
+)
 USERS_NOT_LOADED: Final = "this node is starting up and has not loaded the user accounts yet"
 
 
@@ -74,6 +86,18 @@ class UserDirectory(Protocol):
 
     async def refresh(self) -> None:
         """Wait until this node has applied all user changes committed so far."""
+
+    async def knows_logouts_since(self, unix_s: int) -> bool:
+        """Return False if this node was down since that time, and cannot catch up."""
+
+    def stores_login_ids(self) -> bool:
+        """Return whether the cluster can end a login by its ID; see `Ticket.id`."""
+
+    def has_ended(self, ticket: Ticket) -> bool:
+        """Return whether this node knows that a login has ended."""
+
+    async def end_login(self, ticket: Ticket) -> bool:
+        """End a login on all nodes, and return whether the cluster has stored that in time."""
 
     async def check(self, user: str, password: bytes, origin: Origin) -> None:
         """Verify a user's password.
@@ -126,7 +150,7 @@ class HttpAuthenticator:
             # The cookie takes precedence, because the header may carry credentials for a reverse
             # proxy in front of this node.
             try:
-                return _request_user(await _user_from_cookie(users, request.cookies[COOKIE]))
+                return _request_user(await _user_from_cookie(users, request))
             except LoginRequired:
                 if header is None:
                     raise
@@ -138,13 +162,13 @@ class HttpAuthenticator:
     def may_see_nodes(self, request: web.Request) -> bool:
         """Return whether the addresses of the other nodes may be disclosed to a browser.
 
-        With security on, this requires a valid cookie. Only the cookie itself is checked, because
-        the dashboard must load even while the node cannot look up users.
+        With security on, this requires a cookie that is not known to be invalid, because the
+        dashboard must load even while the node cannot look up users.
         """
         if self._users is None or self.is_security_off(request):
             return True
-        cookie = request.cookies.get(COOKIE, "")
-        return verify_cookie(cookie, map(derive_key, self._users.secrets())) is not None
+        ticket = _ticket_of(self._users, request)
+        return ticket is not None and not _is_revoked(self._users, ticket)
 
     async def login(self, request: web.Request, body: Credentials) -> web.Response:
         """Verify the password and return a response that sets the login cookie."""
@@ -156,7 +180,21 @@ class HttpAuthenticator:
         record = await _verify_password(users, body.user, password, origin)
         used = await asyncio.to_thread(_matching_hash, record, password)
         answer = response(_user_json(_request_user(record)))
-        _set_cookie(request, answer, _cookie_for(record, used, users.secrets()[0]), COOKIE_S)
+        login_id = os.urandom(8) if users.stores_login_ids() else b""
+        cookie = _cookie_for(record, used, users.secrets()[0], login_id)
+        _set_cookie(request, answer, cookie, COOKIE_S)
+        return answer
+
+    async def logout(self, request: web.Request) -> web.Response:
+        """End the login of the request's cookie, if it has one, and delete the cookie."""
+        users, answer = self._users, response({"done": True})
+        ticket = None if users is None else _ticket_of(users, request)
+        if users is not None and ticket is not None and ticket.user != NODE:
+            if not await users.end_login(ticket):
+                answer = error(web.HTTPServiceUnavailable.status_code, LOGOUT_PENDING)
+            elif not users.stores_login_ids():
+                answer = response({"done": True, "note": LOGOUT_DURING_UPGRADE})
+        _set_cookie(request, answer, "", 0)
         return answer
 
     async def handle_audited(
@@ -200,18 +238,20 @@ async def _verify_password(
     return record
 
 
-async def _user_from_cookie(users: UserDirectory, cookie: str) -> UserRecord:
-    """Validate a login cookie and return the record of its user."""
-    ticket = verify_cookie(cookie, map(derive_key, users.secrets()))
+async def _user_from_cookie(users: UserDirectory, request: web.Request) -> UserRecord:
+    """Validate a request's login cookie and return the record of its user."""
+    ticket = _ticket_of(users, request)
     if ticket is None:
         raise LoginRequired(LOGIN_EXPIRED)
     if ticket.user == NODE:
         return UserRecord(NODE, [], {ALL_VHOSTS: Role.MONITOR}, 0)
+    if not await users.knows_logouts_since(ticket.ends_s - COOKIE_S):
+        raise LoginRequired(LOGIN_UNVERIFIED)
     record = users.get(ticket.user)
     if ticket.changed > (record.changed if record is not None else 0):
         await users.refresh()  # the cookie was issued by a node that is ahead of this one
         record = users.get(ticket.user)
-    if record is None or not _is_ticket_valid(ticket, record):
+    if record is None or not _matches_password(ticket, record) or users.has_ended(ticket):
         raise LoginRequired(LOGIN_EXPIRED)
     return record
 
@@ -292,10 +332,8 @@ async def login(request: web.Request, body: Credentials) -> web.Response:
 
 
 async def logout(request: web.Request) -> web.Response:
-    """Log out by deleting the login cookie."""
-    answer = response({"done": True})
-    _set_cookie(request, answer, "", 0)
-    return answer
+    """End the login on every node, and delete its cookie."""
+    return await request.app[ACCESS].logout(request)
 
 
 async def audit(request: web.Request) -> object:
@@ -433,13 +471,27 @@ def _fingerprint(password: PasswordHash) -> bytes:
     return blake2b(password.salt + password.digest, digest_size=8).digest()
 
 
-def _is_ticket_valid(ticket: Ticket, record: UserRecord) -> bool:
-    """Return whether a cookie is still valid for a user. Role changes do not revoke it."""
+def _ticket_of(users: UserDirectory, request: web.Request) -> Ticket | None:
+    """Return the content of a request's cookie, or None if it is missing, forged or expired."""
+    return verify_cookie(request.cookies.get(COOKIE, ""), map(derive_key, users.secrets()))
+
+
+def _matches_password(ticket: Ticket, record: UserRecord) -> bool:
     return ticket.password in map(_fingerprint, _unexpired_passwords(record))
 
 
-def _cookie_for(record: UserRecord, used: PasswordHash, secret: bytes) -> str:
+def _is_revoked(users: UserDirectory, ticket: Ticket) -> bool:
+    """Return whether this node knows, without catching up, that a cookie is no longer valid."""
+    record = users.get(ticket.user)
+    if record is None or record.changed < ticket.changed:
+        return users.has_ended(ticket)
+    return users.has_ended(ticket) or not _matches_password(ticket, record)
+
+
+def _cookie_for(
+    record: UserRecord, used: PasswordHash, secret: bytes, login_id: bytes = b""
+) -> str:
     """Return a new login cookie that is tied to the password hash `used`."""
     ends_s = int(time.time()) + COOKIE_S
-    ticket = Ticket(record.name, ends_s, record.changed, password=_fingerprint(used))
+    ticket = Ticket(record.name, ends_s, record.changed, login_id, _fingerprint(used))
     return sign_ticket(ticket, derive_key(secret))

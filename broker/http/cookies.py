@@ -33,7 +33,12 @@ class Ticket(msgspec.Struct, frozen=True, array_like=True):
     user: str
     ends_s: int  #: expiry time in Unix seconds
     changed: int = 0  #: version of the user record
-    mark: bytes = b""  #: unused; it keeps the position of `password`
+    id: bytes = b""
+    """Random ID of the login, by which logging out ends it.
+
+    It is empty until an upgrade to 0.6.0 is finalized, because the cluster cannot store such IDs
+    before. A login without one lasts only until its user's record changes.
+    """
     password: bytes = b""
     """Fingerprint of the password that was used to log in.
 

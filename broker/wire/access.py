@@ -162,6 +162,14 @@ class AccessFound(Command, frozen=True, tag=123):
     again: bool = False
 
 
+class LoginEnd(Command, frozen=True, tag=194):
+    """End a login of the HTTP API, so that its cookie is rejected. Requires `Release.V0_6`."""
+
+    user: str
+    ends_s: int  #: the login's expiry time in Unix seconds
+    id: bytes
+
+
 class EndSession(ClientOperation, frozen=True, tag=93):
     """Close another client's session. Confirmed; NOT_FOUND if the session does not exist."""
 
@@ -241,7 +249,7 @@ def describe_locked_out(seen: SecurityView) -> str:
 
 
 AccessOperation: TypeAlias = SetUser | DeleteUser | SetSecurity | EndSession
-AccessCommand: TypeAlias = UserPut | UserDelete | SecuritySet | AccessFound | SessionEnd
+AccessCommand: TypeAlias = UserPut | UserDelete | SecuritySet | AccessFound | LoginEnd | SessionEnd
 
 ACCESS_CHANGES: Final[Mapping[type[ClientOperation], type[Command]]] = {
     SetUser: UserPut,

@@ -30,6 +30,7 @@ from typing import Any, TypeAlias
 import msgspec
 
 from broker.core.metadata.backups import Backups
+from broker.core.metadata.logouts import UserLogouts
 from broker.core.metadata.mutes import Mutes
 from broker.core.metadata.nodes import Members, MembersState
 from broker.core.metadata.records import QueueRecord, TopologyState
@@ -42,6 +43,7 @@ from broker.core.shard.sessions import CachedResponse as Remembered
 from broker.errors import Code
 from broker.wire import commands as c
 from broker.wire import effects as fx
+from broker.wire.access import LoginEnd
 from broker.wire.backups import BackupFinish, BackupRecord, BackupsUnwatch
 from broker.wire.base import Command
 from broker.wire.mutes import Mute, MuteSet
@@ -52,6 +54,7 @@ _topology = msgspec.msgpack.Decoder(TopologyState)
 _registry = msgspec.msgpack.Decoder(list[SessionRecord])
 _members = msgspec.msgpack.Decoder(MembersState)
 _access = msgspec.msgpack.Decoder(AccessState)
+_logouts = msgspec.msgpack.Decoder(list[UserLogouts])
 _webhooks = msgspec.msgpack.Decoder(list[WebhookRecord])
 _mutes = msgspec.msgpack.Decoder(list[Mute])
 _backups = msgspec.msgpack.Decoder(list[BackupRecord])
@@ -92,6 +95,7 @@ class MetadataMachine(Machine):
             c.UserDelete: access.delete,
             c.SecuritySet: access.set_security,
             c.AccessFound: access.initialize_admin,
+            LoginEnd: access.end_login,
         }
 
     def commands(self) -> dict[type[Command], Apply]:
@@ -213,6 +217,7 @@ class MetadataMachine(Machine):
             "registry": self.registry.state(),
             "members": self.members.state(),
             "access": self.access.state(),
+            "logouts": self.access.logouts.state(),
             "webhooks": list(self.webhooks),
             "mutes": self.mutes.records,
             "backups": [] if self.backups.record == BackupRecord() else [self.backups.record],
@@ -223,6 +228,7 @@ class MetadataMachine(Machine):
         self.registry.load(_registry.decode(saved.registry))
         self.members.load(_members.decode(saved.members))
         self.access.load(_access.decode(saved.access))
+        self.access.logouts.load(_logouts.decode(saved.logouts))
         self.webhooks.load(_webhooks.decode(saved.webhooks))
         self.mutes.records = _mutes.decode(saved.mutes)
         (self.backups.record,) = _backups.decode(saved.backups) or [BackupRecord()]

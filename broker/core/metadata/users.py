@@ -12,6 +12,7 @@ from typing import Final
 
 import msgspec
 
+from broker.core.metadata.logouts import Logouts
 from broker.core.shard.contract import Context, Refusal
 from broker.errors import Code
 from broker.wire import access as wire
@@ -43,6 +44,7 @@ class Access:
     def __init__(self, context: Context) -> None:
         self._context = context
         self._users: dict[str, UserRecord] = {}
+        self.logouts = Logouts()
         self.on = False  #: clients must log in
         self.changed = 0  #: log index of the last change, or 0
 
@@ -96,8 +98,14 @@ class Access:
         if fault := self._last_admin(command.name, {}):
             return fault
         del self._users[command.name]
+        self.logouts.forget(command.name)
         self.changed = self._context.index
         return None
+
+    def end_login(self, command: wire.LoginEnd) -> None:
+        """Record that a user has logged out."""
+        if command.user in self._users:
+            self.logouts.add(command)
 
     def set_security(self, command: wire.SecuritySet) -> Refusal | None:
         """Turn security on or off. Turning it on requires an admin with a password."""
