@@ -213,13 +213,16 @@ class Cache(CacheCalls):
         Args:
             ttl: Time to live in seconds, or 0 for no expiry.
             key: The arguments that identify a result: one name, several names, or a function that
-                takes the arguments and returns a string. The default is all arguments except a
-                leading `self` or `cls`, so instances share results unless `key` includes that
-                argument.
+                takes the arguments and returns a string. The default is all arguments. A method or
+                class method needs a key, which must identify the object unless all objects
+                share their results.
             name: Overrides the function's name, which is ambiguous for a function such as
-                `__main__.f`. It is required for lambdas and closures, which otherwise raise
-                `InvalidArgument`.
+                `__main__.f`. It is required for lambdas, closures, bound methods, partials and
+                callable objects, and must differ between those with different results.
             wait: See `get_or_compute`.
+
+        Raises:
+            InvalidArgument: The decorator needs a `key` or a `name` for this function.
         """
         ttl = checked_seconds("ttl", ttl, 0.0)
         wait = checked_wait(wait)

@@ -19,7 +19,8 @@ import functools
 import inspect
 import json
 import uuid
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from types import ModuleType
 from typing import Any, Final, Generic, ParamSpec, TypeAlias, TypeVar
 
 from broker.client.session.checks import (
@@ -52,19 +53,16 @@ def name_of_call(
     run: Callable[..., Any],
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
-    *,
-    without: Collection[str] = (),
 ) -> str:
     """Return a string that identifies a call of `run` by its arguments.
 
     Args:
         option: The name of the option that supplied `key`, for error messages.
-        key: The names of the arguments to include, None for all except those in `without`, or a
-            function that takes the arguments and returns the string.
+        key: The names of the arguments to include, None for all, or a function that takes the
+            arguments and returns the string.
         run: The function being called.
         args: The positional arguments of the call.
         kwargs: The keyword arguments of the call.
-        without: Arguments to exclude when `key` is None.
 
     Raises:
         TypeError: The arguments do not match the signature of `run`.
@@ -79,7 +77,6 @@ def name_of_call(
         return name
     given, rest = _arguments(run, args, kwargs)
     if key is None:
-        given = {one: value for one, value in given.items() if one not in without}
         if not given.get(rest, True):
             del given[rest]
     else:
@@ -149,34 +146,59 @@ class CallKeys:
     def __init__(
         self, function: Callable[..., Any], key: Key, name: str, qualify: Callable[[str], str] = str
     ) -> None:
-        """Prefix the keys with `name`, or with the function's qualified name if it is empty."""
-        self._function, self._key, self._qualify = function, key, qualify
+        """Prefix the keys with `name`, or with the function's qualified name if it is empty.
+
+        Raises `InvalidArgument` if calls with different results could get the same key.
+        """
+        self._function, self._key, self.qualify = function, key, qualify
         check_text("name", name)
-        self.name = name or _unique_name(function)
         first = next(iter(read_signature(function).parameters), "")
-        self._without = (first,) if first in _BOUND else ()
+        if key is None and first in _BOUND:
+            raise InvalidArgument(
+                f"key: the result of {getattr(function, '__qualname__', name)} may depend on "
+                f"`{first}`, which cannot be part of a key; pass a function that identifies the "
+                f"object and the arguments, such as key=lambda {first}, x: f'{{{first}.id}}:{{x}}'"
+            )
+        self.name = name or _unique_name(function)
 
     def key_for(self, *args: Any, **kwargs: Any) -> str:
         """Return the cache key for a call, truncated and hashed if it is too long."""
-        call = name_of_call("key", self._key, self._function, args, kwargs, without=self._without)
-        return self._qualify(truncate_with_hash(self.name + call, KEY_BYTES_MAX))
+        return self.qualify(self.shared_key_for(*args, **kwargs))
+
+    def shared_key_for(self, *args: Any, **kwargs: Any) -> str:
+        """Return the key for a call, before `qualify` adds the tenant."""
+        call = name_of_call("key", self._key, self._function, args, kwargs)
+        separator = ":" if callable(self._key) else ""  # or "line" + "21" would be "line2" + "1"
+        return truncate_with_hash(self.name + separator + call, KEY_BYTES_MAX)
 
 
 def _unique_name(function: Callable[..., Any]) -> str:
     """Return a function's qualified name. Raise `InvalidArgument` if it may be ambiguous."""
-    own = getattr(function, "__qualname__", "")  # a partial or a callable object has none
+    own = getattr(function, "__qualname__", "")
     name = f"{function.__module__}.{own}" if own else repr(function)
     if not own or function.__name__ == "<lambda>":
         raise InvalidArgument(
             f"name: cannot derive a unique name from {name}; pass the name argument"
         )
-    if "<locals>" in name and getattr(function, "__closure__", None):
-        around = ", ".join(function.__code__.co_freevars)
+    # `functools.wraps` gives a wrapper the name of whatever it wraps.
+    if state := _hidden_state(inspect.unwrap(function, stop=lambda f: bool(_hidden_state(f)))):
         raise InvalidArgument(
-            f"name: {name} is a closure over {around}, so functions with this name may return "
-            "different results; pass a unique name="
+            f"name: {name} is {state}, so functions with this name may return different results; "
+            "pass a name= that tells them apart"
         )
     return name
+
+
+def _hidden_state(function: Any) -> str:
+    """Describe what a callable's results depend on besides its name and arguments, if anything."""
+    if isinstance(function, functools.partial):
+        return "a partial"
+    if not isinstance(getattr(function, "__self__", None), ModuleType | None):
+        return "a bound method"
+    if "<locals>" in getattr(function, "__qualname__", "") and getattr(function, "__closure__", ()):
+        return f"a closure over {', '.join(function.__code__.co_freevars)}"
+    is_code = inspect.isroutine(function) or inspect.isclass(function)
+    return "" if is_code or hasattr(function, "__wrapped__") else "a callable object"
 
 
 class BaseMemoized(Generic[P, T]):

@@ -76,7 +76,7 @@ def test_decorators_accept_the_functions(site):
 def test_memoize_accepts_the_functions(single):
     with Client(single.url) as client:
         for name, function in modern.DECORATED.items():
-            memoized = client.cache("modern").memoize(ttl=60, name=name)(function)
+            memoized = client.cache("modern").memoize(key="numbers", name=name)(function)
             assert memoized(None, [1, 5]) == 6
             assert memoized.cache_key(None, [1, 5]) == f"{name}(numbers=[1,5])"
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import math
 import threading
 import tracemalloc
@@ -530,7 +531,7 @@ def test_memoize_calls_function_once_per_set_of_arguments(town: SimulatedCacheCl
     runs: list[Any] = []
 
     class Shop:
-        @here.memoize(ttl=5, name="Shop.price")
+        @here.memoize(ttl=5, key=("item", "region"), name="Shop.price")
         def price(self, item: str, *, region: str = "eu") -> str:
             """Return the price."""
             runs.append(item)
@@ -626,6 +627,89 @@ def test_memoize_requires_name_for_closures_and_lambdas(town: SimulatedCacheClie
         here.memoize()(lambda: 1)
     assert [here.memoize(name=f"add {by}")(adder(by))(1) for by in (1, 2)] == [2, 3]
     assert here.memoize(name="one")(lambda: 1).cache_key() == "one()"
+
+
+class Account:
+    def __init__(self, owner):
+        self.owner = owner
+
+    def statement(self, month):
+        return f"{self.owner} {month}"
+
+    @classmethod
+    def kind(cls):
+        return cls.__name__
+
+    def __call__(self):
+        return self.owner
+
+
+@pytest.mark.parametrize("name", ["", "given"])
+@pytest.mark.parametrize("interface", [lambda cache: cache, AsyncCache], ids=["sync", "async"])
+@pytest.mark.parametrize(
+    "method", [Account.statement, Account.kind.__func__, functools.cache(Account.statement)]
+)
+def test_memoize_requires_key_for_methods(town, interface, method, name):
+    with pytest.raises(InvalidArgument, match=r"^key: "):
+        interface(town.client().cache()).memoize(name=name)(method)
+
+
+def test_key_function_separates_the_objects_of_a_method(town):
+    memoize = town.client().cache().memoize(key=lambda self, month: f"{self.owner}:{month}")
+
+    class Cached(Account):
+        statement = memoize(Account.statement)
+
+    ann, bob = Cached("ann"), Cached("bob")
+    assert [ann.statement("May"), bob.statement("May")] == ["ann May", "bob May"]
+    assert ann.statement.forget("May") and not ann.statement.forget("May")
+    assert bob.statement.forget("May")
+
+
+def closure_of(owner):
+    def statement():
+        return owner
+
+    return statement
+
+
+def named_object(owner):
+    account = Account(owner)
+    account.__name__ = account.__qualname__ = "account"
+    return account
+
+
+WITH_STATE = {
+    "bound method": lambda owner: Account(owner).__call__,
+    "bound class method": lambda owner: type(owner, (Account,), {}).kind,
+    "bound built-in": lambda owner: owner.lower,
+    "wrapped bound method": lambda owner: functools.cache(Account(owner).__call__),
+    "partial": lambda owner: functools.partial(str.lower, owner),
+    "named partial": lambda owner: functools.wraps(str.lower)(functools.partial(str.lower, owner)),
+    "callable object": Account,
+    "named callable object": named_object,
+    "wrapped closure": lambda owner: functools.cache(closure_of(owner)),
+}
+
+
+@pytest.mark.parametrize("make", WITH_STATE.values(), ids=WITH_STATE)
+def test_memoize_requires_name_for_callables_with_state(town, make):
+    cache = town.client().cache()
+    with pytest.raises(InvalidArgument, match=r"^name: "):
+        cache.memoize()(make("ann"))
+    assert [cache.memoize(name=each)(make(each))() for each in ("ann", "bob")] == ["ann", "bob"]
+
+
+@pytest.mark.parametrize("function", [math.sqrt, functools.cache(math.sqrt), float])
+def test_memoize_derives_name_of_built_in_and_decorated_functions(town, function):
+    assert town.client().cache().memoize()(function)(1) == 1
+
+
+def test_memoized_name_does_not_run_into_the_key(town):
+    cache = town.client().cache()
+    line = cache.memoize(name="line", key=str)(lambda number: f"line {number}")
+    line2 = cache.memoize(name="line2", key=str)(lambda number: f"line2 {number}")
+    assert (line(21), line2(1)) == ("line 21", "line2 1")
 
 
 # --- eviction and statistics ------------------------------------------------------------------
