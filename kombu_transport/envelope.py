@@ -21,6 +21,7 @@ from functools import lru_cache
 from typing import Any
 from uuid import UUID
 
+from broker.client.scopes import scoped_name
 from broker.errors import Code
 from broker.protocol import task_key
 from broker.task_model.headers import delay_delivery, parse_time_ms
@@ -30,7 +31,6 @@ from broker.wire.plain_values import plain
 from broker.wire.settings import PRIORITY_MAX
 from broker.wire.unique import ID_BYTES_MAX, unique_headers_error
 from kombu_transport.errors import refusal
-from kombu_transport.runtime.tenants import scoped_name
 
 logger = logging.getLogger(__name__)
 

@@ -124,7 +124,7 @@ class AsyncCache:
         ttl = checked_seconds("ttl", ttl, 0.0)
         wait = checked_wait(wait)
         return lambda function: AsyncMemoized(
-            self, function, ttl, wait, CallKeys(function, key, name)
+            self, function, ttl, wait, CallKeys(function, key, name, self._cache._scope)
         )
 
     def stats(self) -> CacheStats:
@@ -139,7 +139,7 @@ class AsyncMemoized(BaseMemoized[P, Awaitable[T]]):
     """A coroutine function whose results are cached, created by `AsyncCache.memoize`."""
 
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
-        key = self._keys.key_for(*args, **kwargs)
+        key = await self._keys.async_key_for(*args, **kwargs)
         value: T = await self._cache.get_or_compute(
             key, lambda: self._function(*args, **kwargs), self._ttl, wait=self._wait
         )
@@ -147,4 +147,4 @@ class AsyncMemoized(BaseMemoized[P, Awaitable[T]]):
 
     async def forget(self, *args: P.args, **kwargs: P.kwargs) -> bool:
         """Delete the cached result for these arguments. See `Memoized.forget`."""
-        return bool(await self._cache.delete(self._keys.key_for(*args, **kwargs)))
+        return bool(await self._cache.delete(await self._keys.async_key_for(*args, **kwargs)))

@@ -19,12 +19,12 @@ from msgspec.structs import asdict
 
 from broker.client import Cache, Client
 from broker.client.cache.cache import checked_options
-from broker.client.session.checks import KEY_BYTES_MAX
+from broker.client.scopes import selected_schema
 from kombu_transport.app.waiting_cache import WaitingCache
 from kombu_transport.config.options import parse_struct
 from kombu_transport.runtime.client import address_of_app
 from kombu_transport.runtime.shared_caches import CacheLink, CacheOptions, get_shared_cache
-from kombu_transport.runtime.tenants import current_scope, scoped_name
+from kombu_transport.runtime.tenants import current_scope, scope_function
 
 _caches: dict[tuple[Any, CacheOptions], _AppCache] = {}
 
@@ -32,8 +32,10 @@ _caches: dict[tuple[Any, CacheOptions], _AppCache] = {}
 class _AppCache(WaitingCache):
     _app: Any
 
-    def _memoization_key(self, key: str) -> str:
-        return scoped_name(key, current_scope(self._app), KEY_BYTES_MAX)
+    def _scope(self) -> object:
+        # A value belongs to the schema that it was computed in, whichever tenant sent the task.
+        is_schema = scope_function(self._app) is selected_schema
+        return selected_schema() if is_schema else current_scope(self._app)
 
 
 def app_cache(app: Any, name: str, **options: Any) -> Cache:
@@ -41,7 +43,7 @@ def app_cache(app: Any, name: str, **options: Any) -> Cache:
 
     The broker URL and `broker_transport_options` are read on the first cache operation, so the
     application can be configured later. That operation raises `ConfigError` if the broker is not
-    RaftMQ. If `raftmq_scope` is set, memoized functions keep separate results for each scope.
+    RaftMQ. Memoized functions keep separate results for each schema or `raftmq_scope`.
     A task's calls wait through an outage, unless they pass a `timeout`.
 
     Args:

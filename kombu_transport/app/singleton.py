@@ -32,6 +32,7 @@ from kombu.exceptions import OperationalError
 from broker.client import LockView
 from broker.client.cache.memoized import Key, name_of_call
 from broker.client.locks.lock import Lock
+from broker.client.scopes import scoped_name
 from broker.client.session.checks import truncate_with_hash
 from broker.errors import (
     ConfigError,
@@ -56,7 +57,7 @@ from kombu_transport.publishing.argument_policy import task_policy
 from kombu_transport.publishing.secret_values import mask_values
 from kombu_transport.reconnection import wait_until_stopping
 from kombu_transport.runtime.locks import get_app_link, get_lock_client
-from kombu_transport.runtime.tenants import scope_of_call, scoped_name
+from kombu_transport.runtime.tenants import scope_of_call
 from kombu_transport.runtime.thread_state import as_current_task
 from kombu_transport.worker.recording.ignored_results import is_result_ignored
 
@@ -316,7 +317,7 @@ class SingletonTask(Task):
     """Lock domain, by default the task name. Tasks in the same domain share their locks."""
 
     singleton_across_tenants: bool = False
-    """Whether all tenants share the locks, even if the application sets `raftmq_scope`."""
+    """Whether all tenants share the locks, instead of each schema or `raftmq_scope` its own."""
 
     singleton_limit: int = 1
     """Maximum number of concurrent runs per key. Tasks that share a lock must use the same

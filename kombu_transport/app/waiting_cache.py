@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from broker.client import Cache
+from broker.client.aio import ASYNC_WAITS
 from broker.client.cache.calls import WAIT
 from broker.client.cache.copies import CachedData, WriteRequest
 from broker.client.cache.plans import Plan
@@ -30,7 +31,7 @@ class WaitingCache(Cache):
     async def read_entries(
         self, keys: Iterable[str], timeout: float | None
     ) -> dict[str, CachedData]:
-        if timeout is not None or not acts_for_task():
+        if not self._outlasts_outages(timeout):
             return await super().read_entries(keys, timeout)
         names = keys if isinstance(keys, str | bytes) else tuple(keys)
         read = super().read_entries
@@ -39,7 +40,7 @@ class WaitingCache(Cache):
     def run(self, plan: Plan[T], timeout: float | None) -> T:
         if (edited := self.try_local_edit(plan)) is not None:
             return plan.answer((edited.answer,))
-        if timeout is not None or not acts_for_task():
+        if not self._outlasts_outages(timeout):
             return run(self.execute_plan(plan, timeout))
         is_sent = False
 
@@ -64,7 +65,7 @@ class WaitingCache(Cache):
         timeout: float | None = None,
     ) -> Any:
         call = partial(super().read_or_compute, locks, key, ttl=ttl, wait=wait, timeout=timeout)
-        if timeout is not None or not acts_for_task():
+        if not self._outlasts_outages(timeout):
             return await call(function)
         has_started, computed = False, []
 
@@ -87,6 +88,10 @@ class WaitingCache(Cache):
                 raise Unavailable(str(error)) from error
 
         return _repeat(attempt, lambda: not has_started)
+
+    def _outlasts_outages(self, timeout: float | None) -> bool:
+        """The waiting blocks its thread, so an `AsyncCache`, which copies this object, has none."""
+        return timeout is None and self.waits is not ASYNC_WAITS and acts_for_task()
 
     def _wait_for_service(self) -> None:
         """Hold a write back during an outage, so that its outcome stays certain."""

@@ -77,8 +77,8 @@ class Schedules:
     ) -> bool:
         """Create or replace an entry, and return whether anything changed.
 
-        Setting equal content changes nothing, and a paused entry stays paused. With
-        `raftmq_scope`, the task runs for the current tenant, and cannot replace another tenant's.
+        Setting equal content changes nothing, and a paused entry stays paused. The task runs for
+        the current tenant, and the entry cannot replace another tenant's.
 
         Args:
             name: Identifies the entry within the application.

@@ -17,6 +17,7 @@ from celery.utils.log import get_logger
 from kombu.exceptions import ChannelError, OperationalError
 
 from broker.client.schedules import run_task_id
+from broker.client.scopes import selected_schema
 from broker.client.session.checks import truncate_with_hash
 from broker.errors import Unavailable
 from broker.wire.queues import BEAT_DUE
@@ -26,7 +27,6 @@ from kombu_transport.envelope import DEDUPLICATION_ID, DEDUPLICATION_WINDOW
 from kombu_transport.publishing.retries import is_temporary
 from kombu_transport.publishing.router_headers import with_headers
 from kombu_transport.publishing.stream import BlockPipeline
-from kombu_transport.runtime.tenants import selected_schema
 
 logger = get_logger(__name__)
 
@@ -91,7 +91,7 @@ class RunSender:
 
     def with_own_ids(self, entry: Any) -> Any:
         """Return an entry to send. A subclass may send several per run, such as one per tenant."""
-        options, schema = entry.options, selected_schema()
+        options, schema = entry.options, selected_schema() or ""
         headers = options.get("headers") or {}
         if not (schema or self._sent[schema]) or not {BEAT_DUE, DEDUPLICATION_ID} <= headers.keys():
             return entry
@@ -104,7 +104,7 @@ class RunSender:
 
     def record(self, outcome: object) -> None:
         """Record the outcome of one task. A run has failed if any of its tasks has."""
-        self._sent[selected_schema()] += not isinstance(outcome, Exception)
+        self._sent[selected_schema() or ""] += not isinstance(outcome, Exception)
         if not isinstance(self.outcome, Exception):
             self.outcome = outcome
 

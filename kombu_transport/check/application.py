@@ -40,7 +40,7 @@ from kombu_transport.config.options import apply_tls_settings, parse, parse_stru
 from kombu_transport.config.rules import BY_SETTING, Level, Rule
 from kombu_transport.runtime.link import LinkOptions, address_of, ssl_of_broker
 from kombu_transport.runtime.scope_context import SCOPE_CONTEXT, scope_context
-from kombu_transport.runtime.tenants import scope_function, uses_schemas
+from kombu_transport.runtime.tenants import scope_function
 from kombu_transport.url import LOCAL
 
 logger = logging.getLogger(__name__)
@@ -92,8 +92,6 @@ def _check_celery(app: Any) -> Iterator[Finding]:
     yield from check_safe_option(app)
     yield from report_invalid("raftmq_scope", scope_function, app)
     yield from report_invalid(SCOPE_CONTEXT, scope_context, app)
-    if uses_schemas() and not conf.get("raftmq_scope"):
-        yield report(Rule.TENANT_SCHEMAS, "raftmq_scope")
     has_redbeat_url = conf.get("redbeat_redis_url") or conf.get("REDBEAT_REDIS_URL")
     if "redbeat" in str(conf.beat_scheduler).lower() and not has_redbeat_url:
         yield report(Rule.REDBEAT, "beat_scheduler")

@@ -380,13 +380,6 @@ class Rule(Enum):
         "`@raftmq.async_task` below its task decorator.",
         case="an `async def` task that neither its pool nor its task class awaits",
     )
-    TENANT_SCHEMAS = Difference(
-        Level.NOTE,
-        "If you use RaftMQ's singleton locks, deduplication IDs or memoized results, tenants share "
-        "them. Set `raftmq_scope` to a function that returns `connection.schema_name`.",
-        case="tenant-schemas-celery without `raftmq_scope`",
-        is_logged=True,
-    )
     TENANT_SCHEDULE = Difference(
         Level.ERROR,
         "RaftMQ's scheduler sends each entry once, and not to each tenant. Keep the tenant-aware "

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from broker.task_model.tenants import SCOPE
+from broker.client.scopes import selected_schema
+from broker.task_model.tenants import SCHEMA, SCOPE
 from broker.wire.unique import UNIQUE_PREFIX
 from kombu_transport.publishing.sending import SENDING
 from kombu_transport.runtime.tenants import request_with, scope_function, scope_of_call
@@ -15,13 +16,22 @@ _OF_ONE_CALL: Final = (UNIQUE_PREFIX, "x-deduplication-", "x-singleton-", "fenci
 def with_scope(headers: dict[str, Any]) -> dict[str, Any]:
     """Return the headers of a message with its scope added. The argument is not modified."""
     sending = SENDING.get()
-    if sending is None or SCOPE in headers or scope_function(sending.app) is None:
+    if sending is None or SCOPE in headers:
+        return headers
+    if SCHEMA not in headers and scope_function(sending.app) is None:
         return headers
     request = request_with(SCOPE)
-    if request is not None and request.called_directly:  # see `callback_context.task_context`
+    is_finalized = request is not None and request.called_directly  # see `task_context`
+    if is_finalized and not _names_other_schema(headers, request.headers):
         return {**headers, **_tenant_headers(request.headers)}
     scope = scope_of_call(sending.app, headers)
     return headers if scope is None else {**headers, SCOPE: scope}
+
+
+def _names_other_schema(headers: dict[str, Any], finalized: dict[str, Any]) -> bool:
+    """Return whether an errback has left the finalized task's schema to send this message."""
+    schema = headers.get(SCHEMA) or selected_schema()
+    return schema not in (None, finalized.get(SCHEMA, finalized[SCOPE]))
 
 
 def _tenant_headers(headers: dict[str, Any]) -> dict[str, Any]:

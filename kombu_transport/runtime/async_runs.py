@@ -31,10 +31,11 @@ from celery._state import get_current_worker_task
 from celery.exceptions import Retry, TaskPredicate
 from celery.utils.threads import get_ident
 
+from broker.client.scopes import selected_tenant
 from broker.system.native_threads import after_fork, start_thread, thread_ids
 from kombu_transport.runtime.async_django import adopt_locals, forgetting_loop, send_queries_to
 from kombu_transport.runtime.progress import OWN_THREAD
-from kombu_transport.runtime.tenants import callers_tenant, in_schema
+from kombu_transport.runtime.tenants import in_schema
 from kombu_transport.runtime.thread_parents import forget_parent
 from kombu_transport.runtime.thread_state import CallerState, renewed_connections
 
@@ -176,7 +177,7 @@ class AsyncRun(Executor):
         self.caller: CallerState | None = CallerState()  #: None once the run has ended
         self.stopped_at: float | None = None
         self.other_calls: set[Future[Any]] = set()  #: those that are in the loop's executor
-        self._tenant, self._thread = callers_tenant(), thread_ids()[0]
+        self._tenant, self._thread = selected_tenant(), thread_ids()[0]
         self._loop = _started_loop()
         self.caller.identify_threads_by(_stack_key)
         self._calls: SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = SimpleQueue()

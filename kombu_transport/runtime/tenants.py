@@ -1,6 +1,6 @@
-"""Determines the current tenant, from the `raftmq_scope` setting and from the running task.
+"""Determines the current tenant, from `raftmq_scope` or django-tenants and from the running task.
 
-This is also the only module that detects django-tenants and selects its schemas.
+This is also the only module that selects django-tenants' schemas.
 """
 
 from __future__ import annotations
@@ -9,12 +9,16 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final
-from urllib.parse import quote
 from uuid import UUID
 
 from kombu.utils.imports import symbol_by_name
 
-from broker.client.session.checks import truncate_with_hash
+from broker.client.scopes import (
+    has_django_tenants,
+    scope_of_schema,
+    selected_schema,
+    selected_tenant,
+)
 from broker.errors import ConfigError
 from broker.task_model.tenants import SCHEMA, SCOPE
 from broker.wire.keys import key_error
@@ -24,14 +28,15 @@ _FUNCTION: Final = "_raftmq_scope_function"
 
 
 def scope_function(app: Any) -> Callable[[], object] | None:
-    """Return the function that `raftmq_scope` names. Raises `ConfigError` if it is invalid.
+    """Return the function that `raftmq_scope` names, or else `selected_schema` if it applies.
 
-    Like Celery's own settings for publishing, it is read only once, because a lookup is slow.
+    Like Celery's own settings for publishing, the setting is read only once, because a lookup is
+    slow. Django may be set up after that. Raises `ConfigError` if the setting is invalid.
     """
     if _FUNCTION not in vars(app):
         vars(app)[_FUNCTION] = function_in_setting(app, SCOPE)
     function: Callable[[], object] | None = vars(app)[_FUNCTION]
-    return function
+    return selected_schema if function is None and has_django_tenants() else function
 
 
 def function_in_setting(app: Any, name: str) -> Any:
@@ -51,6 +56,8 @@ def current_scope(app: Any) -> Any:
     function = scope_function(app)
     scope = None if function is None else plain(function())
     if scope is None:
+        if function is selected_schema and uses_schemas():
+            return None  # the task has left its schema, and what it sends runs in the public one
         return (request := request_with(SCOPE)) and request.headers[SCOPE]
     if fault := key_error(str(scope) if isinstance(scope, UUID) else scope):
         raise ConfigError(f"the result of the {SCOPE} function {fault}")
@@ -61,18 +68,12 @@ def scope_of_call(app: Any, headers: Mapping[str, Any]) -> Any:
     """Return the scope of a call with these headers, which may name another tenant's schema."""
     if SCOPE in headers:
         return headers[SCOPE]
-    if SCHEMA not in headers or scope_function(app) is None:
+    if SCHEMA not in headers:
         return current_scope(app)
+    if scope_function(app) in (None, selected_schema):
+        return scope_of_schema(headers[SCHEMA])
     with in_schema_of(headers):
         return current_scope(app)
-
-
-def scoped_name(name: str, scope: object, bytes_max: int) -> str:
-    """Return a lock name, cache key or ID that only this scope uses."""
-    if scope in (None, ""):
-        return name
-    suffix = quote(str(plain(scope)), errors="surrogatepass")
-    return truncate_with_hash(f"{name} scope={suffix}", bytes_max)
 
 
 def request_with(header: str) -> Any:
@@ -82,23 +83,6 @@ def request_with(header: str) -> Any:
         if header in (task.request.headers or ()):
             return task.request
     return None
-
-
-def _has_django_tenants() -> bool:
-    return "django_tenants.postgresql_backend.base" in sys.modules
-
-
-def _current_tenant() -> Any:
-    """Return this thread's tenant, or None if the database does not use django-tenants' backend."""
-    from django.db import connections
-    from django_tenants.utils import get_tenant_database_alias
-
-    return getattr(connections[get_tenant_database_alias()], "tenant", None)
-
-
-def callers_tenant() -> Any:
-    """Return this thread's django-tenants tenant, or None."""
-    return _current_tenant() if _has_django_tenants() else None
 
 
 def uses_schemas() -> bool:
@@ -111,18 +95,9 @@ def schema_headers() -> dict[str, str]:
     return {SCHEMA: sys.modules["django.db"].connection.schema_name} if uses_schemas() else {}
 
 
-def selected_schema() -> str:
-    """Return the current django-tenants schema, or "" for the public one."""
-    if not (schema := schema_headers().get(SCHEMA, "")):
-        return ""
-    from django_tenants.utils import get_public_schema_name
-
-    return "" if schema == get_public_schema_name() else schema
-
-
 def other_schemas() -> list[str]:
     """Query the schemas of all django-tenants tenants except the current one."""
-    if (tenant := callers_tenant()) is None:
+    if (tenant := selected_tenant()) is None:
         return []
     from django_tenants.utils import get_tenant_model
 
@@ -135,11 +110,11 @@ async def in_callers_schema(call: Callable[[], Any]) -> Callable[[], Any]:
 
     That is the tenant of the thread in which Django runs the caller's queries.
     """
-    if not _has_django_tenants():
+    if not has_django_tenants():
         return call
     from asgiref.sync import sync_to_async
 
-    tenant = await sync_to_async(_current_tenant)()
+    tenant = await sync_to_async(selected_tenant)()
     return call if tenant is None else in_schema(tenant)(call)
 
 

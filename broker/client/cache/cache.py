@@ -24,6 +24,7 @@ from broker.client.cache.copies import CachedData, CacheSettings
 from broker.client.cache.memoized import CallKeys, Key, Memoized, P, T
 from broker.client.cache.plans import Plan
 from broker.client.cache.serializers import serializer_of
+from broker.client.scopes import selected_schema
 from broker.client.session.awaiting import run
 from broker.client.session.checks import (
     SECONDS_MAX,
@@ -208,7 +209,7 @@ class Cache(CacheCalls):
 
         The decorated function gains two methods that take the same arguments as the function:
         `cache_key` returns the key of a result, and `forget` deletes the result so that it is
-        recomputed.
+        recomputed. With django-tenants, each schema has its own results.
 
         Args:
             ttl: Time to live in seconds, or 0 for no expiry.
@@ -227,12 +228,12 @@ class Cache(CacheCalls):
         ttl = checked_seconds("ttl", ttl, 0.0)
         wait = checked_wait(wait)
         return lambda function: Memoized(
-            self, function, ttl, wait, CallKeys(function, key, name, self._memoization_key)
+            self, function, ttl, wait, CallKeys(function, key, name, self._scope)
         )
 
-    def _memoization_key(self, key: str) -> str:
-        """Return the key under which a call's result is stored. A subclass may add a tenant."""
-        return key
+    def _scope(self) -> object:
+        """Return the tenant to which a memoized result belongs, or None."""
+        return selected_schema()
 
     # --- statistics -----------------------------------------------------------------------
 

@@ -20,9 +20,11 @@ import inspect
 import json
 import uuid
 from collections.abc import Callable, Mapping, Sequence
+from importlib import import_module
 from types import ModuleType
 from typing import Any, Final, Generic, ParamSpec, TypeAlias, TypeVar
 
+from broker.client.scopes import has_django_tenants, scoped_name
 from broker.client.session.checks import (
     KEY_BYTES_MAX,
     check_text,
@@ -144,13 +146,14 @@ class CallKeys:
     """Builds cache keys for a function's calls, such as "module.function(argument=1)"."""
 
     def __init__(
-        self, function: Callable[..., Any], key: Key, name: str, qualify: Callable[[str], str] = str
+        self, function: Callable[..., Any], key: Key, name: str, scope: Callable[[], object]
     ) -> None:
         """Prefix the keys with `name`, or with the function's qualified name if it is empty.
 
-        Raises `InvalidArgument` if calls with different results could get the same key.
+        `scope` returns the current tenant. Raises `InvalidArgument` if calls with different results
+        could get the same key.
         """
-        self._function, self._key, self.qualify = function, key, qualify
+        self._function, self._key, self._scope = function, key, scope
         check_text("name", name)
         first = next(iter(read_signature(function).parameters), "")
         if key is None and first in _BOUND:
@@ -161,15 +164,25 @@ class CallKeys:
             )
         self.name = name or _unique_name(function)
 
-    def key_for(self, *args: Any, **kwargs: Any) -> str:
+    def key_for(self, /, *args: Any, **kwargs: Any) -> str:
         """Return the cache key for a call, truncated and hashed if it is too long."""
-        return self.qualify(self.shared_key_for(*args, **kwargs))
+        return self._key_in(self._scope(), args, kwargs)
 
-    def shared_key_for(self, *args: Any, **kwargs: Any) -> str:
-        """Return the key for a call, before `qualify` adds the tenant."""
+    async def async_key_for(self, /, *args: Any, **kwargs: Any) -> str:
+        """Return the cache key for a coroutine's call.
+
+        Django runs a coroutine's queries in another thread, where the schema is selected.
+        """
+        if not has_django_tenants():
+            return self.key_for(*args, **kwargs)
+        scope = await import_module("asgiref.sync").sync_to_async(self._scope)()
+        return self._key_in(self._scope() if scope is None else scope, args, kwargs)
+
+    def _key_in(self, scope: object, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
         call = name_of_call("key", self._key, self._function, args, kwargs)
         separator = ":" if callable(self._key) else ""  # or "line" + "21" would be "line2" + "1"
-        return truncate_with_hash(self.name + separator + call, KEY_BYTES_MAX)
+        key = truncate_with_hash(self.name + separator + call, KEY_BYTES_MAX)
+        return scoped_name(key, scope, KEY_BYTES_MAX)
 
 
 def _unique_name(function: Callable[..., Any]) -> str:
@@ -195,7 +208,8 @@ def _hidden_state(function: Any) -> str:
         return "a partial"
     if not isinstance(getattr(function, "__self__", None), ModuleType | None):
         return "a bound method"
-    if "<locals>" in getattr(function, "__qualname__", "") and getattr(function, "__closure__", ()):
+    is_local = "<locals>" in getattr(function, "__qualname__", "")
+    if is_local and getattr(function, "__closure__", None):
         return f"a closure over {', '.join(function.__code__.co_freevars)}"
     is_code = inspect.isroutine(function) or inspect.isclass(function)
     return "" if is_code or hasattr(function, "__wrapped__") else "a callable object"

@@ -10,10 +10,8 @@ import pytest
 from asgiref.sync import async_to_sync
 from celery import chord, group
 from click.testing import CliRunner
-from django.apps import apps
 from django.conf import settings
 from django.core.cache import cache
-from django.core.management import call_command
 from django.db import connection, transaction
 from django_tenants.utils import schema_context
 
@@ -26,27 +24,16 @@ from kombu_transport.aio import send, wait
 from kombu_transport.beat import RaftMQScheduler
 from kombu_transport.beat.sender import Run
 from kombu_transport.check.application import check_app
-from kombu_transport.config.rules import Rule
 from kombu_transport.django_support.celery_beat_import import import_periodic_tasks
 from kombu_transport.outbox import django_table, outbox
 from kombu_transport.outbox.relay import relay_of
 from tests.kombu_transport.tenants import tasks
-from tests.kombu_transport.tenants.tasks import Invoice, Note, app, append, read, render, stumble
-from tests.support.celery_worker import Worker
+from tests.kombu_transport.tenants.project import SOON_S, TENANTS, for_each, running_project, values
+from tests.kombu_transport.tenants.tasks import Note, app, append, read, render, stumble
 from tests.support.cluster import eventually
 
-TENANTS = ["north", "south"]
-SOON_S = 30
+PUBLIC_SCOPE = "public" if os.environ["TENANTS_SCOPE"] else None
 NOW = {"x-unique-quiet": 0}
-
-
-def for_each(call):
-    """Call a function in each tenant's schema, and return the results."""
-    return [schema_context(tenant)(call)() for tenant in TENANTS]
-
-
-def values(results):
-    return [each.get(SOON_S) for each in results]
 
 
 def wait_for_notes(*patterns):
@@ -66,23 +53,8 @@ def raftmq(*words):
 
 @pytest.fixture(scope="module", autouse=True)
 def worker(tmp_path_factory):
-    call_command("migrate_schemas", "--shared", "--run-syncdb", verbosity=0)
-    for tenant in TENANTS:
-        apps.get_model("customers.Customer").objects.create(schema_name=tenant)
-        connection.cursor().execute(f"CREATE SCHEMA {tenant}")
-    call_command("migrate_schemas", "--tenant", "--run-syncdb", verbosity=0)
-    assert for_each(lambda: Invoice.objects.create(owner=connection.schema_name).pk) == [1, 1]
-    names = ("DJANGO_SETTINGS_MODULE", "TENANTS_DATABASE")
-    with Worker(
-        settings.URL,
-        tmp_path_factory.mktemp("worker"),
-        concurrency=3,
-        application=tasks.__name__,
-        environment={name: os.environ[name] for name in names},
-    ) as worker:
-        worker.wait_ready()
+    with running_project(tasks, tmp_path_factory.mktemp("worker")) as worker:
         yield worker
-        worker.kill()
 
 
 @pytest.fixture(autouse=True)
@@ -267,9 +239,23 @@ def test_caches_are_separate():
     assert for_each(lambda: cache.delete_pattern("invoice-*")) == [1, 1]
 
 
-def test_check_warns_only_without_a_scope():
-    def rules(checked):
-        return [each.rule for each in check_app(checked) if "raftmq_scope" in each.subjects]
+def test_task_that_selects_the_public_schema_has_no_scope():
+    sent = values(for_each(tasks.send_in_public.delay))
+    assert values(map(app.AsyncResult, sent)) == [["public", PUBLIC_SCOPE]] * 2
 
-    unscoped = type(app)(broker=settings.URL, set_as_current=False)
-    assert (rules(app), rules(unscoped)) == ([], [Rule.TENANT_SCHEMAS])
+
+def test_errback_of_a_killed_task_can_send_for_another_tenant():
+    with schema_context("north"):
+        stumble.apply_async([1, "kill"], link_error=tasks.errback_for_south.s())
+    with schema_context("south"):
+        eventually(Note.objects.filter(text="queued None south").exists, SOON_S, "the errback")
+
+
+def test_entry_without_a_tenant_runs_in_the_public_schema():
+    schedules(app).set("shared", 3600, tasks.whereabouts.s())
+    with schema_context("north"):
+        assert schedules(app).run("shared").get(SOON_S) == ["public", PUBLIC_SCOPE]
+
+
+def test_check_has_no_finding_about_the_scope():
+    assert not [each for each in check_app(app) if "raftmq_scope" in each.subjects]

@@ -37,4 +37,5 @@ CACHES = {
 
 CELERY_BROKER_URL = CELERY_RESULT_BACKEND = URL
 CELERY_RAFTMQ_BEAT = {"in_workers": True}
-CELERY_RAFTMQ_SCOPE = f"{__package__}.tasks.current_schema"
+if scope := os.environ["TENANTS_SCOPE"]:
+    CELERY_RAFTMQ_SCOPE = scope

@@ -10,6 +10,7 @@ import time
 import django
 from django.apps import apps
 from django.db import connection
+from django_tenants.utils import schema_context
 from tenant_schemas_celery.app import CeleryApp
 
 from kombu_transport import Hold, app_cache, async_task, singleton, unique
@@ -110,3 +111,20 @@ def queued_errback(self, task_id):
 @app.task
 def inline_errback(request, error, traceback):
     Note.objects.create(text=f"inline {connection.tenant.pk and connection.schema_name}")
+
+
+@app.task
+def errback_for_south(request, error, traceback):
+    with schema_context("south"):
+        queued_errback.delay(request.id)
+
+
+@app.task(bind=True)
+def whereabouts(self):
+    return connection.schema_name, self.request.get("raftmq_scope")
+
+
+@app.task
+def send_in_public():
+    with schema_context("public"):
+        return whereabouts.delay().id

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import uuid
 from contextvars import ContextVar
 
 import pytest
 from celery import Celery, Task, chord, signals
 
+from broker.client.scopes import scoped_name
 from broker.errors import ConfigError
 from kombu_transport import app_cache, singleton, unique
-from kombu_transport.runtime.tenants import current_scope, scoped_name
+from kombu_transport.runtime.tenants import current_scope
+from raftmq import AsyncCache
 from raftmq.pytest_plugin import _raftmq_node, raftmq_url, raftmq_worker
 
 __all__ = ["_raftmq_node", "raftmq_url", "raftmq_worker"]
@@ -134,6 +137,28 @@ def test_chord_body_is_sent_with_the_tenant_of_its_parts(raftmq_worker, request,
     assert values(bodies) == ["north body", "south body"]
 
 
+@pytest.mark.slow
+def test_async_memoized_results_are_separate_for_each_scope(app, raftmq_url):
+    app.conf.update(raftmq_scope=tenant.get, broker_url=raftmq_url)
+
+    @AsyncCache(app_cache(app, "pages")).memoize()
+    async def page():
+        return tenant.get()
+
+    assert for_each(lambda: asyncio.run(page())) == TENANTS
+
+
+@pytest.mark.slow
+def test_schema_header_separates_deduplication_ids_without_django(app, raftmq_worker):
+    task = app.task(shared=False)(render)
+    raftmq_worker(app)
+    results = [
+        task.apply_async([each], headers={"_schema_name": each, "x-deduplication-id": "a"})
+        for each in TENANTS
+    ]
+    assert values(results) == ["None north", "None south"]
+
+
 @pytest.mark.parametrize("scope", [0, "é" * 100, uuid.UUID(int=7)])
 def test_scope_may_be_a_number_string_or_uuid(app, scope):
     app.conf.raftmq_scope = lambda: scope
@@ -157,5 +182,6 @@ def test_invalid_scope_is_rejected(app, setting, words):
 
 def test_scoped_names_are_distinct_and_bounded():
     pairs = [("a", "b scope=c"), ("a scope=b", "c"), ("a" * 240, "b"), ("a" * 240, "c")]
+    pairs += [("a", "b"), ("a scope=b", None), ("a scope=b scope=", None)]
     names = {scoped_name(name, scope, 240) for name, scope in pairs}
     assert len(names) == len(pairs) and max(map(len, names)) <= 240
