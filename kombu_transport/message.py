@@ -28,6 +28,7 @@ from broker.wire.unique import UNIQUE
 from kombu_transport.envelope import envelope_options, envelope_priority
 from kombu_transport.errors import BrokerUnavailable, Unsendable
 from kombu_transport.publishing.fairness_key import with_key
+from kombu_transport.publishing.header_types import TYPES, describe_types, restore_types
 from kombu_transport.publishing.header_values import ESCAPED, encodable_headers, restore_headers
 from kombu_transport.publishing.hidden_arguments import CHORD_UNLOCK, without_chord_arguments
 from kombu_transport.publishing.revocation import mark_revoked_in_worker
@@ -97,6 +98,11 @@ class Message(KombuMessage):
             headers, raw = {}, delivery.payload
         if ESCAPED in properties:
             restore_headers(headers, properties.pop(ESCAPED))
+        if TYPES in properties:
+            try:
+                restore_types(headers, properties.pop(TYPES))
+            except Exception:  # noqa: BLE001  Kombu passes any error to `on_decode_error`
+                self.errors = [sys.exc_info()]
         if "task" in headers and "id" in headers:
             # Headers are almost the only message data that Celery exposes to tasks. A retry carries
             # the previous attempt's token, so overwrite it.
@@ -266,7 +272,10 @@ def encode_message(
     headers = with_scope(with_key(properties, message.headers))
     if headers.get("task") == CHORD_UNLOCK:
         headers = without_chord_arguments(headers)
-    if headers is not message.headers:
+    headers, types = describe_types(headers)
+    if types:
+        properties = {**properties, TYPES: types}
+    if types or headers is not message.headers:
         message = Content(properties, headers, message.body)
     if not _TEXTS.issuperset(map(type, message.headers)):  # str subclasses are allowed too
         for name in message.headers:
@@ -290,7 +299,8 @@ def _make_encodable(message: Content) -> Content:
     try:
         encode_content(Content(properties, {}, b""))
     except UNENCODABLE:
-        properties = _amqp_properties(properties)
+        types = {TYPES: properties[TYPES]} if TYPES in properties else {}
+        properties = _amqp_properties(properties) | types
     headers, escaped = encodable_headers(message.headers)
     if escaped:
         properties = {**properties, ESCAPED: escaped}

@@ -1,7 +1,4 @@
-r"""Converts header values that MessagePack cannot encode but Kombu's JSON (used for Redis) can.
-
-    Django lazy string, or object with `__json__`   replaced by its JSON value
-    string with a lone surrogate                    escaped as `\udxxx`
+r"""Escapes lone surrogates in headers as `\udxxx`, because MessagePack, unlike JSON, rejects them.
 
 The `ESCAPED` property lists the escaped headers so that the receiver can restore them. Nodes and
 older workers see the escaped strings.
@@ -13,9 +10,7 @@ import re
 from contextlib import suppress
 from typing import Any, Final
 
-from kombu.utils.json import textual_types
-
-from broker.wire.plain_values import DICT_TYPES, escape_surrogates, map_strings
+from broker.wire.plain_values import escape_surrogates, map_strings
 
 ESCAPED: Final = "escaped_headers"
 
@@ -29,10 +24,9 @@ _ESCAPE: Final = re.compile(r"\\(\\|ud[89a-f][0-9a-f]{2})")
 def encodable_headers(headers: dict[str, Any]) -> tuple[dict[str, Any], list[str]]:
     """Return the converted headers and the names of those that the receiver must unescape."""
     converted, escaped = {}, []
-    for name, given in headers.items():
-        converted[name] = given
+    for name, value in headers.items():
+        converted[name] = value
         with suppress(RecursionError):  # the encoder reports excessive nesting later
-            converted[name] = value = _reduced(given)
             if "task" in headers and name in _IDENTIFIERS:
                 continue
             if (readable := map_strings(escape_surrogates, value)) == value:
@@ -51,16 +45,6 @@ def restore_headers(headers: dict[str, Any], escaped: object) -> None:
         if isinstance(name, str) and name in headers and name not in _FOR_DISPLAY:
             with suppress(RecursionError):
                 headers[name] = map_strings(_unescape, headers[name])
-
-
-def _reduced(value: Any) -> Any:
-    if isinstance(value, textual_types):
-        return str(value)
-    if isinstance(value, DICT_TYPES):
-        return {key: _reduced(item) for key, item in value.items()}
-    if isinstance(value, list | tuple):
-        return [_reduced(item) for item in value]
-    return _reduced(value.__json__()) if hasattr(value, "__json__") else value
 
 
 def _escape(text: str) -> str:

@@ -66,7 +66,7 @@ def matching_received_stamps(revoke: Callable[..., Any], _: object) -> Callable[
 
 
 def _with_received_forms(stamps: Any) -> Any:
-    """Add the string that a task receives for each stamp such as a UUID."""
+    """Add the string that a producer before 0.6.0 sends for each stamp such as a UUID."""
     given = maybe_list(stamps) or ()
     converted = [each for each in given if isinstance(each, UUID | Decimal | date | time_of_day)]
     return [*given, *msgspec.to_builtins(converted)] if converted else stamps

@@ -16,27 +16,11 @@ from kombu import Queue as KombuQueue
 from kombu.compression import compress
 from kombu.exceptions import EncodeError
 
-from broker.client import Delivery
-from broker.client.queues.deliveries import Consumer, QueueCheckouts
-from broker.client.queues.prefetch import ChannelWindow
 from broker.protocol import Content, decode_content, encode_content
-from broker.protocol import Delivery as DeliveryAnswer
 from kombu_transport.envelope import envelope_priority
-from kombu_transport.message import Message, encode_message, to_content
+from kombu_transport.message import encode_message, to_content
 from tests.broker.client.session.support import nested
-
-
-def delivered(payload: bytes, channel: Any = None, info: dict[str, Any] | None = None) -> Message:
-    """Return the message that a consumer would receive for `payload`."""
-    answer = DeliveryAnswer(0, 1, 1, 1, 1, 1, "", "q", 0, payload)
-    consumer = Consumer(1, "q", None, "tag", ChannelWindow())
-    return Message(channel, Delivery(consumer, QueueCheckouts(0, 1), answer), 1, info or {})
-
-
-def round_trip(body: Any, headers: dict[str, Any] | None = None, **properties: Any) -> Message:
-    """Encode a message as if published, and return it as delivered."""
-    content = to_content(body, 0, None, None, headers, properties)
-    return delivered(encode_message(content)[2])
+from tests.kombu_transport.messages import delivered, round_trip
 
 
 def test_body_keeps_str_or_bytes_type() -> None:
@@ -204,7 +188,7 @@ def test_ack_is_not_sent_for_no_ack_consumer() -> None:
             "header 'deep' cannot be serialized: .*(recursion|nested)",
         ),
         ({}, {"app_id": nested()}, "property 'app_id' cannot be serialized: .*(recursion|nested)"),
-        ({"large": 1 << 70}, {}, "header 'large' cannot be serialized"),
+        ({"large": 10**5000}, {}, "header 'large' cannot be serialized"),
         ({}, {"app_id": "\ud800"}, "property 'app_id' cannot be serialized"),
     ],
 )
@@ -234,11 +218,9 @@ def test_encode_error_names_offending_header_or_property(
         *[(same, same) for same in (1.5, 1 << 63, -1 << 63, None, True, b"x", {"a": [1]})],
     ],
 )
-def test_header_and_property_values_are_converted_as_documented(sent: Any, comes: Any) -> None:
-    """Checks the conversion table in docs/reference/celery.md."""
-    message = round_trip("x", {"h": sent}, timestamp=sent)
-    for got in (message.headers["h"], message.properties["timestamp"]):
-        assert (got, type(got)) == (comes, type(comes))
+def test_property_values_are_converted_as_documented(sent: Any, comes: Any) -> None:
+    got = round_trip("x", {}, timestamp=sent).properties["timestamp"]
+    assert (got, type(got)) == (comes, type(comes))
 
 
 def test_header_name_may_be_str_subclass() -> None:

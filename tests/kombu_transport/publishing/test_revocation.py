@@ -12,6 +12,7 @@ import pytest
 from celery import Celery
 from celery.exceptions import TaskRevokedError
 from kombu.transport import memory
+from msgspec import to_builtins
 
 from broker.protocol import Content
 from broker.testing.celery_worker import running_worker
@@ -106,7 +107,8 @@ def test_is_control_matches_only_pidbox_exchanges(exchange: str, control: bool) 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("stamp", [uuid.UUID(int=2), Decimal("1.50"), datetime(2027, 1, 4, 12)])
-def test_stamp_that_arrives_as_a_string_can_be_revoked(single, monkeypatch, stamp):
+@pytest.mark.parametrize("is_from_old_producer", [False, True])
+def test_typed_stamp_can_be_revoked(single, monkeypatch, stamp, is_from_old_producer):
     stamps = {}
     for module in ("state", "request"):
         monkeypatch.setattr(f"celery.worker.{module}.revoked_stamps", stamps)
@@ -115,4 +117,6 @@ def test_stamp_that_arrives_as_a_string_can_be_revoked(single, monkeypatch, stam
         with running_worker(app):
             assert app.control.revoke_by_stamped_headers({"order": stamp}, reply=True, limit=1)
             with pytest.raises(TaskRevokedError):
-                call.stamp(order=stamp).delay().get(30)
+                call.stamp(order=to_builtins(stamp) if is_from_old_producer else stamp).delay().get(
+                    30
+                )
