@@ -157,15 +157,15 @@ class Config:
         "File containing the initial password of the user `app`, which a new cluster creates "
         "together with the admin user. It has the app role in every virtual host.",
     )
-    require_security: bool = common_setting(
+    allow_anonymous: bool = common_setting(
         False,
-        "Require remote clients and peers to authenticate, even while security is off. Unless the "
-        "node listens only on 127.0.0.1, it does not start without TLS and the secrets.",
+        "Give remote clients and peers full access without a login while security is off. "
+        "Otherwise, a node that listens on a network does not start without TLS and the secrets.",
     )
-    allow_anonymous: bool = setting(
+    require_security: bool = setting(
         False,
-        "Despite --require-security, accept anonymous remote clients and peers while security is "
-        "off, so that they can switch over one at a time.",
+        "Confirm that remote clients already log in, so that a node of 0.4.0 or 0.5.0 can be "
+        "upgraded while security is off. It has no other effect.",
     )
     hold_upgrades: bool = setting(
         False,

@@ -4,9 +4,9 @@
 #
 # `make image` builds a multi-architecture image for amd64 and arm64.
 #
-# A node listens on all interfaces of its container. Either publish its ports on localhost only
-# (`-p 127.0.0.1:7650:7650`), or set RAFTMQ_REQUIRE_SECURITY=1 so that it refuses to start without TLS,
-# a cluster secret and users (docs/operations/security.md). An unsecured node logs a warning.
+# A node listens on all interfaces of its container, so it does not start without TLS and the secrets
+# (docs/operations/kubernetes.md). For a trial, set RAFTMQ_ALLOW_ANONYMOUS=1 and publish its ports on
+# localhost only (`-p 127.0.0.1:7650:7650`).
 #
 # Any image with Python 3.10 or newer and the venv module can serve as the base:
 #     --build-arg BASE_IMAGE=...

@@ -32,7 +32,7 @@ x-node-environment: &node-environment
   RAFTMQ_CLUSTER_NODES: n1:n1:7651,n2:n2:7651,n3:n3:7651
   RAFTMQ_SHARDS: ${RAFTMQ_SHARDS:-8}
   RAFTMQ_ADVERTISE_HOST: ${PUBLIC_HOST:?set it to the host name that clients use for this machine}
-  # Refuse to start unless the following security settings are present.
+  # With an image before 0.6.0, remote clients would otherwise need no login while security is off.
   RAFTMQ_REQUIRE_SECURITY: "1"
   RAFTMQ_TLS_CERT: /etc/raftmq/tls.crt
   RAFTMQ_TLS_KEY: /etc/raftmq/tls.key

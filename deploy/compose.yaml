@@ -36,6 +36,8 @@ x-node-environment: &node-environment
   RAFTMQ_CLUSTER_NAME: ${RAFTMQ_CLUSTER_NAME:-raftmq}
   RAFTMQ_CLUSTER_NODES: n1:n1:7651,n2:n2:7651,n3:n3:7651
   RAFTMQ_SHARDS: ${RAFTMQ_SHARDS:-8}
+  # No logins, because the ports are published on loopback. For remote clients, use compose.secure.yaml.
+  RAFTMQ_ALLOW_ANONYMOUS: ${RAFTMQ_ALLOW_ANONYMOUS:-1}
 
 services:
   n1:

@@ -124,7 +124,7 @@ spec:
             - {name: RAFTMQ_LOG_FORMAT, value: json}
             # 90% of the volume below. Change both together.
             - {name: RAFTMQ_STORE_BYTES_MAX, value: "96636764160"}
-            # Refuse to start unless the following security settings are present.
+            # With an image before 0.6.0, remote clients would otherwise need no login while security is off.
             - {name: RAFTMQ_REQUIRE_SECURITY, value: "1"}
             - {name: RAFTMQ_TLS_CERT, value: /etc/raftmq/tls.crt}
             - {name: RAFTMQ_TLS_KEY, value: /etc/raftmq/tls.key}

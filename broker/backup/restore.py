@@ -29,7 +29,7 @@ from broker.core.cluster.members.identity import encode_identity, founding_ident
 from broker.core.cluster.members.membership import NAME
 from broker.core.shard.opening import voters
 from broker.errors import ConfigError
-from broker.server.exposure import EXEMPT, OFF, ON, SECURED
+from broker.server.exposure import AUTHENTICATED, OFF, ON, REMOTE_ACCESS, SECURED
 from broker.server.node import RESTORED
 from broker.server.queue_history_files import delete_queue_history
 from broker.wire.access import AuditRecord
@@ -92,7 +92,7 @@ def restore_data_directory(
             write_shards(store, config, backup, cluster, say)
             store.write_meta(RESTORED, msgspec.json.encode(_record(config, backup)))
             store.write_meta(SECURED, ON if cluster.is_secured else OFF)
-            store.write_meta(EXEMPT, OFF)
+            store.write_meta(REMOTE_ACCESS, AUTHENTICATED)
             store.write_meta(NAME, encode_identity(charter))
         delete_queue_history(path)
         # The data file is moved last, because a directory without it counts as new.

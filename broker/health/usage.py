@@ -75,12 +75,11 @@ def _check_security(seen: CheckInput) -> CheckResults:
     # Nodes up to 0.3.0 report it only in their own status.
     for status in (*seen.measured.nodes.values(), seen.status):
         reasons[status.node] = status.open_to_everybody
-    exempt = {node for node, signs in seen.signs.items() if signs.ignores_require_security}
     for reason in sorted(set(reasons.values()) - {""}):
         nodes = sorted(node for node, its in reasons.items() if its == reason)
         why = reason.replace("this node", "them") if len(nodes) > 1 else reason
         text = f"Security is off on {list_text('node', nodes)}: {why}."
-        yield WARNING if exempt.isdisjoint(nodes) else CRITICAL, text, "/cluster/members"
+        yield WARNING, text, "/cluster/members"
 
 
 @rule(

@@ -103,7 +103,6 @@ class Engine:
         warn: Callable[[str], None] | None = None,
         auth: ClientAuth = LOCAL,
         open_to_everybody: Callable[[], str] = lambda: "",
-        ignores_require_security: Callable[[], bool] = bool,
         wake: Callable[[], None] = lambda: None,
         unsent_bytes: Callable[[], dict[bytes | str, int]] = dict,
         has_exited: Callable[..., bool] = lambda *process_key: False,
@@ -128,7 +127,6 @@ class Engine:
             warn: Logs a warning. Defaults to `log`.
             auth: Settings and callbacks for authenticating clients.
             open_to_everybody: See `NodeStatus`. Supplied by the process, which owns the sockets.
-            ignores_require_security: See `Signs`.
             wake: Schedules a loop iteration because there is output to send.
             unsent_bytes: See `Cluster.unsent_bytes`.
             has_exited: Returns whether a client's process is known to have exited.
@@ -157,7 +155,6 @@ class Engine:
         )
         cluster.unsent_bytes, cluster.warn = unsent_bytes, warn or log
         cluster.open_to_everybody, cluster.has_exited = open_to_everybody, has_exited
-        cluster.ignores_require_security = ignores_require_security
         self.counters = cluster.counters
         self.webhooks = cluster.webhooks
         self.disk = cluster.disk_speed

@@ -1,14 +1,11 @@
-"""Determines whether other machines can use a node without logging in, and suggests a fix.
+"""Keeps other machines from using a node without logging in, unless the operator allows it.
 
-For a node that listens on a network while security is off:
+Without --allow-anonymous, a node that listens on a network:
 
-settings                                 remote clients and peers    health check
-none                                     have full access            warning
---require-security                       must authenticate           none
-... and --allow-anonymous                have full access            warning
-... on a directory that is `EXEMPT`      have full access            critical
-
-With --require-security, such a node does not start if a security setting is missing.
+- does not start if a security setting is missing,
+- requires remote clients and peers to authenticate, even while security is off, and
+- does not start if it accepted anonymous ones last time and security is still off, because it
+  would lock them out.
 """
 
 from __future__ import annotations
@@ -26,26 +23,26 @@ from raftlog.store.peek import peek
 
 SECURED: Final = "secured"
 """Store key that records the last known security state, on or off."""
-EXEMPT: Final = "exempt"
-"""Store key that records whether --require-security is suspended; absent before version 0.4.0.
-
-Earlier versions served anonymous clients despite that setting, and an upgrade must not lock those
-out. The exemption ends permanently when security is turned on, or when the node starts with
-settings that do not need it.
-"""
 ON, OFF = b"1", b"0"
+REMOTE_ACCESS: Final = "exempt"
+"""Store key that records whether the last start admitted anonymous remote clients.
+
+Versions 0.4.0 and 0.5.0 overwrite it with `ON` or `OFF`, so it is not stale after a rollback. Their
+`OFF` means that the node obeyed --require-security, if it had that setting.
+"""
+ANONYMOUS, AUTHENTICATED = b"anonymous", b"authenticated"
 CONFIRM_OFF_S: Final = 10.0
 """Seconds for which security must stay off before an up-to-date node stores that state on disk."""
 
 OPEN: Final = "anyone who can reach this node has full access without logging in"
 GUARDED: Final = (
-    "remote clients must log in because of --require-security, but local ones have full access "
-    "until you run `raftmq security on`"
+    "remote clients must log in, but local ones have full access until you run `raftmq security on`"
 )
 UNUSED_ALLOWANCE: Final = "--allow-anonymous has no effect while security is on: remove it"
 
 ADMIN_PASSWORD_OPTION: Final = "--admin-password-file"
 """The option that creates the first user. A cluster that already has users doesn't need it."""
+CLUSTER_SECRET_OPTION: Final = "--cluster-secret-file"
 
 
 class MetaRecords(Protocol):
@@ -75,61 +72,70 @@ def is_remotely_reachable(config: Config) -> bool:
     return not all(map(is_local, {config.host, config.peer_host, config.http_host}))
 
 
-def forbids_anonymous(config: Config) -> bool:
-    """Return whether the settings require authentication even while security is off."""
-    return config.require_security and not config.allow_anonymous
-
-
-def exposure_warning(config: Config) -> str:
-    """Return the warning for an unsecured node, including how to secure it."""
-    if forbids_anonymous(config):
-        return (
-            f"{OPEN}, despite --require-security, so that the upgrade locks no client out: add "
-            "users for the clients, and then run `raftmq security on`"
-        )
+def _open_warning(config: Config) -> str:
+    steps = "run `raftmq security on`, and then remove --allow-anonymous"
     missing = ", ".join(config.missing_security)
-    if config.allow_anonymous and not missing:
-        return f"{OPEN}: run `raftmq security on`, and then remove --allow-anonymous"
-    return f"{OPEN}: {f'set {missing}' if missing else 'run `raftmq security on`'}"
+    return f"{OPEN}: set {missing}, {steps}" if missing else f"{OPEN}: {steps}"
 
 
 def check_exposure(config: Config) -> str:
     """Check the security settings and return a description of who can use the node.
 
-    Raise `ConfigError` if `require_security` is set and a required setting is missing.
+    Raise `ConfigError` if the node must not start. The data directory is only read.
     """
     if not is_remotely_reachable(config):
         return "only this machine can reach the node"
     stored = peek(Path(config.data_dir), SECURED)
     is_new = stored is None
     is_on = stored is not None and stored[1] == ON
-    missing = config.missing_security
-    if config.require_security:
-        # A joining node learns from the cluster whether users exist.
-        needs_none = is_on or (is_new and bool(config.join))
-        lacks = [name for name in missing if not (needs_none and name == ADMIN_PASSWORD_OPTION)]
-        text = (
-            f"--require-security: other machines can reach this node: set {', '.join(lacks)}, "
-            "or listen only on 127.0.0.1"
-        )
-        if is_new and lacks == [ADMIN_PASSWORD_OPTION]:
-            raise ResourceUnusable(f"{text}. If the node has run before, mount {config.data_dir}")
-        if lacks:
-            raise ConfigError(text)
-    if is_on or (is_new and not missing):
-        return f"warning: {UNUSED_ALLOWANCE}" if config.allow_anonymous else "clients must log in"
-    if forbids_anonymous(config):
-        exempt = peek(Path(config.data_dir), EXEMPT)
-        if exempt is None:
-            return "remote clients must log in"
-        if exempt[1] == OFF:
-            return GUARDED
-        if exempt[1] is None:
-            return (
-                "warning: security is off, so if an earlier version served anonymous remote "
-                "clients, this one will too: run `raftmq security on`"
-            )
-    return f"warning: {exposure_warning(config)}"
+    if config.allow_anonymous:
+        starts_secured = is_on or (is_new and not config.missing_security)
+        return f"warning: {UNUSED_ALLOWANCE if starts_secured else _open_warning(config)}"
+    if not (is_new or is_on):
+        _reject_lockout(config)
+    _reject_missing_settings(config, is_new=is_new, is_on=is_on)
+    if is_on or (is_new and not config.missing_security):
+        return "clients must log in"
+    return "remote clients must log in" if is_new else GUARDED
+
+
+def _reject_lockout(config: Config) -> None:
+    """Raise `ConfigError` if remote clients may rely on using this node without logging in."""
+    stored = peek(Path(config.data_dir), REMOTE_ACCESS)
+    access = None if stored is None else stored[1]
+    if access == AUTHENTICATED or (access == OFF and config.require_security):
+        return
+    text = (
+        "security is off, so this node may have anonymous clients on other machines, which it "
+        "would lock out. Its data is unchanged. Start it with --allow-anonymous "
+        "(RAFTMQ_ALLOW_ANONYMOUS=1), and remove that after `raftmq security on`: see `raftmq "
+        "manual security#unsecured-nodes`"
+    )
+    if access == OFF and not config.missing_security:
+        text += ". If all remote clients and nodes already log in, set --require-security instead"
+    raise ConfigError(text)
+
+
+def _reject_missing_settings(config: Config, *, is_new: bool, is_on: bool) -> None:
+    """Raise `ConfigError` unless remote clients and peers are able to authenticate."""
+    optional = set()
+    if is_on or (is_new and config.join):  # a joining node learns whether users exist
+        optional.add(ADMIN_PASSWORD_OPTION)
+    if is_on and is_local(config.peer_host):
+        optional.add(CLUSTER_SECRET_OPTION)
+    if not (lacks := [name for name in config.missing_security if name not in optional]):
+        return
+    text = f"other machines can reach this node, so it needs security: set {', '.join(lacks)}"
+    if is_new and lacks == [ADMIN_PASSWORD_OPTION]:
+        raise ResourceUnusable(f"{text}. If the node has run before, mount {config.data_dir}")
+    if is_new:
+        text += ", or create a secured cluster with `raftmq init`"
+    else:
+        text += " (`raftmq manual installation#secure-a-cluster-by-hand`)"
+    raise ConfigError(
+        f"{text}. Otherwise, listen only on 127.0.0.1, or give anyone full access with "
+        "--allow-anonymous (RAFTMQ_ALLOW_ANONYMOUS=1)"
+    )
 
 
 class Exposure:
@@ -143,7 +149,6 @@ class Exposure:
         secured: bool,
         is_secured: Callable[[], bool] = lambda: False,
         is_ready: Callable[[], bool] = lambda: False,
-        was_open: Callable[[], bool] = lambda: False,
     ) -> None:
         """Load the stored security state, or initialize it.
 
@@ -157,9 +162,6 @@ class Exposure:
                 created with it.
             is_secured: Returns whether security is on according to the node's replica.
             is_ready: Returns whether the node is up to date.
-            was_open: Returns whether the stored log ends with users and with security off. Earlier
-                versions did not record where they listened, but one that listened on a network
-                with --require-security had the admin password, and so created a user.
         """
         self._config, self._kept = config, kept
         self._secured, self._is_ready = is_secured, is_ready
@@ -168,15 +170,13 @@ class Exposure:
         if stored is None:
             kept.write_meta(SECURED, ON if secured else OFF)
         self._off_since: float | None = None
-        self._listens = is_remotely_reachable(config)
+        listens = is_remotely_reachable(config)
         self._is_alone = is_local(config.peer_host)
-        self._forbids_anonymous = self._listens and forbids_anonymous(config)
-        exempt = kept.read_meta(EXEMPT)
-        self._is_exempt = self._forbids_anonymous and (
-            was_open() if exempt is None else exempt == ON
-        )
-        if exempt != (value := ON if self._is_exempt else OFF):
-            kept.write_meta(EXEMPT, value)
+        self._allows_remote = listens and config.allow_anonymous
+        self._guards_remote = listens and not config.allow_anonymous
+        access = ANONYMOUS if self._allows_remote else AUTHENTICATED
+        if kept.read_meta(REMOTE_ACCESS) != access:
+            kept.write_meta(REMOTE_ACCESS, access)
 
     @property
     def is_expected(self) -> bool:
@@ -186,9 +186,6 @@ class Exposure:
     def persist_state(self) -> None:
         """Store whether security is on, so that the node knows immediately after a restart."""
         now = self._secured()
-        if now and self._is_exempt and self._is_ready():  # the log may yet turn it off again
-            self._is_exempt = False
-            self._kept.write_meta(EXEMPT, OFF)
         if now == self._stored_on or not (now or self._is_ready()):
             self._off_since = None
             return
@@ -203,13 +200,9 @@ class Exposure:
         """Return whether security is on. Just after a restart, the stored state applies."""
         return self._stored_on or self._secured()
 
-    def is_exempt(self) -> bool:
-        """Return whether the node serves anonymous remote clients despite its settings."""
-        return self._is_exempt
-
     def guards_remote(self) -> bool:
         """Return whether remote clients must log in even while security is off."""
-        return self._forbids_anonymous and not self._is_exempt
+        return self._guards_remote
 
     def requires_peer_auth(self) -> bool:
         """Return whether peers must authenticate with the cluster secret."""
@@ -220,9 +213,7 @@ class Exposure:
 
     def warning(self) -> str:
         """Return a warning if other machines can use the node without logging in, otherwise ""."""
-        if not self._listens or self.is_on() or self.guards_remote():
-            return ""
-        return exposure_warning(self._config)
+        return _open_warning(self._config) if self._allows_remote and not self.is_on() else ""
 
     def startup_warning(self) -> str:
         """Return what the operator must still do to secure the node, or ""."""

@@ -186,7 +186,6 @@ class IndicatorService(Service):
             growth_is_foreign=pressure.growth_is_foreign,
             open_to_everybody=self._cluster.open_to_everybody(),
             clones=self._cluster.data.clones.current(self._cluster.now_ms),
-            ignores_require_security=self._cluster.ignores_require_security(),
             aside=pressure.aside_text,
             waiting_rebuild=rebuild if rebuild and rebuild.waiting else None,
             # The total drops when a replica is removed.

@@ -28,7 +28,7 @@ from broker.core.cluster.members.identity import (
 from broker.core.cluster.members.membership import NAME
 from broker.core.cluster.members.own_request import JoinRequest, config_from_identity
 from broker.security.credentials import Secret
-from broker.server.exposure import forbids_anonymous
+from broker.server.exposure import is_local
 from broker.server.net.certificates import peer_context
 from broker.server.net.dealer_socket import PeerLink
 from broker.server.net.peer_auth import PeerAuthenticator
@@ -95,7 +95,8 @@ async def join(
 
 def proofs_of(config: Config) -> PeerAuthenticator:
     """Return the peer authenticator for a node that is not running yet."""
-    return PeerAuthenticator(Secret(config, "cluster_secret"), lambda: forbids_anonymous(config))
+    is_required = not (config.allow_anonymous or is_local(config.peer_host))
+    return PeerAuthenticator(Secret(config, "cluster_secret"), lambda: is_required)
 
 
 def connect_to_peer(

@@ -56,11 +56,7 @@ from broker.server.net.certificates import LOOK_S, Certificates
 from broker.server.net.http_port import HttpPort
 from broker.server.net.peer_auth import PeerAuthenticator
 from broker.server.net.transport import Transport
-from broker.server.offline_replay import (
-    has_users_without_security,
-    save_commit_indexes,
-    save_initial_limits,
-)
+from broker.server.offline_replay import save_commit_indexes, save_initial_limits
 from broker.server.other_cluster import find_other_cluster
 from broker.server.password_checks import PasswordChecks
 from broker.server.queue_history_files import QueueHistoryFiles, delete_queue_history
@@ -163,7 +159,6 @@ class Node:
             secured=charter.secured and (self._is_new or charter.incarnation > 0),
             is_secured=lambda: self.engine.secured,
             is_ready=lambda: self.engine.readiness()[0],
-            was_open=lambda: has_users_without_security(self._store, config.shards),
         )
         self._charter = charter
         self._audit = AuditWriter(Path(config.data_dir))
@@ -192,7 +187,6 @@ class Node:
             detail=RateLimitedLog(SESSIONS, logging.DEBUG),
             auth=self._auth,
             open_to_everybody=self._exposure.warning,
-            ignores_require_security=self._exposure.is_exempt,
             wake=self._wake,
             unsent_bytes=self._transport.unsent_bytes,
             has_exited=has_exited,
@@ -341,6 +335,7 @@ class Node:
         if is_graceful and self._store.is_writable:
             with contextlib.suppress(StoreError):  # a restart does not need them
                 save_commit_indexes(self._store, self.engine.shards.values())
+                self._exposure.persist_state()  # security may have been turned on since the tick
 
     def _exit_during_write(self) -> NoReturn:
         """Exit without closing the store, which an unfinished write is still using."""

@@ -13,12 +13,10 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.config import Config
-from broker.core.metadata.machine import MetadataMachine
 from broker.core.shard.limits import Limits, limits_as_dict
 from broker.core.shard.opening import initial_limits, open_shard
 from broker.core.shard.shard import Shard
 from broker.server.services import MACHINES
-from broker.wire.plans import TOPOLOGY
 from raftlog.randomness import SeededRandom
 from raftlog.store.store import LmdbStore
 from raftlog.write import GroupWrite
@@ -59,21 +57,8 @@ def replay_committed(store: LmdbStore, number: int, shards: int) -> Shard:
     }
     config, storage = Config(shards=shards, **settings), store.group(number)
     shard = open_shard(config, MACHINES, number, storage, SeededRandom(0), config.node_id)
-    _apply_through(shard, shard.raft.commit)
-    return shard
-
-
-def _apply_through(shard: Shard, index: int) -> None:
-    while shard.applied < index:
-        for entry in shard.storage.entries(shard.applied + 1, index + 1, READ_BYTES):
+    commit = shard.raft.commit
+    while shard.applied < commit:
+        for entry in storage.entries(shard.applied + 1, commit + 1, READ_BYTES):
             shard.apply(entry)
-
-
-def has_users_without_security(store: LmdbStore, shards: int) -> bool:
-    """Return whether the stored log has created a user, and ends with security off."""
-    if TOPOLOGY not in store.storages:
-        return False
-    shard = replay_committed(store, TOPOLOGY, shards)
-    _apply_through(shard, shard.storage.last_index())  # after a crash, the commit index lags
-    access = shard.machine[MetadataMachine].access
-    return bool(access.changed) and not access.on
+    return shard

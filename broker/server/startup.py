@@ -9,7 +9,7 @@ import asyncio
 import logging
 import os
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple, TypeVar
@@ -121,6 +121,8 @@ async def prepare_start(
     """
     config, earlier, peers = restart
     path = Path(config.data_dir)
+    with suppress(ResourceUnusable):  # the node may yet wait for the volume that has its users
+        check_exposure(through_peers(config))
     if earlier is not None and earlier.state is DataState.USABLE:
         await pause_before_reopening(config)
     elif earlier is not None and earlier.state is DataState.REMOVED:

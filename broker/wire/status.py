@@ -349,7 +349,6 @@ class Signs(msgspec.Struct, frozen=True, kw_only=True):
     clones: dict[str, str] = {}  #: the rejected processes that claim to be its peers, by peer
     failed_jobs: list[str] = []  #: background jobs with an unexpected error since the node started
     open_to_everybody: str = ""  #: see `NodeStatus`
-    ignores_require_security: bool = False  #: it stays open because an earlier version was
     limits: list[LimitUsage] = []  #: the highest usage of each limit, on it and the shards it leads
     stopped_time: StoppedTime | None = None  #: for the shards that it leads
     hidden_data: str = ""  #: why its data path does not lead to its open file, and what to do

@@ -1,4 +1,4 @@
-"""Scenarios for a node with --require-security that first ran on loopback.
+"""Scenarios for a node that first ran on loopback.
 
     python -m tests.end_to_end.exposed_node SCENARIO FOLDER
 
@@ -24,7 +24,7 @@ from broker.config import Config
 from broker.errors import AccessRefused
 from broker.server.exposure import GUARDED, check_exposure
 from tests.support.certificates import PASSWORD, Authority, secured_by
-from tests.support.cluster import QUICK_ELECTION, eventually
+from tests.support.cluster import QUICK_ELECTION, Cluster, ClusterNode, eventually
 from tests.support.warm_start import Starter
 from tests.upgrade.earlier import MixedVersionCluster
 
@@ -40,7 +40,7 @@ class Server(MixedVersionCluster):
 
     def __init__(self, folder: Path) -> None:
         code = folder / "earlier"
-        super().__init__(folder, code, nodes=1, RAFTMQ_REQUIRE_SECURITY="1", **QUICK_ELECTION)
+        super().__init__(folder, code, nodes=1, **QUICK_ELECTION)
         if not code.exists():
             self.earlier.clear()
         self._defaults = {}  # lets a peer try to join
@@ -55,15 +55,20 @@ class Server(MixedVersionCluster):
         return words
 
     def restart_exposed(self, **settings: str) -> None:
-        self.terminate(self.first)
-        self.is_exposed = True
-        self.settings.update(secured_by(self.trust), **settings)
+        self._expose(settings)
         self.restart(self.first)
         self.wait_ready()
-        if self.earlier:  # a request for the users would write to the log
-            eventually(lambda: "created the first user" in self.first.log(), 30, "the first user")
-        else:
-            eventually(lambda: b'"admin"' in self.first.http("/users")[1], 30, "the first user")
+
+    def assert_exposure_refused(self, **settings: str) -> None:
+        self._expose(settings)
+        assert "would lock out" in refusal_of(self, self.first)
+
+    def _expose(self, settings: dict[str, str]) -> None:
+        if self.first in self.running:
+            self.terminate(self.first)
+        self.is_exposed = True
+        self.settings = {**QUICK_ELECTION, **secured_by(self.trust), **settings}
+        self.settings["RAFTMQ_HOLD_UPGRADES"] = "1"
 
     def remote_url(self, user: str = "") -> str:
         place = f"{REMOTE}:{self.first.port}//"
@@ -108,22 +113,33 @@ class Server(MixedVersionCluster):
         assert [self.get(path, scheme="http")[0] for path in ("/health", "/ready")] == [200, 200]
         eventually(lambda: not self.severities(), 30, "no warning")
 
-    def assert_open(self, severity: str) -> None:
+    def assert_open(self) -> None:
         with Client(self.remote_url()) as client:
             assert client.security().required_by == []
         assert self.get("/users", scheme="http")[0] == 200
-        assert self.severities() == [severity]
+        assert self.severities() == ["warning"]
 
     def check(self) -> str:
         """Return what `raftmq node --check` reports about access to the node."""
         files = dict.fromkeys(("tls_cert", "cluster_secret_file", "admin_password_file"), "unread")
         data_dir = str(self.first.data_dir)
-        return check_exposure(
-            Config(host=REMOTE, data_dir=data_dir, require_security=True, **files)
-        )
+        return check_exposure(Config(host=REMOTE, data_dir=data_dir, **files))
 
     def security(self, command: str) -> str:
         return raftmq("security", command, "--url", self.remote_url("admin"))
+
+
+def refusal_of(cluster: Cluster, node: ClusterNode) -> str:
+    """Start a node that must exit with 2 and leave its data unchanged, and return its error."""
+
+    def contents() -> dict[Path, bytes]:
+        return {each: each.read_bytes() for each in node.data_dir.rglob("*") if each.is_file()}
+
+    before = contents()
+    cluster.restart(node)
+    assert node.process.wait(60) == 2
+    assert contents() == before
+    return node.log().splitlines()[-1]
 
 
 def raftmq(*words: str | Path) -> str:
@@ -132,6 +148,7 @@ def raftmq(*words: str | Path) -> str:
 
 def exposed_later(server: Server) -> None:
     server.restart_exposed()
+    eventually(lambda: b'"admin"' in server.first.http("/users")[1], 30, "the first user")
     server.assert_closed()
     assert GUARDED in server.first.log() and server.check() == GUARDED
     assert "anyone who can reach" not in server.first.log()
@@ -158,7 +175,13 @@ def exposed_later(server: Server) -> None:
     server.settings.update(settings)
 
     server.restart_exposed(RAFTMQ_ALLOW_ANONYMOUS="1")
-    server.assert_open("warning")
+    server.assert_open()
+    server.assert_exposure_refused(RAFTMQ_REQUIRE_SECURITY="1")
+    server.restart_exposed(RAFTMQ_ALLOW_ANONYMOUS="1")
+    server.security("on")
+    server.restart_exposed()
+    assert "only remote clients of n1 must log in" in server.security("off")
+    server.assert_closed()
 
     backup, restored = server.directory / "backup", server.directory / "restored"
     raftmq("backup", backup, "--url", server.url)
@@ -167,34 +190,27 @@ def exposed_later(server: Server) -> None:
     assert server.check() == GUARDED
 
 
-def exposed_before_upgrade(server: Server) -> None:
-    server.restart_exposed()
-    server.kill(server.first)  # before it stores the commit index of the first user
-    assert "if an earlier version served anonymous" in server.check()
+def guarded_before_upgrade(server: Server) -> None:
+    server.restart_exposed(RAFTMQ_REQUIRE_SECURITY="1")
     server.earlier.clear()
-    for _ in range(2):
-        server.restart_exposed()
-        server.assert_open("critical")
-    assert "despite --require-security" in server.check()
-    server.security("on")
-    assert "only remote clients of n1 must log in" in server.security("off")
+    server.restart_exposed(RAFTMQ_REQUIRE_SECURITY="1")
+    server.restart_exposed()
     server.assert_closed()
 
-
-def opened_just_before_upgrade(server: Server) -> None:
+    server.earlier.add("n1")  # without the setting, the rollback opens the node
     server.restart_exposed()
-    server.security("on")
-    server.security("off")
+    server.assert_open()
     server.earlier.clear()
-    server.restart_exposed()
+    server.assert_exposure_refused()
+
+
+def open_despite_required_security(server: Server) -> None:
+    server.restart_exposed(RAFTMQ_REQUIRE_SECURITY="1")
     assert server.get("/users", scheme="http")[0] == 200
-
-
-def exposed_with_upgrade(server: Server) -> None:
     server.earlier.clear()
-    for _ in range(2):
-        server.restart_exposed()
-        server.assert_closed()
+    server.assert_exposure_refused(RAFTMQ_REQUIRE_SECURITY="1")
+    server.restart_exposed(RAFTMQ_REQUIRE_SECURITY="1", RAFTMQ_ALLOW_ANONYMOUS="1")
+    server.assert_open()
 
 
 if __name__ == "__main__":

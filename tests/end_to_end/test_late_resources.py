@@ -24,7 +24,9 @@ def trust(authority):
 
 @pytest.mark.parametrize("option", ["host", "peer_host", "http_host"])
 def test_node_is_restarted_without_its_address(tmp_path, option):
-    done = raftmq(*node_words(tmp_path, **{option: "192.0.2.77"}), cwd=tmp_path)
+    done = raftmq(
+        *node_words(tmp_path, **{option: "192.0.2.77"}), "--allow-anonymous", cwd=tmp_path
+    )
     assert_refused(done, "cannot listen on 192.0.2.77", "another address", code=1)
     assert not list(tmp_path.iterdir())
 
@@ -44,7 +46,7 @@ def test_node_is_restarted_without_its_data_directory(tmp_path):
 
 
 def test_node_is_restarted_if_its_users_may_be_on_an_unmounted_volume(tmp_path, trust):
-    words = [*node_words(tmp_path, http_host="0.0.0.0"), "--require-security"]
+    words = node_words(tmp_path, http_host="0.0.0.0")
     settings = secured_by(trust)
     del settings["RAFTMQ_ADMIN_PASSWORD"]
     assert_refused(raftmq(*words, cwd=tmp_path, **settings), "mount", code=1)

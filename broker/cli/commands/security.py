@@ -74,7 +74,7 @@ def on(force: bool, url: str) -> None:
 def off(url: str) -> None:
     """Accept clients without authentication.
 
-    A node with --require-security still requires it from remote clients.
+    Remote clients must still log in, unless their node has --allow-anonymous.
     """
     with connected(url) as client:
         seen = client.security()
@@ -89,10 +89,8 @@ def _describe_state(seen: SecurityView) -> str:
         return "security is off: anyone who can reach a node can use it"
     responding = (node for node, lacks in seen.nodes.items() if lacks is not None)
     others = ", ".join(node for node in responding if node not in seen.required_by)
-    return (
-        f"security is off: only remote clients of {', '.join(seen.required_by)} must log in, "
-        "because of --require-security"
-    ) + (f"; anyone who can reach {others} has full access" if others else "")
+    text = f"security is off: only remote clients of {', '.join(seen.required_by)} must log in"
+    return f"{text}; anyone who can reach {others} has full access" if others else text
 
 
 def without_session(seen: SecurityView, session: int) -> SecurityView:

@@ -64,6 +64,7 @@ class RepairLink:
         self._number = 0
         self._frames = 0
         certificates = Certificates(config) if config.tls_cert else None
+        proofs = proofs_of(config)
         try:
             self._port = Port(
                 config.peer_host,
@@ -72,6 +73,7 @@ class RepairLink:
                 message_bytes_max=PEER_BYTES_MAX,
                 tls=certificates.server if certificates is not None else lambda: None,
                 on_fault=log_incoming_tls_failure,
+                proofs=proofs,
             )
         except OSError as error:
             raise ConfigError(
@@ -82,7 +84,6 @@ class RepairLink:
         self._watch = SocketWatcher(self._loop)
         self._came = asyncio.Event()
         self._port.listen(self._watch, self._came.set)
-        proofs = proofs_of(config)
         self._links = {
             peer.id: connect_to_peer(peer, self._watch, config, proofs)
             for peer in config.cluster_nodes

@@ -125,7 +125,6 @@ class Cluster:
         The result is keyed by client identity or peer name.
         """
         self.open_to_everybody: Callable[[], str] = str  #: see `NodeStatus`
-        self.ignores_require_security: Callable[[], bool] = bool  #: see `Signs`
         self.has_exited: Callable[..., bool] = lambda *process_key: False
         self.shard_zero = shards[TOPOLOGY]
         self.is_replaying = self.shard_zero.applied < self.shard_zero.raft.commit

@@ -8,12 +8,10 @@ from tests.broker.health.samples import HEALTHY
 
 def test_closed_node_reports_open_peers():
     allowed = Signs(open_to_everybody="it is allowed")
-    exempt = Signs(open_to_everybody="it has been upgraded", ignores_require_security=True)
-    signs = {"n1": Signs(), "n2": allowed, "n3": allowed, "n4": exempt}
+    signs = {"n1": Signs(), "n2": allowed, "n3": allowed}
     found = run_health_checks(HEALTHY, signs)
     assert [(each.severity, each.text) for each in found] == [
-        ("critical", "Security is off on node n4: it has been upgraded."),
-        ("warning", "Security is off on nodes n2, n3: it is allowed."),
+        ("warning", "Security is off on nodes n2, n3: it is allowed.")
     ]
     (event,) = observe(HEALTHY, signs, len(HEALTHY.shards), {}).warnings.values()
-    assert event.severity == "critical"
+    assert event.severity == "warning"

@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.support.cluster import ROOT
+from tests.support.cluster import ROOT, free_port
+from tests.support.commands import raftmq
 
 ADAPT = re.compile(r"^# +(sed .* >deploy/compose\.old\.yaml)$", re.MULTILINE)
 
@@ -42,3 +43,18 @@ def test_image_is_built_once_and_never_pulled(file: str) -> None:
     assert [name for name, service in services.items() if "build" in service] == ["n1"]
     images = {(service["image"], service.get("pull_policy")) for service in services.values()}
     assert images == {("${RAFTMQ_IMAGE:-raftmq:latest}", "never")}
+
+
+@pytest.mark.slow
+def test_image_needs_security_except_in_loopback_compose_file(tmp_path):
+    image = dict(re.findall(r"(RAFTMQ_\w*HOST)=(\S+)", (ROOT / "deploy/Dockerfile").read_text()))
+    text = re.sub(r"\$\{\w+:-(.*?)\}", r"\1", (ROOT / "deploy/compose.yaml").read_text())
+    services = yaml.safe_load(text)["services"]
+    ports = [port for each in services.values() for port in each.get("ports", ())]
+    assert {port.split(":")[0] for port in ports} == {"127.0.0.1"}
+    words = ("node", "--check", "--port", free_port(), "--http-port", free_port())
+    peer_port = str(free_port())
+    image["RAFTMQ_PEER_PORT"] = peer_port
+    own = {k: str(v).replace("7651", peer_port) for k, v in services["n1"]["environment"].items()}
+    assert raftmq(*words, cwd=tmp_path, **image).returncode == 2
+    assert raftmq(*words, cwd=tmp_path, **image, **own).returncode == 0

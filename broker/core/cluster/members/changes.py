@@ -249,9 +249,9 @@ class MembershipChanges:
         own = self._cluster.members.present[0]
         return (
             f"other machines cannot reach {own.name} because it is registered at "
-            f"{join_address(own.host, own.port)}: restart it with --peer-host 0.0.0.0 and "
-            f"--cluster-nodes {own.name}:HOST:{own.port}, where HOST is its external address. If "
-            f"{name} runs on the same machine, add it at 127.0.0.1"
+            f"{join_address(own.host, own.port)}: secure it, and restart it with --peer-host "
+            f"0.0.0.0 and --cluster-nodes {own.name}:HOST:{own.port}, where HOST is its external "
+            f"address. If {name} runs on the same machine, add it at 127.0.0.1"
         )
 
     def _add_known(self, known: NodeRecord, change: Change) -> ChangeResponse:
