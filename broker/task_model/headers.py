@@ -6,12 +6,15 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Any, Final, TypeAlias
 
+from msgspec.structs import astuple
+
 from broker.wire.queues import MessageView
 from broker.wire.secret_arguments import DEFAULT_SECRET_NAMES, NOT_KEPT
 from broker.wire.task_ends import (
     ARGUMENTS_MAX,
     UNKNOWN,
     EndState,
+    RunReport,
     TaskEnd,
     sanitize_group_index,
     sanitize_name,
@@ -23,6 +26,8 @@ Headers: TypeAlias = Mapping[str, Any]
 
 DJANGO_RUNNER: Final = "raftmq.run_django_task"
 """The Celery task that runs every `django.tasks` task. Its `shadow` is the real task's name."""
+KEEP_ARGUMENTS: Final = "raftmq_keep_arguments"
+"""The header of a task with `keep_arguments=True`, whose arguments the history always shows."""
 
 
 def string_in(headers: Headers, name: str) -> str:
@@ -113,11 +118,12 @@ def build_run_record(
     arguments = _arguments(get("argsrepr"), get("kwargsrepr"))
     if not is_redacted:
         arguments = truncate_text(DEFAULT_SECRET_NAMES.mask_named(arguments), ARGUMENTS_MAX)
+    label = ""
     if shadow and shadow != name and get("task") != DJANGO_RUNNER and arguments != NOT_KEPT:
         # Celery's `shadow` name often differs for each call, so statistics cannot group by it.
         label = f" [{sanitize_name(shadow)}]"
         arguments = (truncate_text(arguments, ARGUMENTS_MAX - len(label)) + label).lstrip()
-    return TaskEnd(
+    end = TaskEnd(
         name,
         id,
         state,
@@ -133,6 +139,12 @@ def build_run_record(
         sanitize_name(get("x-key")),
         group_index=sanitize_group_index(get("group_index")),
     )
+    shown_chars = len(arguments if get(KEEP_ARGUMENTS) is True else label)
+    if not shown_chars:
+        return end
+    report = RunReport(*astuple(end))
+    report.shown_chars = shown_chars
+    return report
 
 
 def _arguments(args: object, kwargs: object) -> str:

@@ -7,20 +7,10 @@ count the run in the same way.
 
 from __future__ import annotations
 
-from typing import Final
-
-import msgspec
 from msgspec.structs import astuple, replace
 
-from broker.wire.task_ends import EndState, TaskEnd, encode_end
+from broker.wire.task_ends import EndState, TaskEnd, decode_report, encode_end
 from broker.wire.tasks import TaskFilter
-
-
-class _Report(TaskEnd, array_like=True, gc=False):
-    is_expected: bool = False
-
-
-_decode_report: Final = msgspec.msgpack.Decoder(_Report).decode
 
 
 def as_failure(end: TaskEnd) -> TaskEnd:
@@ -32,17 +22,15 @@ def encode_report(end: TaskEnd) -> bytes:
     """Encode a run for a node of any version."""
     if end.state is not EndState.EXPECTED:
         return encode_end(end)
-    return encode_end((*astuple(as_failure(end)), True))
+    fields = astuple(as_failure(end))[: len(TaskEnd.__struct_fields__)]
+    return encode_end((*fields, True))
 
 
 def reports_expected(data: bytes, end: TaskEnd) -> bool:
     """Return whether `data`, which decodes to `end`, reports an expected error."""
     if end.state is not EndState.FAILURE:
         return end.state is EndState.EXPECTED
-    try:
-        return _decode_report(data).is_expected
-    except (msgspec.DecodeError, RecursionError):
-        return False
+    return (report := decode_report(data)) is not None and report.is_expected
 
 
 def without_expected(wanted: TaskFilter) -> TaskFilter:

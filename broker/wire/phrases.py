@@ -9,24 +9,24 @@ from itertools import chain
 from typing import Final
 from urllib.parse import quote, quote_plus
 
-_LETTER: Final = r"[^\W_\u0e00-\u0eff\u2e80-\ud7ff]"
+LETTER: Final = r"[^\W_\u0e00-\u0eff\u2e80-\ud7ff]"
 """A letter or digit of a script that separates words, unlike Thai, Chinese, Japanese and Korean."""
-_GENERATED: Final = re.compile(
+GENERATED: Final = re.compile(
     r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|\d{4}-\d\d-\d\dt\d\d:\d\d:\d\d(?:\.\d+)?"
 )
 """UUIDs and timestamps, whose parts equal a short number by chance."""
 _AFTER_ESCAPE: Final = r"(?<=\\[nrt])|(?<=%[0-9a-f]{2})|(?<=\\x[0-9a-f]{2})|(?<=\\u[0-9a-f]{4})"
 """An escaped separator ends with a letter or digit, as in `Dear\\nAnn` and `to%3Dann`."""
-_ESCAPED_LETTERS: Final = (
+ESCAPED_LETTERS: Final = (
     r"\\u0(?:0[c-f]|[1-4][0-9a-f])[0-9a-f]",
     r"%(?:c[3-9a-f]|d[0-3])%[89ab][0-9a-f]",
     r"\\x(?:c[3-9a-f]|d[0-3])\\x[89ab][0-9a-f]",
 )
 """A Latin, Greek or Cyrillic letter as JSON, a URL and the `repr` of bytes escape it."""
-_WORD_START: Final = rf"(?:(?<!{_LETTER})|{_AFTER_ESCAPE})" + "".join(
-    f"(?<!{each})" for each in _ESCAPED_LETTERS
+_WORD_START: Final = rf"(?:(?<!{LETTER})|{_AFTER_ESCAPE})" + "".join(
+    f"(?<!{each})" for each in ESCAPED_LETTERS
 )
-_WORD_END: Final = rf"(?!{_LETTER}|\\?(?:{'|'.join(_ESCAPED_LETTERS)}))"
+_WORD_END: Final = rf"(?!{LETTER}|\\?(?:{'|'.join(ESCAPED_LETTERS)}))"
 _ADDRESS_START: Final = r"(?<!\w[._+-])(?<!\w%2b)(?<!\b[dlo]['\u2019])"
 """An apostrophe continues only names such as O'Ann, because elsewhere it may open a `repr`."""
 _GENERATED_CHARS_MAX: Final = 36
@@ -46,28 +46,28 @@ class Phrase:
 
     def __init__(self, text: str, *, embedded: bool = False) -> None:
         cases = dict.fromkeys((text, text.lower(), text.upper(), text.title(), text.capitalize()))
-        self._forms = tuple({form.lower(): None for each in cases for form in _escaped(each)})
-        self._start = _WORD_START if re.match(_LETTER, text[:1]) else ""
-        self._end = _WORD_END if re.match(_LETTER, text[-1:]) else ""
-        self._is_generated = _GENERATED.search(text.lower()) is not None
+        self.forms = tuple({form.lower(): None for each in cases for form in _escaped(each)})
+        self._start = _WORD_START if re.match(LETTER, text[:1]) else ""
+        self._end = _WORD_END if re.match(LETTER, text[-1:]) else ""
+        self.is_generated = GENERATED.search(text.lower()) is not None
         if "@" in text and not embedded:
             self._start += _ADDRESS_START if self._start else ""
             self._end += r"(?![.-]\w)" if self._end else ""
 
     def is_in(self, text: str) -> bool:
         text = text.lower()
-        for form in filter(text.__contains__, self._forms):
+        for form in filter(text.__contains__, self.forms):
             # A pattern that starts with a literal is found much faster than one that looks behind.
             pattern = f"{re.escape(form)}(?<={self._start}(?s:.){{{len(form)}}}){self._end}"
             for found in re.finditer(pattern, text):
-                if self._is_generated or not _is_part_of_generated(text, *found.span()):
+                if self.is_generated or not _is_part_of_generated(text, *found.span()):
                     return True
         return False
 
     def may_be_in(self, data: bytes) -> bool:
         """Return whether serialized data contains the phrase, perhaps as part of a longer word."""
         text = data.decode(errors="replace").lower()
-        return any(form in text for form in self._forms)
+        return any(form in text for form in self.forms)
 
     def is_in_serialized(self, data: bytes) -> bool:
         """Return whether a serialized message body or result contains the phrase.
@@ -106,7 +106,7 @@ def string_at(data: bytes, at: int) -> bytes:
 
 
 def _is_part_of_generated(text: str, start: int, end: int) -> bool:
-    near = _GENERATED.finditer(
+    near = GENERATED.finditer(
         text, max(0, start - _GENERATED_CHARS_MAX), end + _GENERATED_CHARS_MAX
     )
     return any(each.start() < end and start < each.end() for each in near)

@@ -1,6 +1,7 @@
 """The record of a task run, which the worker sends when it settles the task's message.
 
-The worker encodes the record once, and the same bytes are stored in the log and the task history.
+The worker encodes the record once, and the same bytes are stored in the log and the task history,
+unless the node hides its arguments first (`hidden_arguments.py`).
 """
 
 from __future__ import annotations
@@ -105,10 +106,29 @@ class TaskEnd(msgspec.Struct, array_like=True, gc=False):
     error: _Name = ""  #: name of the exception class
     message: Annotated[str, Meta(max_length=MESSAGE_MAX)] = ""  #: error message or reason
     traceback: Annotated[str, Meta(max_length=TRACEBACK_MAX)] = ""
-    kept: KeptMessage | None = None
+    kept: KeptMessage | bytes | None = None
+    """A failed run's message, or the encoded `HashedText` of another run's hidden arguments.
+
+    Only nodes write the latter, from `Release.V0_6`, and they never send it to a client.
+    """
     group_index: _Number = UNKNOWN  #: zero-based position in its group
     followers: Annotated[tuple[Follower, ...], Meta(max_length=FOLLOWERS_MAX)] = ()
-    # The next position is taken by the flag of `expected_errors.encode_report`.
+    # The next positions are taken by `RunReport`.
+
+    @property
+    def kept_message(self) -> KeptMessage | None:
+        return self.kept if isinstance(self.kept, KeptMessage) else None
+
+
+class RunReport(TaskEnd, array_like=True, gc=False):
+    """A run record with instructions for the node that logs it, which older nodes ignore."""
+
+    is_expected: bool = False  #: see `expected_errors.py`
+    shown_chars: _Number = 0
+    """Length of the end of `arguments` that stays visible even if the run did not fail.
+
+    That is the `shadow` name, or everything with `keep_arguments=True`.
+    """
 
 
 CRASHED: Final = "crashed"
@@ -157,6 +177,7 @@ def has_lost_process(end: TaskEnd) -> bool:
 
 encode_end: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(TaskEnd).decode
+_decode_report: Final = msgspec.msgpack.Decoder(RunReport).decode
 END_BYTES_MAX: Final = 128 << 10
 UNKNOWN_FIELDS_BYTES_MAX: Final = 512
 """Maximum size of the fields in a run record that only a later version understands.
@@ -181,6 +202,14 @@ def decode_end(data: bytes) -> TaskEnd | None:
     ):
         return None
     return record
+
+
+def decode_report(data: bytes) -> RunReport | None:
+    """Decode a valid run record with its instructions. Return None if those are invalid."""
+    try:
+        return _decode_report(data)
+    except (msgspec.DecodeError, RecursionError):
+        return None
 
 
 def sanitize_group_index(value: object) -> int:

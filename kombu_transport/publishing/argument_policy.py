@@ -18,6 +18,7 @@ from billiard.exceptions import SoftTimeLimitExceeded
 
 from broker.errors import ConfigError
 from broker.system.signatures import UNKNOWN_SIGNATURE, read_signature
+from broker.task_model.headers import KEEP_ARGUMENTS
 from broker.task_model.mapped_tasks import mapped_calls
 from broker.wire.secret_arguments import MASKED, NOT_KEPT, SecretNames, mask_positions
 from kombu_transport.config.options import parse
@@ -38,9 +39,14 @@ class ArgumentPolicy:
     """The rules for the arguments of one task."""
 
     names: SecretNames
-    keeps_arguments: bool
+    keep_arguments: bool | None  #: None: the history shows them only for a failed run
     positions: Sequence[int] = ()  #: indexes of the secret positional arguments
     has_secret_kwargs: bool = False  #: the `**` parameter itself has a secret name
+
+    @property
+    def keeps_arguments(self) -> bool:
+        """Whether the arguments may enter the history in any form."""
+        return self.keep_arguments is not False
 
     def for_function(self, function: Any, name: str, keeps_arguments: Any) -> ArgumentPolicy:
         """Derive a task's policy from the application's.
@@ -49,7 +55,7 @@ class ArgumentPolicy:
         """
         check_keep_arguments(name, keeps_arguments)
         if keeps_arguments is None:
-            keeps_arguments = self.keeps_arguments
+            keeps_arguments = self.keep_arguments
         if (signature := read_signature(function)) is UNKNOWN_SIGNATURE:
             turn_off(SHOWN_ARGUMENTS, f"the signature of task {name}")
             return ArgumentPolicy(self.names, keeps_arguments, range(sys.maxsize), True)
@@ -67,6 +73,8 @@ class ArgumentPolicy:
         if not self.keeps_arguments:
             headers["argsrepr"], headers["kwargsrepr"] = NOT_KEPT, "{}"
             return True
+        if self.keep_arguments:
+            headers[KEEP_ARGUMENTS] = True
         before = positional, named = headers.get("argsrepr"), headers.get("kwargsrepr")
         if isinstance(positional, str):
             if self.positions and positional != NOT_KEPT:
@@ -113,8 +121,9 @@ def app_policy(app: Any) -> ArgumentPolicy:
     """Return the policy for tasks that an application has not registered."""
     found: ArgumentPolicy | None = vars(app).get(_CACHED)
     if found is None:
-        options = parse(app.conf.broker_transport_options)
-        found = ArgumentPolicy(SecretNames(options.secret_names), options.keep_arguments)
+        options = parse(given := app.conf.broker_transport_options)
+        keeps = None if (given or {}).get("keep_arguments") is None else options.keep_arguments
+        found = ArgumentPolicy(SecretNames(options.secret_names), keeps)
         vars(app)[_CACHED] = found
     return found
 
@@ -147,7 +156,7 @@ def resolve_call(
             return policy, (), kwargs
         # The items are one keyword argument, in which positions cannot be masked separately.
         secret = [policy._secret_arguments(call, {}) for call in calls]
-        hidden = ArgumentPolicy(policy.names, policy.keeps_arguments, has_secret_kwargs=True)
+        hidden = ArgumentPolicy(policy.names, policy.keep_arguments, has_secret_kwargs=True)
         return hidden, calls, {"it": secret}
     resolve = getattr(task, "raftmq_resolve_call", None)
     return (resolve and resolve(args)) or (task_policy(task), args, kwargs)

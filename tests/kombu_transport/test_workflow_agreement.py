@@ -46,7 +46,7 @@ class RandomWorkflow:
 
     def step(self, _=0):
         self.size += 1
-        label = f"{self.seed}/{self.size}"
+        label = [self.seed, self.size]  # the history shows integers
         if self.source.random() < 0.75:
             return self.shop.step("parse", label=label), "ok"
         self.broken.append(label)
@@ -88,7 +88,7 @@ class RandomWorkflow:
     def runs(self):
         runs = self.shop.client.tasks.runs(TaskFilter(since_ms=self.sent_ms))
         steps = [run for run in runs if run.task in ("shop.fetch", "shop.parse")]
-        labeled = ((re.search(rf"label\W+{self.seed}/(\d+)", e.arguments), e) for e in steps)
+        labeled = ((re.search(rf"label\W+{self.seed}, (\d+)", e.arguments), e) for e in steps)
         return [(int(label[1]), run) for label, run in labeled if label]
 
     def views(self, listed):
@@ -117,7 +117,7 @@ class InterruptedWorkflow(RandomWorkflow):
         if self.size + 1 != self.interrupted_at:
             return super().step()
         self.size += 1
-        step = self.shop.step("report", how=self.how, label=f"{self.seed}/")
+        step = self.shop.step("report", how=self.how, label=[self.seed, 0])
         if self.how == "expired":
             step.set(expires=datetime(2000, 1, 1, tzinfo=timezone.utc))
         elif self.how == "revoked":

@@ -130,7 +130,7 @@ class Tasks:
         Messages are stored only for failed tasks, and only if they are not too large.
         """
         rows = self._rows(wanted, False, True, progress, timeout)
-        return ((to_task_run(row), row.end.kept) for row in rows)
+        return ((to_task_run(row), row.end.kept_message) for row in rows)
 
     def _rows(
         self,

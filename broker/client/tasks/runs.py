@@ -19,7 +19,7 @@ class TaskRun(msgspec.Struct, frozen=True, kw_only=True):
     state: (
         str  #: success, failure, expected, retry, crashed, rejected, revoked, lost, ignored, merged
     )
-    arguments: str  #: from Celery's `argsrepr` and `kwargsrepr`
+    arguments: str  #: from Celery's `argsrepr` and `kwargsrepr`; see `keep_arguments`
     queue: str
     worker: str  #: the worker that ran the task or was lost with it, or ""
     sent_ms: int | None

@@ -1,18 +1,32 @@
-"""Prepares the run records that clients send for the log."""
+"""Prepares the run records of clients and of removed tasks for the log."""
 
 from __future__ import annotations
+
+from functools import lru_cache
 
 from broker.core.cluster.cluster import Cluster
 from broker.wire.expected_errors import reports_expected
 from broker.wire.features import Release
-from broker.wire.task_ends import EndState, decode_end, encode_end
+from broker.wire.hashed_text import TextHasher
+from broker.wire.hidden_arguments import hide_arguments, may_hide
+from broker.wire.task_ends import EndState, decode_end, decode_report, encode_end
 
 
 def logged_run_record(cluster: Cluster, data: bytes) -> bytes:
     """Return a run record in a form that every replica can apply, or b"" if it is invalid."""
-    if (end := decode_end(data)) is None:
+    if (end := decode_end(data)) is None or isinstance(end.kept, bytes):
         return b""
+    # A node of an earlier release could not find a hashed run, so its erasures would miss it.
+    if may_hide(end) and cluster.shard_zero.machine.features >= Release.V0_6:
+        shown_chars = 0 if (report := decode_report(data)) is None else report.shown_chars
+        return encode_end(hide_arguments(end, shown_chars, _hasher(cluster.node, cluster.boot)))
     if not reports_expected(data, end):
         return data
     end.state = EndState.FAILURE if cluster.lacks(Release.V0_3) else EndState.EXPECTED
     return encode_end(end)
+
+
+@lru_cache(maxsize=8)
+def _hasher(node: str, boot: int) -> TextHasher:
+    """Return the hasher of a node process. Its salt is unique, and need not be secret."""
+    return TextHasher(f"{node} {boot}".encode())

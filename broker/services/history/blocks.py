@@ -1,12 +1,13 @@
 """Packs task history rows into blocks, with summaries that let searches skip blocks.
 
     value     zlib of msgpack [EndedTask, ...]
-    summary   msgpack [kinds, prints, causes, masks_ids, has_reruns, roots, stopped_roots]
+    summary   msgpack [kinds, prints, causes, masks_ids, has_reruns, roots, stopped_roots, salts]
       kinds   each distinct (virtual host, queue, task, state, error)
       prints  fingerprints: 3 bytes of the CRC-32 of each distinct word, ID, worker, key and cause
       causes  msgpack [(kind, FailureCause), ...] for the failed tasks
       roots   the CRC-32 of each root ID that may be a periodic task's, so that one search can
               cover a thousand schedule entries; `stopped_roots` has those with a `STOPPED` run
+      salts   the salts of the hidden arguments, whose word hashes count as words in `prints`
 
 A block that lacks the fingerprint of a search term cannot contain the term. False positives occur
 in one of several thousand blocks and cost only an unnecessary read.
@@ -24,6 +25,7 @@ import msgspec
 from broker.services.history.history import ROW_BYTES, Row
 from broker.wire.failure_causes import failure_of, mask_random_ids, plain_cause_of
 from broker.wire.failure_folding import fold_causes
+from broker.wire.hashed_text import decode_hashed_text
 from broker.wire.search_words import words_of
 from broker.wire.task_ends import FAILED, STOPPED, TaskEnd, is_derived_id, is_rerun
 from broker.wire.tasks import EndedTask, FailureCause, HistorySeal, HistoryThin, add_causes
@@ -48,6 +50,7 @@ class Summary(msgspec.Struct, frozen=True, array_like=True, gc=False):
     has_reruns: bool = True  #: see `is_rerun`; true in blocks from earlier releases
     roots: bytes | None = None  #: None in blocks from earlier releases
     stopped_roots: bytes | None = None
+    salts: tuple[bytes, ...] = ()
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -191,8 +194,10 @@ def _summary(rows: list[EndedTask]) -> Summary:
     texts = {end.arguments for end in ends}
     texts.update([text for end in ends for text in (end.task, end.worker, end.key)])
     texts.update([text for end in ends for text in (end.error, end.message) if text])
+    hashed = [decode_hashed_text(end.kept) for end in ends if isinstance(end.kept, bytes)]
+    hashes = {each for text in set(hashed) for each in text.split_hashes()}
     # Sorted, so that the same rows give the same block in every process.
-    items = sorted({*words_of(" ".join(texts)), *map(str.encode, names)})
+    items = sorted({*words_of(" ".join(texts)), *map(str.encode, names), *hashes})
     kinds = tuple(dict.fromkeys(map(kind_of, rows)))
     has_reruns = any(map(is_rerun, ends))
     return Summary(
@@ -203,6 +208,7 @@ def _summary(rows: list[EndedTask]) -> Summary:
         has_reruns=has_reruns,
         roots=_pack_roots(ends),
         stopped_roots=_pack_roots(end for end in ends if end.state in STOPPED),
+        salts=tuple(sorted({text.salt for text in hashed})),
     )
 
 

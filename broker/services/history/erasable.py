@@ -24,6 +24,7 @@ from broker.services.history.statistics import ByName
 from broker.services.history.summaries import SummaryCache, block_of
 from broker.wire.erasure import Erasable, ErasableQuestion, ErasableStep
 from broker.wire.expected_errors import as_failure
+from broker.wire.hashed_text import HashedSearch, decode_hashed_text
 from broker.wire.phrases import Phrase
 from broker.wire.search_words import searchable_text
 from broker.wire.task_counts import decode_pages, unpack_page
@@ -41,6 +42,7 @@ class ErasableSearch:
         text = question.filter.text.strip()
         self._phrase = Phrase(text, embedded=question.embedded) if text else None
         self._whole = Phrase(text) if text and question.embedded else None
+        self._hashed = HashedSearch(self._phrase.forms if self._phrase else ())
         # Expired runs are included, because blocks may still contain them.
         self._filter = RowFilter(question.vhost, replace(question.filter, text=""), 0)
 
@@ -82,10 +84,14 @@ class ErasableSearch:
         ):
             return [], 3
         block = block_of(self._shard, id)
-        if not self._filter.may_match_block(summaries.add(id, block)):
+        if not self._filter.may_match_block(summary := summaries.add(id, block)):
             return [], 100 + len(block.summary) // 100
         data = zlib.decompress(block.value)
-        may_match = self._phrase is None or self._phrase.may_be_in(data)
+        may_match = (
+            self._phrase is None
+            or self._phrase.may_be_in(data)
+            or any(self._hashed.may_be_in(salt, data.__contains__) for salt in summary.salts)
+        )
         rows = zip(row_numbers(block), decode_rows(data), strict=True) if may_match else ()
         return list(rows), 100 + len(data) // 100
 
@@ -138,11 +144,22 @@ class ErasableSearch:
         return EndedTask(failed_ms, self._question.vhost, "", end)
 
     def _matches(self, row: EndedTask) -> bool:
-        return self._filter.matches(row) and (self._phrase is None or _has(row.end, self._phrase))
+        return self._filter.matches(row) and (not self._phrase or self._has(row.end, self._phrase))
+
+    def _has(self, end: TaskEnd, phrase: Phrase) -> bool:
+        if _has_plain(end, phrase):
+            return True
+        if not isinstance(end.kept, bytes):
+            return False
+        text = decode_hashed_text(end.kept)
+        return self._hashed.may_be_in(text.salt, text.hashes.__contains__) and phrase.is_in(
+            self._hashed.reveal(text, with_generated=phrase.is_generated)
+        )
 
     def _erasable(self, row: EndedTask, number: int = 0) -> Erasable:
         end = as_failure(row.end)  # erased like one, by clients of every version
-        headers = headers_of(end.kept.payload) if end.kept and len(end.task_id) == NAME_MAX else {}
+        kept = end.kept_message
+        headers = headers_of(kept.payload) if kept and len(end.task_id) == NAME_MAX else {}
         long_id = str(headers.get("id", ""))
         shard = self._shard.number
         return Erasable(
@@ -154,18 +171,18 @@ class ErasableSearch:
             row.queue,
             number,
             long_id,
-            is_embedded=self._whole is not None and not _has(end, self._whole),
+            is_embedded=self._whole is not None and not self._has(end, self._whole),
         )
 
 
-def _has(end: TaskEnd, phrase: Phrase) -> bool:
+def _has_plain(end: TaskEnd, phrase: Phrase) -> bool:
     ids = f"{end.task_id} {end.parent_id} {end.root_id} {end.group_id}"
     if phrase.is_in(f"{searchable_text(end)} {ids} {end.traceback}"):
         return True
-    if end.kept is None or not phrase.may_be_in(end.kept.payload):
+    if (kept := end.kept_message) is None or not phrase.may_be_in(kept.payload):
         return False
     try:
-        content = decode_content(end.kept.payload)
+        content = decode_content(kept.payload)
     except ProtocolError:
         return True
     return phrase.is_in(str(content.headers)) or phrase.is_in_serialized(content.body)

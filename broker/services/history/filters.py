@@ -15,6 +15,7 @@ from broker.services.history.blocks import (
 )
 from broker.services.history.summaries import InternedKinds
 from broker.wire.failure_causes import cause_of, mask_random_ids, plain_cause_of, without_statuses
+from broker.wire.hashed_text import HashedSearch, decode_hashed_text
 from broker.wire.search_words import searchable_text, words_of
 from broker.wire.task_ends import STOPPED, is_derived_id, is_rerun
 from broker.wire.tasks import EndedTask, TaskFilter, matches_task_name
@@ -89,7 +90,8 @@ class RowFilter:
         self._stored_cause = without_statuses(wanted.cause)
         self._cause_prints = [fingerprint(e.encode()) for e in (wanted.cause, self._stored_cause)]
         self._id_print = fingerprint(self._text.encode())
-        self._word_prints = [fingerprint(word) for word in self._words]
+        self._word_prints = {word: fingerprint(word) for word in self._words}
+        self._hashed = {word: HashedSearch([word.decode()]) for word in self._words}
         self._rejected_kinds: dict[object, set[int]] = {}
         self.matches_kind = cache(partial(_matches_kind, vhost, wanted))
 
@@ -107,13 +109,20 @@ class RowFilter:
             and (summary.masks_ids or "#" not in cause)
         ):
             return False
-        if self._text and not (
-            (self._words and all(map(has, self._word_prints))) or has(self._id_print)
-        ):
+        if self._text and not (self._may_have_words(summary, has) or has(self._id_print)):
             return False
         if isinstance(summary.kinds, InternedKinds):
             return summary.kinds.has_match(self.matches_kind, self._rejected_kinds)
         return any(map(self.matches_kind, summary.kinds))
+
+    def _may_have_words(self, summary: Summary, has: Callable[[bytes], bool]) -> bool:
+        def has_hash(hashed: bytes) -> bool:
+            return has(fingerprint(hashed))
+
+        return bool(self._words) and all(
+            has(plain) or any(self._hashed[word].may_be_in(s, has_hash) for s in summary.salts)
+            for word, plain in self._word_prints.items()
+        )
 
     def matches_cause(self, cause: str) -> bool:
         return self._wanted.cause in ("", cause) or self._wanted.cause == without_statuses(cause)
@@ -151,4 +160,12 @@ class RowFilter:
         end = row.end
         if self._text in (end.task_id, end.parent_id, end.root_id, end.group_id):
             return True
-        return bool(self._words) and self._words.issubset(words_of(searchable_text(end)))
+        missing = self._words.difference(words_of(searchable_text(end)))
+        if not (missing and isinstance(end.kept, bytes)):
+            return bool(self._words) and not missing
+        text = decode_hashed_text(end.kept)
+        return all(
+            self._hashed[word].may_be_in(text.salt, text.hashes.__contains__)
+            and word in words_of(self._hashed[word].reveal(text))
+            for word in missing
+        )

@@ -83,7 +83,7 @@ class Search:
                 found.append((number, shown := self._strip_large_fields(row)))
                 end = shown.end
                 size += 200 + len(end.arguments) + len(end.message) + len(end.traceback)
-                size += 0 if end.kept is None else len(end.kept.payload)
+                size += 0 if end.kept_message is None else len(end.kept_message.payload)
                 self._units += 3
                 if len(found) >= self._question.limit or size >= ANSWER_BYTES:
                     self._before = number
@@ -193,10 +193,14 @@ class Search:
         return failures
 
     def _strip_large_fields(self, row: EndedTask) -> EndedTask:
-        """Strip a row's traceback and message payload unless the query requested them."""
+        """Strip a row's traceback and message payload unless the query requested them.
+
+        Its hashes are always removed, because a client could use them to guess words offline.
+        """
         end, question = row.end, self._question
         if not question.tracebacks:
             end.traceback = ""
+        end.kept = end.kept_message
         if end.kept is not None and not question.messages:
             end.kept = replace(end.kept, payload=b"")
         return row

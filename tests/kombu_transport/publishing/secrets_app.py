@@ -9,7 +9,14 @@ from typing import Any
 from tests.support.results_app import app
 
 
-@app.task(bind=True, name="pay", max_retries=1, default_retry_delay=0, autoretry_for=(OSError,))  # type: ignore[untyped-decorator]
+@app.task(  # type: ignore[untyped-decorator]
+    bind=True,
+    name="pay",
+    max_retries=1,
+    default_retry_delay=0,
+    autoretry_for=(OSError,),
+    keep_arguments=True,  # so that only `argsrepr` hides anything
+)
 def pay(self: Any, how: str, card: object = None, **more: object) -> object:
     is_first = not self.request.retries
     if how == "autoretry" and is_first:

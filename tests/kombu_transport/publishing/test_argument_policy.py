@@ -20,7 +20,7 @@ from kombu_transport.publishing.argument_policy import ArgumentPolicy, resolve_c
 from kombu_transport.publishing.secret_values import NODES_MAX, VALUES_MAX, mask_values
 
 SECRET = "hunter22-xyz"
-POLICY = ArgumentPolicy(DEFAULT_SECRET_NAMES, keeps_arguments=True)
+POLICY = ArgumentPolicy(DEFAULT_SECRET_NAMES, keep_arguments=None)
 
 
 @dataclass(slots=True)
@@ -31,7 +31,7 @@ class Login:
 def displayed(*args: Any, policy: ArgumentPolicy = POLICY, **kwargs: Any) -> str:
     headers = {"argsrepr": saferepr(args, 1024), "kwargsrepr": saferepr(kwargs, 1024)}
     policy.redact(headers, args, kwargs)
-    return " ".join(headers.values())
+    return f"{headers['argsrepr']} {headers['kwargsrepr']}"
 
 
 @pytest.mark.parametrize(

@@ -30,4 +30,11 @@ def private(how: str, record: str) -> None:
 
 @app.task(name="public", keep_arguments=True)  # type: ignore[untyped-decorator]
 def public(record: str) -> None:
-    raise ValueError(record)
+    if record != "pass":
+        raise ValueError(record)
+
+
+@app.task(name="mail", max_retries=1, default_retry_delay=0, autoretry_for=(OSError,))  # type: ignore[untyped-decorator]
+def mail(order: int, to: str, body: str) -> None:
+    if not mail.request.retries:
+        raise OSError(f"cannot send {body!r}")

@@ -25,6 +25,8 @@ from broker.actions.tasks.timeline.traces import Trace, age_key, current_traces
 from broker.actions.tasks.timeline.views import GROUP, UNLOCK, TaskLine
 from broker.actions.tasks.workflow_model.steps import Layout
 from broker.task_model.followers import EDGE_SIGNATURES
+from broker.wire.hidden_arguments import identifiers_only
+from broker.wire.secret_arguments import MASKED
 from broker.wire.task_ends import (
     FOLLOWERS_MAX,
     REPLACED_TEXT,
@@ -380,6 +382,14 @@ def _choose_line(node: Node, completed: Collection[str]) -> None:
         node.state, node.ends_chain = SUCCESS, not trace.line.group_id
 
 
+def _has_same_arguments(line: TaskLine, failed: TaskLine) -> bool:
+    """Compare only the identifiers if the history has hidden the other arguments of either."""
+    texts = line.arguments, failed.arguments
+    if any(MASKED in text for text in texts):
+        return identifiers_only(line.arguments) == identifiers_only(failed.arguments)
+    return line.arguments == failed.arguments
+
+
 def _retried_ids(traces: Sequence[Trace]) -> dict[str, str]:
     """Map the ID of each of an operator's retries to the original ID of its step."""
     failed = {each.line.task_id: each.line for each in traces[::-1] if each.line.state in STOPPING}
@@ -389,7 +399,7 @@ def _retried_ids(traces: Sequence[Trace]) -> dict[str, str]:
         if run is None or run.task != line.task or line.group_id:
             continue
         is_later = (line.sent_ms or 0) > (run.ended_ms or 1 << 62)
-        if is_derived_id(line.task_id) or (is_later and run.arguments == line.arguments):
+        if is_derived_id(line.task_id) or (is_later and _has_same_arguments(line, run)):
             originals[line.task_id] = originals.get(run.task_id, run.task_id)
     # After a redrive, the next step of a chain can look the same.
     later = {

@@ -17,6 +17,7 @@ from functools import partial
 from typing import Final
 
 from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.run_records import logged_run_record
 from broker.core.metadata.records import QueueRecord
 from broker.core.shard.shard import Shard
 from broker.protocol import Content, content_of, headers_of
@@ -179,7 +180,8 @@ class FinalizationProposer:
                 ends.append(b"")
             else:
                 detail = pending.merged[id].task_id if id in pending.merged else cause.by
-                ends.append(_encode_history_record(task, cause.ending, detail, shard.time_of(id)))
+                end = _encode_history_record(task, cause.ending, detail, shard.time_of(id))
+                ends.append(logged_run_record(self._cluster, end))
                 if _may_be_awaited(task):
                     awaited.append(id)
             size += len(message.payload)

@@ -5,8 +5,9 @@ from __future__ import annotations
 import random
 import string
 
+from broker.wire.task_ends import EndState, RunReport
 from broker.wire.tasks import TaskFilter
-from tests.broker.services.history.task_cluster import TaskCluster, end
+from tests.broker.services.history.task_cluster import TaskCluster
 
 
 def word(number: int) -> str:
@@ -31,4 +32,6 @@ def assert_replicas_agree(cluster: TaskCluster) -> None:
 
 
 def noise(chance: random.Random, id: str):
-    return end(id=id, arguments=chance.randbytes(500).hex())
+    """Return a run that compresses badly, with `keep_arguments=True`."""
+    text = chance.randbytes(500).hex()
+    return RunReport("shop.pay", id, EndState.SUCCESS, arguments=text, shown_chars=len(text))

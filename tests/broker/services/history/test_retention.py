@@ -25,12 +25,12 @@ from broker.services.history import (
 from broker.services.history.machine import TaskMachine
 from broker.services.history.summaries import block_of
 from broker.wire.features import Release
-from broker.wire.task_ends import FAILED, FINAL_STATES, EndState
+from broker.wire.task_ends import FAILED, FINAL_STATES, EndState, RunReport
 from broker.wire.tasks import DAY_MS, HistoryGap, TaskFilter
 from tests.broker.backup.support import restore_cluster, take_backup
 from tests.broker.services.history.erasing import erase, live_data, start_erasure
 from tests.broker.services.history.support import assert_replicas_agree, ids
-from tests.broker.services.history.task_cluster import HOUR_MS, TaskCluster, end
+from tests.broker.services.history.task_cluster import HOUR_MS, TaskCluster
 
 LIMIT = 25_000
 """The size limit, which holds about 300 runs."""
@@ -59,7 +59,8 @@ class Site:
 
     def end(self, id: str = "", state: EndState = EndState.SUCCESS, **more):
         id = id or self.random.randbytes(8).hex()
-        return end(id=id, state=state, arguments=self.random.randbytes(50).hex(), **more)
+        text = self.random.randbytes(50).hex()
+        return RunReport("shop.pay", id, state, arguments=text, shown_chars=len(text), **more)
 
     def run(self, *ends, shard: int = 1) -> None:
         self.worker.run(ends, self.queues[shard - 1])

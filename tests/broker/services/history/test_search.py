@@ -9,6 +9,7 @@ from collections import Counter
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import astuple
 
 from broker.client.tasks.runs import TaskRun
 from broker.services.history import blocks, search, summaries
@@ -214,7 +215,8 @@ HEADERS = ("id", "task", "shadow", "argsrepr", "kwargsrepr", "retries", "root_id
 @given(st.fixed_dictionaries({}, optional=dict.fromkeys(HEADERS, ODD)))
 def test_arbitrary_headers_yield_valid_record(headers) -> None:
     record = build_run_record(headers, EndState.SUCCESS, 1)
-    assert decode_end(encode_end(record)) == record
+    decoded = decode_end(encode_end(record))
+    assert astuple(decoded) == astuple(record)[: len(decoded.__struct_fields__)]
 
 
 def test_long_positional_arguments_leave_space_for_keyword_arguments() -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from celery import Celery, chord
@@ -15,6 +16,7 @@ from celery import Celery, chord
 from broker.actions.tasks.retry import Again, retry_task
 from broker.actions.tasks.retry_many import RunAgain
 from broker.client import Client, TaskFilter, TaskRun
+from broker.client.tasks.erase import erase_runs
 from broker.errors import ConfigError, PreconditionFailed
 from kombu_transport.config.options import parse
 from tests.end_to_end.queries import raftmq, read
@@ -82,18 +84,50 @@ def assert_absent(cluster: Cluster, client: Client, *ids: str) -> None:
         assert SECRET not in str(read(cluster.nodes[0], path)), path
 
 
+def test_successful_run_hides_unnamed_secret_and_is_erased_by_it(
+    app: Celery, client: Client, single: Cluster, queue: str
+) -> None:
+    token = f"cx41zq-{uuid4().hex}"
+    link = f"https://shop.example/reset/{token}/"
+    result = app.send_task("mail", (4711, "ann@example.org"), {"body": link}, queue=queue)
+    assert [(run.state, run.arguments, run.message) for run in runs_of(client, result.id, 2)] == [
+        ("success", "(4711, '***') {'body': '***'}", ""),
+        ("retry", "(4711, '***') {'body': '***'}", "cannot send ***"),
+    ]
+    for view in ("", "/story", "/stages"):
+        assert token not in str(read(single.nodes[0], f"/tasks/{result.id}{view}"))
+    listed = raftmq(single, "task", "list", token, text=True)
+    assert result.id in listed and "shop.example" not in listed
+    erased = erase_runs(client, TaskFilter(text=token))
+    assert (erased.runs, erased.results) == (2, 1)
+    assert not list(client.tasks.runs(TaskFilter(task_id=result.id)))
+
+
+def test_successful_run_shows_shadow_name_and_explicitly_kept_arguments(
+    app: Celery, client: Client, queue: str
+) -> None:
+    named = app.send_task("login", ("pass", ""), shadow="login.eu", queue=queue).id
+    kept = app.send_task("public", ("pass",), queue=queue).id
+    assert runs_of(client, named)[0].arguments == "('***', '***') [login.eu]"
+    assert runs_of(client, kept)[0].arguments == "('pass',)"
+
+
+def test_removed_task_hides_its_arguments(app: Celery, client: Client) -> None:
+    id = app.send_task("mail", (1, "removed@example.org", ""), queue="idle").id
+    client.revoke_tasks([id])
+    assert runs_of(client, id)[0].arguments == "(1, '***', '***')"
+    assert erase_runs(client, TaskFilter(text="removed@example.org")).runs == 1
+
+
 def test_secret_is_masked_in_retries_and_task_can_be_rerun(
     app: Celery, client: Client, single: Cluster, queue: str
 ) -> None:
     id = app.send_task("login", ("retry", SECRET), queue=queue).id
     runs = runs_of(client, id, 2)
-    assert {(run.arguments, run.message) for run in runs} == {
-        ("('retry', '***')", "cannot use ***")
-    }
+    shown = [("('retry', '***')", "cannot use ***"), ("('***', '***')", "cannot use ***")]
+    assert [(run.arguments, run.message) for run in runs] == shown
     new_id = retry_task(client, id, Again(), "test").task_id
-    assert {(run.arguments, run.message) for run in runs_of(client, new_id, 2)} == {
-        ("('retry', '***')", "cannot use ***")
-    }
+    assert [(run.arguments, run.message) for run in runs_of(client, new_id, 2)] == shown
     assert SECRET in str(app.AsyncResult(new_id).get(timeout=30, propagate=False))
     assert_absent(single, client, id, new_id)
 
@@ -191,6 +225,7 @@ def test_sender_masks_tasks_that_never_reach_worker(
 ) -> None:
     with Celery(broker=single.url, set_as_current=False) as sender:
         sender.conf.broker_transport_options = {"secret_names": ["iban", "pins"]}
+        sender.conf.broker_transport_options["keep_arguments"] = True
 
         def pay(token: str, iban: str, *pins: int, link: str = "") -> None:
             pass

@@ -103,7 +103,7 @@ def test_every_run_outcome_is_recorded(
     assert {how: sorted(run.state for run in each) for how, each in runs.items()} == expected
     (slow,), (failed,) = runs["slow"], runs["fail"]
     assert (slow.task, slow.worker) == ("ends", f"{queue}@test")
-    assert slow.arguments == "('slow',) {'card': '***'}" and not slow.can_run_again
+    assert slow.arguments == "('***',) {'card': '***'}" and not slow.can_run_again
     assert before_ms - 1 <= slow.sent_ms <= slow.begun_ms <= slow.ended_ms - 200
     assert 0.2 <= slow.ran_s < 10 and slow.waited_s > 0
     assert (failed.error, failed.message) == ("KeyError", "'currency'")

@@ -1,0 +1,115 @@
+"""Tests that the history hides the arguments of runs that did not fail, and still finds them."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from broker import protocol as p
+from broker.services.history import blocks
+from broker.task_model.headers import KEEP_ARGUMENTS, build_run_record
+from broker.wire.erasure import Source
+from broker.wire.features import Release
+from broker.wire.task_ends import RETRIABLE, EndState
+from broker.wire.tasks import FoundTasks, TaskFilter
+from tests.broker.backup.support import restore_cluster, take_backup
+from tests.broker.services.history.erasing import erase, find, live_data
+from tests.broker.services.history.support import assert_replicas_agree, ids
+from tests.broker.services.history.task_cluster import TaskCluster, end
+
+TOKEN = "cx41zq-5f0e7c1d9b2a48c6a3d1"
+MAIL = f"(4711, 'Ann@example.org', 'Dear René Müller, open https://shop.example/reset/{TOKEN}/')"
+SHOWN = "(4711, '***', '***')"
+
+
+@pytest.fixture(autouse=True)
+def small_blocks(monkeypatch):
+    monkeypatch.setattr(blocks, "BLOCK_ROWS", 10)
+
+
+def shown(worker):
+    return {run.task_id: run.arguments for run in worker.tasks.runs(TaskFilter())}
+
+
+def erasable(worker, text):
+    return {each.task_id for each in find(worker, Source.RUNS, text=text) if not each.is_embedded}
+
+
+def seal(cluster, worker):
+    worker.run([end(id="other", arguments="('mary.ann@example.org', 'Müller, René')")] * 12)
+    cluster.run_until(lambda: cluster.machine().history.ids)
+
+
+def test_only_failed_runs_show_their_arguments():
+    worker = TaskCluster().worker()
+    worker.run([end(state=state, id=state.name, arguments=MAIL) for state in EndState])
+    assert shown(worker) == {each.name: MAIL if each in RETRIABLE else SHOWN for each in EndState}
+
+
+@pytest.mark.parametrize("is_sealed", [False, True])
+def test_hidden_run_is_found_and_erased_by_its_words(is_sealed):
+    cluster = TaskCluster()
+    first, second = cluster.worker("n1"), cluster.worker("n2", queues=("r",))
+    first.run([end(id="a", arguments=MAIL)])
+    second.run([end(id="b", arguments=MAIL)], "r")  # with the salt of another node
+    if is_sealed:
+        seal(cluster, first)
+    assert b"5f0e7c1d" not in live_data(cluster)
+    for text in (TOKEN, "4711 MÜLLER", "shop.pay reset"):
+        assert set(ids(first, text=text)) == {"a", "b"}, text
+    assert not ids(first, text="5f0e7c1d")
+    for text in (TOKEN, "ann@EXAMPLE.org", "rené müller"):
+        assert erasable(first, text) == {"a", "b"}, text
+    assert not erasable(first, "open René")
+    erase(cluster, first, text=TOKEN)
+    assert set(shown(first)) == ({"other"} if is_sealed else set())
+    assert len(ids(first, text="mary")) == 12 * is_sealed
+    assert_replicas_agree(cluster)
+
+
+def test_search_reads_only_blocks_with_hidden_word(monkeypatch):
+    cluster = TaskCluster()
+    worker = cluster.worker()
+    worker.run([end(id=str(n), arguments=f"('user{n}',)") for n in range(50)])
+    cluster.run_until(lambda: len(cluster.machine().history.ids) == 5)
+    decoded, decode = [], blocks.decode_block
+    monkeypatch.setattr(blocks, "decode_block", lambda value: decoded.append(1) or decode(value))
+    assert ids(worker, text="user17") == ["17"] and len(decoded) == 1
+
+
+def test_clients_neither_receive_nor_send_hashes():
+    worker = TaskCluster().worker()
+    worker.run([end(id="a", arguments=MAIL), end(id="forged", kept=b"not hashes")])
+    reply = worker.call(lambda seq: p.SearchHistory(seq, TaskFilter(), messages=True))
+    (row,) = msgspec.convert(reply, FoundTasks).rows
+    assert (row.end.task_id, row.end.kept) == ("a", None)
+
+
+def test_shadow_name_and_explicitly_kept_arguments_are_shown():
+    worker = TaskCluster().worker()
+    calls = {"named": {"shadow": "mail [eu]"}, "kept": {KEEP_ARGUMENTS: True}}
+    headers = [{"task": "t", "id": id, "argsrepr": MAIL, **more} for id, more in calls.items()]
+    worker.run([build_run_record(each, EndState.SUCCESS, 1) for each in headers])
+    assert shown(worker) == {"named": f"{SHOWN} [mail [eu]]", "kept": MAIL}
+
+
+def test_arguments_are_hidden_only_once_every_node_can_erase_them():
+    cluster = TaskCluster(older={"n3": Release.V0_5})
+    worker = cluster.worker()
+    worker.run([end(id="before", arguments=MAIL)])
+    del cluster.older["n3"]
+    cluster.run_until(lambda: not cluster.engines["n1"]._cluster.lacks(Release.V0_6))
+    worker.run([end(id="after", arguments=MAIL)])
+    seal(cluster, worker)
+    assert (shown(worker)["before"], shown(worker)["after"]) == (MAIL, SHOWN)
+    assert set(ids(worker, text=TOKEN)) == erasable(worker, TOKEN) == {"before", "after"}
+
+
+def test_hidden_run_is_found_after_restore(tmp_path):
+    cluster = TaskCluster()
+    worker = cluster.worker()
+    worker.run([end(id="a", arguments=MAIL)])
+    seal(cluster, worker)
+    take_backup(cluster, tmp_path / "backup")
+    restored = restore_cluster(tmp_path / "backup").worker()
+    assert ids(restored, text=TOKEN) == ["a"] and erasable(restored, TOKEN) == {"a"}
