@@ -27,13 +27,11 @@ help-all: help
 	@echo "More tests (docs/internals/testing.md):"
 	@echo "make test-page         the dashboard and the documentation site in Chromium"
 	@echo "make test-stale        whether mutants, generated pages and API listings still fit the code"
-	@echo "make test-lowest       the lowest versions that setup.cfg allows"
-	@echo "make test-newest       the code that depends on Python's version, with Python 3.15"
 	@echo "make test-long         the tests that take minutes each"
 	@echo "make test-systemd      raftmq init and install under real systemd; needs root"
 	@echo "make test-containers   a cluster in containers; needs a container engine"
 	@echo "make test-kubernetes CONTEXT=... IMAGE=... PREVIOUS_IMAGE=...  the chart on a real cluster"
-	@echo "make matrix CELLS=...  the task lifecycle in every pool, backend and version of Celery"
+	@echo "make matrix CELLS=...  the task lifecycle in every pool and backend"
 	@echo "make matrix-triples    the cells of that matrix that cover every three values"
 	@echo "make peer-suites       the test suites of Kombu, Celery and Django; peer-slice is shorter"
 	@echo "make application-suites  the test suites of pretalx and Airflow"
@@ -65,13 +63,11 @@ DOCS_TOOLS := $(VENV)/.installed-docs
 DEV_TOOLS := $(VENV)/.installed
 METADATA := setup.cfg setup.py pyproject.toml
 PIP := -m pip install --quiet --disable-pip-version-check
-# The conformance matrix also starts workers with these versions.
-OLDER_CELERY := 5.5 5.6
 
 # $(call install,PACKAGE). Stale entry points in raftmq.egg-info would take precedence, and pip
-# does not need that folder since 21.3.
+# does not need that folder.
 define install
-$(if $(wildcard $(BIN)/pip),,$(PYTHON) -m venv $(VENV) && $(BIN)/python $(PIP) "pip>=21.3")
+$(if $(wildcard $(BIN)/pip),,$(PYTHON) -m venv $(VENV))
 $(BIN)/python $(PIP) --editable "$(1)"
 @rm -rf raftmq.egg-info
 endef
@@ -82,18 +78,16 @@ $(PRODUCT): $(METADATA)
 
 $(TEST_TOOLS): $(METADATA)
 	$(call install,.[test])
-	@for version in $(OLDER_CELERY); do \
-		$(BIN)/python $(PIP) --no-deps --upgrade --no-compile --target $(VENV)/celery-$$version \
-			"celery==$$version.*" "kombu==$$version.*" || exit; \
-	done
 	@touch $(PRODUCT) $@
 
 $(DOCS_TOOLS): $(METADATA)
 	$(call install,.[docs])
 	@touch $(PRODUCT) $@
 
+# django-celery-beat excludes the latest Django, so `dev` lists only its other dependencies.
 $(DEV_TOOLS): $(TEST_TOOLS)
 	$(call install,.[dev])
+	$(BIN)/python $(PIP) --no-deps "django-celery-beat>=2.9,<3"
 	@touch $(DOCS_TOOLS) $@
 
 .PHONY: venv demo
@@ -140,47 +134,28 @@ PARALLEL := -n $(AT_ONCE) --dist loadfile --no-loadscope-reorder
 # Stops a run that hangs despite the per-test timeout. macOS lacks the program.
 TEST_LIMIT ?= 60m
 LIMITED = $(if $(shell command -v timeout),timeout --foreground --kill-after=30s $(TEST_LIMIT))
-LOWEST := $(VENV)/lowest
-OLDEST ?= python3.10
-NEWEST ?= python3.15
-# What the suites with other versions need, without the rest of the `test` extra.
-FEW_TEST_TOOLS := pytest pytest-timeout pytest-xdist hypothesis gevent psutil pyyaml time-machine \
-	pydantic redis
 
-# $(call suite,ENVIRONMENT,NAME) runs a suite of tests/support/suites.py. Tests that depend on
+# $(call suite,NAME) runs a suite of tests/support/suites.py. Tests that depend on
 # wall-clock time run last, two at a time, even after a failure. pytest exits with 5 if it selects
 # nothing, which is an error only if it happens in both phases.
 define suite
-@run() { $(LIMITED) $(1)/bin/python $(PYTEST) -p tests.support.suites --suite=$(2) "$$@" $(TESTS); }; \
+@run() { $(LIMITED) $(BIN)/python $(PYTEST) -p tests.support.suites --suite=$(1) "$$@" $(TESTS); }; \
 run -m "not timing" $(PARALLEL); first=$$?; \
 case $$first in 0|1|5) ;; *) exit $$first;; esac; \
 run -m timing $(PARALLEL) --maxprocesses=2; case $$first,$$? in 0,0|0,5|5,0) ;; *) exit 1;; esac
 endef
 
-.PHONY: test test-integration test-lowest test-newest test-page test-long test-containers
+.PHONY: test test-integration test-page test-long test-containers
 .PHONY: test-kubernetes matrix matrix-triples
 test: $(TEST_TOOLS)
-	$(call suite,$(VENV),fast)
+	$(call suite,fast)
 
 test-integration: $(DEV_TOOLS)
-	$(call suite,$(VENV),integration)
+	$(call suite,integration)
 
 .PHONY: test-stale
 test-stale: $(DEV_TOOLS)
 	$(BIN)/python $(PYTEST) -p tests.support.suites --suite=stale
-
-# Uses Python 3.10 if it is installed. The lowest versions have wheels for Python up to 3.12.
-test-lowest: $(TEST_TOOLS)
-	test -x $(LOWEST)/bin/python || $(OLDEST) -m venv $(LOWEST) 2>/dev/null || $(PYTHON) -m venv $(LOWEST)
-	$(BIN)/python tests/support/lowest_versions.py server django dogpile sqlalchemy > $(LOWEST)/versions.txt
-	$(LOWEST)/bin/python $(PIP) --editable . --no-compile --requirement $(LOWEST)/versions.txt \
-		$(FEW_TEST_TOOLS) django-celery-beat
-	$(call suite,$(LOWEST),lowest)
-
-test-newest:
-	test -x $(VENV)/newest/bin/python || $(NEWEST) -m venv $(VENV)/newest
-	$(VENV)/newest/bin/python $(PIP) --editable ".[django,sqlalchemy]" --no-compile $(FEW_TEST_TOOLS)
-	$(call suite,$(VENV)/newest,newest)
 
 # Needs Chromium (Debian package `chromium`). If it is not on the path, set CHROMIUM.
 # PICTURES=FOLDER saves screenshots, including the page.png of the README.
@@ -209,7 +184,7 @@ test-kubernetes:
 	TEST_KUBE_CONTEXT="$(CONTEXT)" TEST_KUBE_IMAGE="$(IMAGE)" TEST_KUBE_PREVIOUS_IMAGE="$(PREVIOUS_IMAGE)" \
 		$(BIN)/python $(PYTEST) $(or $(TESTS),tests/kubernetes)
 
-# All 19,000 cells take over two hours on two cores. CELLS="gevent redis terminated" selects some.
+# All cells take about an hour on two cores. CELLS="gevent redis terminated" selects some.
 matrix matrix-triples: $(DEV_TOOLS)
 	MATRIX_CELLS="$(CELLS)" MATRIX_TRIPLES="$(filter %-triples,$@)" \
 		$(BIN)/python $(PYTEST) -n $(AT_ONCE) --dist loadgroup -m "not smoke" \
@@ -227,7 +202,7 @@ application-suites: $(DEV_TOOLS)
 
 # CELERY=main tests Celery's main branch.
 addon-suite: $(TEST_TOOLS)
-	$(BIN)/python -m tests.third_party.addons $(or $(call given,CELERY),5.6 5.7) --work $(VENV)/addon-suite
+	$(BIN)/python -m tests.third_party.addons $(or $(call given,CELERY),5.7) --work $(VENV)/addon-suite
 
 # --- Fault injection -----------------------------------------------------------------------------
 

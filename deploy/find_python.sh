@@ -3,7 +3,7 @@
 # or else the first usable one. pyenv builds Python without optimization by default.
 
 # Debian's Python lacks ensurepip, and so cannot create an environment, without python3-venv.
-is_usable='import ensurepip, sys; sys.exit(sys.version_info < (3, 10))'
+is_usable='import ensurepip, sys; sys.exit(sys.version_info < (3, 15))'
 is_optimized='import runpy, sys; sys.exit(runpy.run_path(sys.argv[1])["is_slow_here"]())'
 build="${0%/*}/../broker/cli/node/python_build.py"
 
@@ -22,7 +22,7 @@ for name in python3 'python3.[1-9][0-9]' python; do
     done
 done
 if [ -z "$first" ]; then
-    echo "RaftMQ needs Python 3.10 or later with the venv module (Debian, Ubuntu: python3-venv)." >&2
+    echo "RaftMQ needs Python 3.15 with the venv module, which uv and conda-forge provide." >&2
     exit 1
 fi
 echo "$first"

@@ -219,14 +219,16 @@ remove_containers() {
 
 make_base_image() {
   [ "$BASE_IMAGE" = "$OWN_BASE" ] || fail "the engine has no image $BASE_IMAGE; pull it first."
-  local tar="$KEPT/base-bookworm.tar"
+  local tar="$KEPT/base-python-3.15.tar"
   if [ ! -s "$tar" ]; then
     [ "$(id -u)" = 0 ] || fail "only root can build the base image; pull python:3.15-slim and set BASE_IMAGE to it."
     say "building a base image from Debian packages"
     command -v debootstrap >/dev/null || install debootstrap || fail "debootstrap is missing; INSTALL=yes installs it."
     local tree="$WORK/base"
-    debootstrap --variant=minbase --include=python3,python3-venv bookworm "$tree" \
+    debootstrap --variant=minbase bookworm "$tree" \
       </dev/null >"$WORK/debootstrap.log" 2>&1 || { tail -n 5 "$WORK/debootstrap.log"; fail "debootstrap"; }
+    # Debian's Python is too old, so this machine's must be relocatable, as uv's is.
+    cp --archive "$(python3 -c 'import sys; print(sys.base_prefix)')/." "$tree/usr/local"
     tar --create --file "$tar.part" --directory "$tree" --one-file-system \
       --exclude='./var/cache/apt/*' --exclude='./var/lib/apt/lists/*' --exclude='./usr/share/doc/*' .
     mv "$tar.part" "$tar"

@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        celery: ["5.6", "5.7", "main"]
+        celery: ["5.7", "main"]
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6

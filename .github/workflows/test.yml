@@ -14,23 +14,15 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.10", "3.15"] # the oldest and the newest that setup.cfg lists
-        stages: [test, integration, peers]
-        # These do not depend on the job's Python, or choose their own.
-        include:
-          - { python: "3.15", stages: lint imports types site browser }
-          - { python: "3.15", stages: lowest newest }
+        stages: [test, integration, peers, lint imports types site browser]
     env:
-      PYTHON: python${{ matrix.python }}
+      PYTHON: python3.15
     steps:
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0 # the upgrade tests check out the released commits
       - uses: actions/setup-python@v6
         with:
-          # `make test-lowest` always uses python3.10.
-          python-version: |
-            3.10
-            ${{ matrix.python }}
+          python-version: "3.15"
       - run: sudo apt-get update
       - run: .ci/run ${{ matrix.stages }}

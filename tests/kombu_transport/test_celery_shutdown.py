@@ -11,7 +11,6 @@ import pytest
 from celery import Celery
 from celery.contrib.testing.worker import start_worker
 
-from tests.kombu_transport.lifecycle.workers import python_path_for
 from tests.support.celery_app import hold, record
 from tests.support.celery_worker import Worker, lines_of, send
 from tests.support.cluster import Cluster, eventually
@@ -132,13 +131,8 @@ def test_warm_shutdown_of_solo_pool_requeues_prefetched_task(
         assert running.messages == (1, 0)
 
 
-@pytest.mark.parametrize("celery", ["5.5", "5.7"])
-def test_warm_shutdown_during_startup_runs_no_task(
-    triple: Cluster, tmp_path: Path, celery: str
-) -> None:
+def test_warm_shutdown_during_startup_runs_no_task(triple: Cluster, tmp_path: Path) -> None:
     """Without an event loop, the task would not be acknowledged and would run again."""
-    if (import_path := python_path_for(celery)) is None:
-        pytest.skip(f"Celery {celery} is not installed")
     queue, path = f"shutdown-{uuid.uuid4().hex}", tmp_path / "lines"
     send(triple.url, record, str(path), 1, queue=queue)
     with Worker(
@@ -147,7 +141,6 @@ def test_warm_shutdown_during_startup_runs_no_task(
         pool="solo",
         queue=queue,
         arguments=("--without-gossip", "--include", "tests.kombu_transport.stop_when_ready"),
-        environment={"PYTHONPATH": import_path},
     ) as worker:
         assert worker.process.wait(60) == 0
     assert lines_of(path) == []

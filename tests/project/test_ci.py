@@ -21,8 +21,6 @@ TARGETS = {
     "lint": "lint",
     "imports": "imports",
     "types": "types",
-    "lowest": "test-lowest",
-    "newest": "test-newest",
     "test": "test",
     "integration": "test-integration",
     "peers": "peer-slice",
@@ -42,10 +40,9 @@ def start(tmp_path):
     shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
     (tmp_path / ".ci" / "programs.sh").write_text('PATH+=:/unpacked; test "$FAILS" != programs')
     (tmp_path / "Makefile").write_text(MAKEFILE)
-    (tmp_path / "python3.15").symlink_to(sys.executable)
     return lambda *stages, fails="", hangs="": subprocess.Popen(
         ["bash", tmp_path / ".ci" / "run", *stages],
-        env={"PATH": f"{tmp_path}:{os.environ['PATH']}", "FAILS": fails, "HANGS": hangs},
+        env={"PATH": os.environ["PATH"], "FAILS": fails, "HANGS": hangs},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
@@ -70,7 +67,7 @@ def test_all_stages_run_once_and_any_failure_fails_the_run(start, tmp_path, fail
     made = (tmp_path / "made").read_text().split()
     assert sorted(made) == sorted(TARGETS.values())
     tests = [target for target in made if target.startswith("test")]
-    assert {*tests[:2]} == {"test-lowest", "test-newest"} and tests[2] == "test"
+    assert tests == ["test", "test-integration", "test-page"]
 
 
 def test_stage_runs_alone_with_what_it_needs(start, tmp_path):

@@ -92,7 +92,6 @@ def test_make_test_fails_if_test_fails_once(tmp_path, failing):
 def test_demo_installs_only_the_product(tmp_path):
     commands = make("--dry-run", "demo", f"VENV={tmp_path}", "PYTHON=python3").stdout.splitlines()
     assert [line.split()[-1] for line in commands if "pip install" in line] == [
-        '"pip>=21.3"',
         '"."',
     ]
 
@@ -123,7 +122,7 @@ def test_optimized_python_is_preferred_if_it_is_usable(tmp_path, installed, chos
     changes = {
         "optimized": "",
         "slow": "sysconfig.get_config_vars()['CONFIG_ARGS'] = ''",
-        "old": "sys.version_info = (3, 9)",
+        "old": "sys.version_info = (3, 14)",
         "without venv": "sys.modules['ensurepip'] = None",
     }
     for name in installed:
@@ -143,4 +142,4 @@ def test_optimized_python_is_preferred_if_it_is_usable(tmp_path, installed, chos
         text=True,
     )
     assert done.stdout == (f"{tmp_path / chosen}/python3\n" if chosen else "")
-    assert ("needs Python 3.10" in done.stderr) == (not chosen)
+    assert ("needs Python 3.15" in done.stderr) == (not chosen)

@@ -36,15 +36,8 @@ def test_deployment_workflow_runs_documented_commands() -> None:
         assert "\n    ".join(commands) in page
 
 
-def test_workflow_covers_oldest_and_newest_python():
-    supported = re.findall(r"Python :: (3\.\d+)", (ROOT / "setup.cfg").read_text())
-    job = yaml.safe_load((WORKFLOWS / "test.yml").read_text())["jobs"]["test"]
-    assert job["strategy"]["matrix"]["python"] == [supported[0], supported[-1]]
-
-
 def test_parallel_jobs_run_every_stage():
     stages = re.search(r"STAGES=\((.*)\)", (ROOT / ".ci" / "run").read_text())[1].split()
     job = yaml.safe_load((WORKFLOWS / "test.yml").read_text())["jobs"]["test"]
-    matrix = job["strategy"]["matrix"]
-    run = " ".join([*matrix["stages"], *(each["stages"] for each in matrix["include"])]).split()
+    run = " ".join(job["strategy"]["matrix"]["stages"]).split()
     assert sorted([*run, "venv", "programs"]) == sorted(stages)

@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 CACHE = Path("/var/cache/raftmq-test-systemd")
-PACKAGES = "systemd,systemd-sysv,dbus,python3-venv,iproute2,procps,strace"
+PACKAGES = "systemd,systemd-sysv,dbus,python3,iproute2,procps,strace"
 TOOLS = {
     "systemd-nspawn": "systemd-container",
     "debootstrap": "debootstrap",
@@ -55,7 +55,7 @@ def built_image(checkout):
         base = _cached("base", release + PACKAGES, lambda root: _bootstrap(release, root))
         dependencies = _cached(
             "dependencies",
-            base.name + _requirements(checkout),
+            base.name + sys.version + _requirements(checkout),
             lambda root: _install_dependencies(base, wheel, root),
         )
         root = Path(directory, "root")
@@ -120,10 +120,11 @@ def build_wheel(checkout, directory):
 
 def _install_dependencies(base, wheel, root):
     run_on_host("cp", "--archive", "--link", base, root)
-    version = _run_in(root, "python3", "--version").split()[1]
-    options = ("--only-binary=:all:", "--python-version", version, "--dest", root / "wheels")
+    # The distribution's Python is too old, so the host's must be relocatable, as uv's is.
+    run_on_host("cp", "--archive", Path(sys.base_prefix).resolve(), root / "opt" / "python")
+    options = ("--only-binary=:all:", "--dest", root / "wheels")
     run_on_host(*PIP, "download", *options, f"{wheel}[server]")
-    _run_in(root, "python3", "-m", "venv", "/opt/raftmq")
+    _run_in(root, "/opt/python/bin/python3", "-m", "venv", "/opt/raftmq")
     _install(wheel, root)
     _run_in(root, "/opt/raftmq/bin/pip", "uninstall", "--yes", "raftmq")
 

@@ -14,13 +14,15 @@ from tests.upgrade.earlier import LATEST, MixedVersionCluster, NoHistory, check_
 
 STORE = """
 import sys
+from datetime import UTC, datetime, timedelta
 from celery import Celery
 
 url, page = sys.argv[1:]
 app = Celery("unique", broker=url)
+eta = datetime.now(UTC) + timedelta(seconds=2)
 for version in ("first", "second"):
     headers = {"x-unique-task": "page", "x-key": "north"}
-    app.send_task("late", [page, version], task_id=version, headers=headers, countdown=2)
+    app.send_task("late", [page, version], task_id=version, headers=headers, eta=eta)
 """
 
 

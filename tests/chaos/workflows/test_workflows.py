@@ -5,11 +5,9 @@ import sys
 from dataclasses import replace
 
 import pytest
-from celery import VERSION
 
 from tests.chaos.workflows.options import FAULT_NAMES, Options
 from tests.chaos.workflows.run import run
-from tests.kombu_transport.lifecycle.workers import python_path_for
 from tests.support.cluster import ROOT, python_environment
 from tests.support.long_variants import long_case, long_cases
 
@@ -24,7 +22,7 @@ def test_fault_repeats_only_the_runs_that_it_hits(tmp_path):
     report = run(tmp_path, SHORT)
     print("\n".join(report.lines()))
     assert not report.violations
-    assert report.work["resends"] == (10 if VERSION >= (5, 7) else 8)
+    assert report.work["resends"] == 10
     assert {"before publish", "after publish", "after store"} <= report.points.keys()
 
 
@@ -46,17 +44,12 @@ def test_reported_command_passes(options):
     run_command(options)
 
 
-@pytest.mark.parametrize("celery", long_cases(["5.5", "5.6", "5.7"]))
-@pytest.mark.parametrize("pool", ["prefork", "threads"])
-def test_async_steps_pass(pool, celery):
-    path = python_path_for(celery) or pytest.skip(f"needs Celery {celery}")
-    # Before 5.7, Celery forgets the time limits of running tasks when it reconnects.
-    faults = ("all",) if celery == "5.7" else tuple(f for f in FAULT_NAMES if "limit" not in f)
-    run_command(replace(SHORT, tasks="async", pool=pool, faults=faults), PYTHONPATH=path)
+@pytest.mark.parametrize("pool", long_cases(["prefork", "threads"]))
+def test_async_steps_pass(pool):
+    run_command(replace(SHORT, tasks="async", pool=pool, faults=("all",)))
 
 
-def run_command(options, **variables):
+def run_command(options):
     """Runs in a process of its own, because Django can be configured only once."""
     _, *words = options.command().split()
-    environment = python_environment(**variables)
-    subprocess.run([sys.executable, *words], cwd=ROOT, env=environment, check=True)
+    subprocess.run([sys.executable, *words], cwd=ROOT, env=python_environment(), check=True)

@@ -3,11 +3,9 @@
 import uuid
 from contextlib import ExitStack
 
-import pytest
 from celery import Celery
 
 from tests.kombu_transport.async_tasks.app import EVENTS
-from tests.kombu_transport.lifecycle.workers import python_path_for
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import eventually
 
@@ -25,10 +23,7 @@ class Deployment(ExitStack):
         self.app.conf.task_default_queue = self.queue
         self.enter_context(self.app)
 
-    def worker(self, pool, *arguments, celery=None, **settings):
-        path = {}
-        if celery is not None:
-            path["PYTHONPATH"] = python_path_for(celery) or pytest.skip(f"needs Celery {celery}")
+    def worker(self, pool, *arguments, **settings):
         options = {"hung_task_after": 1} if self.url.startswith("raftmq") else {}
         worker = Worker(
             self.url,
@@ -46,7 +41,7 @@ class Deployment(ExitStack):
                 "broker_transport_options": options,
                 **settings,
             },
-            environment={EVENTS: str(self.folder / "events"), **path},
+            environment={EVENTS: str(self.folder / "events")},
         )
         return self.enter_context(worker)
 

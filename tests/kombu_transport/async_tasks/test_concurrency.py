@@ -12,7 +12,6 @@ from celery.exceptions import SoftTimeLimitExceeded
 from tests.kombu_transport.async_tasks.deployment import WAIT_S, Deployment
 from tests.kombu_transport.lifecycle.backends import postgresql
 from tests.support.cluster import eventually
-from tests.support.long_variants import long_cases
 
 psycopg = pytest.importorskip("psycopg")
 
@@ -92,10 +91,7 @@ def possible_contexts(id, attempt):
     return [{**own, **inherited, "parent": each and f"{flow}-{each}"} for each in parents]
 
 
-@pytest.mark.parametrize("celery", [None, *long_cases(["5.5", "5.6"])])
-def test_200_tasks_share_pools_and_keep_their_contexts(
-    single, tmp_path, database, sql, server, celery
-):
+def test_200_tasks_share_pools_and_keep_their_contexts(single, tmp_path, database, sql, server):
     """No first step passes its barrier before all 200 have reached it, and likewise its retry."""
     for module in ("asyncpg", "httpx", "opentelemetry.sdk"):
         pytest.importorskip(module)
@@ -107,7 +103,7 @@ def test_200_tasks_share_pools_and_keep_their_contexts(
     settings = {"database": url_of(database), "server": server, "connections": CONNECTIONS}
     with Deployment(single.url, tmp_path, "shared_app") as deployment:
         arguments = "threads", f"--concurrency={SLOTS}"
-        worker = deployment.worker(*arguments, celery=celery, slots=SLOTS, **settings)
+        worker = deployment.worker(*arguments, slots=SLOTS, **settings)
         for flow in flows:
             send_workflow(deployment.app, flow)
         worker.wait_ready()

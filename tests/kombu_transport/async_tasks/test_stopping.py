@@ -142,19 +142,9 @@ def test_coroutine_that_ignores_its_cancellation_is_hung_and_not_finished(single
     assert_revoked(single, deployment, revoked)
 
 
-@pytest.mark.parametrize(
-    ("pool", "celery"),
-    [
-        ("threads", None),
-        ("threads", "5.5"),
-        ("prefork", None),
-        long_case("prefork", "5.5"),
-        long_case("threads", "5.6"),
-        long_case("solo", None),
-    ],
-)
-def test_cold_shutdown_cleans_up_and_requeues(single, deployment, pool, celery):
-    worker = deployment.worker(pool, celery=celery)
+@pytest.mark.parametrize("pool", ["threads", "prefork", long_case("solo")])
+def test_cold_shutdown_cleans_up_and_requeues(single, deployment, pool):
+    worker = deployment.worker(pool)
     worker.wait_ready()
     results = [deployment.start() for _ in range({"threads": 6, "prefork": 2, "solo": 1}[pool])]
     worker.process.send_signal(signal.SIGQUIT)

@@ -11,16 +11,14 @@ def crash(site, moment, task, victim):
     (site.folder / f"crash-{moment}").write_text(f"{task} {victim}")
 
 
-def run_through_crash(site, workflow, victim, path=None, **settings):
+def run_through_crash(site, workflow, victim, **settings):
     """Send a workflow, and return its result once a second worker has joined and all is done."""
-    first = site.worker(options=SHORT, settings=FAST | settings, queue="first", path=path)
+    first = site.worker(options=SHORT, settings=FAST | settings, queue="first")
     result = workflow.delay()
     site.wait_for("x")
     if victim == "worker":
         eventually(lambda: first.process.poll() is not None, WAIT_S, "the crash")
-    site.worker(
-        "w2", pool="solo", queue="first,celery" if victim == "worker" else "celery", path=path
-    )
+    site.worker("w2", pool="solo", queue="first,celery" if victim == "worker" else "celery")
     wait_until_idle(site)
     return result
 

@@ -51,7 +51,7 @@ class Site(ExitStack):
         self.callback(app.pool.force_close_all)
         return app
 
-    def worker(self, name="w1", *, proxied=False, options=None, settings=None, path=None, **how):
+    def worker(self, name="w1", *, proxied=False, options=None, settings=None, **how):
         url, logs = self.url(proxied=proxied), self.folder / ("proxied" if proxied else "direct")
         logs.mkdir(exist_ok=True)
         worker = Worker(
@@ -65,7 +65,7 @@ class Site(ExitStack):
                 "result_backend_transport_options": options or {},
                 **(settings or {}),
             },
-            environment={FOLDER: str(self.folder), **({"PYTHONPATH": path} if path else {})},
+            environment={FOLDER: str(self.folder)},
             **how,
         )
         self.enter_context(worker).wait_ready()

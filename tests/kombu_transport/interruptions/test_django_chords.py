@@ -13,7 +13,6 @@ from kombu_transport.worker.outcome.claims import decide
 from tests.kombu_transport.interruptions.site import WAIT_S, call
 from tests.kombu_transport.lifecycle.backends import postgresql
 from tests.kombu_transport.lifecycle.support import history_of
-from tests.kombu_transport.lifecycle.workers import python_path_for
 from tests.support.celery_worker import lines_of
 from tests.support.cluster import eventually
 from tests.support.long_variants import long_case
@@ -176,20 +175,19 @@ def test_worker_does_not_wait_for_lock_of_timed_out_process(site):
 
 
 @pytest.mark.parametrize(
-    ("ending", "crash", "celery"),
+    ("ending", "crash"),
     [
-        ("return", "before process", None),
-        long_case("return", "before worker", None),
-        long_case("raise", "before process", None),
-        ("raise", "before worker", None),
-        ("return", "after worker", None),
-        ("return", "after process", "5.6"),
+        ("return", "before process"),
+        long_case("return", "before worker"),
+        long_case("raise", "before process"),
+        ("raise", "before worker"),
+        ("return", "after worker"),
+        ("return", "after process"),
     ],
 )
-def test_chord_ends_once_if_last_part_crashes_while_ending_it(site, ending, crash, celery):
-    path = celery and (python_path_for(celery) or pytest.skip(f"needs Celery {celery}"))
+def test_chord_ends_once_if_last_part_crashes_while_ending_it(site, ending, crash):
     part = call(site.start().producer(), "then", "x", "go", ending).set(task_id="part")
-    start_next_worker = hold_last_part(site, part, ending == "raise", path=path)
+    start_next_worker = hold_last_part(site, part, ending == "raise")
     site.wait_marked(1, "first")
     moment, victim = crash.split()
     (order := site.folder / f"crash-{moment}").write_text(f"undo {victim}")
@@ -216,18 +214,6 @@ def test_body_is_sent_once_if_last_part_is_cut_off(site, task):
     log = site.folder / "proxied" / "worker-w1.log"
     eventually(lambda: " succeeded in " in log.read_text(), WAIT_S, "the first run to end")
     assert_runs_when_idle(site, *["x"] * (task == "late"), "undo-body")
-
-
-def test_errback_is_not_repeated_if_celery_cannot_fail_body(site):
-    path = python_path_for("5.5") or pytest.skip("needs Celery 5.5, which cannot fail a chain")
-    app = site.start().producer()
-    site.worker(concurrency=1, queue="celery,last", settings=django_settings(site), path=path)
-    site.release("last")
-    body = call(app, "early", "a") | call(app, "early", "b")
-    app.send_task("send chord", ([call(app, "then", "x", "", "raise")], True, body))
-    site.wait_for("undo-chord")
-    site.wait_drained()
-    assert site.runs() == Counter(["x", "last", "undo-chord"])
 
 
 @pytest.mark.parametrize("way", ["replacement", "chain"])

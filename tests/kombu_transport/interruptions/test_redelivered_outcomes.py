@@ -28,14 +28,9 @@ from tests.kombu_transport.interruptions.crashes import (
 )
 from tests.kombu_transport.interruptions.site import WAIT_S, call
 from tests.kombu_transport.lifecycle.support import history_of
-from tests.kombu_transport.lifecycle.workers import python_path_for
 from tests.support.cluster import eventually
 
 pytestmark = pytest.mark.slow
-
-
-def older_celery():
-    return python_path_for("5.6") or pytest.skip("needs Celery 5.6, which `make venv` installs")
 
 
 def order(app, *outcomes, task="charge", **options):
@@ -105,9 +100,9 @@ def test_success_is_completed_although_redelivery_cannot_start(site, obstacle):
         site.worker("w2", pool="solo", queue="first,celery")
         wait_until_idle(site)
     else:
-        victim, path = ("exit", older_celery()) if obstacle == "exit" else ("process", None)
+        victim = "exit" if obstacle == "exit" else "process"
         crash(site, "after", "after", victim)
-        result = run_through_crash(site, order(app, "return", task="guarded charge"), victim, path)
+        result = run_through_crash(site, order(app, "return", task="guarded charge"), victim)
     assert site.runs() == Counter(["x", "after-x"])
     assert result.parent.state == "SUCCESS"
 
@@ -118,7 +113,7 @@ def test_stored_success_is_counted_in_its_chord(site, results):
     crash(site, "before", "size", "worker")
     body = app.signature("size").on_error(call(app, "undo", "x"))
     workflow = chord([call(app, "charge", "x", "return").set(queue="first")], body, app=app)
-    run_through_crash(site, workflow, "worker", older_celery())
+    run_through_crash(site, workflow, "worker")
     assert site.runs() == Counter(["x", "size-1"])
 
 
@@ -129,7 +124,7 @@ def test_stored_success_does_not_send_linked_workflow_again(site, results):
     part = call(app, "charge", "x", "return").set(queue="first")
     part.link(call(app, "early", "a") | call(app, "early", "b"))
     body = app.signature("size").on_error(call(app, "undo", "x"))
-    run_through_crash(site, chord([part], body, app=app), "worker", older_celery())
+    run_through_crash(site, chord([part], body, app=app), "worker")
     assert site.runs() == Counter(["x", "a", "b", "size-1"])
 
 

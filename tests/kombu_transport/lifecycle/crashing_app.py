@@ -64,11 +64,6 @@ def suspect(folder: str, name: str) -> str:
     return name
 
 
-@app.task(name="retried if lost", retry_on_worker_lost=True)
-def retried_if_lost() -> str:
-    return "retried"
-
-
 @app.task(name="exit")
 def exit_process(path: str) -> None:
     append(path, "run")

@@ -15,14 +15,12 @@ class Setup(NamedTuple):
     """The dimensions of a cell that require a separate worker."""
 
     backend: str
-    celery: str
     pool: str
     start: str
 
 
 class Cell(NamedTuple):
     backend: str
-    celery: str
     pool: str
     start: str
     outcome: str
@@ -31,7 +29,7 @@ class Cell(NamedTuple):
 
     @property
     def setup(self) -> Setup:
-        return Setup(*self[:4])
+        return Setup(*self[:3])
 
     def __str__(self) -> str:
         return "-".join(self)
@@ -39,7 +37,6 @@ class Cell(NamedTuple):
 
 DIMENSIONS = {
     "backend": ("raftmq", "redis", "django", "none"),
-    "celery": ("5.5", "5.6", "5.7"),
     "pool": ("prefork", "spawn", "solo", "threads", "gevent", "eventlet"),
     "start": ("cli", "code", "fixture"),
     "outcome": tuple(EXPECTED),
@@ -48,9 +45,6 @@ DIMENSIONS = {
 }
 
 IMPOSSIBLE: dict[str, Callable[[Cell], bool]] = {
-    "Celery can spawn pool processes only since 5.7.": lambda cell: (
-        cell.pool == "spawn" and cell.celery != "5.7"
-    ),
     "A chord needs a result backend.": lambda cell: (
         cell.backend == "none" and "chord" in cell.position
     ),
@@ -67,7 +61,7 @@ IMPOSSIBLE: dict[str, Callable[[Cell], bool]] = {
         cell.outcome == "terminated" and cell.pool in ("solo", "threads")
     ),
     "django-celery-results cannot fail a chord whose part stored a `BaseException`.": lambda cell: (
-        (cell.backend, cell.celery, cell.outcome) == ("django", "5.7", "base_exception")
+        (cell.backend, cell.outcome) == ("django", "base_exception")
         and "chord" in cell.position
         and cell.pool in PROCESS_POOLS
     ),

@@ -10,8 +10,7 @@ from broker.health.task_checks import crash_loops
 from broker.wire.queues import FAILED_TASKS
 from kombu_transport.config.options import Options
 from tests.kombu_transport.lifecycle.crashing_workers import LIMIT, restart_until, worker_for
-from tests.kombu_transport.lifecycle.support import WAIT_S, history_of, lose_next_task
-from tests.kombu_transport.lifecycle.workers import python_path_for
+from tests.kombu_transport.lifecycle.support import WAIT_S, history_of
 from tests.support.celery_worker import lines_of
 from tests.support.cluster import eventually
 
@@ -149,18 +148,7 @@ def test_early_acknowledged_task_that_crashes_immediately_runs_once(app, url, tm
     assert len(lines_of(tmp_path / "runs")) == 1
 
 
-def test_lost_task_fails_if_celery_lacks_retry_on_worker_lost(app, url, tmp_path):
-    if (path := python_path_for("5.6")) is None:
-        pytest.skip("needs Celery 5.6, which `make venv` installs")
-    result = app.send_task("retried if lost")
-    lose_next_task(url)
-    with worker_for(url, tmp_path, "solo", environment={"PYTHONPATH": path}):
-        assert isinstance(result.get(timeout=60, propagate=False), WorkerLostError)
-
-
 def test_spawned_process_sees_revocation(app, url, tmp_path):
-    if not app.conf.get("worker_pool_start_method"):
-        pytest.skip("needs Celery 5.7")
     path = tmp_path / "lines"
     result = app.send_task("tests.support.results_app.run_until_cancelled", (str(path),))
     with worker_for(url, tmp_path, "prefork", worker_pool_start_method="spawn"):

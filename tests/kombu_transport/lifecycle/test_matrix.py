@@ -23,7 +23,6 @@ from tests.kombu_transport.lifecycle.matrix import (
     cover,
 )
 from tests.kombu_transport.lifecycle.nested import BODIES_OF_FAILED_CHORDS
-from tests.kombu_transport.lifecycle.workers import python_path_for
 
 pytestmark = pytest.mark.slow
 
@@ -95,9 +94,9 @@ def observe(single, tmp_path_factory):
 @pytest.mark.parametrize(
     "cell",
     [
-        Cell("raftmq", "5.5", "solo", "cli", "exception", "early", "chain"),
-        Cell("raftmq", "5.6", "prefork", "cli", "process_killed", "late", "chord"),
-        Cell("raftmq", "5.7", "prefork", "cli", "worker_killed", "early", "chain_in_chord"),
+        Cell("raftmq", "solo", "cli", "exception", "early", "chain"),
+        Cell("raftmq", "prefork", "cli", "process_killed", "late", "chord"),
+        Cell("raftmq", "prefork", "cli", "worker_killed", "early", "chain_in_chord"),
     ],
     ids=str,
 )
@@ -111,8 +110,6 @@ def test_matrix_cell_satisfies_task_lifecycle_invariants(observe, cell):
 
 
 def check_cell(observe, cell):
-    if python_path_for(cell.celery) is None:
-        pytest.skip(f"needs Celery {cell.celery}, which `make venv` installs")
     expected, observed = expected_for(cell), observe(cell)
     print(observed.pop("log"), observed, sep="\n")
     assert observed["problems"] == []
@@ -145,13 +142,9 @@ def check_cell(observe, cell):
     }
 
 
-@pytest.mark.parametrize(
-    ("backend", "celery"), [("django", "5.6"), ("redis", "5.5"), ("raftmq", "5.7")]
-)
-def test_failure_reaches_unsent_tasks_of_nested_workflows(observe, backend, celery):
-    if python_path_for(celery) is None:
-        pytest.skip(f"needs Celery {celery}, which `make venv` installs")
-    observed = observe(Setup(backend, celery, "solo", "cli"))
+@pytest.mark.parametrize("backend", ["django", "redis", "raftmq"])
+def test_failure_reaches_unsent_tasks_of_nested_workflows(observe, backend):
+    observed = observe(Setup(backend, "solo", "cli"))
     print(observed["log"])
     assert observed["states"] == dict.fromkeys(observed["states"], "FAILURE")
     assert {name: events for name, events in observed["events"].items() if events} == {

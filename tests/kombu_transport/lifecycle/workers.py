@@ -9,7 +9,6 @@ import signal
 import subprocess
 import sys
 import uuid
-from importlib.metadata import version
 from pathlib import Path
 
 from tests.kombu_transport.lifecycle.matrix import Setup
@@ -17,17 +16,6 @@ from tests.support.cluster import ROOT, python_environment
 
 PACKAGE = "tests.kombu_transport.lifecycle"
 ISOLATED = {"without_mingle": True, "without_gossip": True, "without_heartbeat": True}
-
-
-def python_path_for(celery: str) -> str | None:
-    """Return the import path with this version of Celery; None if it is not installed.
-
-    `make venv` installs the older versions into folders of the environment.
-    """
-    if version("celery").startswith(f"{celery}."):
-        return str(ROOT)
-    folder = Path(sys.prefix, f"celery-{celery}")
-    return f"{folder}{os.pathsep}{ROOT}" if folder.exists() else None
 
 
 class MatrixWorker:
@@ -63,7 +51,6 @@ class MatrixWorker:
             "fixture": ["pytest", "-s", "--noconftest", "--timeout=0", *plugins, fixture],
         }
         environment = python_environment(
-            PYTHONPATH=python_path_for(self.setup.celery),
             PYTEST_DISABLE_PLUGIN_AUTOLOAD="1",
             LIFECYCLE_SETTINGS=json.dumps(self._settings),
             WORKER_OPTIONS=json.dumps(options),

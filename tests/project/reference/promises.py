@@ -166,7 +166,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/chaos/test_chaos.py::test_locks_stay_safe_while_nodes_and_holders_are_killed_and_stopped",
             "tests/chaos/cache/test_cache.py::test_no_stale_reads_while_nodes_and_clients_are_killed_and_stopped",
         ],
-        "It is tested with Celery 5.5 to 5.7": [
+        "It is tested with Celery 5.7": [
             "tests/kombu_transport/lifecycle/test_matrix.py::test_failed_and_crashed_tasks_reach_final_state",
             "tests/kombu_transport/lifecycle/test_matrix.py::test_matrix_cell_satisfies_task_lifecycle_invariants",
         ],

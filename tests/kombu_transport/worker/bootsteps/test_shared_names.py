@@ -6,7 +6,6 @@ import pytest
 from celery import Celery
 
 from broker.client import Client
-from tests.kombu_transport.lifecycle.workers import python_path_for
 from tests.support.celery_worker import Worker
 from tests.support.cluster import eventually
 
@@ -24,11 +23,8 @@ def url(single, request):
 
 @pytest.fixture
 def start(url, tmp_path_factory):
-    def start(celery=None, **options):
-        if celery and not (path := python_path_for(celery)):
-            pytest.skip(f"needs Celery {celery}, which `make venv` installs")
-        environment = {"PYTHONPATH": path} if celery else {}
-        worker = Worker(url, tmp_path_factory.mktemp("replica"), environment=environment, **options)
+    def start(**options):
+        worker = Worker(url, tmp_path_factory.mktemp("replica"), **options)
         stack.enter_context(worker)
         stack.callback(worker.kill)
         worker.wait_ready()
@@ -45,7 +41,7 @@ def control(url):
 
 
 def test_replicas_all_receive_broadcasts_and_commands_by_name(start, control):
-    workers = [start("5.7"), start("5.6"), start("5.7", pool="gevent"), start("5.6")]
+    workers = [start(), start(), start(pool="gevent"), start()]
     assert [each.log().count(WARNING) for each in workers] == [0, 1, 1, 1]
     eventually(lambda: len(control.ping(timeout=5, limit=4)) == 4, 30, "a reply from each")
 
@@ -68,17 +64,16 @@ def test_worker_does_not_wait_for_or_warn_of_a_killed_predecessor(start, control
     assert control.ping([NAME], timeout=30) == [{NAME: {"ok": "pong"}}]
 
 
-@pytest.mark.parametrize("celery", ["5.6", "5.7"])
-def test_worker_starts_beside_the_exclusive_queue_of_an_earlier_release(start, url, celery):
+def test_worker_starts_beside_the_exclusive_queue_of_an_earlier_release(start, url):
     with Client(url) as earlier:
         earlier.declare_queue(f"{NAME}.celery.pidbox", exclusive=True, durable=False)
-        start(celery)
+        start()
 
 
 def test_durable_control_queue_keeps_a_command_for_the_restarted_worker(start, control):
     durable = {"control_queue_durable": True, "control_queue_exclusive": False}
     settings = {**durable, "control_queue_expires": 600}
-    assert start("5.7", configuration=settings).stop() == 0
+    assert start(configuration=settings).stop() == 0
     control.rate_limit(TASK, "7/s", destination=[NAME])
-    restarted = start("5.7", configuration=settings)
+    restarted = start(configuration=settings)
     eventually(lambda: ": 7/s." in restarted.log(), 30, "the command")

@@ -6,7 +6,6 @@ from celery import Celery
 
 from broker.client import Client, TaskFilter
 from broker.wire.queues import FAILED_TASKS
-from tests.kombu_transport.lifecycle.workers import python_path_for
 from tests.support.celery_worker import Worker
 from tests.support.cluster import eventually
 
@@ -15,13 +14,10 @@ pytestmark = pytest.mark.slow
 APP = "tests.kombu_transport.worker.failing_app"
 
 
-@pytest.mark.parametrize("celery", ["5.5", "5.6", "5.7"])
-def test_task_that_exits_is_repeated_or_kept(single, tmp_path, celery):
-    if (path := python_path_for(celery)) is None:
-        pytest.skip(f"needs Celery {celery}, which `make venv` installs")
-    url = f"raftmq://{single.nodes[0].address}/exits-{celery}"
+def test_task_that_exits_is_repeated_or_kept(single, tmp_path):
+    url = f"raftmq://{single.nodes[0].address}/exits"
     with (
-        Worker(url, tmp_path, application=APP, concurrency=4, environment={"PYTHONPATH": path}),
+        Worker(url, tmp_path, application=APP, concurrency=4),
         Celery(broker=url, backend=url, set_as_current=False) as app,
         Client(url) as client,
     ):
