@@ -23,8 +23,7 @@ def safe_defaults(app: Any, *, keep_failed: bool = False) -> None:
     Workers acknowledge a task only after it finishes and reserve one task at a time. If the process
     that runs a task dies, the task is redelivered. Every publish waits for its confirm. A poison
     task is therefore redelivered until it reaches the `crash_limit` transport option or its queue's
-    delivery limit. A task that no worker can run waits an hour for a deploy, unless the
-    `unknown_task_wait` transport option is set.
+    delivery limit.
 
     Values in the application's configuration source, such as Django's `CELERY_*` settings, take
     precedence, as do values assigned to `app.conf` after this call. A conflicting value assigned to
@@ -40,7 +39,6 @@ def safe_defaults(app: Any, *, keep_failed: bool = False) -> None:
     def apply(**_: Any) -> None:
         _apply_defaults(app.conf, defaults)
 
-    # For `unknown_task_wait`, because applications often replace the transport options later.
     app.raftmq_safe_defaults = True
     app.conf.finalize()
     apply()

@@ -11,7 +11,6 @@ from kombu_transport.check.task_options import declares, is_annotated, own_tasks
 from kombu_transport.config.checks import BACKEND_OPTIONS, BROKER_OPTIONS
 from kombu_transport.config.findings import SUBJECT_CHARS_MAX
 from kombu_transport.config.options import (
-    SAFE_TASK_WAIT_S,
     SILENCE_GRACE_S,
     Options,
     limits_reconnecting,
@@ -19,7 +18,6 @@ from kombu_transport.config.options import (
     parse_struct,
 )
 from kombu_transport.runtime.link import LinkOptions
-from kombu_transport.runtime.safe_settings import uses_safe_defaults
 
 _URL: Final = "raftmq://HOST1,HOST2,HOST3//"
 
@@ -111,9 +109,8 @@ def _check_redelivery(app: Any, options: Options) -> Iterator[str]:
 
 
 def _check_deploys(app: Any, options: Options) -> Iterator[str]:
-    is_unset = (app.conf[BROKER_OPTIONS] or {}).get("unknown_task_wait") is None
-    if not (options.unknown_task_wait or (is_unset and uses_safe_defaults(app))):
-        yield _assign_option(app.conf, "unknown_task_wait", int(SAFE_TASK_WAIT_S))
+    if not options.unknown_task_wait:
+        yield _assign_option(app.conf, "unknown_task_wait", int(Options().unknown_task_wait))
 
 
 def _check_triage(app: Any, options: Options) -> Iterator[str]:

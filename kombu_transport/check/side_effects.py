@@ -10,11 +10,10 @@ from contextlib import suppress
 from typing import Any
 
 from broker.errors import ConfigError
-from kombu_transport.config.checks import BACKEND_OPTIONS, BROKER_OPTIONS
+from kombu_transport.config.checks import BACKEND_OPTIONS
 from kombu_transport.config.findings import Finding, report
 from kombu_transport.config.options import SILENCE_GRACE_S, limits_reconnecting, parse
 from kombu_transport.config.rules import Rule
-from kombu_transport.runtime.safe_settings import uses_safe_defaults
 
 
 def check_side_effects(app: Any, setting: str) -> Iterator[Finding]:
@@ -29,6 +28,3 @@ def check_side_effects(app: Any, setting: str) -> Iterator[Finding]:
         implied_s = parse({"session_grace": options.get("session_grace")}).silence_grace
         if implied_s < SILENCE_GRACE_S and options.get("silence_grace") is None:
             yield report(Rule.SILENCE_CAPPED, f"{setting}['session_grace']")
-        is_set = setting == BROKER_OPTIONS and options.get("unknown_task_wait") is not None
-        if is_set and uses_safe_defaults(app) and not parse(options).unknown_task_wait:
-            yield report(Rule.NO_DEPLOY_WAIT, f"{setting}['unknown_task_wait']")

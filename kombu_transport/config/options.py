@@ -29,10 +29,6 @@ If the client's node has failed too, the cluster needs time to detect the failur
 leader, and then pauses the grace period of that node's clients.
 """
 
-
-SAFE_TASK_WAIT_S = 3600.0
-"""The default of `unknown_task_wait` with `safe_defaults`. It covers a deploy and its rollback."""
-
 SILENCE_GRACE_S = 75.0
 """Covers an interruption of a minute, and the time to reconnect after it."""
 
@@ -80,9 +76,9 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     delivery limit on the queue takes precedence. 0 disables the limit.
     """
 
-    unknown_task_wait: float = 0.0
+    unknown_task_wait: float = 3600.0
     """How long a Celery task waits for a deploy if no connected worker has registered it or accepts
-    its arguments. It then fails. At most 31 days.
+    its arguments. It then fails. The default covers a deploy and its rollback. At most 31 days.
     """
 
     hung_task_after: float = 60.0
@@ -117,7 +113,9 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     """
 
 
-_MAY_BE_ZERO = frozenset({"silence_grace", "eta_lead", "crash_limit", "hung_task_after"})
+_MAY_BE_ZERO = frozenset(
+    {"silence_grace", "eta_lead", "crash_limit", "unknown_task_wait", "hung_task_after"}
+)
 """Options that accept 0, in addition to those that default to 0."""
 
 T = TypeVar("T", bound=msgspec.Struct)

@@ -44,7 +44,7 @@ class Shop:
             pool=pool,
             concurrency=4,
             application="tests.kombu_transport.story_app",
-            configuration=settings,
+            configuration={**settings, "broker_transport_options": {"unknown_task_wait": 0}},
             environment=python_path(folder / "installed"),
         )
 

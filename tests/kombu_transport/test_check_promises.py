@@ -30,6 +30,7 @@ UNSAFE = {
         "session_grace": 1,
         "reconnect_timeout": 1,
         "crash_limit": 0,
+        "unknown_task_wait": 0,
         "keep_arguments": False,
     },
     BACKEND: {"reconnect_timeout": 1, "retry_policy": {"max_retries": 0}},
@@ -50,7 +51,7 @@ def follow_advice(settings, *promises):
 
 def test_recommended_configuration_gives_every_promise():
     app = make_app()
-    assert list(unmet(app)) == ["redelivery", "deploys"]
+    assert list(unmet(app)) == ["redelivery"]
     safe_defaults(app)
     assert unmet(app) == {}
 
@@ -68,7 +69,6 @@ def test_advice_is_complete(settings):
         (BROKER, {"session_grace": 30, "silence_grace": 75}, None),
         (BROKER, {"session_grace": 75}, None),
         (BROKER, {"reconnect_timeout": 15}, "reconnect_timeout"),
-        (BROKER, {"unknown_task_wait": 0}, "unknown_task_wait"),
         (BROKER, {"unknown_task_wait": 60, "reconnect_timeout": None, "read_ahead": False}, None),
         (BACKEND, {"session_grace": 5}, "session_grace"),
         (BACKEND, {"reconnect_timeout": 15}, "reconnect_timeout"),

@@ -64,7 +64,11 @@ def later_worker(cluster, folder, edits):
         folder,
         pool="prefork",
         mingle=True,
-        configuration={"result_backend": cluster.url, "task_ignore_result": False},
+        configuration={
+            "result_backend": cluster.url,
+            "task_ignore_result": False,
+            "broker_transport_options": {"unknown_task_wait": 0},
+        },
         environment={"PYTHONPATH": search},
     )
 

@@ -118,7 +118,4 @@ def explain_unregistered(name: str, wait_s: float) -> str:
     """Explain the failure of a task that no connected worker has registered."""
     if wait_s:
         return f"no worker registered {name} within unknown_task_wait ({wait_s:g} s)"
-    return (
-        f"no worker has registered {name}; "
-        "set the transport option unknown_task_wait to let such tasks wait for a deploy"
-    )
+    return f"no worker has registered {name}, and unknown_task_wait is 0"

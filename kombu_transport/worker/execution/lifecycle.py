@@ -8,9 +8,8 @@ from typing import Any, Final
 from celery.concurrency import solo, thread
 
 from broker.wire.task_ends import EndState
-from kombu_transport.config.options import SAFE_TASK_WAIT_S, parse
+from kombu_transport.config.options import parse
 from kombu_transport.message import RunId
-from kombu_transport.runtime.safe_settings import uses_safe_defaults
 from kombu_transport.worker.failures.crash_limit import CrashCounter
 from kombu_transport.worker.finalizing.finalizer import Finalizer
 from kombu_transport.worker.monitoring.task_monitor import TaskMonitor
@@ -26,10 +25,7 @@ class Lifecycle:
         """Create the state for a Celery consumer, which stores it as its `raftmq` attribute."""
         self.consumer, pool = consumer, consumer.pool
         self.finalizer = Finalizer()
-        given = dict(consumer.app.conf.broker_transport_options or {})
-        if given.get("unknown_task_wait") is None and uses_safe_defaults(consumer.app):
-            given["unknown_task_wait"] = SAFE_TASK_WAIT_S
-        options = parse(given)
+        options = parse(consumer.app.conf.broker_transport_options)
         self.crashes = CrashCounter(options.crash_limit)
         self.unknown_task_wait = options.unknown_task_wait
         self.monitor = TaskMonitor(consumer, options.hung_task_after)

@@ -33,7 +33,7 @@ if database := SETTINGS.pop("database", None):
 
 app = Celery("lifecycle", include=["tests.kombu_transport.lifecycle.app"])
 app.conf.update(
-    broker_transport_options={"session_grace": 2},
+    broker_transport_options={"session_grace": 2, "unknown_task_wait": 0},
     worker_lost_wait=0.5,
     worker_proc_alive_timeout=60,
     **SETTINGS,

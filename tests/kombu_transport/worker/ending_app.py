@@ -10,6 +10,8 @@ from celery.exceptions import Ignore, Reject
 
 from tests.support.results_app import app
 
+app.conf.broker_transport_options = {"unknown_task_wait": 0, **app.conf.broker_transport_options}
+
 
 class ApiError(Exception):
     """An error that exposes response fields as attributes, as some client libraries do."""

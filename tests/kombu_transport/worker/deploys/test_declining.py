@@ -142,7 +142,7 @@ def modes(*regular):
 @pytest.mark.parametrize(("pool", "acks_late"), modes(("prefork", False)))
 def test_deploy_and_rollback_with_web_tier_ahead_fail_no_task(site, pool, acks_late):
     """The web tier is upgraded first and rolled back last, so calls must wait both times."""
-    site.configure(pool, acks_late=acks_late, unknown_task_wait=3600)
+    site.configure(pool, acks_late=acks_late)
     old = site.start("old")
     with site.load("new"):
         site.wait_for("unregistered", "arguments")
@@ -161,7 +161,7 @@ def test_deploy_and_rollback_with_web_tier_ahead_fail_no_task(site, pool, acks_l
 @pytest.mark.parametrize(("pool", "acks_late"), modes(("prefork", True)))
 def test_task_fails_without_waiting_time_only_if_no_worker_can_run_it(site, pool, acks_late):
     """The workers are upgraded first and rolled back last, which needs no waiting time."""
-    site.configure(pool, acks_late=acks_late)
+    site.configure(pool, acks_late=acks_late, unknown_task_wait=0)
     old = site.start("old")
     with site.load("old"):
         new = site.start("new")
@@ -256,7 +256,7 @@ def test_pause_and_discard_cover_chunks_and_maps(site):
 
 
 def test_chunks_wait_for_worker_that_can_run_their_task(site):
-    site.configure("prefork", unknown_task_wait=3600)
+    site.configure("prefork")
     site.start("old")
     assert [each.get(TIMEOUT_S) for each in send_mapped(site, "injected", 4)] == [[8]] * 3
     results = send_mapped(site, "added", 3) + send_mapped(site, "changed", 1, 2)
@@ -295,7 +295,7 @@ def test_pause_applies_to_released_worker(site, release, tmp_path, monkeypatch):
     ],
 )
 def test_arguments_are_checked_after_hooks_have_removed_theirs(site, pool, acks_late, hooks):
-    site.configure(pool, acks_late=acks_late, unknown_task_wait=3600)
+    site.configure(pool, acks_late=acks_late)
     added = {"tenant": "north", "user": 7} | ({"language": "de"} if hooks == "call" else {})
     site.start("old", HOOKS=hooks)
     unfit = [site.app.send_task("changed", [number], {"plus": 1, **added}) for number in range(3)]
@@ -319,7 +319,7 @@ def test_call_on_stale_worker_is_explained_by_worker_node_and_timeout(site, sing
         assert str(awaiting.value) == str(blocking.value)
         return str(blocking.value).removeprefix("The operation timed out. ")
 
-    site.configure("solo", unknown_task_wait=3600)
+    site.configure("solo")
     results = [site.app.send_task("brand.new") for _ in range(3)]
     assert timeout_of(results[0]) == f"No worker is consuming from queue '{site.queue}'."
     later = site.app.send_task("brand.new", countdown=3600)

@@ -133,8 +133,9 @@ def test_first_worker_finalizes_tasks_removed_before_it_started(
 
 @pytest.fixture(scope="class")
 def running(single: Cluster, app: Celery, tmp_path_factory: Any) -> Iterator[Worker]:
+    settings = {"broker_transport_options": {"unknown_task_wait": 0}}
     with early_ack_worker(
-        single, tmp_path_factory.mktemp("worker"), app, QUEUE, concurrency=2
+        single, tmp_path_factory.mktemp("worker"), app, QUEUE, concurrency=2, configuration=settings
     ) as worker:
         worker.wait_ready()
         yield worker
