@@ -32,6 +32,7 @@ from broker.wire.plain_values import plain
 from broker.wire.set_aside import WaitCause
 from kombu_transport.batch import PublishBatch
 from kombu_transport.config.options import BEYOND_GRACE_S, Options
+from kombu_transport.config.rules import Rule
 from kombu_transport.errors import BrokerRefused, BrokerUnavailable, refusal, translate_error
 from kombu_transport.message import Message, encode_message, to_content
 from kombu_transport.publishing.loop_hint import count_single_publish
@@ -378,12 +379,14 @@ class Channel(StdChannel):
 
         An empty name is replaced by a generated one. Raises a channel error with code 404 if
         `passive` is set and the queue does not exist, 405 if the queue is exclusive to another
-        connection, or 406 if it exists with different settings.
+        connection, or 406 if it is a stream or exists with different settings.
 
         Before raising 405, an exclusive declaration is retried for `session_grace` plus `LOCKED_S`
         seconds, which is long enough for a dead client's session to expire.
         """
         connection = self._require_connection()
+        if not passive and (arguments or {}).get("x-queue-type") == "stream":
+            raise refusal(f"queue {queue!r}: {Rule.STREAM.value.advice}", Code.PRECONDITION_FAILED)
         if connection.reconnection.is_worker and "x-expires" in (arguments or ()):
             self._can_expire.setdefault(queue, True)
         ends = time.monotonic() + connection.options.session_grace + LOCKED_S

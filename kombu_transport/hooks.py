@@ -52,6 +52,12 @@ def _on_pool_process_init(**_: Any) -> None:
 def _on_beat_init(sender: Any = None, **_: Any) -> None:
     IS_BEAT.set(True)
     if sender is not None and has_raftmq_transport(sender.app.connection_for_write()):
+        from broker.errors import ConfigError
         from kombu_transport.beat.presence import start_presence
+        from kombu_transport.runtime.client import address_of_app
 
+        try:
+            address_of_app(sender.app)
+        except ConfigError as error:  # Celery would log it and continue
+            raise SystemExit(f"beat: {error}") from None
         start_presence(sender.scheduler)

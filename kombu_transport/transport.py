@@ -24,8 +24,6 @@ from broker.errors import RaftMQError
 from kombu_transport import url
 from kombu_transport.channel import EXCHANGE_TYPES, Channel
 from kombu_transport.config import options
-from kombu_transport.config.checks import check_broker_options
-from kombu_transport.config.findings import log_findings
 from kombu_transport.connection import Connection
 from kombu_transport.errors import LimitReached, is_permanent, translate_error
 from kombu_transport.install import install_for_apps
@@ -139,9 +137,7 @@ class Transport(base.Transport, RaftMQTransport):
         option is invalid.
         """
         client = self.client
-        address = url.address_of(client)
-        url.warn_of_vhost(address.vhost)
-        log_findings(check_broker_options(client.transport_options))
+        address = url.checked_address_of(client)
         chosen = options.parse(client.transport_options)
         timeout = client.connect_timeout or options.CONNECT_TIMEOUT_S
         reconnection = Reconnection(

@@ -21,8 +21,8 @@ from typing import Any
 from msgspec import structs
 
 from broker.client.session.url import PORT, SCHEME, TLS_SCHEME, Address, merge_urls, render, url_at
-from kombu_transport.config.checks import check_vhost
-from kombu_transport.config.findings import log_findings
+from kombu_transport.config.checks import check_broker_options, check_vhost
+from kombu_transport.config.findings import enforce_findings, log_findings
 from kombu_transport.config.options import apply_tls_settings
 
 LOCAL = "127.0.0.1"
@@ -41,6 +41,14 @@ def address_of(connection: Any, *, password: str | None = None) -> Address:
         secret = password
     # Kombu allows a callable password, which is evaluated for each connection.
     return structs.replace(address, password=secret() if callable(secret) else secret)
+
+
+def checked_address_of(connection: Any) -> Address:
+    """Like `address_of`, but log the options without effect, and reject those that are unsafe."""
+    address = address_of(connection)
+    warn_of_vhost(address.vhost)
+    enforce_findings(check_broker_options(connection.transport_options or {}, address))
+    return address
 
 
 def _public_address(connection: Any) -> tuple[Address, Any]:

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import celery
 from celery.app.defaults import DEFAULTS
+from msgspec.structs import replace
 
 from broker.client.session.url import SCHEME, TLS_SCHEME, Address, parse_url
 from broker.errors import ConfigError
@@ -26,13 +27,14 @@ from kombu_transport.config.checks import (
     check_backend_options,
     check_broker_options,
     check_login_method,
+    check_result_tls,
     check_tls,
     check_vhost,
 )
 from kombu_transport.config.findings import (
     Finding,
     closest_name,
-    log_findings,
+    enforce_findings,
     report,
     report_invalid,
 )
@@ -62,15 +64,19 @@ def check_app(app: Any) -> list[Finding]:
 
 
 def log_at_startup(app: Any, consumer: Any = None) -> None:
-    """Log a worker's errors and warnings, and the notes that are marked for the log."""
+    """Log a worker's errors and warnings, and the notes that are marked for the log.
+
+    Raises `ConfigError` if the worker would give wrong results.
+    """
     found: list[Finding] = []
     try:
         found.extend(_check_celery(app))
         found.extend(check_batches(app, consumer))
+        found.extend(check_coroutines(app, consumer))
     except Exception:  # an unusual value must not keep the worker from starting
         logger.exception("cannot check the application's settings")
     # An earlier connection may have logged some before Celery opened the worker's log.
-    log_findings(found, repeat=True)
+    enforce_findings(found, repeat=True)
 
 
 def _check_celery(app: Any) -> Iterator[Finding]:
@@ -141,7 +147,7 @@ def _check_broker(conf: Any) -> Iterator[Finding]:
         has_login = _own_address(conf.broker_read_url).user != GUEST
         yield check_login_method("broker_login_method", method, has_login=has_login)
     options = conf.broker_transport_options or {}
-    yield from check_broker_options(options)
+    yield from check_broker_options(options, _broker_address(conf))
     yield from report_invalid(BROKER_OPTIONS, parse, options)
     yield from _validate_tls(BROKER_OPTIONS, options.get("ssl"))
     yield from _validate_tls("broker_use_ssl", conf.broker_use_ssl)
@@ -153,8 +159,7 @@ def _check_backend(conf: Any, url: object) -> Iterator[Finding]:
     yield from _check_url("result_backend", url)
     options = conf.result_backend_transport_options or {}
     has_tls = _own_address(url).tls or options.get("ssl") or ssl_of_broker(conf)
-    if conf.get("redis_backend_use_ssl") and not has_tls:
-        yield report(Rule.TLS, "redis_backend_use_ssl")
+    yield from check_result_tls(conf, has_tls=bool(has_tls))
     yield from check_backend_options(options, LinkOptions.__struct_fields__)
     yield from report_invalid(BACKEND_OPTIONS, parse_struct, options, LinkOptions)
     yield from _validate_tls(BACKEND_OPTIONS, options.get("ssl"))
@@ -211,7 +216,7 @@ def _check_features(app: Any) -> Iterator[Finding]:
     # Imported lazily, because workers load only the features that they use.
     from kombu_transport.beat.extensions import has_django_celery_beat
     from kombu_transport.beat.options import beat_options
-    from kombu_transport.beat.replaced import check_replaced_scheduler
+    from kombu_transport.beat.replaced import check_replaced_scheduler, check_tenant_scheduler
     from kombu_transport.outbox.options import outbox_options
 
     yield from report_invalid("raftmq_outbox", outbox_options, app)
@@ -221,8 +226,8 @@ def _check_features(app: Any) -> Iterator[Finding]:
     elif _is_own(app.conf.beat_scheduler) or beat_options(app).in_workers:
         if has_django_celery_beat():
             yield report(Rule.BEAT_DATABASE, "INSTALLED_APPS")
-        if "TenantAware" in str(app.conf.beat_scheduler):
-            yield report(Rule.TENANT_SCHEDULE, "beat_scheduler")
+        if not _is_own(app.conf.beat_scheduler):
+            yield from check_tenant_scheduler(app)
         for name, entry in (app.conf.beat_schedule or {}).items():
             if "tenant_schemas" in entry:
                 yield report(Rule.TENANT_SCHEDULE, f"beat_schedule[{name!r}]")
@@ -242,6 +247,16 @@ def _own_address(url: object) -> Address:
     with suppress(ConfigError):
         return address_of(_join_urls(url))
     return Address(())
+
+
+def _broker_address(conf: Any) -> Address:
+    """Return the address that workers consume from, with Celery's separate settings applied."""
+    address = _own_address(conf.broker_read_url)
+    return replace(
+        address,
+        vhost=conf.broker_vhost or "/" if address.vhost == "/" else address.vhost,
+        user=conf.broker_user or GUEST if address.user == GUEST else address.user,
+    )
 
 
 def _is_own(alias_or_class: object) -> bool:

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Final
 from urllib.parse import quote
 
+from broker.client.session.url import Address
 from kombu_transport.config.findings import Finding, report, report_unknown
 from kombu_transport.config.options import Options, ignored_tls_keys
 from kombu_transport.config.rules import BY_OPTION, Level, Rule
@@ -16,12 +17,7 @@ BACKEND_OPTIONS: Final = "result_backend_transport_options"
 _RETRY_KEYS: Final = ("max_retries", "interval_start", "interval_step", "interval_max")
 _BROKER_NAMES: Final = (*Options.__struct_fields__, *_RETRY_KEYS, "errback", "callback", "ssl")
 """The options that RaftMQ's transport or Kombu itself reads."""
-_CHECKED_BY_VALUE: Final = (
-    "global_keyprefix",
-    "login_method",
-    "priority_steps",
-    "queue_order_strategy",
-)
+_CHECKED_BY_VALUE: Final = ("login_method", "priority_steps", "queue_order_strategy")
 _REDIS_PRIORITY_STEPS: Final = ([0, 3, 6, 9], (0, 3, 6, 9))
 
 
@@ -44,14 +40,18 @@ def check_login_method(subject: str, method: object, *, has_login: bool = False)
     return report(Rule.UNUSED_LOGIN if is_replaced else Rule.LOGIN, subject)
 
 
-def check_broker_options(options: Mapping[str, Any]) -> Iterator[Finding]:
+def check_result_tls(conf: Any, *, has_tls: bool) -> Iterator[Finding]:
+    if conf.get("redis_backend_use_ssl") and not has_tls:
+        yield report(Rule.RESULT_TLS, "redis_backend_use_ssl")
+
+
+def check_broker_options(options: Mapping[str, Any], address: Address) -> Iterator[Finding]:
     for name, value in options.items():
         subject = f"{BROKER_OPTIONS}[{name!r}]"
         if value is None:
             continue
-        if name == "global_keyprefix" and value:
-            vhost = str(value).strip("{}:._-/ ") or str(value)
-            yield report(Rule.KEY_PREFIX, subject, VHOST=quote(vhost, safe=""))
+        if BY_OPTION.get(name) is Rule.KEY_PREFIX:
+            yield _check_isolation(subject, name, value, address)
         elif name == "priority_steps":
             is_default = value in _REDIS_PRIORITY_STEPS
             yield report(Rule.PRIORITY_ORDER if is_default else Rule.PRIORITY_REVERSED, subject)
@@ -65,6 +65,16 @@ def check_broker_options(options: Mapping[str, Any]) -> Iterator[Finding]:
             yield report(Rule.PUBLISH_RETRIES, subject)
         else:
             yield from _check_option(subject, name, value, _BROKER_NAMES)
+
+
+def _check_isolation(subject: str, name: str, value: object, address: Address) -> Finding:
+    """Check an option by which another broker separates applications."""
+    if not value or value == {"virtual_host": address.vhost, "userid": address.user}.get(name):
+        return report(Rule.UNNEEDED, subject)
+    if address.vhost != "/":
+        return report(Rule.REPLACED_PREFIX, subject)
+    vhost = value.strip("{}:._-/ ") if isinstance(value, str) else ""
+    return report(Rule.KEY_PREFIX, subject, VHOST=quote(vhost, safe="") or "VHOST")
 
 
 def check_backend_options(options: Mapping[str, Any], fields: Collection[str]) -> Iterator[Finding]:

@@ -76,3 +76,11 @@ def log_findings(findings: Iterable[Finding], *, repeat: bool = False) -> None:
     _logged.update(new)
     for each in merge_findings(new):
         logger.log(max(each.level, Level.WARNING), "%s: %s", each.summarize_subjects(), each.advice)
+
+
+def enforce_findings(findings: Iterable[Finding], *, repeat: bool = False) -> None:
+    """Raise `ConfigError` for the fatal findings, after passing the others to `log_findings`."""
+    found = list(findings)
+    log_findings((each for each in found if not each.rule.value.is_fatal), repeat=repeat)
+    if fatal := merge_findings(each for each in found if each.rule.value.is_fatal):
+        raise ConfigError(" ".join(f"{each.summarize_subjects()}: {each.advice}" for each in fatal))

@@ -17,7 +17,7 @@ from broker.client.schedules import DATABASE_IGNORED
 
 
 class Level(IntEnum):
-    ERROR = logging.ERROR  #: the application fails, or receives another application's tasks
+    ERROR = logging.ERROR  #: the application fails, or refuses to start
     WARNING = logging.WARNING  #: the application runs, but not as configured
     NOTE = logging.INFO  #: the application needs no change
 
@@ -35,6 +35,8 @@ class Difference(NamedTuple):
     """The broker, "Redis" or "RabbitMQ", that ignores it too, for whose users it is only a note."""
     is_logged: bool = False
     """Whether it is logged even as a note, because it can be a mistake or turn a feature off."""
+    is_fatal: bool = False
+    """Whether the application refuses to start, because it would give wrong results or leak."""
 
 
 class Rule(Enum):
@@ -42,10 +44,21 @@ class Rule(Enum):
 
     KEY_PREFIX = Difference(
         Level.ERROR,
-        "The broker ignores this prefix, so applications that differ only in it run each other's "
-        "tasks. Replace it with a virtual host in the URL: `raftmq://HOST/{VHOST}`.",
-        case="`global_keyprefix` in `broker_transport_options`",
-        ignored_by="RabbitMQ",
+        "RaftMQ does not separate applications by this option, so those that differ only in it "
+        "would run each other's tasks. Remove it, and give each application or environment its "
+        "own virtual host in the URL: `raftmq://HOST/{VHOST}`.",
+        options="global_keyprefix queue_name_prefix predefined_queues virtual_host userid "
+        "default_database messages_collection queue_tablename message_tablename data_folder_in "
+        "data_folder_out",
+        case="if the broker URL has the default virtual host",
+        is_fatal=True,
+    )
+    REPLACED_PREFIX = Difference(
+        Level.NOTE,
+        "Ignored, because the URL's virtual host separates applications. Give each application "
+        "that differs in this option its own virtual host, and remove the option.",
+        case="`global_keyprefix` or a similar option, if the broker URL names a virtual host",
+        is_logged=True,
     )
     RESULT_PREFIX = Difference(
         Level.NOTE,
@@ -119,7 +132,7 @@ class Rule(Enum):
         Level.WARNING,
         "Ignored. RaftMQ logs in only with a password. Put the credentials and the virtual host "
         "in the URL: `raftmq://USER@HOST/VHOST?password_file=FILE`.",
-        options="userid password virtual_host authentication login_response",
+        options="password authentication login_response",
         case="a login method without a password, such as `EXTERNAL`",
         ignored_by="Redis",
     )
@@ -133,8 +146,14 @@ class Rule(Enum):
     TLS = Difference(
         Level.WARNING,
         "To keep the connection encrypted, use `raftmqs://HOST//?ca=FILE` instead.",
-        case="`rediss://`, `amqps://`, `ssl` in a query string, or `redis_backend_use_ssl` while "
-        "RaftMQ's result backend has no TLS",
+        case="`rediss://`, `amqps://`, or `ssl` in a query string",
+    )
+    RESULT_TLS = Difference(
+        Level.ERROR,
+        "This setting does not apply to RaftMQ, so results would be sent unencrypted. Use "
+        "`raftmqs://HOST//?ca=FILE` as the result backend, or remove the setting.",
+        case="`redis_backend_use_ssl` while RaftMQ's result backend has no TLS",
+        is_fatal=True,
     )
     TLS_TUNING = Difference(
         Level.WARNING,
@@ -224,7 +243,7 @@ class Rule(Enum):
         "RaftMQ has no streams, so each message would reach only one consumer. Use a fanout "
         "exchange with a queue for each consumer.",
         case="`x-queue-type` set to `stream`",
-        ignored_by="Redis",
+        is_fatal=True,
     )
     EXCHANGE_TYPE = Difference(
         Level.ERROR,
@@ -343,13 +362,6 @@ class Rule(Enum):
         case="`reconnect_timeout`, or `max_retries` in the result backend's `retry_policy`",
         is_logged=True,
     )
-    NO_DEPLOY_WAIT = Difference(
-        Level.NOTE,
-        'This turns off the promise "A new task waits for a worker that has it". Remove it to get '
-        "the hour that `safe_defaults` provides.",
-        case="`unknown_task_wait` set to 0 together with `safe_defaults`",
-        is_logged=True,
-    )
 
     # --- extensions -----------------------------------------------------------------------
 
@@ -376,15 +388,17 @@ class Rule(Enum):
     )
     UNAWAITED = Difference(
         Level.ERROR,
-        "Celery does not await a coroutine, so this task fails without running. Put "
-        "`@raftmq.async_task` below its task decorator.",
+        "Celery does not await a coroutine, so this task would end without running. Put "
+        "`@raftmq.async_task` below its task decorator, or route it to a worker that awaits it.",
         case="an `async def` task that neither its pool nor its task class awaits",
+        is_fatal=True,
     )
     TENANT_SCHEDULE = Difference(
         Level.ERROR,
         "RaftMQ's scheduler sends each entry once, and not to each tenant. Keep the tenant-aware "
         "scheduler without `in_workers`, or give each tenant an entry with `schedules(app).set`.",
         case="`tenant_schemas` or a tenant-aware scheduler together with RaftMQ's scheduler",
+        is_fatal=True,
     )
     REPLACED_SCHEDULER = Difference(
         Level.NOTE,

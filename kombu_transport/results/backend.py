@@ -42,8 +42,8 @@ from broker.errors import (
 from broker.task_model.status import RETURNED_FIELD, RUN_FIELD, UNSENT_FIELD
 from kombu_transport import outages
 from kombu_transport import url as urls
-from kombu_transport.config.checks import check_backend_options
-from kombu_transport.config.findings import log_findings
+from kombu_transport.config.checks import check_backend_options, check_result_tls
+from kombu_transport.config.findings import enforce_findings, log_findings
 from kombu_transport.config.options import apply_tls_settings, limits_reconnecting, parse_struct
 from kombu_transport.errors import ChordNotQueued, NotQueued, ResultsUnavailable
 from kombu_transport.hooks import install_hooks
@@ -170,6 +170,7 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         options = app.conf.get("result_backend_transport_options") or {}
         address = apply_tls_settings(address_of(url), options.get("ssl") or ssl_of_broker(app.conf))
         urls.warn_of_vhost(address.vhost)
+        enforce_findings(check_result_tls(app.conf, has_tls=address.tls))
         log_findings(check_backend_options(options, LinkOptions.__struct_fields__))
         self.link = get_shared_client(address, parse_struct(options, LinkOptions))
         policy = options.get("retry_policy") or {}

@@ -65,11 +65,11 @@ def link_of_app(app: Any, name: str) -> SharedClient:
 def address_of_app(app: Any) -> Address:
     """Return the address of the cluster that the application publishes to.
 
-    Raises `ConfigError` if the broker is not RaftMQ.
+    Raises `ConfigError` if the broker is not RaftMQ, or an option would mix applications.
     """
     with app.connection_for_write() as connection:  # does not connect
         _require_raftmq(connection)
-        return urls.address_of(connection)
+        return urls.checked_address_of(connection)
 
 
 def _require_raftmq(connection: Any) -> None:

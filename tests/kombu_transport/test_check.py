@@ -136,14 +136,20 @@ def test_recommended_settings_have_no_findings(url):
         (AMQP, {"broker_login_method": "AMQPLAIN"}, None),
         (RAFTMQ, {"broker_login_method": "AMQPLAIN", BROKER: {"login_method": "PLAIN"}}, None),
         (AMQP, {BROKER: {"login_method": "GSSAPI"}}, Rule.LOGIN),
-        (AMQP, {BROKER: {"virtual_host": "shop"}}, Rule.LOGIN),
+        (AMQP, {BROKER: {"virtual_host": "shop"}}, Rule.KEY_PREFIX),
+        (AMQP, {BROKER: {"virtual_host": "/", "userid": "guest"}}, None),
+        (SECURED, {BROKER: {"userid": "app"}}, None),
+        (f"{RAFTMQ[:-1]}shop", {BROKER: {"global_keyprefix": "shop:"}}, None),
+        (RAFTMQ, {"broker_vhost": "shop", BROKER: {"global_keyprefix": "shop:"}}, None),
+        (AMQP, {BROKER: {"password": "secret"}}, Rule.LOGIN),
         (RAFTMQ, {"redis_username": "app", "redis_password": "secret"}, None),
         (RAFTMQ, {BACKEND: {"password": "secret", "deadletter_queue": "lost"}}, None),
         (RAFTMQ, {BROKER: {"authentication": (), "deadletter_queue": ""}}, None),
         (AMQP, {BROKER: {"on_blocked": print}}, Rule.CALLBACKS),
         (REDIS, {BROKER: {"on_blocked": print}}, None),
         (REDIS, {BROKER: {"deadletter_queue": "lost"}}, Rule.UNROUTABLE),
-        (AMQP, {BROKER: {"deadletter_queue": "lost", "global_keyprefix": "staging:"}}, None),
+        (AMQP, {BROKER: {"deadletter_queue": "lost"}}, None),
+        (AMQP, {BROKER: {"global_keyprefix": "staging:"}}, Rule.KEY_PREFIX),
         (AMQP, {BROKER: {"priority_steps": [0, 1], "queue_order_strategy": "sorted"}}, None),
         (REDIS, {BROKER: {"priority_steps": [0, 3, 6, 9]}}, None),
         (REDIS, {BROKER: {"priority_steps": None, "queue_order_strategy": None}}, None),
@@ -156,7 +162,8 @@ def test_recommended_settings_have_no_findings(url):
         (REDIS, {BROKER: {"queue_order_strategy": "round_robin"}}, None),
         (REDIS, {BROKER: {"retry_policy": {"timeout": 5}}}, None),
         (RAFTMQ, {BROKER: {"retry_policy": {"timeout": 5}}, BACKEND: {"max_retries": 3}}, None),
-        ("sqs://", {BROKER: {"queue_name_prefix": "staging-"}}, Rule.UNKNOWN),
+        ("sqs://", {BROKER: {"queue_name_prefix": "staging-"}}, Rule.KEY_PREFIX),
+        ("sqs://", {BROKER: {"region": "eu-west-1"}}, Rule.UNKNOWN),
         (RAFTMQ, {BROKER: {"connection_timeout": 5}, BACKEND: {"connection_timeout": 5}}, None),
         (RAFTMQ, {"task_protocol": 1}, None),
         (REDIS, {BROKER: {"crash_limit": "3"}}, Rule.INVALID),
@@ -165,10 +172,10 @@ def test_recommended_settings_have_no_findings(url):
         (RAFTMQ, {BACKEND: {"global_keyprefix": "a", "connect_timeout": 1}}, None),
         (RAFTMQ, {BACKEND: {"retry_policy": {"timeout": 5}}}, Rule.RESULT_RETRIES),
         (RAFTMQ, {BACKEND: {"retry_policy": {"timeout": None}}}, None),
-        (RAFTMQ, {"redis_backend_use_ssl": {"a": 1}}, Rule.TLS),
+        (RAFTMQ, {"redis_backend_use_ssl": {"a": 1}}, Rule.RESULT_TLS),
         (RAFTMQ, {"redis_backend_use_ssl": {"a": 1}, "result_backend": SECURED}, None),
         (RAFTMQ, {"redis_backend_use_ssl": {"a": 1}, "broker_use_ssl": True}, None),
-        (REDIS, {"result_backend": REDIS, "redis_backend_use_ssl": {"a": 1}}, Rule.TLS),
+        (REDIS, {"result_backend": REDIS, "redis_backend_use_ssl": {"a": 1}}, Rule.RESULT_TLS),
         (RAFTMQ, {"result_backend": REDIS, "redis_backend_use_ssl": {"a": 1}}, None),
         (REDIS, {"result_backend": "django-db", BACKEND: {"other": 1}}, None),
         (REDIS, {"task_default_priority": 0}, None),
@@ -183,7 +190,7 @@ def test_recommended_settings_have_no_findings(url):
         (REDIS, queue(queue_arguments={"x-running": 1}), Rule.QUEUE_LIMITS),
         (REDIS, queue(expires=60), Rule.QUEUE_LIMITS if kombu.VERSION < (5, 7) else None),
         (REDIS, queue(queue_arguments={"x-overflow": "drop-head", "x-delivery-limit": -1}), None),
-        (REDIS, queue(queue_arguments={"x-queue-type": "stream", "x-max-lenght": 1}), None),
+        (REDIS, queue(queue_arguments={"x-max-lenght": 1}), None),
         (AMQP, queue(queue_arguments={"x-message-deduplication": True}), Rule.QUEUE_ARGUMENT),
         (AMQP, queue(message_ttl=1.5, queue_arguments={"x-delivery-limit": -1}), None),
         (AMQP, queue(max_priority=10, queue_arguments={"x-queue-type": "quorum"}), None),
@@ -268,14 +275,14 @@ def test_namespaced_and_old_setting_names_are_checked(namespace, prefix):
 def test_client_logs_each_serious_option_once(caplog):
     options = {"global_keyprefix": "{staging}:", "SessionGrace": 9, "visibility_timeout": 1}
     for _ in range(2):
-        app = make_app(**{BROKER: options, BACKEND: {"confirm_result": True}})
+        app = make_app(f"{RAFTMQ[:-1]}shop", **{BROKER: options, BACKEND: {"confirm_result": True}})
         with pytest.raises(OperationalError):
             app.connection(connect_timeout=0.01).ensure_connection(max_retries=0)
         app.backend.as_uri()
     records = [each for each in caplog.records if each.name == findings.logger.name]
     assert [(each.levelname, each.getMessage().split()[-1]) for each in records] == [
-        ("ERROR", "raftmq://HOST/staging."),
         ("WARNING", "session_grace?"),
+        ("WARNING", "option."),
         ("WARNING", "confirm_results?"),
     ]
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Mapping
 from typing import Any, Final
 
 from celery import bootsteps
@@ -32,19 +31,12 @@ class BeatThread(bootsteps.StartStopStep):
 
     def include_if(self, worker: Any) -> bool:
         """Return whether `in_workers` is set. Raises `ConfigError` if it cannot be honored."""
-        if not (setting := worker.app.conf.get("raftmq_beat")):
+        if not worker.app.conf.get("raftmq_beat"):
             return False
         from broker.errors import ConfigError
         from kombu_transport.beat.options import beat_options
 
-        try:
-            in_workers = beat_options(worker.app).in_workers
-        except ConfigError as error:
-            if isinstance(setting, Mapping) and "in_workers" in setting:
-                raise
-            # The worker does not need the setting, unless `in_workers` is misspelled.
-            logger.error("beat: ignoring an invalid setting: %s", error)
-            return False
+        in_workers = beat_options(worker.app).in_workers
         if in_workers and self._embeds_beat and not _is_own_scheduler(worker.scheduler):
             raise ConfigError(
                 f"raftmq_beat has in_workers, so -B with the scheduler {worker.scheduler!r} would "

@@ -135,6 +135,7 @@ def test_each_run_is_sent_once_when_workers_are_suspended_and_killed(app, start_
     ("setting", "words", "message"),
     [
         ({"in_workers": "yes"}, (), "raftmq_beat: option 'in_workers' must be of type bool"),
+        ({"in_worker": True}, (), "raftmq_beat has no option 'in_worker'"),
         ({"in_workers": True}, ("-B",), "would send each periodic task twice; remove -B"),
     ],
 )
@@ -142,15 +143,6 @@ def test_unusable_in_workers_stops_the_worker(start_worker, setting, words, mess
     worker = start_worker("invalid", "prefork", setting, *words)
     assert worker.process.wait(SOON_S) != 0
     assert message in worker.log()
-
-
-def test_invalid_setting_without_in_workers_is_only_logged(app, start_worker, caplog):
-    worker = start_worker("invalid", "solo", {"in_worker": True})
-    worker.wait_ready()
-    assert "ignoring an invalid setting: raftmq_beat has no option 'in_worker'" in worker.log()
-    app.conf.raftmq_beat = True
-    assert not BeatThread(None).include_if(SimpleNamespace(app=app))
-    assert "raftmq_beat is True; it must be a dictionary" in caplog.text
 
 
 @pytest.mark.parametrize("scheduler", ["raftmq", "kombu_transport.beat:RaftMQScheduler"])

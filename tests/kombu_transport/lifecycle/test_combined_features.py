@@ -371,12 +371,12 @@ def test_safe_defaults_lets_unknown_task_wait_unless_set(
 
 
 def test_worker_logs_only_serious_settings(app, start_worker, caplog):
-    options = {"global_keyprefix": "test:", "visibility_timeout": 60}
+    options = {"deadletter_queue": "lost", "visibility_timeout": 60}
     app.conf.update(broker_transport_options=options, task_default_priority=3)
     app.conf.worker_hijack_root_logger = False
     caplog.set_level("INFO", "kombu_transport.check")
     start_worker()
-    assert "raftmq://HOST/test." in caplog.text
+    assert "deadletter_queue" in caplog.text
     assert caplog.text.count("reverse your task priorities") == 1
     assert "visibility_timeout" not in caplog.text
 

@@ -293,7 +293,8 @@ def celery_settings() -> str:
         "one of RaftMQ's own, does not have its effect. A note requires no "
         "change. If the broker URL selects Redis or RabbitMQ, a setting that this broker ignores "
         "too is only a note. Workers log the errors, the warnings and the marked notes at startup, "
-        "and other clients log those about transport options.\n\n"
+        "and other clients log those about transport options. A fatal error would cause a wrong "
+        "result or a leak, so the affected workers, schedulers and clients raise `ConfigError`.\n\n"
         "The check does not see options in calls, router functions or command-line flags. If the "
         "broker is RaftMQ and results stay in Redis, findings about the result backend are only "
         f"notes. A message names at most {SUBJECTS_SHOWN_MAX} settings, whereas `--json` lists "
@@ -306,6 +307,7 @@ def celery_settings() -> str:
             names = dict.fromkeys(f"`{name}`" for name in f"{each.settings} {each.options}".split())
             subject = ", ".join(filter(None, (*names, each.case)))
             subject += " (logged)" if each.is_logged and level is Level.NOTE else ""
+            subject += " (fatal)" if each.is_fatal else ""
             rows.append((subject[0].upper() + subject[1:], re.sub("[{}]", "", each.advice)))
         parts.append(f"## {level.name.title()}s\n" + _table("setting | message", rows))
     return "\n".join(parts)
