@@ -67,7 +67,7 @@ def _check_readiness(seen: CheckInput) -> CheckResults:
 
 @rule(
     "operations/runbook.md#a-disk-is-full",
-    "Workers can still drain the backlog, and publishing resumes automatically.",
+    "Workers can still drain the backlog, and publishing resumes once there is space.",
     "RaftMQNoRoom",
     # A nearly full node alternates between accepting and rejecting, so use a 2-minute window.
     "max_over_time(raftmq_no_room[2m])",

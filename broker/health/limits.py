@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from broker.health.rules import WARNING, CheckInput, CheckResults, Scope, rule
 from broker.health.text import queue_link, queue_names
 from broker.wire.limit_usage import WARNING_RATIO, LimitUsage, is_near
+from broker.wire.pressure import DELETE_RESULTS
 from broker.wire.status import NodeStatus, QueueStatus, Signs
 
 
@@ -84,7 +85,11 @@ OTHER_LIMITS: Final = {
     "paused_tasks_per_vhost": _fixed("paused task names", _RESUME),
     "mutes": _fixed("muted warnings", _UNMUTE),
     "mutes_per_vhost": _fixed("muted warnings", _UNMUTE),
-    "results_per_shard_max": Limited("results", "Use shorter TTLs", "the oldest are evicted"),
+    "results_per_shard_max": Limited(
+        "results",
+        f"Lower result_expires, {DELETE_RESULTS}",
+        "the oldest are evicted, so new tasks are rejected shortly before",
+    ),
     "locks_per_shard_max": Limited("locks", "Release locks sooner"),
     "lock_waiters_per_shard_max": Limited("lock waiters", "Release locks sooner"),
     "cache_keys_per_shard_max": Limited("cached keys", "Use shorter TTLs"),

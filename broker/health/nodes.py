@@ -21,8 +21,16 @@ from broker.health.rules import (
     rule,
 )
 from broker.health.text import list_text
-from broker.wire.pressure import MEMORY, Level, bytes_text, foreign_text, owner_text
-from broker.wire.status import NodeStatus, age_text, count_text, percent_text
+from broker.wire.pressure import (
+    DELETE_RESULTS,
+    MEMORY,
+    RESULTS,
+    Level,
+    bytes_text,
+    foreign_text,
+    owner_text,
+)
+from broker.wire.status import NodeStatus, Signs, age_text, count_text, percent_text
 
 
 @rule(
@@ -240,6 +248,14 @@ def _severity_for_free_space(free: float) -> Severity:
     return WARNING if free > DISK_FREE / 4 else CRITICAL
 
 
+def _results_advice(signs: Signs) -> str:
+    """Return a sentence to append if results use the most space, because workers free none."""
+    if not signs.usage or signs.usage[0].kind != RESULTS:
+        return ""
+    size = bytes_text(signs.usage[0].bytes)
+    return f" Task results take about {size}: lower result_expires, or {DELETE_RESULTS}."
+
+
 @rule(
     "operations/runbook.md#a-disk-is-full",
     "Free some space, or shrink the data file with `raftmq node compact`. Check all nodes.",
@@ -256,12 +272,16 @@ def _check_disk_space(seen: CheckInput) -> CheckResults:
             text = f"Node {node} has {percent_text(signs.disk_free)} of its disk space free."
             for foreign in filter(None, map(foreign_text, signs.resources)):
                 text += f" {foreign}."
-            yield _severity_for_free_space(signs.disk_free), text, "/status"
+            yield (
+                _severity_for_free_space(signs.disk_free),
+                text + _results_advice(signs),
+                "/status",
+            )
 
 
 @rule(
     "operations/runbook.md#a-disk-is-full",
-    "Consume or delete messages, or do a rolling restart with a higher limit.",
+    "Consume or delete messages, delete old results, or do a rolling restart with a higher limit.",
     "RaftMQStoreFills",
     "raftmq_store_free_ratio",
     f"< {DISK_FREE:g}",
@@ -274,7 +294,7 @@ def _check_store_space(seen: CheckInput) -> CheckResults:
         free = signs.store_free
         if free is not None and free < DISK_FREE and not (signs.no_room or signs.aside):
             text = f"The data file of node {node} has {percent_text(free)} of store_bytes_max free."
-            yield _severity_for_free_space(free), text, "/status"
+            yield _severity_for_free_space(free), text + _results_advice(signs), "/status"
 
 
 @rule(

@@ -3,10 +3,13 @@
 The node periodically estimates its usage, a little in each tick. If the free amount of a resource
 approaches its reserve (the amount to keep free), the node sheds, or deletes, expendable data.
 
-Old results and old task history are expendable. As a last resort, so are removed tasks that are
-pending finalization. Messages and cached values are never shed. Unless the pressure level is
-critical, nothing is shed if the queue backlog is much larger than the expendable data, because that
-would gain only minutes.
+Old task history is expendable, and so are removed tasks that are pending finalization once new
+messages are rejected. Unless the pressure level is critical, neither is shed if the backlog and the
+results are much larger, because that would gain only minutes.
+
+A task whose result is evicted reverts to PENDING, so results never make way for new tasks. They are
+shed last, and only to keep space for the results of running tasks, which would otherwise be lost.
+Messages and cached values are never shed.
 """
 
 from __future__ import annotations
@@ -19,12 +22,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from broker.core.cluster.pressure import HYSTERESIS, scarcity
+from broker.core.cluster.pressure import HYSTERESIS, full_shard_text, scarcity
 from broker.core.cluster.snapshots.copy_size import copied_bytes
 from broker.core.cluster.space_quorum import binds
 from broker.core.sessions.service import Host, Service
 from broker.core.shard.shard import Shard
 from broker.core.shard.usage import ShardUsage, estimate_usage
+from broker.services.history.machine import TaskMachine
 from broker.services.history.maintenance import trim
 from broker.services.queues.machine import QueueMachine
 from broker.services.results.machine import ResultMachine
@@ -61,13 +65,20 @@ SHED_UNTIL: Final = 1.75
 
 Deletion starts at `HYSTERESIS` times the reserve, before publishes are rejected.
 """
+RESULTS_SHED_UNTIL: Final = 0.75
+"""The same for results. It is too little to admit new messages, but enough to store results."""
+RESULTS_FULL_SHARE: Final = 0.9
+"""Fraction of `results_per_shard_max` at which new tasks are rejected.
+
+The rest is left to the tasks that are already queued, because a shard evicts at the limit.
+"""
 KEPT_SHARE: Final = 1 / 16
 """Size of the newest data of each kind that is never deleted, as a fraction of the reserve."""
 BACKLOG_RATIO: Final = 3
-"""Expendable data is not deleted if the queue backlog is more than this many times its size."""
+"""Expendable data is not deleted if the other data is more than this many times its size."""
 RESULTS_MEMORY_SHARE: Final = 0.25
 MEMORY_STEP: Final = 0.02
-"""Fraction of the task results that is evicted after each usage estimate while memory is full.
+"""Fraction of the task results that is evicted after each usage estimate while memory runs out.
 
 Results are evicted only if they use more than `RESULTS_MEMORY_SHARE` of the memory limit.
 """
@@ -83,34 +94,41 @@ def shares_to_shed(gauge: Gauge, usage: Sequence[Usage]) -> dict[str, float]:
     for each in usage:
         if each.kind in sizes:
             sizes[each.kind] += each.bytes
-    queued, shares = sizes.pop(QUEUE), {}
-    # After a purge, the backlog consists of removed tasks.
-    backlog = {kind: queued + (sizes[REMOVED] if kind != REMOVED else 0) for kind in sizes}
-    if gauge.level < Level.FULL:
-        del sizes[REMOVED]
-    if gauge.free < HYSTERESIS * gauge.reserve:
-        spare = {
-            kind: size - KEPT_SHARE * gauge.reserve
-            for kind, size in sizes.items()
-            if size > KEPT_SHARE * gauge.reserve
-            and (gauge.level >= Level.CRITICAL or BACKLOG_RATIO * size >= backlog[kind])
-        }
-        part = min(1, (SHED_UNTIL * gauge.reserve - gauge.free) / (sum(spare.values()) or 1))
+    kept, shares = KEPT_SHARE * gauge.reserve, {}
+    is_critical = gauge.level >= Level.CRITICAL
+    spare = {
+        kind: sizes[kind] - kept
+        for kind in ((HISTORY, REMOVED) if gauge.level >= Level.FULL else (HISTORY,))
+        if sizes[kind] > kept
+        and (is_critical or BACKLOG_RATIO * sizes[kind] >= _backlog_beside(kind, sizes))
+    }
+    if spare and gauge.free < HYSTERESIS * gauge.reserve:
+        part = min(1, (SHED_UNTIL * gauge.reserve - gauge.free) / sum(spare.values()))
         shares = {kind: part * size / sizes[kind] for kind, size in spare.items()}
+    lacking = RESULTS_SHED_UNTIL * gauge.reserve - gauge.free - sum(spare.values())
+    if is_critical and (evicted := min(lacking, sizes[RESULTS] - kept)) > 0:
+        shares[RESULTS] = evicted / sizes[RESULTS]
     excess = sizes[HISTORY] - HISTORY_SHARE * gauge.capacity
     if gauge.level >= Level.LOW and excess > 0:
         shares[HISTORY] = max(shares.get(HISTORY, 0), excess / sizes[HISTORY])
     return shares
 
 
+def _backlog_beside(kind: str, sizes: dict[str, int]) -> int:
+    # After a purge, the backlog consists of removed tasks.
+    return sizes[QUEUE] + sizes[RESULTS] + (sizes[REMOVED] if kind != REMOVED else 0)
+
+
 def _shares_for_memory(gauge: Gauge, usage: Sequence[Usage]) -> dict[str, float]:
     """Return the fraction of task results to evict to free memory.
 
-    Each result uses little memory, so eviction helps only if there are very many.
+    Each result uses little memory, so eviction helps only if there are very many. It cannot wait
+    for the critical level, at which memory admits no result.
     """
     size = sum(each.memory for each in usage if each.kind == RESULTS)
     is_large = size > RESULTS_MEMORY_SHARE * gauge.capacity
-    return {RESULTS: MEMORY_STEP} if is_large and gauge.level >= Level.FULL else {}
+    is_needed = gauge.free < RESULTS_SHED_UNTIL * gauge.reserve
+    return {RESULTS: MEMORY_STEP} if is_large and is_needed else {}
 
 
 class SpaceService(Service):
@@ -138,6 +156,15 @@ class SpaceService(Service):
                 return
         self._steps, self._finished_ms = None, self._cluster.now_ms
         self._shed()
+
+    def run_maintenance(self) -> None:
+        """Report a led shard that is near its limit of results, so that all nodes reject tasks."""
+        cluster, pressure = self._cluster, self._cluster.pressure
+        full = (number for number, shard in cluster.shards.items() if _is_full_of_results(shard))
+        if (shard := next(full, 0)) != pressure.report.full_shard:
+            pressure.record_report(cluster.node, replace(pressure.report, full_shard=shard))
+            if shard:
+                cluster.warn(full_shard_text(cluster.node, shard))
 
     def _scarcest(self, but: str = "") -> tuple[str, Gauge] | None:
         """Return the scarcest of the resources for which data may be deleted."""
@@ -209,7 +236,7 @@ class SpaceService(Service):
 
     def _shed_for(self, node: str, gauge: Gauge) -> None:
         cluster = self._cluster
-        shares = shares_to_shed(gauge, cluster.pressure.usage)
+        shares = shares_to_shed(gauge, self._sheddable_usage())
         if REMOVED in shares and cluster.now_ms > self._spared_ms + PAUSE_MS:
             self._spared_ms = cluster.now_ms
             # Postpone this, because trimming their message bodies may free enough space.
@@ -239,6 +266,15 @@ class SpaceService(Service):
         log = cluster.warn if RESULTS in shares else cluster.log
         log(f"node {node} is low on {resource_text(gauge.resource)}: deleting {what}")
 
+    def _sheddable_usage(self) -> list[Usage]:
+        """Return the usage without the history's statistics, which `trim` cannot delete."""
+        histories = (each.machine[TaskMachine].history for each in self._cluster.shards.values())
+        runs = sum(each.bytes_since(0) for each in histories)
+        return [
+            replace(each, bytes=min(each.bytes, runs)) if each.kind == HISTORY else each
+            for each in self._cluster.pressure.usage
+        ]
+
     def _evict_results(self) -> None:
         number, left = self._evictions.popitem()
         shard = self._cluster.shards.get(number)
@@ -246,6 +282,11 @@ class SpaceService(Service):
             shard.submit(ResultsEvict(min(left, ResultsEvict.COUNT_MAX)))
             if left > ResultsEvict.COUNT_MAX:
                 self._evictions[number] = left - ResultsEvict.COUNT_MAX
+
+
+def _is_full_of_results(shard: Shard) -> bool:
+    count, limit = len(shard.machine[ResultMachine]), shard.machine.limits.results_per_shard_max
+    return shard.in_service and count >= RESULTS_FULL_SHARE * limit
 
 
 def _apportioned(share: float, counts: dict[int, int]) -> Iterator[tuple[int, int]]:

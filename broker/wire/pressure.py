@@ -22,6 +22,8 @@ HISTORY: Final = "history"
 CACHE: Final = "cache"
 REMOVED: Final = "removed tasks"
 
+DELETE_RESULTS: Final = "delete old results with `raftmq task purge-results --older-than TIME`"
+
 
 class Level(IntEnum):
     """How close a resource, such as disk space or memory, is to running out.
@@ -66,6 +68,7 @@ class PressureReport(msgspec.Struct, frozen=True, array_like=True):
     log_ends: tuple[tuple[int, int], ...] = ()  #: only used by 0.2.0
     can_cover: bool = False  #: the node stores all new entries, so a full peer may rely on it
     is_aside: bool = False  #: the node is full and takes no part in its shards
+    full_shard: int = 0  #: a shard that the node leads is near `results_per_shard_max`; 0: none
 
 
 class ShardSize(msgspec.Struct, frozen=True, array_like=True):

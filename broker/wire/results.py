@@ -153,6 +153,34 @@ class UnwatchResults(ClientOperation, frozen=True, tag=36):
     keys: Keys
 
 
+class CountOldResults(OnResult, frozen=True, tag=215):
+    """Count one shard's old task results in all virtual hosts. Reply: an `OldResults`."""
+
+    shard: int
+    until_ms: int  #: Unix time before which a result was stored
+
+
+class OldResults(msgspec.Struct, frozen=True, array_like=True):
+    """The results that a `PurgeResults` would delete."""
+
+    count: int
+    before: int  #: for `PurgeResults`
+    shards: int  #: the shards numbered from 1 to this one store results
+
+
+class PurgeResults(OnResult, frozen=True, tag=216):
+    """Delete a batch of one shard's old task results in all virtual hosts. Reply: their number."""
+
+    shard: int
+    before: int  #: from `OldResults`
+
+
+class ResultsPurge(ToResults, ClientCommand, frozen=True, tag=217):
+    """Delete a batch of the task results stored before a command id. Returns their number."""
+
+    before: int
+
+
 # --- chords -------------------------------------------------------------------------------
 
 
@@ -285,11 +313,12 @@ class ResultRecall(ToResults, frozen=True, tag=142):
     value: bytes
 
 
-ResultUpkeep: TypeAlias = ResultsEvict | ResultsSeal | ResultRecall
+ResultUpkeep: TypeAlias = ResultsEvict | ResultsPurge | ResultsSeal | ResultRecall
+_ShardOperation: TypeAlias = ListChords | CountOldResults | PurgeResults
 _ValueOperation: TypeAlias = PutResult | DeleteResult | IncrementResult | ExpireResult | GetResults
 _ChordOperation: TypeAlias = StartChord | AddChordPart | GrowChord | GetChordValues | EndChord
 ResultOperation: TypeAlias = (
-    _ValueOperation | WatchResults | UnwatchResults | _ChordOperation | ListChords
+    _ValueOperation | WatchResults | UnwatchResults | _ChordOperation | _ShardOperation
 )
 _ValueCommand: TypeAlias = ResultPut | ResultDelete | ResultIncrement | ResultExpire
 _ChordCommand: TypeAlias = ChordStart | ChordPart | ChordEnd | ChordGrow

@@ -92,7 +92,7 @@ def run_case(folder: Path, filler: str, nodes: int, restarts: bool) -> str:
             return False
 
         def is_rejected_for_good() -> bool:
-            """Return whether publishing still fails after old results and history are evicted."""
+            """Return whether publishing still fails after the old history is deleted."""
             while send():
                 pass
             time.sleep(3)

@@ -33,6 +33,7 @@ ARGUMENTS = {
     "message show": "x 1",
     "task pause": "x --force",
     "task history-limits": "--keep 30d",
+    "task purge-results": "--older-than 1h",
     "task dismiss": "{task}",
     "task revoke": "{task}",
     "task stack": "{task}",

@@ -43,6 +43,7 @@ def test_every_mutating_cli_action_is_audited(cluster: Cluster) -> None:
         assert "of-application" not in json.dumps(audit_log(cluster))
 
         client.results.put("celery-task-meta-paid", b"{}")
+        client.results.put("celery-task-meta-old", b"{}")
         record_failures(cluster, "failing", [("pay", "timeout")])
         describe(client.results, "shop", Description(1, []))
         fill(client, "q", {"k": 1})
@@ -68,6 +69,7 @@ def test_every_mutating_cli_action_is_audited(cluster: Cluster) -> None:
             "task again": "--queue failing --yes",
             "task erase": "--queue failing --yes",
             "task forget": "paid --yes",
+            "task purge-results": "--older-than 0s --yes",
             "task pause": "pay --force",
             "task discard": "pay --yes",
             "task resume": "pay --rate 10/s",

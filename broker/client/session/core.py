@@ -48,7 +48,7 @@ from broker.wire.metadata import ResumeDelivery
 from broker.wire.mutes import MuteOperation, required_release
 from broker.wire.queue_history import ReadQueueHistory
 from broker.wire.queues import DismissTasks
-from broker.wire.results import ListChords
+from broker.wire.results import CountOldResults, ListChords, PurgeResults
 from broker.wire.set_aside import PauseTask
 from broker.wire.tasks import ListFailures, RecordRun, SearchHistory, TaskOperation
 from broker.wire.webhooks import WebhookOperation
@@ -65,6 +65,7 @@ _REQUIRED_FEATURE: Final[Mapping[type, int]] = {
     **dict.fromkeys(get_args(MuteOperation), Release.V0_3),
     **dict.fromkeys((ResumeDelivery, *BACKUP_CHANGES), Release.V0_4),
     DismissTasks: Release.V0_5,
+    **dict.fromkeys((CountOldResults, PurgeResults), Release.V0_6),
 }
 """The feature level that a node needs in order to decode each type of operation."""
 

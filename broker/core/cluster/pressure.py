@@ -21,9 +21,11 @@ from broker.core.cluster.write_budget import WriteBudget
 from broker.errors import NO_SPACE_FOR
 from broker.wire.pressure import (
     CACHE,
+    DELETE_RESULTS,
     DISK,
     MEMORY,
     QUEUE,
+    RESULTS,
     STORE,
     Gauge,
     Level,
@@ -58,6 +60,7 @@ _CAUSES: Final = {
 _REMEDIES: Final = {
     QUEUE: "start workers or delete messages",
     CACHE: "clear the cache",
+    RESULTS: DELETE_RESULTS,
 }
 
 
@@ -137,6 +140,15 @@ def shortage_text(
     return f"{text}. {share} is used by {owner}: {first}{remedy}"
 
 
+def full_shard_text(node: str, shard: int) -> str:
+    """Return a message that explains why tasks are rejected for a shard's number of results."""
+    return (
+        f"node {node} {NO_SPACE_FOR} messages because shard {shard} is near its limit of results "
+        f"(results_per_shard_max): {DELETE_RESULTS}, or raise the limit with "
+        "`raftmq cluster limits`"
+    )
+
+
 class NodePressure(NamedTuple):
     """The most recent pressure report from a node."""
 
@@ -203,9 +215,9 @@ class Pressure:
         """The reason why this node's shards reject new messages, or "" if they don't."""
         binding = (each for each in self.report.gauges if each.resource not in self.outvoted)
         gauge = max(binding, key=scarcity, default=None)
-        if gauge is None or gauge.level < Level.FULL or self.report.is_aside:
-            return ""
-        return shortage_text(self._node, gauge, self.report.largest)
+        if gauge is not None and gauge.level >= Level.FULL and not self.report.is_aside:
+            return shortage_text(self._node, gauge, self.report.largest)
+        return full_shard_text(self._node, shard) if (shard := self.report.full_shard) else ""
 
     def measure(
         self,

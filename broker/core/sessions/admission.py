@@ -5,6 +5,9 @@ without (see `broker.core.cluster.space_quorum`). Operations that help drain the
 admitted for longer than those that add to it. Operations that add no data, such as acknowledgments,
 purges and deletions, are always admitted, as are new sessions and consumers.
 
+A task's result can go to any shard, so new tasks are also rejected while one of them is near its
+limit of results.
+
 A backlog of workflows grows at first, because each step publishes the next one to the back of the
 queue. Once workers have used a quarter of the reserve, their messages are therefore prioritized so
 that workflows finish.
@@ -19,7 +22,13 @@ from msgspec.structs import replace
 
 from broker import protocol as p
 from broker.core.cluster.cluster import Cluster
-from broker.core.cluster.pressure import NodePressure, low_mark, scarcity, shortage_text
+from broker.core.cluster.pressure import (
+    NodePressure,
+    full_shard_text,
+    low_mark,
+    scarcity,
+    shortage_text,
+)
 from broker.core.cluster.space_quorum import binds
 from broker.wire.base import ClientOperation
 from broker.wire.plans import Send
@@ -81,6 +90,10 @@ def classify_operation(operation: ClientOperation, size: int) -> AdmissionClass:
     return SMALL if size <= SMALL_BYTES else DRAINING
 
 
+def _is_task(operation: ClientOperation) -> bool:
+    return isinstance(operation, p.Publish) and "key" in (operation.options or ())
+
+
 def _is_from_worker(publish: p.Publish) -> bool:
     """Return whether a publish comes from a worker.
 
@@ -128,13 +141,25 @@ class Admission:
                 purpose = SMALL if is_repeated else classify_operation(operation, size)
                 if why := self._shortage(purpose, size, sends, ADDS_DATA[type(operation)], vhost):
                     return why
+                if purpose is NEW_MESSAGE and _is_task(operation) and (why := self._full_shard()):
+                    return why
         pressure.admitted += size
         return ""
 
     def _safe_until(self) -> float:
         """Return how high `Pressure.admitted` can rise before space must be checked again."""
+        if self._full_shard():
+            return 0
         gauges = self._cluster.live_gauges()
         return min((_limit(CACHE_WRITE, *each[1:]) for each in gauges), default=math.inf)
+
+    def _full_shard(self) -> str:
+        """Return an error message if a shard is near its limit of results, otherwise ""."""
+        for node in self._cluster.live_nodes():
+            known = self._pressure.known.get(node)
+            if known is not None and known.report.full_shard:
+                return full_shard_text(node, known.report.full_shard)
+        return ""
 
     def _shortage(
         self, purpose: AdmissionClass, size: int, sends: list[Send], what: str, vhost: str

@@ -66,6 +66,7 @@ ADMIN_ACTIONS: Final[Mapping[type, str]] = {
     p.FlushCache: "flush cache",
     p.KeepHistory: "keep history",
     p.EraseRuns: "erase runs",
+    p.PurgeResults: "purge results",
     p.AnnounceAgain: "run tasks again",
     p.MarkDeploy: "mark deploy",
 }

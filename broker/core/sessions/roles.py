@@ -71,6 +71,9 @@ MINIMUM_ROLE: Final[Mapping[type, Role]] = {
     p.DeleteUser: Role.ADMIN,
     p.SetSecurity: Role.ADMIN,
     p.KeepHistory: Role.ADMIN,
+    # The result store does not know the virtual host of a result.
+    p.CountOldResults: Role.ADMIN,
+    p.PurgeResults: Role.ADMIN,
     p.RecordBackup: Role.ADMIN,
     p.UnwatchBackups: Role.ADMIN,
     **dict.fromkeys(WEBHOOK_CHANGES, Role.ADMIN),

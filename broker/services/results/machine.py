@@ -13,9 +13,10 @@ Expiry times are rounded up, by at most 1/64 of the TTL and at most `WIDTH_MAX` 
 keys share a bucket. An expired value becomes invisible immediately. Later log entries remove it, at
 most `EXPIRED_MAX` values per entry.
 
-A full store evicts the least recently written task states and ended chords. It never evicts open
-chords, counters or other values, such as the scheduler's. Protected and large records have their
-own dictionaries, so that eviction and archiving skip each of them only once.
+Nodes reject new tasks before the store is full (see `broker.server.space`). If it fills anyway, it
+evicts the least recently written task states and ended chords. It never evicts open chords,
+counters or other values, such as the scheduler's. Protected and large records have their own
+dictionaries, so that eviction and archiving skip each of them only once.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Iterator
 from heapq import heapify, heappop, heappush
-from itertools import chain, islice
+from itertools import chain, islice, takewhile
 from typing import Any, NamedTuple, TypeAlias, get_args
 
 import msgspec
@@ -114,7 +115,7 @@ class CompleteChord(NamedTuple):
 class ResultMachine(Machine):
     """The result store of one shard, built by applying the shard's log entries."""
 
-    for_clients = get_args(c.ResultCommand)
+    for_clients = (*get_args(c.ResultCommand), c.ResultsPurge)
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -152,6 +153,7 @@ class ResultMachine(Machine):
             c.ChordGrow: self._chord_grow,
             c.ChordEnd: self._chord_end,
             c.ResultsEvict: self._evict_for_space,
+            c.ResultsPurge: self._purge,
             c.ResultsSeal: self._seal,
             c.ResultRecall: self._recall,
         }
@@ -213,6 +215,14 @@ class ResultMachine(Machine):
     def count_between(self, low: int, high: int) -> int:
         every = (self._evictable_ids, self._pinned_ids, self.blocks.ids)
         return sum(ids.count_between(low, high) for ids in every)
+
+    def count_before(self, id: int) -> int:
+        """Return how many results a `ResultsPurge` with this id would delete in all its batches."""
+        archived = sum(block.count for block in self._blocks_before(id))
+        return archived + self._evictable_ids.count_between(0, id - 1)
+
+    def _blocks_before(self, id: int) -> Iterator[Block]:
+        return takewhile(lambda block: block.id < id, self.blocks.by_id.values())
 
     @property
     def evictable_count(self) -> int:
@@ -495,6 +505,20 @@ class ResultMachine(Machine):
                 self._drop_block(block)
         if left > 0:
             self._evict(left)
+
+    def _purge(self, command: c.ResultsPurge) -> int:
+        """Delete at most as much as one entry expires. Both tables have their oldest keys first."""
+        blocks = list(islice(self._blocks_before(command.before), EXPIRED_MAX // BLOCK_WEIGHT))
+        count = sum(block.count for block in blocks)
+        for block in blocks:
+            self._drop_block(block)
+        for table in (self._large, self._records):
+            for key, packed in list(islice(table.items(), EXPIRED_MAX // 2)):
+                place, flags, _ = unpack(packed)
+                if flags & IS_EXPENDABLE and not flags & IS_NUMBER and place < command.before:
+                    self._context.release((place,))
+                    count += self._drop(key)
+        return count
 
     # --- records --------------------------------------------------------------------------
 

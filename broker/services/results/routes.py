@@ -38,6 +38,7 @@ WATCH: Final = "result.watch"
 UNWATCH: Final = "result.unwatch"
 CHORD_VALUES: Final = "chord.values"
 OPEN_CHORDS: Final = "chord.open"
+OLD_RESULTS: Final = "result.old"
 """Names of the result queries, whose arguments are defined below."""
 
 TTL_MS_MAX: Final = 1 << 40
@@ -49,6 +50,8 @@ BOUNDS: Final = (
     ("start", 0, INDEX_MAX),
     ("by", -NUMBER_MAX, NUMBER_MAX),
     ("fence", 0, NUMBER_MAX),
+    ("until_ms", 0, NUMBER_MAX),
+    ("before", 0, NUMBER_MAX),
 )
 _FIELDS: Final = {
     kind: (
@@ -73,6 +76,12 @@ class OpenChordsQuestion(msgspec.Struct, frozen=True, array_like=True):
 
     vhost: str
     start: int
+
+
+class OldResultsQuestion(msgspec.Struct, frozen=True, array_like=True):
+    """The request that `CountOldResults` sends to a shard."""
+
+    until_ms: int
 
 
 class GetQuestion(msgspec.Struct, frozen=True, array_like=True):
@@ -166,9 +175,9 @@ def result_plan(
         case p.GetChordValues(group=name, start=start, progress=progress):
             question = ChordQuestion(group_digest(vhost, name), start, progress)
             return plans.make_query(result_shard(vhost, name, config), CHORD_VALUES, question)
-        case p.ListChords(shard=shard, start=start):
+        case p.ListChords() | p.CountOldResults() | p.PurgeResults():
             plans.reject_if(plans.range_error(operation, (("shard", 1, config.shards - 1),)))
-            return plans.make_query(shard, OPEN_CHORDS, OpenChordsQuestion(vhost, start))
+            return _shard_plan(caller, operation)
         case p.StartChord(group=name) | p.EndChord(group=name):
             fields = {"group": group_digest(vhost, name)}
         case p.AddChordPart(group=name, part=part) | p.GrowChord(group=name, part=part):
@@ -178,6 +187,20 @@ def result_plan(
             fields = {"key": key_digest(vhost, name)}
     command = c.command_for(operation, caller, **fields)
     return [plans.Send(result_shard(vhost, name, config), c.encode(command))]
+
+
+def _shard_plan(
+    caller: plans.Caller, operation: p.ListChords | p.CountOldResults | p.PurgeResults
+) -> plans.Plan:
+    """Return the plan of an operation that names its shard."""
+    match operation:
+        case p.ListChords(shard=shard, start=start):
+            return plans.make_query(shard, OPEN_CHORDS, OpenChordsQuestion(caller.vhost, start))
+        case p.CountOldResults(shard=shard, until_ms=until_ms):
+            return plans.make_query(shard, OLD_RESULTS, OldResultsQuestion(until_ms))
+        case p.PurgeResults(seq=seq, shard=shard, before=before):
+            purge = c.ResultsPurge(caller.session, seq, caller.floor, before)
+            return [plans.Send(shard, c.encode(purge))]
 
 
 def _lookup_plan(

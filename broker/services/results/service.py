@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, get_args
@@ -11,6 +12,7 @@ from broker.core.sessions.service import Host, Service
 from broker.core.shard.applied_entry import AppliedEntry
 from broker.core.shard.contract import Refusal
 from broker.core.shard.shard import Shard
+from broker.errors import Code
 from broker.services.results import routes
 from broker.services.results.archive.archiver import Archiver
 from broker.services.results.erasable import find_erasable
@@ -21,8 +23,17 @@ from broker.services.results.watchers import Watchers, WatchingSession
 from broker.wire.commands import command_id
 from broker.wire.effects import SessionGone, ValueStored
 from broker.wire.erasure import FIND_RESULTS, ErasableQuestion, ErasableStep
-from broker.wire.plans import KEYS_PER_QUESTION, Caller, Plan, bulk_kind
-from broker.wire.results import FoundChords, ResultCommand, ResultOperation, ResultsSeal
+from broker.wire.features import Release
+from broker.wire.plans import KEYS_PER_QUESTION, Caller, OperationRefused, Plan, bulk_kind
+from broker.wire.results import (
+    CountOldResults,
+    FoundChords,
+    OldResults,
+    PurgeResults,
+    ResultCommand,
+    ResultOperation,
+    ResultsSeal,
+)
 
 # --- Result queries, served by the shard's leader ---
 #
@@ -111,6 +122,9 @@ class ResultService(Service):
         self._cluster.defer(self._archiver(shard.number).resume)
 
     def route(self, caller: Caller, operation: ResultOperation, fresh: bool) -> Plan:
+        is_purge = type(operation) in (CountOldResults, PurgeResults)
+        if is_purge and (why := self._cluster.lacks(Release.V0_6)):
+            raise OperationRefused(Code.PRECONDITION_FAILED, why)
         epoch = self._sessions.by_session[caller.session].epoch
         return routes.result_plan(caller, epoch, operation, self._cluster.config)
 
@@ -204,6 +218,20 @@ class ResultService(Service):
         questions.register(
             routes.OPEN_CHORDS, routes.OpenChordsQuestion, self._open_chords, WEIGHT_PER_ITERATION
         )
+        questions.register(
+            routes.OLD_RESULTS, routes.OldResultsQuestion, self._old_results, WEIGHT_PER_ITERATION
+        )
+
+    def _old_results(self, view: View, question: routes.OldResultsQuestion) -> OldResults:
+        machine = self._cluster.shards[view.shard].machine
+        first_newer = bisect_right(
+            range(machine.applied + 1),
+            question.until_ms,
+            key=lambda index: machine.time_of(command_id(index, 0)),
+        )
+        before = command_id(first_newer, 0)
+        count = machine[ResultMachine].count_before(before) if before else 0
+        return OldResults(count, before, self._cluster.config.shards - 1)
 
     def _open_chords(self, view: View, question: routes.OpenChordsQuestion) -> FoundChords:
         cluster = self._cluster

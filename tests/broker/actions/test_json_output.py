@@ -373,6 +373,7 @@ def test_every_action_has_expected_json_keys() -> None:
     checked |= {"task list", "task counts"}  # test_task_list.py
     checked |= {"warning mute", "warning unmute", "warning muted"}  # test_mutes.py
     checked |= {"cluster resume"}  # test_paused_restore.py
+    checked |= {"task purge-results"}  # test_full_store.py
     checked |= {"task dismiss"}  # test_dismiss.py
     checked |= {"cluster unwatch-backups"}  # test_backup_record.py
     checked |= {"task erase"}  # test_erasure.py

@@ -23,7 +23,10 @@ from broker.wire.pressure import (
 )
 from tests.broker.publishers import producer
 from tests.broker.services.history.support import ids, noise
+from tests.broker.services.history.task_cluster import HOUR_MS, end
 from tests.broker.small_disks import BODY, CAPACITY, RESERVE, SmallDisks, fill, publish, rejection
+
+FIVE = ("n1", "n2", "n3", "n4", "n5")
 
 
 def result(number, value=BODY):
@@ -52,20 +55,67 @@ def test_consuming_part_of_backlog_frees_its_space(nodes):
     assert cluster.level() == Level.LOW and not rejection(client, publish())
 
 
+def fill_with_results(cluster, client):
+    """Store results until new messages are rejected, and return their number."""
+    for number in range(CAPACITY // len(BODY)):
+        if rejection(client, publish(body=b"")):
+            return number
+        client.call(result(number))
+        cluster.run(12 if cluster.free("n1") < 1.5 * RESERVE else number % 2)
+    raise AssertionError("nothing was rejected")
+
+
+@pytest.mark.slow
+def test_messages_are_rejected_until_results_expire_and_none_is_evicted():
+    cluster = SmallDisks()
+    client = producer(cluster)
+    count = fill_with_results(cluster, client)
+    cluster.run(200)
+    assert "`raftmq task purge-results" in rejection(client, publish())
+    assert stored_results(client, count) == list(range(count))
+    cluster.advance_clock(2 * HOUR_MS)
+    cluster.run_until(lambda: cluster.level() < Level.FULL)
+    assert not rejection(client, publish())
+
+
 @pytest.mark.slow
 def test_old_results_are_evicted_before_anything_is_rejected():
     cluster = SmallDisks()
-    client, count = producer(cluster), 3 * CAPACITY // 2 // len(BODY)
-    for number in range(count):
+    client = producer(cluster)
+    full = fill_with_results(cluster, client)
+    for number in range(full, count := full + 100):
         client.call(result(number))
-        cluster.run(12 if cluster.free("n1") < 1.5 * RESERVE else number % 2)
-        assert cluster.level() < Level.FULL
+        cluster.run(12)
+        assert cluster.level() >= Level.FULL
     kept = stored_results(client, count)
-    assert kept == list(range(kept[0], count)) and len(kept) * len(BODY) > 0.7 * CAPACITY
+    assert kept == list(range(kept[0], count)) and full <= len(kept) < count
     assert any("deleting the oldest" in line for line in cluster.logs)
     cluster.run(80)
     for engine in cluster.engines.values():
         assert engine.counters.audits_equal and not engine.counters.audits_different
+
+
+def test_tasks_are_rejected_on_every_node_before_a_shard_evicts():
+    cluster = SmallDisks(nodes=FIVE, shards=3, results_per_shard_max=20)
+    clients = [cluster.worker(node) for node in FIVE]
+
+    def task(**headers):
+        return lambda seq: replace(publish(body=b"", **headers)(seq), options={"key": seq})
+
+    count = 0
+    while not rejection(clients[0], task()):
+        clients[0].call(result(count, b"done"))
+        count += 1
+        cluster.run(30 if count > 17 else 0)
+    assert stored_results(clients[0], count) == list(range(count))
+    for client in clients:
+        assert "`raftmq task purge-results" in rejection(client, task())
+        assert not rejection(client, task(parent_id="running"))
+        assert not rejection(client, publish(body=b"no task"))
+    assert any(engine.status().signs.no_room for engine in cluster.engines.values())
+    cluster.advance_clock(2 * HOUR_MS)
+    cluster.run(60)
+    assert not any(rejection(client, task()) for client in clients)
 
 
 def test_few_large_results_in_many_shards_are_evicted():
@@ -75,9 +125,9 @@ def test_few_large_results_in_many_shards_are_evicted():
         client.call(result(number, 10 * BODY))
         cluster.run(1)
     cluster.run(40)
-    cluster.leave_free("n1", 0.9)
+    cluster.leave_free("n1", 0.4)
     cluster.run(200)
-    assert not rejection(client, publish())
+    assert cluster.level() == Level.FULL
     shards = cluster.engines["n1"].shards.values()
     assert 20 < sum(shard.machine[ResultMachine].evictable_count for shard in shards) < 28
 
@@ -97,7 +147,8 @@ def test_results_are_not_evicted_for_large_backlog():
     cluster.leave_free("n2", 0.4)
     cluster.run(200)
     assert cluster.level("n2") == Level.FULL
-    assert stored_results(client, 30) == [28, 29]
+    kept = stored_results(client, 30)
+    assert 10 < len(kept) < 20 and kept[-1] == 29
 
 
 @pytest.mark.slow
@@ -112,11 +163,10 @@ def test_results_are_not_evicted_when_open_chords_fill_disk():
 
 
 @pytest.mark.parametrize(
-    ("level", "size", "shares"),
-    [(Level.LOW, 5000, {}), (Level.CRITICAL, 2000, {}), (Level.FULL, 3000, {RESULTS: 0.02})],
+    ("free", "size", "shares"), [(2400, 5000, {}), (1000, 2000, {}), (1800, 3000, {RESULTS: 0.02})]
 )
-def test_memory_pressure_evicts_results_only_if_they_cause_it(level, size, shares):
-    gauge = Gauge(resource=MEMORY, capacity=10_000, free=1000, reserve=2500, level=level)
+def test_memory_pressure_evicts_results_only_if_they_cause_it(free, size, shares):
+    gauge = Gauge(resource=MEMORY, capacity=10_000, free=free, reserve=2500, level=Level.FULL)
     assert shares_to_shed(gauge, [Usage(kind=RESULTS, count=1, bytes=0, memory=size)]) == shares
 
 
@@ -169,6 +219,27 @@ def test_history_is_trimmed_to_make_space():
     assert RESERVE / 32 < worker.tasks.size().bytes < whole / 2 and ids(worker)[0] == "15-99"
 
 
+@pytest.mark.slow
+def test_statistics_do_not_count_as_history_that_could_spare_results():
+    cluster, chance = SmallDisks(nodes=("n1",)), random.Random(1)
+    worker = cluster.worker()
+    worker.tasks.keep(keep_ms=0)
+    names = [chance.randbytes(125).hex() for _ in range(900)]
+    for _ in range(16):
+        worker.run([end(name) for name in names])
+        cluster.advance_clock(6 * HOUR_MS)
+        cluster.run(30)
+    for number in range(40):
+        worker.call(result(number))
+    cluster.run(100)
+    cluster.leave_free("n1", 1.5)
+    cluster.run(100)  # the log is compacted
+    assert cluster.usage()[HISTORY].bytes > RESERVE / 2
+    cluster.leave_free("n1", 0.45)
+    cluster.run(200)
+    assert cluster.level() == Level.FULL
+
+
 def test_purge_of_small_tasks_frees_disk_without_worker():
     cluster = SmallDisks()
     client = producer(cluster)
@@ -187,11 +258,14 @@ def test_purge_of_small_tasks_frees_disk_without_worker():
     [
         (1300, Level.LOW, {RESULTS: 8000}, {}),
         (1300, Level.LOW, {HISTORY: 4000}, {HISTORY: 0.75}),
-        (1150, Level.LOW, {RESULTS: 6000, REMOVED: 2000}, {RESULTS: 0.1}),
+        (1150, Level.LOW, {RESULTS: 6000, REMOVED: 2000}, {}),
+        (510, Level.FULL, {RESULTS: 9000, HISTORY: 400}, {}),
         (900, Level.FULL, {RESULTS: 2000, QUEUE: 7000}, {}),
         (900, Level.FULL, {RESULTS: 500, REMOVED: 8500}, {REMOVED: 0.1}),
         (900, Level.FULL, {RESULTS: 60, CACHE: 9000}, {}),
-        (250, Level.CRITICAL, {RESULTS: 2000, QUEUE: 7000}, {RESULTS: 0.75}),
+        (250, Level.CRITICAL, {RESULTS: 2000, QUEUE: 7000}, {RESULTS: 0.25}),
+        (400, Level.CRITICAL, {RESULTS: 8000, HISTORY: 625}, {HISTORY: 0.9}),
+        (400, Level.CRITICAL, {RESULTS: 8000, HISTORY: 312.5}, {HISTORY: 0.8, RESULTS: 0.0125}),
     ],
 )
 def test_fraction_of_data_to_evict_depends_on_free_space_and_size_of_each_kind(

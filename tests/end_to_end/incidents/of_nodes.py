@@ -13,6 +13,7 @@ from contextlib import contextmanager, suppress
 import pytest
 
 from broker.errors import ResourceExhausted
+from broker.wire.placement import shard_of
 from tests.end_to_end import stalls
 from tests.end_to_end.disks import fill_disk, flip_a_bit, small
 from tests.end_to_end.incidents.deployment import DAY, HOUR, MINUTE, WAIT_S
@@ -232,6 +233,17 @@ def full_data_file(site):
     )
     yield
     site.run("queue purge backlog --yes")
+
+
+def too_many_results(site):
+    site.run("cluster limits --set results_per_shard_max=1000")
+    results, shards = site.client().results, len(site.status("n1").shards) - 1
+    keys = (f"celery-task-meta-{number}" for number in range(10_000))
+    of_one_shard = [key for key in keys if not shard_of("/", key, shards)][:900]
+    for each in [results.put_nowait(key, b"{}") for key in of_one_shard]:
+        each.wait()
+    yield
+    site.run("task purge-results --older-than 0s --yes")
 
 
 def with_small_disk(site):

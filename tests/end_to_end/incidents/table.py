@@ -174,6 +174,7 @@ INCIDENTS: dict[str, list[Incident]] = {
         Incident(
             nodes.full_data_file, "RaftMQNoRoom", UNCONSUMED, settings={"store_bytes_max": 16 << 20}
         ),
+        Incident(nodes.too_many_results, "RaftMQNoRoom", "RaftMQLimitNear"),
         Incident(
             nodes.one_full_disk,
             "RaftMQNodeStandsAside",

@@ -548,7 +548,7 @@ def test_task_waits_through_outage_and_continues_in_full_cluster(tmp_path):
         with job_on(cluster, tmp_path) as job, job.worker(request_timeout=0.5) as worker:
             job.command("cluster", "limits", "--set", "results_per_shard_max=1")
             job.client.results.put("never evicted", b"")
-            job.send({2: "wait", 3: "wait"})
+            job.send({2: "wait", 3: "wait"}, parent_id="running")  # a new task would be rejected
             job.wait_at(2)
             assert job.stored() is None
             assert worker.log().count("continues without storing its checkpoints") == 1

@@ -128,7 +128,7 @@ def test_rejected_result_fails_task_and_keeps_it(tmp_path, monkeypatch, caplog):
             client.results.put("never evicted", b"")
             with pytest.raises(ResourceExhausted):
                 client.results.put("another", b"")
-            result = echo.delay(1)
+            result = echo.apply_async((1,), parent_id="running")  # a new task would be rejected
             eventually(lambda: "Cannot finalize" in caplog.text, 30, "the rejected failure")
             assert unsettled(cluster, "celery") == 1
             client.results.delete("never evicted")

@@ -166,7 +166,7 @@ def test_minority_of_each_shard_stands_aside_among_five_nodes(factor, full):
 def test_needed_node_returns_and_causes_evictions_only_after_five_minutes(leader):
     cluster, client = started()
     put_results(client)
-    fill_n3(cluster)
+    fill_n3(cluster, 0.45)
     client.call(publish())
     cluster.transfer(leader)
     del cluster.engines["n2"]
