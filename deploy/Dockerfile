@@ -8,7 +8,7 @@
 # (docs/operations/kubernetes.md). For a trial, set RAFTMQ_ALLOW_ANONYMOUS=1 and publish its ports on
 # localhost only (`-p 127.0.0.1:7650:7650`).
 #
-# Any image with Python 3.10 or newer and the venv module can serve as the base:
+# Any image with Python 3.15 and the venv module can serve as the base:
 #     --build-arg BASE_IMAGE=...
 # For an offline build, first put the wheels of raftmq and all its dependencies, built for the base
 # image's Python, into deploy/wheels/.

@@ -23,7 +23,7 @@ from tests.systemd.operations import (
     wait_until_ready,
     wait_until_whole,
 )
-from tests.upgrade.earlier import V0_4
+from tests.upgrade.earlier import LATEST
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600, func_only=True)]
 
@@ -170,7 +170,7 @@ def test_installation_names_why_each_peer_is_missing(network):
 
 def test_cluster_of_previous_release_upgrades_by_printed_steps(network, tmp_path):
     run_on_host("git", "clone", "--quiet", "--shared", ROOT, tmp_path / "old")
-    run_on_host("git", "-C", tmp_path / "old", "checkout", "--quiet", V0_4)
+    run_on_host("git", "-C", tmp_path / "old", "checkout", "--quiet", LATEST)
     old, new = build_wheel(tmp_path / "old", tmp_path / "a"), build_wheel(ROOT, tmp_path / "b")
 
     def install_package(machine, wheel):
@@ -185,7 +185,7 @@ def test_cluster_of_previous_release_upgrades_by_printed_steps(network, tmp_path
     for node in nodes:
         install_package(node, new)
         output = install(node)
-        assert f"still runs 0.4.0, but this package is {__version__.partition('+')[0]}" in output
+        assert f"still runs 0.5.0, but this package is {__version__.partition('+')[0]}" in output
         node.run("\n".join(printed_commands(output)))
         wait_until_ready(node)
         assert "still runs" not in install(node)

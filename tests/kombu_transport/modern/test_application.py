@@ -1,7 +1,4 @@
-"""Tests that an application in today's style runs on RaftMQ as far as it does on Redis.
-
-`make test-lowest` and `make test-newest` repeat this with the oldest and the newest Python.
-"""
+"""Tests that an application in today's style runs on RaftMQ as far as it does on Redis."""
 
 import sys
 from contextlib import contextmanager
